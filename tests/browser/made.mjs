@@ -60,9 +60,9 @@ const WITH_MARKUP = `
   return mark(answer, "");
 `;
 
-/** A thousand nodes and jobs like the first of each. */
+/** A thousand nodes and jobs like the first of each. The `f` keeps a number from being found across the seam of two. */
 const MANY = `
-  const id = (i) => i.toString(16).padStart(8, "0");
+  const id = (i) => "f" + i.toString(16).padStart(7, "0");
   const many = (list, change) => Array.from({ length: 1000 }, (_, i) => change(structuredClone(list[i % list.length]), i));
   if (answer.nodes) answer.nodes = many(answer.nodes, (n, i) => {
     n.self = i === 0;
@@ -140,7 +140,7 @@ await run({
       const median = times.sort((a, b) => a - b)[7];
       console.error(`${name}: an update of 1,000 rows is drawn after ${median.toFixed(0)} ms`);
       ensure(median < 100 * Number(process.env.STARLING_TEST_PATIENCE ?? 1), name, times);
-      await page.locator("input[type=search]").fill("00000003");
+      await page.locator("input[type=search]").fill("f0000003");
       await page.getByText("1 row of 1000").waitFor();
       ensure((await page.locator("tbody tr").count()) === 1, await page.locator("tbody").innerText());
     }
