@@ -43,7 +43,7 @@ FAILURES_MAX = 16
 # Failures of the program or of what it works with, as `starling status` counts them; the others are the mesh's business.
 FAILED = ("launch", "exit", "report", "agent", "environment", "worker_gone", "wrong_episode", "time_limit", "limit", "output_limit")
 # What a node says of the mesh that has no other one.
-ALONE = ("this is the mesh's only node", "no other node of the mesh is reachable yet")
+ALONE = "this is the mesh's only node"
 
 
 def say(text: str) -> None:
@@ -116,7 +116,7 @@ class Node:
 
     def doing(self) -> str:
         said = self.ask("status").get("doing", ["the node starts"])
-        return "; ".join(line for line in said if line not in ALONE) or "the node has nothing to do"
+        return "; ".join(line for line in said if line != ALONE) or "the node has nothing to do"
 
     def fail(self, why: str) -> None:
         """Ends this program with what the node said last."""

@@ -142,7 +142,8 @@ fn found(node: &Node) -> Vec<Found> {
     let mut found: Vec<Found> = apart.chain(doubled).chain(hidden).chain(lacks).collect();
     found.extend(missed(node));
     found.extend(agents(node));
-    if core.models().list().is_empty() && node.arrivals.models().is_empty() {
+    let is_told = found.iter().any(|wait| wait.reason == Reason::NoModel);
+    if !is_told && core.models().list().is_empty() && node.arrivals.models().is_empty() {
         found.push(Found::new(Reason::NoModel, "", "no model is known yet: submit a job"));
     }
     found.extend(node.backend.client().waits_for().into_iter().map(|(asked, said)| {
@@ -164,14 +165,14 @@ fn found(node: &Node) -> Vec<Found> {
 
 /// Peers that cannot be reached and for which something may wait.
 fn missed(node: &Node) -> Vec<Found> {
-    let is_alone = node.core.membership().live_count() <= 1;
-    let reason = if is_alone { Reason::PeersUnreachable } else { Reason::PeerMissed };
+    let is_cut_off = node.core.is_cut_off();
+    let reason = if is_cut_off { Reason::PeersUnreachable } else { Reason::PeerMissed };
     let found = node.core.missed().into_iter().map(|missed| {
         let said = format!("cannot reach {} at {}: {}", missed.peer.short(), missed.address, missed.error);
         Found { since: Some(missed.since), ..Found::new(reason, missed.address, said) }
     });
     let mut found: Vec<Found> = found.collect();
-    if is_alone && !found.is_empty() {
+    if is_cut_off {
         found.push(Found::new(reason, "", "no other node of the mesh is reachable"));
     }
     found
@@ -212,8 +213,7 @@ fn why_no_episodes(node: &Node, said: &str) -> Reason {
         return Reason::AgentsFail;
     }
     if models.is_empty() {
-        let alone = core.membership().live_count() <= 1;
-        return if alone { Reason::PeersUnreachable } else { Reason::NoModel };
+        return if core.is_cut_off() { Reason::PeersUnreachable } else { Reason::NoModel };
     }
     let runs = |model: &ModelName| models.iter().any(|known| known.model == *model && known.running_job.is_some());
     // The runner has the words of the last one.

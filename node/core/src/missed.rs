@@ -29,6 +29,12 @@ impl Peer {
 }
 
 impl NodeCore {
+    /// Whether this node reaches no other one, though there are some. The mesh's only node is not cut off.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.membership().live_count() <= 1 && !self.missed().is_empty()
+    }
+
     /// The addresses of unreachable peers for which something may wait.
     #[must_use]
     pub fn missed(&self) -> Vec<Unreached> {

@@ -386,7 +386,7 @@ impl Client {
     fn why_no_model(&self, models: &[ModelName]) -> String {
         let core = &self.0.core;
         let known = core.models().list();
-        if known.is_empty() && core.membership().live().len() <= 1 {
+        if known.is_empty() && core.is_cut_off() {
             "no other node of the mesh is reachable yet".into()
         } else if known.is_empty() {
             "no model is known on this mesh yet: submit a job".into()
