@@ -4,13 +4,13 @@
 #   device     the driver, its memory, how fast the GPU copies and multiplies
 #   operators  each operator beside the processor's: difference and rate
 #   tests      the engine's tests on the first GPU
-#   generate   tokens a second of SmolLM2-135M: one sequence, sixteen, a prompt
+#   generate   tokens a second of SmolLM2-135M, or MODEL: one sequence, sixteen, a prompt
 #   train      seconds of its optimizer steps
 #   demo       five nodes train on the GPU, lose their leader and heal
 # Without a stage all but `prepare` run. Each ends within LIMIT seconds and leaves its result in RESULTS: gpu-result.json and
 # gpu-result.txt have all results so far. FOLDER can be copied to a machine that has only a driver, with this script in it.
 #   scripts/gpu.sh prepare && scripts/gpu.sh
-#   LIMIT=60 RUNS=1 MODEL=folder DEVICE=vulkan:1 scripts/gpu.sh device generate
+#   RUNS=1 STEPS=4 MODEL=small-model DEVICE=vulkan:1 LIMIT=600 scripts/gpu.sh train demo    # for a slow one
 # Exit code 1: a stage failed.
 set -euo pipefail
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -83,8 +83,10 @@ run_operators() { "$folder/bin/starling" --json bench operators --runs 1; }
 run_generate() {
   "$folder/bin/starling" --json bench generate --device "$device" --model "${MODEL:-$folder/models/smollm2.gguf}" --runs "${RUNS:-3}"
 }
-run_train() { "$folder/bin/starling" --json bench train --device "$device" --runs "${RUNS:-3}"; }
-run_demo() { "$folder/bin/starling" --json demo --device "$device" --report "$results/demo"; }
+run_train() {
+  "$folder/bin/starling" --json bench train --device "$device" ${MODEL:+--model "$MODEL"} --runs "${RUNS:-3}"
+}
+run_demo() { "$folder/bin/starling" --json demo --device "$device" ${STEPS:+--steps "$STEPS"} --report "$results/demo"; }
 
 # Each test alone, so that one which hangs costs no other its result.
 run_tests() {

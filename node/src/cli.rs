@@ -664,7 +664,7 @@ pub struct BenchArgs {
     /// The program that `weights` measures beside us. Default: where `make bench` builds it, if it did.
     #[arg(long, env = "STARLING_PEER_IROH_BLOBS", value_name = "FILE")]
     pub iroh_blobs: Option<PathBuf>,
-    /// Of `generate`: a Hugging Face folder or a .gguf file.
+    /// Of `generate` and `train`: a Hugging Face folder or a .gguf file. `train` takes SmolLM2-135M without it.
     #[arg(long, value_name = "PATH")]
     pub model: Option<PathBuf>,
     /// Of `generate`: threads of the engine. Default: the number of cores.
@@ -718,7 +718,7 @@ pub enum BenchName {
     Weights,
     /// From the kill of a leader to the next one and its first step, beside etcd.
     Failover,
-    /// Seconds of one optimizer step on SmolLM2-135M, in full, by adapters, and on a shared prompt.
+    /// Seconds of one optimizer step on a real model, in full, by adapters, and on a shared prompt.
     Train,
     /// What a step on SmolLM2-135M sends before it may commit, and how long that takes at 20 Mbit/s.
     Publish,

@@ -131,7 +131,7 @@ async fn measure(name: BenchName, args: &BenchArgs) -> anyhow::Result<Vec<Row>> 
         BenchName::Generate => tokio::task::block_in_place(|| generate::measure(args)),
         BenchName::Training => tokio::task::block_in_place(|| engine::training(runs)),
         BenchName::Operators => tokio::task::block_in_place(|| operators::measure(runs)),
-        BenchName::Train => train::measure(runs, &args.device()?, args.torch.as_deref()).await,
+        BenchName::Train => train::measure(runs, &args.device()?, args.model.as_deref(), args.torch.as_deref()).await,
         BenchName::Timelines => timelines::measure(runs).await,
         BenchName::Publish => publish::measure().await,
         BenchName::NullServers | BenchName::Commits | BenchName::All => Ok(Vec::new()), // the caller sees to them

@@ -1,10 +1,11 @@
-//! One GRPO step on a real model, SmolLM2-135M, in full, by adapters and with a shared prompt, beside torch on as many
-//! threads (`tests/peers/torch_train.py`).
+//! One GRPO step on a real model, in full, by adapters and with a shared prompt. With SmolLM2-135M also beside torch on
+//! as many threads (`tests/peers/torch_train.py`).
 
 use super::machine::cores;
 use super::report::{Better, Row};
 use super::script::Script;
-use anyhow::{Context, bail};
+use crate::BadInput;
+use anyhow::{Context, anyhow, bail};
 use starling_engine::bench::grpo_group;
 use starling_engine::{Checkpoint, ComputeDevice, Device, Sample, Trainer, TrainerConfig};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
@@ -57,12 +58,25 @@ async fn theirs(torch: &mut Script, kind: &str) -> anyhow::Result<(f64, f64)> {
     numbers.with_context(|| format!("torch_train.py said {said:?}, expected seconds and GiB"))
 }
 
-/// The rows of `train`.
+/// The rows of `train`, on `model` or SmolLM2-135M.
 ///
 /// # Errors
 /// When the model's file is missing, the trainer fails, or a peer that was asked for does not run.
-pub(super) async fn measure(runs: usize, device: &ComputeDevice, torch: Option<&Path>) -> anyhow::Result<Vec<Row>> {
-    let path = model_file()?;
+pub(super) async fn measure(
+    runs: usize,
+    device: &ComputeDevice,
+    model: Option<&Path>,
+    torch: Option<&Path>,
+) -> anyhow::Result<Vec<Row>> {
+    let path = match model {
+        Some(_) if torch.is_some() => {
+            return Err(BadInput::wrap(anyhow!(
+                "--model: torch is measured with SmolLM2-135M alone, leave out --torch"
+            )));
+        }
+        Some(path) => path.to_owned(),
+        None => model_file()?,
+    };
     let load = || Checkpoint::load(&path, &Device::Cpu).with_context(|| path.display().to_string());
     let vocab = load()?.config.vocab_size;
     let mut torch = match torch {
