@@ -175,7 +175,7 @@ async fn status(State(node): State<Node>) -> Json<Value> {
         },
         "paused": core.paused(),
         "device": core.device(),
-        "gpu_unused": node.pauses.gpu_left().or_else(|| core.hosting().unused_gpu()),
+        "gpu_unused": node.pauses.gpu_left().or_else(|| core.hosting().unused_gpu().map(|unused| unused.why)),
         "addresses": core.transport().addresses(),
         "reach": reach::name(node.mesh.reach()),
         "lines": reach::lines(&node.mesh).into_values().collect::<Vec<_>>(),

@@ -48,8 +48,8 @@ pub(crate) fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
         }
         opened = Device::Cpu.into();
     }
-    if let Some(why) = opened.unused_gpu() {
-        tracing::warn!("this machine has a GPU, which stays unused: {why}");
+    if let Some(unused) = opened.unused_gpu() {
+        tracing::warn!("this machine has a GPU, which stays unused: {}", unused.why);
     } else if settings.device == DeviceChoice::Auto && opened.is_cpu() {
         let why = device::no_gpu();
         if Path::new(NVIDIA_DRIVER).exists() {

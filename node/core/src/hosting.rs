@@ -11,6 +11,7 @@ use crate::runtime::{Stopped, blocking, spawn};
 use crate::services::Services;
 use crate::transport::{FrameRecv, FrameSend, FrameStream};
 use crate::watch;
+use starling_engine::device::UnusedGpu;
 use starling_engine::{
     EngineError, FinishReason as EngineFinish, GenerateRequest, InferenceStats, SampledToken, SamplingParams, TokenSink,
 };
@@ -150,9 +151,9 @@ impl Hosting {
         self.changed.receiver()
     }
 
-    /// Why this machine's GPU is not used, if it has one and it is so.
+    /// The GPU of this machine that is not used, if there is one.
     #[must_use]
-    pub fn unused_gpu(&self) -> Option<String> {
+    pub fn unused_gpu(&self) -> Option<UnusedGpu> {
         self.compute.unused_gpu()
     }
 
@@ -162,7 +163,10 @@ impl Hosting {
         if !has_failed(&self.models.lock().unwrap_or_else(PoisonError::into_inner)) {
             return;
         }
-        tracing::warn!(why = self.unused_gpu(), "an engine has lost its device, its model is loaded again");
+        tracing::warn!(
+            why = self.unused_gpu().map(|unused| unused.why),
+            "an engine has lost its device, its model is loaded again"
+        );
         self.change(|models| models.retain(|_, hosted| !hosted.engine.has_failed()));
         self.failed.modify(|n| {
             *n += 1;
@@ -405,7 +409,7 @@ impl Hosting {
         let hosted =
             self.get(&req.model).ok_or_else(|| refuse(true, format!("model {} is not served here yet", req.model)))?;
         let constraint = hosted.constraints.of(&req, &self.blobs).await?;
-        let draw = req.draw(self.compute.numeric_class());
+        let draw = req.draw(hosted.engine.numeric_class().to_owned());
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
         let sampling = SamplingParams {
             temperature: req.temperature,

@@ -150,6 +150,14 @@ pub enum GpuError {
     Wrong { operator: String, what: String },
 }
 
+impl GpuError {
+    /// Whether the GPU works and has too little room.
+    #[must_use]
+    pub fn lacks_room(&self) -> bool {
+        matches!(self, Self::OutOfMemory { .. } | Self::TooLong { .. })
+    }
+}
+
 impl From<candle_core::Error> for GpuError {
     fn from(e: candle_core::Error) -> Self {
         Self::Weights { what: e.to_string() }

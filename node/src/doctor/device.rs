@@ -5,6 +5,7 @@ use super::place::Place;
 use crate::device::{self, Opened};
 use crate::units::show_bytes;
 use starling_engine::DeviceChoice;
+use starling_engine::device::UnusedGpu;
 use starling_protocol::record::{DeviceRecord, Role};
 
 /// File in which NVIDIA's driver describes itself on Linux.
@@ -16,8 +17,8 @@ const DRIVER_MIN: u32 = 525;
 struct Facts {
     asked: DeviceChoice,
     has_cuda: bool,
-    /// Why a GPU that was found is not used.
-    refused: Option<String>,
+    /// A GPU that was found and is not used.
+    refused: Option<UnusedGpu>,
     /// Why a running node leaves its GPU to other programs, if it does.
     left: Option<String>,
     /// Version of NVIDIA's driver, if there is one.
@@ -84,8 +85,8 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     }
     let is_cpu = device.name.starts_with("cpu");
     let unused = match &facts.refused {
-        Some(why) => {
-            let remedy = match why.contains("memory") {
+        Some(UnusedGpu { why, lacks_room }) => {
+            let remedy = match lacks_room {
                 true => {
                     "End other programs that use it, or take less of it: --weight-format bf16 or q8_0, --cache-memory."
                 }
@@ -174,10 +175,13 @@ mod tests {
             assert_eq!(ids(&found), ["gpu-unused"]);
             assert!(format!("{found:?}").contains(said), "{found:?}");
         }
-        let refused = Facts { refused: Some("vulkan:0 X: wrong".into()), ..facts("cpu AMD", 9, None, false) };
-        assert!(format!("{:?}", judge(&refused)).contains("stays unused: vulkan:0 X: wrong"));
-        let full = Facts { refused: Some("vulkan:0 X: the GPU's memory is full".into()), ..refused };
-        assert!(format!("{:?}", judge(&full)).contains("End other programs"), "a new driver would not help");
+        let refused = |lacks_room| {
+            let unused = UnusedGpu { why: "vulkan:0 X: wrong".into(), lacks_room };
+            Facts { refused: Some(unused), ..facts("cpu AMD", 9, None, false) }
+        };
+        let (wrong, full) = (judge(&refused(false)), judge(&refused(true)));
+        assert!(format!("{wrong:?}").contains("stays unused: vulkan:0 X: wrong"));
+        assert!(format!("{full:?}").contains("End other programs"), "a new driver would not help");
         let chosen = Facts { asked: DeviceChoice::Cpu, ..facts("cpu AMD", 9, Some("580.1"), true) };
         assert_eq!(ids(&judge(&chosen)), [""; 0], "the user wants the processor");
     }

@@ -2,7 +2,7 @@
 //! runtime.
 
 use super::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
-use starling_engine::device::numeric_class;
+use starling_engine::device::UnusedGpu;
 use starling_engine::{
     ComputeDevice, Device, EngineError, GenerateRequest, InferenceEngine, InferenceOptions, InferenceStats,
     LlamaConfig, ScoreRequest, ScoreSink, StepReport, TokenSink, Trainer, TrainerConfig, Weights, lora,
@@ -65,13 +65,13 @@ impl Compute for LocalCompute {
         let config = LlamaConfig::from_json(config).map_err(|e| format!("config.json: {e}"))?;
         let device = self.device.tensors();
         let weights = Weights::from_safetensors(&config, weights, device).map_err(|e| format!("weights: {e}"))?;
-        let spawn = |config, weights| {
-            InferenceEngine::spawn(config, weights, version.0, self.inference.clone(), self.device.clone())
+        let spawn = |config, weights, device| {
+            InferenceEngine::spawn(config, weights, version.0, self.inference.clone(), device)
         };
-        let engine = match spawn(config.clone(), weights.clone()) {
+        let engine = match spawn(config.clone(), weights.clone(), self.device.clone()) {
             Err(EngineError::Gpu(why)) => {
-                tracing::warn!(%why, "the GPU is not used any more, the processor computes");
-                spawn(config, weights)
+                tracing::warn!(%why, "the GPU cannot run the model, the processor does");
+                spawn(config, weights, self.device.without_gpu(&why))
             }
             other => other,
         };
@@ -96,11 +96,7 @@ impl Compute for LocalCompute {
         Ok(TrainingMemory { needed_bytes, free_bytes: self.memory_free_bytes })
     }
 
-    fn numeric_class(&self) -> String {
-        numeric_class(&self.device, self.inference.weight_format)
-    }
-
-    fn unused_gpu(&self) -> Option<String> {
+    fn unused_gpu(&self) -> Option<UnusedGpu> {
         self.device.unused_gpu()
     }
 }
@@ -123,6 +119,9 @@ impl Engine for LocalEngine {
     }
     fn has_failed(&self) -> bool {
         self.engine.has_failed()
+    }
+    fn numeric_class(&self) -> &str {
+        self.engine.numeric_class()
     }
     fn queue(&self) -> usize {
         let stats = self.engine.stats();

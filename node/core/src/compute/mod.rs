@@ -6,6 +6,7 @@
 mod local;
 mod measure;
 
+use starling_engine::device::UnusedGpu;
 use starling_engine::{
     EngineError, GenerateRequest, InferenceStats, Sample, ScoreRequest, ScoreSink, StepReport, TokenSink,
 };
@@ -45,13 +46,8 @@ pub trait Compute: Send + Sync + 'static {
     /// In words: what is wrong with the configuration.
     fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, String>;
 
-    /// Numeric class of its answers, for their receipts; empty where it is not known.
-    fn numeric_class(&self) -> String {
-        String::new()
-    }
-
-    /// Why this machine's GPU is not used, if it has one and it is so.
-    fn unused_gpu(&self) -> Option<String> {
+    /// The GPU of this machine that is not used, if there is one.
+    fn unused_gpu(&self) -> Option<UnusedGpu> {
         None
     }
 }
@@ -133,6 +129,10 @@ pub trait Engine: Send + Sync {
     /// Whether its device is gone: then it answers nothing any more, and a new engine computes on what is left.
     fn has_failed(&self) -> bool {
         false
+    }
+    /// Numeric class of its answers, for their receipts; empty where it is not known.
+    fn numeric_class(&self) -> &str {
+        ""
     }
     /// Sequences that run or wait.
     fn queue(&self) -> usize;

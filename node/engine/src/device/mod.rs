@@ -13,9 +13,9 @@ use starling_protocol::record::DeviceRecord;
 use sysinfo::{CpuRefreshKind, RefreshKind, System};
 
 use crate::error::{DeviceError, GpuError};
-use crate::gpu::self_test;
 pub use crate::gpu::vulkan::MemoryBytes;
 use crate::gpu::vulkan::{Found, Kind, Vulkan, find, lack};
+use crate::gpu::{Gpu as _, self_test};
 use crate::infer::WeightFormat;
 use crate::kernels::simd_level;
 use crate::par;
@@ -60,8 +60,17 @@ impl FromStr for DeviceChoice {
 pub struct ComputeDevice {
     tensors: Device,
     gpu: Option<Arc<OpenGpu>>,
-    /// Why GPUs that `auto` found stay unused.
-    refused: Option<Arc<str>>,
+    /// GPUs that `auto` found and did not take.
+    refused: Option<UnusedGpu>,
+}
+
+/// A GPU of this machine that is not used, or not for all models.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnusedGpu {
+    /// Its name, and what is wrong.
+    pub why: String,
+    /// Whether it would be used if more of its memory were free.
+    pub lacks_room: bool,
 }
 
 /// A GPU that passed the self-test.
@@ -115,14 +124,14 @@ impl ComputeDevice {
         self.gpu().is_none() && self.tensors.is_cpu()
     }
 
-    /// Why a GPU that this machine has is not used, or not for all models, if it is so.
+    /// The GPU that is not used, or not for all models, if there is one.
     #[must_use]
-    pub fn unused_gpu(&self) -> Option<String> {
-        let Some(OpenGpu { vulkan, name, .. }) = self.gpu.as_deref() else {
-            return self.refused.as_deref().map(str::to_owned);
-        };
-        let failed = vulkan.fault().map(|fault| format!("{name}: {fault}"));
-        failed.or_else(|| vulkan.lacks().map(|why| format!("{name}: a model computes on the processor, as {why}")))
+    pub fn unused_gpu(&self) -> Option<UnusedGpu> {
+        let Some(OpenGpu { vulkan, name, .. }) = self.gpu.as_deref() else { return self.refused.clone() };
+        let unused =
+            |fault: GpuError, what| UnusedGpu { why: format!("{name}: {what}{fault}"), lacks_room: fault.lacks_room() };
+        let failed = vulkan.fault().map(|fault| unused(fault, ""));
+        failed.or_else(|| vulkan.lacks().map(|lack| unused(lack, "a model computes on the processor, as ")))
     }
 
     /// The memory of the GPU now; `None` without one in use.
@@ -141,6 +150,16 @@ impl ComputeDevice {
     /// What went wrong with the GPU, if it was in use.
     pub(crate) fn fault(&self) -> Option<GpuError> {
         self.gpu.as_ref()?.vulkan.fault()
+    }
+
+    /// The device for a user that had no room on the GPU, or found it broken: the processor computes for it.
+    #[must_use]
+    pub fn without_gpu(&self, why: &GpuError) -> Self {
+        let other = self.clone();
+        if let Some(gpu) = other.gpu() {
+            gpu.vulkan.give_up(why);
+        }
+        other
     }
 
     /// Destroys the GPU's device, as a driver may do at any time.
@@ -190,14 +209,17 @@ fn best_gpu() -> ComputeDevice {
     let mut found: Vec<_> = find().into_iter().enumerate().filter(|(_, gpu)| gpu.kind != Kind::Software).collect();
     // Stable, so the driver's order decides between equals.
     found.sort_by_key(|(_, gpu)| std::cmp::Reverse(gpu.kind));
-    let mut refused = Vec::new();
+    let (mut refused, mut lacks_room) = (Vec::new(), false);
     for (ordinal, gpu) in found {
         match open_gpu(ordinal, &gpu, 0) {
             Ok(gpu) => return ComputeDevice { tensors: Device::Cpu, gpu: Some(Arc::new(gpu)), refused: None },
-            Err(e) => refused.push(format!("vulkan:{ordinal} {}: {e}", gpu.name)),
+            Err(e) => {
+                lacks_room |= e.lacks_room();
+                refused.push(format!("vulkan:{ordinal} {}: {e}", gpu.name));
+            }
         }
     }
-    let refused = (!refused.is_empty()).then(|| refused.join("; ").into());
+    let refused = (!refused.is_empty()).then(|| UnusedGpu { why: refused.join("; "), lacks_room });
     ComputeDevice { tensors: Device::Cpu, gpu: None, refused }
 }
 
@@ -266,11 +288,7 @@ pub fn probe(device: &ComputeDevice) -> Result<Probe, DeviceError> {
 pub fn numeric_class(device: &ComputeDevice, format: WeightFormat) -> String {
     match device.gpu() {
         // GPUs and drivers differ in how they round; those that gave the same bits in the self-test are one class.
-        Some(gpu) => {
-            let class = format!("vulkan-{format}-{:08x}", gpu.fingerprint);
-            // Whoever asks may mean a model that has no room there.
-            if gpu.vulkan.lacks().is_some() { format!("{class}-or-{}", simd_level().name()) } else { class }
-        }
+        Some(gpu) => format!("vulkan-{format}-{:08x}", gpu.fingerprint),
         None if device.tensors.is_cpu() => format!("cpu-{format}-{}", simd_level().name()),
         None => format!("cuda-{format}"),
     }
@@ -279,7 +297,6 @@ pub fn numeric_class(device: &ComputeDevice, format: WeightFormat) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gpu::Gpu as _;
 
     #[test]
     fn a_choice_is_read_or_refused_by_name() {
@@ -311,18 +328,19 @@ mod tests {
             opened => opened.unwrap(),
         };
         let (small, large) = (device.clone(), device.clone());
-        let class = numeric_class(&device, WeightFormat::F32);
         large.gpu().unwrap().vulkan.give_up(&GpuError::OutOfMemory { asked_bytes: 7 });
         assert!(large.is_cpu() && large.fault().is_some());
         assert!(!small.is_cpu() && !device.is_cpu() && small.fault().is_none());
         let again = device.clone();
         assert!(again.is_cpu(), "the large one's next attempt");
         drop(large);
-        let why = device.unused_gpu().unwrap();
+        let UnusedGpu { why, lacks_room } = device.unused_gpu().unwrap();
         assert!(why.contains("a model computes on the processor, as the GPU's memory is full: 7 more"), "{why}");
-        assert!(numeric_class(&device, WeightFormat::F32).starts_with(&format!("{class}-or-")));
+        assert!(lacks_room);
+        let class = |device| numeric_class(device, WeightFormat::F32);
+        assert!(class(&device).starts_with("vulkan-f32-") && class(&again).starts_with("cpu-f32-"));
         drop(again);
-        assert!(device.unused_gpu().is_none() && numeric_class(&device, WeightFormat::F32) == class);
+        assert!(device.unused_gpu().is_none());
         std::thread::sleep(std::time::Duration::from_secs(2));
         assert!(!device.clone().is_cpu(), "the next model may have room");
     }

@@ -16,7 +16,7 @@ mod tests;
 use std::sync::Arc;
 
 use crate::config::LlamaConfig;
-use crate::device::ComputeDevice;
+use crate::device::{ComputeDevice, numeric_class};
 use crate::error::EngineError;
 use crate::gpu::plan;
 use crate::grammar::Constraint;
@@ -189,6 +189,7 @@ struct Handle {
     waiting_max: usize,
     /// Whether it began on a GPU.
     on_gpu: bool,
+    class: String,
 }
 
 impl Drop for Handle {
@@ -228,6 +229,7 @@ impl InferenceEngine {
         }
         let prepared = Prepared::new(&cfg, &weights, &device, opts.weight_format)?;
         let on_gpu = matches!(prepared, Prepared::Gpu(..));
+        let class = numeric_class(&device, opts.weight_format);
         if let Prepared::Gpu(gpu, _) = &prepared {
             room = plan::room(&gpu.vulkan, &cfg, room, longest)?;
         }
@@ -241,7 +243,7 @@ impl InferenceEngine {
             .name("starling-infer".into())
             .spawn(move || scheduler.run())
             .map_err(|e| EngineError::Threads { what: e.to_string() })?;
-        Ok(Self { handle: Arc::new(Handle { shared, cfg, device, format, waiting_max, on_gpu }) })
+        Ok(Self { handle: Arc::new(Handle { shared, cfg, device, format, waiting_max, on_gpu, class }) })
     }
 
     /// Queues a request and returns at once; tokens arrive at `sink` as they are drawn.
@@ -301,6 +303,12 @@ impl InferenceEngine {
     #[must_use]
     pub fn stats(&self) -> InferenceStats {
         self.handle.shared.stats()
+    }
+
+    /// Its numeric class: engines of one class draw the same tokens from the same weights and seeds.
+    #[must_use]
+    pub fn numeric_class(&self) -> &str {
+        &self.handle.class
     }
 
     /// The model's shape.

@@ -397,7 +397,7 @@ fn a_lost_gpu_ends_its_answers_and_a_new_engine_computes_on_the_processor() {
     let (_, result) = running.recv_timeout(Duration::from_secs(30)).unwrap();
     assert!(matches!(result, Some(Err(EngineError::Internal { .. }))), "{result:?}");
     assert!(e.has_failed() && device.is_cpu());
-    let why = device.unused_gpu().unwrap();
+    let why = device.unused_gpu().unwrap().why;
     assert!(why.starts_with("vulkan:0 ") && why.contains("lost"), "{why}");
     let weights = Weights::random(&tiny_config(), &Device::Cpu, 4).unwrap();
     assert!(matches!(e.swap_weights(weights, 2), Err(EngineError::Gpu(_))));

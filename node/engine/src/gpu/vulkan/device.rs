@@ -338,7 +338,7 @@ impl Gpu for Vulkan {
     }
 
     fn give_up(&self, why: &GpuError) {
-        if matches!(why, GpuError::OutOfMemory { .. } | GpuError::TooLong { .. }) {
+        if why.lacks_room() {
             let why = Arc::new(why.clone());
             *lock(&self.last_lack) = Some(Lack { at: Instant::now(), why: Arc::clone(&why) });
             lock(&self.lack).get_or_insert(why);
