@@ -101,6 +101,23 @@ export async function picture(page, name) {
     await page.screenshot({ path: `${folder}/${name.replaceAll("/", "_").slice(0, 60)}.png`, fullPage: true });
 }
 
+/** Looks at the open page on a telephone, in the dark and as usual: it fits, and shows no value that it lacks. */
+export async function looks(page, name) {
+  for (const [width, colorScheme] of [
+    [400, "light"],
+    [1280, "dark"],
+    [1280, "light"],
+  ]) {
+    await page.emulateMedia({ colorScheme });
+    await page.setViewportSize({ width, height: 900 });
+    // Charts follow their frame a moment later.
+    await page.waitForFunction(() => document.documentElement.scrollWidth <= innerWidth);
+    await picture(page, `${width}-${colorScheme}-${name}`);
+  }
+  const text = await page.locator("main").innerText();
+  ensure((await page.locator("main h1").count()) === 1 && !/\b(undefined|NaN)\b|\[object/.test(text), name, text);
+}
+
 /** Runs checks one after the other, and prints a line for each. */
 export async function run(checks) {
   for (const [check, work] of Object.entries(checks)) {

@@ -111,6 +111,25 @@ await run({
     const said = await page.locator(".talk li.model p").first().textContent();
     ensure(said === told.messages[0].find((m) => m.turn !== null && m.content).content, said, told.messages[0]);
   },
+  async "tabs in the background leave the browser's six connections to others, and go on when they are shown"() {
+    // A browser without a screen shows all its tabs.
+    const hide = (tab, value) =>
+      tab.evaluate((value) => {
+        Object.defineProperty(document, "hidden", { value, configurable: true });
+        document.dispatchEvent(new Event("visibilitychange"));
+      }, value);
+    const tabs = [];
+    for (let i = 0; i < 7; i++) {
+      tabs.push(await context.newPage());
+      await tabs[i].goto(`${http}/dashboard#/jobs`);
+      await tabs[i].locator("tbody tr").waitFor();
+      await hide(tabs[i], true);
+    }
+    const before = await tabs[0].locator("tbody").textContent();
+    await hide(tabs[0], false);
+    await tabs[0].waitForFunction((before) => document.querySelector("tbody").textContent !== before, before);
+    for (const tab of tabs) await tab.close();
+  },
   async "it works without a mouse"() {
     await show(page, "now");
     await page.keyboard.press("Tab");

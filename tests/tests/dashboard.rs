@@ -142,6 +142,18 @@ async fn each_page_says_what_the_node_says() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn a_node_that_has_nothing_yet_shows_each_page() -> anyhow::Result<()> {
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    let mut mesh = TestMesh::new("dashboard-empty")?;
+    mesh.add("server-1", Role::Server).await?;
+    let (job, rollout) = ("ab".repeat(16), "ab".repeat(32));
+    let facts = json!({ "link": link(&mesh, 0, &[]).await?, "job": job, "model": MODEL, "rollout": rollout });
+    browser.run("empty.mjs", &facts).await?;
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
 async fn links_have_rights_and_buttons_act() -> anyhow::Result<()> {
     let Some(browser) = Browser::find().await? else { return Ok(()) };
     let mut mesh = TestMesh::new("dashboard-rights")?;
@@ -176,7 +188,7 @@ async fn an_open_page_names_what_is_lost_and_forgets_it_after() -> anyhow::Resul
         mesh.add(name, Role::Server).await?;
     }
     mesh.add("client-1", Role::rust_agent(2)?).await?;
-    trained(&mesh, "lost", 2).await?;
+    let (job, rollout) = trained(&mesh, "lost", 2).await?;
     until("each server votes", LIMIT, async || {
         let views = mesh.model_views().await;
         let all = views.iter().all(|(_, view)| view["voters"].as_array().is_some_and(|voters| voters.len() == 3));
@@ -185,7 +197,10 @@ async fn an_open_page_names_what_is_lost_and_forgets_it_after() -> anyhow::Resul
     .await?;
     let leader = mesh.leader().await.context("somebody leads")?;
     let own = (leader + 1) % 3;
-    let facts = json!({ "link": link(&mesh, own, &[]).await?, "http": mesh[own].http() });
+    let facts = json!({
+        "link": link(&mesh, own, &["--read-only", "--with-texts"]).await?,
+        "job": job, "model": MODEL, "rollout": rollout["id"],
+    });
     let mut page = browser.script("lost.mjs", &facts).stdin(Stdio::piped()).spawn()?;
     let mut events = page.stdin.take().context("its input is a pipe")?;
     let mut said = BufReader::new(page.stdout.take().context("its output is a pipe")?).lines();

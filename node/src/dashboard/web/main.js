@@ -123,7 +123,7 @@ function lost(seen) {
 function go() {
   const [name, ...args] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
   if (name === "content") return;
-  open = name in PAGES ? { name, args } : { name: "now", args: [] };
+  open = Object.hasOwn(PAGES, name) ? { name, args } : { name: "now", args: [] };
   state = {};
   seen = null;
   page = null;

@@ -12,7 +12,7 @@ const AGAIN_MS = 1_000;
  */
 
 /**
- * Follows `paths` until `signal` ends it, and calls `changed` after each change.
+ * Follows `paths` until `signal` ends it, and calls `changed` after each change. A tab that nobody sees asks nothing.
  * @param {string[]} paths
  * @param {AbortSignal} signal
  * @param {(seen: Seen) => void} changed
@@ -21,10 +21,17 @@ export async function follow(paths, signal, changed) {
   /** @type {Seen} */
   const seen = { told: new Map(), heard: Date.now(), lost: null };
   while (!signal.aborted) {
+    // A browser has six connections to a node for all its tabs, and each stream holds one.
+    if (document.hidden) {
+      await new Promise((shown) => document.addEventListener("visibilitychange", shown, { once: true }));
+      continue;
+    }
+    const hidden = new AbortController();
+    document.addEventListener("visibilitychange", () => hidden.abort(), { signal: hidden.signal });
     // What was told stays on the page until the new stream has told it anew.
     const told = new Map();
     try {
-      await listen(paths, signal, (lines) => {
+      await listen(paths, AbortSignal.any([signal, hidden.signal]), (lines) => {
         const news = lines.filter((line) => line !== "");
         for (const line of news) take(told, JSON.parse(line));
         const wasLost = seen.lost !== null;
@@ -34,10 +41,12 @@ export async function follow(paths, signal, changed) {
         if (news.length > 0 || wasLost) changed(seen);
       });
     } catch (error) {
-      if (signal.aborted) return;
+      if (signal.aborted || hidden.signal.aborted) continue;
       if (error instanceof Refused && error.status === 401) throw error;
       seen.lost = error instanceof Refused ? error.message : "the node does not answer";
       changed(seen);
+    } finally {
+      hidden.abort();
     }
     await new Promise((done) => setTimeout(done, AGAIN_MS));
   }
