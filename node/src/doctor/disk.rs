@@ -6,13 +6,17 @@ use crate::units::show_bytes;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_storage::blobs::{delete_blobs, put_blob};
 use starling_storage::{Durability, RocksOptions, RocksStore, Store, StoreError};
+use std::fs::File;
+use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Bytes of a synced write: a small part of a step.
 const PROBE_LEN_BYTES: usize = 64 << 10;
 /// Writes of which the fastest counts.
-const TRIES: usize = 3;
+const TRIES: u8 = 3;
+/// No further write is tried after so long.
+const TRIES_WITHIN: Duration = Duration::from_secs(1);
 /// Votes and log entries are synced before they are answered, and a heartbeat leaves less than 190 ms for all of it.
 const SYNC_MAX: Duration = Duration::from_millis(100);
 /// Weights and the optimizer's two moments, all in f32.
@@ -83,6 +87,16 @@ fn needed_before(models: &[(starling_protocol::ModelName, std::path::PathBuf)]) 
 /// A store of its own in the folder, as the node's may be in use or broken.
 fn try_new(folder: &Path, settings: &crate::settings::RunSettings) -> Result<(Option<u64>, Duration), String> {
     let beside = tempfile::Builder::new().prefix(".doctor-").tempdir_in(folder).map_err(|e| e.to_string())?;
+    let sync = fastest(|bytes| {
+        let mut file = File::create(beside.path().join("probe"))?;
+        file.write_all(bytes)?;
+        file.sync_data()
+    })
+    .map_err(|e| e.to_string())?;
+    // Making a store takes dozens of synced writes: on a slow disk, more time than the doctor has.
+    if sync > SYNC_MAX {
+        return Ok((None, sync));
+    }
     let options = RocksOptions { quota_bytes: settings.store_quota_bytes, ..RocksOptions::default() };
     let store = RocksStore::open(beside.path().join("store"), &options).map_err(|e| in_words(&e))?;
     try_out(&store)
@@ -91,15 +105,21 @@ fn try_new(folder: &Path, settings: &crate::settings::RunSettings) -> Result<(Op
 /// Room of the store, and the time of a synced write.
 fn try_out(store: &dyn Store) -> Result<(Option<u64>, Duration), String> {
     let room = store.headroom_bytes().map_err(|e| in_words(&e))?;
-    let mut least = Duration::MAX;
-    for i in 0..TRIES {
-        let bytes = vec![u8::try_from(i).unwrap_or_default(); PROBE_LEN_BYTES];
-        let begun = Instant::now();
-        let hash = put_blob(store, &bytes, Durability::Synced).map_err(|e| in_words(&e))?;
+    let mut written = Vec::new();
+    let sync = fastest(|bytes| put_blob(store, bytes, Durability::Synced).map(|hash| written.push(hash)));
+    delete_blobs(store, written).map_err(|e| in_words(&e))?;
+    Ok((room, sync.map_err(|e| in_words(&e))?))
+}
+
+/// The time of the fastest of some writes, each of other bytes.
+fn fastest<E>(mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<Duration, E> {
+    let (first, mut least) = (Instant::now(), Duration::MAX);
+    for i in (0..TRIES).take_while(|i| *i == 0 || first.elapsed() < TRIES_WITHIN) {
+        let (bytes, begun) = (vec![i; PROBE_LEN_BYTES], Instant::now());
+        write(&bytes)?;
         least = least.min(begun.elapsed());
-        delete_blobs(store, [hash]).map_err(|e| in_words(&e))?;
     }
-    Ok((room, least))
+    Ok(least)
 }
 
 fn in_words(error: &StoreError) -> String {

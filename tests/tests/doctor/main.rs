@@ -2,6 +2,7 @@
 //! gets into a bug report.
 
 mod line;
+mod machine;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
@@ -326,6 +327,10 @@ async fn a_running_node_tells_what_its_peers_show_it() -> anyhow::Result<()> {
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (found, output) = doctor(mesh[0].data(), &[]).await?;
     ensure!(found.is_empty(), "a trial is missed like a node: {}", output.stdout);
+    let job = mesh.root().join("judged.toml");
+    fs::write(&job, Job::tiny("judged", 1).toml() + "\n[[judges]]\nname = 'tests'\nprogram = 'tests'\n")?;
+    let (found, output) = doctor(mesh[0].data(), &[&job.display().to_string()]).await?;
+    ensure!(found == named(&["job-clients", "job-judge"]), "{}", output.stdout);
     let ticket: Ticket = ticket.parse()?;
     let odd = Odd::join(&ticket, Duration::from_secs(600)).await?;
     finds(&mesh, 0, &["clock", "version-old"]).await?;
