@@ -111,7 +111,9 @@ export async function looks(page, name) {
     await page.emulateMedia({ colorScheme });
     await page.setViewportSize({ width, height: 900 });
     // Charts follow their frame a moment later.
-    await page.waitForFunction(() => document.documentElement.scrollWidth <= innerWidth);
+    await page
+      .waitForFunction(() => document.documentElement.scrollWidth <= innerWidth, null, { timeout: 3000 * PATIENCE })
+      .catch(async () => ensure(false, name, `wider than ${width} pixels`, await page.locator("main").innerText()));
     await picture(page, `${width}-${colorScheme}-${name}`);
   }
   const text = await page.locator("main").innerText();

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Pages that may watch at a time.
@@ -100,13 +100,22 @@ async fn news(page: &Page, session: Session, told: &mut [(String, Value)]) -> St
 async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
     let (mut work, mut busy) = (pin!(work), Duration::ZERO);
     let done = poll_fn(|context| {
-        let begun = Instant::now();
+        let begun = thread_time();
         let polled = work.as_mut().poll(context);
-        busy += begun.elapsed();
+        busy += thread_time().saturating_sub(begun);
         polled
     });
     let done = done.await;
     (done, busy)
+}
+
+/// Processor time of this thread. By the wall clock, a busy machine that holds it up for a third of a second would
+/// silence the page for half a minute.
+fn thread_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call writes to `time` and nothing else; if it fails, that stays zero.
+    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    Duration::new(time.tv_sec.try_into().unwrap_or_default(), time.tv_nsec.try_into().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -117,6 +126,8 @@ mod tests {
     async fn waiting_costs_nothing() {
         let (done, busy) = timed(async {
             tokio::time::sleep(Duration::from_millis(50)).await;
+            // As when the thread waits for a processor.
+            std::thread::sleep(Duration::from_millis(50));
             7
         })
         .await;

@@ -115,7 +115,7 @@ function options({ curves, height, min, max }, element) {
   curves.forEach((curve, i) => {
     const stroke = colour(`curve-${i % 5}`);
     if (curve.low) {
-      const edge = { stroke: "transparent", points: { show: false }, class: "edge" };
+      const edge = { stroke: "transparent", spanGaps: true, points: { show: false }, class: "edge" };
       series.push({ label: "from", ...edge }, { label: "to", ...edge });
       bands.push({ series: [series.length - 1, series.length - 2], fill: colour(`band-${i % 5}`) });
     }

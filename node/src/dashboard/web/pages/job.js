@@ -38,7 +38,8 @@ function view(view) {
   ].sort();
   const learned = sets.map((set) => learns(set, job, own));
   const loud = alarms(own);
-  const needsLook = loud.length > 0 || learned.some((l) => l.tone === "look") || (!job.end && !led);
+  const isTroubled = !job.end && (!led || view.told("now")?.verdict.tone === "look");
+  const needsLook = loud.length > 0 || learned.some((l) => l.tone === "look") || isTroubled;
   const tone = needsLook ? "look" : job.end ? "calm" : "good";
   const current = led?.jobs?.find((/** @type {any} */ j) => !j.end);
   const isCurrent = !job.end && current?.job === id;
