@@ -218,7 +218,7 @@ async fn an_open_page_names_what_is_lost_and_forgets_it_after() -> anyhow::Resul
     must("the leader is killed", &lost).await?;
     mesh.start(leader).await?;
     must("it is back", &format!("!{lost}")).await?;
-    must("all is well", "All is well").await?;
+    must("no wait is left", "!What needs a look").await?;
     mesh.kill(own)?;
     must("the page's own node is killed", "the node does not answer").await?;
     drop(events);

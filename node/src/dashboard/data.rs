@@ -15,7 +15,6 @@ use axum::{Extension, Json};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use starling_protocol::{JobId, ModelName};
-use std::time::Duration;
 use tower::ServiceExt;
 
 /// Longest answer: the nodes of a mesh of 10,000, or the steps of a long job.
@@ -25,7 +24,7 @@ const ANSWER_LEN_BYTES_MAX: usize = 64 << 20;
 const READ: [&str; 11] =
     ["agents", "drain", "jobs", "members", "models", "nodes", "pause", "rollouts", "status", "steps", "store"];
 
-/// Most jobs whose time left is told at once.
+/// Most jobs whose last steps are read at once.
 const TIMED_MAX: usize = 8;
 
 /// An answer of an admin route.
@@ -72,9 +71,10 @@ impl Page {
             status.body = hidden(status.body);
         }
         let jobs = self.ask(Method::GET, "jobs", Body::empty()).await.body;
-        let left = join_all(now::running(&jobs).into_iter().take(TIMED_MAX).map(|job| self.left(&status.body, job)));
-        let left = left.await;
-        Answer { status: status.status, body: now::page(status.body, &jobs, &left, wall_clock()) }
+        let running = now::running(&jobs).into_iter().take(TIMED_MAX);
+        let steps = join_all(running.map(|job| self.last_steps(&status.body, job)));
+        let steps = steps.await.concat();
+        Answer { status: status.status, body: now::page(status.body, &jobs, &steps, wall_clock()) }
     }
 
     /// Episodes of this node's store; without any, those that this node ran.
@@ -92,14 +92,14 @@ impl Page {
         }
     }
 
-    /// Time until the end of a job, by its last steps.
-    async fn left(&self, status: &Value, job: &Value) -> Option<Duration> {
+    /// The last steps of a job's model.
+    async fn last_steps(&self, status: &Value, job: &Value) -> Vec<Value> {
         let model = text(&job["model"]);
         let known = status["models"].as_array().into_iter().flatten().find(|known| known["model"] == model);
         let newest = known.and_then(|known| known["version"].as_u64()).unwrap_or_default();
         let path = format!("steps/{model}?from={}", newest.saturating_sub(now::PACE_STEPS as u64));
         let steps = self.ask(Method::GET, &path, Body::empty()).await.body;
-        now::left(job, steps["steps"].as_array()?, wall_clock())
+        steps["steps"].as_array().cloned().unwrap_or_default()
     }
 
     /// What a job's file said, by `JOB/MODEL`.

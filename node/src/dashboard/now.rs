@@ -34,6 +34,8 @@ const BEGINS_WITHIN: Duration = Duration::from_secs(15);
 const STANDS_STILL: Duration = Duration::from_secs(30);
 /// Steps whose pace says how long the others take.
 pub(crate) const PACE_STEPS: usize = 10;
+/// So many steps in a row that train nothing need a look; small batches have fewer by chance.
+const IDLE_STEPS: usize = 5;
 
 /// How a sentence sounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -101,12 +103,21 @@ pub(crate) fn running(jobs: &Value) -> Vec<&Value> {
     running
 }
 
-/// The sentence that a node's status and its jobs add up to.
-pub(crate) fn verdict(status: &Value, jobs: &Value, at: Timestamp) -> Verdict {
+/// Whether the job's last steps left the weights as they were.
+fn trains_nothing(job: &Value, steps: &[Value]) -> bool {
+    let last = steps.iter().rev().filter(|step| step["job"] == job["job"]).take(IDLE_STEPS);
+    last.filter(|step| step["metrics"]["trained_tokens"] == 0).count() == IDLE_STEPS
+}
+
+/// The sentence that a node's status, its jobs and their last steps add up to.
+pub(crate) fn verdict(status: &Value, jobs: &Value, steps: &[Value], at: Timestamp) -> Verdict {
     let look: Vec<&str> = waits(status, at).iter().filter_map(|wait| wait.title).collect();
     let running = running(jobs);
     let name =
         |job: &Value| job["name"].as_str().map_or_else(|| format!("a job of {}", text(&job["model"])), str::to_owned);
+    if let ([], Some(job)) = (&look[..], running.iter().find(|job| trains_nothing(job, steps))) {
+        return Verdict { tone: Tone::Look, text: format!("The last steps of {} trained nothing.", name(job)) };
+    }
     let (tone, text) = match (&look[..], &running[..]) {
         ([one], _) => (Tone::Look, (*one).to_owned()),
         ([first, others @ ..], _) => {
@@ -136,13 +147,12 @@ pub(crate) fn left(job: &Value, steps: &[Value], at: Timestamp) -> Option<Durati
     (!stands_still).then(|| Duration::from_millis(took.saturating_mul(missing) / between))
 }
 
-/// What the first page shows. `left` is the time until each running job's end.
-pub(super) fn page(status: Value, jobs: &Value, left: &[Option<Duration>], at: Timestamp) -> Value {
+/// What the first page shows. `steps` are the last ones of the running jobs.
+pub(super) fn page(status: Value, jobs: &Value, steps: &[Value], at: Timestamp) -> Value {
     let running: Vec<Value> = running(jobs)
         .into_iter()
-        .enumerate()
-        .map(|(i, job)| {
-            let left = left.get(i).copied().flatten().and_then(|left| u64::try_from(left.as_millis()).ok());
+        .map(|job| {
+            let left = left(job, steps, at).and_then(|left| u64::try_from(left.as_millis()).ok());
             json!({
                 "job": job["job"], "name": job["name"], "model": job["model"], "steps": job["steps"], "of": job["of"],
                 "left_ms": left,
@@ -150,7 +160,7 @@ pub(super) fn page(status: Value, jobs: &Value, left: &[Option<Duration>], at: T
         })
         .collect();
     let waits = waits(&status, at);
-    let mut page = json!({ "verdict": verdict(&status, jobs, at), "waits": waits, "running": running });
+    let mut page = json!({ "verdict": verdict(&status, jobs, steps, at), "waits": waits, "running": running });
     page["status"] = status;
     page
 }
@@ -176,7 +186,7 @@ mod tests {
         let said = |reasons: &[&str], jobs: &[Value]| {
             let wait = |reason: &&str| json!({ "reason": reason, "text": "in detail", "since": 0 });
             let status = json!({ "paused": null, "waits": reasons.iter().map(wait).collect::<Vec<_>>() });
-            let Verdict { tone, text } = verdict(&status, &json!({ "jobs": jobs }), Timestamp(60_000));
+            let Verdict { tone, text } = verdict(&status, &json!({ "jobs": jobs }), &[], Timestamp(60_000));
             (tone, text)
         };
         let (a, b, over) = (job("a", "m", None), job("b", "n", None), job("c", "m", Some("finished")));
@@ -188,6 +198,18 @@ mod tests {
         assert_eq!(said(&[], &[a, b]).1, "All is well: 2 jobs are under way.");
         assert_eq!(said(&["no_job"], &[over]), (Tone::Calm, "Nothing to do: all jobs are over.".into()));
         assert_eq!(said(&["no_model"], &[]).1, "Nothing to do: no job was submitted yet.");
+    }
+
+    #[test]
+    fn a_job_whose_steps_train_nothing_needs_a_look() {
+        let said = |job_of_steps: &str, trained: [u64; 6]| {
+            let steps = trained.map(|tokens| json!({ "job": job_of_steps, "metrics": { "trained_tokens": tokens } }));
+            verdict(&json!({}), &json!({ "jobs": [job("a", "m", None)] }), &steps, Timestamp(0))
+        };
+        let idle = Verdict { tone: Tone::Look, text: "The last steps of a trained nothing.".into() };
+        assert_eq!(said("a", [9, 0, 0, 0, 0, 0]), idle);
+        assert_eq!(said("a", [0, 9, 0, 0, 0, 0]).tone, Tone::Good);
+        assert_eq!(said("z", [0; 6]).tone, Tone::Good, "those were another job's");
     }
 
     #[test]

@@ -100,7 +100,7 @@ fn sign(tone: Tone) -> Span<'static> {
 
 fn now(seen: &Seen) -> Vec<Line<'static>> {
     let status = &seen.status;
-    let verdict = now::verdict(status, &seen.jobs, seen.at);
+    let verdict = now::verdict(status, &seen.jobs, &seen.steps, seen.at);
     let mut out = vec![Line::from(vec![sign(verdict.tone), plain(&verdict.text).bold()]), Line::default()];
     let waits = now::waits(status, seen.at);
     for wait in &waits {

@@ -38,7 +38,9 @@ function view(view) {
   ].sort();
   const learned = sets.map((set) => learns(set, job, own));
   const loud = alarms(own);
-  const isTroubled = !job.end && (!led || view.told("now")?.verdict.tone === "look");
+  /** @type {import("../facts.js").Wait[]} */
+  const waits = view.told("now")?.waits ?? [];
+  const isTroubled = !job.end && (!led || waits.some((wait) => wait.title));
   const needsLook = loud.length > 0 || learned.some((l) => l.tone === "look") || isTroubled;
   const tone = needsLook ? "look" : job.end ? "calm" : "good";
   const current = led?.jobs?.find((/** @type {any} */ j) => !j.end);
