@@ -7,12 +7,12 @@ use anyhow::{Context, anyhow};
 use serde::Deserialize;
 use serde_json::Value;
 use starling_engine::device::{self, Probe};
-use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, WeightFormat};
+use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, WeightFormat};
 use starling_protocol::record::{DeviceRecord, Role};
 use std::path::Path;
 
 /// File in which NVIDIA's driver describes itself on Linux.
-const NVIDIA_DRIVER: &str = "/proc/driver/nvidia/version";
+pub(crate) const NVIDIA_DRIVER: &str = "/proc/driver/nvidia/version";
 
 /// A node's device, as it was found.
 #[derive(Debug)]
@@ -72,6 +72,18 @@ pub(crate) fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
         false => probe.memory_free_bytes,
     };
     Ok(Opened { device: opened, probe, trainer_free_bytes })
+}
+
+/// The options of a node's engines on this device.
+pub(crate) fn inference(settings: &RunSettings, probe: &Probe) -> InferenceOptions {
+    InferenceOptions {
+        max_batch: 128,
+        max_batch_tokens: 8192,
+        threads: settings.threads,
+        nice: COMPUTE_NICE,
+        weight_format: settings.weight_format,
+        cache_bytes: settings.cache_bytes.unwrap_or(probe.memory_free_bytes / 4),
+    }
 }
 
 fn measured(device: ComputeDevice, threads: usize) -> anyhow::Result<(ComputeDevice, Probe)> {

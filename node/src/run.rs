@@ -40,7 +40,6 @@ use starling_core::membership::MembershipConfig;
 use starling_core::standing::Invitation;
 use starling_core::transport::Transport;
 use starling_core::{CoreConfig, Dispatch, NodeCore, watch};
-use starling_engine::InferenceOptions;
 use starling_gateway::{Gateway, GatewayConfig, agentjet};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::record::{NodeRecord, Pause, Role};
@@ -311,6 +310,7 @@ fn core_config(
     Opened { device, probe, trainer_free_bytes }: Opened,
 ) -> CoreConfig {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let inference = device::inference(settings, &probe);
     CoreConfig {
         roles: settings.roles.clone(),
         record: NodeRecord {
@@ -331,14 +331,7 @@ fn core_config(
         },
         compute: Arc::new(LocalCompute {
             device,
-            inference: InferenceOptions {
-                max_batch: 128,
-                max_batch_tokens: 8192,
-                threads: settings.threads,
-                nice: COMPUTE_NICE,
-                weight_format: settings.weight_format,
-                cache_bytes: settings.cache_bytes.unwrap_or(probe.memory_free_bytes / 4),
-            },
+            inference,
             trainer: TrainerOptions { threads: settings.threads, nice: COMPUTE_NICE, micro_batch_tokens: 8192 },
             memory_free_bytes: Some(trainer_free_bytes),
         }),

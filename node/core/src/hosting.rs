@@ -428,7 +428,7 @@ impl Hosting {
         hosted
             .engine
             .generate(GenerateRequest { prompt, sampling, constraint }, Box::new(Sink { tokens }))
-            .map_err(|e| refuse(matches!(e, EngineError::Busy { .. } | EngineError::Stopped), e.to_string()))?;
+            .map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
         drop(hosted);
         let mut turn = TurnSoFar::new(req.model, req.episode, req.prompt, draw);
         let mut paused = pin!(until_paused(self.paused.receiver()));

@@ -128,7 +128,7 @@ pub enum DeviceError {
 #[non_exhaustive]
 pub enum GpuError {
     /// The GPU has no room. Nothing was allocated.
-    #[error("the GPU's memory is full: {asked_bytes} more bytes were asked for")]
+    #[error("the GPU's memory is full: {} MiB more were asked for", .asked_bytes.div_ceil(1 << 20))]
     OutOfMemory { asked_bytes: u64 },
     /// The driver has no buffers of this length.
     #[error("the GPU's driver has buffers of up to {limit_bytes} bytes, and {asked_bytes} were asked for")]
@@ -191,6 +191,11 @@ pub enum EngineError {
         got: usize,
         limit: usize,
     },
+    /// The sequence is within the model's context, and longer than this GPU's memory holds. Retry elsewhere.
+    #[error(
+        "this server's GPU has room for sequences of {limit} tokens; longer ones need a larger GPU or --device cpu"
+    )]
+    NoRoom { limit: usize },
     /// A sampling or engine option is out of range. The caller's fault.
     #[error("field `{field}`: expected {expected}, got {got}")]
     InvalidOption { field: &'static str, expected: &'static str, got: String },
@@ -221,6 +226,14 @@ pub enum EngineError {
     /// A tensor operation failed on the device.
     #[error("tensor operation failed")]
     Tensor(#[from] candle_core::Error),
+}
+
+impl EngineError {
+    /// Whether another engine may take a request that this one refused.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Busy { .. } | Self::Stopped | Self::NoRoom { .. })
+    }
 }
 
 /// A training call failed. Weights and optimizer state are as before the call.

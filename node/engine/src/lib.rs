@@ -35,7 +35,8 @@ pub use candle_core::Device;
 pub use checkpoint::{Checkpoint, SaveDtype};
 pub use config::{Architecture, Llama3Scaling, LlamaConfig};
 pub use device::{ComputeDevice, DeviceChoice};
-pub use error::{CheckpointError, DeviceError, EngineError, TrainError};
+pub use error::{CheckpointError, DeviceError, EngineError, GpuError, TrainError};
+pub use gpu::plan::GpuPlan;
 pub use grammar::{Constraint, Grammars};
 pub use infer::{
     FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, InferenceStats, SampledToken, ScoreRequest,

@@ -2,14 +2,12 @@
 
 use super::finding::{Fault, Finding, Outcome};
 use super::place::Place;
-use crate::device::{self, Opened};
+use crate::device::{self, NVIDIA_DRIVER, Opened};
 use crate::units::show_bytes;
 use starling_engine::DeviceChoice;
 use starling_engine::device::UnusedGpu;
 use starling_protocol::record::{DeviceRecord, Role};
 
-/// File in which NVIDIA's driver describes itself on Linux.
-const NVIDIA_DRIVER: &str = "/proc/driver/nvidia/version";
 /// Oldest driver for programs built with CUDA 12: docs.nvidia.com/deploy/cuda-compatibility.
 const DRIVER_MIN: u32 = 525;
 
@@ -29,7 +27,7 @@ struct Facts {
 
 /// Blocks, and computes for some tenths of a second before a start.
 pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    let mut refused = None;
+    let (mut refused, mut plans) = (None, Vec::new());
     let opened = match &place.node {
         Some(node) => {
             refused = node.core.hosting().unused_gpu();
@@ -41,20 +39,32 @@ pub(super) fn look(place: &Place) -> Vec<Outcome> {
         None => match device::open(&place.settings) {
             Ok(Opened { device, probe, .. }) => {
                 refused = device.unused_gpu();
+                let options = device::inference(&place.settings, &probe);
+                for (model, path) in &place.settings.bring {
+                    match super::memory::shape(path).and_then(|shape| options.gpu_plan(&shape, &device)) {
+                        Some(Ok(plan)) => plans.push(Outcome::Fine(format!("{model}: {plan}"))),
+                        Some(Err(why)) => {
+                            refused = Some(UnusedGpu { why: format!("{model}: {why}"), lacks_room: true })
+                        }
+                        None => {}
+                    }
+                }
                 Ok((probe.record, Some(probe.memory_free_bytes)))
             }
             Err(e) => Err(format!("{e:#}")),
         },
     };
     let told = std::fs::read_to_string(NVIDIA_DRIVER).ok();
-    judge(&Facts {
+    let mut outcomes = judge(&Facts {
         left: place.node.as_ref().and_then(|node| node.pauses.gpu_left()),
         asked: place.settings.device,
         has_cuda: cfg!(feature = "cuda"),
         refused,
         driver: told.map(|told| version(&told).unwrap_or("of an unknown version").to_owned()),
         opened,
-    })
+    });
+    outcomes.append(&mut plans);
+    outcomes
 }
 
 /// The version in `NVRM version: NVIDIA UNIX x86_64 Kernel Module  535.104.05  Sat Aug 19 …`.

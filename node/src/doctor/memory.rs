@@ -71,9 +71,14 @@ fn config(model: &Path) -> Option<Vec<u8>> {
     std::fs::read(model.join("config.json")).ok()
 }
 
+/// The shape of the model in a folder.
+pub(super) fn shape(model: &Path) -> Option<LlamaConfig> {
+    LlamaConfig::from_json(&config(model)?).ok()
+}
+
 /// Bytes of a model's weights as they are trained, in f32.
 pub(super) fn weights_len_bytes(model: &Path) -> Option<u64> {
-    LlamaConfig::from_json(&config(model)?).ok().map(|config| 4 * config.parameter_count())
+    shape(model).map(|config| 4 * config.parameter_count())
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {

@@ -64,7 +64,7 @@ impl Hosting {
         hosted
             .engine
             .score(ScoreRequest { tokens, top }, Box::new(Sink(done)))
-            .map_err(|e| refused(matches!(e, EngineError::Busy { .. } | EngineError::Stopped), e))?;
+            .map_err(|e| refused(e.is_retryable(), e))?;
         let scores = scores.await.map_err(|_dropped| refused(true, "the engine stopped"))?;
         let scores = scores.map_err(|e| {
             self.replace_failed();

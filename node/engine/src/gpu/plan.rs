@@ -8,6 +8,7 @@ use super::vulkan::Vulkan;
 use crate::config::LlamaConfig;
 use crate::error::GpuError;
 use crate::infer::kv::{KvLayout, Room};
+use crate::kernels::attention::BLOCK;
 
 /// Part of the free memory that stays free, for the desktop that the GPU shows among others, and its least bytes.
 const SPARE_SHARE: u64 = 10;
@@ -16,6 +17,10 @@ const SPARE_BYTES_MIN: u64 = 512 << 20;
 const TOKENS_MIN: usize = 64;
 /// Remembered prompts get at most this part of what is left for keys and values.
 const PREFIXES_SHARE: usize = 4;
+/// A GPU without room for sequences of so many tokens is of no use to agents.
+const SEQUENCE_TOKENS_MIN: usize = 4096;
+/// The longest training pass for which room is kept.
+const PASS_TOKENS_MAX: usize = 8192;
 
 /// Numbers of the model, each a word if they are in f32.
 pub(crate) fn weights(cfg: &LlamaConfig) -> usize {
@@ -25,6 +30,19 @@ pub(crate) fn weights(cfg: &LlamaConfig) -> usize {
 /// Words of gradients and moments of all weights.
 pub(crate) fn optimizer(cfg: &LlamaConfig) -> usize {
     weights(cfg).saturating_mul(3)
+}
+
+/// Words that a trainer takes beside a pass of `tokens` tokens.
+pub(crate) fn trainer(cfg: &LlamaConfig, trained: Trained, tokens: usize) -> usize {
+    let weights = weights(cfg);
+    match trained {
+        Trained::Adapters => weights,
+        Trained::Weights => {
+            // While a sampler has the old weights, an update needs room for new ones, in place of a pass's activations.
+            let copy = weights.saturating_sub(trains(cfg, tokens, tokens));
+            weights.saturating_add(optimizer(cfg)).saturating_add(copy)
+        }
+    }
 }
 
 /// Words of a layer's activations for `rows` tokens.
@@ -68,15 +86,17 @@ pub(crate) fn check(gpu: &Vulkan, cfg: &LlamaConfig, more: usize, tokens: usize)
     if asked_bytes > usable { Err(GpuError::OutOfMemory { asked_bytes }) } else { Ok(()) }
 }
 
-/// Most tokens of a training pass that fit now beside `more` words: `wanted`, or a half of them, a quarter and so on.
+/// Most tokens of a training pass now beside `more` words. What never fits is left to [`check`] before each pass.
 pub(crate) fn tokens(gpu: &Vulkan, cfg: &LlamaConfig, more: usize, wanted: usize) -> usize {
-    fitting(cfg, usable_bytes(gpu), more, wanted)
+    fitting(cfg, usable_bytes(gpu), more, wanted).unwrap_or(wanted)
 }
 
-pub(super) fn fitting(cfg: &LlamaConfig, usable_bytes: u64, more: usize, wanted: usize) -> usize {
-    let halves = std::iter::successors(Some(wanted), |tokens| Some(tokens / 2)).take_while(|t| *t >= TOKENS_MIN);
-    let mut fitting = halves.filter(|tokens| asked_bytes(cfg, more, *tokens) <= usable_bytes);
-    fitting.next().unwrap_or(wanted)
+/// `wanted` tokens, or a half of them, a quarter and so on. The pass takes at most half of the memory beside `more`
+/// words, as keys and values take theirs only when sequences grow.
+pub(super) fn fitting(cfg: &LlamaConfig, usable_bytes: u64, more: usize, wanted: usize) -> Option<usize> {
+    let half = usable_bytes.saturating_sub(4 * more as u64) / 2;
+    let mut halves = std::iter::successors(Some(wanted), |tokens| Some(tokens / 2)).take_while(|t| *t >= TOKENS_MIN);
+    halves.find(|tokens| asked_bytes(cfg, 0, *tokens) <= half)
 }
 
 fn asked_bytes(cfg: &LlamaConfig, more: usize, tokens: usize) -> u64 {
@@ -94,21 +114,75 @@ fn spare(free: u64) -> u64 {
     (free / SPARE_SHARE).max(SPARE_BYTES_MIN)
 }
 
-/// What fits of the `wanted` keys and values beside the weights, which are there, and a pass.
-///
-/// # Errors
-/// `OutOfMemory` if the longest sequence does not fit.
-pub(crate) fn room(gpu: &Vulkan, cfg: &LlamaConfig, wanted: Room, longest: usize) -> Result<Room, GpuError> {
-    let layout = KvLayout::new(cfg);
-    let free = usable_bytes(gpu).saturating_sub(4 * generates(cfg, ROWS_MAX, ROWS_MAX) as u64);
-    let layer = usize::try_from(layout.block_bytes() / 4).unwrap_or(usize::MAX) / layout.layers.max(1);
-    let all = usize::try_from(free / layout.block_bytes()).unwrap_or(usize::MAX).min(gpu.longest() / layer.max(1));
-    let prefixes = wanted.prefixes.min(all / PREFIXES_SHARE);
-    let running = wanted.running.min(all - prefixes);
-    if running < longest {
-        let full = GpuError::OutOfMemory { asked_bytes: longest as u64 * layout.block_bytes() };
-        gpu.give_up(&full);
-        return Err(full);
+/// What a job trains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trained {
+    Weights,
+    Adapters,
+}
+
+/// What fits on a GPU beside a model's weights. It shows as words for people.
+#[derive(Clone, Copy, Debug)]
+pub struct GpuPlan {
+    /// The most that can be trained, for which room is kept.
+    pub(crate) trained: Option<Trained>,
+    pub(crate) room: Room,
+    /// Tokens of the longest sequence, which may be fewer than the model's context.
+    pub(crate) sequence_tokens: usize,
+}
+
+impl GpuPlan {
+    /// The plan for the memory that is free now, with up to the `wanted` keys and values. `coming_bytes` are weights
+    /// that are not there yet.
+    ///
+    /// # Errors
+    /// `OutOfMemory` if not even short sequences fit.
+    pub(crate) fn new(gpu: &Vulkan, cfg: &LlamaConfig, wanted: Room, coming_bytes: u64) -> Result<Self, GpuError> {
+        Self::within(cfg, usable_bytes(gpu), gpu.longest(), wanted, coming_bytes)
     }
-    Ok(Room { running, prefixes })
+
+    /// The plan for so many bytes, in buffers of at most `buffer_words`.
+    pub(super) fn within(
+        cfg: &LlamaConfig,
+        usable_bytes: u64,
+        buffer_words: usize,
+        wanted: Room,
+        coming_bytes: u64,
+    ) -> Result<Self, GpuError> {
+        let layout = KvLayout::new(cfg);
+        let context = cfg.max_position_embeddings;
+        let serves = coming_bytes + 4 * generates(cfg, ROWS_MAX, ROWS_MAX) as u64;
+        // A sequence needs its room twice: the prompt before it is remembered, however long that was.
+        let least = 2 * context.min(SEQUENCE_TOKENS_MIN).div_ceil(BLOCK) as u64 * layout.block_bytes();
+        if serves + least > usable_bytes {
+            return Err(GpuError::OutOfMemory { asked_bytes: serves + least });
+        }
+        let free = usable_bytes - serves;
+        let (trained, left) = [Trained::Weights, Trained::Adapters]
+            .into_iter()
+            .find_map(|trained| {
+                let tokens = fitting(cfg, free, trainer(cfg, trained, PASS_TOKENS_MAX), PASS_TOKENS_MAX)?;
+                let left = free.checked_sub(asked_bytes(cfg, trainer(cfg, trained, tokens), tokens))?;
+                (left >= least).then_some((Some(trained), left))
+            })
+            .unwrap_or((None, free));
+        let layer = usize::try_from(layout.block_bytes() / 4).unwrap_or(usize::MAX) / layout.layers.max(1);
+        let all = usize::try_from(left / layout.block_bytes()).unwrap_or(usize::MAX).min(buffer_words / layer.max(1));
+        let longest = context.div_ceil(BLOCK).min(all / 2);
+        let prefixes = wanted.prefixes.min(all / PREFIXES_SHARE);
+        let running = wanted.running.min(all - prefixes.max(longest));
+        Ok(Self { trained, room: Room { running, prefixes }, sequence_tokens: context.min(longest * BLOCK) })
+    }
+}
+
+impl std::fmt::Display for GpuPlan {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let trains = match self.trained {
+            Some(Trained::Weights) => "and for training all weights",
+            Some(Trained::Adapters) => "and for training adapters, but not all weights",
+            None => "but not for training",
+        };
+        let (longest, all) = (self.sequence_tokens, self.room.running * BLOCK);
+        write!(f, "the GPU has room for sequences of {longest} tokens, {all} tokens at once, {trains}")
+    }
 }

@@ -11,7 +11,7 @@ use super::generate::GpuRunner;
 use super::model::GpuModel;
 use super::ops::{Memory, Op};
 use super::optimizer::Optimizer;
-use super::plan;
+use super::plan::{self, GpuPlan, Trained};
 use super::train::GpuPass;
 use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
@@ -140,10 +140,33 @@ fn generation_takes_what_is_planned_for_weights_a_pass_and_pages() {
 #[test]
 fn passes_are_halved_until_they_fit() {
     let cfg = config();
-    let bytes = |tokens| 4 * (1000 + plan::trains(&cfg, tokens, tokens)) as u64;
+    let bytes = |tokens| 4 * (1000 + 2 * plan::trains(&cfg, tokens, tokens)) as u64;
     for (usable, fits) in [(bytes(4096), 4096), (bytes(4096) - 1, 2048), (bytes(600), 512), (bytes(64), 64)] {
-        assert_eq!(plan::fitting(&cfg, usable, 1000, 4096), fits);
+        assert_eq!(plan::fitting(&cfg, usable, 1000, 4096), Some(fits));
     }
-    // What never fits is left to the check before each pass.
-    assert_eq!(plan::fitting(&cfg, 0, 1000, 4096), 4096);
+    assert_eq!(plan::fitting(&cfg, 0, 1000, 4096), None);
+}
+
+/// Keys and values of Qwen3-0.6B's whole context take 8.75 GiB.
+#[test]
+fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
+    let cfg = LlamaConfig::from_json(
+        br#"{"model_type": "qwen3", "head_dim": 128, "hidden_size": 1024, "intermediate_size": 3072,
+        "max_position_embeddings": 40960, "num_attention_heads": 16, "num_hidden_layers": 28, "num_key_value_heads": 8,
+        "tie_word_embeddings": true, "vocab_size": 151936}"#,
+    )
+    .unwrap();
+    let (layout, weights) = (KvLayout::new(&cfg), 4 * cfg.parameter_count());
+    let within = |gib: u64| GpuPlan::within(&cfg, gib << 30, 1 << 29, Room::new(layout, 1 << 20), weights);
+    assert!(matches!(within(3), Err(GpuError::OutOfMemory { .. })));
+    let cards = [(6, None), (10, Some(Trained::Adapters)), (21, Some(Trained::Weights)), (70, Some(Trained::Weights))];
+    for (gib, trained) in cards {
+        let plan = within(gib).unwrap();
+        assert_eq!(plan.trained, trained, "{gib} GiB: {plan}");
+        assert!(plan.sequence_tokens >= 4096 && (plan.sequence_tokens == 40_960) == (gib == 70), "{gib} GiB: {plan}");
+        let longest = plan.sequence_tokens.div_ceil(BLOCK);
+        let pages = (plan.room.running + plan.room.prefixes.max(longest)) as u64 * layout.block_bytes();
+        let trainer = trained.map_or(0, |trained| 4 * plan::trainer(&cfg, trained, 64) as u64);
+        assert!(plan.room.running >= longest && weights + trainer + pages <= gib << 30, "{gib} GiB: {plan}");
+    }
 }

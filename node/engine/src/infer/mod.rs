@@ -17,8 +17,9 @@ use std::sync::Arc;
 
 use crate::config::LlamaConfig;
 use crate::device::{ComputeDevice, numeric_class};
-use crate::error::EngineError;
-use crate::gpu::plan;
+use crate::error::{EngineError, GpuError};
+use crate::gpu::Gpu as _;
+use crate::gpu::plan::GpuPlan;
 use crate::grammar::Constraint;
 use crate::kernels::attention::BLOCK;
 use crate::sampling::SamplingParams;
@@ -109,6 +110,26 @@ impl Default for InferenceOptions {
     }
 }
 
+impl InferenceOptions {
+    /// What an engine of this model would have room for on the device's GPU now; `None` without one.
+    #[must_use]
+    pub fn gpu_plan(&self, cfg: &LlamaConfig, device: &ComputeDevice) -> Option<Result<GpuPlan, GpuError>> {
+        let bits = match self.weight_format {
+            WeightFormat::F32 => 32,
+            WeightFormat::Bf16 => 16,
+            WeightFormat::Q8_0 => 9,
+        };
+        Some(GpuPlan::new(&device.gpu()?.vulkan, cfg, self.room(cfg), cfg.parameter_count() / 8 * bits))
+    }
+
+    /// Blocks of keys and values in `cache_bytes`, and at least those of the longest sequence.
+    fn room(&self, cfg: &LlamaConfig) -> Room {
+        let layout = KvLayout::new(cfg);
+        let blocks = usize::try_from(self.cache_bytes / layout.block_bytes()).unwrap_or(usize::MAX);
+        Room::new(layout, blocks.max(cfg.max_position_embeddings.div_ceil(BLOCK)))
+    }
+}
+
 /// A prompt with the settings of its answer.
 #[derive(Clone, Debug, Default)]
 pub struct GenerateRequest {
@@ -190,6 +211,27 @@ struct Handle {
     /// Whether it began on a GPU.
     on_gpu: bool,
     class: String,
+    /// Tokens of the longest sequence: the model's context, or what a GPU has room for.
+    sequence_tokens: usize,
+}
+
+/// The sink of an answer that may outgrow a GPU's memory. That is no end by length: another server can go on.
+struct Cramped {
+    sink: Box<dyn TokenSink>,
+    limit: usize,
+}
+
+impl TokenSink for Cramped {
+    fn token(&mut self, token: SampledToken) -> bool {
+        self.sink.token(token)
+    }
+
+    fn finish(self: Box<Self>, result: Result<FinishReason, EngineError>) {
+        self.sink.finish(match result {
+            Ok(FinishReason::Length) => Err(EngineError::NoRoom { limit: self.limit }),
+            other => other,
+        });
+    }
 }
 
 impl Drop for Handle {
@@ -219,19 +261,18 @@ impl InferenceEngine {
         let device = device.into();
         check_options(&opts)?;
         cfg.validate()?;
-        let layout = KvLayout::new(&cfg);
-        let longest = cfg.max_position_embeddings.div_ceil(BLOCK);
-        let blocks = usize::try_from(opts.cache_bytes / layout.block_bytes()).unwrap_or(usize::MAX).max(longest);
-        let mut room = Room::new(layout, blocks);
+        let (mut room, mut sequence_tokens) = (opts.room(&cfg), cfg.max_position_embeddings);
         if !device.tensors().is_cpu() {
             // candle's devices give each slot room for the longest sequence.
-            opts.max_batch = opts.max_batch.min(blocks / longest);
+            opts.max_batch = opts.max_batch.min(room.running / sequence_tokens.div_ceil(BLOCK));
         }
         let prepared = Prepared::new(&cfg, &weights, &device, opts.weight_format)?;
         let on_gpu = matches!(prepared, Prepared::Gpu(..));
         let class = numeric_class(&device, opts.weight_format);
         if let Prepared::Gpu(gpu, _) = &prepared {
-            room = plan::room(&gpu.vulkan, &cfg, room, longest)?;
+            let plan = GpuPlan::new(&gpu.vulkan, &cfg, room, 0).inspect_err(|why| gpu.vulkan.give_up(why))?;
+            tracing::info!(parameters = cfg.parameter_count(), "{plan}");
+            (room, sequence_tokens) = (plan.room, plan.sequence_tokens);
         }
         let runner = Runner::new(&cfg, prepared, opts.max_batch, room)?;
         let shared = Arc::new(Shared::new(policy_version));
@@ -243,7 +284,8 @@ impl InferenceEngine {
             .name("starling-infer".into())
             .spawn(move || scheduler.run())
             .map_err(|e| EngineError::Threads { what: e.to_string() })?;
-        Ok(Self { handle: Arc::new(Handle { shared, cfg, device, format, waiting_max, on_gpu, class }) })
+        let handle = Handle { shared, cfg, device, format, waiting_max, on_gpu, class, sequence_tokens };
+        Ok(Self { handle: Arc::new(handle) })
     }
 
     /// Queues a request and returns at once; tokens arrive at `sink` as they are drawn.
@@ -252,7 +294,7 @@ impl InferenceEngine {
     ///
     /// # Errors
     /// `EmptyPrompt`, `TokenOutOfRange`, `TooLong`, `InvalidOption` for the request, `Busy` if the queue is full,
-    /// `Stopped`. The sink is dropped without a call then.
+    /// `NoRoom`, `Stopped`. The sink is dropped without a call then.
     pub fn generate(&self, req: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
         let cfg = &self.handle.cfg;
         req.sampling.validate()?;
@@ -260,6 +302,12 @@ impl InferenceEngine {
         let room = cfg.max_position_embeddings - req.prompt.len();
         let max_tokens = (req.sampling.max_tokens as usize).min(room);
         let GenerateRequest { prompt, sampling, constraint } = req;
+        let limit = self.handle.sequence_tokens;
+        let (max_tokens, sink): (_, Box<dyn TokenSink>) = match limit.saturating_sub(prompt.len()) {
+            0 => return Err(EngineError::NoRoom { limit }),
+            fit if fit < max_tokens => (fit, Box::new(Cramped { sink, limit })),
+            _ => (max_tokens, sink),
+        };
         self.handle.shared.push(Job { prompt, sampling, constraint, max_tokens, sink }, self.handle.waiting_max)
     }
 
@@ -267,11 +315,14 @@ impl InferenceEngine {
     /// pieces.
     ///
     /// # Errors
-    /// `EmptyPrompt`, `TokenOutOfRange`, `TooLong` for the tokens, `Busy` if the queue is full, `Stopped`. The sink is
-    /// dropped without a call then.
+    /// `EmptyPrompt`, `TokenOutOfRange`, `TooLong` for the tokens, `Busy` if the queue is full, `NoRoom`, `Stopped`.
+    /// The sink is dropped without a call then.
     pub fn score(&self, req: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
         let cfg = &self.handle.cfg;
         check_tokens(cfg, "tokens", &req.tokens, cfg.max_position_embeddings)?;
+        if req.tokens.len() > self.handle.sequence_tokens {
+            return Err(EngineError::NoRoom { limit: self.handle.sequence_tokens });
+        }
         let per_token = usize::from(req.top).clamp(1, cfg.vocab_size);
         self.handle.shared.push_score(ScoreJob { tokens: req.tokens, per_token, sink }, self.handle.waiting_max)
     }
@@ -279,7 +330,8 @@ impl InferenceEngine {
     /// Replaces the weights between two decoding steps; running sequences continue with the keys and values they have.
     ///
     /// The copy into the kernels' layout happens on the calling thread (about 1 ms per million parameters), the
-    /// exchange before the engine's next step, and with it the copy to a GPU; requests queued after this call run under the new weights only.
+    /// exchange before the engine's next step, and with it the copy to a GPU; requests queued after this call run under
+    /// the new weights only.
     ///
     /// # Errors
     /// `Weights` if they do not fit the configuration (nothing changes), `Tensor`, `Stopped`; `Gpu` if the GPU fails.

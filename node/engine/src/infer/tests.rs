@@ -384,6 +384,17 @@ fn dropping_the_last_handle_stops_what_runs() {
     assert!(matches!(result, Some(Err(EngineError::Stopped) | Ok(FinishReason::Length))));
 }
 
+#[test]
+fn a_sequence_that_outgrows_a_gpu_is_left_to_other_servers() {
+    let mut e = engine(InferenceOptions::default());
+    let whole = wait(&start(&e, &prompt(20, 0), seeded(1, 30))).0;
+    Arc::get_mut(&mut e.handle).unwrap().sequence_tokens = 32;
+    assert_eq!(wait(&start(&e, &prompt(20, 0), seeded(1, 12))).0, whole[..12], "it just fits");
+    let (tokens, end) = start(&e, &prompt(20, 0), seeded(1, 30)).recv_timeout(Duration::from_secs(30)).unwrap();
+    assert_eq!(tokens, whole[..12]);
+    assert!(matches!(&end, Some(Err(e @ EngineError::NoRoom { limit: 32 })) if e.is_retryable()), "{end:?}");
+}
+
 /// Its own device, as others use the tests' one.
 #[test]
 fn a_lost_gpu_ends_its_answers_and_a_new_engine_computes_on_the_processor() {

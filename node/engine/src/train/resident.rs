@@ -20,6 +20,7 @@ use crate::error::{GpuError, TrainError};
 use crate::gpu::matrix::Matrix;
 use crate::gpu::model::GpuModel;
 use crate::gpu::optimizer::Optimizer;
+use crate::gpu::plan::Trained;
 use crate::gpu::vulkan::VulkanMemory;
 use crate::gpu::{known, plan};
 
@@ -150,13 +151,7 @@ impl Trainer {
 
     /// Words that the trainer takes on a GPU beside a pass of `tokens` tokens.
     fn gpu_words(&self, tokens: usize) -> usize {
-        let weights = plan::weights(&self.cfg);
-        if self.adapters.is_some() {
-            return weights;
-        }
-        // While a sampler has the old weights, an update needs room for new ones, in place of a pass's activations.
-        let copy = weights.saturating_sub(plan::trains(&self.cfg, tokens, tokens));
-        weights.saturating_add(plan::optimizer(&self.cfg)).saturating_add(copy)
+        plan::trainer(&self.cfg, if self.adapters.is_some() { Trained::Adapters } else { Trained::Weights }, tokens)
     }
 
     fn copy_to(&self, gpu: &Arc<OpenGpu>) -> Result<Resident, GpuError> {
