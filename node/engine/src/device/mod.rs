@@ -335,7 +335,7 @@ mod tests {
         assert!(again.is_cpu(), "the large one's next attempt");
         drop(large);
         let UnusedGpu { why, lacks_room } = device.unused_gpu().unwrap();
-        assert!(why.contains("a model computes on the processor, as the GPU's memory is full: 7 more"), "{why}");
+        assert!(why.contains("a model computes on the processor, as the GPU's memory is full: 1 MiB"), "{why}");
         assert!(lacks_room);
         let class = |device| numeric_class(device, WeightFormat::F32);
         assert!(class(&device).starts_with("vulkan-f32-") && class(&again).starts_with("cpu-f32-"));
