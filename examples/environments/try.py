@@ -45,20 +45,24 @@ FAILED = ("launch", "exit", "report", "agent", "environment", "worker_gone", "wr
 # What a node says of the mesh that has no other one.
 ALONE = "this is the mesh's only node"
 
+# One clock for all waits: else the silences of two in a row add up.
+last_said = time.monotonic()
+
 
 def say(text: str) -> None:
+    global last_said
+    last_said = time.monotonic()
     print(text, flush=True)
 
 
 def wait(process: subprocess.Popen, doing: Callable[[], str]) -> int:
     """The exit code of a process; says what it does whenever nothing was said for a while."""
-    begun = told = time.monotonic()
+    begun = time.monotonic()
     try:
         while process.poll() is None:
             time.sleep(LOOK_EVERY_S)
             now = time.monotonic()
-            if now - told >= SILENCE_MAX_S:
-                told = now
+            if now - last_said >= SILENCE_MAX_S:
                 say(f"{doing()} ({now - begun:.0f} s)")
     finally:
         if process.poll() is None:
