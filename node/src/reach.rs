@@ -60,7 +60,7 @@ fn line_json(line: &LineReport) -> Value {
         (None, true) => "a direct connection is being tried".into(),
         (Some(Ok(())), true) => "the direct connection is gone".into(),
         (Some(Err(error)), true) => format!("the routers let no direct connection through: {error}"),
-        (Some(Ok(())), false) => "a way through both routers was found".into(),
+        (Some(Ok(())), false) if line.crosses_nat => "a way through both routers was found".into(),
         (_, false) if line.is_dialled => "this node reaches its address".into(),
         (_, false) => "it reaches this node's address".into(),
     };
@@ -83,13 +83,16 @@ mod tests {
             is_relayed: false,
             relay: None,
             is_dialled: true,
+            crosses_nat: false,
             punched: None,
         };
         let relayed = LineReport { is_relayed: true, relay: Some(relay), ..direct.clone() };
         let failed = LineReport { punched: Some(Err("timeout".into())), ..relayed.clone() };
-        let punched = LineReport { punched: Some(Ok(())), ..direct.clone() };
+        let punched = LineReport { punched: Some(Ok(())), crosses_nat: true, ..direct.clone() };
+        let public = LineReport { crosses_nat: false, ..punched.clone() };
         for (line, kind, why) in [
             (direct, "direct", "this node reaches its address"),
+            (public, "direct", "this node reaches its address"),
             (relayed, "relayed", "a direct connection is being tried"),
             (failed, "relayed", "the routers let no direct connection through: timeout"),
             (punched, "direct", "a way through both routers was found"),

@@ -22,6 +22,8 @@ pub async fn until<T>(
             Err(seen) => seen,
         };
         if started.elapsed() > limit {
+            // The error is printed behind the logs of all nodes, where a shortened output no longer has it.
+            eprintln!("waited in vain until {what}: {seen:.1000}");
             bail!("{what}: not within {limit:?}. Last seen: {seen}");
         }
         tokio::time::sleep(POLL).await;

@@ -12,6 +12,8 @@ const PUBLIC: usize = 3;
 const HOMES: [Router; 4] = [Router::KeepsPorts, Router::KeepsPorts, Router::ChangesPorts, Router::ChangesPorts];
 /// From `starling join` to the first answer, and until a home has connections to the others.
 const JOIN_LIMIT: Duration = Duration::from_secs(15);
+/// Until a home knows that hole punching failed: the side that is not told waits for 30 s.
+const GIVEN_UP_LIMIT: Duration = Duration::from_secs(45);
 /// From the loss of a relay to the next one.
 const NEXT_LIMIT: Duration = Duration::from_secs(15);
 /// From the loss of the last relay to its name in the status: up to 10 s until a silent connection is given up, and 3 s
@@ -94,7 +96,7 @@ impl Homes {
             if line["line"] == "relayed" && line["relay"].is_string() { Ok(()) } else { Err(line.to_string()) }
         })
         .await?;
-        until("its doctor names the router", JOIN_LIMIT, async || {
+        until("its doctor names the router", GIVEN_UP_LIMIT, async || {
             let said = self.0[symmetric].cli(&["doctor", "--json"]).await.map_err(|e| format!("{e:#}"))?;
             if said.stdout.contains("no-direct-way") { Ok(()) } else { Err(said.stdout) }
         })

@@ -56,6 +56,8 @@ pub(crate) struct Line {
     pub(crate) remote: Multiaddr,
     pub(crate) is_relayed: bool,
     pub(crate) is_dialled: bool,
+    /// Whether the other end is a router in front of the peer. Identify tells that.
+    pub(crate) crosses_nat: bool,
     /// Each stream that the peer opened holds a clone.
     pub(crate) served: Hold,
     /// Each stream that this node opened holds a clone.
@@ -172,6 +174,12 @@ impl Link {
     /// Calls `look` with one connection.
     pub(crate) fn with_line<T>(&self, id: ConnectionId, look: impl FnOnce(&Line) -> T) -> Option<T> {
         self.lock().connections.iter().find(|line| line.id == id).map(look)
+    }
+
+    pub(crate) fn set_crosses_nat(&self, id: ConnectionId, crosses_nat: bool) {
+        if let Some(line) = self.lock().connections.iter_mut().find(|line| line.id == id) {
+            line.crosses_nat = crosses_nat;
+        }
     }
 
     /// Whether new streams go straight to another network.

@@ -42,6 +42,8 @@ pub struct LineReport {
     pub relay: Option<NodeId>,
     /// Whether this node made the connection.
     pub is_dialled: bool,
+    /// Whether it is direct, and leads through a router of the peer that forwards no port.
+    pub crosses_nat: bool,
     /// Whether the newest attempt to get through both routers worked, or why not; `None` if there was none.
     pub punched: Option<Result<(), String>>,
 }
@@ -170,6 +172,7 @@ impl Mesh {
                 is_relayed: line.is_relayed,
                 relay: if line.is_relayed { relay_of(&line.remote) } else { None },
                 is_dialled: line.is_dialled,
+                crosses_nat: line.crosses_nat,
                 // Only one side is told that they gave up.
                 punched: self.shared.punch(link.node).map(|outcome| outcome.map(drop)).or_else(|| {
                     (line.is_relayed && line.since.elapsed() >= PUNCH_LIMIT).then(|| Err("no attempt worked".into()))

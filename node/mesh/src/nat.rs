@@ -133,6 +133,11 @@ fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
     }
 }
 
+/// Whether a peer is seen at a public IP address that is not among those that it lists as its own.
+fn is_translated(seen: &Multiaddr, listed: &[Multiaddr]) -> bool {
+    Reach::of(seen) == Reach::Outside && ip_of(seen).is_some_and(|ip| !listed.iter().any(|a| ip_of(a) == Some(ip)))
+}
+
 /// The relay of an address that leads through one.
 pub(crate) fn relay_of(address: &Multiaddr) -> Option<NodeId> {
     address.iter().take_while(|part| *part != Protocol::P2pCircuit).find_map(|part| match part {
@@ -158,6 +163,7 @@ impl Driver {
         // containers and its local network, too.
         let dialled = is_dialled.then(|| without_peer(&remote));
         let listed: Vec<_> = info.listen_addrs.iter().filter(|a| !is_relayed(a)).map(without_peer).collect();
+        link.set_crosses_nat(connection, is_translated(&remote, &listed));
         if !offers {
             self.nat.relays.remove(&node);
         } else if is_open {
@@ -390,6 +396,17 @@ mod tests {
         assert!(nat.may_answer(&"/ip4/203.0.113.7/udp/9/quic-v1".parse().unwrap(), now));
         assert!(!nat.may_answer(&other, now));
         assert!(!nat.may_answer(&peer, now + ANSWERS_FOR), "the firewall has forgotten it");
+    }
+
+    #[test]
+    fn a_peer_that_is_seen_at_its_own_address_has_no_nat() {
+        let [public, other_port, private, name]: [Multiaddr; 4] =
+            ["/ip4/1.2.3.4/tcp/1", "/ip4/1.2.3.4/tcp/2", "/ip4/192.168.1.2/tcp/1", "/dns4/example.org/tcp/1"]
+                .map(|a| a.parse().unwrap());
+        let home = [private.clone()];
+        assert!(is_translated(&public, &home));
+        assert!(!is_translated(&private, &home) && !is_translated(&name, &home));
+        assert!(!is_translated(&other_port, &[private, public]));
     }
 
     #[test]

@@ -128,6 +128,7 @@ impl NetworkBehaviour for Behaviour {
                         remote: remote.clone(),
                         is_relayed: e.endpoint.is_relayed(),
                         is_dialled: e.endpoint.is_dialer(),
+                        crosses_nat: false,
                         served,
                         called: Arc::default(),
                     });

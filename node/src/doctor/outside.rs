@@ -35,13 +35,14 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         let effect = "only nodes in the same network, and those that this one dials, are connected to it";
         return vec![Outcome::Fault(Finding::new(Fault::Hidden, what, effect, remedy))];
     }
+    // That hole punching worked proves nothing: with a public peer it works from behind any router.
+    let is_open = facts.lines.iter().any(|line| line.crosses_nat);
+    let closed = facts.lines.iter().filter(|line| line.is_relayed && matches!(line.punched, Some(Err(_)))).count();
     // With one peer the other router may be at fault.
-    let behind_routers = facts.lines.iter().filter(|line| line.punched.is_some());
-    let (open, closed): (Vec<_>, Vec<_>) = behind_routers.partition(|line| line.punched == Some(Ok(())));
-    if open.is_empty() && closed.len() > 1 {
+    if !is_open && closed > 1 {
         let what = format!(
             "no direct connection comes through the router: {} reached through relays, as behind a symmetric NAT",
-            count(closed.len() as u64, "member")
+            count(closed as u64, "member")
         );
         let effect = "they share a relay's line, which is slow for weights";
         return vec![Outcome::Fault(Finding::new(Fault::NoDirectWay, what, effect, FORWARD))];
@@ -82,12 +83,18 @@ mod tests {
             is_relayed: true,
             relay: None,
             is_dialled: true,
+            crosses_nat: false,
             punched: punched.map(|outcome| outcome.map_err(str::to_owned)),
         };
         let of = |lines| ids(&judge(&Facts { lines, has_relay: true, ..facts() }));
-        let (failed, open) = (|n| line(n, Some(Err("timeout"))), |n| line(n, Some(Ok(()))));
+        let failed = |n| line(n, Some(Err("timeout")));
+        let public = |punched| LineReport { is_relayed: false, ..line(3, punched) };
+        let home = |punched| LineReport { crosses_nat: true, ..public(punched) };
         assert_eq!(of(vec![failed(1), failed(2), line(3, None)]), ["no-direct-way"]);
         assert_eq!(of(vec![failed(1), line(3, None)]), [""; 0], "the other router may be at fault");
-        assert_eq!(of(vec![failed(1), failed(2), open(3)]), [""; 0]);
+        assert_eq!(of(vec![failed(1), failed(2), home(Some(Ok(())))]), [""; 0]);
+        assert_eq!(of(vec![failed(1), failed(2), home(None)]), [""; 0], "the other side's dial came through");
+        assert_eq!(of(vec![failed(1), failed(2), public(Some(Ok(())))]), ["no-direct-way"]);
+        assert_eq!(of(vec![failed(1), public(Some(Err("timeout")))]), [""; 0], "a later dial worked");
     }
 }
