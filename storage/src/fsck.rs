@@ -9,7 +9,7 @@ use crate::consumed::is_consumed;
 use crate::error::StoreError;
 use crate::quarantine::{quarantine_blob, quarantine_rollout};
 use crate::rollouts::page;
-use crate::schema::{hash_at_end, hex, job_rollout_key, successor};
+use crate::schema::{FSCK_BEGUN_KEY, hash_at_end, hex, job_rollout_key, successor};
 use crate::steps::all_steps;
 use crate::store::{Batch, Durability, Family, Store};
 use starling_protocol::Hash;
@@ -112,6 +112,10 @@ impl FsckReport {
 /// # Errors
 /// Failures other than corruption, which is part of the report. What was mended stays mended.
 pub fn fsck(store: &dyn Store, needed: &[(String, Manifest)]) -> Result<FsckReport, StoreError> {
+    let mut batch = Batch::new();
+    batch.put(Family::Meta, FSCK_BEGUN_KEY, []);
+    // A store that has no room for the mark is checked all the same.
+    let _unmarked = store.write(batch, Durability::Synced);
     let mut report = FsckReport::default();
     check_blobs(store, &mut report)?;
     check_rollouts(store, &mut report)?;
@@ -121,7 +125,20 @@ pub fn fsck(store: &dyn Store, needed: &[(String, Manifest)]) -> Result<FsckRepo
     for (of, manifest) in needed {
         check_manifest(store, of, manifest, &mut report)?;
     }
+    if is_unfinished(store)? {
+        let mut batch = Batch::new();
+        batch.delete(Family::Meta, FSCK_BEGUN_KEY);
+        store.write(batch, Durability::Synced)?;
+    }
     Ok(report)
+}
+
+/// Whether the last check of `store` was interrupted, or failed.
+///
+/// # Errors
+/// When the store cannot be read.
+pub fn is_unfinished(store: &dyn Store) -> Result<bool, StoreError> {
+    Ok(store.get(Family::Meta, FSCK_BEGUN_KEY)?.is_some())
 }
 
 /// Reads and hashes every blob that the index names.

@@ -19,6 +19,9 @@ pub const FORMAT_KEY: &[u8] = b"format_version";
 /// Key in `Meta` that is there while a store has values of a former format.
 pub const PLAIN_VALUES_KEY: &[u8] = b"plain_values";
 
+/// Key in `Meta` that is there from the start of a check of the store to its end.
+pub const FSCK_BEGUN_KEY: &[u8] = b"fsck_begun";
+
 /// The bytes in lower-case hexadecimal, two digits each.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {

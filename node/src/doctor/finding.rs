@@ -61,6 +61,7 @@ faults! {
     AgentFails = "agent-fails",
     StoreFails = "store-fails",
     StoreCorrupt = "store-corrupt",
+    StoreUnchecked = "store-unchecked",
     HttpOpen = "http-open",
     Certificate = "certificate",
     JobFile = "job-file",

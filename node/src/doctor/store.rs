@@ -1,46 +1,50 @@
-//! The store: its format, and values that were found corrupt.
+//! The store: its format, values that were found corrupt, and a check that did not end.
 
 use super::finding::{Fault, Finding, Outcome};
 use super::place::Place;
 use starling_protocol::words::count;
-use starling_storage::{RocksStore, StoreError, quarantine};
+use starling_storage::{RocksStore, Store, StoreError, fsck, quarantine};
 
 /// Blocks. A store without a node is opened for reading, which changes nothing.
 pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    let quarantined = match &place.node {
-        Some(node) => quarantine::quarantined(&**node.core.store()),
-        None => RocksStore::open_read_only(place.data.store()).and_then(|store| quarantine::quarantined(&store)),
+    let outcomes = match &place.node {
+        Some(node) => look_into(&**node.core.store()),
+        None => RocksStore::open_read_only(place.data.store()).and_then(|store| look_into(&store)),
     };
-    judge(quarantined.map(|values| values.len()))
+    outcomes.unwrap_or_else(|error| vec![judge_error(&error)])
 }
 
-fn judge(quarantined: Result<usize, StoreError>) -> Vec<Outcome> {
-    let outcome = match quarantined {
-        Ok(0) => Outcome::Fine("no corrupt value was met".into()),
-        Ok(values) => Outcome::Fault(Finding::new(
+fn look_into(store: &dyn Store) -> Result<Vec<Outcome>, StoreError> {
+    let mut outcomes = vec![match quarantine::quarantined(store)?.len() {
+        0 => Outcome::Fine("no corrupt value was met".into()),
+        values => Outcome::Fault(Finding::new(
             Fault::StoreCorrupt,
             format!("{} found corrupt and set aside", count(values as u64, "value")),
             "good copies are fetched from other nodes, but the disk or memory may be failing",
             "Stop the node and run `starling store fsck`, which checks all; `starling store gc` then empties the quarantine.",
         )),
-        Err(StoreError::Missing { .. }) => Outcome::Fine("the first start makes one".into()),
-        Err(error) => {
-            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-            let remedy = match &error {
-                StoreError::Format { .. } | StoreError::UnknownFamily { .. } => {
-                    "Start the program that wrote it, or this one with another --data folder."
-                }
-                _ => "Move the folder `store` away and start the node: it fetches what others have.",
-            };
-            Outcome::Fault(Finding::new(
-                Fault::StoreFails,
-                format!("{error}{cause}"),
-                "the node will not start",
-                remedy,
-            ))
+    }];
+    if fsck::is_unfinished(store)? {
+        outcomes.push(Outcome::Fault(Finding::new(
+            Fault::StoreUnchecked,
+            "the last check of the store did not reach its end",
+            "corrupt values that it did not read still count as copies",
+            "Stop the node and run `starling store fsck` again.",
+        )));
+    }
+    Ok(outcomes)
+}
+
+fn judge_error(error: &StoreError) -> Outcome {
+    let remedy = match error {
+        StoreError::Missing { .. } => return Outcome::Fine("the first start makes one".into()),
+        StoreError::Format { .. } | StoreError::UnknownFamily { .. } => {
+            "Start the program that wrote it, or this one with another --data folder."
         }
+        _ => "Move the folder `store` away and start the node: it fetches what others have.",
     };
-    vec![outcome]
+    let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
+    Outcome::Fault(Finding::new(Fault::StoreFails, format!("{error}{cause}"), "the node will not start", remedy))
 }
 
 #[cfg(test)]
@@ -50,7 +54,7 @@ mod tests {
     use super::*;
     use starling_storage::blobs::put_blob;
     use starling_storage::schema::{FORMAT_KEY, FORMAT_VERSION};
-    use starling_storage::{Batch, Durability, Family, RocksOptions, Store};
+    use starling_storage::{Batch, Durability, Family, RocksOptions};
 
     #[test]
     fn a_store_of_a_newer_release_and_corrupt_values_are_found() {
