@@ -20,7 +20,7 @@ use starling_node::settings::RunSettings;
 use starling_node::units::{harmless, parse_time};
 use starling_node::{BadInput, allocator, bench, demo, pretrain, render, run};
 use std::ffi::OsStr;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -59,10 +59,16 @@ fn main() -> ExitCode {
     };
     let result = runtime.block_on(Box::pin(execute(cli)));
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-    match result {
-        Ok(code) => code,
-        Err(e) => fail(&e),
-    }
+    exit(result.unwrap_or_else(|e| fail(&e)))
+}
+
+/// Ends the process without the destructors of C++ libraries. A thread that was given up may still be inside of RocksDB
+/// or a GPU's driver, and would crash on what they free.
+fn exit(code: ExitCode) -> ! {
+    let _closed = std::io::stdout().flush();
+    let number = (0..=u8::MAX).find(|number| ExitCode::from(*number) == code).unwrap_or(1);
+    // SAFETY: `_exit` takes a number and does not return.
+    unsafe { libc::_exit(number.into()) }
 }
 
 /// Whether the log has colours: on a terminal, unless the user wants none: <https://no-color.org>.
