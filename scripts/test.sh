@@ -21,9 +21,10 @@ export STARLING_TEST_PATIENCE="${STARLING_TEST_PATIENCE:-3}"
 # Real networks are cut inside network namespaces, where miniupnpd plays a home's router, and agents run in bubblewrap's
 # sandboxes. Without these programs such tests are skipped, or fail with STARLING_TEST_SKIP=never.
 # miniupnpd-nftables is the program alone, without a service.
-# The page of the mesh is tried in Chromium. QEMU plays an old processor for the doctor, and strace a slow disk.
-packages=(nftables iproute2 bubblewrap miniupnpd-nftables chromium qemu-user strace)
-programs=(ip tc nft bwrap miniupnpd chromium qemu-x86_64 strace)
+# The page of the mesh is tried in Chromium. For the doctor, QEMU plays an old processor, strace a slow disk, and OpenSSL
+# makes certificates.
+packages=(nftables iproute2 bubblewrap miniupnpd-nftables chromium qemu-user strace openssl)
+programs=(ip tc nft bwrap miniupnpd chromium qemu-x86_64 strace openssl)
 if ! type -P "${programs[@]}" >/dev/null &&
   command -v apt-get >/dev/null && [ "$(id -u)" -eq 0 ]; then
   { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${packages[@]}"; } >/dev/null ||

@@ -1,6 +1,7 @@
 //! `starling doctor`: each fault is made and found within five seconds, on a sound machine there is none, and no secret
 //! gets into a bug report.
 
+mod folder;
 mod line;
 mod machine;
 
@@ -67,6 +68,15 @@ async fn doctor(data: &Path, options: &[&str]) -> anyhow::Result<(BTreeSet<Strin
     ensure!(took < patience(RUN_LIMIT), "it took {took:?}");
     let ids = ids(output.code, &output.stdout).with_context(|| format!("standard error: {}", output.stderr))?;
     Ok((ids, output))
+}
+
+/// Whether the test is skipped, as `program` is missing.
+fn lacks(program: &str) -> bool {
+    let lacks = Command::new(program).arg("--help").output().is_err();
+    if lacks {
+        starling_fixtures::skip(format!("{program} is not installed"));
+    }
+    lacks
 }
 
 /// Where a node that is started so listens, nothing else does.
