@@ -117,9 +117,14 @@ await run({
     await act(page, "Roll back to it", "Roll back", "runs the new episodes");
     const current = async () =>
       (await admin(`agents?model=${model}`)).bundles.find((b) => b.standing === "current").bundle;
+    // No waiting: once the dialog says that it is done, the page shows it.
+    const buttons = await page.locator("tbody button").allInnerTexts();
+    ensure(buttons.join() === "Roll back to it,Pin", buttons);
     ensure((await current()) === before[1].bundle);
+    const pin = await page.getByRole("button", { name: "Pin", exact: true }).elementHandle();
     await act(page, "Pin", "Pin it", "is pinned");
-    ensure((await admin(`agents?model=${model}`)).pinned);
+    ensure(!(await pin.evaluate((button) => button.isConnected)), "a button does not become another one");
+    ensure((await admin(`agents?model=${model}`)).pinned && (await current()) === before[1].bundle);
     await act(page, "Release", "Release it", "no longer pinned");
   },
   async "stop a job"() {

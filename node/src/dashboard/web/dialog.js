@@ -3,6 +3,7 @@
 import { h, render } from "./dom.js";
 import { prose } from "./parts.js";
 import { post } from "./session.js";
+import { refresh } from "./watch.js";
 
 /**
  * Asks, acts, and says how it went.
@@ -28,6 +29,8 @@ export function confirm(action) {
     try {
       const body = typeof action.body === "function" ? action.body(chosen) : action.body;
       await post(`data/${action.path}`, body);
+      // Else the buttons behind the dialog would still be those of before, and act on the wrong thing.
+      await refresh();
       state = { done: true };
     } catch (error) {
       state = { failed: error instanceof Error ? error.message : String(error) };

@@ -5,11 +5,25 @@ import { Refused, ask } from "./session.js";
 /** Silence after which the node counts as lost: it says something every second. */
 const SILENT_MAX_MS = 15_000;
 const AGAIN_MS = 1_000;
+/** Longest wait for answers that were asked for anew. */
+const ANEW_MAX_MS = 5_000;
+
+/** "stale" ends the open stream, so that a new one tells everything; "told" follows whatever a stream has told. */
+const events = new EventTarget();
 
 /**
  * @typedef {{ data?: any, error?: { message?: string } }} Told
  * @typedef {{ told: Map<string, Told>, heard: number, lost: string | null }} Seen
  */
+
+/** Asks for the open page's answers now, not at the stream's next look, and waits until they are drawn. */
+export async function refresh() {
+  events.dispatchEvent(new Event("stale"));
+  await new Promise((told) => {
+    events.addEventListener("told", () => requestAnimationFrame(told), { once: true });
+    setTimeout(told, ANEW_MAX_MS);
+  });
+}
 
 /**
  * Follows `paths` until `signal` ends it, and calls `changed` after each change. A tab that nobody sees asks nothing.
@@ -26,12 +40,13 @@ export async function follow(paths, signal, changed) {
       await new Promise((shown) => document.addEventListener("visibilitychange", shown, { once: true }));
       continue;
     }
-    const hidden = new AbortController();
-    document.addEventListener("visibilitychange", () => hidden.abort(), { signal: hidden.signal });
+    const stream = new AbortController();
+    document.addEventListener("visibilitychange", () => stream.abort(), { signal: stream.signal });
+    events.addEventListener("stale", () => stream.abort(), { signal: stream.signal });
     // What was told stays on the page until the new stream has told it anew.
     const told = new Map();
     try {
-      await listen(paths, AbortSignal.any([signal, hidden.signal]), (lines) => {
+      await listen(paths, AbortSignal.any([signal, stream.signal]), (lines) => {
         const news = lines.filter((line) => line !== "");
         for (const line of news) take(told, JSON.parse(line));
         const wasLost = seen.lost !== null;
@@ -39,14 +54,15 @@ export async function follow(paths, signal, changed) {
         seen.heard = Date.now();
         seen.lost = null;
         if (news.length > 0 || wasLost) changed(seen);
+        if (told.size === new Set(paths).size) events.dispatchEvent(new Event("told"));
       });
     } catch (error) {
-      if (signal.aborted || hidden.signal.aborted) continue;
+      if (signal.aborted || stream.signal.aborted) continue;
       if (error instanceof Refused && error.status === 401) throw error;
       seen.lost = error instanceof Refused ? error.message : "the node does not answer";
       changed(seen);
     } finally {
-      hidden.abort();
+      stream.abort();
     }
     await new Promise((done) => setTimeout(done, AGAIN_MS));
   }

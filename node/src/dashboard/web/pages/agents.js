@@ -87,68 +87,47 @@ function words(standing) {
   return standing === "current" ? "runs" : "replaced";
 }
 
+/** What can be done with a bundle. @param {any} b @param {boolean} isPinned */
+function order(b, isPinned) {
+  if (b.standing !== "current") {
+    return {
+      label: "Roll back to it",
+      title: `Go back to ${b.name}?`,
+      effect:
+        "New episodes run it at once, and what was deployed after it is withdrawn. Episodes under way end as they began.",
+      button: "Roll back",
+      change: { rollback: { to: b.bundle } },
+      done: `${b.name} runs the new episodes.`,
+    };
+  }
+  if (isPinned) {
+    return {
+      label: "Release",
+      title: `Release ${b.name}?`,
+      effect: "It stays, and the next deployment or a series of failures replaces it again.",
+      button: "Release it",
+      change: "unpin",
+      done: `${b.name} is no longer pinned.`,
+    };
+  }
+  return {
+    label: "Pin",
+    title: `Pin ${b.name}?`,
+    effect: "All new episodes run it until it is released, whatever fails and whoever deploys.",
+    button: "Pin it",
+    change: { pin: { bundle: b.bundle } },
+    done: `${b.name} is pinned.`,
+  };
+}
+
 /** @param {import("../parts.js").View} view @param {string} model @param {any} told */
 function list(view, model, told) {
-  const order =
-    (
-      /** @type {string} */ title,
-      /** @type {string} */ effect,
-      /** @type {string} */ button,
-      /** @type {unknown} */ change,
-      /** @type {string} */ done,
-    ) =>
-    () =>
-      confirm({ title, effect, button, path: "agents", body: { model, change }, done });
   const actions = (/** @type {any} */ b) => {
     if (!view.session.may_act) return "this link only reads";
-    if (b.standing === "current") {
-      return told.pinned
-        ? h(
-            "button",
-            {
-              type: "button",
-              class: "small",
-              onclick: order(
-                `Release ${b.name}?`,
-                "It stays, and the next deployment or a series of failures replaces it again.",
-                "Release it",
-                "unpin",
-                `${b.name} is no longer pinned.`,
-              ),
-            },
-            "Release",
-          )
-        : h(
-            "button",
-            {
-              type: "button",
-              class: "small",
-              onclick: order(
-                `Pin ${b.name}?`,
-                "All new episodes run it until it is released, whatever fails and whoever deploys.",
-                "Pin it",
-                { pin: { bundle: b.bundle } },
-                `${b.name} is pinned.`,
-              ),
-            },
-            "Pin",
-          );
-    }
-    return h(
-      "button",
-      {
-        type: "button",
-        class: "small",
-        onclick: order(
-          `Go back to ${b.name}?`,
-          "New episodes run it at once, and what was deployed after it is withdrawn. Episodes under way end as they began.",
-          "Roll back",
-          { rollback: { to: b.bundle } },
-          `${b.name} runs the new episodes.`,
-        ),
-      },
-      "Roll back to it",
-    );
+    const { label, change, ...words } = order(b, told.pinned);
+    const onclick = () => confirm({ ...words, path: "agents", body: { model, change } });
+    // By its key, a button that is being pressed goes away instead of becoming another one.
+    return h("button", { type: "button", key: label, class: "small", onclick }, label);
   };
   return table(view, {
     name: "bundles",
