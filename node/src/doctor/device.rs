@@ -2,12 +2,17 @@
 
 use super::finding::{Fault, Finding, Outcome};
 use super::place::Place;
+use super::{CHECK_LIMIT, aside};
 use crate::device::{self, NVIDIA_DRIVER, Opened};
 use crate::units::show_bytes;
 use starling_engine::DeviceChoice;
 use starling_engine::device::UnusedGpu;
 use starling_protocol::record::{DeviceRecord, Role};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
+/// A busy GPU's self-test is given up while there is still time to name the fault.
+const BUSY_LIMIT: Duration = CHECK_LIMIT.saturating_sub(Duration::from_millis(200));
 /// Oldest driver for programs built with CUDA 12: docs.nvidia.com/deploy/cuda-compatibility.
 const DRIVER_MIN: u32 = 525;
 
@@ -25,8 +30,28 @@ struct Facts {
     opened: Result<(DeviceRecord, Option<u64>), String>,
 }
 
+/// A GPU that others use may test itself for longer than the doctor waits, so its memory is read first.
+pub(super) async fn look(place: &Place) -> Vec<Outcome> {
+    let deadline = Instant::now() + BUSY_LIMIT;
+    let mut found = aside(place, look_at_memory).await;
+    let trial = aside(place, try_out);
+    if found.is_empty() {
+        return trial.await;
+    }
+    found.push(Outcome::NotMeasured("the GPU did not end its self-test in time".into()));
+    timeout_at(deadline, trial).await.unwrap_or(found)
+}
+
+/// Blocks. A node that runs holds memory itself.
+fn look_at_memory(place: &Place) -> Vec<Outcome> {
+    if place.node.is_some() || !place.settings.roles.contains(&Role::Server) {
+        return Vec::new();
+    }
+    place.settings.device.vulkan_memory().and_then(|memory| busy(memory.free, memory.total)).into_iter().collect()
+}
+
 /// Blocks, and computes for some tenths of a second before a start.
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
+fn try_out(place: &Place) -> Vec<Outcome> {
     let (mut refused, mut plans) = (None, Vec::new());
     let opened = match &place.node {
         Some(node) => {
@@ -126,21 +151,21 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             remedy,
         ))];
     }
-    if let Some(free_bytes) = free_bytes.filter(|free| !is_cpu && *free < device.memory_bytes / 2) {
-        let what = format!(
-            "other programs hold the GPU's memory: {} of {} are free",
-            show_bytes(free_bytes),
-            show_bytes(device.memory_bytes)
-        );
-        let effect = "fewer answers run at once, and trainers may not fit";
-        return vec![Outcome::Fault(Finding::new(
+    let busy = free_bytes.filter(|_| !is_cpu).and_then(|free_bytes| busy(free_bytes, device.memory_bytes));
+    vec![busy.unwrap_or_else(|| Outcome::Fine(device::describe(device)))]
+}
+
+/// The fault of a GPU of whose memory others hold the most.
+fn busy(free_bytes: u64, total_bytes: u64) -> Option<Outcome> {
+    (free_bytes < total_bytes / 2).then(|| {
+        let (free, total) = (show_bytes(free_bytes), show_bytes(total_bytes));
+        Outcome::Fault(Finding::new(
             Fault::GpuBusy,
-            what,
-            effect,
+            format!("other programs hold the GPU's memory: {free} of {total} are free"),
+            "fewer answers run at once, and trainers may not fit",
             "`nvidia-smi` names them: end those that you can.",
-        ))];
-    }
-    vec![Outcome::Fine(device::describe(device))]
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ pub(crate) async fn check(place: &Place) -> Report {
         ("link", link::look(place).boxed()),
         ("disk", aside(place, disk::look)),
         ("memory", aside(place, memory::look)),
-        ("device", aside(place, device::look)),
+        ("device", device::look(place).boxed()),
         ("processor", aside(place, processor::look)),
         ("limits", aside(place, limits::look)),
         ("agent", agent::look(place).boxed()),

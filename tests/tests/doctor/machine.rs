@@ -22,9 +22,9 @@ fn found_under(run: &[&str], options: &[&str], id: &str, what: &str) -> anyhow::
     if lacks(run[0]) {
         return Ok(());
     }
-    let (folder, begun) = (tempfile::tempdir()?, Instant::now());
+    let (folder, program, begun) = (tempfile::tempdir()?, starling_binary()?, Instant::now());
     let mut command = Command::new(run[0]);
-    command.env("DATA", folder.path()).args(&run[1..]).arg(starling_binary()?).arg("--data").arg(folder.path());
+    command.env("DATA", folder.path()).args(&run[1..]).arg(program).arg("--data").arg(folder.path());
     let output = command.args(["doctor", "--json"]).args(&FREE[..4]).args(options).output()?;
     let took = begun.elapsed();
     let facts: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;

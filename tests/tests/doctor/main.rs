@@ -157,7 +157,9 @@ async fn all_that_is_wrong_before_a_start_is_named_at_once() -> anyhow::Result<(
 /// The doctor's findings on `data` behind a shell's command `before`, which `run` runs.
 fn behind(run: &[&str], before: &str, data: &Path, options: &str) -> anyhow::Result<BTreeSet<String>> {
     let line = format!("{before} && exec \"$0\" --data \"$1\" --json doctor {options} {}", FREE[..4].join(" "));
-    let output = Command::new(run[0]).args(&run[1..]).arg(line).arg(starling_binary()?).arg(data).output()?;
+    let (program, begun) = (starling_binary()?, Instant::now());
+    let output = Command::new(run[0]).args(&run[1..]).arg(line).arg(program).arg(data).output()?;
+    ensure!(begun.elapsed() < patience(RUN_LIMIT), "it took {:?}", begun.elapsed());
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     ids(output.status.code(), &text(&output.stdout)).with_context(|| text(&output.stderr))
 }
@@ -234,13 +236,7 @@ fn a_gpu_without_a_driver_and_one_that_others_use_are_faults() -> anyhow::Result
          mount --bind {0} /proc/meminfo",
         told.display()
     );
-    // A processor with other work may test itself for longer than the doctor waits: then it says "not measured".
-    let mut busy = BTreeSet::new();
-    for _ in 0..10 {
-        if busy.is_empty() {
-            busy = behind(&["unshare", "--mount", "sh", "-c"], &used, folder.path(), "--device vulkan:0")?;
-        }
-    }
+    let busy = behind(&["unshare", "--mount", "sh", "-c"], &used, folder.path(), "--device vulkan:0")?;
     ensure!(busy == named(&["gpu-busy"]), "{busy:?}");
     Ok(())
 }

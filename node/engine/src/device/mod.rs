@@ -175,6 +175,16 @@ impl ComputeDevice {
 }
 
 impl DeviceChoice {
+    /// The memory of the Vulkan device that is named, or of the card that `auto` tries first. Nothing is opened for it.
+    #[must_use]
+    pub fn vulkan_memory(self) -> Option<MemoryBytes> {
+        match self {
+            Self::Vulkan(ordinal) => find().get(ordinal).map(Found::memory),
+            Self::Auto if cuda::count() == 0 => find().iter().find(|gpu| gpu.kind == Kind::Discrete).map(Found::memory),
+            Self::Auto | Self::Cpu | Self::Cuda(_) => None,
+        }
+    }
+
     /// Opens the device. A GPU is compared with the processor first, which takes some tenths of a second.
     ///
     /// # Errors

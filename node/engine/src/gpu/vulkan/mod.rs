@@ -24,6 +24,12 @@ pub(crate) struct Found {
     pub(crate) kind: Kind,
 }
 
+impl Found {
+    pub(crate) fn memory(&self) -> MemoryBytes {
+        memory::of(&self.adapter)
+    }
+}
+
 /// What a driver computes on, the fastest kind last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
