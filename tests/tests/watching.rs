@@ -89,6 +89,8 @@ async fn metrics_tell_what_the_mesh_does_and_waits_are_told_with_their_age() -> 
             && steps.len() == 1
             && steps[0] >= 1.0
             && of_servers("starling_step_age_seconds").iter().all(|age| *age < 60.0)
+            // Most steps of this job train nothing, and none of them shows as a model without entropy.
+            && of_servers("starling_entropy_nats").iter().sum::<f64>() > 0.0
             && of_servers("starling_generated_tokens_total").iter().sum::<f64>() > 0.0
             && sum(&client, "starling_episodes_total", "acknowledged") >= Some(1.0)
             && sum(&client, "starling_agent_start_seconds_count", &model) >= Some(1.0)
@@ -192,7 +194,8 @@ async fn exports_have_the_figures_of_the_steps(mesh: &TestMesh, job: &str) -> an
         let [late, apart] = [time - expected.1, reward - expected.2].map(f64::abs);
         ensure!(*step == expected.0 && late < 1e-3 && apart < 1e-6, "{step} {time} {reward}, expected {expected:?}");
     }
-    ensure!(scalars.iter().any(|(tag, ..)| tag == "train/loss"), "{scalars:?}");
+    let trained = steps.iter().filter(|step| step["metrics"]["trained_tokens"] != 0).count();
+    ensure!(scalars.iter().filter(|(tag, ..)| tag == "train/loss").count() == trained, "{trained}: {scalars:?}");
     Ok(())
 }
 

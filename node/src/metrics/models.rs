@@ -4,30 +4,28 @@ use super::page::{Labels, Part};
 use super::steps::Totals;
 use crate::node::Node;
 use starling_core::consensus::LeaderView;
-use starling_protocol::control::{EvalScore, JobState, ModelState, StepCommitted};
+use starling_protocol::control::{EvalScore, JobState, ModelState, StepMetrics};
 use starling_protocol::ledger::LedgerCounts;
 use starling_protocol::{ModelName, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A figure of the newest step: its name, what it is, and where it stands.
-type Figure = (&'static str, &'static str, fn(&StepCommitted) -> f64);
+/// A figure of the newest step that trained: its name, what it is, and where it stands.
+type Figure = (&'static str, &'static str, fn(&StepMetrics) -> f64);
 
 const FIGURES: [Figure; 10] = [
-    ("loss", "Mean loss per trained token of the newest step", |s| s.metrics.loss),
-    ("grad_norm", "Gradient norm before clipping", |s| s.metrics.grad_norm),
-    ("entropy_nats", "Entropy of the policy, a token", |s| s.metrics.entropy),
-    ("mismatch_kl_nats", "Divergence of the trained policy from the one that sampled, a token", |s| {
-        s.metrics.mismatch_kl
+    ("loss", "Mean loss per trained token of the newest step that trained", |m| m.loss),
+    ("grad_norm", "Gradient norm before clipping", |m| m.grad_norm),
+    ("entropy_nats", "Entropy of the policy, a token", |m| m.entropy),
+    ("mismatch_kl_nats", "Divergence of the trained policy from the one that sampled, a token", |m| m.mismatch_kl),
+    ("mismatch_alarm", "Whether that divergence is too large to be chance", |m| {
+        f64::from(u8::from(m.mismatch_alarm.is_some()))
     }),
-    ("mismatch_alarm", "Whether that divergence is too large to be chance", |s| {
-        f64::from(u8::from(s.metrics.mismatch_alarm.is_some()))
-    }),
-    ("clip_ratio", "Share of trained tokens whose gradient was clipped", |s| s.metrics.clip_fraction),
-    ("masked_ratio", "Share of trained tokens that a correction dropped", |s| s.metrics.masked_fraction),
-    ("learning_rate", "Learning rate of the newest step", |s| s.metrics.learning_rate),
-    ("staleness_versions", "Mean age of the trained tokens, in versions", |s| s.metrics.staleness_mean),
-    ("mfu_ratio", "Share of the device's arithmetic that the optimizer used", |s| s.metrics.mfu),
+    ("clip_ratio", "Share of trained tokens whose gradient was clipped", |m| m.clip_fraction),
+    ("masked_ratio", "Share of trained tokens that a correction dropped", |m| m.masked_fraction),
+    ("learning_rate", "Learning rate of the newest step that trained", |m| m.learning_rate),
+    ("staleness_versions", "Mean age of the trained tokens, in versions", |m| m.staleness_mean),
+    ("mfu_ratio", "Share of the device's arithmetic that the optimizer used", |m| m.mfu),
 ];
 
 fn labels(model: &ModelName) -> Labels {
@@ -123,11 +121,12 @@ fn show_totals(page: &mut Part<'_>, led: &[Led]) {
 
 /// The figures of each model's newest step and evaluation.
 fn show_newest(page: &mut Part<'_>, led: &[Led]) {
-    let newest = || led.iter().filter_map(|led| Some((&led.model, led.totals.newest.as_ref()?)));
     for (name, help, figure) in FIGURES {
-        page.gauges(name, help, newest().map(|(model, step)| (labels(model), figure(step))));
+        let values = led.iter().filter_map(|led| Some((labels(&led.model), figure(led.totals.trained.as_ref()?))));
+        page.gauges(name, help, values);
     }
-    let rewards = newest().flat_map(|(model, step)| {
+    let newest = led.iter().filter_map(|led| Some((&led.model, led.totals.newest.as_ref()?)));
+    let rewards = newest.flat_map(|(model, step)| {
         step.metrics.reward.iter().map(move |(set, reward)| (with(model, "set", set), *reward))
     });
     page.gauges("reward", "Mean reward of the newest step's episodes", rewards);

@@ -3,7 +3,7 @@
 use crate::node::Node;
 use prometheus_client::metrics::histogram::Histogram;
 use starling_core::runtime::blocking;
-use starling_protocol::control::StepCommitted;
+use starling_protocol::control::{StepCommitted, StepMetrics};
 use starling_protocol::{ModelName, PolicyVersion};
 use starling_storage::{StoreError, steps};
 use std::collections::BTreeMap;
@@ -19,6 +19,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 pub(super) struct Totals {
     /// The newest step, perhaps of an earlier run of this node.
     pub(super) newest: Option<StepCommitted>,
+    /// Figures of the newest step that trained. Other steps measure nothing, and their zeros would look like a collapse.
+    pub(super) trained: Option<StepMetrics>,
     pub(super) steps: u64,
     pub(super) trained_tokens: u64,
     pub(super) saved_tokens: u64,
@@ -33,6 +35,7 @@ impl Default for Totals {
         let seconds = || Histogram::new([0.5, 2.0, 5.0, 15.0, 60.0, 180.0, 600.0, 1800.0, 7200.0]);
         Self {
             newest: None,
+            trained: None,
             steps: 0,
             trained_tokens: 0,
             saved_tokens: 0,
@@ -53,6 +56,13 @@ impl Totals {
         self.rollouts += step.consumed.len() as u64;
         for ((_, histogram), ms) in self.phases.iter().zip([m.collect_ms, m.train_ms, m.replicate_ms]) {
             histogram.observe(Duration::from_millis(ms).as_secs_f64());
+        }
+        self.show(step);
+    }
+
+    fn show(&mut self, step: StepCommitted) {
+        if step.metrics.trained_tokens > 0 {
+            self.trained = Some(step.metrics.clone());
         }
         self.newest = Some(step);
     }
@@ -104,8 +114,9 @@ pub(crate) async fn follow(node: Node, shutdown: CancellationToken) {
 fn read(node: &Node, model: &ModelName, newest_only: bool) -> Result<(), StoreError> {
     let (store, all) = (&**node.core.store(), &node.metrics.steps);
     if newest_only {
-        let newest = steps::newest(store, model)?;
-        all.lock().insert(model.clone(), Totals { newest, ..Totals::default() });
+        if let Some(step) = steps::newest(store, model)? {
+            all.lock().entry(model.clone()).or_default().show(step);
+        }
         return Ok(());
     }
     while let Some(step) = steps::first_from(store, model, all.next(model))? {

@@ -5,6 +5,20 @@ use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
 use std::collections::BTreeMap;
 
+/// What the trainer measures. A step that trained nothing has zeros there, which would look like a collapse.
+const OF_TRAINER: [&str; 10] = [
+    "loss",
+    "grad_norm",
+    "learning_rate",
+    "clip_fraction",
+    "masked_fraction",
+    "correction_weight",
+    "mismatch_kl",
+    "reference_kl",
+    "entropy",
+    "mfu",
+];
+
 /// The figures of a step, or of an evaluation after it.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Point {
@@ -22,11 +36,13 @@ pub(super) fn seconds(ms: &Value) -> f64 {
 
 impl Point {
     /// The figures of step `step` as a node lists it. One that this release does not know goes below `train/` too; one
-    /// that is no number is left out.
+    /// that is no number, or was not measured, is left out.
     pub(super) fn of_step(step: u64, told: &Value) -> Self {
         let mut values = BTreeMap::new();
+        let is_idle = told["metrics"]["trained_tokens"] == 0;
         for (name, value) in told["metrics"].as_object().into_iter().flatten() {
             match (name.as_str(), value) {
+                (name, _) if is_idle && OF_TRAINER.contains(&name) => {}
                 ("reward" | "episodes" | "judges" | "fork_causes", Value::Object(of)) => {
                     let group = match name.as_str() {
                         "judges" => "judge",
@@ -100,5 +116,12 @@ mod tests {
         ];
         assert_eq!(tags, expected);
         assert_eq!((point.step, point.time), (3, 1_700_000_000.5));
+    }
+
+    #[test]
+    fn a_step_that_trained_nothing_has_no_loss_and_no_entropy() {
+        let metrics = json!({ "reward": { "sums": 1 }, "trained_tokens": 0, "loss": 0.0, "entropy": 0.0 });
+        let point = Point::of_step(1, &json!({ "metrics": metrics }));
+        assert_eq!(point.values.keys().collect::<Vec<_>>(), ["reward/sums", "train/trained_tokens"]);
     }
 }

@@ -188,6 +188,9 @@ const HEALTH = [
 /** @param {any[]} own */
 function health(own) {
   const x = own.map((_, i) => i + 1);
+  // A step that trained nothing measured nothing: its zeros would look like a collapse.
+  const measured = own.map((step) => (step.metrics?.trained_tokens ? step.metrics : null));
+  if (measured.filter(Boolean).length < 2) return empty("Fewer than two steps have trained.");
   return HEALTH.map(([key, title, text]) =>
     h(
       "figure",
@@ -197,7 +200,7 @@ function health(own) {
         name: title,
         x,
         height: 130,
-        curves: [{ label: title, values: own.map((step) => step.metrics?.[key] ?? null) }],
+        curves: [{ label: title, values: measured.map((metrics) => metrics?.[key] ?? null) }],
       }),
     ),
   );
