@@ -97,8 +97,8 @@ export async function barriers(page, name, found) {
 /** A picture, for people: `SHOTS` is a folder. */
 export async function picture(page, name) {
   const folder = process.env.SHOTS;
-  if (folder)
-    await page.screenshot({ path: `${folder}/${name.replaceAll("/", "_").slice(0, 60)}.png`, fullPage: true });
+  const file = name.replace(/\/[0-9a-f]{32,}/, "").replaceAll("/", "_");
+  if (folder) await page.screenshot({ path: `${folder}/${file}.png`, fullPage: true });
 }
 
 /** Looks at the open page on a telephone, in the dark and as usual: it fits, and shows no value that it lacks. */

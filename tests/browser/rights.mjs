@@ -1,7 +1,7 @@
 // What each kind of link may do, what other programs' pages can do with the cookie, and each action.
 
 import { createServer } from "node:http";
-import { FACTS, PAGES, browser, ensure, picture, run, show } from "./browser.mjs";
+import { FACTS, PAGES, browser, ensure, looks, picture, run, show } from "./browser.mjs";
 
 const { link, readers, http, token, job, model, rollout } = FACTS;
 
@@ -121,6 +121,7 @@ await run({
     const buttons = await page.locator("tbody button").allInnerTexts();
     ensure(buttons.join() === "Roll back to it,Pin", buttons);
     ensure((await current()) === before[1].bundle);
+    await looks(page, "rolled-back");
     const pin = await page.getByRole("button", { name: "Pin", exact: true }).elementHandle();
     await act(page, "Pin", "Pin it", "is pinned");
     ensure(!(await pin.evaluate((button) => button.isConnected)), "a button does not become another one");

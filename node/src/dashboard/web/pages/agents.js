@@ -83,7 +83,9 @@ function verdict(model, told, current, canary, view) {
 /** @param {any} standing */
 function words(standing) {
   if (standing?.canary) return `canary, ${standing.canary.percent} %`;
-  if (standing?.withdrawn) return `withdrawn: ${standing.withdrawn.why}`;
+  // The reason may name a node, and quote an agent.
+  if (standing?.withdrawn)
+    return h("span", { class: "reason" }, `withdrawn: ${standing.withdrawn.why.replace(/\b[0-9a-f]{64}\b/g, short)}`);
   return standing === "current" ? "runs" : "replaced";
 }
 
