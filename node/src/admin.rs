@@ -256,7 +256,8 @@ async fn models(State(node): State<Node>) -> Json<Value> {
     let core = &node.core;
     let line = |a: &ModelAnnouncement| {
         let moved_to = core.groups().state(&a.model).map(|state| state.borrow().servers.clone());
-        let leader = a.leader.map(|(node, _)| node);
+        let leads = |node: &NodeId| core.membership().is_live(*node) && waits::lost_quorum(core, a).is_none();
+        let leader = a.leader.map(|(node, _)| node).filter(leads);
         json!({
             "model": a.model, "version": a.version, "leader": leader, "job": a.running_job,
             "served_by": core.models().servers_of(&a.model), "moved_to": moved_to,

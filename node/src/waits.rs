@@ -15,7 +15,7 @@ use starling_protocol::record::Intake;
 use starling_protocol::status::Lack;
 use starling_protocol::wire::{ModelAnnouncement, WaitReason};
 use starling_protocol::words::count;
-use starling_protocol::{ModelName, Timestamp};
+use starling_protocol::{ModelName, NodeId, Timestamp};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -24,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// So many failures of an agent in a row are no accident.
 const FAILURES_MIN: u64 = 3;
+/// A busy client always has ends under way: only one that takes this long is a wait.
+const END_TOLD_AFTER: Duration = Duration::from_secs(2);
 
 /// A wait as it is found.
 struct Found {
@@ -140,6 +142,7 @@ fn found(node: &Node) -> Vec<Found> {
     let (lacks, _facts) = admin_members::standing(node);
     let lacks = lacks.into_iter().map(|said| Found::new(Reason::NoInvitation, "", said));
     let mut found: Vec<Found> = apart.chain(doubled).chain(hidden).chain(lacks).collect();
+    found.extend(quorums(core));
     found.extend(missed(node));
     found.extend(agents(node));
     let is_told = found.iter().any(|wait| wait.reason == Reason::NoModel);
@@ -163,6 +166,26 @@ fn found(node: &Node) -> Vec<Found> {
     found
 }
 
+/// Running jobs whose models have lost their quorum, for nodes outside their groups: members know it first-hand.
+fn quorums(core: &NodeCore) -> Vec<Found> {
+    let mut models = core.models().list();
+    models.retain(|known| known.running_job.is_some() && core.groups().leadership(&known.model).is_none());
+    let lost = |known: &ModelAnnouncement| {
+        let gone: Vec<String> = lost_quorum(core, known)?.iter().map(NodeId::short).collect();
+        let (model, voters) = (&known.model, count(known.voters.len(), "voter"));
+        let said = format!("model {model} has {voters}, and no leader without {}", gone.join(", "));
+        Some(Found::new(Reason::NoLeader, model, said))
+    };
+    models.iter().filter_map(lost).collect()
+}
+
+/// The voters of a model that are gone, if the others are no majority. An announcement names the last leader that there
+/// was, also when nobody can lead any more.
+pub(crate) fn lost_quorum(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Vec<NodeId>> {
+    let gone: Vec<NodeId> = announced.voters.iter().copied().filter(|v| !core.membership().is_live(*v)).collect();
+    (!gone.is_empty() && 2 * gone.len() >= announced.voters.len()).then_some(gone)
+}
+
 /// Peers that cannot be reached and for which something may wait.
 fn missed(node: &Node) -> Vec<Found> {
     let is_cut_off = node.core.is_cut_off();
@@ -181,16 +204,19 @@ fn missed(node: &Node) -> Vec<Found> {
 /// The waits of this node's agents. Those that are paused wait for nothing.
 fn agents(node: &Node) -> Vec<Found> {
     let Some(stats) = node.runner.as_ref().map(starling_agents::Runner::stats) else { return Vec::new() };
-    let failing = failing(&stats);
+    let (failing, ends) = (failing(&stats), late_ends(&stats));
     let said = stats.wait.filter(|_| node.core.paused().is_none());
     let episodes = said.map(|said| Found::new(why_no_episodes(node, &said), "agents", said));
     // Without episodes nobody can say whether it was mended.
     let failing = failing.filter(|_| episodes.as_ref().is_none_or(|wait| wait.reason != Reason::NoJob));
-    let ends = (stats.ending > 0).then(|| {
-        let said = format!("the ends of {} are not accepted yet", count(stats.ending, "episode"));
-        Found::new(Reason::NoHolder, "agents", said)
-    });
     episodes.into_iter().chain(ends).chain(failing).collect()
+}
+
+/// Episodes that ended a while ago and are not acknowledged.
+fn late_ends(stats: &RunnerStats) -> Option<Found> {
+    stats.ending_since.filter(|since| since.elapsed() >= END_TOLD_AFTER)?;
+    let said = format!("the ends of {} are not accepted yet", count(stats.ending, "episode"));
+    Some(Found::new(Reason::NoHolder, "agents", said))
 }
 
 /// An agent that ends no episode any more. A few failures among others are no wait.
@@ -336,6 +362,16 @@ mod tests {
         assert_eq!(found.reason, Reason::AgentsFail);
         assert_eq!(found.text, "this node's agent failed 3 episodes in a row: KeyError: 'x'");
         assert!(said(2).is_none() && failing(&RunnerStats::default()).is_none());
+    }
+
+    #[test]
+    fn ends_under_way_are_a_wait_only_once_one_is_late() {
+        let after = |waited| {
+            let ending_since = Instant::now().checked_sub(waited);
+            late_ends(&RunnerStats { ending: 3, ending_since, ..RunnerStats::default() }).map(|found| found.text)
+        };
+        assert_eq!(after(Duration::ZERO), None);
+        assert_eq!(after(END_TOLD_AFTER).as_deref(), Some("the ends of 3 episodes are not accepted yet"));
     }
 
     #[test]

@@ -252,6 +252,20 @@ impl TestMesh {
         views
     }
 
+    /// Waits until each server knows that there are as many voters as servers.
+    ///
+    /// # Errors
+    /// When that takes longer than `limit`.
+    pub async fn all_vote(&self, limit: Duration) -> anyhow::Result<()> {
+        let servers = self.nodes.iter().filter(|node| node.is_server()).count();
+        until("each server votes", limit, async || {
+            let views = self.model_views().await;
+            let all = views.iter().all(|(_, view)| view["voters"].as_array().is_some_and(|v| v.len() == servers));
+            if all && views.len() == servers { Ok(()) } else { Err(format!("{views:?}")) }
+        })
+        .await
+    }
+
     /// The version that server `i` has.
     ///
     /// # Errors

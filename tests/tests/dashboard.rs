@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
-use starling_tests::{Job, MODEL, Role, TestMesh, patience, repository, starling, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, patience, repository, starling};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -189,12 +189,7 @@ async fn an_open_page_names_what_is_lost_and_forgets_it_after() -> anyhow::Resul
     }
     mesh.add("client-1", Role::rust_agent(2)?).await?;
     let (job, rollout) = trained(&mesh, "lost", 2).await?;
-    until("each server votes", LIMIT, async || {
-        let views = mesh.model_views().await;
-        let all = views.iter().all(|(_, view)| view["voters"].as_array().is_some_and(|voters| voters.len() == 3));
-        if all && views.len() == 3 { Ok(()) } else { Err(format!("{views:?}")) }
-    })
-    .await?;
+    mesh.all_vote(LIMIT).await?;
     let leader = mesh.leader().await.context("somebody leads")?;
     let own = (leader + 1) % 3;
     let facts = json!({

@@ -118,6 +118,45 @@ async fn metrics_tell_what_the_mesh_does_and_waits_are_told_with_their_age() -> 
     Ok(())
 }
 
+#[tokio::test]
+async fn a_client_names_the_voters_that_a_lost_quorum_lacks() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("watching-quorum")?;
+    for server in ["server-1", "server-2", "server-3"] {
+        mesh.add(server, Role::Server).await?;
+    }
+    let client = mesh.add("client", Role::rust_agent(2)?).await?;
+    mesh.meet().await?;
+    mesh.submit(0, &Job::tiny("quorum", 100_000)).await?;
+    mesh.all_vote(LIMIT).await?;
+    // Meanwhile the client hears of the voters.
+    mesh.reach(mesh.version().await + 10, LIMIT).await?;
+    // The leader lives on, so its name alone says nothing.
+    let leader = mesh.leader().await.context("a leader")?;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let ids = followers.map(|i| mesh[i].id()[..8].to_owned());
+    let says = async |mesh: &TestMesh, is_lost: bool| {
+        let ask = async |path| mesh[client].admin(path).await.map_err(|e| format!("{e:#}"));
+        let (status, models) = (ask("/status").await?, ask("/models").await?);
+        let names_both = |wait: &Value| {
+            let text = wait["text"].as_str().unwrap_or_default();
+            wait["reason"] == "no_leader" && text.contains("3 voters") && ids.iter().all(|id| text.contains(id))
+        };
+        let is_named = status["waits"].as_array().into_iter().flatten().any(names_both);
+        let is_right = is_named == is_lost && models["models"][0]["leader"].is_null() == is_lost;
+        if is_right { Ok(()) } else { Err(format!("{} {models}", status["waits"])) }
+    };
+    until("the client knows the leader", LIMIT, async || says(&mesh, false).await).await?;
+    for follower in followers {
+        mesh.kill(follower)?;
+    }
+    until("the client names both", LIMIT, async || says(&mesh, true).await).await?;
+    mesh.start(followers[0]).await?;
+    until("one of them is enough", LIMIT, async || says(&mesh, false).await).await?;
+    mesh.stop_all().await?;
+    mesh.passed();
+    Ok(())
+}
+
 /// The waits of the leader for `reason`.
 async fn waits(mesh: &TestMesh, reason: &str) -> anyhow::Result<Vec<Value>> {
     let leader = mesh.leader().await.context("a leader")?;

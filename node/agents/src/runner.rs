@@ -113,6 +113,8 @@ struct ClaimReply {
 struct OpenEpisode {
     control: watch::Sender<Control>,
     lease_ttl: Duration,
+    /// When its program was done with it.
+    done: Option<std::time::Instant>,
 }
 
 /// First number of slots of a runner that finds their number itself.
@@ -356,7 +358,7 @@ impl RunnerState {
             return None;
         }
         let (control, follow) = watch::channel(Control { stop: None, lease_until: asked_at + lease_ttl });
-        self.open.insert(episode, OpenEpisode { control, lease_ttl });
+        self.open.insert(episode, OpenEpisode { control, lease_ttl, done: None });
         self.stats.update(|s| s.started += 1);
         Some(follow)
     }
@@ -390,7 +392,8 @@ impl RunnerState {
 
     /// Reports an episode's result to the host in a task of its own, as the host may take long.
     fn answer(&mut self, episode: EpisodeId, result: Result<Finished, AbortCause>) {
-        let Some(open) = self.open.get(&episode) else { return };
+        let Some(open) = self.open.get_mut(&episode) else { return };
+        open.done = Some(std::time::Instant::now());
         let (host, stats, control) = (Arc::clone(&self.host), Arc::clone(&self.stats), open.control.subscribe());
         self.ending.spawn(async move {
             let answered = match result {
@@ -431,7 +434,8 @@ impl RunnerState {
     fn count_open(&self) {
         let running = self.slots.iter().filter(|s| s.busy).count();
         let ending = self.open.len().saturating_sub(running);
-        self.stats.update(|s| (s.running, s.ending) = (running, ending));
+        let since = self.open.values().filter_map(|open| open.done).min();
+        self.stats.update(|s| (s.running, s.ending, s.ending_since) = (running, ending, since));
     }
 
     /// Ends every program and answers for every episode.

@@ -3,6 +3,7 @@
 use crate::cause::AbortCause;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 /// Counters of a [`crate::Runner`], since it was made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +20,8 @@ pub struct RunnerStats {
     pub running: usize,
     /// Episodes whose end the host has not accepted yet.
     pub ending: usize,
+    /// When the oldest of these ended.
+    pub ending_since: Option<Instant>,
     /// Worker processes that had to be replaced.
     pub worker_restarts: u64,
     /// Why the host gives fewer episodes than there are free slots; `None` while it gives enough.

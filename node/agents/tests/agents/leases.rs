@@ -55,8 +55,10 @@ async fn ends_that_hang_do_not_hold_slots_but_bound_what_is_open() {
     wait_for("twice the slots", ending, || format!("{:?}", run.stats())).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(run.host.books().open.len(), 4);
+    assert!(run.stats().ending_since.unwrap().elapsed() >= Duration::from_millis(200));
     run.host.books().refuse_ends = 0;
     run.host.until("all ends", |b| b.ended.len() == 20).await;
+    wait_for("no end is open", || run.stats().ending_since.is_none(), || format!("{:?}", run.stats())).await;
     run.stop().await;
 }
 
