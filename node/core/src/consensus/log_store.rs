@@ -11,8 +11,8 @@ use starling_protocol::codec::stored::encode;
 use super::disk::Disk;
 use super::type_config::{Entry, LogId, TypeConfig, Vote};
 
-/// Entries sent to a follower at once: well below the limit of a call, so that the frame fits too.
-const APPEND_LEN_BYTES_MAX: usize = 1 << 20;
+/// Entries sent to a follower at once: half a second of a thin line. A longer entry travels alone.
+const APPEND_LEN_BYTES_MAX: usize = 64 << 10;
 
 /// The log of one group.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! openraft's messages as [`Service::Raft`] calls, and the serving of those that come in.
 //!
-//! Every call is bounded, by openraft's `soft_ttl` if it is small: a lost answer would stop replication. A snapshot
-//! travels in parts, each of which fits a call.
+//! Every call is bounded, as a lost answer would stop replication. The bound follows the line: entries that never
+//! arrive in time would be sent again for ever. A snapshot travels in parts, each of which fits a call.
 
 use std::future::Future;
 use std::pin::pin;
@@ -29,8 +29,10 @@ use super::type_config::{Seat, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::transport::{CallError, InboundError, SharedTransport};
 use crate::watch::lock;
 
-/// Frames up to this length must make it within openraft's own limit.
-const SMALL_LEN_BYTES: u64 = 64 << 10;
+/// Time of a frame's byte at 1 Mbit/s, which a home has that shares a relay with three others.
+const BYTE_TIME: Duration = Duration::from_micros(8);
+/// Entries may wait for this many of openraft's limits behind other transfers: 1.5 s with the default heartbeat.
+const STRETCH_MAX: u32 = 8;
 /// Bytes of a snapshot in one call.
 const PART_LEN_BYTES: usize = 1 << 20;
 
@@ -113,7 +115,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: NodeId, seat: &Seat) -> Connection {
         let Self { transport, model, line, store } = self.clone();
-        Connection { transport, model, line, from: store, target, to: seat.store }
+        Connection { transport, model, line, from: store, target, to: seat.store, stretch: 1 }
     }
 }
 
@@ -125,17 +127,19 @@ pub(super) struct Connection {
     from: StoreId,
     target: NodeId,
     to: StoreId,
+    /// The multiple of openraft's limit that entries get: doubled after a timeout, halved after a quick answer.
+    stretch: u32,
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 impl Connection {
-    async fn call(&self, request: RaftRequest, option: &RPCOption) -> RpcResult<RaftReply> {
+    /// Waits for the answer for `wait`, and as long as the request takes on a thin line.
+    async fn call(&self, request: RaftRequest, wait: Duration) -> RpcResult<RaftReply> {
         let kind = request.kind();
         let frame = RaftFrame { model: self.model.clone(), line: self.line, from: self.from, to: self.to, request };
         let body = Bytes::from(encode(&frame));
-        // openraft's limit is made for heartbeats; a large frame may take a second more for each MiB.
-        let limit = option.soft_ttl() + Duration::from_micros((body.len() as u64).saturating_sub(SMALL_LEN_BYTES));
+        let limit = wait + BYTE_TIME * u32::try_from(body.len()).unwrap_or(u32::MAX);
         let reply = match self.transport.call(self.target, Service::Raft, body, limit).await {
             Ok(reply) => reply,
             Err(CallError::Timeout { after, .. }) => {
@@ -169,13 +173,20 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        match self.call(RaftRequest::Append(rpc), &option).await? {
+        let (wait, begun) = (option.soft_ttl() * self.stretch, Instant::now());
+        let reply = self.call(RaftRequest::Append(rpc), wait).await;
+        match reply {
+            Err(RPCError::Timeout(_)) => self.stretch = STRETCH_MAX.min(self.stretch * 2),
+            Ok(_) if begun.elapsed() < wait / 4 => self.stretch = self.stretch.div_ceil(2),
+            _ => {}
+        }
+        match reply? {
             RaftReply::Append(reply) => Ok(reply),
             _ => self.unexpected(),
         }
     }
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        match self.call(RaftRequest::Vote(rpc), &option).await? {
+        match self.call(RaftRequest::Vote(rpc), option.soft_ttl()).await? {
             RaftReply::Vote(reply) => Ok(reply),
             _ => self.unexpected(),
         }
@@ -185,7 +196,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        match self.call(RaftRequest::PreVote(rpc), &option).await? {
+        match self.call(RaftRequest::PreVote(rpc), option.soft_ttl()).await? {
             RaftReply::Vote(reply) => Ok(reply),
             _ => self.unexpected(),
         }
@@ -195,7 +206,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        match self.call(RaftRequest::Transfer(req), &option).await? {
+        match self.call(RaftRequest::Transfer(req), option.soft_ttl()).await? {
             RaftReply::Transfer(reply) => Ok(reply),
             _ => self.unexpected(),
         }
@@ -222,7 +233,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             let reply = tokio::select! {
                 biased;
                 closed = &mut cancel => return Err(closed.into()),
-                reply = self.call(RaftRequest::Snapshot(part), &option) => reply?,
+                reply = self.call(RaftRequest::Snapshot(part), option.soft_ttl()) => reply?,
             };
             match reply {
                 RaftReply::Snapshot(done) => return Ok(done),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_core::consensus::{JoinError, TypeConfig};
+use starling_core::memory_network::LinkProfile;
 use starling_protocol::codec::encode;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::manifest::Manifest;
@@ -40,6 +41,31 @@ async fn servers_that_join_become_voters_one_by_one() {
     world.crash(other, false);
     let (_, new_term) = world.leader().await;
     assert!(new_term > term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_on_a_thin_line_gets_a_long_log_and_votes() {
+    // A relay's least rate; a quarter of it, as when four homes share it; and with weights that wait before the log.
+    for (bits_per_s, latency_ms) in [(4_000_000, 5), (1_000_000, 5), (1_000_000, 300)] {
+        let mut world = World::with_group(9, 2).await;
+        let (leader, term) = world.leader().await;
+        let groups = world.groups(leader);
+        groups.propose(&model(), submit()).await.unwrap();
+        // Steps as long as the demo's: a megabyte of log.
+        for version in 1..=80 {
+            let consumed: Vec<u64> = (version * 384..(version + 1) * 384).collect();
+            groups.propose_as(&model(), term, step(term, version, &consumed)).await.unwrap();
+        }
+        let latency = Duration::from_millis(latency_ms);
+        let thin = LinkProfile { bandwidth: Some(bits_per_s / 8), latency: latency..=latency, ..Default::default() };
+        world.network.set_node_profile(id(3), thin);
+        world.start(id(3), Role::Server).await;
+        let votes = |w: &World| {
+            let has_log = w.groups(id(3)).state(&model()).is_some_and(|state| state.get().version.0 == 80);
+            has_log && w.groups(leader).voters(&model()).len() == 3
+        };
+        world.until("it has the log and votes", Duration::from_secs(40), votes).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
