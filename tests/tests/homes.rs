@@ -173,8 +173,7 @@ async fn three_homes_need_one_small_public_node_and_do_without_it_for_a_while() 
     .await?;
     let Homes(mut mesh) = homes;
     // While the third home takes the public node's seat there are four voters, of which both would be lost.
-    // Its log comes through the relay, behind the weights.
-    until("the homes alone vote", TRAIN_LIMIT, async || {
+    until("the homes alone vote", JOIN_LIMIT, async || {
         let view = mesh[first].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
         let voters = view["voters"].to_string();
         let homes = view["voters"].as_array().map_or(0, Vec::len) == 3 && !voters.contains(mesh[public].id());
