@@ -89,7 +89,6 @@ async fn metrics_tell_what_the_mesh_does_and_waits_are_told_with_their_age() -> 
             && steps.len() == 1
             && steps[0] >= 1.0
             && of_servers("starling_step_age_seconds").iter().all(|age| *age < 60.0)
-            // Most steps of this job train nothing, and none of them shows as a model without entropy.
             && of_servers("starling_entropy_nats").iter().sum::<f64>() > 0.0
             && of_servers("starling_generated_tokens_total").iter().sum::<f64>() > 0.0
             && sum(&client, "starling_episodes_total", "acknowledged") >= Some(1.0)
@@ -101,6 +100,14 @@ async fn metrics_tell_what_the_mesh_does_and_waits_are_told_with_their_age() -> 
         if good { Ok(()) } else { Err(format!("{servers:?} {client:?}")) }
     })
     .await?;
+    // Most steps of this job train nothing, and none of them shows as a model without entropy.
+    for _ in 0..4 {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        for server in 0..2 {
+            let entropy = sum(&metrics(&mesh[server]).await?, "starling_entropy_nats", &model);
+            ensure!(entropy.is_none_or(|nats| nats > 0.0), "{entropy:?}");
+        }
+    }
     for node in mesh.nodes() {
         let (_, text) = node.call(Method::GET, "/metrics", None, "").await?;
         check(&["check", "metrics"], text.as_str().context("text")?)?;
