@@ -8,7 +8,9 @@ use crate::links::{Hold, Link, Opened};
 use crate::shared::Shared;
 use crate::substreams::Kind;
 use crate::upload::{Message, Upload};
+use crate::window::Window;
 use bytes::Bytes;
+use futures::FutureExt;
 use libp2p::Stream;
 use libp2p::swarm::ConnectionId;
 use starling_core::transport::{CallError, InboundError};
@@ -30,6 +32,9 @@ const REASON_LEN_BYTES_MAX: usize = 4 << 10;
 /// Points for one malformed request; see `score.rs`.
 const MALFORMED_POINTS: f64 = 5.0;
 
+/// In the place of a service: an empty call that the mesh answers itself, see `window.rs`.
+const PROBE: u8 = u8::MAX;
+
 /// First byte of an answer.
 const OK: u8 = 0;
 const MALFORMED: u8 = 1;
@@ -46,9 +51,16 @@ pub(crate) struct CallStream {
 }
 
 impl CallStream {
-    async fn exchange(&mut self, upload: &Upload, service: Service, body: &[u8]) -> io::Result<(u8, Bytes)> {
-        let message = Message::new(service, body.len(), false);
-        self.io.write_in_turn(upload, message, &call_header(body.len(), service as u8), body).await?;
+    async fn exchange(
+        &mut self,
+        upload: &Upload,
+        link: &Link,
+        message: Message,
+        kind: u8,
+        body: &[u8],
+    ) -> io::Result<(u8, Bytes)> {
+        let window = link.window(self.connection, message);
+        self.io.write_in_turn(upload, window.as_deref(), message, &call_header(body.len(), kind), body).await?;
         if !self.inbox.fill(&self.io, HEADER_LEN).await? {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer ended the stream without an answer"));
         }
@@ -71,9 +83,28 @@ impl Drop for CallStream {
 /// One call over a connection. Dropping this ends the substream; the peer may still act on the request, except for
 /// scores.
 pub(crate) async fn call(shared: &Shared, link: &Link, service: Service, body: &[u8]) -> Result<Bytes, CallError> {
-    let failed = |reason: String| CallError::Failed { peer: link.node, reason };
     // The semaphore is never closed, so this cannot fail.
     let _permit = link.calls(service).acquire().await;
+    let (status, answer) = ask(shared, link, Message::new(service, body.len(), false), service as u8, body).await?;
+    outcome(link.node, status, answer)
+}
+
+/// The window of a new relayed connection to `peer`. Once there is a direct one the probes take that, and hold up nothing.
+pub(crate) fn window(shared: &Arc<Shared>, peer: NodeId) -> Arc<Window> {
+    let shared = Arc::downgrade(shared);
+    Arc::new(Window::new(Box::new(move || {
+        let shared = shared.upgrade();
+        async move {
+            let Some(shared) = shared else { return false };
+            let Some(link) = shared.link(peer) else { return false };
+            ask(&shared, &link, Message::Control, PROBE, &[]).await.is_ok()
+        }
+        .boxed()
+    })))
+}
+
+/// Sends a request on a stream of the pool, and returns the status and body of its answer.
+async fn ask(shared: &Shared, link: &Link, message: Message, kind: u8, body: &[u8]) -> Result<(u8, Bytes), CallError> {
     let mut stream = match link.take_idle(Instant::now()) {
         Some(stream) => stream,
         None => {
@@ -81,13 +112,14 @@ pub(crate) async fn call(shared: &Shared, link: &Link, service: Service, body: &
             CallStream { connection, io: Arc::new(Duplex::new(stream, &line)), inbox: Inbox::default(), _line: line }
         }
     };
-    let (status, answer) = stream.exchange(&shared.upload, service, body).await.map_err(|e| failed(e.to_string()))?;
+    let answered = stream.exchange(&shared.upload, link, message, kind, body).await;
+    let (status, answer) = answered.map_err(|e| CallError::Failed { peer: link.node, reason: e.to_string() })?;
     // A peer that cannot read a request ends the stream behind the refusal. A stream with unread bytes belongs to a
     // peer that sends more than was asked for. Neither is kept for the next call.
     if status != MALFORMED && stream.inbox.is_empty() {
         link.put_idle(Instant::now(), stream);
     }
-    outcome(link.node, status, answer)
+    Ok((status, answer))
 }
 
 fn outcome(peer: NodeId, status: u8, answer: Bytes) -> Result<Bytes, CallError> {
@@ -110,15 +142,15 @@ pub(crate) async fn call_local(shared: &Shared, service: Service, body: Bytes) -
 }
 
 /// Serves the calls that come on one substream, one after the other.
-pub(crate) async fn serve(shared: Arc<Shared>, peer: NodeId, stream: Stream, line: Hold) {
+pub(crate) async fn serve(shared: Arc<Shared>, peer: NodeId, connection: ConnectionId, stream: Stream, line: Hold) {
     let io = Arc::new(Duplex::new(stream, &line));
-    if let Err(error) = serve_all(&shared, peer, &io).await {
+    if let Err(error) = serve_all(&shared, peer, connection, &io).await {
         tracing::trace!(peer = %peer.short(), %error, "a call stream ended");
     }
     io.close_later();
 }
 
-async fn serve_all(shared: &Shared, peer: NodeId, io: &Duplex) -> io::Result<()> {
+async fn serve_all(shared: &Shared, peer: NodeId, connection: ConnectionId, io: &Duplex) -> io::Result<()> {
     let mut inbox = Inbox::default();
     loop {
         match timeout(SERVER_IDLE, inbox.fill(io, HEADER_LEN)).await {
@@ -130,6 +162,11 @@ async fn serve_all(shared: &Shared, peer: NodeId, io: &Duplex) -> io::Result<()>
         if len > CALL_LEN_BYTES_MAX {
             let why = format!("request of {len} bytes, at most {CALL_LEN_BYTES_MAX} are allowed");
             return refuse(shared, peer, io, why).await;
+        }
+        if (len, kind) == (0, PROBE) {
+            inbox.take(HEADER_LEN, 0);
+            io.write(&call_header(0, OK), &[]).await?;
+            continue;
         }
         let known = Service::from_byte(kind);
         let service = known.unwrap_or(Service::Leader);
@@ -162,7 +199,9 @@ async fn serve_all(shared: &Shared, peer: NodeId, io: &Duplex) -> io::Result<()>
                 let is_new = || shared.logic().is_ok_and(|logic| logic.is_of_new_step(service, &request));
                 let of_new_step = shared.upload.is_limited() && is_new();
                 let message = Message::new(service, body.len(), of_new_step);
-                let sent = timeout(REQUEST_LIMIT, io.write_in_turn(&shared.upload, message, &header, &body)).await;
+                let window = link.window(connection, message);
+                let sent = io.write_in_turn(&shared.upload, window.as_deref(), message, &header, &body);
+                let sent = timeout(REQUEST_LIMIT, sent).await;
                 sent.map_err(|_elapsed| io::Error::from(io::ErrorKind::TimedOut))??;
                 if link.leads_outside() {
                     shared.uplink.count(body.len());

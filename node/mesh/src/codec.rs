@@ -2,6 +2,7 @@
 
 use crate::links::Hold;
 use crate::upload::{Message, PIECE_LEN_BYTES, Upload};
+use crate::window::Window;
 use bytes::{Buf, Bytes};
 use futures::{AsyncRead, AsyncWrite};
 use libp2p::Stream;
@@ -110,22 +111,33 @@ impl Duplex {
         poll_fn(|cx| self.ask(|stream| stream.poll_flush(cx))).await
     }
 
-    /// As [`Duplex::write`], at the pace that the node's uplink may have. Not cancel-safe.
+    /// As [`Duplex::write`], at the pace that the node's uplink may have and within the connection's `window`. Not
+    /// cancel-safe.
     pub(crate) async fn write_in_turn(
         &self,
         upload: &Upload,
+        window: Option<&Window>,
         message: Message,
         header: &[u8],
         body: &[u8],
     ) -> io::Result<()> {
-        let Some(turn) = upload.enter(message, header.len() + body.len()) else {
+        let turn = upload.enter(message, header.len() + body.len());
+        if turn.is_none() && window.is_none() {
             return self.write(header, body).await;
-        };
+        }
         let (mut header, mut rest) = (header, body);
         loop {
+            let len = rest.len().min(PIECE_LEN_BYTES);
+            let len = match (window, &turn) {
+                (Some(window), Some(turn)) => turn.aside(window.take(len)).await,
+                (Some(window), None) => window.take(len).await,
+                (None, _) => len,
+            };
             let piece;
-            (piece, rest) = rest.split_at(rest.len().min(PIECE_LEN_BYTES));
-            turn.pay(header.len() + piece.len()).await;
+            (piece, rest) = rest.split_at(len);
+            if let Some(turn) = &turn {
+                turn.pay(header.len() + piece.len()).await;
+            }
             self.write(std::mem::take(&mut header), piece).await?;
             if rest.is_empty() {
                 return Ok(());

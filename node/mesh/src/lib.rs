@@ -30,6 +30,7 @@ mod streams;
 mod substreams;
 mod uplink;
 mod upload;
+mod window;
 
 pub use config::{Limits, MeshConfig};
 pub use error::{MeshError, kind_of};

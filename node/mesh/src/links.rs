@@ -4,6 +4,8 @@ use crate::calls::CallStream;
 use crate::config::Limits;
 use crate::reach::Reach;
 use crate::substreams::{Kind, OpenError, OpenRequest};
+use crate::upload::Message;
+use crate::window::Window;
 use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, Stream};
 use starling_protocol::NodeId;
@@ -55,6 +57,8 @@ pub(crate) struct Line {
     /// The address at the other end; of a relayed connection, that at the relay.
     pub(crate) remote: Multiaddr,
     pub(crate) is_relayed: bool,
+    /// Of a relayed connection.
+    pub(crate) window: Option<Arc<Window>>,
     pub(crate) is_dialled: bool,
     /// Whether the other end is a router in front of the peer. Identify tells that.
     pub(crate) crosses_nat: bool,
@@ -174,6 +178,11 @@ impl Link {
     /// Calls `look` with one connection.
     pub(crate) fn with_line<T>(&self, id: ConnectionId, look: impl FnOnce(&Line) -> T) -> Option<T> {
         self.lock().connections.iter().find(|line| line.id == id).map(look)
+    }
+
+    /// The window that `message` keeps to on a connection.
+    pub(crate) fn window(&self, id: ConnectionId, message: Message) -> Option<Arc<Window>> {
+        if message.is_long() { self.with_line(id, |line| line.window.clone())? } else { None }
     }
 
     pub(crate) fn set_crosses_nat(&self, id: ConnectionId, crosses_nat: bool) {

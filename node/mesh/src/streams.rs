@@ -90,7 +90,7 @@ impl FrameSend for Sender {
             return Err(CallError::TooLong { got: frame.len(), max: FRAME_LEN_BYTES_MAX });
         }
         let (message, header) = (Message::Waits(Kind::Small), frame_header(frame.len()));
-        let sent = self.io.write_in_turn(&self.shared.upload, message, &header, &frame).await;
+        let sent = self.io.write_in_turn(&self.shared.upload, None, message, &header, &frame).await;
         sent.map_err(|e| CallError::Failed { peer: self.peer, reason: e.to_string() })
     }
 }

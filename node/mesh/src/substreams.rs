@@ -127,6 +127,7 @@ impl NetworkBehaviour for Behaviour {
                         since: Instant::now(),
                         remote: remote.clone(),
                         is_relayed: e.endpoint.is_relayed(),
+                        window: e.endpoint.is_relayed().then(|| calls::window(&self.shared, node)),
                         is_dialled: e.endpoint.is_dialer(),
                         crosses_nat: false,
                         served,
@@ -223,7 +224,7 @@ impl ConnectionHandler for Handler {
                 }
                 let (shared, node, token) = (Arc::clone(&self.shared), self.node, Arc::clone(&self.live));
                 match kind {
-                    Kind::Call => shared.clone().spawn(calls::serve(shared, node, stream, token)),
+                    Kind::Call => shared.clone().spawn(calls::serve(shared, node, self.connection, stream, token)),
                     Kind::Generate => shared.clone().spawn(streams::serve(shared, node, stream, token)),
                     Kind::Relay => shared.clone().spawn(relay::serve(shared, node, self.connection, stream, token)),
                     Kind::Relayed => {} // only asked for by this node

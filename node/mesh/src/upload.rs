@@ -51,6 +51,11 @@ impl Message {
             (false, false) => Self::Waits(Kind::Copy),
         }
     }
+
+    /// Whether it would hold up others if it were sent at once.
+    pub(crate) fn is_long(self) -> bool {
+        matches!(self, Self::Waits(Kind::Step | Kind::Copy))
+    }
 }
 
 /// The uplink. Without a limit it costs nothing.
@@ -177,6 +182,20 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
+    /// Lets the messages behind this one go on during `wait`, and then takes its place again.
+    pub(crate) async fn aside<T>(&self, wait: impl Future<Output = T>) -> T {
+        self.leave();
+        let waited = wait.await;
+        self.limit.lock().waiting.insert(self.place, Arc::clone(&self.woken));
+        waited
+    }
+
+    fn leave(&self) {
+        let mut state = self.limit.lock();
+        state.waiting.remove(&self.place);
+        state.wake_next();
+    }
+
     /// Waits until the next `len` bytes of the message may be sent. Cancel-safe.
     pub(crate) async fn pay(&self, len: usize) {
         while let Err(wait) = self.limit.pay(self.place, len) {
@@ -191,9 +210,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut state = self.limit.lock();
-        state.waiting.remove(&self.place);
-        state.wake_next();
+        self.leave();
     }
 }
 
@@ -245,6 +262,20 @@ mod tests {
         assert!(control < 0.001 && small < 0.3, "{control} {small}");
         assert!(step > alone && step < 1.25 * alone, "{step} s; alone it takes {alone} s");
         assert!(copy > 1.9 * alone && copy < 2.1 * alone, "{copy}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_that_steps_aside_holds_up_nobody_and_keeps_its_place() {
+        let (upload, start) = (Upload::new(Some(MBIT)), Instant::now());
+        let turn = upload.enter(Message::Waits(Kind::Copy), 1 << 20).unwrap();
+        let first = async move {
+            turn.aside(tokio::time::sleep(Duration::from_secs(5))).await;
+            turn.pay(PIECE_LEN_BYTES).await;
+            start.elapsed().as_secs_f64()
+        };
+        let (first, ()) = tokio::join!(first, send(&upload, Message::Waits(Kind::Copy), 1 << 20));
+        let (second, alone) = (start.elapsed().as_secs_f64(), on_the_wire(1 << 20) / 125_000.0);
+        assert!(first < 5.3 && second < alone + 0.3, "{first} {second}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -58,6 +58,39 @@ async fn hidden_members_call_each_other_at_the_relay_s_rate() {
     stop(vec![relay, a, b]).await;
 }
 
+/// Twelve seconds of the relay's rate are sent at once, half of them each way.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_and_short_calls_pass_the_chunks_in_their_own_circuit() {
+    let over = async |over| {
+        let relay = relay_with(Relaying::AtMost(1_000_000), over).await;
+        let (a, b) = (hidden(2, &relay).await, hidden(3, &relay).await);
+        let call = async |from: &Node, to: &Node, service, len: usize| {
+            let begun = Instant::now();
+            from.mesh.call(to.id(), service, Bytes::from(vec![7; len]), 6 * LIMIT).await.unwrap();
+            begun.elapsed()
+        };
+        call(&b, &a, Service::Raft, 10).await;
+        let chunks = futures::future::join_all((0..6).map(|_| call(&b, &a, Service::Blobs, 1_000_000)));
+        let mut longest = Duration::ZERO;
+        let others = async {
+            loop {
+                longest = longest.max(call(&a, &b, Service::Raft, 100).await);
+                longest = longest.max(call(&b, &a, Service::Rollouts, 10_000).await);
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        };
+        let took = tokio::select! {
+            took = chunks => took.into_iter().max().unwrap(),
+            () = others => unreachable!("it does not end"),
+        };
+        eprintln!("{over:?}: the chunks took {took:?}, another call at most {longest:?}");
+        assert!(longest < Duration::from_secs(2), "{over:?}: a call waited for {longest:?}");
+        assert!(took < Duration::from_secs(20), "{over:?}: the relay was idle, the chunks took {took:?}");
+        stop(vec![relay, a, b]).await;
+    };
+    tokio::join!(over(Over::Quic), over(Over::Tcp));
+}
+
 /// The relay alone knows how they are reached, and they tell it after it has got to know them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hidden_members_find_each_other_over_each_transport() {
