@@ -127,11 +127,10 @@ impl Duplex {
         }
         let (mut header, mut rest) = (header, body);
         loop {
-            let len = rest.len().min(PIECE_LEN_BYTES);
             let len = match (window, &turn) {
-                (Some(window), Some(turn)) => turn.aside(window.take(len)).await,
-                (Some(window), None) => window.take(len).await,
-                (None, _) => len,
+                (Some(window), Some(turn)) => turn.aside(window.take(rest.len())).await,
+                (Some(window), None) => window.take(rest.len()).await,
+                (None, _) => rest.len().min(PIECE_LEN_BYTES),
             };
             let piece;
             (piece, rest) = rest.split_at(len);

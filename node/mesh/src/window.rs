@@ -5,6 +5,7 @@
 //! probe that waits in the same queue, and only a few probes may be unanswered. Their delay sets the length of a stride,
 //! as in delay-based congestion control (FAST TCP, LEDBAT): the relay stays busy, and its queue short.
 
+use crate::upload::PIECE_LEN_BYTES;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,6 +18,8 @@ const STRIDES: usize = 4;
 const STRIDE_LEN_BYTES_MIN: usize = 8 << 10;
 /// All together carry 100 Mbit/s over a round trip of 300 ms.
 const STRIDE_LEN_BYTES_MAX: usize = 1 << 20;
+/// A message with no more than this left, as a rollout is, waits for one piece of the longer ones, however many they are.
+const SHORT_LEN_BYTES: usize = 64 << 10;
 /// How long a message should wait in the queue.
 const TARGET: Duration = Duration::from_millis(200);
 /// A probe without an answer frees its stride after this time.
@@ -28,6 +31,8 @@ type Probe = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 /// The window of one relayed connection, for what this node sends.
 pub(crate) struct Window {
     probe: Probe,
+    /// Longer messages take turns here first.
+    longer: tokio::sync::Mutex<()>,
     /// Bytes left of the current stride. The lock is fair, so messages take turns.
     left: tokio::sync::Mutex<usize>,
     strides: Arc<Semaphore>,
@@ -57,16 +62,18 @@ impl Measured {
 impl Window {
     pub(crate) fn new(probe: Probe) -> Self {
         let measured = Arc::new(Mutex::new(Measured { stride_len_bytes: STRIDE_LEN_BYTES_MIN, base: None }));
-        Self { probe, left: tokio::sync::Mutex::default(), strides: Arc::new(Semaphore::new(STRIDES)), measured }
+        let (longer, left) = Default::default();
+        Self { probe, longer, left, strides: Arc::new(Semaphore::new(STRIDES)), measured }
     }
 
-    /// Waits until some of `len` bytes may be sent, and returns how many. Cancel-safe.
+    /// Waits until a piece of the `len` bytes that are left of a message may be sent, and returns its length. Cancel-safe.
     pub(crate) async fn take(&self, len: usize) -> usize {
+        let _turn = if len > SHORT_LEN_BYTES { Some(self.longer.lock().await) } else { None };
         let mut left = self.left.lock().await;
         if *left == 0 {
             *left = self.next_stride().await;
         }
-        let taken = len.min(*left);
+        let taken = len.min(PIECE_LEN_BYTES).min(*left);
         *left -= taken;
         taken
     }
@@ -156,6 +163,20 @@ mod tests {
         }
         let (_, queue) = send(&window, &circuit).await;
         assert!(queue < 3 * TARGET, "{queue:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_short_message_does_not_wait_for_each_of_many_chunks() {
+        let round_trip = Duration::from_secs(1);
+        let window = Window::new(Box::new(move || tokio::time::sleep(round_trip).map(|()| true).boxed()));
+        let chunks = futures::future::join_all((0..64).map(|_| window.take(1 << 20)));
+        let short = async {
+            let start = Instant::now();
+            window.take(SHORT_LEN_BYTES).await;
+            start.elapsed()
+        };
+        let (_, waited) = tokio::join!(biased; chunks, short);
+        assert!(waited <= round_trip, "{waited:?}");
     }
 
     #[tokio::test(start_paused = true)]
