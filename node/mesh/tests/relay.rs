@@ -12,6 +12,7 @@ use libp2p::{Multiaddr, SwarmBuilder, noise, relay, tcp, yamux};
 use starling_core::transport::Transport;
 use starling_mesh::{MeshConfig, Relaying};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
+use std::cell::OnceCell;
 use std::time::{Duration, Instant};
 
 /// A node that can be dialled, as far as it knows.
@@ -58,7 +59,8 @@ async fn hidden_members_call_each_other_at_the_relay_s_rate() {
     stop(vec![relay, a, b]).await;
 }
 
-/// Twelve seconds of the relay's rate are sent at once, half of them each way.
+/// Twelve seconds of the relay's rate are sent at once, half of them each way. Each stream may have 256 KiB under way, so
+/// sixteen of them would make a queue of four seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_and_short_calls_pass_the_chunks_in_their_own_circuit() {
     let over = async |over| {
@@ -70,19 +72,22 @@ async fn heartbeats_and_short_calls_pass_the_chunks_in_their_own_circuit() {
             begun.elapsed()
         };
         call(&b, &a, Service::Raft, 10).await;
-        let chunks = futures::future::join_all((0..6).map(|_| call(&b, &a, Service::Blobs, 1_000_000)));
-        let mut longest = Duration::ZERO;
+        let took = OnceCell::new();
+        let chunks = async {
+            let each = futures::future::join_all((0..16).map(|_| call(&b, &a, Service::Blobs, 375_000))).await;
+            *took.get_or_init(|| each.into_iter().max().unwrap())
+        };
+        // A call that still waits when the last chunk has come counts too.
         let others = async {
-            loop {
+            let mut longest = Duration::ZERO;
+            while took.get().is_none() {
                 longest = longest.max(call(&a, &b, Service::Raft, 100).await);
                 longest = longest.max(call(&b, &a, Service::Rollouts, 10_000).await);
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
+            longest
         };
-        let took = tokio::select! {
-            took = chunks => took.into_iter().max().unwrap(),
-            () = others => unreachable!("it does not end"),
-        };
+        let (took, longest) = tokio::join!(chunks, others);
         eprintln!("{over:?}: the chunks took {took:?}, another call at most {longest:?}");
         assert!(longest < Duration::from_secs(2), "{over:?}: a call waited for {longest:?}");
         assert!(took < Duration::from_secs(20), "{over:?}: the relay was idle, the chunks took {took:?}");
