@@ -16,7 +16,7 @@ fi
 
 "$target/venv-lint/bin/ruff" check --quiet
 # A folder at a time, as each is a program of its own: several have an `agent.py`. What their packages bring is not installed here.
-for folder in $(git ls-files 'examples/*.py' 'tasks/*.py' | xargs -n1 dirname | sort -u | grep -v '/coding/tasks/'); do
+for folder in $(git ls-files 'examples/*.py' 'scripts/*.py' 'tasks/*.py' | xargs -n1 dirname | sort -u | grep -v '/coding/tasks/'); do
   (cd "$folder" && "$target/venv-lint/bin/mypy" --cache-dir "$target/lint/mypy" --ignore-missing-imports --check-untyped-defs \
     --no-error-summary --no-pretty ./*.py) || { echo "lint: types in $folder" >&2; exit 1; }
 done
