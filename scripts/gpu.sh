@@ -10,7 +10,8 @@
 # Without a stage all but `prepare` run. Each ends within LIMIT seconds and leaves its result in RESULTS: gpu-result.json and
 # gpu-result.txt have all results so far. FOLDER can be copied to a machine that has only a driver, with this script in it.
 #   scripts/gpu.sh prepare && scripts/gpu.sh
-#   RUNS=1 STEPS=4 MODEL=small-model DEVICE=vulkan:1 LIMIT=600 scripts/gpu.sh train demo    # for a slow one
+# For a slow GPU, with a small model whose context has 1,024 tokens or more:
+#   RUNS=1 STEPS=4 MODEL=/models/small DEVICE=vulkan:1 LIMIT=600 scripts/gpu.sh train demo
 # Exit code 1: a stage failed.
 set -euo pipefail
 here="$(cd "$(dirname "$0")" && pwd)"

@@ -7,8 +7,8 @@ use crate::BadInput;
 use crate::cli::BenchArgs;
 use anyhow::{Context, anyhow};
 use starling_engine::{
-    Checkpoint, Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken,
-    SamplingParams, TokenSink,
+    EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, SamplingParams,
+    TokenSink,
 };
 use std::sync::mpsc;
 use std::time::Instant;
@@ -151,17 +151,8 @@ fn theirs(llama: &mut Llama, vocab: usize, run: usize, values: &mut Values) -> a
 /// A model that cannot be read, and any error of the engine or the peer.
 pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Vec<Row>> {
     let path = args.model.as_ref().ok_or_else(|| BadInput::wrap(anyhow!("bench generate: --model PATH is missing")))?;
-    let checkpoint = Checkpoint::load(path, &Device::Cpu)
-        .with_context(|| format!("--model {}", path.display()))
-        .map_err(BadInput::wrap)?;
+    let checkpoint = super::model::load(path, PROMPT + NEW as usize)?;
     let (cfg, weights) = (checkpoint.config, checkpoint.weights);
-    if cfg.max_position_embeddings < PROMPT + NEW as usize {
-        let (got, least) = (cfg.max_position_embeddings, PROMPT + NEW as usize);
-        return Err(BadInput::wrap(anyhow!(
-            "--model {}: expected at least {least} positions, got {got}",
-            path.display()
-        )));
-    }
     let threads = args.threads.unwrap_or_else(cores).clamp(1, 256);
     let weight_format = args.weight_format.parse().context("--weight-format").map_err(BadInput::wrap)?;
     let options = InferenceOptions { threads, weight_format, ..InferenceOptions::default() };

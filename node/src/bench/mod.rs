@@ -16,6 +16,7 @@ mod litellm;
 mod llama;
 mod load;
 mod machine;
+mod model;
 mod null_servers;
 mod operators;
 mod publish;

@@ -7,7 +7,7 @@ use super::script::Script;
 use crate::BadInput;
 use anyhow::{Context, anyhow, bail};
 use starling_engine::bench::grpo_group;
-use starling_engine::{Checkpoint, ComputeDevice, Device, Sample, Trainer, TrainerConfig};
+use starling_engine::{Checkpoint, ComputeDevice, Sample, Trainer, TrainerConfig};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use std::path::{Path, PathBuf};
 
@@ -77,7 +77,7 @@ pub(super) async fn measure(
         Some(path) => path.to_owned(),
         None => model_file()?,
     };
-    let load = || Checkpoint::load(&path, &Device::Cpu).with_context(|| path.display().to_string());
+    let load = || super::model::load(&path, FORKED_TOKENS);
     let vocab = load()?.config.vocab_size;
     let mut torch = match torch {
         Some(python) => Some(Script::start(python, "torch_train.py", TORCH, &[cores().to_string()]).await?),
