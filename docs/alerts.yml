@@ -1,4 +1,4 @@
-# Alert rules for Prometheus, over the metrics of docs/watching.md. In prometheus.yml: rule_files: [alerts.yml]
+# Alert rules for Prometheus, over the metrics of docs/operations/monitoring.md. In prometheus.yml: rule_files: [alerts.yml]
 groups:
   - name: starling
     rules:

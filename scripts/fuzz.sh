@@ -16,7 +16,7 @@ if [ -f "$how" ]; then
   exec "$program" "$how"
 fi
 more=()
-# A template may want more memory than there is, see docs/testing.md.
+# A template may want more memory than there is, see docs/internals/testing.md.
 [ "$target" = templates ] && more=(-fork=1 -ignore_ooms=1)
 # What earlier runs found worth keeping.
 if [ ! -d "fuzz/corpus/$target" ] && [ -f "fuzz/corpora/$target.tar.gz" ]; then

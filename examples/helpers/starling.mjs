@@ -8,7 +8,7 @@
 //     });
 //
 // The program then runs an episode as a process of its own or many as a worker, whichever the node asks for. What the function
-// returns is what docs/agents.md calls a reward: a number, an array with one for each turn, or an object with one for each agent;
+// returns is what docs/training/agents.md calls a reward: a number, an array with one for each turn, or an object with one for each agent;
 // or { reward, metrics }. An exception costs the episode, which is then run again; `Unavailable` says that the environment is to
 // blame. What it prints by `console` is kept with the episode.
 //

@@ -9,7 +9,7 @@
     starling.run(solve)
 
 The program then runs an episode as a process of its own or many as a worker, whichever the node asks for. `solve` returns
-what docs/agents.md calls a reward: a number, a list with one for each turn, or a dict with one for each agent; or a pair of
+what docs/training/agents.md calls a reward: a number, a list with one for each turn, or a dict with one for each agent; or a pair of
 it and a dict of metrics. An exception costs the episode, which is then run again; `starling.Unavailable` says that the
 environment is to blame. What `solve` prints is kept with the episode.
 

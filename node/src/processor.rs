@@ -12,7 +12,7 @@ extern "C" fn check() {
         return;
     }
     let said = "starling: this program needs a processor with SSE4.2 and PCLMULQDQ, as made since 2010; for an older one \
-                compile it as docs/installing.md says\n";
+                compile it as docs/getting-started/installing.md says\n";
     // SAFETY: the text lives until `write` returns, and `_exit` runs nothing of a program that has not begun.
     unsafe {
         libc::write(libc::STDERR_FILENO, said.as_ptr().cast(), said.len());

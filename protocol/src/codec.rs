@@ -12,7 +12,7 @@
 //! that are zero are left out at a struct's end, so that a new field which is not used disturbs no older reader.
 //!
 //! What ends with the message needs no length: chunks and frames of tokens are plain postcard. All else is as in
-//! postcard, also tuples, which cannot grow. The rules for new fields are in `docs/development.md`.
+//! postcard, also tuples, which cannot grow. The rules for new fields are in `docs/internals/development.md`.
 //!
 //! Nothing a peer sends can make us allocate without bound: every kind of message has a limit.
 

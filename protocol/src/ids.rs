@@ -1,4 +1,4 @@
-//! Typed identifiers, with the meanings of `docs/glossary.md`.
+//! Typed identifiers, with the meanings of `docs/reference/glossary.md`.
 
 use crate::lineage;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Lines of a model's history, and how they follow from each other.
 //!
 //! A group whose quorum is lost for good goes on in a new *line*, opened by one of its survivors. Two parts that cannot
-//! see each other may both open one; when they meet, the greater line (by [`Ord`]) stays. See `docs/consensus.md`.
+//! see each other may both open one; when they meet, the greater line (by [`Ord`]) stays. See `docs/internals/consensus.md`.
 
 use crate::ids::{Hash, NodeId, PolicyVersion, Term};
 use serde::{Deserialize, Serialize};

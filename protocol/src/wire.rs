@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 /// each other, and say so when they meet. Since 8 messages can grow, see [`crate::codec`]: additions leave it as it is.
 pub const WIRE_VERSION: u32 = 8;
 /// Number of the newest addition to the messages that nodes ask for before they use it, as leaders do before they put
-/// something new into a model's log. See `docs/development.md`.
+/// something new into a model's log. See `docs/internals/development.md`.
 pub const WIRE_REVISION: u32 = 0;
 
 /// The revision of the messages that the running node knows.
@@ -48,7 +48,7 @@ pub const GOSSIP_LEN_BYTES_MAX: usize = 16 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Service {
-    /// Membership: probes, joins and comparisons of tables; see `docs/consensus.md`.
+    /// Membership: probes, joins and comparisons of tables; see `docs/internals/consensus.md`.
     Swim = 0,
     /// Raft messages of one model's group.
     Raft = 1,

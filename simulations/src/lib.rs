@@ -8,7 +8,7 @@
 //! scenario.toml ─▶ scenario ─ seed ─▶ sim: nodes, faults ─ events ─▶ oracle, invariants, trace ─▶ Outcome ─▶ report
 //! ```
 //!
-//! See `docs/simulation.md`.
+//! See `docs/internals/simulation.md`.
 
 pub mod event;
 pub mod invariants;

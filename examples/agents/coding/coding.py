@@ -2,7 +2,7 @@
 
 An episode gets a folder of its own: `repository` with the files of the task's line, and `home`, so that the user's
 configuration is neither read nor written. The program works in the repository until it ends or its time is over; the reward
-is 1 if the task's test then passes. docs/coding-agents.md says how to use it, and what a task's line has.
+is 1 if the task's test then passes. docs/training/coding-agents.md says how to use it, and what a task's line has.
 """
 
 import contextlib

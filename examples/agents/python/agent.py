@@ -4,7 +4,7 @@
     agent.py [--worker] [--set sums|calculator]
 
 Without --worker it runs one episode: task on standard input, result on standard output. With it, one episode per line of
-input; importing openai takes about a second, so that pays. The contract is in docs/agents.md; `solve` is the part to
+input; importing openai takes about a second, so that pays. The contract is in docs/training/agents.md; `solve` is the part to
 replace with an agent of yours.
 """
 

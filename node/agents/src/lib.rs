@@ -11,7 +11,7 @@
 //!
 //! A deployed program comes with its episodes, as a [`Program`] from a bundle's files ([`archive`]).
 //!
-//! `docs/agents.md` describes a program's input and output.
+//! `docs/training/agents.md` describes a program's input and output.
 
 #[cfg(not(unix))]
 compile_error!("starling-agents needs process groups and signals: it runs on unix only");

@@ -2,7 +2,7 @@
 //!
 //! Data flows one way: a [`Checkpoint`] gives [`LlamaConfig`] and [`Weights`]; an [`InferenceEngine`] turns prompts
 //! into [`SampledToken`]s; a [`Trainer`] turns [`Sample`]s into new [`Weights`], which the engine takes between two
-//! decoding steps. Everything takes a `candle_core::Device`. See `docs/engine.md`.
+//! decoding steps. Everything takes a `candle_core::Device`. See `docs/internals/engine.md`.
 
 pub mod bench;
 pub mod checkpoint;

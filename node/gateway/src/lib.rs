@@ -11,7 +11,7 @@
 //!
 //! The service sees its node as the trait [`Backend`]. The node merges [`Gateway::router`] with its other routes; the
 //! agent runner uses [`Gateway::begin_with`], [`Gateway::end`] and [`Gateway::abort`] in process. Routes, fields and
-//! errors: `docs/http.md`.
+//! errors: `docs/reference/http.md`.
 #![forbid(unsafe_code)]
 
 mod answer;

@@ -18,7 +18,7 @@ pub struct MeshConfig {
     /// The mesh's id. Nodes of another mesh are refused: all protocol names carry its first eight digits.
     pub network: Hash,
     /// Addresses to listen on. Default: the loopback device, any port, TCP. On one machine the kernel ends the
-    /// connections of a process that was killed at once, and weights move faster than over QUIC; see `docs/mesh.md`.
+    /// connections of a process that was killed at once, and weights move faster than over QUIC; see `docs/internals/mesh.md`.
     pub listen: Vec<Multiaddr>,
     /// Addresses under which other machines reach this node, where it cannot find them out itself (port forwarding).
     pub external: Vec<Multiaddr>,

@@ -2,7 +2,7 @@
 //!
 //! One task, the driver, owns the swarm: connections, discovery, gossip. Calls and generation streams do not pass
 //! through it: a caller asks the connection for a substream and then talks to the peer itself, so that many small
-//! calls cost two task switches and no lock that is held for long. See `docs/mesh.md`.
+//! calls cost two task switches and no lock that is held for long. See `docs/internals/mesh.md`.
 
 mod behaviour;
 mod calls;

@@ -161,7 +161,7 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Vec<Row>> {
     let mut llama = match &args.llama_cpp {
         Some(command) => Some(Llama::start(command)?),
         None => {
-            eprintln!("starling bench: no llama.cpp to compare with; --llama-cpp names it, see docs/benchmarks.md");
+            eprintln!("starling bench: no llama.cpp to compare with; --llama-cpp names it, see docs/reference/benchmarks.md");
             None
         }
     };

@@ -1,4 +1,4 @@
-//! `starling bench`: this machine's results beside the best possible ones. `docs/benchmarks.md` explains them.
+//! `starling bench`: this machine's results beside the best possible ones. `docs/reference/benchmarks.md` explains them.
 
 mod agents;
 mod calls;

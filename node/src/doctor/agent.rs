@@ -40,7 +40,7 @@ fn judge_trial(trial: &Trial, has_own_task: bool) -> Outcome {
         Ended::Late => Outcome::NotMeasured(format!("it still ran after {LIMIT:?}, and {called}")),
         Ended::Failed(said) => {
             let remedy = match has_own_task {
-                true => "Run it by hand with this task: docs/agents.md.",
+                true => "Run it by hand with this task: docs/training/agents.md.",
                 false => "Run it by hand, or try it with your own task: `starling doctor job.toml --agent …`.",
             };
             let what = format!("the agent failed at one task; it {called}");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 macro_rules! faults {
     ($($fault:ident = $id:literal,)*) => {
-        /// Every fault that the doctor knows. `docs/operating.md` has a row for each.
+        /// Every fault that the doctor knows. `docs/operations/operating.md` has a row for each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Fault {
             $($fault,)*
@@ -194,7 +194,7 @@ mod tests {
 
     /// The ids in the first column of the manual's table.
     fn documented() -> BTreeSet<&'static str> {
-        let manual = include_str!("../../../docs/operating.md");
+        let manual = include_str!("../../../docs/operations/operating.md");
         let section = manual.split("## Is something wrong?").nth(1).unwrap().split("\n## ").next().unwrap();
         let rows = section.lines().filter_map(|line| line.strip_prefix("| `"));
         rows.filter_map(|row| row.split('`').next()).collect()

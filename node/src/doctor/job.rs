@@ -58,7 +58,7 @@ pub(crate) fn judge(job: &Result<Submission, String>, offered: Option<&Offered>)
     let job = match job {
         Ok(job) => job,
         Err(why) => {
-            let remedy = "Correct it: docs/jobs.md has all keys.";
+            let remedy = "Correct it: docs/training/jobs.md has all keys.";
             let finding = Finding::new(Fault::JobFile, "the job file has a mistake", "no node takes the job", remedy);
             return vec![Outcome::Fault(finding.saying(why))];
         }

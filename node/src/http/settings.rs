@@ -33,7 +33,7 @@ pub struct HttpArgs {
     /// Bearer token that every HTTP caller must bring who has neither an episode's key nor one of --http-keys.
     #[arg(long, env = "STARLING_HTTP_TOKEN", hide_env_values = true)]
     pub http_token: Option<String>,
-    /// TOML file with further keys and with the limits of each key: docs/http.md.
+    /// TOML file with further keys and with the limits of each key: docs/reference/http.md.
     #[arg(long, value_name = "FILE")]
     pub http_keys: Option<PathBuf>,
     /// Speak TLS with this certificate (PEM, with those that vouch for it). This machine's own agents and command line

@@ -1,5 +1,5 @@
 //! A judge that is a program: for the agent runner each question is an episode, whose reward is the score. So a judge
-//! is written, limited, restarted and killed as an agent in worker mode (`docs/agents.md`).
+//! is written, limited, restarted and killed as an agent in worker mode (`docs/training/agents.md`).
 
 use super::{Address, TIME_LIMIT};
 use async_trait::async_trait;

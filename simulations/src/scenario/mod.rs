@@ -4,7 +4,7 @@
 //! text ─ parse ─▶ Scenario ─ plan::faults(seed) ─▶ the faults of one run, in the order of their time
 //! ```
 //!
-//! The format is described in `docs/simulation.md`. Every error names the line, the key and what was expected.
+//! The format is described in `docs/internals/simulation.md`. Every error names the line, the key and what was expected.
 
 pub mod fault;
 pub mod liar;

@@ -1,4 +1,4 @@
-"""Every field of Anthropic's API that the package knows, against the tables of docs/compatibility.md."""
+"""Every field of Anthropic's API that the package knows, against the tables of docs/reference/compatibility.md."""
 
 import anthropic
 from anthropic import Anthropic

@@ -63,8 +63,8 @@ def raised(kind, call, *words):
 
 
 def documented(route):
-    """What docs/compatibility.md says of each field of `route`: honoured, accepted or refused."""
-    text = (Path(__file__).parents[3] / "docs/compatibility.md").read_text()
+    """What docs/reference/compatibility.md says of each field of `route`: honoured, accepted or refused."""
+    text = (Path(__file__).parents[3] / "docs/reference/compatibility.md").read_text()
     section = next(part for part in text.split("\n## ") if f"`POST {route}`" in part.splitlines()[0])
     rows = re.findall(r"^\| (`[^|]+) \| (honoured|accepted|refused) \|", section, re.MULTILINE)
     return {field: word for fields, word in rows for field in re.findall("`(.+?)`", fields)}
@@ -72,7 +72,7 @@ def documented(route):
 
 def check_fields(route, known, trials, send, refusal):
     """
-    Whether every field that a package knows does what docs/compatibility.md says.
+    Whether every field that a package knows does what docs/reference/compatibility.md says.
 
     known: The names of the fields.
     trials: Arguments for `send`. The last one of each is the field that is tried, with a value that would change

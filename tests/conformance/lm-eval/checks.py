@@ -90,7 +90,7 @@ def perplexity():
 
 @check
 def command_line():
-    """As docs/evaluation.md has it."""
+    """As docs/training/evaluation.md has it."""
     with tempfile.TemporaryDirectory() as out:
         command = [sys.executable, "-m", "lm_eval", "run", "--model", "local-completions", "--tasks", "choose_capital"]
         arguments = f"model={MODEL},base_url={BASE_URL}/completions,num_concurrent=8"

@@ -1,4 +1,4 @@
-"""Every field of OpenAI's APIs that the package knows, against the tables of docs/compatibility.md."""
+"""Every field of OpenAI's APIs that the package knows, against the tables of docs/reference/compatibility.md."""
 
 import openai
 from harness import BASE_URL, KEY, MODEL, QUESTION, SYSTEM, check, check_fields, main

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""llama.cpp (prebuilt, from the package `xllamacpp`) as the peer of `starling bench generate`: docs/benchmarks.md.
+"""llama.cpp (prebuilt, from the package `xllamacpp`) as the peer of `starling bench generate`: docs/reference/benchmarks.md.
 
     python3 serve.py MODEL.gguf THREADS
 

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Without `--worker` it runs one episode: task on standard input, result on standard output. With it, one episode per
-//! line of input. The contract is in `docs/agents.md`; `episode.rs` is the part to replace with an agent of yours.
+//! line of input. The contract is in `docs/training/agents.md`; `episode.rs` is the part to replace with an agent of yours.
 
 mod calculator;
 mod chat;

@@ -8,7 +8,7 @@
 //! propose ─▶ raft ─▶ log_store (synced) ─▶ network ─▶ quorum ─▶ state_machine ─▶ ModelState::apply ─▶ feed
 //! ```
 //!
-//! See `docs/consensus.md`.
+//! See `docs/internals/consensus.md`.
 
 mod autopilot;
 mod complete;

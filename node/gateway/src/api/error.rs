@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use std::borrow::Cow;
 
-/// A refused or failed request. `code` is what programs match on; see the table in `docs/http.md`.
+/// A refused or failed request. `code` is what programs match on; see the table in `docs/reference/http.md`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,

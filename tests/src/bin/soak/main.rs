@@ -1,5 +1,5 @@
 //! `soak`: a mesh of real processes trains for hours while its nodes are killed, stopped, paused and replaced and its
-//! links cut, and every observation is written down. See docs/testing.md.
+//! links cut, and every observation is written down. See docs/internals/testing.md.
 
 mod audit;
 mod chart;

@@ -1,4 +1,4 @@
-//! AgentJet's swarm API: its unmodified Python `SwarmClient` works against this port. For users: `docs/agentjet.md`.
+//! AgentJet's swarm API: its unmodified Python `SwarmClient` works against this port. For users: `docs/getting-started/from-agentjet.md`.
 //!
 //! ```text
 //! sync_train_config ─▶ start_engine ─▶ a job whose tasks come from callers           (the node's side: [`Training`])

@@ -40,7 +40,7 @@ function view(view) {
 }
 
 function none() {
-  return empty("No job runs.", "`starling job submit job.toml` starts one; docs/jobs.md has the file's keys.");
+  return empty("No job runs.", "`starling job submit job.toml` starts one; docs/training/jobs.md has the file's keys.");
 }
 
 /** @param {any} job */
