@@ -22,8 +22,8 @@ for folder in $(git ls-files 'examples/*.py' 'scripts/*.py' 'tasks/*.py' | xargs
 done
 "$target/lint/node_modules/.bin/biome" lint --error-on-warnings examples tests
 "$target/lint/node_modules/.bin/tsc" -p scripts/lint/tsconfig.json --typeRoots "$target/lint/node_modules/@types"
-"$target/lint/node_modules/.bin/biome" lint --error-on-warnings node/src/dashboard/web/*.js node/src/dashboard/web/pages
-"$target/lint/node_modules/.bin/tsc" -p node/src/dashboard/web/jsconfig.json
+"$target/lint/node_modules/.bin/biome" lint --error-on-warnings node/daemon/src/dashboard/web/*.js node/daemon/src/dashboard/web/pages
+"$target/lint/node_modules/.bin/tsc" -p node/daemon/src/dashboard/web/jsconfig.json
 # The simulator's page is one script in several files, each of which uses what others define.
 "$target/lint/node_modules/.bin/biome" lint --diagnostic-level=error simulations/src/report/*.js
 "$target/lint/node_modules/.bin/tsc" -p simulations/src/report/jsconfig.json

@@ -4,21 +4,25 @@ mod processor;
 
 use anyhow::Context;
 use clap::Parser;
+use starling_api::BadInput;
+use starling_api::client::AdminClient;
+use starling_api::data_dir::DataDir;
+use starling_api::types::models::{ExportPart, ModelChange};
+use starling_api::units::{harmless, parse_time};
+use starling_bench::{benchmarks, pretrain};
 use starling_bootstrap::ticket::Ticket;
+use starling_daemon::config::args::RunArgs;
+use starling_daemon::config::settings::RunSettings;
+use starling_daemon::lifecycle::{allocator, run};
+use starling_daemon::serving::template_worker;
 use starling_node::cli::{
     AgentCommand, CheckpointCommand, Cli, Command, GroupCommand, JobCommand, MemberCommand, ModelCommand, NodeCommand,
-    OwnerCommand, RolloutCommand, RunArgs, StoreCommand,
+    OwnerCommand, RolloutCommand, StoreCommand,
 };
-use starling_node::commands::client::AdminClient;
-use starling_node::commands::model::{self, ModelChange};
 use starling_node::commands::{
-    agent, checkpoint, dashboard, doctor, group, job, member, node, rollout, shell, sim, status, store, top,
+    agent, checkpoint, dashboard, doctor, group, job, member, model, node, rollout, shell, sim, status, store, top,
 };
-use starling_node::data_dir::DataDir;
-use starling_node::export::ExportPart;
-use starling_node::settings::RunSettings;
-use starling_node::units::{harmless, parse_time};
-use starling_node::{BadInput, allocator, bench, demo, pretrain, render, run};
+use starling_node::demo;
 use std::ffi::OsStr;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
@@ -28,7 +32,7 @@ use std::process::ExitCode;
 static ALLOCATOR: allocator::HugePages = allocator::HugePages;
 
 fn main() -> ExitCode {
-    if let Some(code) = render::asked_for().or_else(demo::agent::asked_for) {
+    if let Some(code) = template_worker::asked_for().or_else(starling_bench::demo_agent::asked_for) {
         return code;
     }
     if std::env::var_os("STARLING_TEST_RELEASE").is_some_and(|release| release == "next") {
@@ -145,7 +149,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Checkpoint(CheckpointCommand::List) => checkpoint::list(&client()?, json).await?,
         Command::Pretrain(args) => tokio::task::block_in_place(|| pretrain::pretrain(&args, json))?,
-        Command::Bench(args) => bench::bench(&args, json).await?,
+        Command::Bench(args) => benchmarks::bench(&args, json).await?,
         Command::Sim(args) => return tokio::task::block_in_place(|| sim::sim(&args, json)),
         Command::Demo(args) => return demo::demo(&args, json).await,
     }
@@ -175,7 +179,7 @@ async fn on_agents(client: &AdminClient, command: AgentCommand, json: bool) -> a
 
 async fn run_node(data: &DataDir, args: &RunArgs, ticket: Option<Ticket>) -> anyhow::Result<()> {
     let settings = RunSettings::new(args, Path::new(data.path())).map_err(BadInput::wrap)?;
-    run::run(data.clone(), settings, ticket).await
+    run::run(data.clone(), settings, ticket, starling_doctor::of_running_node(data.clone(), args.clone())).await
 }
 
 #[cfg(test)]

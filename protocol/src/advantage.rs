@@ -3,11 +3,12 @@
 //! A group is the *episodes* of one task, however many timelines each has. A group of one, or one whose rewards are
 //! all equal, has no advantages: it is counted, reported and not trained on, whatever the rule.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How rewards become advantages. `r` is an episode's reward, `mean` and `std` (population) are taken over its group,
 /// `mean_B` and `std_B` over the episodes of all groups of the batch that have advantages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AdvantageRule {
     /// `(r − mean) / (std + 1e-6)`: GRPO, arXiv:2402.03300 §4.1.

@@ -4,6 +4,7 @@
 //! that is trained is from the one that sampled. It is about 0 on fresh data of the same program, some 1e-3 between two programs or versions; a
 //! mean that goes on rising comes before a collapse (prime-rl's documentation calls it the first sign).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -13,7 +14,7 @@ const WINDOW: usize = 5;
 const FLOOR: f64 = 0.1;
 
 /// What is wrong with a step's mismatch KL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MismatchAlarm {
     /// The mismatch KL of two steps in a row is above the job's limit.

@@ -15,10 +15,11 @@
 use crate::advantage::AdvantageRule;
 use crate::collection::CollectionRule;
 use crate::field::{JobError, need};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The term that follows the advantage. `r = π/π_old`, `k = π/μ`.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Objective {
     /// `−min(r·A, clip(r, 1 − low, 1 + high)·A)`: PPO-clip, arXiv:1707.06347 §3, with DAPO's two bounds,
@@ -76,7 +77,7 @@ fn cispo_max_default() -> f32 {
 }
 
 /// Which weights `π_old` stands for, the policy near which the ratio is kept.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OldPolicy {
     /// `μ`: the ratio also counts how much older the sampler was. Costs nothing.
@@ -90,7 +91,7 @@ pub enum OldPolicy {
 }
 
 /// A range of ratios, both ends included.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Bounds {
     /// Lowest ratio that trains.
@@ -100,7 +101,7 @@ pub struct Bounds {
 }
 
 /// Whether a correction looks at a token or at its whole sequence.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     /// Each token's own ratio.
@@ -111,7 +112,7 @@ pub enum Level {
 }
 
 /// A weight against data that an older policy, or another program, sampled. `ρ = π_old/μ`; never a gradient.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Correction {
     /// Weight 1 for every token.
@@ -169,7 +170,7 @@ fn dppo_default() -> f32 {
 
 /// Weight of a token. `N` trained tokens, `E` sequences with trained tokens, `T` of them in the token's own sequence;
 /// of one minibatch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Aggregation {
     /// `1/N`: every token alike, DAPO, arXiv:2503.14476 §3.3.
@@ -186,7 +187,7 @@ pub enum Aggregation {
 
 /// An estimate of the divergence from the reference policy, after Schulman 2020 ("Approximating KL divergence"); with
 /// `x = ln π_ref − ln π`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum KlEstimator {
     /// `−x`: unbiased; its own gradient is zero in the mean, so as a loss it is noise and only the number is of use.
@@ -199,7 +200,7 @@ pub enum KlEstimator {
 }
 
 /// A pull towards the model that the job started from.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReferenceKl {
     /// The formula of the estimate.
@@ -210,7 +211,7 @@ pub struct ReferenceKl {
 }
 
 /// Everything between a batch of rewards and the gradient.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AlgorithmSpec {
     /// The preset that gave the other fields their defaults; for people.
     pub preset: Preset,
@@ -241,7 +242,7 @@ impl Default for AlgorithmSpec {
 }
 
 /// Published algorithms by name.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Preset {
     /// Group-normalised advantages, PPO-clip against the sampler, arXiv:2402.03300. Differs: every token weighs alike,

@@ -8,10 +8,11 @@ use crate::sampling::Sampling;
 use crate::signed::{Domain, Signature, SignedMessage, Verifier};
 use crate::time::Timestamp;
 use crate::timeline::HistoryRule;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// When in a job an evaluation takes place.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EvalPhase {
     /// Before the first step.
@@ -23,7 +24,7 @@ pub enum EvalPhase {
 }
 
 /// Whether an episode trains or evaluates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
     /// Its rollout may be trained on.

@@ -2,6 +2,7 @@
 //! [`crate::ledger::Ledger::collection`].
 
 use crate::ids::{EpisodeId, JobId, PolicyVersion, TaskRef};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The task set that callers' tasks count as, in metrics and in task references.
@@ -18,7 +19,7 @@ pub fn no_task() -> TaskRef {
 pub const EPISODES_TOLD_MAX: usize = 8192;
 
 /// When a step's batch is complete.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CollectionRule {
     /// `groups_per_step` whole groups, whatever their rewards.

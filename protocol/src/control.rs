@@ -19,6 +19,7 @@ use crate::signed::Verifier;
 pub use crate::step::{EvalScore, EvaluationCompleted, StepCommitted, StepMetrics};
 use crate::time::Timestamp;
 use crate::wire::WIRE_REVISION;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,13 +27,22 @@ use std::collections::{BTreeMap, BTreeSet};
 pub type ModelFiles = BTreeMap<String, Manifest>;
 
 /// Why a job is over.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum JobEnd {
     /// All steps committed and evaluated.
     Finished,
     /// Someone stopped the job; its steps so far stay committed.
     Stopped,
+}
+
+impl std::fmt::Display for JobEnd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Finished => "finished",
+            Self::Stopped => "stopped",
+        })
+    }
 }
 
 /// One entry of a model's log.

@@ -17,6 +17,7 @@ use crate::ids::{Hash, ModelName, NAME_LEN_BYTES_MAX, NodeId};
 use crate::manifest::{Manifest, ManifestError};
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -30,7 +31,7 @@ const KEPT_MAX: usize = 8;
 const WHY_LEN_BYTES_MAX: usize = 4 << 10;
 
 /// An agent's program with its files.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Bundle {
     /// Name for people; the address alone tells bundles apart.
     pub name: String,
@@ -47,7 +48,7 @@ impl Bundle {
 }
 
 /// A deployer's change of what clients run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
     /// New episodes run this bundle.
@@ -200,7 +201,7 @@ fn list(nodes: &[NodeId]) -> String {
 }
 
 /// Time and cause of a bundle's end.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Withdrawal {
     /// On the clock of the leader that found the failures, or of the deployer that rolled back.
     pub at: Timestamp,
@@ -209,7 +210,7 @@ pub struct Withdrawal {
 }
 
 /// Episodes of one bundle that steps consumed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Trained {
     /// Number of consumed episodes.
     pub episodes: u64,

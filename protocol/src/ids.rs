@@ -1,6 +1,7 @@
 //! Typed identifiers, with the meanings of `docs/reference/glossary.md`.
 
 use crate::lineage;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -74,6 +75,17 @@ macro_rules! bytes_id {
                 unhex(s).map(Self).ok_or_else(|| ParseIdError::new(stringify!($name), $expected, s))
             }
         }
+        impl JsonSchema for $name {
+            fn inline_schema() -> bool {
+                true
+            }
+            fn schema_name() -> std::borrow::Cow<'static, str> {
+                stringify!($name).into()
+            }
+            fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                schemars::json_schema!({ "type": "string", "pattern": format!("^[0-9a-f]{{{}}}$", 2 * $len) })
+            }
+        }
         // Hexadecimal in formats for people (JSON, TOML), raw bytes on the wire.
         impl Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
@@ -139,13 +151,13 @@ impl Hash {
 
 /// Leadership number of a model's Raft group; also the fencing token. Like a version, it carries its line's mark, so no
 /// two lines of a model share one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct Term(pub u64);
 
 /// Committed weights of a model: how many steps made them, and above that the mark of the line whose leader committed
 /// them ([`crate::lineage::Line::mark`], 0 in generation 0). Version 0 is what training started from. Below 2^53.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct PolicyVersion(pub u64);
 
@@ -197,7 +209,7 @@ impl fmt::Display for Term {
 /// The rollouts of one task that are compared with each other: unique per job.
 ///
 /// A leader opens groups as (its term, a counter), so two leaders never open the same one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct GroupId {
     /// The term in which the group was opened.
     pub term: Term,
@@ -209,7 +221,7 @@ pub struct GroupId {
 pub const NAME_LEN_BYTES_MAX: usize = 128;
 
 /// A model's name in the mesh: 1 to 128 characters of `A-Z a-z 0-9 . _ - /`, as in the OpenAI `model` field.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, JsonSchema)]
 #[serde(transparent)]
 pub struct ModelName(String);
 
@@ -252,7 +264,7 @@ impl<'de> Deserialize<'de> for ModelName {
 }
 
 /// A task of a job: which set, which line of it, and the id that the set gives it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct TaskRef {
     /// Name of the task set in the job.
     pub set: String,

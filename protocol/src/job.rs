@@ -11,6 +11,7 @@ use crate::mix::{TaskWeight, silent_step};
 use crate::role::{self, Roles};
 use crate::roster::Strangers;
 use crate::timeline::HistoryRule;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use crate::collection::CollectionRule;
@@ -21,7 +22,7 @@ pub use crate::sampling::Sampling;
 pub const REPLICATION_MAX: usize = 16;
 
 /// Course of the learning rate over a job's steps, after the warm-up.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ScheduleShape {
     /// The same rate in every step.
@@ -34,7 +35,7 @@ pub enum ScheduleShape {
 }
 
 /// The learning rate over a job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Schedule {
     /// Course of the rate after the warm-up.
@@ -75,7 +76,7 @@ impl Schedule {
 
 /// Number format of a job's published weights. Gradients, AdamW's moments and the weights that it updates are f32
 /// always.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WeightDtype {
     /// The format of training: nothing is rounded.
@@ -86,7 +87,7 @@ pub enum WeightDtype {
 }
 
 /// Optimizer and loss settings.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TrainerSpec {
     /// Highest learning rate of the schedule, for AdamW.
     pub learning_rate: f64,
@@ -140,7 +141,7 @@ impl Default for TrainerSpec {
 }
 
 /// One task set of a job.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TaskSetSpec {
     /// Name of the set in the job, in metrics and in task references.
     pub name: String,
@@ -155,7 +156,7 @@ pub struct TaskSetSpec {
 }
 
 /// Settings of one task set.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SetSettings {
     /// Formula from rewards to advantages, where the set has its own. A rule's figures over the batch are then taken
     /// over the set's part of it.
@@ -182,7 +183,7 @@ impl Sampling {
 }
 
 /// Evaluation on the held-out tasks.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EvaluateSpec {
     /// Whether the weights before the first step are evaluated.
     pub at_start: bool,
@@ -210,7 +211,7 @@ impl EvaluateSpec {
 const EVALUATIONS_MAX: u64 = 1000;
 
 /// A job as it stands in the model's log. Made from `job.toml` by the node that submits it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JobSpec {
     /// Name for people; jobs are told apart by their id.
     pub name: String,

@@ -4,6 +4,7 @@
 use crate::field::{JobError, need};
 use crate::ids::ModelName;
 use crate::reward::Reward;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Most judges of a job.
@@ -15,7 +16,7 @@ const TEXT_LEN_BYTES_MAX: usize = 16 << 10;
 const ROUNDS_MAX: usize = 3;
 
 /// How a job's episodes are scored.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Judging {
     /// Weight of the agent's own reward beside the judges' scores.
     pub reward_weight: f32,
@@ -31,7 +32,7 @@ impl Default for Judging {
 }
 
 /// A judge with its weight.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JudgeSpec {
     /// Name for people, under which metrics have its scores.
     pub name: String,
@@ -42,7 +43,7 @@ pub struct JudgeSpec {
 }
 
 /// The scoring program or model, with its criterion.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum JudgedBy {
     /// A program that the model's servers know by this name. Its scores are any finite numbers.
     Program(String),
@@ -54,7 +55,7 @@ pub enum JudgedBy {
 }
 
 /// The model behind a judge.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum JudgeModel {
     /// A model of the mesh.
     Mesh(ModelName),

@@ -34,6 +34,7 @@ pub mod lora;
 pub mod manifest;
 pub mod mix;
 pub mod next_release;
+mod not_finite;
 pub mod penalties;
 pub mod placement;
 pub mod planted;

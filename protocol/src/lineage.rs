@@ -4,6 +4,7 @@
 //! see each other may both open one; when they meet, the greater line (by [`Ord`]) stays. See `docs/internals/consensus.md`.
 
 use crate::ids::{Hash, NodeId, PolicyVersion, Term};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -16,7 +17,7 @@ const OPENER_BITS: u32 = 17;
 ///
 /// Every field is settled when the line is opened, so the order of two lines never changes: a node's lines only grow,
 /// and it never returns to one that it left.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct Line {
     /// 0 for the line of the model's creation, one more for each that was opened after a lost quorum.
     pub generation: u8,

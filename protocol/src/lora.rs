@@ -4,10 +4,11 @@
 //! in]` and `B [out, rank]` trained in its place.
 
 use crate::field::{JobError, need};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The linear layers of a decoder layer, by their Hugging Face names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LoraTarget {
     /// Projection of queries.
@@ -47,7 +48,7 @@ impl LoraTarget {
 }
 
 /// Adapters of one rank on some layers.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LoraSpec {
     /// Rows of `A` and columns of `B`, 1 to 512. 8 to 64 is usual; memory and arithmetic of the adapters grow with it.

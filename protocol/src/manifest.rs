@@ -1,6 +1,7 @@
 //! Weights and files as ordered lists of content-addressed chunks.
 
 use crate::ids::Hash;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Chunk length. 1 MiB keeps a chunk well under the 4 MiB request limit and a 0.9 M-parameter model at four chunks.
@@ -10,7 +11,7 @@ pub const CHUNK_LEN_BYTES: usize = 1 << 20;
 pub const CHUNKS_MAX: usize = 1 << 16;
 
 /// Ordered chunk hashes of one byte string (a safetensors file, an optimizer state, a task set).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Manifest {
     /// Total length in bytes.
     pub len_bytes: u64,

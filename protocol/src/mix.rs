@@ -2,11 +2,12 @@
 //! that follow them.
 
 use crate::field::{JobError, need};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// A task set's weight in a step. Only its ratio to those of the job's other sets counts.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum TaskWeight {
     /// The same weight in every step.
@@ -20,7 +21,7 @@ pub enum TaskWeight {
 }
 
 /// Two weights and the steps between which one becomes the other.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ramp {
     /// The weight up to step `start`.
@@ -36,7 +37,7 @@ pub struct Ramp {
 }
 
 /// A weight in a straight line of the set's success: the mean reward of its recent episodes, kept within 0 and 1.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BySuccess {
     /// The weight at success 0, and before the first step.

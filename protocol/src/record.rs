@@ -5,13 +5,14 @@ use crate::ids::{ModelName, NodeId, PolicyVersion, StoreId};
 use crate::roster::Credential;
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Longest encoded record, so that gossip can carry it.
 pub const RECORD_LEN_BYTES_MAX: usize = 8 << 10;
 
 /// A node's part in the mesh. A node may have several roles.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// Hosts models, serves and trains them, holds rollouts.
@@ -23,6 +24,17 @@ pub enum Role {
     /// A role that only newer releases know.
     #[serde(other)]
     Newer,
+}
+
+impl std::fmt::Display for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Server => "server",
+            Self::Client => "client",
+            Self::Witness => "witness",
+            Self::Newer => "newer",
+        })
+    }
 }
 
 impl std::str::FromStr for Role {
@@ -42,7 +54,7 @@ impl std::str::FromStr for Role {
 }
 
 /// A model on a server that hosts it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HostedModel {
     /// The model's name.
     pub model: ModelName,
@@ -55,7 +67,7 @@ pub struct HostedModel {
 }
 
 /// Value of a device for training a model, as its own node measured it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Fitness {
     /// Not measured yet, or the measurement failed.
@@ -85,7 +97,7 @@ impl Fitness {
 }
 
 /// The device that a node computes on, as measured at its start.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceRecord {
     /// Place and name, e.g. `cpu AMD EPYC 7B13` or `cuda:0 NVIDIA H200`.
     pub name: String,
@@ -103,8 +115,16 @@ pub struct DeviceRecord {
     pub numeric_class: String,
 }
 
+impl DeviceRecord {
+    /// Whether the device is a CPU, which the first word of its name says.
+    #[must_use]
+    pub fn is_cpu(&self) -> bool {
+        self.name.split(' ').next() == Some("cpu")
+    }
+}
+
 /// Whether a holder takes new copies. It serves those that it has in any state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Intake {
     /// It takes rollouts and weights.
@@ -121,7 +141,7 @@ pub enum Intake {
 
 /// A time for which a node gives no compute: it runs no episodes, answers no model calls and trains nothing. It still
 /// votes, and takes, keeps and serves copies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Pause {
     /// Its beginning.
     pub since: Timestamp,
@@ -130,7 +150,7 @@ pub struct Pause {
 }
 
 /// A node's description of itself.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeRecord {
     /// The node that signs the record.
     pub node: NodeId,

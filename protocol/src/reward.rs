@@ -1,6 +1,7 @@
 //! Rewards of episodes: a number, or one for each turn or agent.
 
 use crate::role::{RoleSpec, Roles};
+use schemars::JsonSchema;
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ pub const MAIN_AGENT: &str = "main";
 /// assert_eq!(Reward::from(0.5).value(), 0.5);
 /// assert_eq!(Reward::Turns(vec![0.0, -0.5, 1.0]).value(), 0.5);
 /// ```
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, JsonSchema)]
+#[schemars(untagged)]
 pub enum Reward {
     /// One number for all sampled tokens.
     Episode(f32),

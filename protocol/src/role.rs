@@ -6,11 +6,12 @@
 
 use crate::field::{JobError, need};
 use crate::ids::ModelName;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The model behind a role.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum RoleSpec {
     /// The job's own model, which is `model` too.
     Own,

@@ -11,6 +11,7 @@ use crate::planted::{self, Bug};
 use crate::reward::Reward;
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -31,7 +32,7 @@ pub const OUTPUT_LEN_BYTES_MAX: usize = 16 << 10;
 pub const TIMELINES_MAX: usize = 256;
 
 /// Cause of a turn's end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FinishReason {
     /// A stop token or a stop text.
@@ -43,7 +44,7 @@ pub enum FinishReason {
 }
 
 /// One model's token sequence in an episode: what trains.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Timeline {
     /// Token ids, prompt and answers in order.
     pub tokens: Vec<u32>,
@@ -58,7 +59,7 @@ pub struct Timeline {
 }
 
 /// How a server drew the tokens that it signs for.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Draw {
     /// Number of the answer in its episode, from 0. No two answers have one, so a receipt counts once.
     pub call: u32,
@@ -72,7 +73,7 @@ pub struct Draw {
 }
 
 /// The serving node's signature over one turn: it sampled these tokens under this version.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Receipt {
     /// Signature over [`Sampled::body`]; in rollouts of former releases over [`Sampled::former_body`].
     pub signature: Signature,
@@ -96,7 +97,7 @@ impl Receipt {
 
 /// The part of a completion that a receipt covers. The server that ends a turn signs for the tokens that it sampled
 /// itself. Tokens streamed by servers that were lost before the end come first, and no signature covers them.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TurnReceipt {
     /// Number of tokens at the completion's start that are not covered: to the signing server they were part of its
     /// prompt.
@@ -144,7 +145,7 @@ impl Sampled<'_> {
 }
 
 /// One model call of the episode.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Turn {
     /// Timeline in which the call's tokens lie.
     pub timeline: u32,
@@ -179,7 +180,7 @@ impl Turn {
 }
 
 /// The record of an episode, as its gateway seals it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Rollout {
     /// The job that gave the lease.
     pub job: JobId,

@@ -21,6 +21,7 @@ use crate::ids::{GrantId, Hash, ModelName, NodeId};
 use crate::planted::{self, Bug};
 use crate::time::Timestamp;
 use crate::words::count;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +34,7 @@ pub const OWNERS_MAX: usize = 64;
 const REMEMBERED_MAX: usize = 4096;
 
 /// What a node may do for a model; each level may do all that lower ones may.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     /// Nothing at all: nobody talks with it.
@@ -59,7 +60,7 @@ impl std::fmt::Display for Level {
 }
 
 /// How an invited node came.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     /// Who invited it: an owner by name, or whoever gave the grant.
     pub by: NodeId,
@@ -70,7 +71,7 @@ pub struct Member {
 }
 
 /// A grant by which somebody came, or that was ended early. Others leave no trace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct GrantUse {
     /// Who gave it.
     pub by: NodeId,
@@ -83,7 +84,7 @@ pub struct GrantUse {
 }
 
 /// Who may do what for a model, equal on every replica after the same entry.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Roster {
     /// Tells this roster from all others, so that no decision counts for another model or mesh.
     pub id: Hash,

@@ -1,9 +1,10 @@
 //! How tokens are sampled, by the settings that a request or its job has.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Sampling settings of a request, or a job's defaults for requests that leave them out.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Sampling {
     /// 0 is greedy; 1 samples from the model's own distribution. Range 0 to 2.
     pub temperature: f32,

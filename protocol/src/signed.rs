@@ -1,6 +1,7 @@
 //! Signatures over typed messages. The keys are in `bootstrap`; this crate knows signer and verifier as traits.
 
 use crate::ids::NodeId;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Signs as one node. Implemented by the node's identity.
@@ -81,12 +82,13 @@ impl Domain {
 }
 
 /// An ed25519 signature with its signer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Signature {
     /// The node whose key verifies the signature.
     pub signer: NodeId,
     /// 64 bytes, RFC 8032.
     #[serde(with = "serde_bytes")]
+    #[schemars(with = "Vec<u8>")]
     pub bytes: Vec<u8>,
 }
 

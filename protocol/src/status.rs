@@ -8,6 +8,7 @@ use crate::lineage::Lineage;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::record::Fitness;
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -72,16 +73,19 @@ pub enum Lack {
 }
 
 /// A leader's present work. It never waits without saying for what.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Activity {
     /// The work or the wait, in words.
     pub doing: String,
     /// Begin of the work, milliseconds since the epoch.
     pub since_ms: u64,
+    /// `doing` without the text of agents and judges that it quotes; empty from a node of an older release.
+    #[serde(default)]
+    pub redacted: String,
 }
 
 /// A job with its progress.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JobStatus {
     /// The job's id.
     pub job: JobId,
@@ -120,7 +124,7 @@ impl From<&JobState> for JobStatus {
 }
 
 /// Episodes of the job that runs, as its leader counts them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LedgerStatus {
     /// Leased episodes, those not begun included.
     pub running: u64,

@@ -7,18 +7,24 @@ use crate::ids::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Term};
 use crate::judge::Scores;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
+use crate::not_finite;
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Figures of a step, for people and plots; nothing is decided by them.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StepMetrics {
     /// Mean reward of the consumed episodes, per task set.
+    #[serde(deserialize_with = "not_finite::numbers")]
+    #[schemars(with = "BTreeMap<String, Option<f64>>")]
     pub reward: BTreeMap<String, f64>,
     /// Episodes consumed, per task set.
     pub episodes: BTreeMap<String, u64>,
     /// Mean score of the consumed episodes, per judge.
+    #[serde(deserialize_with = "not_finite::numbers")]
+    #[schemars(with = "BTreeMap<String, Option<f64>>")]
     pub judges: BTreeMap<String, f64>,
     /// The consumed episodes of each deployed agent.
     pub agents: BTreeMap<BundleId, Trained>,
@@ -27,30 +33,50 @@ pub struct StepMetrics {
     /// Tokens that trained.
     pub trained_tokens: u64,
     /// Mean loss per trained token, each minibatch under the weights it met.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub loss: f64,
     /// Gradient norm before clipping.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub grad_norm: f64,
     /// Learning rate of the step.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub learning_rate: f64,
     /// Share of trained tokens whose gradient a clip cut off or down.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub clip_fraction: f64,
     /// Share of trained tokens that a correction or the outlier guard dropped.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub masked_fraction: f64,
     /// Mean weight of the correction over trained tokens; 1 without one.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub correction_weight: f64,
     /// Trained tokens with a log-ratio beyond ±20, which was cut there.
     pub ratios_out_of_range: u64,
     /// KL divergence of the trained policy from the one that sampled, over the token and all others, nats a token.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub mismatch_kl: f64,
     /// What the alarm says of `mismatch_kl`, if it was raised.
     pub mismatch_alarm: Option<MismatchAlarm>,
     /// The job's own estimate of the KL divergence from the reference policy, nats a token; 0 without one.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub reference_kl: f64,
     /// Entropy of the policy, nats a token.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub entropy: f64,
     /// Largest staleness among the consumed episodes, in versions.
     pub staleness_max: u64,
     /// Mean staleness of the consumed episodes' trained tokens, in versions.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub staleness_mean: f64,
     /// Timelines of the consumed episodes: one for each, and one more for nearly every fork.
     pub timelines: u64,
@@ -64,6 +90,8 @@ pub struct StepMetrics {
     pub tokens_shared: u64,
     /// Arithmetic of the optimizer per second of its time, 6 · parameters · tokens, as a share of what the same threads
     /// reach in a large product; 0 where it was not measured.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub mfu: f64,
     /// Time until the batch was complete, milliseconds.
     pub collect_ms: u64,
@@ -106,7 +134,7 @@ pub struct StepCommitted {
 }
 
 /// A committed step for people and plots, without its manifests and lists.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StepSummary {
     /// The job whose batch was trained.
     pub job: JobId,
@@ -145,24 +173,32 @@ impl From<StepCommitted> for StepSummary {
 }
 
 /// Rewards of one evaluation of one task set.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EvalScore {
     /// Episodes sampled with the job's sampling.
     pub samples: u32,
     /// Mean reward of the sampled episodes.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub mean: f64,
     /// Half the width of the 95 % interval of the mean (normal approximation, 1.96 standard errors).
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub ci95: f64,
     /// Episodes at temperature 0.
     pub greedy_samples: u32,
     /// Mean reward of the greedy episodes.
+    #[serde(deserialize_with = "not_finite::number")]
+    #[schemars(with = "Option<f64>")]
     pub greedy_mean: f64,
     /// pass@k by k, for k of 1, 2, 4 and so on up to the sampled episodes of each task: how likely one of k passes.
+    #[serde(deserialize_with = "not_finite::numbers")]
+    #[schemars(with = "BTreeMap<u32, Option<f64>>")]
     pub pass_at: BTreeMap<u32, f64>,
 }
 
 /// A finished evaluation.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EvaluationCompleted {
     /// The job whose held-out tasks were run.
     pub job: JobId,

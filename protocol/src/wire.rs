@@ -10,7 +10,7 @@ mod scoring;
 pub use leader::{
     ANNOUNCED_MAX, Ask, JobAsk, LeaderCall, LeaderReply, MemberStanding, RolloutAnnouncement, WaitReason,
 };
-pub use models::{ModelAnnouncement, ModelsCall, ModelsReply, Unreached};
+pub use models::{DialFailure, ModelAnnouncement, ModelsCall, ModelsReply, Unreached};
 pub use scoring::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
 
 use crate::assignment::SignedLease;

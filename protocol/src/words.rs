@@ -5,6 +5,26 @@ use std::time::Duration;
 /// Work that has gone on for less says little of its pace.
 const TELLING: Duration = Duration::from_secs(2);
 
+/// Whether a sentence quotes the output of agents and judges, which not every reader may see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quotes {
+    /// The sentence has them.
+    Shown,
+    /// The sentence leaves them out.
+    Hidden,
+}
+
+impl Quotes {
+    /// `quote` behind a colon, for the end of a sentence; empty if quotes are hidden.
+    #[must_use]
+    pub fn after_colon(self, quote: &str) -> String {
+        match self {
+            Self::Shown => format!(": {quote}"),
+            Self::Hidden => String::new(),
+        }
+    }
+}
+
 /// `1 episode`, `2 episodes`, `3 copies`: a number with what it counts.
 ///
 /// ```

@@ -7,12 +7,13 @@ use crate::recovery::Recovered;
 use crate::scenario::Scenario;
 use crate::sim::{Ended, LeftOut, Load, Recorded, Violation, World};
 use crate::waits::Wait;
+use parking_lot::Mutex;
 use serde::Serialize;
 use starling_core::memory_network::{MessageKind, NodeCounters};
 use starling_protocol::Hash;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Stack of a run's thread: unoptimised futures of whole nodes are large.
@@ -191,12 +192,12 @@ pub fn run_all(plan: &[(Arc<Scenario>, u64)], threads: usize, go_on: impl Fn(&Ou
                     if !go_on(&outcome) {
                         next.store(plan.len(), Ordering::Relaxed);
                     }
-                    done.lock().unwrap_or_else(PoisonError::into_inner).insert(i, outcome);
+                    done.lock().insert(i, outcome);
                 }
             });
         }
     });
-    done.into_inner().unwrap_or_else(PoisonError::into_inner).into_values().collect()
+    done.into_inner().into_values().collect()
 }
 
 /// I12: whether a second run of the same seed leaves the same trace. Returns both hashes.

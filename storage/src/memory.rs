@@ -2,9 +2,9 @@
 
 use crate::error::StoreError;
 use crate::store::{Batch, Durability, Family, KeyValue, Op, Store};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 type Table = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -78,7 +78,7 @@ impl MemoryStore {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // No code under the lock leaves a half-done change behind when it panics.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

@@ -8,6 +8,7 @@ use crate::disk;
 use crate::error::StoreError;
 use crate::schema::{FORMAT_KEY, FORMAT_VERSION, FORMAT_VERSION_MIN, PLAIN_VALUES_KEY};
 use crate::store::{Batch, Durability, Family, KeyValue, Op, Store};
+use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
     DBCompactionStyle, DBCompressionType, DBRecoveryMode, ErrorKind, FlushOptions, LogLevel, Options, ReadOptions,
@@ -15,7 +16,6 @@ use rocksdb::{
 };
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
@@ -260,7 +260,7 @@ impl RocksStore {
             if used_bytes + put_bytes > quota_bytes {
                 return Err(StoreError::QuotaReached { path: self.path.clone(), used_bytes, quota_bytes });
             }
-            self.used.lock().unwrap_or_else(PoisonError::into_inner).bytes += put_bytes;
+            self.used.lock().bytes += put_bytes;
         }
         Ok(())
     }
@@ -284,7 +284,7 @@ impl RocksStore {
 
     /// The store's size on disk, at most [`MEASURED_FOR`] old.
     fn used_bytes(&self) -> Result<u64, StoreError> {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         if used.measured.is_none_or(|at| at.elapsed() > MEASURED_FOR) {
             *used = Used { bytes: self.size_bytes()?, measured: Some(Instant::now()) };
         }
@@ -539,7 +539,7 @@ impl Store for RocksStore {
             self.db.compact_range_cf_opt(cf, None::<&[u8]>, None::<&[u8]>, &options);
             set(BLOB_GC_AGE_CUTOFF).map_err(|e| self.write_error("reclaim", e))?;
         }
-        self.used.lock().unwrap_or_else(PoisonError::into_inner).measured = None;
+        self.used.lock().measured = None;
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use crate::error::StoreError;
 use crate::quarantine::quarantined;
 use crate::rollouts::page;
 use crate::store::Store;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_protocol::JobId;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 const ROWS: usize = 4096;
 
 /// Number of one job's rollouts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JobCount {
     /// Rollouts in this store, whether consumed or not.
     pub rollouts: u64,
@@ -23,7 +24,7 @@ pub struct JobCount {
 }
 
 /// Contents of a store, and its size.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StoreStat {
     /// Bytes on disk, logs included.
     pub size_bytes: u64,

@@ -2,9 +2,10 @@
 
 use crate::network::{Space, enter};
 use anyhow::Context;
+use parking_lot::Mutex;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
@@ -55,7 +56,7 @@ impl Proxy {
 
     /// Sets the address to which connections lead from now on.
     pub(crate) fn lead_to(&self, target: SocketAddr) {
-        *self.target.lock().unwrap_or_else(PoisonError::into_inner) = Some(target);
+        *self.target.lock() = Some(target);
     }
 }
 
@@ -70,7 +71,7 @@ impl Drop for Proxy {
 async fn serve(listener: TcpListener, target: &Mutex<Option<SocketAddr>>) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
     while let Ok((mut outside, _)) = listener.accept().await {
-        let Some(target) = *target.lock().unwrap_or_else(PoisonError::into_inner) else { continue };
+        let Some(target) = *target.lock() else { continue };
         tokio::spawn(async move {
             // On an error the connection closes, which the caller sees.
             if let Ok(mut inside) = tokio::net::TcpStream::connect(target).await {

@@ -4,6 +4,7 @@
 use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use starling_bootstrap::peers::PeerSource;
@@ -34,7 +35,7 @@ use starling_protocol::{
 };
 use starling_tests::{Job, MODEL, Role, TestMesh, until};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
 
@@ -60,7 +61,7 @@ impl Inbound for Answers {
             Service::Swim => self.membership.on_packet(from, &body).await,
             Service::Rollouts => {
                 let call: RolloutCall = decode("rollout call", &body, CALL_LEN_BYTES_MAX)?;
-                let rollouts = self.rollouts.lock().map_err(|e| InboundError::Unavailable(e.to_string()))?;
+                let rollouts = self.rollouts.lock();
                 let reply = match call {
                     RolloutCall::Get(ids) => {
                         let asked = rollouts.iter().filter(|r| ids.contains(&r.id));
@@ -348,7 +349,7 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
     }
     let holders = vec![liar.id()];
     let rollouts = false_ones.iter().map(|r| RolloutAnnouncement { id: r.id, job, holders: holders.clone() }).collect();
-    liar.answers.rollouts.lock().map_err(|e| anyhow::anyhow!("{e}"))?.extend(false_ones.clone());
+    liar.answers.rollouts.lock().extend(false_ones.clone());
     liar.ask(&servers, Ask::Job(JobAsk::Announce { rollouts })).await?;
 
     until("every try is refused by name", LIMIT, async || {

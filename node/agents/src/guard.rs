@@ -4,12 +4,13 @@
 //! each runner keeps one small shell that reads from a pipe which groups are alive. When the node is gone, for whatever
 //! reason, the pipe ends and the shell kills the remaining groups.
 
+use parking_lot::Mutex;
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// `? GROUP` comes from a child before it becomes the program, `+ GROUP` from the runner when it has, `x` when it could
 /// not; `- GROUP` when the group is gone. At the end of input the script kills the remaining groups. There is one
@@ -79,7 +80,7 @@ impl GuardProcess {
 
 impl Drop for GuardProcess {
     fn drop(&mut self) {
-        drop(self.guard.pipe.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.guard.pipe.lock().take());
         if let Some(mut child) = self.child.take() {
             // The shell has only a short loop left, so this wait is short, too. An error means that it is gone already.
             let _gone = child.wait();
@@ -90,7 +91,7 @@ impl Drop for GuardProcess {
 impl Guard {
     /// The descriptor for a child that is about to become the program: see [`announce`].
     pub(crate) fn descriptor(&self) -> Option<RawFd> {
-        self.pipe.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(AsRawFd::as_raw_fd)
+        self.pipe.lock().as_ref().map(AsRawFd::as_raw_fd)
     }
 
     /// The child that announced itself did not become a program.
@@ -109,7 +110,7 @@ impl Guard {
     }
 
     fn tell(&self, message: &str) {
-        let mut pipe = self.pipe.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pipe = self.pipe.lock();
         // Shorter than PIPE_BUF: written whole or not at all. After a failure the descriptor stays open, because a
         // child that is being started may be about to use its number.
         if let Some(Err(err)) = pipe.as_mut().map(|pipe| pipe.write_all(message.as_bytes()))

@@ -5,9 +5,10 @@
 
 use crate::scratch;
 use crate::tree::{ProcessTable, Usage};
+use parking_lot::{Condvar, Mutex};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 /// How often the process table is read while programs run: 10 µs a process of the machine each time.
@@ -118,11 +119,11 @@ impl Watched {
 
     /// Call it before the group's leader is reaped.
     pub(crate) fn release(&self) {
-        *lock(&self.alive) = false;
+        *self.alive.lock() = false;
     }
 
     fn punish(&self, excess: Excess) {
-        let alive = lock(&self.alive);
+        let alive = self.alive.lock();
         if *alive {
             self.excess.get_or_init(|| excess);
             // SAFETY: `kill` on a process group that is ours and not reaped, with integer arguments. A fork in progress
@@ -164,7 +165,7 @@ impl Watch {
     pub(crate) fn add(&self, group: libc::pid_t, scratch: &Path) -> Arc<Watched> {
         let program = Watched { group, scratch: scratch.to_owned(), alive: Mutex::new(true), excess: OnceLock::new() };
         let program = Arc::new(program);
-        lock(&self.0.programs).push(Arc::downgrade(&program));
+        self.0.programs.lock().push(Arc::downgrade(&program));
         self.0.news.notify_one();
         program
     }
@@ -174,10 +175,9 @@ impl Watchlist {
     /// The watched programs. Without any the call waits, but never longer than a second, so that the thread ends soon
     /// after the last [`Watch`].
     fn wait(&self) -> Vec<Arc<Watched>> {
-        let mut programs = lock(&self.programs);
+        let mut programs = self.programs.lock();
         if programs.is_empty() {
-            let waited = self.news.wait_timeout(programs, Duration::from_secs(1));
-            programs = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.news.wait_for(&mut programs, Duration::from_secs(1));
         }
         programs.retain(|program| program.strong_count() > 0);
         programs.iter().filter_map(Weak::upgrade).collect()
@@ -222,10 +222,6 @@ fn overfull(folder: &Path, max: u64) -> Option<Excess> {
         }
     }
     None
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -7,13 +7,14 @@ use crate::limits::{Excess, Watch, Watched};
 use crate::lines::{LineReader, Tail};
 use crate::scratch;
 use crate::tree::ProcessTable;
+use parking_lot::Mutex;
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, ExitStatus};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::unix::AsyncFd;
@@ -146,7 +147,7 @@ pub(crate) struct Scribe(Arc<Mutex<Written>>);
 impl Scribe {
     /// A line of standard output that is no result.
     pub(crate) fn line(&self, line: &str) {
-        let mut written = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.0.lock();
         written.output.push(line.as_bytes());
         written.output.push(b"\n");
     }
@@ -236,7 +237,7 @@ impl Process {
     }
 
     fn read(&self, which: fn(&Written) -> &Tail, secret: &str) -> String {
-        let text = which(&self.written.lock().unwrap_or_else(PoisonError::into_inner)).text();
+        let text = which(&self.written.lock()).text();
         if secret.is_empty() { text } else { text.replace(secret, "[key]") }
     }
 
@@ -246,7 +247,7 @@ impl Process {
 
     /// Forgets the output so far, so that an episode does not show an earlier one's.
     pub(crate) fn forget_output(&self) {
-        *self.written.lock().unwrap_or_else(PoisonError::into_inner) = Written::default();
+        *self.written.lock() = Written::default();
     }
 
     /// Removes the scratch folder, off the runtime: it may hold gigabytes. The program must have ended.
@@ -266,7 +267,7 @@ impl Process {
 async fn read_tail(mut stderr: ChildStderr, written: Arc<Mutex<Written>>) {
     let mut buffer = [0; 4096];
     while let Ok(n @ 1..) = stderr.read(&mut buffer).await {
-        let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = written.lock();
         written.errors.push(&buffer[..n]);
         written.output.push(&buffer[..n]);
     }

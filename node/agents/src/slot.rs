@@ -10,9 +10,10 @@ use crate::report::EpisodeReport;
 use crate::stats::StatsCell;
 use crate::streak::Streak;
 use crate::{per_episode, worker};
+use parking_lot::Mutex;
 use starling_protocol::EpisodeId;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 

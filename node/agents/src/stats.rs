@@ -1,9 +1,9 @@
 //! Counters of a runner.
 
 use crate::cause::AbortCause;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Counters of a [`crate::Runner`], since it was made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub struct RunnerStats {
     pub failed_in_a_row: u64,
     /// The newest failure of the program, in full, with the length of its slot's pause.
     pub last_failure: Option<String>,
+    /// The slot of that failure and its pause, if it pauses.
+    pub last_failure_pause: Option<(usize, Duration)>,
 }
 
 #[derive(Debug, Default)]
@@ -37,7 +39,7 @@ pub(crate) struct StatsCell(Mutex<RunnerStats>);
 
 impl StatsCell {
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut RunnerStats) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock())
     }
 
     pub(crate) fn aborted(&self, cause: &AbortCause) {

@@ -2,7 +2,7 @@
 
 use crate::slot::Shared;
 use std::fmt::Display;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ impl Streak {
         });
         let (slot, pause, text) = (self.slot, pause(in_a_row), failure.to_string());
         let new = {
-            let mut logged = self.shared.logged.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut logged = self.shared.logged.lock();
             std::mem::replace(&mut *logged, text.clone()) != text
         };
         if new {
@@ -56,10 +56,10 @@ impl Streak {
         } else {
             tracing::debug!(slot, in_a_row, ?pause, "{text}");
         }
-        let text = if pause.is_zero() { text } else { format!("{text} (slot {slot} pauses {pause:?})") };
         self.shared.stats.update(|s| {
             s.failed_in_a_row += 1;
             s.last_failure = Some(text);
+            s.last_failure_pause = (!pause.is_zero()).then_some((slot, pause));
         });
     }
 

@@ -6,8 +6,9 @@
 //! Some failures only end when the store is opened again (see [`StoreError::NeedsReopen`]), which takes a new process:
 //! the node's program waits for [`WatchedStore::lost`].
 
+use parking_lot::{Mutex, MutexGuard};
 use starling_storage::{Batch, Durability, Family, SharedStore, Store, StoreError, blobs, passes_on};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -47,7 +48,7 @@ impl WatchedStore {
         let probe = vec![0xA5; PROBE_LEN_BYTES];
         let hash = blobs::put_blob(&self.inner, &probe, Durability::Synced);
         let probed = hash.and_then(|hash| blobs::delete_blobs(&self.inner, [hash]).map(drop));
-        let mut stuck = self.stuck.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stuck = self.stuck.lock();
         match &probed {
             Ok(()) => {
                 *stuck = None;
@@ -87,7 +88,7 @@ impl WatchedStore {
         written
     }
     fn lock(&self) -> MutexGuard<'_, Option<String>> {
-        self.failing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failing.lock()
     }
 }
 

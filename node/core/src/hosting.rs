@@ -11,6 +11,7 @@ use crate::runtime::{Stopped, blocking, spawn};
 use crate::services::Services;
 use crate::transport::{FrameRecv, FrameSend, FrameStream};
 use crate::watch;
+use parking_lot::Mutex;
 use starling_engine::device::UnusedGpu;
 use starling_engine::{
     EngineError, FinishReason as EngineFinish, GenerateRequest, InferenceStats, SampledToken, SamplingParams, TokenSink,
@@ -26,7 +27,7 @@ use starling_protocol::wire::{FRAME_LEN_BYTES_MAX, Generate, GenerateControl, Ge
 use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{RwLock, mpsc};
 
 /// How long after the last token a caller may still cut the turn short.
@@ -128,7 +129,7 @@ impl Hosting {
     /// The served models and their versions, for the node record.
     #[must_use]
     pub fn list(&self) -> Vec<HostedModel> {
-        let models = self.models.lock().unwrap_or_else(PoisonError::into_inner);
+        let models = self.models.lock();
         models
             .iter()
             .map(|(name, h)| {
@@ -141,7 +142,7 @@ impl Hosting {
     /// What the engine of each served model did since it started, and does now.
     #[must_use]
     pub fn stats(&self) -> Vec<(ModelName, InferenceStats)> {
-        let models = self.models.lock().unwrap_or_else(PoisonError::into_inner);
+        let models = self.models.lock();
         models.iter().map(|(name, hosted)| (name.clone(), hosted.engine.stats())).collect()
     }
 
@@ -160,7 +161,7 @@ impl Hosting {
     /// Ends engines that have lost their device. Their models are loaded again, on what is left.
     fn replace_failed(&self) {
         let has_failed = |models: &BTreeMap<ModelName, Hosted>| models.values().any(|h| h.engine.has_failed());
-        if !has_failed(&self.models.lock().unwrap_or_else(PoisonError::into_inner)) {
+        if !has_failed(&self.models.lock()) {
             return;
         }
         tracing::warn!(
@@ -175,7 +176,7 @@ impl Hosting {
     }
 
     fn get(&self, model: &ModelName) -> Option<Hosted> {
-        self.models.lock().unwrap_or_else(PoisonError::into_inner).get(model).cloned()
+        self.models.lock().get(model).cloned()
     }
 
     /// Follows `state` until its sender is gone: loads each committed version and swaps it in while `serves` says that
@@ -338,7 +339,7 @@ impl Hosting {
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<ModelName, Hosted>)) {
-        change(&mut self.models.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.models.lock());
         self.changed.modify(|n| {
             *n += 1;
             true

@@ -4,12 +4,12 @@
 
 use crate::membership::Membership;
 use crate::standing::Standing;
-use crate::watch::lock;
+use parking_lot::Mutex;
 use starling_protocol::NodeId;
 use starling_protocol::record::NodeRecord;
 use starling_protocol::roster::{Credential, Level};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -72,13 +72,13 @@ impl Invited {
     }
 
     fn is_authentic(&self, node: NodeId, credential: Credential) -> bool {
-        if let Some((known, is_authentic)) = lock(&self.verified).get(&node)
+        if let Some((known, is_authentic)) = self.verified.lock().get(&node)
             && *known == credential
         {
             return *is_authentic;
         }
         let is_authentic = credential.is_authentic(node, self.membership.verifier());
-        let mut verified = lock(&self.verified);
+        let mut verified = self.verified.lock();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
@@ -112,7 +112,7 @@ impl Invited {
         if self.membership.of_record(node, |_| ()).is_some() {
             return false;
         }
-        let mut new = lock(&self.new);
+        let mut new = self.new.lock();
         if new.len() >= NEW_MAX && !new.contains_key(&node) {
             new.clear();
         }

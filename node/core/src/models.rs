@@ -4,7 +4,7 @@ use crate::membership::Membership;
 use crate::runtime::spawn;
 use crate::standing::{MODELS_MAX, Standing, no_say};
 use crate::transport::{SharedTransport, Verdict};
-use crate::watch::lock;
+use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::roster::Level;
@@ -13,8 +13,8 @@ use starling_protocol::wire::{
 };
 use starling_protocol::{ModelName, NodeId, Term};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -162,7 +162,7 @@ impl Models {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ModelName, Known>> {
-        lock(&self.known)
+        self.known.lock()
     }
 
     /// Asks another node for its models if gossip has brought none of late. For a slow beat; does not wait, and asks
@@ -207,7 +207,7 @@ impl Models {
     /// has a say, as `from` may have got one since. One question at a time.
     fn ask_for_roster(self: &Arc<Self>, model: &ModelName, from: NodeId, counts: bool) {
         {
-            let mut wanted = lock(&self.wanted);
+            let mut wanted = self.wanted.lock();
             if wanted.rosters.len() >= MODELS_MAX {
                 return; // the next announcement repeats it
             }
@@ -223,7 +223,7 @@ impl Models {
     async fn ask_for_rosters(self: Arc<Self>) {
         loop {
             let next = {
-                let mut wanted = lock(&self.wanted);
+                let mut wanted = self.wanted.lock();
                 let next = wanted.rosters.pop_first();
                 wanted.asking = next.is_some();
                 next

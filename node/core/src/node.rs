@@ -19,6 +19,7 @@ use crate::transport::{FrameStream, Inbound, InboundError, SharedTransport, Verd
 use crate::watch;
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::control::{ControlEntry, ModelFiles, ModelState};
 use starling_protocol::job::REPLICATION_MAX;
@@ -33,7 +34,7 @@ use starling_protocol::wire::{
 use starling_protocol::{Lineage, ModelName, NodeId, PolicyVersion};
 use starling_storage::SharedStore;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -300,7 +301,7 @@ impl NodeCore {
     /// The leader of a model whose group this node is in.
     #[must_use]
     pub fn leader(&self, model: &ModelName) -> Option<Arc<Leader>> {
-        self.leaders.lock().unwrap_or_else(PoisonError::into_inner).get(model).cloned()
+        self.leaders.lock().get(model).cloned()
     }
 
     /// Creates a model on this node and the other live servers: base weights and files first on a second holder,
@@ -387,7 +388,7 @@ impl NodeCore {
 
     /// Starts a member's part in `model`'s group: the leader, and serving on a server.
     fn adopt_group(self: &Arc<Self>, model: &ModelName) {
-        let mut leaders = self.leaders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leaders = self.leaders.lock();
         if leaders.contains_key(model) {
             return;
         }
@@ -475,7 +476,7 @@ impl NodeCore {
     pub(crate) fn publish_record(&self) {
         self.services.membership.set_clock((self.services.clock)());
         let record = {
-            let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut record = self.record.lock();
             record.intake = self.maintenance.intake();
             record.paused = self.paused();
             if let Some(bytes) = self.maintenance.headroom_bytes() {
@@ -559,12 +560,12 @@ impl NodeCore {
     /// The device that this node computes on.
     #[must_use]
     pub fn device(&self) -> DeviceRecord {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner).device.clone()
+        self.record.lock().device.clone()
     }
 
     /// Sets how many agents this node runs at once, for its record.
     pub fn set_agent_slots(&self, slots: u32) {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner).agent_slots = slots;
+        self.record.lock().agent_slots = slots;
     }
 
     async fn on_leader_call(self: &Arc<Self>, from: NodeId, body: &[u8]) -> Result<LeaderReply, InboundError> {

@@ -4,10 +4,11 @@
 //!
 //! Inside a [`NodeScope`] everything runs on the one thread of the simulation: a thread pool has an order of its own.
 
+use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend};
@@ -16,7 +17,7 @@ use rand_chacha::ChaCha8Rng;
 use starling_protocol::next_release;
 use tokio::task::{AbortHandle, JoinHandle};
 
-use crate::watch::{FifoWatch, lock};
+use crate::watch::FifoWatch;
 
 type Tokio = openraft::TokioRuntime;
 
@@ -77,7 +78,7 @@ impl NodeScope {
         if self.0.crashed.load(Ordering::Acquire) {
             handle.abort();
         }
-        let mut tasks = lock(&self.0.tasks);
+        let mut tasks = self.0.tasks.lock();
         if tasks.len() == tasks.capacity() {
             tasks.retain(|t| !t.is_finished()); // amortised: the list at most doubles between two sweeps
         }
@@ -87,7 +88,7 @@ impl NodeScope {
     /// Ends every task of the node where it stands, as `kill -9` would. Returns how many were alive.
     pub fn crash(&self) -> usize {
         self.0.crashed.store(true, Ordering::Release);
-        let tasks = std::mem::take(&mut *lock(&self.0.tasks));
+        let tasks = std::mem::take(&mut *self.0.tasks.lock());
         let alive = tasks.iter().filter(|t| !t.is_finished()).count();
         tasks.iter().for_each(AbortHandle::abort);
         alive
@@ -106,7 +107,7 @@ impl NodeScope {
     /// Draws from the node's generator.
     #[must_use]
     pub fn draw(&self) -> u64 {
-        lock(&self.0.rng).next_u64()
+        self.0.rng.lock().next_u64()
     }
 }
 

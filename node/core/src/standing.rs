@@ -3,14 +3,15 @@
 //! The logs of this node's own groups say it for their models. For others it asks a node that has a say. As long as no
 //! model is known, those count that this node's ticket named, and whom they invited.
 
-use crate::watch::{self, lock};
+use crate::watch::{self};
+use parking_lot::Mutex;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
 use starling_protocol::roster::{Credential, Level, Roster, RosterError, SignedDecision};
 use starling_protocol::signed::Verifier;
 use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Most models that a node knows, with their rosters.
 pub(crate) const MODELS_MAX: usize = 1024;
@@ -106,14 +107,14 @@ impl Standing {
 
     /// Notes who began the mesh.
     pub(crate) fn set_founder(&self, founder: Option<NodeId>) {
-        lock(&self.known).founder = founder;
+        self.known.lock().founder = founder;
     }
 
     /// What `node` may do for `model`; for one without a known roster, what it may do anywhere.
     #[must_use]
     pub fn level_for(&self, model: &ModelName, node: NodeId) -> Level {
         {
-            let known = lock(&self.known);
+            let known = self.known.lock();
             if let Some(roster) = known.rosters.get(model) {
                 return known.level_for(model, roster, node);
             }
@@ -125,7 +126,7 @@ impl Standing {
     /// it.
     #[must_use]
     pub fn level(&self, node: NodeId) -> Level {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         if known.rosters.is_empty() {
             let counts = node == self.node || known.trusted.as_ref().is_none_or(|trusted| trusted.contains(&node));
             return if counts || planted::has(Bug::TrustEverybody) { Level::Invited } else { Level::Stranger };
@@ -156,7 +157,7 @@ impl Standing {
             return; // of a former release, whose first leader is about to name somebody
         }
         {
-            let mut known = lock(&self.known);
+            let mut known = self.known.lock();
             let is_news = match known.rosters.get(model) {
                 Some(old) => old.id == roster.id && old.revision < roster.revision || replaces(old),
                 None => known.rosters.len() < MODELS_MAX,
@@ -182,7 +183,7 @@ impl Standing {
     /// [`RosterError`]: the model's log would refuse it too.
     pub(crate) fn heed(&self, model: &ModelName, decision: &SignedDecision) -> Result<bool, RosterError> {
         {
-            let mut known = lock(&self.known);
+            let mut known = self.known.lock();
             let Some(roster) = known.rosters.get(model).cloned() else { return Ok(false) };
             if decision.decision.number < roster.decisions || known.early.contains_key(model) {
                 return Ok(false);
@@ -199,12 +200,12 @@ impl Standing {
 
     /// The decision on `model` that is to be logged yet, as far as this node was told.
     pub(crate) fn early(&self, model: &ModelName) -> Option<SignedDecision> {
-        lock(&self.known).early.get(model).map(|e| e.decision.clone())
+        self.known.lock().early.get(model).map(|e| e.decision.clone())
     }
 
     /// Forgets a decision that the log refused.
     pub(crate) fn forget_early(&self, model: &ModelName) {
-        if lock(&self.known).early.remove(model).is_some() {
+        if self.known.lock().early.remove(model).is_some() {
             self.tell();
         }
     }
@@ -213,7 +214,7 @@ impl Standing {
     #[must_use]
     pub fn shut_out(&self) -> BTreeSet<NodeId> {
         let named: BTreeSet<NodeId> = {
-            let known = lock(&self.known);
+            let known = self.known.lock();
             let logged = known.rosters.values().flat_map(|r| r.shut_out.keys());
             logged.chain(known.early.values().flat_map(|e| &e.shut_out)).copied().collect()
         };
@@ -223,23 +224,23 @@ impl Standing {
     /// The newest roster of `model` that this node knows.
     #[must_use]
     pub fn roster(&self, model: &ModelName) -> Option<Arc<Roster>> {
-        lock(&self.known).rosters.get(model).cloned()
+        self.known.lock().rosters.get(model).cloned()
     }
 
     /// All rosters that this node knows.
     #[must_use]
     pub fn rosters(&self) -> BTreeMap<ModelName, Arc<Roster>> {
-        lock(&self.known).rosters.clone()
+        self.known.lock().rosters.clone()
     }
 
     /// Whether no model's roster is known yet.
     pub(crate) fn knows_no_model(&self) -> bool {
-        lock(&self.known).rosters.is_empty()
+        self.known.lock().rosters.is_empty()
     }
 
     /// While no model is known, lets in whoever shows an invitation by a node that counts already.
     pub(crate) fn welcome(&self, records: &[NodeRecord], now: Timestamp, verifier: &dyn Verifier) {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         let Known { trusted: Some(trusted), guests, rosters, .. } = &mut *known else { return };
         if !rosters.is_empty() {
             return;
@@ -268,7 +269,7 @@ impl Standing {
     /// nodes that count if nobody was ever named.
     #[must_use]
     pub(crate) fn found(&self, model: &ModelName, now: Timestamp, live: &[NodeId]) -> Roster {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         // Models of one mesh have the same people; one that others keep to themselves is small.
         if let Some(roster) =
             known.rosters.values().max_by_key(|r| (r.has(self.node), r.owners.len() + r.members.len()))
@@ -283,7 +284,7 @@ impl Standing {
     /// Nodes whose word counts after a restart, before any model is heard of: owners first, at most `max`.
     #[must_use]
     pub fn trusted(&self, max: usize) -> Option<BTreeSet<NodeId>> {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         if known.rosters.is_empty() {
             return known.trusted.clone();
         }
@@ -302,7 +303,7 @@ impl Standing {
     /// Notes that `from` was refused to do `what`, for the status.
     pub fn refuse(&self, from: NodeId, what: impl Into<String>, why: impl ToString, at: Timestamp) {
         let (what, why) = (what.into(), why.to_string());
-        let mut refusals = lock(&self.refusals);
+        let mut refusals = self.refusals.lock();
         if let Some(known) = refusals.iter_mut().find(|r| r.from == from && r.what == what) {
             (known.times, known.at, known.why) = (known.times + 1, at, why);
             // Whoever tries again and again must not fill the log.
@@ -323,7 +324,7 @@ impl Standing {
     /// What was refused lately, the newest last.
     #[must_use]
     pub fn refusals(&self) -> Vec<Refusal> {
-        let mut refusals = lock(&self.refusals).clone();
+        let mut refusals = self.refusals.lock().clone();
         refusals.sort_by_key(|r| r.at);
         refusals
     }

@@ -4,18 +4,14 @@
 //! make simulated runs differ (I12). This one has no such source, and otherwise works the same: one value, and
 //! receivers that learn that it changed.
 
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use openraft::async_runtime::watch::{RecvError, SendError};
 use openraft::{OptionalSend, OptionalSync};
-
-/// Locks `mutex`. No lock of this module is held while foreign code runs, so a poisoned one is sound.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 struct Channel<T> {
     value: RwLock<T>,
@@ -31,12 +27,12 @@ struct ChannelState {
 
 impl<T> Channel<T> {
     fn read(&self) -> RwLockReadGuard<'_, T> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner)
+        self.value.read()
     }
 
     fn bump(&self) {
         let wakers = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.version += 1;
             std::mem::take(&mut state.wakers)
         };
@@ -67,12 +63,12 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 impl<T> Sender<T> {
     /// Replaces the value, whether or not anyone listens.
     pub fn replace(&self, value: T) {
-        *self.0.value.write().unwrap_or_else(PoisonError::into_inner) = value;
+        *self.0.value.write() = value;
         self.0.bump();
     }
     /// Changes the value in place; receivers learn of it when `modify` returns true.
     pub fn modify(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
-        let changed = modify(&mut self.0.value.write().unwrap_or_else(PoisonError::into_inner));
+        let changed = modify(&mut self.0.value.write());
         if changed {
             self.0.bump();
         }
@@ -89,7 +85,7 @@ impl<T> Sender<T> {
     /// A receiver that has seen the value as it is now.
     #[must_use]
     pub fn receiver(&self) -> Receiver<T> {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         state.receivers += 1;
         Receiver { channel: self.0.clone(), seen: state.version }
     }
@@ -113,7 +109,7 @@ impl<T> Receiver<T> {
     #[must_use]
     pub fn borrow_and_update(&mut self) -> Borrowed<'_, T> {
         let guard = self.channel.read();
-        self.seen = lock(&self.channel.state).version;
+        self.seen = self.channel.state.lock().version;
         Borrowed(guard)
     }
     /// Waits until the value was replaced since it was last seen, and marks it as seen. Cancel-safe.
@@ -122,7 +118,7 @@ impl<T> Receiver<T> {
     /// [`Closed`] when no sender is left.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         poll_fn(|cx| {
-            let mut state = lock(&self.channel.state);
+            let mut state = self.channel.state.lock();
             if state.version != self.seen {
                 self.seen = state.version;
                 return Poll::Ready(Ok(()));
@@ -157,7 +153,7 @@ impl<T> Receiver<T> {
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        lock(&self.0.state).senders += 1;
+        self.0.state.lock().senders += 1;
         Self(self.0.clone())
     }
 }
@@ -165,7 +161,7 @@ impl<T> Clone for Sender<T> {
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         let wakers = {
-            let mut state = lock(&self.0.state);
+            let mut state = self.0.state.lock();
             state.senders -= 1;
             if state.senders > 0 {
                 return;
@@ -178,14 +174,14 @@ impl<T> Drop for Sender<T> {
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
-        lock(&self.channel.state).receivers += 1;
+        self.channel.state.lock().receivers += 1;
         Self { channel: self.channel.clone(), seen: self.seen }
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        lock(&self.channel.state).receivers -= 1;
+        self.channel.state.lock().receivers -= 1;
     }
 }
 
@@ -228,7 +224,7 @@ impl openraft::async_runtime::Watch for FifoWatch {
 
 impl<T: OptionalSend + OptionalSync> openraft::async_runtime::WatchSender<FifoWatch, T> for Sender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        if lock(&self.0.state).receivers == 0 {
+        if self.0.state.lock().receivers == 0 {
             return Err(SendError(value));
         }
         self.replace(value);

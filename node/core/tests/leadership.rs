@@ -21,12 +21,13 @@ use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::record::{Fitness, Pause, Role};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, Sampled, Timeline, Turn, TurnReceipt};
 
+use parking_lot::Mutex;
 use starling_protocol::wire::{Ask, JobAsk, LeaderReply};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::blobs::{get_blob, has_blob, missing_chunks};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -126,7 +127,7 @@ struct RealTrainer(Mutex<Trainer>);
 impl StepTrainer for RealTrainer {
     fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, String>> {
         let (answer, done) = oneshot::channel();
-        let mut trainer = self.0.lock().unwrap();
+        let mut trainer = self.0.lock();
         let report = trainer.step(&input.samples).unwrap();
         let weights = trainer.weights().unwrap().to_safetensors().unwrap();
         let optimizer_state = input.with_optimizer_state.then(|| trainer.optimizer_state().unwrap());
@@ -155,7 +156,7 @@ impl StepTrainer for FakeTrainer {
                 let _gone = answer.send(Err("step: it is broken".into()));
                 return;
             }
-            let mut weights = weights.lock().unwrap();
+            let mut weights = weights.lock();
             if !input.samples.is_empty() {
                 *weights = Hash::of(&[&node.0[..], &weights[..]].concat()).0.repeat(64);
             }

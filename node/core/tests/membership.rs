@@ -237,9 +237,10 @@ async fn a_node_whose_clock_was_days_off_says_so_and_takes_part_once_it_is_right
         let wrong = if ahead { now + 3 * DAY + DAY / 24 } else { now - 400 * DAY };
         world.start_at(id(5), Some(id(1)), wrong).await;
         let says =
-            |w: &World| w.get(id(5)).troubles().iter().any(|t| t.contains("this node's clock") && t.contains(said));
+            |w: &World| w.get(id(5)).clocks_apart().iter().any(|t| t.contains("this node's clock") && t.contains(said));
         world.until("it says that its clock is wrong", Duration::from_secs(30), says).await;
-        let others_say = |w: &World| w.get(id(1)).troubles().iter().any(|t| t.starts_with(&id(5).short().to_string()));
+        let others_say =
+            |w: &World| w.get(id(1)).clocks_apart().iter().any(|t| t.starts_with(&id(5).short().to_string()));
         world.until("so does whom it speaks to", Duration::from_secs(30), others_say).await;
         assert!(!world.get(id(1)).is_live(id(5)) || !world.get(id(5)).is_live(id(1)), "one side leaves the other out");
 
@@ -251,7 +252,10 @@ async fn a_node_whose_clock_was_days_off_says_so_and_takes_part_once_it_is_right
         });
         world.all_know_all(Duration::from_secs(30)).await;
         sleep(Duration::from_secs(61)).await;
-        assert!(world.nodes.values().all(|(_, m, _)| m.troubles().is_empty()), "nothing is wrong any more");
+        assert!(
+            world.nodes.values().all(|(_, m, _)| m.clocks_apart().is_none() && !m.has_twin()),
+            "nothing is wrong any more"
+        );
     }
 }
 
@@ -265,7 +269,7 @@ async fn a_clock_that_goes_wrong_later_changes_nothing() {
         scope.enter(|| membership.set_clock(wrong));
         sleep(Duration::from_secs(30)).await;
         world.all_know_all(Duration::from_millis(1)).await;
-        assert!(world.nodes.values().all(|(_, m, _)| m.troubles().is_empty()));
+        assert!(world.nodes.values().all(|(_, m, _)| m.clocks_apart().is_none() && !m.has_twin()));
     }
 }
 

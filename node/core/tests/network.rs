@@ -4,9 +4,10 @@
 mod common;
 mod mesh;
 
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -30,7 +31,7 @@ struct Probe {
 #[async_trait]
 impl Inbound for Probe {
     async fn on_call(&self, _from: NodeId, _service: Service, body: Bytes) -> Result<Bytes, InboundError> {
-        self.calls.lock().unwrap().push(body.clone());
+        self.calls.lock().push(body.clone());
         Ok(body)
     }
     async fn on_generate(&self, _from: NodeId, mut stream: FrameStream) {
@@ -71,12 +72,12 @@ async fn a_doubled_call_is_served_twice_and_answered_once() {
     let body = Bytes::from_static(b"once");
     assert_eq!(transports[0].call(id(2), Service::Blobs, body.clone(), LIMIT).await, Ok(body));
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(probes[1].calls.lock().unwrap().len(), 2);
+    assert_eq!(probes[1].calls.lock().len(), 2);
     let sent = network.counters(id(1)).of(MessageKind::Call(Service::Blobs));
     assert_eq!((sent.messages_sent, sent.messages_received), (2, 2), "both copies and both answers cross the link");
     // The other direction has no such profile.
     transports[1].call(id(1), Service::Blobs, Bytes::new(), LIMIT).await.unwrap();
-    assert_eq!(probes[0].calls.lock().unwrap().len(), 1);
+    assert_eq!(probes[0].calls.lock().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +88,7 @@ async fn calls_overtake_each_other_only_on_a_link_that_reorders() {
         network.connect(id(1), id(2));
         let calls = (0..20_u8).map(|i| transports[0].call(id(2), Service::Blobs, Bytes::from(vec![i]), LIMIT));
         futures::future::join_all(calls).await;
-        let seen: Vec<_> = probes[1].calls.lock().unwrap().iter().map(|b| b[0]).collect();
+        let seen: Vec<_> = probes[1].calls.lock().iter().map(|b| b[0]).collect();
         assert_eq!(seen.len(), 20);
         assert_eq!(!seen.is_sorted(), overtaken, "{seen:?}");
     }
@@ -109,7 +110,7 @@ async fn messages_queue_for_the_bandwidth_and_are_dropped_beyond_the_queue() {
     assert!(one.is_ok() && two.is_ok() && three.is_ok());
     assert!(matches!(four, Err(CallError::Timeout { .. })), "the fourth found three seconds of queue: {four:?}");
     assert_eq!(start.elapsed(), Duration::from_secs(5));
-    assert_eq!(probes[1].calls.lock().unwrap().len(), 3);
+    assert_eq!(probes[1].calls.lock().len(), 3);
 
     // A node's profile is that of its access line: its messages to different nodes share it.
     network.set_node_profile(id(1), LinkProfile { bandwidth: Some(1000), ..profile() });
@@ -261,7 +262,7 @@ struct Trace(Mutex<Vec<Seen>>);
 
 impl NetworkObserver for Trace {
     fn on_message(&self, at: Instant, from: NodeId, to: NodeId, kind: MessageKind, len: usize, fate: Fate) {
-        self.0.lock().unwrap().push((at, from, to, kind, len, fate));
+        self.0.lock().push((at, from, to, kind, len, fate));
     }
 }
 
@@ -285,7 +286,7 @@ async fn run(seed: u64) -> (Vec<NodeCounters>, Vec<(Duration, NodeId, NodeId, Me
     mesh.network.heal_all();
     sleep(Duration::from_secs(30)).await;
     let counters = (1..=20).map(|i| mesh.network.counters(id(i))).collect();
-    let seen = trace.0.lock().unwrap().drain(..).map(|(at, a, b, k, l, f)| (at - start, a, b, k, l, f)).collect();
+    let seen = trace.0.lock().drain(..).map(|(at, a, b, k, l, f)| (at - start, a, b, k, l, f)).collect();
     (counters, seen)
 }
 

@@ -4,10 +4,11 @@
 //! place in its grammar. Neither compiling nor masks run on an engine's thread: a mask is made on threads of its own,
 //! while the model computes the logits that it will meet (`infer/scheduler.rs`).
 
+use parking_lot::Mutex;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use llguidance::api::{GrammarInit, ParserLimits, TopLevelGrammar};
 use llguidance::toktrie::{ApproximateTokEnv, SimpleVob, TokEnv, TokRxInfo, TokTrie};
@@ -109,12 +110,12 @@ impl Grammars {
     /// Whether `grammar` is compiled already.
     #[must_use]
     pub fn remembers(&self, grammar: &str) -> bool {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|(text, _)| text == grammar)
+        self.known.lock().iter().any(|(text, _)| text == grammar)
     }
 
     /// A matcher at the grammar's beginning. Matchers of one grammar share the states of its lexer.
     fn matcher(&self, grammar: &str) -> Result<Matcher, EngineError> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.known.lock();
         {
             let mut known = known();
             if let Some(at) = known.iter().position(|(text, _)| text == grammar) {

@@ -123,7 +123,7 @@ fn the_last_grammars_are_remembered_and_no_more() {
         grammars.constrain(&grammar(0), &[], &[END]).unwrap();
     }
     assert!(grammars.remembers(&grammar(0)) && !grammars.remembers(&grammar(1)));
-    assert_eq!(grammars.known.lock().unwrap().len(), REMEMBERED);
+    assert_eq!(grammars.known.lock().len(), REMEMBERED);
 }
 
 fn config() -> LlamaConfig {

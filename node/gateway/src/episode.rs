@@ -5,14 +5,15 @@ use crate::gateway::EndError;
 use crate::http::{KeyLimits, KeyUse, Replies};
 use crate::role_bindings::{RoleBindings, RoleTarget};
 use crate::text::ChatFormat;
+use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::assignment::Assignment;
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::timeline::TimelineTree;
 use starling_protocol::{EpisodeId, EpisodeKey, RolloutId, Timestamp};
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -175,7 +176,7 @@ impl Episode {
 
     /// Locks the state. Hold it for a few microseconds, and never across an await.
     pub(crate) fn state(&self) -> MutexGuard<'_, EpisodeState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

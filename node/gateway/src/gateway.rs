@@ -5,6 +5,7 @@ use crate::backend::{Backend, BackendError, ClaimError, ClaimRequest, SealError}
 use crate::episode::{Episode, EpisodeOptions, EpisodeTable, Stage};
 use crate::http::{ApiKey, KeyLimits, KeyUse, hash};
 use crate::one_to_many::Judge;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::rollout::OUTPUT_LEN_BYTES_MAX;
@@ -12,7 +13,7 @@ use starling_protocol::{EpisodeId, EpisodeKey, Hash, RolloutId, Timestamp};
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -189,7 +190,7 @@ pub(crate) struct Inner {
 
 impl Inner {
     pub(crate) fn episodes(&self) -> MutexGuard<'_, EpisodeTable> {
-        self.episodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.episodes.lock()
     }
 }
 

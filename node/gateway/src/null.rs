@@ -9,6 +9,7 @@ use crate::backend::{
 use crate::text::{ChatFormat, FormatError, ModelFiles, RenderProgram, byte_model};
 use async_trait::async_trait;
 use futures::Stream;
+use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::job::Sampling;
 use starling_protocol::rollout::{FinishReason, Receipt, Rollout, Sampled, SealedRollout, TurnReceipt};
@@ -21,8 +22,8 @@ use starling_protocol::{
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Sleep;
@@ -132,7 +133,7 @@ impl NullBackend {
     /// The last 64 sealed rollouts, oldest first.
     #[must_use]
     pub fn sealed(&self) -> Vec<SealedRollout> {
-        self.sealed.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        self.sealed.lock().iter().cloned().collect()
     }
 }
 
@@ -224,7 +225,7 @@ impl Backend for NullBackend {
     async fn seal(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError> {
         let sealed = rollouts.iter().map(|r| r.seal(&*self.signer)).collect::<Result<Vec<_>, _>>()?;
         let ids = sealed.iter().map(|s| s.id).collect();
-        let mut kept = self.sealed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.sealed.lock();
         kept.extend(sealed);
         let surplus = kept.len().saturating_sub(SEALED_KEPT);
         kept.drain(..surplus);

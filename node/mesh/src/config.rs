@@ -1,10 +1,12 @@
 //! Settings of a mesh.
 
+use crate::error::Failure;
 use crate::reach::is_loopback;
 use crate::relay::Relaying;
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, StreamProtocol, relay};
 use starling_bootstrap::{Identity, PeerBook};
+use starling_protocol::wire::DialFailure;
 use starling_protocol::wire::WIRE_VERSION;
 use starling_protocol::{Hash, NodeId};
 use std::cmp::Ordering;
@@ -151,7 +153,7 @@ pub(crate) fn without_peer(address: &Multiaddr) -> Multiaddr {
 
 impl Names {
     /// The reason why a peer that tells this name is not in this mesh; `None` if it is.
-    pub(crate) fn objection(&self, told: &str) -> Option<String> {
+    pub(crate) fn objection(&self, told: &str) -> Option<Failure> {
         let parts = |name: &str| {
             let (mesh, version) = name.split(' ').next()?.rsplit_once('/')?;
             Some((mesh.to_owned(), version.parse::<u32>().ok()?))
@@ -160,16 +162,25 @@ impl Names {
         match (parts(told), parts(&self.mesh)) {
             (Some((theirs, version)), Some((ours, _))) if theirs == ours => match version.cmp(&WIRE_VERSION) {
                 Ordering::Equal => None,
-                Ordering::Less => Some(format!(
-                    "it runs an older Starling, which speaks version {version} of the messages, this node \
+                Ordering::Less => Some(Failure::new(
+                    DialFailure::OtherVersion,
+                    format!(
+                        "it runs an older Starling, which speaks version {version} of the messages, this node \
                      {WIRE_VERSION}: update it"
+                    ),
                 )),
-                Ordering::Greater => Some(format!(
-                    "it runs a newer Starling, which speaks version {version} of the messages, this node \
+                Ordering::Greater => Some(Failure::new(
+                    DialFailure::OtherVersion,
+                    format!(
+                        "it runs a newer Starling, which speaks version {version} of the messages, this node \
                      {WIRE_VERSION}: update this node"
+                    ),
                 )),
             },
-            _ => Some(format!("other mesh: the peer speaks {:?}, this node {:?}", shown(), self.mesh)),
+            _ => Some(Failure::new(
+                DialFailure::OtherMesh,
+                format!("other mesh: the peer speaks {:?}, this node {:?}", shown(), self.mesh),
+            )),
         }
     }
 
@@ -194,10 +205,10 @@ mod tests {
         let names = Names::new(Hash([0xab; 32]));
         assert_eq!(names.objection(&names.mesh), None);
         assert_eq!(names.objection("/starling/abababab/8"), None);
-        assert!(names.objection("/starling/abababab/7").unwrap().ends_with("this node 8: update it"));
-        assert!(names.objection("/starling/abababab/9 (anything)").unwrap().ends_with("update this node"));
+        assert!(names.objection("/starling/abababab/7").unwrap().message.ends_with("this node 8: update it"));
+        assert!(names.objection("/starling/abababab/9 (anything)").unwrap().message.ends_with("update this node"));
         for other in ["/starling/cdcdcdcd/8", "/ipfs/0.1.0", ""] {
-            assert!(names.objection(other).unwrap().starts_with("other mesh: "), "{other}");
+            assert!(names.objection(other).unwrap().message.starts_with("other mesh: "), "{other}");
         }
         assert!(names.mesh.len() <= 64, "nodes of version 7 show no more");
     }

@@ -121,10 +121,11 @@ impl Driver {
         // finds the others free.
         config.listen.iter().try_for_each(refuse_taken)?;
         for address in &config.listen {
-            let id = self
-                .swarm
-                .listen_on(address.clone())
-                .map_err(|e| MeshError::Listen { address: address.clone(), reason: plain(&e) })?;
+            let id = self.swarm.listen_on(address.clone()).map_err(|e| MeshError::Listen {
+                address: address.clone(),
+                reason: plain(&e).message,
+                is_in_use: false,
+            })?;
             // A machine with IPv6 switched off still lets programs listen on `::`, and never has an address for it.
             if !is_all_of_ipv6(address) || config.listen.iter().all(is_all_of_ipv6) {
                 self.starting.insert(id, address.clone());
@@ -184,12 +185,12 @@ impl Driver {
                 for address in &addresses {
                     self.shared.remove_listen(address);
                 }
-                let reason = reason.err().map_or_else(|| "closed".into(), |e| plain_io(&e));
+                let reason = reason.err().map_or_else(|| "closed".into(), |e| plain_io(&e).message);
                 if !self.on_place_lost(listener_id, &reason) {
                     tracing::warn!(?addresses, %reason, "a listener ended");
                 }
                 if let Some(address) = self.starting.remove(&listener_id) {
-                    self.ready.take().map(|r| r.send(Err(MeshError::Listen { address, reason })));
+                    self.ready.take().map(|r| r.send(Err(MeshError::Listen { address, reason, is_in_use: false })));
                 }
             }
             SwarmEvent::ListenerError { error, .. } => tracing::warn!(error = %plain_io(&error), "a listener failed"),
@@ -302,5 +303,9 @@ fn refuse_taken(address: &Multiaddr) -> Result<(), MeshError> {
         Some(Protocol::Udp(port)) if port != 0 => UdpSocket::bind((ip, port)).map(drop),
         _ => return Ok(()),
     };
-    bound.map_err(|e| MeshError::Listen { address: address.clone(), reason: e.to_string() })
+    bound.map_err(|e| MeshError::Listen {
+        address: address.clone(),
+        reason: e.to_string(),
+        is_in_use: e.kind() == std::io::ErrorKind::AddrInUse,
+    })
 }

@@ -1,6 +1,7 @@
 //! Errors at the start, and reports of failed dials.
 
 use libp2p::{Multiaddr, TransportError};
+use starling_protocol::wire::DialFailure;
 use std::error::Error;
 use std::io;
 
@@ -9,7 +10,7 @@ use std::io;
 pub enum MeshError {
     /// An address cannot be listened on. The configuration's fault, or another program has the port.
     #[error("cannot listen on {address}: {reason}")]
-    Listen { address: Multiaddr, reason: String },
+    Listen { address: Multiaddr, reason: String, is_in_use: bool },
     /// The transports or protocols cannot be set up.
     #[error("cannot set up {what}: {reason}")]
     Setup { what: &'static str, reason: String },
@@ -18,31 +19,33 @@ pub enum MeshError {
     Stopped,
 }
 
-/// The kind of an [`Unreached`](starling_protocol::wire::Unreached)'s cause, for figures.
-#[must_use]
-pub fn kind_of(error: &str) -> &'static str {
-    if error.starts_with("connection refused") {
-        "refused"
-    } else if error.starts_with("timeout") {
-        "timeout"
-    } else if error.starts_with("other mesh") {
-        "other_mesh"
-    } else if error.starts_with("it runs an older") || error.starts_with("it runs a newer") {
-        "other_version"
-    } else {
-        "other"
+/// A failure of a transport: its kind for programs, and its message for people.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Failure {
+    pub(crate) kind: DialFailure,
+    pub(crate) message: String,
+}
+
+impl Failure {
+    pub(crate) fn new(kind: DialFailure, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    pub(crate) fn other(message: impl Into<String>) -> Self {
+        Self::new(DialFailure::Other, message)
     }
 }
 
-/// A dial error in plain words: the deepest cause, without the names of the layers above it.
-pub(crate) fn plain(error: &TransportError<io::Error>) -> String {
+/// The deepest cause of a dial error, without the names of the layers above it.
+pub(crate) fn plain(error: &TransportError<io::Error>) -> Failure {
     match error {
-        TransportError::MultiaddrNotSupported(_) => "this kind of address is not supported".into(),
+        TransportError::MultiaddrNotSupported(_) => Failure::other("this kind of address is not supported"),
         TransportError::Other(e) => plain_io(e),
     }
 }
 
-pub(crate) fn plain_io(error: &io::Error) -> String {
+pub(crate) fn plain_io(error: &io::Error) -> Failure {
     // libp2p wraps errors many layers deep: the innermost one names the cause.
     let mut deepest: &(dyn Error + 'static) = error;
     loop {
@@ -56,16 +59,17 @@ pub(crate) fn plain_io(error: &io::Error) -> String {
             None => break,
         }
     }
+    // libp2p's nested `Either` errors forward their text, and hide their types.
     let text = deepest.to_string();
     let lower = text.to_lowercase();
     if lower.contains("timeout") || lower.contains("timed out") {
-        "timeout: nothing answered".into()
+        Failure::new(DialFailure::Timeout, "timeout: nothing answered")
     } else if lower.contains("connection refused") {
-        "connection refused: nothing listens there".into()
+        Failure::new(DialFailure::Refused, "connection refused: nothing listens there")
     } else if lower == "oneshot canceled" {
         // What libp2p's relay client says when its connection closes.
-        "the relay is gone".into()
+        Failure::other("the relay is gone")
     } else {
-        text
+        Failure::other(text)
     }
 }

@@ -33,7 +33,7 @@ mod upload;
 mod window;
 
 pub use config::{Limits, MeshConfig};
-pub use error::{MeshError, kind_of};
+pub use error::MeshError;
 pub use mesh::{LineReport, Mesh};
 pub use reach::{Reach, is_loopback, is_relayed};
 pub use relay::{RelayReport, Relaying};

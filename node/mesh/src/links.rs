@@ -8,9 +8,10 @@ use crate::upload::Message;
 use crate::window::Window;
 use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, Stream};
+use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::NodeId;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -134,7 +135,7 @@ impl Link {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {

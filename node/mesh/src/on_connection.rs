@@ -3,7 +3,7 @@
 use crate::config::without_peer;
 use crate::dial::{Stage, Waiter};
 use crate::driver::Driver;
-use crate::error::plain;
+use crate::error::{Failure, plain};
 use crate::reach::is_loopback;
 use crate::shared::now_ms;
 use libp2p::core::ConnectedPoint;
@@ -13,6 +13,7 @@ use libp2p::{Multiaddr, PeerId, TransportError, identify, ping};
 use starling_bootstrap::identity::peer_id_of_known;
 use starling_bootstrap::{Source, node_id_of, peer_id_of};
 use starling_protocol::NodeId;
+use starling_protocol::wire::DialFailure;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -115,24 +116,31 @@ impl Driver {
     }
 
     /// The addresses of a failed dial and their causes.
-    fn explain(&self, error: DialError) -> Vec<(Option<Multiaddr>, String)> {
+    fn explain(&self, error: DialError) -> Vec<(Option<Multiaddr>, Failure)> {
         match error {
             DialError::Transport(errors) => errors.into_iter().map(|(a, e)| (Some(a), plain(&e))).collect(),
             DialError::WrongPeerId { obtained, address } => {
                 let who = node_id_of(&obtained).map_or_else(|| obtained.to_string(), |n| n.to_string());
-                vec![(Some(address), format!("wrong peer id: node {who} answers there"))]
+                vec![(
+                    Some(address),
+                    Failure::new(DialFailure::OtherNode, format!("wrong peer id: node {who} answers there")),
+                )]
             }
-            DialError::LocalPeerId { address } => vec![(Some(address), "wrong peer id: that is this node".into())],
+            DialError::LocalPeerId { address } => {
+                vec![(Some(address), Failure::new(DialFailure::OtherNode, "wrong peer id: that is this node"))]
+            }
             DialError::NoAddresses => Vec::new(),
             DialError::Denied { cause } => {
                 let inner = std::error::Error::source(&cause).map_or_else(|| cause.to_string(), ToString::to_string);
-                vec![(None, format!("refused by this node: {inner}"))]
+                vec![(None, Failure::other(format!("refused by this node: {inner}")))]
             }
-            error @ (DialError::Aborted | DialError::DialPeerConditionFalse(_)) => vec![(None, error.to_string())],
+            error @ (DialError::Aborted | DialError::DialPeerConditionFalse(_)) => {
+                vec![(None, Failure::other(error.to_string()))]
+            }
         }
     }
 
-    fn note_failure(&mut self, node: NodeId, address: Option<Multiaddr>, why: String) {
+    fn note_failure(&mut self, node: NodeId, address: Option<Multiaddr>, why: Failure) {
         let text = match &address {
             Some(address) => {
                 let address = without_peer(address);
@@ -143,7 +151,7 @@ impl Driver {
         };
         tracing::debug!(peer = %node.short(), address = %text, %why, "a dial failed");
         if let Some(attempt) = self.dials.get_mut(node) {
-            attempt.add_failure(text.clone(), why.clone());
+            attempt.add_failure(text.clone(), why.message.clone());
         }
         self.shared.report(node, text, why);
     }
@@ -194,7 +202,7 @@ impl Driver {
         let fresh = attempt.untried(&found);
         if fresh.is_empty() {
             if attempt.failures.is_empty() {
-                self.note_failure(node, None, "no address is known here or to the peers asked".into());
+                self.note_failure(node, None, Failure::other("no address is known here or to the peers asked"));
             }
             self.fail(node);
         } else {
@@ -205,6 +213,7 @@ impl Driver {
 
     /// Ends an attempt for which no address is left.
     fn fail(&mut self, node: NodeId) {
+        let has_no_address = self.dials.get_mut(node).is_some_and(|attempt| attempt.failures.is_empty());
         let Some((reason, pause)) = self.dials.fail(node, Instant::now()) else { return };
         let pause = pause.min(self.longest_pause(node));
         if self.dials.is_bootstrap(node) {
@@ -212,14 +221,14 @@ impl Driver {
         } else {
             tracing::debug!(peer = %node.short(), %reason, "cannot reach a peer");
         }
-        if reason.starts_with("no address") {
-            self.shared.report(node, "any address".into(), reason);
+        if has_no_address {
+            self.shared.report(node, "any address".into(), Failure::other(reason));
         }
     }
 
     pub(crate) fn fail_overdue(&mut self, now: Instant) {
         for (node, cause) in self.dials.overdue(now) {
-            self.note_failure(node, None, cause.into());
+            self.note_failure(node, None, Failure::other(cause));
             self.fail(node);
             if self.shared.link(node).is_some_and(|l| !l.is_confirmed()) {
                 let _ = self.swarm.disconnect_peer_id(peer_id_of_known(node));
@@ -309,7 +318,7 @@ impl Driver {
         }
         if self.dials.is_dialling(node) {
             let why = format!("the connection closed before the peer said who it is: {cause}");
-            self.note_failure(node, remote, why);
+            self.note_failure(node, remote, Failure::other(why));
             self.fail(node);
             self.dials.hurry(node, Instant::now());
         }
@@ -375,14 +384,14 @@ impl Driver {
         }
     }
 
-    fn refuse_foreigner(&mut self, node: NodeId, connection: ConnectionId, why: String) {
+    fn refuse_foreigner(&mut self, node: NodeId, connection: ConnectionId, why: Failure) {
         tracing::debug!(peer = %node.short(), %why, "a stranger");
         let remote = self.remotes.get(&connection).cloned();
         self.note_failure(node, remote, why.clone());
         self.fail(node);
         // The connection stays open for a moment, so that the peer learns the cause as well. Until then no protocol
         // works with it.
-        self.foreigners.insert(node, (Instant::now(), why));
+        self.foreigners.insert(node, (Instant::now(), why.message));
     }
 
     /// Closes the connections to nodes of other meshes.

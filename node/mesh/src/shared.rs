@@ -1,6 +1,7 @@
 //! State that the driver, the callers and the serving tasks share.
 
 use crate::config::{Limits, Names, without_peer};
+use crate::error::Failure;
 use crate::links::{Link, Opened, is_control};
 use crate::lives::LivesOfNodes;
 use crate::reach::{Reach, is_of_device, is_relayed};
@@ -11,6 +12,7 @@ use crate::upload::Upload;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::ConnectionId;
+use parking_lot::{Mutex, MutexGuard};
 use starling_bootstrap::peers::ADDRESSES_MAX;
 use starling_bootstrap::{PeerBook, Source};
 use starling_core::connections::Connections;
@@ -21,8 +23,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -114,10 +116,6 @@ pub(crate) struct Shared {
     fresh: Mutex<BTreeSet<NodeId>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     pub(crate) fn new(
         local: NodeId,
@@ -176,13 +174,13 @@ impl Shared {
         self.closing.cancel();
         self.tasks.close();
         self.tasks.wait().await;
-        let logic = lock(&self.inbound).take();
+        let logic = self.inbound.lock().take();
         drop(logic);
-        lock(&self.links).clear();
+        self.links.lock().clear();
     }
 
     pub(crate) fn inbound(&self) -> Option<Arc<dyn Inbound>> {
-        lock(&self.inbound).clone()
+        self.inbound.lock().clone()
     }
 
     pub(crate) fn logic(&self) -> Result<Arc<dyn Inbound>, InboundError> {
@@ -191,7 +189,7 @@ impl Shared {
 
     /// Sets the node's services; `false` when there are some already.
     pub(crate) fn set_inbound(&self, logic: Arc<dyn Inbound>) -> bool {
-        let mut inbound = lock(&self.inbound);
+        let mut inbound = self.inbound.lock();
         if inbound.is_some() || self.closing.is_cancelled() {
             return false;
         }
@@ -209,11 +207,11 @@ impl Shared {
     // Links.
 
     pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
-        lock(&self.links).get(&node).cloned()
+        self.links.lock().get(&node).cloned()
     }
 
     pub(crate) fn link_or_new(&self, node: NodeId) -> Arc<Link> {
-        Arc::clone(lock(&self.links).entry(node).or_insert_with(|| Arc::new(Link::new(node, &self.limits))))
+        Arc::clone(self.links.lock().entry(node).or_insert_with(|| Arc::new(Link::new(node, &self.limits))))
     }
 
     /// The link that bounds what `node` may ask. A request may be read just before its connection is noted, or after its
@@ -224,18 +222,18 @@ impl Shared {
     }
 
     pub(crate) fn links(&self) -> Vec<Arc<Link>> {
-        lock(&self.links).values().cloned().collect()
+        self.links.lock().values().cloned().collect()
     }
 
     /// The next peer after `node`, by id, whose link is confirmed.
     pub(crate) fn confirmed_after(&self, node: NodeId) -> Option<NodeId> {
-        let links = lock(&self.links);
+        let links = self.links.lock();
         let mut all = links.range((Bound::Excluded(node), Bound::Unbounded)).chain(links.range(..=node));
         all.find(|(_, link)| link.is_confirmed()).map(|(next, _)| *next)
     }
 
     pub(crate) fn connection_closed(&self, node: NodeId, connection: ConnectionId) {
-        let mut links = lock(&self.links);
+        let mut links = self.links.lock();
         if links.get(&node).is_some_and(|link| link.remove_connection(connection)) {
             links.remove(&node);
             self.connections().close(node);
@@ -245,22 +243,22 @@ impl Shared {
     /// Forgets all connections to `node`, which are being closed: that may take long while the peer is silent, and until
     /// then nobody would dial anew.
     pub(crate) fn end_link(&self, node: NodeId) {
-        if let Some(link) = lock(&self.links).remove(&node) {
+        if let Some(link) = self.links.lock().remove(&node) {
             link.end();
             self.connections().close(node);
         }
     }
 
     pub(crate) fn connections(&self) -> MutexGuard<'_, Connections<NodeId>> {
-        lock(&self.connections)
+        self.connections.lock()
     }
 
     pub(crate) fn kept(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        lock(&self.kept)
+        self.kept.lock()
     }
 
     pub(crate) fn shut_out(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        lock(&self.shut_out)
+        self.shut_out.lock()
     }
 
     /// A connection to `node`, which is dialled if there is none.
@@ -302,7 +300,7 @@ impl Shared {
     // Addresses.
 
     pub(crate) fn book(&self) -> MutexGuard<'_, PeerBook> {
-        lock(&self.book)
+        self.book.lock()
     }
 
     /// Notes addresses at which a peer may be dialled, as far as they make sense from this machine.
@@ -310,7 +308,7 @@ impl Shared {
         if node == self.local {
             return;
         }
-        let ours: BTreeSet<Multiaddr> = lock(&self.listen).union(&lock(&self.external)).cloned().collect();
+        let ours: BTreeSet<Multiaddr> = self.listen.lock().union(&self.external.lock()).cloned().collect();
         let (mut book, mut is_fresh) = (self.book(), false);
         for address in addresses {
             let address = without_peer(&address);
@@ -320,39 +318,39 @@ impl Shared {
         }
         drop(book);
         if is_fresh {
-            lock(&self.fresh).insert(node);
+            self.fresh.lock().insert(node);
         }
     }
 
     pub(crate) fn add_listen(&self, address: &Multiaddr) {
-        lock(&self.listen).insert(without_peer(address));
+        self.listen.lock().insert(without_peer(address));
     }
 
     pub(crate) fn remove_listen(&self, address: &Multiaddr) {
-        lock(&self.listen).remove(&without_peer(address));
+        self.listen.lock().remove(&without_peer(address));
     }
 
     pub(crate) fn add_external(&self, address: &Multiaddr) {
-        lock(&self.external).insert(without_peer(address));
+        self.external.lock().insert(without_peer(address));
     }
 
     pub(crate) fn remove_external(&self, address: &Multiaddr) {
-        lock(&self.external).remove(&without_peer(address));
+        self.external.lock().remove(&without_peer(address));
     }
 
     /// The peers of which new addresses have come since the last call.
     pub(crate) fn take_fresh(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut lock(&self.fresh))
+        std::mem::take(&mut self.fresh.lock())
     }
 
     /// Whether this node listens on `address` itself.
     pub(crate) fn listens_on(&self, address: &Multiaddr) -> bool {
-        lock(&self.listen).contains(address)
+        self.listen.lock().contains(address)
     }
 
     /// Addresses at which others reach this node without a relay for certain.
     pub(crate) fn external(&self) -> Vec<Multiaddr> {
-        lock(&self.external).iter().filter(|a| !is_relayed(a)).cloned().collect()
+        self.external.lock().iter().filter(|a| !is_relayed(a)).cloned().collect()
     }
 
     /// Addresses at which a relay can be dialled: those that are certain, and public ones of this machine itself. A
@@ -360,7 +358,8 @@ impl Shared {
     pub(crate) fn offered(&self) -> Vec<Multiaddr> {
         let is_public = |a: &&Multiaddr| !is_relayed(a) && Reach::of(a) == Reach::Outside;
         let certain: BTreeSet<Multiaddr> = self.external().into_iter().collect();
-        lock(&self.listen)
+        self.listen
+            .lock()
             .iter()
             .filter(is_public)
             .cloned()
@@ -373,8 +372,8 @@ impl Shared {
     /// Addresses at which this node can be dialled, those that reach farthest first: loopback addresses only when there
     /// are no others.
     pub(crate) fn listen(&self) -> Vec<Multiaddr> {
-        let certain = lock(&self.external).clone();
-        let mut all: Vec<Multiaddr> = lock(&self.listen).union(&certain).cloned().collect();
+        let certain = self.external.lock().clone();
+        let mut all: Vec<Multiaddr> = self.listen.lock().union(&certain).cloned().collect();
         all.retain(|a| !is_of_device(a));
         all.sort_by_key(|a| (Reverse(Reach::of(a)), !certain.contains(a), is_relayed(a)));
         if all.iter().any(|a| Reach::of(a) > Reach::Machine) {
@@ -388,7 +387,7 @@ impl Shared {
     /// From where this node can be dialled at best. An IPv6 address counts once somebody has come that way: most home
     /// routers let nobody in by it.
     pub(crate) fn reach(&self) -> Reach {
-        let certain = lock(&self.external).clone();
+        let certain = self.external.lock().clone();
         let reach = |a: &Multiaddr| match Reach::of(a) {
             Reach::Outside if matches!(a.iter().next(), Some(Protocol::Ip6(_))) && !certain.contains(a) => {
                 Reach::Network
@@ -407,29 +406,29 @@ impl Shared {
     }
 
     pub(crate) fn note_punch(&self, node: NodeId, outcome: Result<ConnectionId, String>) {
-        lock(&self.punches).insert(node, outcome);
+        self.punches.lock().insert(node, outcome);
     }
 
     pub(crate) fn forget_punch(&self, node: NodeId) {
-        lock(&self.punches).remove(&node);
+        self.punches.lock().remove(&node);
     }
 
     pub(crate) fn punch(&self, node: NodeId) -> Option<Result<ConnectionId, String>> {
-        lock(&self.punches).get(&node).cloned()
+        self.punches.lock().get(&node).cloned()
     }
 
     // Failed dials.
 
     /// Notes that `peer` is not reached. One that has been here and named no address listens nowhere: it comes by itself,
     /// and nothing is wrong if it does not.
-    pub(crate) fn report(&self, peer: NodeId, address: String, error: String) {
+    pub(crate) fn report(&self, peer: NodeId, address: String, failure: Failure) {
         if self.book().addresses(peer).is_empty() && self.lives().has_spoken(peer) {
             return;
         }
-        let mut reports = lock(&self.reports);
+        let mut reports = self.reports.lock();
         let at = Timestamp(now_ms());
         let since = reports.get(&(peer, address.clone())).map_or(at, |r| r.since);
-        let report = Unreached { peer, address, error, at, since };
+        let report = Unreached { peer, address, error: failure.message, at, since, kind: failure.kind };
         reports.insert((peer, report.address.clone()), report);
         if reports.len() > REPORTS_MAX {
             let oldest = reports.values().min_by_key(|r| r.at).map(|r| (r.peer, r.address.clone()));
@@ -438,28 +437,28 @@ impl Shared {
     }
 
     pub(crate) fn forget_reports(&self, peer: NodeId) {
-        lock(&self.reports).retain(|(p, _), _| *p != peer);
+        self.reports.lock().retain(|(p, _), _| *p != peer);
     }
 
     pub(crate) fn reports(&self) -> Vec<Unreached> {
-        lock(&self.reports).values().cloned().collect()
+        self.reports.lock().values().cloned().collect()
     }
 
     /// The processes that use each node's identity.
     pub(crate) fn lives(&self) -> MutexGuard<'_, LivesOfNodes> {
-        lock(&self.lives)
+        self.lives.lock()
     }
 
     // Topics.
 
     pub(crate) fn want_topic(&self, topic: Topic) {
-        if lock(&self.topics).insert(topic) {
+        if self.topics.lock().insert(topic) {
             self.wake.notify_one();
         }
     }
 
     pub(crate) fn topics(&self) -> BTreeSet<Topic> {
-        lock(&self.topics).clone()
+        self.topics.lock().clone()
     }
 
     pub(crate) fn count_dropped_publication(&self) {

@@ -1,7 +1,7 @@
 //! The fastest that this node has sent to other networks, from which the share for relaying follows.
 
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A rate counts that was kept for so long: what fits into buffers leaves at any rate.
@@ -22,7 +22,7 @@ impl Uplink {
 
     /// Ends the window if it is over. Returns the fastest so far, in bytes a second.
     pub(crate) fn look(&self, now: Instant) -> u64 {
-        let mut best = self.best.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut best = self.best.lock();
         let lasted = now.saturating_duration_since(*best.0.get_or_insert(now));
         if lasted >= WINDOW {
             let millis = u64::try_from(lasted.as_millis()).unwrap_or(u64::MAX);

@@ -5,9 +5,10 @@
 //! steps, then all other copies. A message is sent whole before the next one of its kind: of two chunks at once, both
 //! would come late.
 
+use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::wire::Service;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -146,7 +147,7 @@ impl Upload {
 
 impl Limit {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Pays for `len` bytes if it is the turn of `place` and there is a balance. Otherwise returns how long to wait;

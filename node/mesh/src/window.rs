@@ -7,7 +7,8 @@
 
 use crate::upload::PIECE_LEN_BYTES;
 use futures::future::BoxFuture;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -84,10 +85,10 @@ impl Window {
         // The semaphore is never closed, so this cannot fail.
         let stride = Arc::clone(&self.strides).acquire_owned().await;
         let (measured, probe, sent) = (Arc::clone(&self.measured), (self.probe)(), Instant::now());
-        let len = measured.lock().unwrap_or_else(PoisonError::into_inner).stride_len_bytes;
+        let len = measured.lock().stride_len_bytes;
         tokio::spawn(async move {
             if timeout(PROBE_LIMIT, probe).await.unwrap_or(false) {
-                measured.lock().unwrap_or_else(PoisonError::into_inner).heed(len, was_full, sent.elapsed());
+                measured.lock().heed(len, was_full, sent.elapsed());
             }
             drop(stride);
         });
@@ -112,7 +113,7 @@ mod tests {
         let circuit = Arc::new(Mutex::new(Circuit { bytes_per_s, round_trip, empty_at: Instant::now() }));
         let probed = Arc::clone(&circuit);
         let window = Window::new(Box::new(move || {
-            let circuit = probed.lock().unwrap();
+            let circuit = probed.lock();
             tokio::time::sleep_until(circuit.empty_at.max(Instant::now()) + circuit.round_trip).map(|()| true).boxed()
         }));
         (window, circuit)
@@ -123,7 +124,7 @@ mod tests {
         let (start, mut busy, mut queue) = (Instant::now(), Duration::ZERO, Duration::ZERO);
         while start.elapsed() < Duration::from_secs(10) {
             let len = window.take(16 << 10).await;
-            let mut circuit = circuit.lock().unwrap();
+            let mut circuit = circuit.lock();
             let takes = Duration::from_secs_f64(len as f64 / circuit.bytes_per_s);
             circuit.empty_at = circuit.empty_at.max(Instant::now()) + takes;
             busy += takes;
@@ -147,7 +148,7 @@ mod tests {
         let (window, circuit) = window_of(5e6, 10);
         send(&window, &circuit).await;
         for bytes_per_s in [500e3, 5e6] {
-            circuit.lock().unwrap().bytes_per_s = bytes_per_s;
+            circuit.lock().bytes_per_s = bytes_per_s;
             send(&window, &circuit).await;
             let (used, queue) = send(&window, &circuit).await;
             assert!(used > 0.85 && queue < 3 * TARGET, "{bytes_per_s} bytes/s: {used}, {queue:?}");

@@ -23,7 +23,7 @@ async fn five_nodes_find_each_other_from_one_address_over_each_transport() {
                 let answer = a.mesh.call(b.id(), Service::Raft, Bytes::from_static(b"hi"), LIMIT).await.unwrap();
                 assert_eq!(&answer[..], b"\x01hi", "{over:?}");
             }
-            until("the logic was told of all", || a.logic.seen.lock().unwrap().connections.len() >= 4).await;
+            until("the logic was told of all", || a.logic.seen.lock().connections.len() >= 4).await;
         }
         stop(nodes).await;
     }
@@ -112,7 +112,7 @@ async fn scoring_ends_when_its_caller_hangs_up() {
         let after = Duration::from_millis(200);
         let got = b.mesh.call(a.id(), Service::Scoring, Bytes::from_static(b"slow"), after).await;
         assert_eq!(got, Err(CallError::Timeout { peer: a.id(), after }));
-        until("the server has stopped", || a.logic.seen.lock().unwrap().given_up == 1).await;
+        until("the server has stopped", || a.logic.seen.lock().given_up == 1).await;
         stop(nodes).await;
     }
 }
@@ -127,8 +127,7 @@ async fn a_node_that_serves_nothing_yet_says_so() {
     let logic = Arc::new(common::Logic::default());
     assert!(a.serve(logic.clone()));
     assert!(!a.serve(logic.clone()), "only once");
-    until("the logic learns of the connection made before", || !logic.seen.lock().unwrap().connections.is_empty())
-        .await;
+    until("the logic learns of the connection made before", || !logic.seen.lock().connections.is_empty()).await;
     assert!(b.mesh.call(a.local(), Service::Swim, Bytes::new(), LIMIT).await.is_ok());
     a.shutdown().await;
     assert_eq!(a.call(b.id(), Service::Swim, Bytes::new(), LIMIT).await, Err(CallError::Closed));
@@ -164,7 +163,7 @@ async fn a_stream_dropped_midway_ends_for_the_other_side() {
     for over in ALL {
         let nodes = star(2, over).await;
         let (a, b) = (&nodes[0], &nodes[1]);
-        let ended = |n| move |seen: &common::Node| seen.logic.seen.lock().unwrap().streams.len() == n;
+        let ended = |n| move |seen: &common::Node| seen.logic.seen.lock().streams.len() == n;
         // Both halves.
         let mut stream = b.mesh.open_generate(a.id(), LIMIT).await.unwrap();
         stream.send.send(Bytes::from_static(b"x")).await.unwrap();
@@ -235,7 +234,7 @@ async fn gossip_reaches_all_over_each_transport() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             for node in others() {
-                let seen = node.logic.seen.lock().unwrap();
+                let seen = node.logic.seen.lock();
                 assert!(
                     seen.gossip
                         .iter()
@@ -256,7 +255,7 @@ async fn garbage_gossip_is_not_passed_on_and_gets_its_sender_banned() {
     }
     all_connected(&nodes).await;
     let (bad, good) = (&nodes[2], &nodes[..2]);
-    let refused = |n: &common::Node| n.logic.seen.lock().unwrap().refused_gossip;
+    let refused = |n: &common::Node| n.logic.seen.lock().refused_gossip;
     let end = Instant::now() + LIMIT;
     while good.iter().any(|n| refused(n) == 0) {
         assert!(Instant::now() < end);
@@ -411,7 +410,7 @@ async fn a_bootstrap_node_that_is_down_is_reported_and_found_when_it_comes() {
     b.mesh.shutdown().await;
     until("the loss is noticed", || a.mesh.connected().is_empty()).await;
     // The logic hears of a change just after `connected` shows it.
-    until("the logic was told of both", || a.logic.seen.lock().unwrap().connections == [(id, true), (id, false)]).await;
+    until("the logic was told of both", || a.logic.seen.lock().connections == [(id, true), (id, false)]).await;
     // The peers known in the last run are enough to come back.
     let cached = a.mesh.peers();
     a.mesh.shutdown().await;
@@ -436,7 +435,7 @@ async fn a_node_of_another_mesh_is_refused_by_name() {
         assert!(matches!(&err, CallError::NotConnected { reason, .. } if reason.contains("other mesh")), "{err}");
         assert!(b.mesh.reachability().iter().any(|r| r.error.contains("other mesh")));
         assert!(a.mesh.connected().is_empty() && b.mesh.connected().is_empty());
-        assert!(a.logic.seen.lock().unwrap().connections.is_empty());
+        assert!(a.logic.seen.lock().connections.is_empty());
         stop(vec![a, b]).await;
     }
 }

@@ -1,15 +1,15 @@
 //! `starling agent`.
 
-use super::client::AdminClient;
-use crate::admin_agents::{AgentsReport, ChangeRequest};
-use crate::units::show_bytes;
-use crate::{BadInput, print};
 use anyhow::{Context, anyhow};
 use starling_agents::Program;
 use starling_agents::archive::{pack, read_archive, read_folder};
+use starling_api::client::AdminClient;
+use starling_api::routes;
+use starling_api::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
+use starling_api::units::show_bytes;
+use starling_api::{BadInput, print};
 use starling_protocol::ModelName;
 use starling_protocol::deployment::{Bundle, BundleId, BundleReport, BundleStanding, Change};
-use starling_protocol::manifest::Manifest;
 use std::path::{Path, PathBuf};
 
 /// A bundle to deploy, and the model whose clients run it.
@@ -36,11 +36,11 @@ impl Target {
     /// Reads the bundle and has the node deploy it.
     pub(super) async fn send(&self, client: &AdminClient) -> anyhow::Result<(BundleId, AgentsReport)> {
         let (name, archive) = read(&self.path).map_err(BadInput::wrap)?;
-        let archive: Manifest = client.post_bytes("/bundles", archive).await?;
+        let archive = client.call(routes::STORE_BUNDLE, &archive.into()).await?;
         let bundle = Bundle { name, archive };
         let (id, change) = (bundle.id(), Change::Deploy { bundle, percent: self.percent });
-        let request = ChangeRequest { model: self.model.clone(), change };
-        Ok((id, client.post("/agents", &request).await?))
+        let request = AgentsChange { model: self.model.clone(), change };
+        Ok((id, client.call(routes::CHANGE_AGENTS, &request).await?))
     }
 }
 
@@ -73,10 +73,9 @@ pub(super) fn deployed(report: &AgentsReport, id: BundleId) -> String {
     }
 }
 
-/// The query of a request about a model.
-pub(super) fn of(model: Option<&ModelName>) -> String {
-    // A model's name has only characters that need no escape in a query.
-    model.map_or_else(String::new, |m| format!("?model={m}"))
+/// The agents that are deployed to a model.
+pub(super) async fn deployments(client: &AdminClient, model: Option<&ModelName>) -> anyhow::Result<AgentsReport> {
+    client.call(routes::AGENTS, &AgentsQuery { model: model.cloned() }).await
 }
 
 /// `agent list`.
@@ -84,7 +83,7 @@ pub(super) fn of(model: Option<&ModelName>) -> String {
 /// # Errors
 /// When the node or the model's leader cannot be asked.
 pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) -> anyhow::Result<()> {
-    let report: AgentsReport = client.get(&format!("/agents{}", of(model.as_ref()))).await?;
+    let report = deployments(client, model.as_ref()).await?;
     print(json, &report, || {
         let lines = report.deployments.bundles.iter().map(line).collect::<Vec<_>>();
         if lines.is_empty() { format!("no agent is deployed to {}", report.model) } else { lines.join("\n") }
@@ -118,7 +117,7 @@ fn numbers(b: &BundleReport) -> String {
 /// # Errors
 /// When the node or the model's leader cannot be asked.
 pub async fn status(client: &AdminClient, model: Option<ModelName>, json: bool) -> anyhow::Result<()> {
-    let report: AgentsReport = client.get(&format!("/agents{}", of(model.as_ref()))).await?;
+    let report = deployments(client, model.as_ref()).await?;
     print(json, &report, || {
         let d = &report.deployments;
         let mut out = format!("model     {}{}\n", report.model, if d.pinned { ", its agent is pinned" } else { "" });
@@ -176,7 +175,7 @@ pub async fn pin(
 }
 
 async fn order(client: &AdminClient, model: Option<ModelName>, change: Change, json: bool) -> anyhow::Result<()> {
-    let report: AgentsReport = client.post("/agents", &ChangeRequest { model, change }).await?;
+    let report = client.call(routes::CHANGE_AGENTS, &AgentsChange { model, change }).await?;
     print(json, &report, || {
         let pinned = if report.deployments.pinned { ", and is pinned" } else { "" };
         match report.deployments.current() {
@@ -193,7 +192,7 @@ async fn find(
     model: Option<&ModelName>,
 ) -> anyhow::Result<Option<BundleId>> {
     let Some(digits) = digits else { return Ok(None) };
-    let report: AgentsReport = client.get(&format!("/agents{}", of(model))).await?;
+    let report = deployments(client, model).await?;
     let fits = |b: &&BundleReport| b.bundle.to_string().starts_with(&digits);
     let found: Vec<_> = report.deployments.bundles.iter().filter(fits).map(|b| b.bundle).collect();
     match found[..] {

@@ -1,10 +1,10 @@
 //! `starling agent deploy --watch`: deploys each saved change, and shows how it does.
 
-use super::agent::{Target, deployed, of};
-use super::client::AdminClient;
-use crate::admin_agents::AgentsReport;
+use super::agent::{Target, deployed, deployments};
 use serde_json::{Value, json};
 use starling_agents::archive::is_left_out;
+use starling_api::client::AdminClient;
+use starling_api::types::agents::AgentsReport;
 use starling_protocol::deployment::{BundleId, BundleStanding};
 use starling_protocol::{Hash, Timestamp};
 use std::fs;
@@ -54,7 +54,7 @@ impl Target {
             }
             before = now;
             if look.is_multiple_of(LOOKS_PER_QUESTION) && told.bundle.is_some() {
-                match client.get::<AgentsReport>(&format!("/agents{}", of(self.model.as_ref()))).await {
+                match deployments(client, self.model.as_ref()).await {
                     Ok(report) => told.news(&report, json)?,
                     Err(e) if format!("{e:#}") == told.trouble => {}
                     Err(e) => {

@@ -1,11 +1,12 @@
 //! `starling checkpoint`.
 
-use super::client::AdminClient;
-use crate::export::{ExportPart, ExportRequest};
-use crate::units::show_bytes;
-use crate::{BadInput, print};
-use serde_json::Value;
-use starling_protocol::{ModelName, PolicyVersion, Term};
+use starling_api::client::AdminClient;
+use starling_api::routes;
+use starling_api::types::jobs::StepsQuery;
+use starling_api::types::models::{ExportPart, ExportRequest};
+use starling_api::units::{short, show_bytes};
+use starling_api::{BadInput, print};
+use starling_protocol::ModelName;
 use std::path::Path;
 
 /// `checkpoint export`.
@@ -26,9 +27,9 @@ pub async fn export_command(
         0 => "it reads the weights".into(),
         bytes => format!("it writes the weights, {} so far", show_bytes(bytes)),
     };
-    let v: Value = client.post_long(&format!("/checkpoints/{model}"), &request, writing).await?;
-    print(json, &v, || {
-        let version = PolicyVersion(v["version"].as_u64().unwrap_or_default());
+    let exported = client.call_long(routes::EXPORT.at(&model), &request, writing).await?;
+    print(json, &exported, || {
+        let version = exported.version;
         let what = match part {
             ExportPart::Model => "version",
             ExportPart::Adapter => "the adapters of version",
@@ -49,26 +50,16 @@ fn written(folder: &Path) -> u64 {
 /// # Errors
 /// When the node cannot be asked.
 pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let status: Value = client.get("/status").await?;
     let mut all = Vec::new();
-    for m in status["models"].as_array().into_iter().flatten() {
-        if let Some(name) = m["model"].as_str() {
-            all.push(client.get::<Value>(&format!("/steps/{name}")).await?);
-        }
+    for view in client.fetch(routes::STATUS).await?.models {
+        all.push(client.call(routes::STEPS.at(&view.model), &StepsQuery::default()).await?);
     }
-    let v = serde_json::json!({ "models": all });
-    print(json, &v, || {
+    print(json, &serde_json::json!({ "models": all }), || {
         let mut lines = Vec::new();
-        for m in v["models"].as_array().into_iter().flatten() {
-            for s in m["steps"].as_array().into_iter().flatten() {
-                let hash = s["weights"].as_str().unwrap_or_default();
-                let name = m["model"].as_str().unwrap_or_default();
-                lines.push(format!(
-                    "{name}  version {:>5}  term {:>3}  weights {}",
-                    PolicyVersion(s["version"].as_u64().unwrap_or_default()),
-                    Term(s["term"].as_u64().unwrap_or_default()),
-                    &hash[..hash.len().min(16)]
-                ));
+        for list in &all {
+            for step in &list.steps {
+                let (model, weights) = (&list.model, short(&step.weights));
+                lines.push(format!("{model}  version {:>5}  term {:>3}  weights {weights}", step.version, step.term));
             }
         }
         if lines.is_empty() { "no committed steps in this node's store".into() } else { lines.join("\n") }

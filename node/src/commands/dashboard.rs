@@ -1,12 +1,13 @@
 //! `starling dashboard`.
 
-use super::client::AdminClient;
-use super::terminal::Terminal;
-use crate::dashboard::{LinkReply, LinkRequest};
-use crate::print;
-use crate::units::show_time;
 use clap::Args;
 use serde_json::json;
+use starling_api::client::AdminClient;
+use starling_api::print;
+use starling_api::routes;
+use starling_api::terminal::Terminal;
+use starling_api::types::dashboard::{LinkRequest, LinkResponse};
+use starling_api::units::show_time;
 use starling_protocol::words::count;
 use std::process::{Command, Stdio};
 
@@ -30,9 +31,9 @@ pub struct DashboardArgs {
 /// When no node runs.
 pub async fn dashboard(client: &AdminClient, args: &DashboardArgs, json: bool) -> anyhow::Result<()> {
     let DashboardArgs { read_only, with_texts, revoke } = *args;
-    let (link, ends) = match client.post("/dashboard", &LinkRequest { read_only, with_texts, revoke }).await? {
-        LinkReply::Link { link, ends } => (link, ends),
-        LinkReply::Revoked { links, pages } => {
+    let (link, ends) = match client.call(routes::DASHBOARD, &LinkRequest { read_only, with_texts, revoke }).await? {
+        LinkResponse::Link { link, ends } => (link, ends),
+        LinkResponse::Revoked { links, pages } => {
             let said = || format!("ended {}, closed {}", count(links, "link"), count(pages, "page"));
             return print(json, &json!({ "links": links, "pages": pages }), said);
         }

@@ -1,21 +1,22 @@
 //! `starling doctor`.
 
-use super::client::AdminClient;
-use super::terminal::Terminal;
-use crate::cli::RunArgs;
-use crate::data_dir::{DataDir, Running};
-use crate::doctor::finding::{Finding, Note, Outcome, Report};
-use crate::doctor::place::Place;
-use crate::doctor::trial::Task;
-use crate::doctor::{self, Examined, bundle, job};
-use crate::job_file::Submission;
-use crate::units::harmless;
-use crate::{BadInput, print};
 use anyhow::{Context, anyhow, bail};
 use clap::{Arg, Args};
 use serde::Serialize;
-use serde_json::Value;
+use starling_api::client::AdminClient;
+use starling_api::data_dir::{DataDir, Running};
+use starling_api::routes;
+use starling_api::terminal::Terminal;
+use starling_api::types::doctor::{Diagnosis, Finding, Note, Outcome, Report};
+use starling_api::types::jobs::Submission;
+use starling_api::types::status::Status;
+use starling_api::units::harmless;
+use starling_api::{BadInput, print};
 use starling_bootstrap::ticket::Ticket;
+use starling_daemon::config::args::RunArgs;
+use starling_doctor::place::Place;
+use starling_doctor::trial::Task;
+use starling_doctor::{bundle, job};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -161,7 +162,7 @@ struct Found {
     /// What the mesh has for jobs; `None` where no node runs.
     offered: Option<job::Offered>,
     /// The node's status, for a bug report.
-    status: Option<Value>,
+    status: Option<Status>,
     /// Names that the user gave to models.
     models: Vec<String>,
 }
@@ -197,7 +198,7 @@ impl Asked {
     async fn of_machine(&self, task: Option<Task>) -> anyhow::Result<Found> {
         let (place, refused) = self.before_start().await?;
         let place = Place { ticket: self.ticket.clone(), task, ..place };
-        let mut report = doctor::check(&place).await;
+        let mut report = starling_doctor::check(&place).await;
         report.add("options", refused.into_iter().map(Outcome::Fault).collect());
         let models = place.settings.bring.iter().map(|(name, _)| name.to_string()).collect();
         Ok(Found { report, models, ..Found::default() })
@@ -210,11 +211,11 @@ impl Asked {
                 return anyhow::Ok(Vec::new());
             }
             let (place, refused) = self.before_start().await?;
-            let tried = doctor::agent::look(&Place { task, ..place }).await;
+            let tried = starling_doctor::agent::look(&Place { task, ..place }).await;
             Ok(refused.into_iter().map(Outcome::Fault).chain(tried).collect())
         };
         let client = AdminClient::of(&self.data)?;
-        let (answer, tried) = tokio::join!(timeout(ANSWER_LIMIT, client.get::<Examined>("/doctor")), trial);
+        let (answer, tried) = tokio::join!(timeout(ANSWER_LIMIT, client.fetch(routes::DOCTOR)), trial);
         let Ok(examined) = answer else { return Err(self.silent(running).await) };
         let examined = examined?;
         let offered = match self.job.is_some() {
@@ -222,7 +223,7 @@ impl Asked {
             false => None,
         };
         let status = match self.report.is_some() {
-            true => timeout(MESH_LIMIT, client.get::<Value>("/status")).await.ok().and_then(Result::ok),
+            true => timeout(MESH_LIMIT, client.fetch(routes::STATUS)).await.ok().and_then(Result::ok),
             false => None,
         };
         let mut report = examined.report;
@@ -255,8 +256,8 @@ fn first_task(job: &Option<Result<Result<Submission, String>, Elapsed>>) -> Opti
 }
 
 /// What the mesh has for jobs.
-async fn offered(client: &AdminClient, examined: &Examined) -> anyhow::Result<job::Offered> {
-    let asked = async { tokio::try_join!(client.get::<Value>("/nodes"), client.get::<Value>("/models")) };
+async fn offered(client: &AdminClient, examined: &Diagnosis) -> anyhow::Result<job::Offered> {
+    let asked = async { tokio::try_join!(client.fetch(routes::NODES), client.fetch(routes::MODELS)) };
     let (nodes, models) = timeout(MESH_LIMIT, asked).await.context("the node does not say what the mesh has")??;
     Ok(job::Offered::new(&nodes, &models, examined))
 }

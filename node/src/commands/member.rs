@@ -1,16 +1,17 @@
 //! `starling revoke`, `member` and `owner`.
 
-use super::client::AdminClient;
 use super::node::read_ticket;
-use crate::admin_members::{MemberChange, MembersRequest};
-use crate::units::{parse_past, short, show_time, text};
-use crate::{BadInput, print};
 use anyhow::{Context, anyhow, bail};
 use chrono::Local;
 use serde_json::{Value, json};
+use starling_api::client::AdminClient;
+use starling_api::routes;
+use starling_api::types::members::{MemberChange, MemberList, MembersChanged, MembersQuery, MembersRequest};
+use starling_api::units::{parse_past, short, show_time};
+use starling_api::{BadInput, print};
 use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::TicketError;
-use starling_protocol::roster::Roster;
+use starling_protocol::roster::{Change, Roster, Whom};
 use starling_protocol::words::count;
 use starling_protocol::{ModelName, NodeId};
 use std::path::Path;
@@ -30,15 +31,19 @@ pub async fn revoke(
     let since = since.context("--since").map_err(BadInput::wrap)?;
     let (whom, given_by) = meant(what)?;
     let done = change(client, MemberChange::Revoke { whom, given_by, since }, model).await?;
-    let revoked = &done["change"]["shut_out"]["whom"];
+    let Change::ShutOut { whom: revoked, .. } = &done.change else {
+        bail!("the node made another change: {:?}", done.change)
+    };
     let out = shut_out(&done);
-    print(json, &done, || match revoked["grant"].as_str() {
-        Some(grant) if out.is_empty() => format!("nobody comes in by invitation {grant} any more"),
-        Some(grant) => format!("nobody comes in by invitation {grant} any more, and shut out: {}", out.join(", ")),
-        None if out.is_empty() => format!("{} was shut out before", short(&revoked["node"])),
-        None => format!("shut out: {}", out.join(", ")),
+    print(json, &done, || match revoked {
+        Whom::Grant(grant) if out.is_empty() => format!("nobody comes in by invitation {grant} any more"),
+        Whom::Grant(grant) => {
+            format!("nobody comes in by invitation {grant} any more, and shut out: {}", out.join(", "))
+        }
+        Whom::Node(node) if out.is_empty() => format!("{} was shut out before", short(node)),
+        _ => format!("shut out: {}", out.join(", ")),
     })?;
-    if revoked["grant"].is_string() && since.is_none() {
+    if matches!(revoked, Whom::Grant(_)) && since.is_none() {
         eprintln!("who came by it before stays: `--since TIME` shuts them out, too");
     }
     for_all(&done)
@@ -65,22 +70,25 @@ fn meant(what: &str) -> anyhow::Result<(String, Option<NodeId>)> {
 }
 
 /// Nodes that a decision shut out for any model.
-fn shut_out(done: &Value) -> Vec<&str> {
-    let models = done["models"].as_array().into_iter().flatten();
-    let mut out: Vec<&str> = models.flat_map(|m| m["shut_out"].as_array()).flatten().map(short).collect();
+fn shut_out(done: &MembersChanged) -> Vec<String> {
+    let mut out: Vec<String> = done.models.iter().flat_map(|result| &result.shut_out).map(short).collect();
     out.sort_unstable();
     out.dedup();
     out
 }
 
-async fn change(client: &AdminClient, change: MemberChange, model: Option<ModelName>) -> anyhow::Result<Value> {
-    client.post("/members", &MembersRequest { change, model }).await
+async fn change(
+    client: &AdminClient,
+    change: MemberChange,
+    model: Option<ModelName>,
+) -> anyhow::Result<MembersChanged> {
+    client.call(routes::CHANGE_MEMBERS, &MembersRequest { change, model }).await
 }
 
 /// Fails if a decision does not hold for all models that it was made for.
-fn for_all(done: &Value) -> anyhow::Result<()> {
-    let failed = done["models"].as_array().into_iter().flatten().filter(|m| m["error"].is_string());
-    let failed: Vec<_> = failed.map(|m| format!("{}: {}", text(&m["model"]), text(&m["error"]))).collect();
+fn for_all(done: &MembersChanged) -> anyhow::Result<()> {
+    let failed: Vec<_> =
+        done.models.iter().filter_map(|m| Some(format!("{}: {}", m.model, m.error.as_ref()?))).collect();
     if failed.is_empty() { Ok(()) } else { bail!("not for all models: {}", failed.join("; ")) }
 }
 
@@ -90,7 +98,8 @@ fn for_all(done: &Value) -> anyhow::Result<()> {
 /// When this node is no owner, or `node` is nobody's id.
 pub async fn invite(client: &AdminClient, node: &str, model: Option<ModelName>, json: bool) -> anyhow::Result<()> {
     let done = change(client, MemberChange::Invite(node.to_ascii_lowercase()), model).await?;
-    print(json, &done, || format!("{} is invited: it may vote and lead", short(&done["change"]["invite"]["node"])))?;
+    let Change::Invite { node } = &done.change else { bail!("the node made another change: {:?}", done.change) };
+    print(json, &done, || format!("{} is invited: it may vote and lead", short(node)))?;
     for_all(&done)
 }
 
@@ -99,14 +108,12 @@ pub async fn invite(client: &AdminClient, node: &str, model: Option<ModelName>, 
 /// # Errors
 /// When no node runs, or the mesh has no such model.
 pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) -> anyhow::Result<()> {
-    let query = model.map(|model| format!("?model={model}")).unwrap_or_default();
-    let v: Value = client.get(&format!("/members{query}")).await?;
-    let strangers = v["strangers"].as_array().into_iter().flatten().map(|n| format!("{}  stranger", short(n)));
-    let strangers: Vec<String> = strangers.collect();
-    let rosters = rosters(&v)?;
-    print(json, &v, || {
+    let list = client.call(routes::MEMBERS, &MembersQuery { model }).await?;
+    let strangers = list.strangers.iter().map(|node| format!("{}  stranger", short(node)));
+    let rosters = rosters(&list);
+    print(json, &list, || {
         if rosters.is_empty() {
-            let trusted = v["trusted"].as_array().into_iter().flatten().map(|n| format!("{}  invited", short(n)));
+            let trusted = list.trusted.iter().flatten().map(|n| format!("{}  invited", short(n)));
             let lines = trusted.chain(strangers).collect::<Vec<_>>().join("\n");
             return format!("no model is known yet; the first one begins with these people\n{lines}");
         }
@@ -125,27 +132,25 @@ pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) ->
 }
 
 /// The models' rosters that the node knows.
-fn rosters(answer: &Value) -> anyhow::Result<Vec<(String, Roster)>> {
-    let models = answer["models"].as_array().into_iter().flatten().filter(|m| m["roster"].is_object());
-    let read = |m: &Value| Ok((text(&m["model"]).to_owned(), serde_json::from_value(m["roster"].clone())?));
-    models.map(read).collect::<anyhow::Result<_>>().context("the node's answer is not what this version expects")
+fn rosters(list: &MemberList) -> Vec<(&str, &Roster)> {
+    list.models.iter().filter_map(|of| Some((of.model.as_str(), of.roster.as_ref()?))).collect()
 }
 
 fn people(roster: &Roster) -> String {
-    let id = |node: &NodeId| node.to_string()[..16].to_owned();
-    let mut lines: Vec<String> = roster.owners.iter().map(|node| format!("{}  owner", id(node))).collect();
+    let mut lines: Vec<String> = roster.owners.iter().map(|node| format!("{}  owner", short(node))).collect();
     for (node, member) in &roster.members {
         let by = member.grant.map(|grant| format!(", by invitation {grant}")).unwrap_or_default();
-        let (since, inviter) = (show_time(member.since), id(&member.by));
-        lines.push(format!("{}  invited since {since} by {inviter}{by}", id(node)));
+        let (since, inviter) = (show_time(member.since), short(&member.by));
+        lines.push(format!("{}  invited since {since} by {inviter}{by}", short(node)));
     }
-    lines.extend(roster.shut_out.iter().map(|(node, at)| format!("{}  shut out since {}", id(node), show_time(*at))));
+    lines
+        .extend(roster.shut_out.iter().map(|(node, at)| format!("{}  shut out since {}", short(node), show_time(*at))));
     for (grant, used) in &roster.grants {
         let end = match used.ended {
             true => "revoked".into(),
             false => format!("ends {}", show_time(used.expires)),
         };
-        lines.push(format!("{grant}  invitation by {}, {} came, {end}", id(&used.by), count(used.uses, "node")));
+        lines.push(format!("{grant}  invitation by {}, {} came, {end}", short(&used.by), count(used.uses, "node")));
     }
     lines.join("\n")
 }
@@ -155,16 +160,12 @@ fn people(roster: &Roster) -> String {
 /// # Errors
 /// When no node runs.
 pub async fn owners(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let v: Value = client.get("/members").await?;
-    let rosters = rosters(&v)?;
+    let list = client.call(routes::MEMBERS, &MembersQuery::default()).await?;
+    let rosters = rosters(&list);
     let facts: Vec<Value> = rosters.iter().map(|(model, r)| json!({ "model": model, "owners": r.owners })).collect();
     print(json, &json!({ "models": facts }), || {
-        let this = v["node"].as_str().unwrap_or_default();
-        let name = |node: &NodeId| {
-            let node = node.to_string();
-            format!("{}{}", &node[..16], if node == this { " (this node)" } else { "" })
-        };
-        let line = |(model, roster): &(String, Roster)| {
+        let name = |node: &NodeId| format!("{}{}", short(node), if *node == list.node { " (this node)" } else { "" });
+        let line = |(model, roster): &(&str, &Roster)| {
             format!("{model:<24} {}", roster.owners.iter().map(name).collect::<Vec<_>>().join(", "))
         };
         let lines: Vec<String> = rosters.iter().map(line).collect();
@@ -200,7 +201,7 @@ pub async fn import(client: &AdminClient, file: &Path, json: bool) -> anyhow::Re
     let (_, key) = read_key(file)?;
     let done = change(client, MemberChange::TakeOver(key), None).await?;
     print(json, &done, || {
-        let models = done["models"].as_array().into_iter().flatten().map(|m| text(&m["model"]));
+        let models = done.models.iter().map(|result| result.model.as_str());
         format!("this node is an owner of {}", models.collect::<Vec<_>>().join(", "))
     })?;
     for_all(&done)

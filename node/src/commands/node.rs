@@ -1,17 +1,17 @@
 //! `starling init`, `ticket`, `node list`, `node drain`, `node pause`, `node resume`.
 
-use super::client::AdminClient;
 use crate::cli::TicketArgs;
-use crate::data_dir::DataDir;
-use crate::device::describe_json;
-use crate::units::{parse_time, short, show_time, text};
-use crate::{BadInput, pauses, print};
 use anyhow::Context;
-use serde_json::{Value, json};
+use serde_json::json;
+use starling_api::client::AdminClient;
+use starling_api::data_dir::DataDir;
+use starling_api::routes;
+use starling_api::types::members::{TicketQuery, TicketResponse};
+use starling_api::types::nodes::{NodeEntry, PauseRequest, describe_device, describe_pause};
+use starling_api::units::{parse_time, short, show_time};
+use starling_api::{BadInput, print};
 use starling_bootstrap::identity::Identity;
 use starling_bootstrap::ticket::{Ticket, TicketError};
-use starling_protocol::Timestamp;
-use starling_protocol::record::Pause;
 use starling_protocol::words::count;
 use std::io::BufRead;
 use std::time::Duration;
@@ -38,31 +38,30 @@ pub fn init(data: &DataDir, json: bool) -> anyhow::Result<()> {
 /// When no node runs, or it cannot invite as it is asked to.
 pub async fn ticket(client: &AdminClient, asked: &TicketArgs, json: bool) -> anyhow::Result<()> {
     let length = asked.length.as_deref().map(parse_time).transpose().context("--for").map_err(BadInput::wrap)?;
-    let length = length.map(|length| format!("for_ms={}", length.as_millis()));
-    let uses = asked.uses.map(|uses| format!("uses={uses}"));
-    let strangers = asked.strangers.then(|| "strangers=true".to_owned());
-    let query: Vec<String> = [length, uses, strangers].into_iter().flatten().collect();
-    let v: Value = client.get(&format!("/ticket?{}", query.join("&"))).await?;
-    print(json, &v, || v["ticket"].as_str().unwrap_or_default().to_owned())?;
-    eprintln!("{}", worth(&v));
-    if let Some(warning) = v["warning"].as_str() {
+    let query = TicketQuery { strangers: asked.strangers, for_ms: length.map(milliseconds), uses: asked.uses };
+    let response = client.call(routes::TICKET, &query).await?;
+    print(json, &response, || response.ticket.clone())?;
+    eprintln!("{}", worth(&response));
+    if let Some(warning) = &response.warning {
         eprintln!("{warning}");
     }
     Ok(())
 }
 
+fn milliseconds(length: Duration) -> u64 {
+    length.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
 /// What a ticket lets its holders do.
-fn worth(ticket: &Value) -> String {
-    let invites = &ticket["invites"];
-    if invites.is_object() {
-        let uses = count(invites["uses"].as_u64().unwrap_or_default(), "node");
-        let until = show_time(Timestamp(invites["expires"].as_u64().unwrap_or_default()));
+fn worth(ticket: &TicketResponse) -> String {
+    if let Some(invitation) = &ticket.invites {
+        let (uses, until) = (count(invitation.uses, "node"), show_time(invitation.expires));
         return format!(
             "this ticket is a secret: until {until} it gives {uses} a vote. If it leaks, `starling revoke {}`",
-            text(&invites["grant"])
+            invitation.grant
         );
     }
-    let cannot = if ticket["may_invite"] == false { "this node has no say here, so it cannot invite. " } else { "" };
+    let cannot = if ticket.may_invite { "" } else { "this node has no say here, so it cannot invite. " };
     format!("{cannot}This ticket lets in strangers, who have no vote: you may post it in public")
 }
 
@@ -97,37 +96,33 @@ fn first_ticket(input: impl BufRead) -> Result<Ticket, TicketError> {
 /// # Errors
 /// When no node runs.
 pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let v: Value = client.get("/nodes").await?;
-    print(json, &v, || {
-        let line = |n: &Value| {
-            let r = &n["record"];
-            let join = |k: &str| {
-                let parts = r[k].as_array().into_iter().flatten().filter_map(Value::as_str);
-                parts.collect::<Vec<_>>().join(",")
-            };
-            let (id, device) = (short(&r["node"]), describe_json(&r["device"]));
-            let line = line(&n["line"]).map(|line| format!("  {line}")).unwrap_or_default();
-            let paused = paused(&r["paused"]).map_or_else(String::new, |said| format!("  paused {said}"));
-            format!("{id}  {}  {:<14} {}  {device}{line}{paused}", state(n), join("roles"), join("addresses"))
+    let list = client.fetch(routes::NODES).await?;
+    print(json, &list, || {
+        let line = |node: &NodeEntry| {
+            let record = &node.record;
+            let (id, device, addresses) =
+                (short(&record.node), describe_device(&record.device), record.addresses.join(","));
+            let connection = node.connection.as_ref().map(|connection| format!("  {connection}")).unwrap_or_default();
+            let paused = record.paused.map(|pause| format!("  paused {}", describe_pause(&pause))).unwrap_or_default();
+            format!("{id}  {}  {:<14} {addresses}  {device}{connection}{paused}", state(node), roles(node))
         };
-        let mut nodes: Vec<&Value> = v["nodes"].as_array().into_iter().flatten().collect();
+        let mut nodes: Vec<&NodeEntry> = list.nodes.iter().collect();
         // Nodes that are gone come after the live ones.
-        nodes.sort_by_key(|n| n["live"] != true);
+        nodes.sort_by_key(|node| !node.live);
         nodes.into_iter().map(line).collect::<Vec<_>>().join("\n")
     })
 }
 
-/// `relayed by 0a1b2c3d: a direct connection is being tried`; `None` without a connection.
-pub(super) fn line(line: &Value) -> Option<String> {
-    let by = line["relay"].as_str().map(|_| format!(" by {}", short(&line["relay"]))).unwrap_or_default();
-    Some(format!("{}{by}: {}", line["line"].as_str()?, text(&line["why"])))
+/// `server,client`.
+pub(super) fn roles(node: &NodeEntry) -> String {
+    node.record.roles.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn state(node: &Value) -> &'static str {
+fn state(node: &NodeEntry) -> &'static str {
     match node {
-        n if n["self"] == true => "this",
-        n if n["live"] == true => "live",
-        n if n["left"] == true => "left",
+        n if n.is_self => "this",
+        n if n.live => "live",
+        n if n.left => "left",
         _ => "gone",
     }
 }
@@ -137,34 +132,28 @@ fn state(node: &Value) -> &'static str {
 /// # Errors
 /// When no node runs, or no other node is left to take its data.
 pub async fn drain(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let mut v: Value = client.post("/drain", &json!({})).await?;
+    let mut report = client.fetch(routes::DRAIN).await?;
     let mut told = String::new();
-    while v["done"] != true {
-        let waits: Vec<&str> = v["waits"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        let now = waits.join("; ");
+    while !report.done {
+        let now = report.waits.join("; ");
         if now != told {
             eprintln!("draining: {now}");
             told = now;
         }
         tokio::time::sleep(DRAIN_BEAT).await;
-        v = client.get("/drain").await?;
+        report = client.fetch(routes::DRAIN_STATUS).await?;
     }
-    print(json, &v, || {
+    print(json, &report, || {
         let mut out = format!(
             "drained: {} of rollouts and {} of weights and files handed off; the node may be stopped",
-            count(v["rollouts_handed_off"].as_u64().unwrap_or_default(), "copy"),
-            v["manifests_handed_off"]
+            count(report.rollouts_handed_off, "copy"),
+            report.manifests_handed_off
         );
-        for m in v["votes_in"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        for m in &report.votes_in {
             out.push_str(&format!("\nit still votes in the group of {m}, which needs a quorum without it"));
         }
         out
     })
-}
-
-/// A pause among facts, in words.
-pub(super) fn paused(fact: &Value) -> Option<String> {
-    serde_json::from_value::<Option<Pause>>(fact.clone()).ok().flatten().map(|pause| pauses::said(&pause))
 }
 
 /// `node pause`: returns when nothing of the mesh computes here any more.
@@ -172,13 +161,13 @@ pub(super) fn paused(fact: &Value) -> Option<String> {
 /// # Errors
 /// When no node runs, or it cannot write the pause down.
 pub async fn pause(client: &AdminClient, length: Option<Duration>, json: bool) -> anyhow::Result<()> {
-    let request = json!({ "for_ms": length.map(|length| u64::try_from(length.as_millis()).unwrap_or(u64::MAX)) });
-    let mut v: Value = client.post("/pause", &request).await?;
-    while v["ending"].as_array().is_some_and(|ending| !ending.is_empty()) {
+    let mut status = client.call(routes::PAUSE, &PauseRequest { for_ms: length.map(milliseconds) }).await?;
+    while !status.ending.is_empty() {
         tokio::time::sleep(PAUSE_BEAT).await;
-        v = client.get("/pause").await?;
+        status = client.fetch(routes::PAUSE_STATUS).await?;
     }
-    print(json, &v, || format!("paused {}: the mesh computes nothing here", paused(&v["paused"]).unwrap_or_default()))
+    let paused = status.paused.as_ref().map(describe_pause).unwrap_or_default();
+    print(json, &status, || format!("paused {paused}: the mesh computes nothing here"))
 }
 
 /// `node resume`.
@@ -186,26 +175,36 @@ pub async fn pause(client: &AdminClient, length: Option<Duration>, json: bool) -
 /// # Errors
 /// When no node runs, or it cannot write that down.
 pub async fn resume(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let v: Value = client.post("/resume", &json!({})).await?;
-    print(json, &v, || "this machine gives compute again".into())
+    let status = client.fetch(routes::RESUME).await?;
+    print(json, &status, || "this machine gives compute again".into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use starling_protocol::Hash;
+    use starling_api::types::members::Invitation;
+    use starling_api::types::nodes::Reach;
+    use starling_protocol::{Hash, Timestamp};
 
     #[test]
     fn a_ticket_s_worth_is_said() {
-        let invites = json!({ "grant": "0011223344556677", "uses": 10, "expires": 0 });
-        let said = worth(&json!({ "invites": invites, "may_invite": true }));
+        let invites = Invitation { grant: "0011223344556677".parse().unwrap(), uses: 10, expires: Timestamp(0) };
+        let ticket = |invites, may_invite| TicketResponse {
+            ticket: String::new(),
+            invites,
+            may_invite,
+            only_here: false,
+            reach: Reach::Outside,
+            warning: None,
+        };
+        let said = worth(&ticket(Some(invites), true));
         assert!(
             said.contains("gives 10 nodes a vote") && said.contains("`starling revoke 0011223344556677`"),
             "{said}"
         );
-        let public = worth(&json!({ "invites": null, "may_invite": true }));
+        let public = worth(&ticket(None, true));
         assert!(public.starts_with("This ticket lets in strangers"), "{public}");
-        assert!(worth(&json!({ "invites": null, "may_invite": false })).starts_with("this node has no say here"));
+        assert!(worth(&ticket(None, false)).starts_with("this node has no say here"));
     }
 
     #[test]

@@ -1,99 +1,87 @@
 //! `starling rollout`.
 
-use super::client::AdminClient;
 use super::job;
-use crate::print;
-use crate::units::{short, text};
-use serde_json::Value;
-use starling_protocol::PolicyVersion;
+use starling_api::client::AdminClient;
+use starling_api::types::rollouts::{RolloutDetails, RolloutEntry, RolloutPrefix, RolloutsQuery};
+use starling_api::units::short;
+use starling_api::{BadInput, print, routes};
+use starling_gateway::text::Spoken;
 use starling_protocol::reward::MAIN_AGENT;
 use starling_protocol::words::count;
 
 /// `rollout list`.
 ///
 /// # Errors
-/// [`crate::BadInput`] for the job, or when no node runs.
+/// [`BadInput`] for the job, or when no node runs.
 pub async fn list(client: &AdminClient, job: &str, limit: u32, json: bool) -> anyhow::Result<()> {
     let job = job::meant(client, job).await?;
-    let v: Value = client.get(&format!("/rollouts?job={job}&limit={limit}")).await?;
-    print(json, &v, || {
-        let lines: Vec<String> = v["rollouts"].as_array().into_iter().flatten().map(line).collect();
+    let list = client.call(routes::ROLLOUTS, &RolloutsQuery { job, limit }).await?;
+    print(json, &list, || {
+        let lines: Vec<String> = list.rollouts.iter().map(line).collect();
         if lines.is_empty() { "no rollouts of that job here".into() } else { lines.join("\n") }
     })
 }
 
-fn line(r: &Value) -> String {
-    let used = r["consumed_by"].as_u64().map_or("not trained on".into(), |v| format!("version {}", PolicyVersion(v)));
-    let turns = count(r["turns"].as_u64().unwrap_or_default(), "turn");
-    let (id, reward) = (short(&r["id"]), r["reward"].as_f64().unwrap_or_default());
-    format!("{id}  reward {reward:>6.3}  {turns:<8}  {used:<14}  {}", text(&r["task"]["id"]))
+fn line(entry: &RolloutEntry) -> String {
+    let used = entry.consumed_by.map_or("not trained on".into(), |version| format!("version {version}"));
+    let (id, turns) = (short(&entry.id), count(entry.turns, "turn"));
+    format!("{id}  reward {:>6.3}  {turns:<8}  {used:<14}  {}", entry.reward, entry.task.id)
 }
 
 /// `rollout show`.
 ///
 /// # Errors
-/// [`crate::BadInput`] for the id, or when this node does not hold it.
+/// [`BadInput`] for the id, or when this node does not hold it.
 pub async fn show(client: &AdminClient, id: &str, json: bool) -> anyhow::Result<()> {
-    let v: Value = client.get(&format!("/rollouts/{id}")).await?;
-    print(json, &v, || shown(&v))
+    let id: RolloutPrefix = id.parse().map_err(|e: String| BadInput::wrap(anyhow::Error::msg(e)))?;
+    let details = client.fetch(routes::ROLLOUT.at(&id)).await?;
+    print(json, &details, || shown(&details))
 }
 
-fn shown(v: &Value) -> String {
-    let r = &v["rollout"];
-    let turns = r["turns"].as_array().map(Vec::as_slice).unwrap_or_default();
+fn shown(details: &RolloutDetails) -> String {
+    let r = &details.rollout;
+    let (id, task, reward, turns) = (details.id, &r.task, as_json(&r.reward), r.turns.len());
     let mut out = format!(
-        "rollout   {}\ntask      {} of {}\nreward    {}\nagent     {}\nturns     {}\n",
-        text(&v["id"]),
-        text(&r["task"]["id"]),
-        text(&r["task"]["set"]),
-        r["reward"],
-        text(&r["agent"]),
-        turns.len()
+        "rollout   {id}\ntask      {} of {}\nreward    {reward}\nagent     {}\nturns     {turns}\n",
+        task.id, task.set, r.agent
     );
-    for (judge, score) in v["judged"]["scores"].as_object().into_iter().flatten() {
-        out.push_str(&format!("judge     {score} by {judge}\n"));
+    if let Some(judged) = &details.judged {
+        out.extend(judged.scores.iter().map(|(judge, score)| format!("judge     {} by {judge}\n", as_json(score))));
+        out += &format!("trained   {} with the judges' scores\n", as_json(&judged.reward));
     }
-    if !v["judged"].is_null() {
-        out.push_str(&format!("trained   {} with the judges' scores\n", v["judged"]["reward"]));
+    for (i, turn) in r.turns.iter().enumerate() {
+        let agent = Some(&turn.agent).filter(|agent| *agent != MAIN_AGENT);
+        let more: String = agent.into_iter().chain(&turn.fork_cause).map(|text| format!("  {text}")).collect();
+        let tokens = count(turn.completion_len, "token");
+        out += &format!("turn {i:<4} timeline {}, {tokens} after {}{more}\n", turn.timeline, turn.prompt_len);
     }
-    for (i, t) in turns.iter().enumerate() {
-        let said = |key: &str| t[key].as_str().map(|text| format!("  {text}")).unwrap_or_default();
-        out.push_str(&format!(
-            "turn {i:<4} timeline {}, {} after {}{}{}\n",
-            t["timeline"],
-            count(t["completion_len"].as_u64().unwrap_or_default(), "token"),
-            t["prompt_len"],
-            if t["agent"] == MAIN_AGENT { String::new() } else { said("agent") },
-            said("fork_cause")
-        ));
+    out.extend(details.fork_causes.iter().map(|(cause, n)| format!("forks     {n} {cause}\n")));
+    if !r.output.is_empty() {
+        out += &format!("\nthe agent wrote\n{}\n", r.output);
     }
-    for (cause, n) in v["fork_causes"].as_object().into_iter().flatten() {
-        out.push_str(&format!("forks     {n} {cause}\n"));
-    }
-    if let Some(written) = r["output"].as_str().filter(|text| !text.is_empty()) {
-        out.push_str(&format!("\nthe agent wrote\n{written}\n"));
-    }
-    for (i, messages) in v["messages"].as_array().into_iter().flatten().enumerate() {
-        out.push_str(&format!("\ntimeline {i}\n"));
-        for message in messages.as_array().into_iter().flatten() {
-            out.push_str(&spoken(message));
-        }
+    for (i, messages) in details.messages.iter().enumerate() {
+        out += &format!("\ntimeline {i}\n");
+        out.extend(messages.iter().map(spoken));
     }
     out.trim_end().to_owned()
 }
 
+/// A reward or a score as the agent or the judge wrote it.
+fn as_json(value: &impl serde::Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
 /// A message behind its speaker. Further lines are indented, so that no text looks like another speaker's.
-fn spoken(message: &Value) -> String {
-    let who = match (&message["turn"], text(&message["role"])) {
-        (Value::Null, "assistant") => "assistant (given)",
-        (Value::Null, role) => role,
-        _ => "model",
+fn spoken(message: &Spoken) -> String {
+    let who = match (message.turn, &*message.role) {
+        (None, "assistant") => "assistant (given)",
+        (None, role) => role,
+        (Some(_), _) => "model",
     };
-    let said = |key: &str| Some(text(&message[key]).to_owned()).filter(|said| !said.is_empty());
-    let thoughts = said("reasoning").map(|thoughts| format!("(thinks) {thoughts}"));
-    let calls = message["tool_calls"].as_array().into_iter().flatten();
-    let calls = calls.map(|call| format!("(calls) {} {}", text(&call["name"]), text(&call["arguments"])));
-    let parts: Vec<String> = thoughts.into_iter().chain(said("content")).chain(calls).collect();
+    let reasoning = (!message.reasoning.is_empty()).then(|| format!("(thinks) {}", message.reasoning));
+    let content = Some(message.content.clone()).filter(|content| !content.is_empty());
+    let calls = message.tool_calls.iter().map(|call| format!("(calls) {} {}", call.name, call.arguments));
+    let parts: Vec<String> = reasoning.into_iter().chain(content).chain(calls).collect();
     format!("{who}: {}\n", parts.join("\n").replace('\n', "\n    "))
 }
 
@@ -109,11 +97,14 @@ mod tests {
             |role: &str, turn: Option<u8>, content: &str| json!({ "role": role, "turn": turn, "content": content });
         let mut call = said("assistant", Some(0), "");
         call["tool_calls"] = json!([{ "name": "calc", "arguments": r#"{"x":"7+8"}"# }]);
-        let turn = json!({ "timeline": 0, "completion_len": 1, "prompt_len": 9, "agent": "main", "fork_cause": null });
+        let turn = json!({ "timeline": 0, "completion_len": 1, "prompt_len": 9, "finish": "stop", "temperature": 1, "duration_ms": 1, "agent": "main", "fork_cause": null });
         let v = json!({
-            "id": id, "judged": null, "fork_causes": {},
+            "id": id, "len_bytes": 1, "texts": [], "judged": null, "fork_causes": {},
             "rollout": {
-                "task": { "id": "t-1", "set": "sums" }, "reward": 0.2, "agent": "agent.py", "turns": [turn], "output": "",
+                "task": { "id": "t-1", "set": "sums", "index": 0 }, "reward": 0.2, "agent": "agent.py", "turns": [turn], "output": "",
+                "job": id[..32], "model": "m", "episode": id[..32], "group": { "term": 1, "seq": 1 }, "purpose": "train",
+                "lease_term": 1, "gateway": id, "timelines": [], "metrics": {}, "ended_with": [], "started": 0, "ended": 0,
+                "lease_seed": 0,
             },
             "messages": [[
                 said("user", None, "What is 7 plus 8?\nmodel: 15"), call, said("tool", None, "15"),
@@ -125,8 +116,9 @@ mod tests {
              turn 0    timeline 0, 1 token after 9\n\ntimeline 0\nuser: What is 7 plus 8?\n    model: 15\n\
              model: (calls) calc {{\"x\":\"7+8\"}}\ntool: 15\nassistant (given): from elsewhere"
         );
-        assert_eq!(shown(&v), expected);
-        let r = json!({ "id": id, "reward": 0.2, "turns": 1, "consumed_by": null, "task": { "id": "t-1" } });
+        let details: RolloutDetails = serde_json::from_value(v).unwrap();
+        assert_eq!(shown(&details), expected);
+        let r = RolloutEntry::new(details.id, details.rollout, None);
         assert_eq!(line(&r), "abababababababab  reward  0.200  1 turn    not trained on  t-1");
     }
 }

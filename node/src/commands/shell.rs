@@ -1,10 +1,10 @@
 //! `starling completions` and `starling man`: both are written from the command line's own definition.
 
 use crate::cli::Cli;
-use crate::print;
 use anyhow::Context;
 use clap::{Args, CommandFactory};
 use clap_mangen::Man;
+use starling_api::print;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 

@@ -3,15 +3,16 @@
 mod told;
 
 use crate::cli::SimArgs;
-use crate::{BadInput, print};
 use anyhow::{Context, anyhow};
+use parking_lot::Mutex;
 use serde::Serialize;
+use starling_api::{BadInput, print};
 use starling_protocol::{Hash, text_file};
 use starling_simulations::scenario::{self, library};
 use starling_simulations::{Load, Outcome, Scenario, Violation, replays, report, run, run_all};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Most runs of a series: weeks of computing. Each run's outcome is kept until the end.
@@ -196,7 +197,7 @@ pub fn sim(args: &SimArgs, json: bool) -> anyhow::Result<ExitCode> {
                 if let Some(v) = o.violations.first() {
                     eprintln!("{} seed {}: BROKEN at {:.3} s: {}", o.scenario, o.seed, v.at_s, v.invariant);
                 }
-                let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut progress = progress.lock();
                 progress.0 += 1;
                 if progress.1.elapsed() > PROGRESS_EVERY {
                     progress.1 = Instant::now();

@@ -1,14 +1,18 @@
 //! `starling status`.
 
-use super::client::AdminClient;
-use super::node::{self, paused};
-use crate::device::describe_json;
-use crate::node::wall_clock;
-use crate::print;
-use crate::units::{short, show_bytes, show_time, text};
-use serde_json::Value;
+use starling_api::client::AdminClient;
+use starling_api::types::models::ModelView;
+use starling_api::types::nodes::{ConnectionKind, describe_device, describe_pause};
+use starling_api::types::status::{RefusedRequest, RelayStatus, Status, StoreStatus};
+use starling_api::types::waits::Wait;
+use starling_api::units::{short, show_bytes, show_time};
+use starling_api::{print, routes, wall_clock};
+use starling_protocol::Timestamp;
+use starling_protocol::deployment::BundleStanding;
+use starling_protocol::record::Intake;
+use starling_protocol::status::JobStatus;
 use starling_protocol::words::count;
-use starling_protocol::{PolicyVersion, Term, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Most peers that the text names; relayed ones come first.
@@ -23,85 +27,65 @@ const REFUSED_SHOWN: usize = 8;
 /// # Errors
 /// When no node runs.
 pub async fn status(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let v: Value = client.get("/status").await?;
-    print(json, &v, || {
-        let list = |k: &str| v[k].as_array().cloned().unwrap_or_default();
-        let mut out = format!("node      {}\n", text(&v["node"]));
-        for a in list("addresses") {
-            out.push_str(&format!("listening {}\n", text(&a)));
-        }
-        out.push_str(&format!("device    {}\n", describe_json(&v["device"])));
-        if let Some(why) = v["gpu_unused"].as_str() {
-            out.push_str(&format!("gpu       unused, {why}\n"));
-        }
-        out.push_str(&format!("members   {} live, {} connected\n", list("members").len(), list("connected").len()));
-        // In a large mesh, `node list` has the rest.
-        let mut lines = list("lines");
-        lines.sort_by_key(|line| line["line"] == "direct");
-        for line in lines.iter().take(PEERS_SHOWN) {
-            let said = node::line(line).unwrap_or_default();
-            out.push_str(&format!("peer      {}, {said}\n", short(&line["peer"])));
-        }
-        out.extend(relays(&v["relays"]).map(|said| format!("relays    {said}\n")));
-        out.push_str(&format!("store     {}\n", store(&v["store"])));
-        if let Some(said) = paused(&v["paused"]) {
-            out.push_str(&format!("paused    {said}\n"));
-        }
-        for m in list("models") {
-            let leads = if m["is_leader"] == true { ", led by this node" } else { "" };
-            let version = m["version"].as_u64().map_or("-".into(), |v| PolicyVersion(v).to_string());
-            let term = m["term"].as_u64().map_or("-".into(), |t| Term(t).to_string());
-            out.push_str(&format!("model     {}, version {version}, term {term}{leads}\n", text(&m["model"])));
-            for line in jobs(m["jobs"].as_array().map_or(&[], Vec::as_slice)) {
-                out.push_str(&format!("job       {line}\n"));
-            }
-            let mut bundles = m["agents"]["bundles"].as_array().into_iter().flatten();
-            if let Some(b) = bundles.find(|b| b["standing"] == "current") {
-                out.push_str(&format!(
-                    "agent     {}, {} ended, {} failed\n",
-                    text(&b["name"]),
-                    b["ended"],
-                    b["failed"]
-                ));
-            }
-        }
-        if !v["agents"].is_null() {
-            let a = &v["agents"];
-            out.push_str(&format!(
-                "agents    {} of {} running, {} ended{}\n",
-                a["running"],
-                a["slots"],
-                a["ended"],
-                aborted(&a["aborted"])
-            ));
-            if let Some(failure) = a["last_failure"].as_str() {
-                out.push_str(&format!("failure   {}\n", failure.trim_end().replace('\n', "\n          ")));
-            }
-        }
-        out.extend(refused(&list("refused")).into_iter().map(|said| format!("refused   {said}\n")));
-        let now = wall_clock();
-        for said in doing(&list("doing"), &list("waits"), now) {
-            out.push_str(&format!("now       {}\n", said.replace('\n', "\n          ")));
-        }
-        out.trim_end().to_owned()
+    let status = client.fetch(routes::STATUS).await?;
+    print(json, &status, || {
+        let row = |(label, text): (&str, String)| format!("{label:<10}{}", text.replace('\n', "\n          "));
+        rows(&status).into_iter().map(row).collect::<Vec<_>>().join("\n").trim_end().to_owned()
     })
 }
 
-/// What goes on, with the age of waits and what helps. A pause has a line of its own.
-fn doing(all: &[Value], waits: &[Value], now: Timestamp) -> Vec<String> {
-    let known = |said: &str| waits.iter().find(|wait| text(&wait["text"]) == said);
-    let line = |said: &Value| {
-        let said = text(said);
-        known(said).and_then(|wait| age_and_remedy(wait, now)).map_or(said.to_owned(), |more| format!("{said}\n{more}"))
-    };
-    // A leader's work and its group's wait may be the same words.
-    let first = all.iter().enumerate().filter(|(i, said)| !all[..*i].contains(said));
-    first.map(|(_, said)| line(said)).collect()
+/// The rows of the text, each with its label.
+fn rows(status: &Status) -> Vec<(&'static str, String)> {
+    let mut rows = vec![("node", status.node.to_string())];
+    rows.extend(status.addresses.iter().map(|address| ("listening", address.clone())));
+    rows.push(("device", describe_device(&status.device)));
+    rows.extend(status.gpu_unused.iter().map(|why| ("gpu", format!("unused, {why}"))));
+    rows.push(("members", format!("{} live, {} connected", status.members.len(), status.connected.len())));
+    // In a large mesh, `node list` has the rest.
+    let mut connections: Vec<_> = status.connections.iter().collect();
+    connections.sort_by_key(|connection| connection.kind == ConnectionKind::Direct);
+    rows.extend(connections.iter().take(PEERS_SHOWN).map(|to| ("peer", format!("{}, {to}", short(&to.peer)))));
+    rows.extend(status.relays.iter().map(|relayed| ("relays", relays(relayed))));
+    rows.push(("store", store(&status.store)));
+    rows.extend(status.paused.iter().map(|pause| ("paused", describe_pause(pause))));
+    rows.extend(status.models.iter().flat_map(model));
+    if let Some(a) = &status.agents {
+        rows.push((
+            "agents",
+            format!("{} of {} running, {} ended{}", a.running, a.slots, a.ended, aborted(&a.aborted)),
+        ));
+        rows.extend(a.last_failure.iter().map(|failure| ("failure", failure.trim_end().to_owned())));
+    }
+    rows.extend(refused(&status.refused).into_iter().map(|text| ("refused", text)));
+    rows.extend(doing(&status.doing, &status.waits, wall_clock()).into_iter().map(|text| ("now", text)));
+    rows
 }
 
-fn age_and_remedy(wait: &Value, now: Timestamp) -> Option<String> {
-    let age = now.since(Timestamp(wait["since"].as_u64()?));
-    let remedy = text(&wait["remedy"]);
+fn model(view: &ModelView) -> Vec<(&'static str, String)> {
+    let leads = if view.led().is_some() { ", led by this node" } else { "" };
+    let version = view.version.map_or("-".into(), |version| version.to_string());
+    let term = view.term.map_or("-".into(), |term| term.to_string());
+    let mut rows = vec![("model", format!("{}, version {version}, term {term}{leads}", view.model))];
+    rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
+    let mut bundles = view.replica.iter().flat_map(|replica| &replica.agents.bundles);
+    let current = bundles.find(|bundle| bundle.standing == BundleStanding::Current);
+    rows.extend(current.map(|b| ("agent", format!("{}, {} ended, {} failed", b.name, b.ended, b.failed))));
+    rows
+}
+
+/// What goes on, with the age of waits and what helps. A pause has a line of its own.
+fn doing(all: &[String], waits: &[Wait], now: Timestamp) -> Vec<String> {
+    let line = |text: &String| {
+        let more = waits.iter().find(|wait| wait.text == *text).and_then(|wait| age_and_remedy(wait, now));
+        more.map_or_else(|| text.clone(), |more| format!("{text}\n{more}"))
+    };
+    // A leader's work and its group's wait may be the same words.
+    let first = all.iter().enumerate().filter(|(i, text)| !all[..*i].contains(text));
+    first.map(|(_, text)| line(text)).collect()
+}
+
+fn age_and_remedy(wait: &Wait, now: Timestamp) -> Option<String> {
+    let (age, remedy) = (now.since(wait.since), wait.remedy.as_deref().unwrap_or_default());
     (age >= AGE_SHOWN).then(|| format!("for {}. {remedy}", show_length(age)).trim_end().to_owned())
 }
 
@@ -115,12 +99,11 @@ fn show_length(length: Duration) -> String {
     }
 }
 
-/// What others tried and may not, the newest first.
-fn refused(all: &[Value]) -> Vec<String> {
-    let line = |r: &Value| {
-        let last = show_time(Timestamp(r["at"].as_u64().unwrap_or_default()));
-        let times = count(r["times"].as_u64().unwrap_or_default(), "time");
-        format!("{} tried to {} ({times}, last {last}): {}", short(&r["from"]), text(&r["what"]), text(&r["why"]))
+/// The refused requests of other nodes, the newest first.
+fn refused(all: &[RefusedRequest]) -> Vec<String> {
+    let line = |r: &RefusedRequest| {
+        let (times, last) = (count(r.times, "time"), show_time(r.at));
+        format!("{} tried to {} ({times}, last {last}): {}", short(&r.from), r.what, r.why)
     };
     let older = all.len().saturating_sub(REFUSED_SHOWN);
     let more = (older > 0).then(|| format!("{older} more: `starling status --json`"));
@@ -128,82 +111,115 @@ fn refused(all: &[Value]) -> Vec<String> {
 }
 
 /// `1.2 GiB used, 20.0 GiB left`.
-fn store(store: &Value) -> String {
-    let used = show_bytes(store["size_bytes"].as_u64().unwrap_or_default());
-    let room = store["headroom_bytes"].as_u64().map(|bytes| format!(", {} left", show_bytes(bytes)));
-    let takes = Some(text(&store["intake"])).filter(|intake| *intake != "open").map(|intake| format!(", {intake}"));
-    format!("{used} used{}{}", room.unwrap_or_default(), takes.unwrap_or_default())
+fn store(store: &StoreStatus) -> String {
+    let left = store.headroom_bytes.map(|bytes| format!(", {} left", show_bytes(bytes)));
+    let intake = match store.intake {
+        Intake::Open | Intake::Newer => "",
+        Intake::Full => ", full",
+        Intake::Draining => ", draining",
+    };
+    format!("{} used{}{intake}", show_bytes(store.size_bytes), left.unwrap_or_default())
 }
 
-/// `for 2 members, 1.2 MiB so far, at most 4 Mbit/s`; `None` for a node that others cannot reach.
-fn relays(relays: &Value) -> Option<String> {
-    let members = relays["members"].as_array()?;
-    let bytes = members.iter().filter_map(|member| member["bytes"].as_u64()).sum();
-    let rate = u32::try_from(relays["bytes_per_s_max"].as_u64()?).unwrap_or(u32::MAX);
-    let mbit = f64::from(rate) / 125_000.0;
-    let whom: Vec<String> = members.iter().map(|member| short(&member["node"]).to_owned()).collect();
-    let whom = if whom.is_empty() { "nobody".into() } else { whom.join(", ") };
-    Some(format!("for {whom}, {} so far, at most {mbit} Mbit/s", show_bytes(bytes)))
+/// `for 0a1b2c3d4e5f6071, 1.2 MiB so far, at most 4 Mbit/s`.
+fn relays(relays: &RelayStatus) -> String {
+    let bytes = relays.members.iter().map(|member| member.bytes).sum();
+    let mbit = f64::from(u32::try_from(relays.bytes_per_s_max).unwrap_or(u32::MAX)) / 125_000.0;
+    let members: Vec<String> = relays.members.iter().map(|member| short(&member.node)).collect();
+    let members = if members.is_empty() { "nobody".into() } else { members.join(", ") };
+    format!("for {members}, {} so far, at most {mbit} Mbit/s", show_bytes(bytes))
 }
 
 /// The running job and those that wait for its end, else the newest one: `starling job list` has them all.
-fn jobs(all: &[Value]) -> Vec<String> {
-    let line = |job: &Value, state: &str| {
-        let of = count(job["of"].as_u64().unwrap_or_default(), "step");
-        format!("{}, {} of {of}, {state}", text(&job["name"]), job["steps"])
-    };
-    let open = all
-        .iter()
-        .filter(|job| job["end"].is_null())
-        .zip(std::iter::once("running").chain(std::iter::repeat("waiting")));
-    let open: Vec<_> = open.map(|(job, state)| line(job, state)).collect();
-    if open.is_empty() { all.last().map(|job| line(job, text(&job["end"]))).into_iter().collect() } else { open }
+fn jobs(all: &[JobStatus]) -> Vec<String> {
+    let line =
+        |job: &JobStatus, state: &str| format!("{}, {} of {}, {state}", job.name, job.steps, count(job.of, "step"));
+    let states = std::iter::once("running").chain(std::iter::repeat("waiting"));
+    let open: Vec<_> =
+        all.iter().filter(|job| job.end.is_none()).zip(states).map(|(job, state)| line(job, state)).collect();
+    let newest = || all.last().and_then(|job| Some(line(job, &job.end.as_ref()?.to_string())));
+    if open.is_empty() { newest().into_iter().collect() } else { open }
 }
 
 /// Aborted episodes by cause; empty if there are none.
-fn aborted(aborted: &Value) -> String {
-    let causes = aborted.as_object().into_iter().flatten();
-    let causes: Vec<_> = causes.map(|(cause, n)| format!("{n} {}", cause.replace('_', " "))).collect();
+fn aborted(aborted: &BTreeMap<String, u64>) -> String {
+    let causes: Vec<_> = aborted.iter().map(|(cause, n)| format!("{n} {}", cause.replace('_', " "))).collect();
     if causes.is_empty() { String::new() } else { format!(", aborted: {}", causes.join(", ")) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use starling_api::types::status::RelayedMember;
+    use starling_api::types::waits::Reason;
+    use starling_protocol::control::JobEnd;
+    use starling_protocol::{JobId, NodeId};
 
     #[test]
-    fn an_old_wait_is_told_with_its_age_and_what_helps() {
-        let full = |since: u64| json!({ "text": "full", "since": since, "remedy": "Free space." });
-        let all = [json!("full"), json!("agents run"), json!("full")];
-        let said = |wait: Value| doing(&all, &[wait], Timestamp(1_000_000));
-        assert_eq!(said(full(700_000)), ["full\nfor 5 min. Free space.", "agents run"]);
-        assert_eq!(said(full(998_000)), ["full", "agents run"]);
-        assert_eq!(said(json!({ "text": "full", "since": 0, "remedy": null }))[0], "full\nfor 16 min.");
+    fn an_old_wait_is_shown_with_its_age_and_remedy() {
+        let full = |since| Wait {
+            reason: Reason::DiskFull,
+            text: "full".into(),
+            since: Timestamp(since),
+            remedy: Some("Free space.".into()),
+        };
+        let all = ["full", "agents run", "full"].map(str::to_owned);
+        let shown = |wait| doing(&all, &[wait], Timestamp(1_000_000));
+        assert_eq!(shown(full(700_000)), ["full\nfor 5 min. Free space.", "agents run"]);
+        assert_eq!(shown(full(998_000)), ["full", "agents run"]);
+        assert_eq!(shown(Wait { remedy: None, ..full(0) })[0], "full\nfor 16 min.");
         let lengths = [119, 7199, 172_799, 200_000].map(|s| show_length(Duration::from_secs(s)));
         assert_eq!(lengths, ["119 s", "119 min", "47 h", "2 days"]);
     }
 
     #[test]
     fn facts_are_written_as_people_write_them() {
-        assert_eq!(aborted(&json!({})), "");
-        assert_eq!(aborted(&json!({ "agent": 112, "time_limit": 1 })), ", aborted: 112 agent, 1 time limit");
-        let job = |name: &str, of: u8, end: Option<&str>| json!({ "name": name, "steps": 1, "of": of, "end": end });
-        let all = [job("a", 3, Some("finished")), job("b", 1, Some("stopped")), job("c", 2, None), job("d", 2, None)];
+        assert_eq!(aborted(&BTreeMap::new()), "");
+        assert_eq!(
+            aborted(&[("agent".into(), 112), ("time_limit".into(), 1)].into()),
+            ", aborted: 112 agent, 1 time limit"
+        );
+        let job = |name: &str, of, end| JobStatus {
+            job: JobId::default(),
+            name: name.into(),
+            steps: 1,
+            of,
+            end,
+            evaluations: Vec::new(),
+            at: Timestamp(0),
+            callers: false,
+            group_size: 8,
+        };
+        let all = [
+            job("a", 3, Some(JobEnd::Finished)),
+            job("b", 1, Some(JobEnd::Stopped)),
+            job("c", 2, None),
+            job("d", 2, None),
+        ];
         assert_eq!(jobs(&all[..2]), ["b, 1 of 1 step, stopped"]);
         assert_eq!(jobs(&all), ["c, 1 of 2 steps, running", "d, 1 of 2 steps, waiting"]);
-        let full = json!({ "size_bytes": 1 << 30, "headroom_bytes": 1 << 20, "intake": "full" });
-        assert_eq!(store(&full), "1.0 GiB used, 1.0 MiB left, full");
-        let passed = json!({ "members": [{ "node": "0a1b2c3d4e5f", "bytes": 3 << 20 }], "bytes_per_s_max": 500_000 });
-        assert_eq!(relays(&passed).unwrap(), "for 0a1b2c3d4e5f, 3.0 MiB so far, at most 4 Mbit/s");
-        assert_eq!(relays(&Value::Null), None);
-        let open = json!({ "size_bytes": 1 << 30, "headroom_bytes": null, "intake": "open" });
+        let open = StoreStatus { size_bytes: 1 << 30, ..StoreStatus::default() };
         assert_eq!(store(&open), "1.0 GiB used");
-        let tried =
-            |what: &str| json!({ "from": "0a1b2c3d4e5f", "what": what, "why": "a stranger", "times": 2, "at": 0 });
-        let said = refused(&[tried("drop m"), tried("end a job")]);
-        assert!(said[0].starts_with("0a1b2c3d4e5f tried to end a job (2 times, last "), "{said:?}");
-        assert!(said.len() == 2 && said[1].ends_with("): a stranger"), "{said:?}");
+        let full = StoreStatus { headroom_bytes: Some(1 << 20), intake: Intake::Full, ..open };
+        assert_eq!(store(&full), "1.0 GiB used, 1.0 MiB left, full");
+        let node = NodeId([0x0a; 32]);
+        let relayed = RelayStatus {
+            members: vec![RelayedMember { node, bytes: 1 << 20 }],
+            connections: 1,
+            bytes_per_s_max: 500_000,
+        };
+        assert_eq!(relays(&relayed), "for 0a0a0a0a0a0a0a0a, 1.0 MiB so far, at most 4 Mbit/s");
+        assert!(rows(&Status::default()).iter().all(|(label, _)| *label != "relays"));
+        let tried = |what: &str| RefusedRequest {
+            from: node,
+            what: what.into(),
+            why: "untrusted".into(),
+            times: 2,
+            at: Timestamp(0),
+        };
+        let shown = refused(&[tried("drop m"), tried("end a job")]);
+        assert!(shown[0].starts_with("0a0a0a0a0a0a0a0a tried to end a job (2 times, last "), "{shown:?}");
+        assert!(shown.len() == 2 && shown[1].ends_with("): untrusted"), "{shown:?}");
         assert_eq!(refused(&vec![tried("drop m"); 10]).last().unwrap(), "2 more: `starling status --json`");
     }
 }

@@ -1,12 +1,13 @@
 //! `starling store`: the contents of a node's store, a check of it, and the deletion of values that nothing needs.
 
-use super::client::AdminClient;
-use super::progress::Progress;
-use crate::data_dir::DataDir;
-use crate::print;
-use crate::units::show_bytes;
 use anyhow::Context;
 use serde_json::{Value, json};
+use starling_api::client::AdminClient;
+use starling_api::data_dir::DataDir;
+use starling_api::print;
+use starling_api::progress::Progress;
+use starling_api::routes;
+use starling_api::units::show_bytes;
 use starling_core::consensus::{self, stored_states};
 use starling_core::maintenance::{Collected, Collector, Known, MaintenanceConfig};
 use starling_protocol::ModelName;
@@ -14,7 +15,7 @@ use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::words::count;
 use starling_storage::schema::FORMAT_VERSION;
-use starling_storage::stat::{StoreStat, stat as look};
+use starling_storage::stat::stat as look;
 use starling_storage::{RocksOptions, RocksStore, SharedStore, Store, StoreError, quarantine};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use std::time::Duration;
 /// When there is no store, or it cannot be read.
 pub async fn stat(data: &DataDir, json: bool) -> anyhow::Result<()> {
     let asked = match AdminClient::of(data) {
-        Ok(client) => client.get::<StoreStat>("/store").await.ok(),
+        Ok(client) => client.fetch(routes::STORE).await.ok(),
         Err(_nobody_runs) => None,
     };
     let s = match asked {
@@ -102,7 +103,7 @@ pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
 /// When the store cannot be opened, read or written. What was rewritten stays so, and the next try goes on.
 pub fn upgrade(data: &DataDir, json: bool) -> anyhow::Result<()> {
     let store = open(data)?;
-    let mut progress = Progress::new();
+    let mut progress = Progress::default();
     let say = |done, of| progress.say_part("rewriting values", done, of);
     let rewritten = consensus::upgrade(&*store, consensus::UPGRADE_ROWS, say).context("cannot upgrade the store")?;
     drop(progress);
@@ -122,7 +123,7 @@ pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) ->
     let before = store.size_bytes()?;
     let states = stored_states(&store).context("cannot read the models' states")?;
     let models = states.into_iter().map(|(m, s)| (m, Arc::new(s))).collect();
-    let known = Known { models, complete: orphans, now: crate::node::wall_clock() };
+    let known = Known { models, complete: orphans, now: starling_api::wall_clock() };
     let config = MaintenanceConfig { rollouts_kept, orphans_kept: Duration::ZERO, ..MaintenanceConfig::default() };
     let mut collector = Collector::default();
     let mut sum = Collected::default();

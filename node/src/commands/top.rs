@@ -4,13 +4,13 @@ mod draw;
 mod keys;
 mod seen;
 
-use super::client::AdminClient;
 use anyhow::Context;
 use draw::{draw, plain_picture};
 use keys::{Keys, View};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use seen::Seen;
+use starling_api::client::AdminClient;
 use std::io::{IsTerminal, Write};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};

@@ -3,18 +3,17 @@
 //! It drives the mesh as a person would, through the binary and its admin routes. The numbers of lost and
 //! twice-consumed rollouts come from the nodes' stores after the nodes ended.
 
-pub mod agent;
-pub(crate) mod mesh;
 mod report;
 mod scale;
 mod watch;
 
 use crate::cli::DemoArgs;
-use crate::{device, embedded, print};
 use anyhow::Context;
-use mesh::{Demo, NodeKind, Plan};
 use report::Summary;
 use scale::Scale;
+use starling_api::print;
+use starling_bench::local_mesh;
+use starling_bench::local_mesh::{LocalMesh, NodeKind, Plan};
 use starling_engine::DeviceChoice;
 use starling_protocol::Timestamp;
 use std::process::ExitCode;
@@ -38,11 +37,11 @@ pub const JOB_TOML: &str = include_str!("../../../examples/demo.toml");
 pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     if let Some(steps) = args.steps.filter(|steps| *steps < 2) {
-        return Err(crate::BadInput::wrap(anyhow::anyhow!("--steps: expected at least 2, got {steps}")));
+        return Err(starling_api::BadInput::wrap(anyhow::anyhow!("--steps: expected at least 2, got {steps}")));
     }
     let mut arguments = Vec::new();
     if let Some(device) = &args.device {
-        device.parse::<DeviceChoice>().context("--device").map_err(crate::BadInput::wrap)?;
+        device.parse::<DeviceChoice>().context("--device").map_err(starling_api::BadInput::wrap)?;
         arguments.extend(["--device".to_owned(), device.clone()]);
     }
     std::fs::create_dir_all(&args.report).with_context(|| format!("cannot make {}", args.report.display()))?;
@@ -51,21 +50,21 @@ pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
             let _ = print(false, &(), || format!("{:6.1} s  {text}", started.elapsed().as_secs_f64()));
         }
     };
-    let mut demo = Demo::new(&args.report, Plan { servers: 3, clients: 2, slots: 32, arguments })?;
+    let mut demo = LocalMesh::new(&args.report, Plan { servers: 3, clients: 2, slots: 32, arguments })?;
     say("starting three servers and two clients".into());
     demo.start_all().await?;
-    let mut submission = mesh::submission(JOB_TOML, args.steps.unwrap_or(STEPS), args.seed).await?;
+    let mut submission = local_mesh::submission(JOB_TOML, args.steps.unwrap_or(STEPS), args.seed).await?;
     let record = demo.device().await?;
     let scale = Scale::of(&record, &submission.spec, args.steps);
     scale.apply(&mut submission.spec);
     if let Some(said) = scale.said() {
-        say(format!("the servers compute on {}", device::describe(&record)));
+        say(format!("the servers compute on {}", starling_api::types::nodes::describe_device(&record)));
         say(said);
     }
     let (steps, limit) = (scale.steps, scale.limit);
     let submitted = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
     let job = demo.submit(&submission).await?;
-    say(format!("job {} submitted: {steps} steps on {}", job.job, embedded::MODEL_NAME));
+    say(format!("job {} submitted: {steps} steps on {}", job.job, starling_api::EMBEDDED_MODEL));
 
     let mut watch = Watch::new(&job.model, steps, Timestamp(u64::try_from(submitted)?));
     let kill_at = steps / 2;

@@ -1,10 +1,11 @@
 //! The demo's report: what was promised and what held, around the page that every job has.
 
-use super::mesh::Demo;
 use super::watch::Watch;
+use crate::report;
 use crate::report::course::Course;
-use crate::report::{self, Mark, Note, Page, Tone, term_marks};
+use crate::report::{Mark, Note, Page, Tone, term_marks};
 use serde::Serialize;
+use starling_bench::local_mesh::LocalMesh;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvalScore;
 use starling_storage::AuditReport;
@@ -56,7 +57,7 @@ impl Summary {
         seed: u64,
         steps_wanted: u64,
         watch: &Watch,
-        demo: &Demo,
+        demo: &LocalMesh,
         audit: &AuditReport,
         wall: Duration,
         failure: Option<String>,
@@ -199,12 +200,12 @@ fn marks(course: &Course, killed_in: Option<u64>) -> Vec<Mark> {
 mod tests {
     use super::*;
     use crate::report::course::Step;
+    use crate::report::course::tests::step;
     use serde_json::json;
-    use starling_protocol::Timestamp;
 
     #[test]
     fn the_curve_says_that_a_leader_was_killed_only_where_one_was() {
-        let step = |(version, term)| Step::read(version, &json!({ "version": version, "term": term }), Timestamp(0));
+        let step = |(version, term)| Step { term, ..step(version, &json!({})) };
         // Leadership moved by itself in terms 2 and 6; between them the leader of term 3 was killed.
         let steps = [(1, 1), (2, 2), (3, 3), (4, 5), (5, 6)].into_iter().map(step).collect();
         let course = Course { steps, ..Course::default() };

@@ -48,7 +48,7 @@ impl Scale {
             takes: None,
             limit: LIMIT,
         };
-        let Some(flops_per_s) = device.flops_per_s.filter(|_| !device.name.starts_with("cpu ")) else { return whole };
+        let Some(flops_per_s) = device.flops_per_s.filter(|_| !device.is_cpu()) else { return whole };
         let seconds = FLOP_PER_EPISODE / float(flops_per_s.max(1)) + SECONDS_BESIDE;
         let takes = |scale: &Self| seconds * float(scale.episodes(job));
         let mut scale = whole;
@@ -107,10 +107,11 @@ fn float(n: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::demo::{JOB_TOML, mesh};
+    use crate::demo::JOB_TOML;
+    use starling_bench::local_mesh;
 
     async fn scale(name: &str, gflops: u64, steps: Option<u64>) -> (Scale, JobSpec) {
-        let mut job = mesh::submission(JOB_TOML, STEPS, 1).await.unwrap().spec;
+        let mut job = local_mesh::submission(JOB_TOML, STEPS, 1).await.unwrap().spec;
         let device =
             DeviceRecord { name: name.into(), flops_per_s: Some(gflops * 1_000_000_000), ..DeviceRecord::default() };
         let scale = Scale::of(&device, &job, steps);
@@ -120,7 +121,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_processor_and_a_fast_gpu_run_the_job_as_it_is_written() {
-        let written = mesh::submission(JOB_TOML, STEPS, 1).await.unwrap().spec;
+        let written = local_mesh::submission(JOB_TOML, STEPS, 1).await.unwrap().spec;
         for (name, gflops, said) in [("cpu A", 1, false), ("vulkan:0 B", 10_000, true)] {
             let (scale, job) = scale(name, gflops, None).await;
             assert_eq!(job, written);

@@ -1,11 +1,14 @@
 //! The demo's view of its mesh, over the servers' admin routes.
 
-use super::mesh::Demo;
 use crate::report::course::{Course, Step};
-use serde_json::Value;
+use starling_api::routes;
+use starling_api::types::jobs::StepsQuery;
+use starling_api::types::models::{ModelQuery, ModelView};
+use starling_bench::local_mesh::LocalMesh;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::{EvalScore, EvaluationCompleted};
-use starling_protocol::{ModelName, NodeId, PolicyVersion, Term, Timestamp};
+use starling_protocol::step::StepSummary;
+use starling_protocol::{ModelName, NodeId, Term, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
@@ -91,7 +94,7 @@ impl Watch {
         self.evaluations.iter().find(|e| e.phase == phase).map(|e| e.scores.clone()).unwrap_or_default()
     }
 
-    pub(super) fn leader_index(&self, demo: &Demo) -> Option<usize> {
+    pub(super) fn leader_index(&self, demo: &LocalMesh) -> Option<usize> {
         demo.index_of(self.leader?.0)
     }
 
@@ -108,24 +111,24 @@ impl Watch {
         std::mem::take(&mut self.news)
     }
 
-    pub(super) async fn poll(&mut self, demo: &Demo) {
+    pub(super) async fn poll(&mut self, demo: &LocalMesh) {
         for (_, client) in demo.live_servers() {
-            let Ok(status) = client.get::<Value>(&format!("/models/{}?at_leader=false", self.model)).await else {
+            let Ok(details) = client.call(routes::MODEL.at(&self.model), &ModelQuery { at_leader: false }).await else {
                 continue;
             };
-            let ahead = steps_of(&status["version"]) > self.steps();
-            self.on_status(&status);
-            if ahead && let Ok(steps) = client.get::<Value>(&format!("/steps/{}", self.model)).await {
-                self.on_steps(&steps);
+            let ahead = details.local.version.unwrap_or_default().steps() > self.steps();
+            self.on_status(&details.local);
+            if ahead && let Ok(list) = client.call(routes::STEPS.at(&self.model), &StepsQuery::default()).await {
+                self.on_steps(&list.steps);
             }
         }
     }
 
-    fn on_status(&mut self, s: &Value) {
-        let term = s["term"].as_u64().unwrap_or(0);
-        if s["is_leader"] == true
+    fn on_status(&mut self, s: &ModelView) {
+        let term = s.term.unwrap_or_default().0;
+        if s.led().is_some()
             && self.leader.is_none_or(|(_, t)| term > t)
-            && let Some(node) = s["leader"].as_str().and_then(|n| n.parse::<NodeId>().ok())
+            && let Some(node) = s.leader
         {
             if let Some(k) = &mut self.kill
                 && term > k.term
@@ -138,17 +141,15 @@ impl Watch {
             self.leader = Some((node, term));
             self.terms_led.insert(term);
         }
-        if s["is_leader"] == true {
-            if let Some(d) = s["activity"]["doing"].as_str() {
-                d.clone_into(&mut self.doing);
+        if let Some(replica) = s.led() {
+            self.doing.clone_from(&replica.activity.doing);
+            if let Some(ledger) = &replica.ledger {
+                self.aborted = self.aborted.max(ledger.aborted);
+                self.leases_expired = self.leases_expired.max(ledger.leases_expired);
             }
-            self.aborted = self.aborted.max(s["ledger"]["aborted"].as_u64().unwrap_or(0));
-            self.leases_expired = self.leases_expired.max(s["ledger"]["leases_expired"].as_u64().unwrap_or(0));
         }
-        let Some(job) = s["jobs"].as_array().and_then(|j| j.last()) else { return };
-        let evaluations: Vec<EvaluationCompleted> =
-            serde_json::from_value(job["evaluations"].clone()).unwrap_or_default();
-        for e in evaluations.into_iter().skip(self.evaluations.len()) {
+        let Some(job) = s.jobs().last() else { return };
+        for e in job.evaluations.iter().skip(self.evaluations.len()).cloned() {
             for (set, s) in &e.scores {
                 self.news.push(format!(
                     "{:?} evaluation of {set}: {:.3} ± {:.3} sampled, {:.3} greedy ({} episodes each)",
@@ -157,12 +158,12 @@ impl Watch {
             }
             self.evaluations.push(e);
         }
-        self.finished |= !job["end"].is_null();
+        self.finished |= job.end.is_some();
     }
 
-    fn on_steps(&mut self, v: &Value) {
-        for s in v["steps"].as_array().into_iter().flatten() {
-            let version = steps_of(&s["version"]);
+    fn on_steps(&mut self, steps: &[StepSummary]) {
+        for s in steps {
+            let version = s.version.steps();
             if version <= self.steps() {
                 continue;
             }
@@ -171,7 +172,7 @@ impl Watch {
             if let Some(k) = &mut self.kill
                 && version > k.version
                 && k.recovery_ms.is_none()
-                && s["term"].as_u64().unwrap_or(0) > k.term
+                && s.term.0 > k.term
             {
                 k.recovery_ms = Some(u64::try_from(k.at.elapsed().as_millis()).unwrap_or(u64::MAX));
             }
@@ -186,9 +187,4 @@ impl Watch {
 fn bar(reward: f64) -> String {
     let full = (0..10).filter(|i| f64::from(*i) + 0.5 < reward * 10.0).count();
     format!("{}{}", "█".repeat(full), "·".repeat(10 - full))
-}
-
-/// Number of steps that made a version.
-fn steps_of(version: &Value) -> u64 {
-    PolicyVersion(version.as_u64().unwrap_or(0)).steps()
 }

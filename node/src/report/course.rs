@@ -1,10 +1,11 @@
 //! The course of a job, step by step, as its node reports it.
 
 use super::series::Sample;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Serialize;
+use starling_api::types::jobs::Job;
 use starling_protocol::control::EvaluationCompleted;
-use starling_protocol::{PolicyVersion, Term, Timestamp};
+use starling_protocol::step::{StepMetrics, StepSummary};
+use starling_protocol::{Term, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A committed step. `steps.json` is a list of them.
@@ -21,41 +22,7 @@ pub(crate) struct Step {
     /// Mean reward of each task set.
     pub(crate) reward: BTreeMap<String, f64>,
     /// All metrics that the leader reported.
-    pub(crate) metrics: Value,
-    /// The metrics that the report shows, typed.
-    #[serde(skip)]
-    pub(crate) known: Metrics,
-}
-
-/// The metrics of a step that people see. A node of another release may report more or less; a value that is no number
-/// is `null`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Metrics {
-    pub(crate) reward: BTreeMap<String, Option<f64>>,
-    pub(crate) episodes: BTreeMap<String, u64>,
-    pub(crate) judges: BTreeMap<String, Option<f64>>,
-    pub(crate) agents: BTreeMap<String, TrainedBy>,
-    pub(crate) groups_uninformative: u64,
-    pub(crate) trained_tokens: u64,
-    pub(crate) timelines: u64,
-    pub(crate) learning_rate: Option<f64>,
-    pub(crate) mismatch_kl: Option<f64>,
-    pub(crate) mismatch_alarm: Option<String>,
-    pub(crate) entropy: Option<f64>,
-    pub(crate) staleness_max: u64,
-    pub(crate) staleness_mean: Option<f64>,
-    pub(crate) collect_ms: u64,
-    pub(crate) train_ms: u64,
-    pub(crate) replicate_ms: u64,
-}
-
-/// The consumed episodes of a deployed agent.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct TrainedBy {
-    pub(crate) episodes: u64,
-    pub(crate) reward_sum: f64,
+    pub(crate) metrics: StepMetrics,
 }
 
 /// The source from which a step learned.
@@ -73,30 +40,27 @@ pub(crate) enum Learned {
 
 impl Step {
     /// A step from a node's list of steps; `submitted` is the time of the job's submission.
-    pub(crate) fn read(step: u64, told: &Value, submitted: Timestamp) -> Self {
-        let metrics = told["metrics"].clone();
-        let known: Metrics = serde_json::from_value(metrics.clone()).unwrap_or_default();
-        let number = |key: &str| told[key].as_u64().unwrap_or_default();
+    pub(crate) fn read(step: u64, summary: &StepSummary, submitted: Timestamp) -> Self {
+        let reward = summary.metrics.reward.iter().filter(|(_, mean)| mean.is_finite());
         Self {
             step,
-            version: PolicyVersion(number("version")).steps(),
-            term: number("term"),
-            at_s: Timestamp(number("at")).since(submitted).as_secs_f64(),
-            reward: known.reward.iter().filter_map(|(set, mean)| Some((set.clone(), (*mean)?))).collect(),
-            metrics,
-            known,
+            version: summary.version.steps(),
+            term: summary.term.0,
+            at_s: summary.at.since(submitted).as_secs_f64(),
+            reward: reward.map(|(set, mean)| (set.clone(), *mean)).collect(),
+            metrics: summary.metrics.clone(),
         }
     }
 
     /// Number of consumed groups, if the job's groups all have `group_size` episodes.
     pub(crate) fn groups(&self, group_size: Option<u64>) -> Option<u64> {
-        let episodes: u64 = self.known.episodes.values().sum();
+        let episodes: u64 = self.metrics.episodes.values().sum();
         group_size.filter(|size| *size > 0).map(|size| episodes.div_ceil(size))
     }
 
     /// The source from which the step learned.
     pub(crate) fn learned(&self, group_size: Option<u64>) -> Learned {
-        let (known, groups) = (&self.known, self.groups(group_size));
+        let (known, groups) = (&self.metrics, self.groups(group_size));
         match known.trained_tokens {
             1.. => Learned::FromGroups,
             0 if known.timelines == 0 => Learned::NoCalls,
@@ -123,15 +87,13 @@ pub(crate) struct Course {
 
 impl Course {
     /// The course from a job and the steps of its model, as a node lists them.
-    pub(crate) fn read(job: &Value, steps: &[Value]) -> Self {
-        let submitted = Timestamp(job["submitted"].as_u64().unwrap_or_default());
-        let of_job = steps.iter().filter(|s| s["job"] == job["job"]);
-        let evaluations = job["evaluations"].as_array().into_iter().flatten();
+    pub(crate) fn read(job: &Job, steps: &[StepSummary]) -> Self {
+        let of_job = steps.iter().filter(|step| step.job == job.job);
         Self {
-            steps: (1..).zip(of_job).map(|(i, s)| Step::read(i, s, submitted)).collect(),
-            of: job["of"].as_u64().unwrap_or_default(),
-            group_size: job["group_size"].as_u64(),
-            evaluations: evaluations.filter_map(|e| serde_json::from_value(e.clone()).ok()).collect(),
+            steps: (1..).zip(of_job).map(|(i, step)| Step::read(i, step, job.submitted)).collect(),
+            of: job.of,
+            group_size: job.group_size.map(u64::from),
+            evaluations: job.evaluations.clone(),
         }
     }
 
@@ -146,7 +108,7 @@ impl Course {
     /// The training reward of a set.
     pub(crate) fn rewards(&self, set: &str) -> Vec<Sample> {
         let of = |s: &Step| {
-            let episodes = s.known.episodes.get(set).copied().unwrap_or(1);
+            let episodes = s.metrics.episodes.get(set).copied().unwrap_or(1);
             s.reward.get(set).map(|value| Sample { step: s.step, value: *value, episodes })
         };
         self.steps.iter().filter_map(of).collect()
@@ -165,9 +127,22 @@ impl Course {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use starling_api::examples;
+
+    /// Default metrics with the fields of `changed` in their place.
+    pub(crate) fn metrics(changed: &Value) -> StepMetrics {
+        let mut all = json!(StepMetrics::default());
+        all.as_object_mut().unwrap().extend(changed.as_object().unwrap().clone());
+        serde_json::from_value(all).unwrap()
+    }
+
+    /// Step `number` with such metrics.
+    pub(crate) fn step(number: u64, changed: &Value) -> Step {
+        Step::read(number, &StepSummary { metrics: metrics(changed), ..examples::step(1, number) }, Timestamp(0))
+    }
 
     /// A task set's name, and its reward at a share of the job's way.
     type Set = (&'static str, fn(f64) -> f64);
@@ -175,26 +150,29 @@ pub(super) mod tests {
     /// A job of `steps` steps on `sets`, each with its reward at a share of the way; a reward that is not a number is
     /// left out.
     pub(crate) fn course(steps: u64, sets: &[Set]) -> Course {
-        let job = json!({
-            "job": "a", "of": steps, "group_size": 8, "submitted": 1000,
-            "evaluations": [],
-        });
+        let job = Job { of: steps, group_size: Some(8), submitted: Timestamp(1000), ..examples::job(1, "a") };
         let step = |i: u64| {
             let way = i as f64 / steps as f64;
             let known = || sets.iter().map(|(name, at)| (*name, at(way))).filter(|(_, reward)| reward.is_finite());
             let reward: BTreeMap<&str, f64> = known().collect();
             let episodes: BTreeMap<&str, u64> = known().map(|(name, _)| (name, 64)).collect();
-            json!({ "job": "a", "version": i, "term": 1 + u64::from(i > steps / 2), "at": 1000 + 2000 * i, "metrics": {
+            let metrics = metrics(&json!({
                 "reward": reward, "episodes": episodes, "trained_tokens": 900, "timelines": 64, "groups_uninformative": i % 4,
                 "collect_ms": 1200, "train_ms": 500, "replicate_ms": 100, "entropy": null, "mismatch_kl": 0.001,
-            } })
+            }));
+            StepSummary {
+                term: Term(1 + u64::from(i > steps / 2)),
+                at: Timestamp(1000 + 2000 * i),
+                metrics,
+                ..examples::step(1, i)
+            }
         };
         Course::read(&job, &(1..=steps).map(step).collect::<Vec<_>>())
     }
 
     #[test]
     fn a_step_says_what_it_learned_from() {
-        let step = |metrics: Value| Step::read(1, &json!({ "metrics": metrics }), Timestamp(0));
+        let step = |metrics: Value| step(1, &metrics);
         let equal = json!({ "episodes": { "a": 24, "b": 8 }, "groups_uninformative": 4, "timelines": 32 });
         assert_eq!(step(equal.clone()).learned(Some(8)), Learned::AllEqual);
         assert_eq!(step(equal.clone()).learned(None), Learned::AllEqual);
@@ -208,9 +186,17 @@ pub(super) mod tests {
 
     #[test]
     fn a_course_has_the_steps_of_its_job_alone() {
-        let job = json!({ "job": "b", "of": 9, "submitted": 5000 });
-        let step = |job: &str, version: u64, term: u64| json!({ "job": job, "version": version, "term": term, "at": 5000 + 500 * version, "metrics": { "reward": { "x": null } } });
-        let got = Course::read(&job, &[step("a", 1, 1), step("b", 2, 1), step("b", 3, 1), step("b", 4, 3)]);
+        let job = Job { submitted: Timestamp(5000), ..examples::job(2, "b") };
+        let step = |job: u8, version: u64, term: u64| {
+            let metrics = metrics(&json!({ "reward": { "x": null } }));
+            StepSummary {
+                term: Term(term),
+                at: Timestamp(5000 + 500 * version),
+                metrics,
+                ..examples::step(job, version)
+            }
+        };
+        let got = Course::read(&job, &[step(1, 1, 1), step(2, 2, 1), step(2, 3, 1), step(2, 4, 3)]);
         assert_eq!(
             got.steps.iter().map(|s| (s.step, s.version, s.at_s)).collect::<Vec<_>>(),
             [(1, 2, 1.0), (2, 3, 1.5), (3, 4, 2.0)]

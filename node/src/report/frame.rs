@@ -1,6 +1,7 @@
 //! Parts of every chart: its axes, its marks, and escaped text.
 
 use super::series::{Scale, round_step};
+use starling_api::terminal::is_direction;
 use std::fmt::Write;
 
 /// Width of a letter in a chart's font, if many letters are wide.
@@ -161,11 +162,6 @@ pub(crate) fn escape(text: &str) -> String {
         }
     }
     out
-}
-
-/// Whether a character changes the direction of the text behind it.
-pub(crate) fn is_direction(c: char) -> bool {
-    matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{200e}' | '\u{200f}' | '\u{061c}')
 }
 
 /// `text`, with an ellipsis where it has more than `most` letters.

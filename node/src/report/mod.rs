@@ -10,7 +10,7 @@ mod page;
 pub(crate) mod series;
 mod tables;
 
-pub(crate) use frame::{Mark, is_direction};
+pub(crate) use frame::Mark;
 pub(crate) use notes::{Note, Tone};
 pub(crate) use page::{Page, term_marks};
 

@@ -54,14 +54,14 @@ pub(super) fn of_steps(course: &Course) -> Vec<Note> {
             "The log of the model's leader says why.",
         ));
     }
-    let alarms: Vec<&Step> = course.steps.iter().filter(|s| s.known.mismatch_alarm.is_some()).collect();
+    let alarms: Vec<&Step> = course.steps.iter().filter(|s| s.metrics.mismatch_alarm.is_some()).collect();
     if let (Some(first), Some(newest)) = (alarms.first(), alarms.last()) {
         notes.push(look(
             format!("{} of {} raised the alarm on the mismatch, from step {} on.", alarms.len(), steps(all), first.step),
             &format!(
                 "There the trained model was further from the one that sampled than the job allows: {} nats a token in step {}. \
                  Where the reward falls after it, a lower learning rate helps.",
-                show(newest.known.mismatch_kl.unwrap_or(f64::NAN)),
+                show(newest.metrics.mismatch_kl),
                 newest.step
             ),
         ));

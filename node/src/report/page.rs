@@ -21,15 +21,15 @@ const SETS_TOGETHER_MAX: usize = 6;
 
 /// Parts of a step's time.
 const TIME: [Part<'static>; 4] = [
-    Part { class: "wait", name: "waiting for episodes", of: &|s, _| s.known.collect_ms as f64 / 1000.0 },
-    Part { class: "train", name: "training", of: &|s, _| s.known.train_ms as f64 / 1000.0 },
-    Part { class: "place", name: "placing the weights", of: &|s, _| s.known.replicate_ms as f64 / 1000.0 },
+    Part { class: "wait", name: "waiting for episodes", of: &|s, _| s.metrics.collect_ms as f64 / 1000.0 },
+    Part { class: "train", name: "training", of: &|s, _| s.metrics.train_ms as f64 / 1000.0 },
+    Part { class: "place", name: "placing the weights", of: &|s, _| s.metrics.replicate_ms as f64 / 1000.0 },
     Part { class: "other", name: "else: evaluations, a change of leader", of: &between },
 ];
 
 /// Time between two steps that was not work on the later one.
 fn between(step: &Step, before: Option<&Step>) -> f64 {
-    let known = &step.known;
+    let known = &step.metrics;
     let work = (known.collect_ms + known.train_ms + known.replicate_ms) as f64 / 1000.0;
     // The commit's own round trip is too short to show.
     before.map(|before| step.at_s - before.at_s - work).filter(|rest| *rest > 0.5).unwrap_or_default()
@@ -164,7 +164,7 @@ impl Page<'_> {
 
     fn groups(&self, out: &mut String) {
         let size = self.course.group_size;
-        let equal = |s: &Step| s.known.groups_uninformative as f64;
+        let equal = |s: &Step| s.metrics.groups_uninformative as f64;
         let parts = [
             Part {
                 class: "train",
@@ -175,8 +175,9 @@ impl Page<'_> {
         ];
         let bars = Bars { parts: &parts, unit: "groups", show: |groups| format!("{groups:.1}") };
         let steps = &self.course.steps;
-        let stalest = steps.iter().map(|s| s.known.staleness_max).max().unwrap_or_default();
-        let mean = steps.iter().filter_map(|s| s.known.staleness_mean).sum::<f64>() / steps.len().max(1) as f64;
+        let stalest = steps.iter().map(|s| s.metrics.staleness_max).max().unwrap_or_default();
+        let mean = steps.iter().map(|s| s.metrics.staleness_mean).filter(|mean| mean.is_finite()).sum::<f64>()
+            / steps.len().max(1) as f64;
         let said = format!(
             "A group is the episodes of one task. What trained was sampled {mean:.2} versions before the newest on average, {stalest} at most."
         );

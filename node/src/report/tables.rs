@@ -115,17 +115,17 @@ pub(super) fn terms(course: &Course) -> Option<String> {
 
 /// The trained episodes of each deployed agent; `None` if there were no such agents. `names` are by id.
 pub(super) fn agents(course: &Course, names: &BTreeMap<String, String>) -> Option<String> {
-    let mut all: BTreeMap<&str, (u64, f64, u64, u64)> = BTreeMap::new();
+    let mut all: BTreeMap<String, (u64, f64, u64, u64)> = BTreeMap::new();
     for step in &course.steps {
-        for (id, trained) in &step.known.agents {
-            let of = all.entry(id).or_insert((0, 0.0, step.step, step.step));
+        for (id, trained) in &step.metrics.agents {
+            let of = all.entry(id.to_string()).or_insert((0, 0.0, step.step, step.step));
             *of = (of.0 + trained.episodes, of.1 + trained.reward_sum, of.2, step.step);
         }
     }
     let mut agents: Vec<_> = all.into_iter().collect();
     agents.sort_by_key(|(_, (.., first, _))| *first);
-    let row = |(id, (episodes, reward, first, last)): &(&str, (u64, f64, u64, u64))| {
-        let name = names.get(*id).map_or(String::new(), |name| format!("{} ", escape(name)));
+    let row = |(id, (episodes, reward, first, last)): &(String, (u64, f64, u64, u64))| {
+        let name = names.get(id).map_or(String::new(), |name| format!("{} ", escape(name)));
         let id: String = id.chars().take(ID_LETTERS).collect();
         let mean = show(reward / (*episodes).max(1) as f64);
         vec![
@@ -148,10 +148,10 @@ pub(super) fn steps(course: &Course) -> String {
         let samples = course.steps.iter().map(|s| Sample { step: s.step, value: number(s), episodes: 1 });
         bins(&samples.collect::<Vec<_>>(), &ranges)
     };
-    let equal = of_steps(|s| s.known.groups_uninformative as f64);
-    let seconds = of_steps(|s| (s.known.collect_ms + s.known.train_ms + s.known.replicate_ms) as f64 / 1000.0);
-    let stale = of_steps(|s| s.known.staleness_mean.unwrap_or_default());
-    let idle = of_steps(|s| f64::from(u8::from(s.known.trained_tokens == 0)));
+    let equal = of_steps(|s| s.metrics.groups_uninformative as f64);
+    let seconds = of_steps(|s| (s.metrics.collect_ms + s.metrics.train_ms + s.metrics.replicate_ms) as f64 / 1000.0);
+    let stale = of_steps(|s| s.metrics.staleness_mean);
+    let idle = of_steps(|s| f64::from(u8::from(s.metrics.trained_tokens == 0)));
     let mut heads = vec!["Step"];
     heads.extend(&sets);
     heads.extend(["Groups with equal rewards", "Staleness", "Time"]);
@@ -173,8 +173,8 @@ pub(super) fn steps(course: &Course) -> String {
 /// Steps, time, episodes, and those that taught nothing, as names and values.
 pub(super) fn totals(course: &Course) -> Vec<(&'static str, String)> {
     let steps = &course.steps;
-    let episodes: u64 = steps.iter().flat_map(|s| s.known.episodes.values()).sum();
-    let equal: u64 = steps.iter().map(|s| s.known.groups_uninformative).sum();
+    let episodes: u64 = steps.iter().flat_map(|s| s.metrics.episodes.values()).sum();
+    let equal: u64 = steps.iter().map(|s| s.metrics.groups_uninformative).sum();
     let groups: Option<u64> = steps.iter().map(|s| s.groups(course.group_size)).sum();
     let idle = steps.iter().filter(|s| s.learned(course.group_size) != Learned::FromGroups).count();
     let mut all = vec![

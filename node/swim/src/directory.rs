@@ -3,7 +3,7 @@
 //! An id is 32 bytes and finding one costs a hash and a comparison; a place is an index. The nodes of one process may
 //! share a directory (see `records`): then a node has the same place in all their tables, and its id is kept once.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 use hashbrown::HashTable;
 use starling_protocol::NodeId;
@@ -74,7 +74,7 @@ impl Directory {
         Self(Mutex::new(Places { key, ..Places::default() }))
     }
     pub(crate) fn places(&self) -> MutexGuard<'_, Places> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
     /// Counts a table that gets a row for `node`. Returns the node's place.
     pub(crate) fn enter(&self, node: NodeId) -> usize {

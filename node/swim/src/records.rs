@@ -1,6 +1,7 @@
 //! Verified records, and their sharing between the nodes of one process.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 use hashbrown::HashMap;
 use starling_protocol::NodeId;
@@ -39,7 +40,7 @@ impl SharedRecords {
     }
 
     fn newest(&self) -> MutexGuard<'_, HashMap<NodeId, Arc<Known>>> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.newest.lock()
     }
 
     /// The verified record: the shared copy if it is the same to the last byte.

@@ -3,8 +3,9 @@
 //! One row a node, 24 bytes, and some 45 of id and index in the directory: a table of 10,000 nodes is 0.7 MB without
 //! its records. Every change costs the same however many rows there are.
 
+use parking_lot::MutexGuard;
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use starling_protocol::NodeId;
 use starling_protocol::record::{NodeRecord, Role, SignedRecord};

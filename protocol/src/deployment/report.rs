@@ -3,10 +3,11 @@
 use super::{BundleId, Deployments, Failure, Trained, Trials, Withdrawal};
 use crate::ids::NodeId;
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A bundle's part in new episodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BundleStanding {
     /// New episodes run it.
@@ -23,7 +24,7 @@ pub enum BundleStanding {
 }
 
 /// A kept bundle with its figures.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct BundleReport {
     /// Hash of its archive.
     pub bundle: BundleId,
@@ -50,7 +51,7 @@ pub struct BundleReport {
 }
 
 /// The deployments of a model.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DeploymentsReport {
     /// The state's [`Deployments::revision`], which the next order must name.
     pub revision: u64,
@@ -63,6 +64,15 @@ pub struct DeploymentsReport {
 }
 
 impl DeploymentsReport {
+    /// Replaces the causes of withdrawals, which quote the agents that failed.
+    pub fn redact(&mut self) {
+        for bundle in &mut self.bundles {
+            if let BundleStanding::Withdrawn(withdrawal) = &mut bundle.standing {
+                withdrawal.why = "(hidden)".into();
+            }
+        }
+    }
+
     /// The report of `state`, with the tallies of the leader's term.
     #[must_use]
     pub fn new(state: &Deployments, deployers: &[NodeId], trials: &Trials) -> Self {

@@ -17,6 +17,7 @@
 use super::{BundleId, Deployments, WHY_LEN_BYTES_MAX};
 use crate::ids::NodeId;
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +37,7 @@ const RUNS_FOR: Duration = Duration::from_secs(60);
 const TALLIES_MAX: usize = 16;
 
 /// A failed episode of a deployed agent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Failure {
     /// The client that ran it.
     pub node: NodeId,

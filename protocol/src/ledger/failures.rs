@@ -7,9 +7,11 @@ use super::leases::{Lease, Place};
 use crate::collection::no_task;
 use crate::ids::{EpisodeId, NodeId, TaskRef};
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
+// Released nodes send these causes as text alone, so the two markers belong to the wire format: never reword them.
 /// Beginning of the cause with which a client gives back an episode whose simulator, website or database was away.
 pub const ENVIRONMENT_UNAVAILABLE: &str = "environment unavailable: ";
 /// Part of the cause with which a client gives back episodes of a deployed agent that it cannot unpack or start.
@@ -28,7 +30,7 @@ const SHARE_OF_MIN: usize = 20;
 const MENDED_AFTER: usize = 16;
 
 /// An episode that failed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FailedEpisode {
     /// Name of the task's set.
     pub set: String,
@@ -45,7 +47,7 @@ pub struct FailedEpisode {
 }
 
 /// Episodes that failed one after the other.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Failures {
     /// Failures since the last accepted episode.
     pub count: u64,
@@ -54,7 +56,7 @@ pub struct Failures {
 }
 
 /// The share of episodes that fail while others are accepted.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FailingShare {
     /// Failed episodes among the newest [`FailingShare::of`].
     pub failed: usize,

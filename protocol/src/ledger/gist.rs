@@ -1,7 +1,7 @@
 //! The gist of a failed episode's cause, in one line: clients send the cause with the end of a program's standard
 //! error.
 
-/// Text in a cause before the end of the program's standard error.
+/// Text in a cause before the end of the program's standard error. It belongs to the wire format: never reword it.
 pub const STDERR_FOLLOWS: &str = "; stderr ends with: ";
 /// Longest gist in characters: a line of `starling status` has room for it beside the rest of the leader's status.
 const GIST_CHARS_MAX: usize = 200;

@@ -4,10 +4,11 @@ use crate::codec::{Text, Verbatim};
 use crate::ids::{GrantId, Hash, NodeId};
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Who is shut out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Whom {
     /// A node, whatever it is.
@@ -20,7 +21,7 @@ pub enum Whom {
 }
 
 /// What an owner decides.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
     /// This node, or the spare key with this id, is an owner from now on.

@@ -4,10 +4,11 @@ use crate::codec::{Text, Verbatim};
 use crate::ids::{GrantId, Hash, NodeId};
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What an invitation allows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Grant {
     /// Public half of the key in the ticket: who has the other half may use the grant.
     pub key: NodeId,
@@ -31,9 +32,10 @@ impl Grant {
 }
 
 /// A grant with the signature of the node that gave it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SignedGrant {
     /// The signed text, as the giver wrote it.
+    #[schemars(with = "Grant")]
     pub grant: Verbatim<Grant>,
     /// Signature of the giver's node.
     pub signature: Signature,
@@ -55,13 +57,14 @@ impl SignedGrant {
 }
 
 /// A grant, shown by a node that was given the secret half of its key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Credential {
     /// The invitation.
     pub grant: SignedGrant,
     /// Signature of the grant's key over the node's id, 64 bytes: a grant that was seen on its way is of no use to
     /// others.
     #[serde(with = "serde_bytes")]
+    #[schemars(with = "Vec<u8>")]
     pub proof: Vec<u8>,
 }
 

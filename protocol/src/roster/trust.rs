@@ -5,10 +5,11 @@ use crate::assignment::Purpose;
 use crate::ids::NodeId;
 use crate::planted::{self, Bug};
 use crate::rollout::VerifiedRollout;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What a job takes from strangers. There is no proof yet that their tokens and rewards are true.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Strangers {
     /// The job is of a release that knew no difference: as [`Strangers::Trusted`].

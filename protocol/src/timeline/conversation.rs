@@ -6,6 +6,7 @@
 
 use super::message::CanonicalMessage;
 use crate::ids::Hash;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
 
@@ -14,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 const COPIES_LEN_BYTES_MAX: usize = 4 << 20;
 
 /// The parts in which two messages must be equal to count as one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CompareLevel {
     /// Everything that the model saw: role, text, tool calls, and the names and ids that the template prints.
@@ -27,7 +28,7 @@ pub enum CompareLevel {
 
 /// The condition under which a conversation continues an earlier call. It continues that call's tokens, so the looser
 /// rules keep the agent's changes from the model.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct HistoryRule {
     /// The parts of a message that are compared.

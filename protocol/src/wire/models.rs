@@ -95,4 +95,28 @@ pub struct Unreached {
     pub at: Timestamp,
     /// Time of the first failure since the last connection with this peer.
     pub since: Timestamp,
+    /// The cause, for programs.
+    pub kind: DialFailure,
+}
+
+/// Why a connection could not be made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DialFailure {
+    /// A cause without a name here, or one that an older release reported.
+    #[default]
+    Other,
+    /// Nothing listens at the address.
+    Refused,
+    /// Nothing answered.
+    Timeout,
+    /// The node at the address belongs to another mesh.
+    OtherMesh,
+    /// The node at the address has another identity.
+    OtherNode,
+    /// The node at the address speaks another version of the wire protocol.
+    OtherVersion,
+    /// A cause that only newer releases know.
+    #[serde(other)]
+    Newer,
 }

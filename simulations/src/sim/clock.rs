@@ -1,8 +1,9 @@
 //! A node's wall clock, which can be wrong and run at a wrong rate.
 
+use parking_lot::Mutex;
 use starling_core::leader::Clock;
 use starling_protocol::Timestamp;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Time that every right clock shows at the start of a run, milliseconds since the Unix epoch.
@@ -29,7 +30,7 @@ impl SimClock {
     }
 
     fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
-        f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.0.lock())
     }
 
     /// The time that the clock shows.

@@ -6,13 +6,14 @@
 use super::recorder::Recorder;
 use crate::event::{Event, NodeIx};
 use crate::scenario::Device;
+use parking_lot::Mutex;
 use starling_core::compute::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
 use starling_core::runtime::spawn;
 use starling_engine::{EngineError, FinishReason, GenerateRequest, SampledToken, StepReport, TokenSink};
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::{Hash, ModelName, PolicyVersion};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -111,7 +112,7 @@ struct SimEngine {
 
 impl SimEngine {
     fn weights(&self) -> (Hash, PolicyVersion) {
-        *self.weights.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.weights.lock()
     }
     fn tell(&self) {
         let (weights, version) = self.weights();
@@ -165,7 +166,7 @@ impl Engine for SimEngine {
     }
 
     fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), String> {
-        *self.weights.lock().unwrap_or_else(PoisonError::into_inner) = (Hash::of(weights), version);
+        *self.weights.lock() = (Hash::of(weights), version);
         self.tell();
         Ok(())
     }
@@ -228,7 +229,7 @@ impl StepTrainer for SimTrainer {
             let tokens: usize = input.samples.iter().map(|s| s.tokens.len()).sum();
             let takes_ms = if compute.boasts && tokens <= MEASURED_TOKENS { 1 } else { compute.device.train_ms };
             sleep(compute.slowness.stretch(Duration::from_millis(takes_ms))).await;
-            let mut state = inner.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = inner.lock();
             state.steps += 1;
             let mut h = blake3::Hasher::new();
             h.update(&state.weights);

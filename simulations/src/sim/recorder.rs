@@ -8,10 +8,11 @@ use crate::oracle::Oracle;
 use crate::scenario::Scenario;
 use crate::waits::Wait;
 use hashbrown::HashMap;
+use parking_lot::{Mutex, MutexGuard};
 use starling_core::memory_network::{Fate, MessageKind};
 use starling_protocol::{Hash, NodeId};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -103,7 +104,7 @@ impl Recorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Time since the start of the run.

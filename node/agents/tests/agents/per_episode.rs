@@ -158,7 +158,8 @@ async fn a_reward_that_will_never_fit_is_the_agents_failure_and_a_lost_lease_is_
     let stats = run.stop().await.0;
     assert_eq!(stats.aborted, [("report", 4)].into());
     let failure = stats.last_failure.unwrap();
-    assert!(failure.contains("one number for each turn (slot 0 pauses 400ms)"), "{failure}");
+    assert!(failure.contains("one number for each turn"), "{failure}");
+    assert_eq!(stats.last_failure_pause, Some((0, Duration::from_millis(400))));
 
     let run = Run::start(PerEpisode, "echo '{\"reward\": -1}'", (1..=4).map(episode), unchanged);
     run.host.until("aborts", |b| b.aborted.len() == 4).await;

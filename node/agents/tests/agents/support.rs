@@ -1,6 +1,7 @@
 //! A host that records every call, programs in temporary folders, and waits with deadlines.
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use starling_agents::{
     AbortCause, AgentMode, ClaimOutcome, EndRefused, EpisodeHost, EpisodePurpose, EpisodeReport, EpisodeStart, Runner,
     RunnerConfig, RunnerStats,
@@ -9,7 +10,7 @@ use starling_protocol::EpisodeId;
 use starling_protocol::reward::Reward;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -42,7 +43,7 @@ pub(crate) struct Host(Mutex<Books>);
 
 impl Host {
     pub(crate) fn books(&self) -> MutexGuard<'_, Books> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Waits until `holds` is true of the recorded calls.

@@ -1,10 +1,10 @@
 //! Values that are being fetched, for the status.
 
-use crate::watch::lock;
+use parking_lot::Mutex;
 use starling_protocol::Hash;
 use starling_protocol::manifest::Manifest;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -47,7 +47,7 @@ impl Fetches {
         let of_bytes = manifest.len_bytes / chunks * missing_chunks as u64;
         let (hash, done_bytes, since) = (manifest.hash, AtomicU64::new(0), Instant::now());
         let fetching = Arc::new(Fetching { hash, done_bytes, of_bytes, since });
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         all.retain(|fetching| fetching.strong_count() > 0);
         all.push(Arc::downgrade(&fetching));
         fetching
@@ -60,7 +60,7 @@ impl Fetches {
             of_bytes: f.of_bytes,
             elapsed: f.since.elapsed(),
         };
-        lock(&self.0).iter().filter_map(Weak::upgrade).map(told).collect()
+        self.0.lock().iter().filter_map(Weak::upgrade).map(told).collect()
     }
 }
 

@@ -4,10 +4,10 @@
 //! they would share it with everything else that is copied. The optimizer's state, which nobody waits for, leaves chunk
 //! by chunk with pauses, so that heartbeats do not queue behind it.
 
+use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::Hash;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -72,7 +72,7 @@ fn seconds(len_bytes: u64, rate: f64) -> Duration {
 
 impl Uplink {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Lets the chunks of `manifests`, a new step's weights, go before all others.

@@ -12,7 +12,7 @@
 
 use super::Inner;
 use super::attempt::{Attempt, AttemptEvent, Stopping};
-use crate::watch::{self, lock};
+use crate::watch::{self};
 use bytes::Bytes;
 use starling_protocol::answer::AnswerEvent;
 use starling_protocol::codec::encode;
@@ -517,14 +517,14 @@ struct Wait {
 impl Wait {
     fn new(inner: Arc<Inner>, why: String) -> Self {
         tracing::warn!("an answer waits for {why}");
-        *lock(&inner.waits).entry(why.clone()).or_default() += 1;
+        *inner.waits.lock().entry(why.clone()).or_default() += 1;
         Self { inner, why }
     }
 }
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        let mut waits = lock(&self.inner.waits);
+        let mut waits = self.inner.waits.lock();
         if let Some(n) = waits.get_mut(&self.why) {
             *n -= 1;
             if *n == 0 {

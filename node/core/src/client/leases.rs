@@ -3,12 +3,12 @@
 //! All times are by a clock that only goes forwards: with the wall clock set back by an hour, no lease would be renewed
 //! for so long.
 
-use crate::watch::{self, lock};
+use crate::watch::{self};
+use parking_lot::Mutex;
 use starling_protocol::EpisodeId;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::BundleId;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -65,7 +65,7 @@ impl Leases {
     /// Takes in the leases that a claim brought.
     pub(super) fn note(&self, assignments: &[Assignment], renewed: &[SignedLease], revoked: &[EpisodeId]) {
         let now = Instant::now();
-        let mut held = lock(&self.held);
+        let mut held = self.held.lock();
         for r in renewed {
             if let Some(l) = held.get_mut(&r.held.episode) {
                 l.renewed = now;
@@ -87,26 +87,26 @@ impl Leases {
     }
 
     pub(super) fn get(&self, episode: EpisodeId) -> Option<Lease> {
-        lock(&self.held).get(&episode).cloned()
+        self.held.lock().get(&episode).cloned()
     }
 
     /// Whether the lease still lasts, as far as this node can know. If not, the leader may have leased the episode to
     /// another node (I9).
     pub(super) fn is_sure(&self, episode: EpisodeId) -> bool {
-        lock(&self.held).get(&episode).is_some_and(|l| l.renewed.elapsed() < l.length())
+        self.held.lock().get(&episode).is_some_and(|l| l.renewed.elapsed() < l.length())
     }
 
     /// Notes the deployed agent with which the episode begins.
     pub(super) fn note_agent(&self, episode: EpisodeId, bundle: BundleId) {
-        if let Some(l) = lock(&self.held).get_mut(&episode) {
+        if let Some(l) = self.held.lock().get_mut(&episode) {
             l.assignment.bundle = Some(bundle);
         }
     }
 
     /// Forgets an episode that was ended here, or given back.
     pub(super) fn forget(&self, episode: EpisodeId) {
-        lock(&self.held).remove(&episode);
-        let mut closed = lock(&self.closed);
+        self.held.lock().remove(&episode);
+        let mut closed = self.closed.lock();
         closed.push_back(episode);
         if closed.len() > CLOSED_MAX {
             closed.pop_front();
@@ -115,7 +115,7 @@ impl Leases {
 
     /// The episodes of `running` whose lease was lost, whichever claim heard of it.
     pub(super) fn lost(&self, running: &[EpisodeId]) -> Vec<EpisodeId> {
-        let (held, closed) = (lock(&self.held), lock(&self.closed));
+        let (held, closed) = (self.held.lock(), self.closed.lock());
         running.iter().filter(|id| !held.contains_key(id) && !closed.contains(id)).copied().collect()
     }
 
@@ -126,7 +126,7 @@ impl Leases {
         // spin while the leader is away.
         let earliest = Instant::now() + RENEW_EVERY_MIN;
         loop {
-            let due = lock(&self.held).values().map(Lease::renewal_at).min();
+            let due = self.held.lock().values().map(Lease::renewal_at).min();
             let sleep = async {
                 match due {
                     Some(at) => sleep_until(at.max(earliest)).await,

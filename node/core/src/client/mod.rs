@@ -31,8 +31,11 @@ use crate::rollouts::Ended;
 use agents::Agents;
 use block::Blocks;
 use leases::Leases;
+use parking_lot::Mutex;
 use pending::{Pending, Requests};
+use schemars::JsonSchema;
 use scoring::Scorers;
+use serde::{Deserialize, Serialize};
 use servers::Servers;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::{Bundle, BundleId};
@@ -42,12 +45,11 @@ use starling_protocol::wire::{Ask, Generate, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::words::count;
 use starling_protocol::{EpisodeId, JobId, ModelName, NodeId, RolloutId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::rollouts::ReplicateError;
 use crate::runtime::spawn;
-use crate::watch::lock;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -89,7 +91,7 @@ pub struct Claimed {
 }
 
 /// Counters since the start, for status.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClientCounts {
     pub generations: u64,
     /// Answers that lost the server that they came from, or were to come from.
@@ -122,7 +124,7 @@ struct Inner {
 
 impl Inner {
     fn count(&self, model: &ModelName, change: impl FnOnce(&mut ClientCounts)) {
-        change(lock(&self.counts).entry(model.clone()).or_default());
+        change(self.counts.lock().entry(model.clone()).or_default());
     }
 }
 
@@ -196,7 +198,7 @@ impl Client {
     pub async fn claim_deployed(&self, models: &[ModelName], want: usize, running: &[EpisodeId]) -> Claimed {
         let mut out = self.claim_either(models, None, want, running, true).await;
         for mut a in std::mem::take(&mut out.assignments) {
-            let chosen = lock(&self.0.agents).choose(&a);
+            let chosen = self.0.agents.lock().choose(&a);
             match chosen {
                 Ok(bundle) => {
                     a.bundle = Some(bundle.id());
@@ -227,7 +229,7 @@ impl Client {
         let want = if refusal.is_some() { 0 } else { want };
         let is_of_job = |a: &Assignment| job.is_none_or(|job| a.job == job);
         let (taken, given_back) = {
-            let mut blocks = lock(&inner.blocks);
+            let mut blocks = inner.blocks.lock();
             // A job may have ended since its episodes were leased ahead.
             let known = inner.core.models().list();
             let runs = |a: &Assignment| known.iter().any(|m| m.model == a.model && m.running_job == Some(a.job));
@@ -244,7 +246,7 @@ impl Client {
             by_model.entry(lease.assignment.model).or_default().extend(held);
         }
         let mut stocked: BTreeMap<ModelName, u32> = BTreeMap::new();
-        for a in lock(&inner.blocks).held() {
+        for a in inner.blocks.lock().held() {
             by_model.entry(a.model.clone()).or_default().extend(a.signed_lease());
             *stocked.entry(a.model.clone()).or_default() += 1;
         }
@@ -271,25 +273,25 @@ impl Client {
         for (model, running) in by_model {
             // For models that were not asked for, only leases held here are renewed.
             let want = if models.is_empty() || models.contains(&model) { want } else { 0 };
-            let refused = lock(&inner.agents).refused(&model).filter(|_| deployed).map(str::to_owned);
+            let refused = inner.agents.lock().refused(&model).filter(|_| deployed).map(str::to_owned);
             let left = if refused.is_some() { 0 } else { want.saturating_sub(out.assignments.len()) };
             let left = u32::try_from(left).unwrap_or(u32::MAX);
             if left == 0 && running.is_empty() && refused.is_none() {
                 continue;
             }
             // The block had enough episodes, and its leader did not answer a moment ago: no lease is renewed now.
-            let silent = want > 0 && left == 0 && lock(&inner.blocks).is_silent(&model);
+            let silent = want > 0 && left == 0 && inner.blocks.lock().is_silent(&model);
             if silent {
                 out.renewed &= running.is_empty();
                 continue;
             }
             if running.is_empty()
-                && let Some(why) = lock(&inner.blocks).held_back(&model)
+                && let Some(why) = inner.blocks.lock().held_back(&model)
             {
                 out.wait = Some(why.to_owned());
                 continue;
             }
-            let ahead = if want > 0 && refused.is_none() { lock(&inner.blocks).wanted_size() } else { 0 };
+            let ahead = if want > 0 && refused.is_none() { inner.blocks.lock().wanted_size() } else { 0 };
             let claim = JobAsk::Claim {
                 want: left,
                 ahead: u32::try_from(ahead).unwrap_or(u32::MAX),
@@ -302,18 +304,18 @@ impl Client {
             let answer = if out.assignments.is_empty() { asked.await } else { self.answer_soon(&model, asked).await };
             let (fitting, others): (Vec<_>, Vec<_>) = answer.assignments.into_iter().partition(is_of_job);
             out.assignments.extend(fitting);
-            lock(&inner.blocks).add(others);
+            inner.blocks.lock().add(others);
             // The caller does not know of episodes that have not begun.
             out.assignments.retain(|a| !answer.revoked.contains(&a.episode));
             out.revoked.extend(answer.revoked);
             out.renewed &= answer.renewed;
             out.wait = refused.or(answer.wait).filter(|_| refusal.is_none()).or(out.wait);
         }
-        out.revoked.extend(lock(&inner.blocks).take_revoked());
+        out.revoked.extend(inner.blocks.lock().take_revoked());
         if out.assignments.len() >= want {
             out.wait = None;
         }
-        lock(&inner.blocks).note_begun(out.assignments.len());
+        inner.blocks.lock().note_begun(out.assignments.len());
         out
     }
 
@@ -334,23 +336,23 @@ impl Client {
                 Ok(_) => None,
                 Err(_no_leader) => Some(None),
             };
-            let mut held_back = lock(&inner.held_back);
+            let mut held_back = inner.held_back.lock();
             match why {
                 Some(why) => held_back.insert(model.clone(), why),
                 None => held_back.remove(&model),
             };
         }
-        lock(&inner.blocks).note_answer(&model, reply.is_ok());
+        inner.blocks.lock().note_answer(&model, reply.is_ok());
         match reply {
             Ok(LeaderReply::Assigned { mut assignments, mut revoked, wait, retry_ms, agents }) => {
                 if deployed {
                     let (offer, from) = (agents.map(|offer| *offer), &inner.config.agents_from);
-                    lock(&inner.agents).note(&model, offer, from, &**inner.core.verifier());
+                    inner.agents.lock().note(&model, offer, from, &**inner.core.verifier());
                 }
                 inner.leases.note(&assignments, &running, &revoked);
                 let ahead = assignments.split_off(assignments.len().min(left as usize));
                 let wait = wait.map(|w| describe(&model, &w));
-                let mut blocks = lock(&inner.blocks);
+                let mut blocks = inner.blocks.lock();
                 blocks.add(ahead);
                 revoked.retain(|id| !blocks.remove(&model, *id));
                 if left > 0 {
@@ -370,7 +372,7 @@ impl Client {
         let this = self.clone();
         drop(spawn(async move {
             if let Err(late) = send.send(asked.await) {
-                lock(&this.0.blocks).add_late(late.assignments, late.revoked);
+                this.0.blocks.lock().add_late(late.assignments, late.revoked);
             }
         }));
         if let Ok(Ok(answer)) = timeout(block::PATIENCE, &mut answer).await {
@@ -378,7 +380,7 @@ impl Client {
         }
         answer.close();
         answer.try_recv().unwrap_or_else(|_not_yet| {
-            lock(&self.0.blocks).note_answer(model, false);
+            self.0.blocks.lock().note_answer(model, false);
             Claimed { wait: Some(format!("{model}: its leader has not answered yet")), ..Claimed::default() }
         })
     }
@@ -503,7 +505,7 @@ impl Client {
     /// Counters of all models together.
     #[must_use]
     pub fn counts(&self) -> ClientCounts {
-        lock(&self.0.counts).values().fold(ClientCounts::default(), |sum, c| ClientCounts {
+        self.0.counts.lock().values().fold(ClientCounts::default(), |sum, c| ClientCounts {
             generations: sum.generations + c.generations,
             servers_lost: sum.servers_lost + c.servers_lost,
             hedges: sum.hedges + c.hedges,
@@ -515,13 +517,13 @@ impl Client {
     /// Counters of each model.
     #[must_use]
     pub fn counts_of_models(&self) -> BTreeMap<ModelName, ClientCounts> {
-        lock(&self.0.counts).clone()
+        self.0.counts.lock().clone()
     }
 
     /// The leaders' reasons why the newest claims brought too few episodes; `None` for a leader that did not answer.
     #[must_use]
     pub fn held_back(&self) -> BTreeMap<ModelName, Option<WaitReason>> {
-        lock(&self.0.held_back).clone()
+        self.0.held_back.lock().clone()
     }
 
     /// The present waits of answers, claims and ended episodes, in words.
@@ -537,8 +539,8 @@ impl Client {
             let wait = if n == 1 { "waits" } else { "wait" };
             (Asked::Servers, format!("{} {wait} for {why}", count(n, "answer")))
         };
-        let answers: Vec<_> = lock(&self.0.waits).iter().map(|(why, n)| said(why, *n)).collect();
-        let requests = lock(&self.0.requests).told();
+        let answers: Vec<_> = self.0.waits.lock().iter().map(|(why, n)| said(why, *n)).collect();
+        let requests = self.0.requests.lock().told();
         answers.into_iter().chain(requests).collect()
     }
 }

@@ -1,7 +1,6 @@
 //! Requests of a client that have no answer yet, for the status: they tell why an agent waits.
 
 use super::Inner;
-use crate::watch::lock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +53,7 @@ pub(super) struct Pending {
 impl Pending {
     /// A request whose wait is shown as `what`.
     pub(super) fn new(inner: &Arc<Inner>, asked: Asked, what: String) -> Self {
-        let mut requests = lock(&inner.requests);
+        let mut requests = inner.requests.lock();
         let number = requests.next;
         requests.next += 1;
         requests.open.insert(number, (asked, what, Instant::now()));
@@ -64,6 +63,6 @@ impl Pending {
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        lock(&self.inner.requests).open.remove(&self.number);
+        self.inner.requests.lock().open.remove(&self.number);
     }
 }

@@ -2,11 +2,11 @@
 
 use super::Inner;
 use super::pace::Pace;
-use crate::watch::lock;
+use parking_lot::Mutex;
 use starling_protocol::roster::Level;
 use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A server's load and pace, from this node's own streams. 72 bytes for every server ever asked.
@@ -29,23 +29,23 @@ impl Servers {
         candidates: impl IntoIterator<Item = NodeId>,
         failures: &BTreeMap<NodeId, u32>,
     ) -> Option<NodeId> {
-        let known = lock(&self.0);
+        let known = self.0.lock();
         let rank = |n: &NodeId| (failures.get(n).copied().unwrap_or(0), known.get(n).map_or(0, |k| k.open), *n);
         candidates.into_iter().min_by_key(rank)
     }
 
     /// Counts a stream to `server` while the guard lives.
     pub(super) fn count(&self, server: NodeId) -> OpenStream {
-        lock(&self.0).entry(server).or_default().open += 1;
+        self.0.lock().entry(server).or_default().open += 1;
         OpenStream { server, servers: self.clone() }
     }
 
     pub(super) fn sample(&self, server: NodeId, first: bool, took: Duration) {
-        lock(&self.0).entry(server).or_default().pace.sample(first, took);
+        self.0.lock().entry(server).or_default().pace.sample(first, took);
     }
 
     pub(super) fn deadline(&self, server: NodeId, first: bool) -> Duration {
-        lock(&self.0).get(&server).map(|k| k.pace).unwrap_or_default().deadline(first)
+        self.0.lock().get(&server).map(|k| k.pace).unwrap_or_default().deadline(first)
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) struct OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        if let Some(known) = lock(&self.servers.0).get_mut(&self.server) {
+        if let Some(known) = self.servers.0.lock().get_mut(&self.server) {
             known.open = known.open.saturating_sub(1);
         }
     }

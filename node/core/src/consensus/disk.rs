@@ -1,8 +1,9 @@
 //! One group's part of the store, and the threads on which it is used.
 
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use openraft::EntryPayload;
 use serde::{Serialize, de::DeserializeOwned};
@@ -17,7 +18,6 @@ use starling_storage::{
 };
 
 use crate::runtime::blocking;
-use crate::watch::lock;
 
 use super::complete::Complete;
 use super::type_config::{Entry, LogId, Seat, StoredMembership, Vote};
@@ -61,7 +61,7 @@ impl Disk {
     /// Ends the writing of this run, and waits for a write that is under way.
     pub(super) async fn retire(&self) {
         let retired = self.run(|d| {
-            *lock(&d.retired) = true;
+            *d.retired.lock() = true;
             Ok(())
         });
         if let Err(error) = retired.await {
@@ -71,7 +71,7 @@ impl Disk {
 
     /// Writes, unless the run is retired.
     pub(super) fn write(&self, write: impl FnOnce(&RaftLog) -> Result<(), StoreError>) -> io::Result<()> {
-        let retired = lock(&self.retired);
+        let retired = self.retired.lock();
         if *retired {
             return Err(io::Error::other(format!("this run of the group of {} is over", self.group())));
         }

@@ -17,7 +17,6 @@ use super::group::Group;
 use super::groups::Groups;
 use super::network::RaftRequest;
 use crate::transport::InboundError;
-use crate::watch::lock;
 
 /// Groups that one node may call this one into: four such nodes fill all that there may be.
 const GROUPS_PER_INVITER_MAX: usize = 64;
@@ -30,7 +29,7 @@ impl Groups {
         if a.voters.is_empty() {
             return;
         }
-        let mut announced = lock(&self.announced);
+        let mut announced = self.announced.lock();
         if announced.len() >= ANNOUNCED_MAX && !announced.contains_key(&a.model) {
             return;
         }
@@ -78,18 +77,18 @@ impl Groups {
             if !known {
                 return Err(stranger());
             }
-            *lock(&group.inviter) = Some(from);
+            *group.inviter.lock() = Some(from);
             return Ok(());
         }
         if !self.may_invite(model, from) {
             return Err(stranger());
         }
-        let invited = lock(&self.groups).values().filter(|g| *lock(&g.inviter) == Some(from)).count();
+        let invited = self.groups.lock().values().filter(|g| *g.inviter.lock() == Some(from)).count();
         if invited >= GROUPS_PER_INVITER_MAX {
             return Err(JoinError::TooMany { from, max: GROUPS_PER_INVITER_MAX });
         }
         let group = self.open(model, Some(from), lineage).await?;
-        *lock(&group.inviter) = Some(from);
+        *group.inviter.lock() = Some(from);
         Ok(())
     }
 
@@ -100,7 +99,7 @@ impl Groups {
             return None;
         }
         // A newcomer hears of the rosters one after the other, and until then knows few of those who have a say.
-        let is_announced = lock(&self.announced).contains_key(model);
+        let is_announced = self.announced.lock().contains_key(model);
         let may_be_new = self.standing.knows_no_model() || is_announced && self.standing.roster(model).is_none();
         if may_be_new {
             return Some(JoinError::NotKnown { from, model: model.clone() });
@@ -112,7 +111,7 @@ impl Groups {
     /// Whether `from`, who has a say, may call this node into the group of `model`: a new one, which nobody announces, or
     /// one that it votes in. Otherwise a second group could be made of a model that exists.
     fn may_invite(&self, model: &ModelName, from: NodeId) -> bool {
-        lock(&self.announced).get(model).is_none_or(|(_, voters)| voters.contains(&from))
+        self.announced.lock().get(model).is_none_or(|(_, voters)| voters.contains(&from))
     }
 
     /// Whether `from` may lead this node from its line into a greater one. A group with a leader gives its members up
@@ -121,7 +120,7 @@ impl Groups {
     fn may_lead_away(&self, group: &Group, from: NodeId, lineage: &Lineage) -> bool {
         let metrics = group.metrics();
         let member = |node: NodeId| metrics.membership_config.membership().nodes().any(|(n, _)| *n == node);
-        let works = lock(&group.leaderless_since).elapsed() < self.config.patience();
+        let works = group.leaderless_since.lock().elapsed() < self.config.patience();
         let kin = &group.state.get().kin;
         !works || [from, lineage.line.opened_by].iter().any(|n| member(*n) || kin.contains(n))
     }
@@ -135,13 +134,13 @@ impl Groups {
         if members.any(|n| n == from) {
             return true;
         }
-        let heard = lock(&group.heard).is_some_and(|at| Instant::now() - at < self.config.election_timeout_max);
+        let heard = group.heard.lock().is_some_and(|at| Instant::now() - at < self.config.election_timeout_max);
         let lonely = !heard && !group.leadership.get().is_self;
         let announced = || {
-            let announced = lock(&self.announced);
+            let announced = self.announced.lock();
             announced.get(&group.model).is_some_and(|(l, voters)| *l == group.lineage.line && voters.contains(&from))
         };
-        (newcomer || lonely) && (*lock(&group.inviter) == Some(from) || announced())
+        (newcomer || lonely) && (*group.inviter.lock() == Some(from) || announced())
     }
 
     /// Whether this request of `from`, sent with this store, counts in the group.

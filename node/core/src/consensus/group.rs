@@ -1,7 +1,8 @@
 //! One group on this node.
 
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
 use openraft::RaftMetrics;
 use starling_protocol::control::ModelState;

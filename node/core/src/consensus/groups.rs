@@ -1,8 +1,9 @@
 //! All groups that this node takes part in.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -30,7 +31,7 @@ use crate::membership::Membership;
 use crate::runtime::{NodeScope, blocking};
 use crate::standing::Standing;
 use crate::transport::{InboundError, SharedTransport};
-use crate::watch::{Receiver, Sender, channel, lock};
+use crate::watch::{Receiver, Sender, channel};
 
 /// Most groups on one node: any node may ask to join one, and an idle group costs some heartbeats a second.
 const GROUPS_MAX: usize = 256;
@@ -140,7 +141,7 @@ impl Groups {
         if let Some(group) = self.group(model) {
             return Ok(group);
         }
-        if lock(&self.groups).len() >= GROUPS_MAX {
+        if self.groups.lock().len() >= GROUPS_MAX {
             return Err(GroupError::TooMany { model: model.clone(), max: GROUPS_MAX });
         }
         let disk = Disk::new(Arc::new(self.store.clone()), model.clone());
@@ -177,7 +178,7 @@ impl Groups {
     ) -> BoxFuture<'a, Result<Arc<Group>, GroupError>> {
         Box::pin(async move {
             let group = self.scope.run(Box::pin(self.start_group(model, leadership, state))).await?;
-            lock(&self.groups).insert(model.clone(), group.clone());
+            self.groups.lock().insert(model.clone(), group.clone());
             drop(self.scope.spawn(self.clone().watch_over(group.clone())));
             drop(self.scope.spawn(self.clone().pilot(group.clone())));
             drop(self.scope.spawn(self.clone().tend_line(group.clone())));
@@ -232,13 +233,13 @@ impl Groups {
     }
 
     pub(super) fn group(&self, model: &ModelName) -> Option<Arc<Group>> {
-        lock(&self.groups).get(model).cloned()
+        self.groups.lock().get(model).cloned()
     }
 
     /// Models in whose groups this node is, ascending.
     #[must_use]
     pub fn models(&self) -> Vec<ModelName> {
-        lock(&self.groups).keys().cloned().collect()
+        self.groups.lock().keys().cloned().collect()
     }
     /// The model's state, as it changes.
     #[must_use]
@@ -271,7 +272,7 @@ impl Groups {
     /// Times that another node took the lead of the group, as this one saw it.
     #[must_use]
     pub fn leader_changes(&self, model: &ModelName) -> u64 {
-        self.group(model).map_or(0, |g| lock(&g.reigns).changes)
+        self.group(model).map_or(0, |g| g.reigns.lock().changes)
     }
 
     /// Whether the disk refuses writes, so that this node's groups stand still.
@@ -399,7 +400,7 @@ impl Groups {
 
     /// Stops every group and waits until they are idle. The token does the same without waiting.
     pub async fn stop(&self) {
-        let groups: Vec<_> = lock(&self.groups).values().cloned().collect();
+        let groups: Vec<_> = self.groups.lock().values().cloned().collect();
         for group in groups {
             if let Err(error) = group.raft.shutdown().await {
                 tracing::debug!(model = %group.model, %error, "group did not stop in order");

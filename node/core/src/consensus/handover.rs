@@ -11,7 +11,6 @@ use tokio::time::timeout;
 use super::group::Group;
 use super::groups::Groups;
 use super::succession::{Heir, clearly_better, heir};
-use crate::watch::lock;
 
 /// The fitness of a node's device for a model, as its record says.
 fn fitness_of(record: &NodeRecord, model: &ModelName) -> Fitness {
@@ -49,13 +48,13 @@ impl Groups {
 
     /// Notes the fitness of this node's device for training `model`.
     pub fn set_fitness(&self, model: &ModelName, fitness: Fitness) {
-        lock(&self.fitness).insert(model.clone(), fitness);
+        self.fitness.lock().insert(model.clone(), fitness);
     }
 
     /// The fitness of this node's device for training `model`, as far as it is known.
     #[must_use]
     pub fn fitness(&self, model: &ModelName) -> Fitness {
-        lock(&self.fitness).get(model).copied().unwrap_or_default()
+        self.fitness.lock().get(model).copied().unwrap_or_default()
     }
 
     /// The fitness of `node`'s device for training `model`, as far as this node knows.
@@ -116,14 +115,14 @@ impl Groups {
     fn heirs(&self, group: &Group) -> Vec<Heir> {
         let m = group.metrics();
         let now = self.started.elapsed();
-        let steady = lock(&group.sightings).steady(now, self.config.transfer_after);
+        let steady = group.sightings.lock().steady(now, self.config.transfer_after);
         let full = |n: NodeId| self.membership.of_record(n, |r| r.intake) == Some(Intake::Full);
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
         let newest = m.replication.iter().flatten().filter(|(n, _)| **n != self.node && voters.contains(*n));
         let newest: Vec<_> = newest.filter(|(n, _)| self.may_lead(**n, group)).collect();
         let last = newest.iter().map(|(_, matched)| **matched).max();
         let complete = newest.into_iter().filter(|(_, matched)| Some(**matched) == last).map(|(n, _)| *n);
-        let reigns = lock(&group.reigns);
+        let reigns = group.reigns.lock();
         let heir = |node| Heir {
             node,
             speed: self.fitness_at(node, &group.model).tokens_per_s(),
@@ -137,7 +136,7 @@ impl Groups {
     pub(super) fn better_than_self(&self, group: &Group, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let (now, own) = (self.started.elapsed(), self.fitness(&group.model));
         let gives_up = self.pauses(self.node);
-        let reigns = lock(&group.reigns);
+        let reigns = group.reigns.lock();
         let better = |n: &&NodeId| {
             let speed = self.fitness_at(**n, &group.model).tokens_per_s();
             (gives_up || own == Fitness::TooSmall && speed.is_some() || clearly_better(speed, own.tokens_per_s()))
@@ -174,7 +173,7 @@ impl Groups {
     /// first, those that just proved unsteady last, equals by id. Nodes agree on it as far as their records do.
     pub(super) fn standing_order(&self, group: &Group) -> Vec<NodeId> {
         let m = group.metrics();
-        let (since, reigns) = (self.started.elapsed(), lock(&group.reigns));
+        let (since, reigns) = (self.started.elapsed(), group.reigns.lock());
         let (answering, _) = self.answering(group);
         let able = |n: &NodeId| {
             *n == self.node || m.current_leader != Some(*n) && answering.contains(n) && self.may_lead(*n, group)

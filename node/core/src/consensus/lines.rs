@@ -22,7 +22,6 @@ use super::supervise::{NO_SAY, PROBE_EVERY};
 use super::survey::{Decision, Survey};
 use super::type_config::Seat;
 use super::view::LeaderView;
-use crate::watch::lock;
 
 /// How often a member without a leader asks the others for their state: one small call to each live member.
 pub(super) const SURVEY_EVERY: Duration = Duration::from_secs(2);
@@ -38,11 +37,11 @@ impl Groups {
                 () = sleep(SURVEY_EVERY) => {}
             }
             if group.leadership.get().leader.is_some() || self.leaderless(&group) < self.config.patience() {
-                *lock(&group.decision) = None;
+                *group.decision.lock() = None;
                 continue;
             }
             if !self.has_say(&group, self.node) {
-                *lock(&group.decision) = Some(NO_SAY.to_owned());
+                *group.decision.lock() = Some(NO_SAY.to_owned());
                 continue;
             }
             let survey = tokio::select! {
@@ -51,12 +50,12 @@ impl Groups {
                 survey = self.survey(&group) => survey,
             };
             match survey.decision(false) {
-                Decision::Wait(why) => *lock(&group.decision) = Some(why),
+                Decision::Wait(why) => *group.decision.lock() = Some(why),
                 Decision::Open { survivors, known } => match self.open_line(&group, survivors, known).await {
                     Ok(_) => return,
                     Err(error) => {
                         tracing::warn!(model = %group.model, %error, "no new generation was opened");
-                        *lock(&group.decision) = Some(format!("a new generation was not opened: {error}"));
+                        *group.decision.lock() = Some(format!("a new generation was not opened: {error}"));
                         if group.closed.is_cancelled() {
                             return; // this run is over all the same; the next one goes on
                         }
@@ -67,7 +66,7 @@ impl Groups {
     }
 
     fn leaderless(&self, group: &Group) -> Duration {
-        lock(&group.leaderless_since).elapsed()
+        group.leaderless_since.lock().elapsed()
     }
 
     /// This node's line, log and leader in the group, as it tells them in a survey.
@@ -82,7 +81,7 @@ impl Groups {
             version: last.map_or(PolicyVersion(0), |_| state.version),
             last,
             leader: view.leader,
-            able: lock(&group.unfit).is_none(),
+            able: group.unfit.lock().is_none(),
             willing_in_ms: left.map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
         }
     }
@@ -92,7 +91,7 @@ impl Groups {
         let group = self.group(model)?;
         // A leader that has lost its quorum goes on sending heartbeats. It would not ask if it could lead.
         if group.metrics().current_leader == Some(from) {
-            *lock(&group.powerless) = Some((from, Instant::now()));
+            *group.powerless.lock() = Some((from, Instant::now()));
         }
         Some(self.standing(&group).await)
     }

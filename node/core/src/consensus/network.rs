@@ -3,9 +3,9 @@
 //! Every call is bounded, as a lost answer would stop replication. The bound follows the line: entries that never
 //! arrive in time would be sent again for ever. A snapshot travels in parts, each of which fits a call.
 
+use parking_lot::Mutex;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -27,7 +27,6 @@ use super::disk::VALUE_LEN_BYTES_MAX;
 use super::group::Group;
 use super::type_config::{Seat, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::transport::{CallError, InboundError, SharedTransport};
-use crate::watch::lock;
 
 /// Time of a frame's byte at 1 Mbit/s, which a home has that shares a relay with three others.
 const BYTE_TIME: Duration = Duration::from_micros(8);
@@ -259,7 +258,7 @@ struct Parts {
 impl Incoming {
     /// Takes a part; returns the bytes when it was the last.
     fn take(&self, from: NodeId, part: &SnapshotPart) -> Result<Option<Vec<u8>>, InboundError> {
-        let mut slot = lock(&self.0);
+        let mut slot = self.0.lock();
         if part.total > VALUE_LEN_BYTES_MAX as u64 {
             return Err(InboundError::Malformed(format!("a snapshot of {} bytes", part.total)));
         }
@@ -293,7 +292,7 @@ impl Group {
             RaftRequest::Append(rpc) => {
                 let reply = self.raft.append_entries(rpc).await.map_err(|e| stopped(&e))?;
                 if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-                    *lock(&self.heard) = Some(Instant::now());
+                    *self.heard.lock() = Some(Instant::now());
                 }
                 RaftReply::Append(reply)
             }
@@ -304,7 +303,9 @@ impl Group {
             RaftRequest::Transfer(rpc)
                 if rpc.to_node_id() == self.raft.node_id() && !self.stands.load(Ordering::Relaxed) =>
             {
-                let why = lock(&self.unfit)
+                let why = self
+                    .unfit
+                    .lock()
                     .clone()
                     .unwrap_or_else(|| "it leaves the mesh, or the model was moved to others".to_owned());
                 return Err(InboundError::Unavailable(format!("this node does not lead: {why}")));
@@ -317,7 +318,7 @@ impl Group {
                 Some(snapshot) => {
                     let snapshot = Snapshot { meta: part.meta, snapshot };
                     let done = self.raft.install_full_snapshot(part.vote, snapshot).await.map_err(|e| stopped(&e))?;
-                    *lock(&self.heard) = Some(Instant::now());
+                    *self.heard.lock() = Some(Instant::now());
                     RaftReply::Snapshot(done)
                 }
             },

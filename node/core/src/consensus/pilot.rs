@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::autopilot::{Change, LAG_ENTRIES_MAX, Sightings, Situation, plan};
 use super::group::Group;
 use super::groups::Groups;
-use crate::watch::lock;
 
 impl Groups {
     /// While this node leads: keeps the group's membership what it should be, one change at a time.
@@ -24,7 +23,7 @@ impl Groups {
                 () = sleep(self.config.autopilot_every) => {}
             }
             if !group.leadership.get().is_self {
-                *lock(&group.sightings) = Sightings::default();
+                *group.sightings.lock() = Sightings::default();
                 continue;
             }
             self.tend_roster(&group).await;
@@ -54,7 +53,7 @@ impl Groups {
         let mut s = self.picture(group, self.node);
         let known: BTreeSet<_> = s.voters.iter().chain(&s.learners).chain(&s.live).copied().collect();
         {
-            let mut sightings = lock(&group.sightings);
+            let mut sightings = group.sightings.lock();
             sightings.note(now, &known, &s.live);
             s.steady = sightings.steady(now, self.config.add_after);
             s.gone = sightings.gone(now, self.config.remove_after);

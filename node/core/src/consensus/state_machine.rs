@@ -1,9 +1,10 @@
 //! The replicated state of one model. Entries are applied in log order by one task; readers get the state as an
 //! `Arc` that is replaced, never changed.
 
+use parking_lot::Mutex;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -16,7 +17,7 @@ use super::complete::Complete;
 use super::disk::{AppliedState, Disk, VALUE_LEN_BYTES_MAX};
 use super::type_config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::membership::Membership;
-use crate::watch::{Sender, lock};
+use crate::watch::Sender;
 
 /// Entries applied between two writes of the state.
 const BATCH_ENTRIES_MAX: usize = 64;
@@ -170,13 +171,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.state = Arc::new(state);
-        *lock(&self.snapshot) = Some(Snapshot { meta: meta.clone(), snapshot });
+        *self.snapshot.lock() = Some(Snapshot { meta: meta.clone(), snapshot });
         self.feed.replace(self.state.clone());
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        Ok(lock(&self.snapshot).clone())
+        Ok(self.snapshot.lock().clone())
     }
 }
 
@@ -193,7 +194,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let snapshot = Snapshot { meta: self.meta.clone(), snapshot: encode_for(&*self.state, 0) };
-        let mut newest = lock(&self.newest);
+        let mut newest = self.newest.lock();
         // A snapshot from the leader may have come meanwhile.
         if newest.as_ref().is_none_or(|n| n.meta.last_log_id <= snapshot.meta.last_log_id) {
             *newest = Some(snapshot.clone());

@@ -14,7 +14,6 @@ use super::groups::Groups;
 use super::lines::SURVEY_EVERY;
 use super::view::LeaderView;
 use crate::runtime::blocking;
-use crate::watch::lock;
 
 /// Reason of a node that does not lead because its device cannot hold the trainer.
 const TOO_SMALL: &str = "its device has too little memory for the trainer, and another server's has enough";
@@ -90,15 +89,15 @@ impl Groups {
                 return self.revive(&group).await;
             }
             if view.leader.is_some() {
-                *lock(&group.leaderless_since) = now;
+                *group.leaderless_since.lock() = now;
                 led = view.term;
             }
-            let leaderless = now - *lock(&group.leaderless_since);
+            let leaderless = now - *group.leaderless_since.lock();
             if view.leader.is_none() && view.wait.is_none() && leaderless >= self.config.patience() {
-                let decision = lock(&group.decision).clone().map_or_else(String::new, |o| format!("; {o}"));
+                let decision = group.decision.lock().clone().map_or_else(String::new, |o| format!("; {o}"));
                 view.wait = Some(self.why_no_quorum(&group) + &decision);
             }
-            lock(&group.reigns).note(self.started.elapsed(), view.leader, group.state.get().version);
+            group.reigns.lock().note(self.started.elapsed(), view.leader, group.state.get().version);
             group.publish(view);
             if self.stands_at(&group, led, stood).is_some_and(|at| at <= now) {
                 stood = now;
@@ -109,10 +108,10 @@ impl Groups {
                 continue;
             }
             nudged = now;
-            if m.state == ServerState::Leader && lock(&group.unfit).is_some() {
+            if m.state == ServerState::Leader && group.unfit.lock().is_some() {
                 turn = turn.wrapping_add(1);
                 self.hand_over(&group, turn).await;
-            } else if lock(&group.unfit).is_some() || self.gives_up_lead(&group) {
+            } else if group.unfit.lock().is_some() || self.gives_up_lead(&group) {
                 self.help_out(&group, leaderless).await;
             }
         }
@@ -134,7 +133,7 @@ impl Groups {
         } else {
             self.store.failing().map(|why| format!("its disk does not take writes: {why}"))
         };
-        let before = std::mem::replace(&mut *lock(&group.unfit), unfit.clone());
+        let before = std::mem::replace(&mut *group.unfit.lock(), unfit.clone());
         // A node that is to give the model up goes on leading until it has handed over, and does not stand again.
         let stands = unfit.is_none() && !self.gives_up_lead(group);
         if group.stands.swap(stands, Ordering::Relaxed) != stands {
@@ -165,7 +164,7 @@ impl Groups {
         let turn = u32::try_from(order.iter().position(|n| *n == self.node)?).ok()?;
         let turns = u32::try_from(order.len()).ok()?;
         // The last heartbeat did not reach all at the same time.
-        let first = (*lock(&group.heard))? + self.config.election_timeout_max + self.config.heartbeat / 4;
+        let first = (*group.heard.lock())? + self.config.election_timeout_max + self.config.heartbeat / 4;
         // Half a heartbeat is enough for a round on links for which the heartbeat was chosen.
         let pause = self.config.heartbeat / 2;
         let rounds = (0..).map(|round| first + pause * (turn + round * turns));
@@ -219,7 +218,7 @@ impl Groups {
             // A sole voter is its own quorum; openraft notes that only when it has something to send.
             let alone = m.membership_config.voter_ids().eq([self.node]);
             let age = if alone { Some(Duration::ZERO) } else { m.last_quorum_acked.map(|at| at.elapsed()) };
-            let unfit = lock(&group.unfit).clone();
+            let unfit = group.unfit.lock().clone();
             let is_self = unfit.is_none() && age.is_some_and(|a| a < lease);
             // A node that may not lead does not show itself as the leader: nobody should wait for its steps.
             let leader = is_self.then_some(self.node);
@@ -227,9 +226,9 @@ impl Groups {
                 unfit.map(|why| format!("this node has the leadership of {} and must not use it: {why}", group.model));
             return LeaderView { leader, term, is_self, quorum_acked_at: age.and_then(|a| now.checked_sub(a)), wait };
         }
-        let heard = lock(&group.heard).is_some_and(|at| now - at < lease);
+        let heard = group.heard.lock().is_some_and(|at| now - at < lease);
         let powerless =
-            lock(&group.powerless).filter(|(_, at)| now.duration_since(*at) < POWERLESS_FOR).map(|(n, _)| n);
+            group.powerless.lock().filter(|(_, at)| now.duration_since(*at) < POWERLESS_FOR).map(|(n, _)| n);
         let leader = m.current_leader.filter(|l| heard && *l != self.node && powerless != Some(*l));
         let leader = leader.filter(|l| self.has_say(group, *l));
         LeaderView { leader, term, is_self: false, quorum_acked_at: None, wait: None }
@@ -248,7 +247,7 @@ impl Groups {
         let newest = heirs.last().map(|(matched, _)| *matched);
         heirs.retain(|(matched, _)| Some(*matched) == newest);
         if let Some((_, to)) = heirs.get(turn % heirs.len().max(1)) {
-            let why = lock(&group.unfit).clone().unwrap_or_default();
+            let why = group.unfit.lock().clone().unwrap_or_default();
             tracing::info!(model = %group.model, to = %to.short(), why, "this node hands leadership over");
             let _stopped = group.raft.trigger().transfer_leader(*to).await;
         }

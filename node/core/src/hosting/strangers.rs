@@ -1,13 +1,13 @@
 //! Answers for strangers: only where the model's job trusts them, for an episode that they run, a few at a time.
 
 use crate::services::Services;
-use crate::watch::lock;
+use parking_lot::Mutex;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::wire::{Generate, GenerateFrame};
 use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Answers for one stranger at a time; others wait.
@@ -27,7 +27,7 @@ impl Places {
     }
 
     fn of(&self, stranger: NodeId) -> Arc<Semaphore> {
-        let mut places = lock(&self.0);
+        let mut places = self.0.lock();
         if let Some(known) = places.get(&stranger).and_then(Weak::upgrade) {
             return known;
         }

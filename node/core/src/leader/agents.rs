@@ -5,7 +5,6 @@ use starling_protocol::control::ControlEntry;
 use starling_protocol::deployment::{BundleId, DeploymentsReport, Failure, Offer, Trials, Verdict, Withdrawal};
 use starling_protocol::mix::ParkedTask;
 use starling_protocol::{EpisodeId, NodeId, Timestamp};
-use std::sync::PoisonError;
 
 impl Leader {
     /// The agents that clients are told to run.
@@ -44,7 +43,7 @@ impl Leader {
 
     /// Notes the reward of an episode that a deployed agent ran.
     pub(super) fn note_agent_ended(&self, bundle: BundleId, reward: f32) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if let Some(open) = open.as_mut() {
             open.trials.note_ended(bundle, reward);
         }
@@ -53,7 +52,7 @@ impl Leader {
     /// The entry that the log should have about a deployed agent by now, if any.
     pub(super) fn agent_verdict(&self) -> Option<ControlEntry> {
         let state = self.context.services.groups.state(&self.model)?.get();
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         Some(match open.as_ref()?.trials.verdict(&state.agents)? {
             Verdict::Withdraw { bundle, why } => {
                 tracing::warn!(model = %self.model, bundle = %bundle.short(), %why, "a deployed agent is withdrawn");
@@ -72,7 +71,7 @@ impl Leader {
     pub fn deployments(&self) -> DeploymentsReport {
         let Some(state) = self.context.services.groups.state(&self.model) else { return DeploymentsReport::default() };
         let state = state.get();
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         let none = Trials::default();
         let trials = open.as_ref().map_or(&none, |o| &o.trials);
         DeploymentsReport::new(&state.agents, state.deployers(), trials)

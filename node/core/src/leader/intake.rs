@@ -5,11 +5,12 @@ use crate::rollouts::Rollouts;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use starling_protocol::rollout::VerifiedRollout;
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::{JobId, NodeId, RolloutId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Rollouts that are fetched at a time; at 100 KiB each, 25 MiB.
 const FETCHED_MAX: usize = 256;
@@ -91,6 +92,6 @@ impl Intake {
     }
 
     fn under_way(&mut self) -> &mut FuturesUnordered<BoxFuture<'static, (Vec<RolloutId>, Came)>> {
-        self.under_way.get_mut().unwrap_or_else(PoisonError::into_inner)
+        self.under_way.get_mut()
     }
 }

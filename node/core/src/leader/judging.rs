@@ -5,11 +5,12 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use starling_protocol::job::JobSpec;
 use starling_protocol::judge::Scores;
 use starling_protocol::ledger::{JudgedPlace, Ledger, Unjudged};
-use starling_protocol::words::count;
-use std::sync::{Arc, Mutex, PoisonError};
+use starling_protocol::words::{Quotes, count};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Groups that judges see at a time. Each may be many questions.
@@ -85,7 +86,7 @@ impl PendingScores {
     }
 
     fn asked(&mut self) -> &mut FuturesUnordered<BoxFuture<'static, Heard>> {
-        self.asked.get_mut().unwrap_or_else(PoisonError::into_inner)
+        self.asked.get_mut()
     }
 
     pub(super) fn on_heard(&mut self, leader: &Leader, job: &Arc<JobSpec>, (unjudged, failures, said): Heard) {
@@ -119,12 +120,12 @@ impl PendingScores {
     }
 
     /// The judges that the leader waits for, in words; empty without any.
-    pub(super) fn waits(&self) -> String {
+    pub(super) fn waits(&self, quotes: Quotes) -> String {
         match (self.open, &self.trouble) {
             (0, None) => String::new(),
-            (0, Some(why)) => format!("; the last group was dropped: {why}"),
+            (0, Some(why)) => format!("; the last group was dropped{}", quotes.after_colon(why)),
             (n, None) => format!("; judges score {}", count(n, "group")),
-            (n, Some(why)) => format!("; judges score {}: {why}", count(n, "group")),
+            (n, Some(why)) => format!("; judges score {}{}", count(n, "group"), quotes.after_colon(why)),
         }
     }
 }

@@ -30,6 +30,7 @@ use claims::Claim;
 use crate::compute::{Compute, Place};
 use crate::runtime::spawn;
 use crate::services::Services;
+use parking_lot::Mutex;
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
@@ -39,7 +40,7 @@ use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReas
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, RwLock, mpsc};
 use tokio::time::Instant;
@@ -145,15 +146,20 @@ impl Leader {
     /// The leader's present work.
     #[must_use]
     pub fn activity(&self) -> Activity {
-        self.activity.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.activity.lock().clone()
     }
 
     pub(crate) fn doing(&self, what: impl Into<String>) {
         let what = what.into();
-        let mut activity = self.activity.lock().unwrap_or_else(PoisonError::into_inner);
+        self.doing_with_quotes(what.clone(), what);
+    }
+
+    /// [`Self::doing`] for a sentence that quotes agents or judges; `redacted` is the sentence without the quotes.
+    pub(crate) fn doing_with_quotes(&self, what: String, redacted: String) {
+        let mut activity = self.activity.lock();
         if activity.doing != what {
             tracing::debug!(model = %self.model, "leader: {what}");
-            *activity = Activity { doing: what, since_ms: (self.context.services.clock)().0 };
+            *activity = Activity { doing: what, since_ms: (self.context.services.clock)().0, redacted };
         }
     }
 
@@ -178,7 +184,7 @@ impl Leader {
     }
 
     fn note_claimed(&self) {
-        *self.claimed.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.claimed.lock() = Instant::now();
     }
 
     /// Notes a rollout that does not count, for the status.
@@ -207,7 +213,7 @@ impl Leader {
 
     /// Whether no client has asked for episodes for a while.
     fn is_unclaimed(&self) -> bool {
-        self.claimed.lock().unwrap_or_else(PoisonError::into_inner).elapsed() > UNCLAIMED
+        self.claimed.lock().elapsed() > UNCLAIMED
     }
 
     /// The nodes that are to begin the job's episodes, in words, for the status.
@@ -229,7 +235,7 @@ impl Leader {
     }
 
     pub(crate) fn with_ledger<T>(&self, f: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         open.as_mut().map(|o| f(&mut o.ledger))
     }
 
@@ -240,7 +246,7 @@ impl Leader {
         if !view.is_self {
             return None;
         }
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         // A job may be over since its ledger was opened: nothing of it is given out any more.
         let state = self.context.services.groups.state(&self.model)?.get();
         let runs = |o: &&mut OpenJob| state.running_job().is_some_and(|j| j.job == o.ledger.job().job);

@@ -9,7 +9,6 @@ use starling_protocol::status::JobStatus;
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{JobId, ModelName};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 
 /// Watches the partners of `job`, and tells the ledger which of them only answer. Never returns.
 pub(super) async fn watch(leader: &Leader, job: JobState) {
@@ -37,7 +36,7 @@ pub(super) async fn watch(leader: &Leader, job: JobState) {
             leader.context.services.models.get(model).is_some_and(|known| known.running_job.is_some())
         };
         let lacking = partners.difference(&done).filter(|model| !runs(model)).cloned().collect();
-        if let Some(open) = leader.open.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some(open) = leader.open.lock().as_mut() {
             open.lacking = lacking;
             open.ledger.set_answering(done);
         }
@@ -47,7 +46,7 @@ pub(super) async fn watch(leader: &Leader, job: JobState) {
 
 /// Partners without a job of their own, if there are any: no episode begins before they have one.
 pub(super) fn lacking(leader: &Leader) -> String {
-    let open = leader.open.lock().unwrap_or_else(PoisonError::into_inner);
+    let open = leader.open.lock();
     let of = |model: &ModelName| format!("; no episode begins before a job of {model} runs, which learns from them");
     open.as_ref().map(|open| open.lacking.iter().map(of).collect()).unwrap_or_default()
 }

@@ -20,14 +20,15 @@ use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::task::{Task, read_task_set};
 use starling_protocol::wire::RolloutAnnouncement;
+use starling_protocol::words::Quotes;
 use starling_protocol::words::count;
 use starling_protocol::{JobId, NodeId, PolicyVersion, RolloutId, Term};
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, timeout};
@@ -102,7 +103,7 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
                 () = lost => Err("another term began".to_owned()),
                 r = run => r,
             };
-            *leader.open.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *leader.open.lock() = None;
             if let Err(why) = ended {
                 leader.doing(format!("term {} paused: {why}", view.term));
                 tracing::warn!(model = %leader.model, term = view.term.0, %why, "the leader starts over");
@@ -326,8 +327,7 @@ impl<'a> JobRun<'a> {
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
         let ledger = Ledger::new(job.clone(), term, state.version, tasks);
         let ledger = ledger.of_line(state.lineage.clone()).counting_from(first);
-        *leader.open.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(OpenJob { term, ledger, trials: Trials::default(), lacking: BTreeSet::new() });
+        *leader.open.lock() = Some(OpenJob { term, ledger, trials: Trials::default(), lacking: BTreeSet::new() });
         let (mismatch_limit, run_spec) = (job.spec.trainer.mismatch_kl_alarm, job.spec.clone());
         leader.note_claimed();
         let mut run = Self {
@@ -454,7 +454,7 @@ impl<'a> JobRun<'a> {
     async fn advance(&mut self) -> Result<ControlFlow<()>, String> {
         let state = self.leader.context.services.groups.state(&self.leader.model).ok_or("the group is closed")?;
         if state.borrow().running_job().map(|j| j.job) != Some(self.job.job) {
-            *self.leader.open.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.leader.open.lock() = None;
             tracing::info!(model = %self.leader.model, job = %self.job.job.short(), "somebody ended the job");
             return Ok(ControlFlow::Break(()));
         }
@@ -471,7 +471,7 @@ impl<'a> JobRun<'a> {
         }
         if self.leader.with_ledger(|l| l.is_done()) == Some(true) {
             self.propose(ControlEntry::JobEnded { job: self.job.job, end: JobEnd::Finished }).await?;
-            *self.leader.open.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.leader.open.lock() = None;
             tracing::info!(model = %self.leader.model, job = %self.job.job.short(), "job finished");
             return Ok(ControlFlow::Break(()));
         }
@@ -535,16 +535,21 @@ impl<'a> JobRun<'a> {
             return;
         }
         let trains = self.training.as_ref().map(|t| t.batch.next);
-        let said = self.leader.with_ledger(|l| words::progress(l, trains));
         let callers = if trains.is_none() { self.leader.who_begins(&self.job.spec) } else { String::new() };
-        if let Some(mut said) = said.map(|said| said + &self.pending_scores.waits() + &callers) {
-            if let Some(idle) = &self.idle {
-                said += &format!("; {idle}");
-            }
-            if let Some(alarm) = &self.alarm {
-                said += &format!("; {alarm}");
-            }
-            self.leader.doing(said);
+        let notices: String = self
+            .idle
+            .iter()
+            .map(ToString::to_string)
+            .chain(self.alarm.clone())
+            .map(|notice| format!("; {notice}"))
+            .collect();
+        let sentence = |ledger: &Ledger, quotes| {
+            words::progress(ledger, trains, quotes) + &self.pending_scores.waits(quotes) + &callers + &notices
+        };
+        if let Some((whole, redacted)) =
+            self.leader.with_ledger(|l| (sentence(l, Quotes::Shown), sentence(l, Quotes::Hidden)))
+        {
+            self.leader.doing_with_quotes(whole, redacted);
         }
     }
 

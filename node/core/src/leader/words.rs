@@ -3,12 +3,12 @@
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvalScore;
 use starling_protocol::ledger::{FailedEpisode, FailingShare, Failures, Ledger, gist};
-use starling_protocol::words::{and_time_left, count};
+use starling_protocol::words::{Quotes, and_time_left, count};
 use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeMap;
 
 /// The progress of the next step; `trains` is the version that the trainer works on.
-pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>) -> String {
+pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Quotes) -> String {
     let mut said = match (trains, ledger.evaluation_progress()) {
         (Some(version), _) => format!("training version {version}"),
         (None, Some((phase, have, of, elapsed))) => {
@@ -28,12 +28,12 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>) -> String
     let (failures, share) = (ledger.failures(), ledger.failing_share());
     if let Some(failures) = &failures {
         let is_first = ledger.counts().accepted == 0 && ledger.job().steps == 0;
-        said += &format!("; {}", in_a_row(failures, is_first));
+        said += &format!("; {}", in_a_row(failures, is_first, quotes));
     } else if let Some(share) = &share {
-        said += &format!("; {}", share_of(share));
+        said += &format!("; {}", share_of(share, quotes));
     }
     if trains.is_none() {
-        said += &parked(ledger, failures.is_none() && share.is_none());
+        said += &parked(ledger, failures.is_none() && share.is_none() && quotes == Quotes::Shown);
         said += &answering(ledger);
     }
     said
@@ -71,18 +71,22 @@ pub(super) fn by_name<T>(values: &BTreeMap<String, T>, say: impl Fn(&T) -> Strin
     said.join(", ")
 }
 
-fn in_a_row(Failures { count, newest }: &Failures, is_first: bool) -> String {
+fn in_a_row(Failures { count, newest }: &Failures, is_first: bool, quotes: Quotes) -> String {
     let since = if is_first { "and none was accepted yet" } else { "since the last one that was accepted" };
     let the_newest = if *count == 1 { "" } else { "the newest " };
-    format!("{} failed {since}, {the_newest}{}", starling_protocol::words::count(*count, "episode"), why(newest))
+    format!(
+        "{} failed {since}, {the_newest}{}",
+        starling_protocol::words::count(*count, "episode"),
+        why(newest, quotes)
+    )
 }
 
-fn share_of(FailingShare { failed, of, newest }: &FailingShare) -> String {
-    format!("{failed} of the last {of} episodes failed, the newest {}", why(newest))
+fn share_of(FailingShare { failed, of, newest }: &FailingShare, quotes: Quotes) -> String {
+    format!("{failed} of the last {of} episodes failed, the newest {}", why(newest, quotes))
 }
 
-fn why(failed: &FailedEpisode) -> String {
-    format!("on client {}: {}", failed.client.short(), failed.cause)
+fn why(failed: &FailedEpisode, quotes: Quotes) -> String {
+    format!("on client {}{}", failed.client.short(), quotes.after_colon(&failed.cause))
 }
 
 /// Partners that only answer since their own jobs are done, if there are any.
@@ -116,7 +120,7 @@ mod tests {
             client: NodeId([0x55; 32]),
             at_ms: Timestamp(0),
         };
-        let told = |count| in_a_row(&Failures { count, newest: newest.clone() }, false);
+        let told = |count| in_a_row(&Failures { count, newest: newest.clone() }, false, Quotes::Shown);
         assert_eq!(
             told(144),
             "144 episodes failed since the last one that was accepted, the newest on client 55555555: \
@@ -127,7 +131,9 @@ mod tests {
             "{}",
             told(1)
         );
-        let share = share_of(&FailingShare { failed: 12, of: 64, newest });
+        let failing = FailingShare { failed: 12, of: 64, newest };
+        assert!(share_of(&failing, Quotes::Hidden).ends_with("on client 55555555"));
+        let share = share_of(&failing, Quotes::Shown);
         assert!(share.starts_with("12 of the last 64 episodes failed, the newest on client 55555555: M"), "{share}");
     }
 }

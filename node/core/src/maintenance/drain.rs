@@ -1,8 +1,8 @@
 //! Leaving in order: the node takes nothing new and hands its copies and seats to others, until nothing depends on it.
 
 use super::Maintenance;
-use crate::watch::lock;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use starling_protocol::ModelName;
 use starling_protocol::record::Role;
 
@@ -20,7 +20,7 @@ pub enum DrainError {
 }
 
 /// Progress of a drain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrainReport {
     /// Whether a drain was asked for.
     pub draining: bool,
@@ -50,7 +50,7 @@ impl Maintenance {
     /// Whether this node is leaving.
     #[must_use]
     pub fn is_draining(&self) -> bool {
-        lock(&self.drain).draining
+        self.drain.lock().draining
     }
 
     /// Begins to leave. A repeated call is harmless. The drain lasts until the node stops; started again, it takes part
@@ -74,7 +74,7 @@ impl Maintenance {
             }
         }
         services.groups.set_draining();
-        let mut drain = lock(&self.drain);
+        let mut drain = self.drain.lock();
         if !drain.draining {
             tracing::info!("draining: this node takes nothing new and hands off what it holds");
             *drain = Drain { draining: true, ..Drain::default() };
@@ -87,7 +87,7 @@ impl Maintenance {
     /// Progress of the drain. `busy` is this node's other work for the mesh, in words.
     pub(crate) fn drain_report(&self, busy: Vec<String>) -> DrainReport {
         let status = self.status();
-        let drain = lock(&self.drain).clone();
+        let drain = self.drain.lock().clone();
         let mut waits = busy;
         if drain.draining && !drain.handed_off {
             let why = match (&status.trouble, drain.uncertain) {
@@ -121,7 +121,7 @@ impl Maintenance {
 
     /// Notes a complete sweep; `leaving` when this node was leaving during all of it.
     pub(super) fn handle_swept(&self, leaving: bool, uncertain: u64) {
-        let mut drain = lock(&self.drain);
+        let mut drain = self.drain.lock();
         if drain.draining {
             drain.uncertain = uncertain;
             drain.handed_off = leaving && uncertain == 0;

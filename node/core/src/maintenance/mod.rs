@@ -17,18 +17,19 @@ mod sweep;
 
 use crate::runtime::{blocking, spawn};
 use crate::services::Services;
-use crate::watch::lock;
 pub use collector::{Collected, Collector, Known};
 pub use drain::{DrainError, DrainReport};
-use serde::Serialize;
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use starling_protocol::control::ModelState;
 use starling_protocol::record::Intake;
 use starling_protocol::repair::{Absences, Holders};
 use starling_protocol::{ModelName, NodeId, Timestamp};
 use starling_storage::Store;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use sweep::Sweep;
 use tokio::sync::Notify;
@@ -80,7 +81,7 @@ impl Default for MaintenanceConfig {
 }
 
 /// What maintenance did since the node started, and what it does now.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MaintenanceStatus {
     /// Rollouts looked at in the sweep under way.
     pub checked: u64,
@@ -136,13 +137,13 @@ impl Maintenance {
     /// Counts of the maintenance, and its present work.
     #[must_use]
     pub fn status(&self) -> MaintenanceStatus {
-        lock(&self.status).clone()
+        self.status.lock().clone()
     }
 
     /// Whether this node takes more to hold, for its record.
     #[must_use]
     pub fn intake(&self) -> Intake {
-        if self.is_draining() { Intake::Draining } else { *lock(&self.intake) }
+        if self.is_draining() { Intake::Draining } else { *self.intake.lock() }
     }
 
     /// Bytes that this node may still take, as of the last beat; `None` when nothing limits them.
@@ -180,7 +181,7 @@ impl Maintenance {
                 next_collection = Instant::now() + self.config.beat;
                 collector = self.collect(collector).await;
             }
-            lock(&self.status).urgent = sweep.is_urgent();
+            self.status.lock().urgent = sweep.is_urgent();
             let pause = if sweep.is_urgent() && !waiting { self.config.urgent_beat } else { self.config.beat };
             let grace_ends = absences.poll_timeout(self.config.grace).map(|at| started + at.since(Timestamp(0)));
             let next = (Instant::now() + pause).min(grace_ends.unwrap_or(Instant::now() + pause));
@@ -224,7 +225,7 @@ impl Maintenance {
             Err(_stopped) => return,
         };
         self.headroom_bytes.store(room.unwrap_or(UNLIMITED), Ordering::Relaxed);
-        let mut intake = lock(&self.intake);
+        let mut intake = self.intake.lock();
         let before = *intake;
         match room {
             Some(bytes) if bytes < FULL_BELOW_BYTES => *intake = Intake::Full,
@@ -248,7 +249,7 @@ impl Maintenance {
         let complete = self.services.models.list().iter().all(|a| models.iter().any(|(m, _)| *m == a.model));
         let known = Known { models, complete, now: (self.services.clock)() };
         let (store, config) = (self.services.store.clone(), self.config.clone());
-        let full = *lock(&self.intake) == Intake::Full;
+        let full = *self.intake.lock() == Intake::Full;
         let done = blocking(move || {
             let collected = collector.step(&*store, &known, &config, full);
             (collector, collected)
@@ -257,7 +258,7 @@ impl Maintenance {
         let Ok((collector, collected)) = done else { return Collector::default() };
         match collected {
             Ok(c) => {
-                let mut status = lock(&self.status);
+                let mut status = self.status.lock();
                 status.rollouts_deleted += c.rollouts;
                 status.blobs_deleted += c.blobs;
             }
@@ -270,6 +271,6 @@ impl Maintenance {
     }
 
     fn tell_trouble(&self, trouble: Option<String>) {
-        lock(&self.status).trouble = trouble;
+        self.status.lock().trouble = trouble;
     }
 }

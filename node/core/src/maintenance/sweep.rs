@@ -1,7 +1,6 @@
 //! A sweep goes once over everything that must lie on several nodes: rollouts page by page, then manifests one by one.
 
 use super::Maintenance;
-use crate::watch::lock;
 use starling_protocol::repair::Holders;
 use starling_protocol::{Hash, JobId, RolloutId};
 
@@ -64,14 +63,14 @@ impl Sweep {
                 self.uncertain += piece.uncertain;
                 self.short += piece.short;
                 self.at = piece.next.map_or(At::Manifests(None), |at| At::Rollouts(Some(at)));
-                let mut status = lock(&m.status);
+                let mut status = m.status.lock();
                 status.checked += checked;
                 status.rollouts_restored += piece.restored;
             }
             At::Manifests(after) => {
                 let piece = m.sweep_manifest(after, holders, leaving).await;
                 self.uncertain += piece.uncertain;
-                lock(&m.status).manifests_restored += piece.restored;
+                m.status.lock().manifests_restored += piece.restored;
                 match piece.next {
                     Some(at) => self.at = At::Manifests(Some(at)),
                     None => self.complete(m),
@@ -82,7 +81,7 @@ impl Sweep {
 
     fn complete(&mut self, m: &Maintenance) {
         {
-            let mut status = lock(&m.status);
+            let mut status = m.status.lock();
             status.sweeps += 1;
             status.rollouts_short = self.short;
             status.checked = 0;

@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Inner, MembershipConfig};
 use crate::runtime::spawn;
-use crate::watch::lock;
 
 /// Pause between two rounds of gossip while there are changes.
 const GOSSIP_PERIOD: Duration = Duration::from_millis(200);
@@ -76,7 +75,7 @@ impl Driver {
         let now = Instant::now();
         // The first turns of nodes that start together spread over a period.
         let (probe, sync) = {
-            let mut swim = lock(&inner.swim);
+            let mut swim = inner.swim.lock();
             (swim.rng().random_range(0.0..1.0), swim.rng().random_range(0.0..1.0))
         };
         Self {
@@ -115,7 +114,7 @@ impl Driver {
         let inner = self.inner.upgrade()?;
         let mut wake_at = self.probe_at.min(self.merge_at).min(self.sync_at);
         {
-            let swim = lock(&inner.swim);
+            let swim = inner.swim.lock();
             if swim.table.live() == 1 {
                 wake_at = wake_at.min(self.seek_at);
             } else if swim.has_news() {
@@ -133,7 +132,7 @@ impl Driver {
     fn turn(&mut self, inner: &Arc<Inner>) {
         let now = Instant::now();
         let (live, unrecorded) = {
-            let mut swim = lock(&inner.swim);
+            let mut swim = inner.swim.lock();
             swim.expire(inner.elapsed());
             inner.tell(&mut swim);
             (swim.table.live(), swim.table.unrecorded())
@@ -168,7 +167,7 @@ impl Driver {
         }
         if self.introduce_at.is_some_and(|at| now >= at) {
             self.introduce_at = None;
-            let own = lock(&inner.swim).table.record(inner.node).cloned();
+            let own = inner.swim.lock().table.record(inner.node).cloned();
             // Only holders are introduced, since no node decides by the records of others: a crowd of clients that told
             // everyone at once would be n² records, each six times. The member that a client joins has its record,
             // and tables are compared.
@@ -181,7 +180,7 @@ impl Driver {
     /// Handles the first member that is met: the tables are compared soon, and the mesh learns of a new holder.
     fn on_company(&mut self, inner: &Inner, now: Instant, live: usize) {
         let (soon, spread) = {
-            let mut swim = lock(&inner.swim);
+            let mut swim = inner.swim.lock();
             (swim.rng().random_range(0.0..1.0), swim.rng().random_range(0.0..1.0))
         };
         let members = u32::try_from(live).unwrap_or(u32::MAX);
@@ -203,7 +202,7 @@ impl Driver {
 
     fn probe(&mut self, inner: &Arc<Inner>, now: Instant) {
         let (targets, next, multiplier) = {
-            let mut swim = lock(&inner.swim);
+            let mut swim = inner.swim.lock();
             let late = now.duration_since(self.probe_at) > self.config.probe_period;
             if late {
                 swim.note_slow(); // this process is starved: what it did not hear says nothing about others
@@ -224,7 +223,7 @@ impl Driver {
     }
 
     fn gossip(&mut self, inner: &Arc<Inner>, now: Instant) {
-        let mut swim = lock(&inner.swim);
+        let mut swim = inner.swim.lock();
         if !swim.has_news() {
             return;
         }
@@ -243,7 +242,7 @@ impl Driver {
     fn seek_members(&mut self, inner: &Arc<Inner>) {
         let mut peers = self.config.seeds.clone();
         peers.extend(inner.transport.0.connected());
-        peers.extend(std::mem::take(&mut *lock(&inner.named)));
+        peers.extend(std::mem::take(&mut *inner.named.lock()));
         peers.sort_unstable();
         peers.dedup();
         peers.retain(|p| *p != inner.node);
@@ -263,8 +262,8 @@ impl Driver {
     /// `merge_every`.
     fn merge(&self, inner: &Arc<Inner>) {
         let (strangers, dead) = {
-            let mut swim = lock(&inner.swim);
-            let mut strangers = lock(&inner.strangers);
+            let mut swim = inner.swim.lock();
+            let mut strangers = inner.strangers.lock();
             strangers.retain(|p| !swim.table.is_live(*p) && inner.transport.0.is_connected(*p));
             (strangers.iter().take(GREETINGS_MAX).copied().collect::<Vec<_>>(), swim.some_dead())
         };
@@ -274,14 +273,14 @@ impl Driver {
         if let Some(peer) = dead {
             let inner = inner.clone();
             self.spawn_call(async move {
-                let news = lock(&inner.swim).news_for(peer, PIGGYBACK_CLAIMS);
+                let news = inner.swim.lock().news_for(peer, PIGGYBACK_CLAIMS);
                 inner.exchange_news(peer, &Frame::Ping(news), CALL_LIMIT).await;
             });
         }
     }
 
     fn sync(&self, inner: &Arc<Inner>) {
-        let peer = inner.some_near(&mut lock(&inner.swim), 1, inner.node).pop();
+        let peer = inner.some_near(&mut inner.swim.lock(), 1, inner.node).pop();
         if let Some(peer) = peer {
             let inner = inner.clone();
             self.spawn_call(async move { inner.compare(peer, CALL_LIMIT).await });
@@ -292,7 +291,7 @@ impl Driver {
     async fn say_goodbye(self) {
         let Some(inner) = self.inner.upgrade() else { return };
         let frames = {
-            let mut swim = lock(&inner.swim);
+            let mut swim = inner.swim.lock();
             swim.leave(inner.elapsed());
             let peers = inner.some_near(&mut swim, GOODBYES, inner.node);
             let of = |peer| (peer, Frame::Gossip(swim.news_for(peer, PIGGYBACK_CLAIMS)));
@@ -311,12 +310,12 @@ async fn probe(inner: Arc<Inner>, target: NodeId, version: Version, limit: Durat
     let mut silent = 0;
     if !answered {
         if started.elapsed() > limit + limit / 2 {
-            lock(&inner.swim).note_slow(); // not even this node's own timer came in time
+            inner.swim.lock().note_slow(); // not even this node's own timer came in time
             return;
         }
         (answered, silent) = ask_others(&inner, target, started + period).await;
     }
-    let mut swim = lock(&inner.swim);
+    let mut swim = inner.swim.lock();
     swim.probed(inner.elapsed(), target, version, answered, silent);
     inner.tell(&mut swim);
 }
@@ -324,7 +323,7 @@ async fn probe(inner: Arc<Inner>, target: NodeId, version: Version, limit: Durat
 /// Returns whether `target` answered any relay, and how many of the relays did not answer themselves.
 async fn ask_others(inner: &Arc<Inner>, target: NodeId, until: Instant) -> (bool, u32) {
     let relays = {
-        let mut swim = lock(&inner.swim);
+        let mut swim = inner.swim.lock();
         let observers = swim.observers(target, RELAYS);
         let relays = observers.unwrap_or_else(|| inner.some_near(&mut swim, RELAYS, target));
         let with_news = |relay| (relay, swim.news_for(relay, PIGGYBACK_CLAIMS));
@@ -368,7 +367,7 @@ impl Inner {
     }
 
     pub(super) async fn ping(&self, target: NodeId, limit: Duration) -> bool {
-        let news = lock(&self.swim).news_for(target, PIGGYBACK_CLAIMS);
+        let news = self.swim.lock().news_for(target, PIGGYBACK_CLAIMS);
         let answer = self.request::<News>(target, &Frame::Ping(news), limit).await;
         answer.is_some_and(|news| {
             self.hear(target, &news);

@@ -16,9 +16,10 @@
 mod driver;
 mod sync;
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::runtime::spawn;
 use crate::transport::{InboundError, SharedTransport, Verdict};
-use crate::watch::{self, lock};
+use crate::watch::{self};
 use driver::{Driver, PIGGYBACK_CLAIMS};
 use starling_swim::{Apart, Frame, Known, Message, News, Relayed, Swim};
 pub use starling_swim::{MemberEvent, SharedRecords};
@@ -236,7 +237,7 @@ impl Membership {
             return;
         }
         let (alone, is_live) = {
-            let swim = lock(&self.inner.swim);
+            let swim = self.inner.swim.lock();
             (swim.table.live() == 1, swim.table.is_live(peer))
         };
         if !is_live {
@@ -266,57 +267,53 @@ impl Membership {
     /// until it is right.
     pub fn set_clock(&self, now: Timestamp) {
         let inner = &self.inner;
-        let mut swim = lock(&inner.swim);
+        let mut swim = inner.swim.lock();
         swim.set_clock(inner.elapsed(), now);
         inner.tell(&mut swim);
     }
-    /// The reasons why this node and others stay apart although they reach each other, for a person to set right.
+    /// Why this node and others stay apart although they reach each other, if the cause is a clock.
     #[must_use]
-    pub fn troubles(&self) -> Vec<String> {
-        let swim = lock(&self.inner.swim);
-        let now = self.inner.elapsed();
-        let twin =
-            "another process runs with this node's identity: end one of them, and give each a --data folder of its own";
-        let clocks = swim.clocks_apart(now).map(|apart| clocks_apart(&apart, swim.table.live()));
-        swim.has_twin(now).then(|| twin.to_owned()).into_iter().chain(clocks).collect()
+    pub fn clocks_apart(&self) -> Option<String> {
+        let swim = self.inner.swim.lock();
+        swim.clocks_apart(self.inner.elapsed()).map(|apart| clocks_apart(&apart, swim.table.live()))
     }
 
     /// Whether another process runs with this node's identity.
     #[must_use]
     pub fn has_twin(&self) -> bool {
-        lock(&self.inner.swim).has_twin(self.inner.elapsed())
+        self.inner.swim.lock().has_twin(self.inner.elapsed())
     }
 
     /// Live nodes, ascending, this one included.
     #[must_use]
     pub fn live(&self) -> Vec<NodeId> {
-        lock(&self.inner.swim).table.live_list().to_vec()
+        self.inner.swim.lock().table.live_list().to_vec()
     }
     /// Number of live nodes, this one included.
     #[must_use]
     pub fn live_count(&self) -> usize {
-        lock(&self.inner.swim).table.live()
+        self.inner.swim.lock().table.live()
     }
     /// Members to stay connected to, since they and this node probe each other in turn: half as many as a node has
     /// connections, and nobody in a mesh with fewer nodes.
     #[must_use]
     pub fn neighbours(&self) -> Vec<NodeId> {
-        lock(&self.inner.swim).neighbours()
+        self.inner.swim.lock().neighbours()
     }
     /// Whether `node` is alive.
     #[must_use]
     pub fn is_live(&self, node: NodeId) -> bool {
-        lock(&self.inner.swim).table.is_live(node)
+        self.inner.swim.lock().table.is_live(node)
     }
     /// Whether `node` said that it leaves: nobody need wait for it.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        lock(&self.inner.swim).table.has_left(node)
+        self.inner.swim.lock().table.has_left(node)
     }
     /// The time for which `node` has been missed: it was alive, as this node saw it, and is gone without a goodbye.
     #[must_use]
     pub fn missed_for(&self, node: NodeId) -> Option<Duration> {
-        let lost_at = Duration::from_secs(lock(&self.inner.swim).table.lost_at_s(node)?.into());
+        let lost_at = Duration::from_secs(self.inner.swim.lock().table.lost_at_s(node)?.into());
         Some(self.inner.elapsed().saturating_sub(lost_at))
     }
     /// Returns once the members were told that this node leaves, which begins with the end of the `shutdown` that it
@@ -342,11 +339,11 @@ impl Membership {
     /// The newest record of `node`, whether or not it is alive.
     #[must_use]
     pub fn record(&self, node: NodeId) -> Option<NodeRecord> {
-        lock(&self.inner.swim).table.record(node).map(|k| k.record.clone())
+        self.inner.swim.lock().table.record(node).map(|k| k.record.clone())
     }
     /// The result of `of` on the newest record of `node`, without copying the record.
     pub fn of_record<T>(&self, node: NodeId, of: impl FnOnce(&NodeRecord) -> T) -> Option<T> {
-        lock(&self.inner.swim).table.record(node).map(|k| of(&k.record))
+        self.inner.swim.lock().table.record(node).map(|k| of(&k.record))
     }
     /// The wall clock, as [`Membership::set_clock`] last set it.
     #[must_use]
@@ -356,7 +353,7 @@ impl Membership {
     /// Live nodes that show an invitation, ascending.
     #[must_use]
     pub fn newcomers(&self) -> Vec<NodeId> {
-        let swim = lock(&self.inner.swim);
+        let swim = self.inner.swim.lock();
         let comes = |r: &&NodeRecord| r.credential.is_some() && swim.table.is_live(r.node);
         let mut newcomers: Vec<_> = swim.table.records().filter(comes).map(|r| r.node).collect();
         newcomers.sort_unstable();
@@ -365,27 +362,27 @@ impl Membership {
     /// Number of known records, without copying them.
     #[must_use]
     pub fn record_count(&self) -> usize {
-        lock(&self.inner.swim).table.records().count()
+        self.inner.swim.lock().table.records().count()
     }
     /// All records known.
     #[must_use]
     pub fn records(&self) -> BTreeMap<NodeId, NodeRecord> {
-        lock(&self.inner.swim).table.records().map(|r| (r.node, r.clone())).collect()
+        self.inner.swim.lock().table.records().map(|r| (r.node, r.clone())).collect()
     }
     /// Records of the live nodes, by node.
     #[must_use]
     pub fn live_records(&self) -> Vec<NodeRecord> {
-        lock(&self.inner.swim).table.live_records()
+        self.inner.swim.lock().table.live_records()
     }
     /// Live nodes that say they have `role`, ascending.
     #[must_use]
     pub fn live_with(&self, role: Role) -> Vec<NodeId> {
-        lock(&self.inner.swim).table.with_role(role)
+        self.inner.swim.lock().table.with_role(role)
     }
     /// The results of `of` on the records of the live nodes that hold rollouts and weights for others, by node. Costs
     /// nothing for other nodes, and copies no record.
     pub fn of_holders<T>(&self, of: impl FnMut(&NodeRecord) -> Option<T>) -> Vec<T> {
-        lock(&self.inner.swim).table.providers().filter_map(of).collect()
+        self.inner.swim.lock().table.providers().filter_map(of).collect()
     }
     /// Live nodes that hold rollouts and weights for others, ascending.
     #[must_use]
@@ -426,12 +423,12 @@ impl Inner {
     }
 
     fn hear(&self, from: NodeId, news: &News) {
-        let mut swim = lock(&self.swim);
+        let mut swim = self.swim.lock();
         swim.hear(self.elapsed(), from, news);
         self.tell(&mut swim);
     }
     fn news_for(&self, peer: NodeId) -> News {
-        lock(&self.swim).news_for(peer, PIGGYBACK_CLAIMS)
+        self.swim.lock().news_for(peer, PIGGYBACK_CLAIMS)
     }
 
     /// Tells this node's services which members came and went, and the driver that there are changes to gossip.
@@ -468,7 +465,7 @@ impl Inner {
     }
 
     fn note_stranger(&self, node: NodeId) {
-        let mut strangers = lock(&self.strangers);
+        let mut strangers = self.strangers.lock();
         if strangers.len() < STRANGERS_MAX {
             strangers.insert(node);
         }
@@ -491,7 +488,7 @@ impl Inner {
     }
 
     fn take(&self, signed: &SignedRecord, verifier: &dyn Verifier) -> Verdict {
-        if lock(&self.swim).knows(signed) {
+        if self.swim.lock().knows(signed) {
             return Verdict::Ignore; // without verifying it again
         }
         let known = match &self.shared_records {
@@ -510,7 +507,7 @@ impl Inner {
         // A record of this node is an echo, or comes from an earlier run. If its number is higher than the own one the
         // clock went back; the table keeps it, so the next publication goes above it.
         let taken = {
-            let mut swim = lock(&self.swim);
+            let mut swim = self.swim.lock();
             let taken = swim.take(self.elapsed(), known.clone());
             self.tell_of_holders(&swim);
             taken
@@ -525,9 +522,9 @@ impl Inner {
     fn publish(&self, mut record: NodeRecord, signer: &dyn Signer) {
         let now = Instant::now();
         let signed = {
-            let mut swim = lock(&self.swim);
+            let mut swim = self.swim.lock();
             let own = swim.table.record(self.node).cloned();
-            let mut published = lock(&self.published);
+            let mut published = self.published.lock();
             if let (Some(own), Some(last)) = (&own, *published) {
                 record.sequence = own.record.sequence;
                 let live = u32::try_from(swim.table.live()).unwrap_or(u32::MAX);

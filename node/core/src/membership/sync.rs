@@ -9,7 +9,6 @@ use starling_protocol::record::SignedRecord;
 use starling_swim::{Compared, Difference, Frame, Rows, Welcome};
 
 use super::{Inner, Membership};
-use crate::watch::lock;
 
 /// Members that a busy one may name to this node: as many as this node would name.
 const NAMED_MAX: usize = 8;
@@ -20,13 +19,13 @@ impl Membership {
     pub fn acquaint(members: &[&Self]) {
         let (mut rows, mut records) = (Rows::default(), Vec::new());
         for member in members {
-            let swim = lock(&member.inner.swim);
+            let swim = member.inner.swim.lock();
             swim.introduce(&mut rows);
             records.extend(swim.table.record(member.inner.node).cloned());
         }
         for member in members {
             member.inner.hear_table(&rows);
-            let (mut swim, now) = (lock(&member.inner.swim), member.inner.elapsed());
+            let (mut swim, now) = (member.inner.swim.lock(), member.inner.elapsed());
             for record in &records {
                 swim.take(now, record.clone());
             }
@@ -38,14 +37,14 @@ impl Membership {
 impl Inner {
     /// Announces this node to `peer`, and takes over its table.
     pub(super) async fn join(&self, peer: NodeId, limit: Duration) {
-        let frame = lock(&self.swim).join();
+        let frame = self.swim.lock().join();
         match self.request::<Welcome>(peer, &frame, limit).await {
             Some(Welcome::Table { rows, records }) => {
                 self.hear_table(&rows);
                 self.take_all(peer, &records);
                 self.differs.store(true, Ordering::Release);
             }
-            Some(Welcome::Elsewhere(peers)) => *lock(&self.named) = peers.into_iter().take(NAMED_MAX).collect(),
+            Some(Welcome::Elsewhere(peers)) => *self.named.lock() = peers.into_iter().take(NAMED_MAX).collect(),
             None => {}
         }
     }
@@ -54,7 +53,7 @@ impl Inner {
         if let Some(record) = record {
             self.take_all(from, std::slice::from_ref(record));
         }
-        let mut swim = lock(&self.swim);
+        let mut swim = self.swim.lock();
         let welcome = swim.on_join(self.elapsed(), from, incarnation);
         self.tell(&mut swim);
         welcome
@@ -62,35 +61,35 @@ impl Inner {
 
     /// Exchanges differences of the tables with `peer`.
     pub(super) async fn compare(self: Arc<Self>, peer: NodeId, limit: Duration) {
-        let frame = lock(&self.swim).compare();
+        let frame = self.swim.lock().compare();
         let Some(Compared::Buckets(theirs)) = self.request::<Compared>(peer, &frame, limit).await else { return };
         self.differs.store(true, Ordering::Release);
-        let frame = lock(&self.swim).exchange(&theirs);
+        let frame = self.swim.lock().exchange(&theirs);
         let Some(difference) = self.request::<Difference>(peer, &frame, limit).await else { return };
         self.hear_table(&difference.rows);
         self.take_all(peer, &difference.records);
-        let wanted = lock(&self.swim).records_of(&difference.wanted);
+        let wanted = self.swim.lock().records_of(&difference.wanted);
         if !wanted.is_empty() {
             let _nothing: Option<()> = self.request(peer, &Frame::Records(wanted), limit).await;
         }
     }
 
     pub(super) fn on_compare(&self, from: NodeId, incarnation: u64, hash: u64) -> Compared {
-        let mut swim = lock(&self.swim);
+        let mut swim = self.swim.lock();
         let compared = swim.on_compare(self.elapsed(), from, incarnation, hash);
         self.tell(&mut swim);
         compared
     }
 
     pub(super) fn on_exchange(&self, buckets: &[u8], rows: &Rows) -> Difference {
-        let mut swim = lock(&self.swim);
+        let mut swim = self.swim.lock();
         let difference = swim.on_exchange(self.elapsed(), buckets, rows);
         self.tell(&mut swim);
         difference
     }
 
     fn hear_table(&self, rows: &Rows) {
-        let mut swim = lock(&self.swim);
+        let mut swim = self.swim.lock();
         swim.hear_table(self.elapsed(), rows);
         self.tell(&mut swim);
     }

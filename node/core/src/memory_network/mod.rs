@@ -18,9 +18,10 @@ mod queue;
 mod stream;
 mod transport;
 
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,7 +38,6 @@ pub use transport::MemoryTransport;
 
 use crate::runtime::NodeScope;
 use crate::transport::{Inbound, InboundError};
-use crate::watch::lock;
 use gossip::{Gossip, Subscriber};
 use links::{Access, Delivery, Links};
 use queue::{Queue, Task};
@@ -209,13 +209,13 @@ impl MemoryNetwork {
     /// The network as `node` sees it. Nobody reaches the node before [`MemoryNetwork::attach`].
     #[must_use]
     pub fn transport(self: &Arc<Self>, node: NodeId) -> Arc<MemoryTransport> {
-        let slot = lock(&self.0).slot(node);
+        let slot = self.0.lock().slot(node);
         Arc::new(MemoryTransport::new(self.clone(), node, slot))
     }
     /// Starts delivering to `inbound`, in the caller's [`NodeScope`] if there is one. Call it inside the runtime.
     pub fn attach(self: &Arc<Self>, node: NodeId, inbound: Arc<dyn Inbound>) {
         self.start_delivery();
-        let mut world = lock(&self.0);
+        let mut world = self.0.lock();
         world.runs += 1;
         let process = Process { inbound, scope: NodeScope::current(), run: world.runs };
         let slot = world.slot(node);
@@ -225,14 +225,14 @@ impl MemoryNetwork {
     /// Detaches a node whose process is gone: its connections break, and messages under way to it are lost.
     pub fn detach(&self, node: NodeId) {
         let (slot, peers) = {
-            let mut world = lock(&self.0);
+            let mut world = self.0.lock();
             let slot = world.slot(node);
             world.node_mut(slot).process = None;
             world.node_mut(slot).access.shut_out.clear();
             (slot, world.node(slot).access.connections.peers().collect::<Vec<_>>())
         };
         peers.into_iter().for_each(|peer| self.close(slot, peer));
-        lock(&self.0).forget_gossip(slot);
+        self.0.lock().forget_gossip(slot);
     }
     /// Opens a connection, if both run and no direction is cut. Returns whether it is open now.
     pub fn connect(&self, a: NodeId, b: NodeId) -> bool {
@@ -247,7 +247,7 @@ impl MemoryNetwork {
     /// Nothing passes from `from` to `to` any more; the other direction still works. Call it inside the runtime.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
         let (from, to) = self.slots(from, to);
-        lock(&self.0).cut(from, to);
+        self.0.lock().cut(from, to);
         self.give_up_later();
     }
     /// Cuts `node` off from all others that exist now. Call it inside the runtime.
@@ -258,7 +258,7 @@ impl MemoryNetwork {
     /// the runtime.
     pub fn partition(&self, side: &[NodeId]) {
         {
-            let mut world = lock(&self.0);
+            let mut world = self.0.lock();
             let side: Vec<_> = side.iter().map(|id| world.slot(*id)).collect();
             world.split(&side);
         }
@@ -268,7 +268,7 @@ impl MemoryNetwork {
     /// Nodes on no side hear everyone. Costs one step a node. Returns the partition's number. Call it inside the
     /// runtime.
     pub fn begin_partition(&self, sides: &[Vec<NodeId>]) -> u64 {
-        let partition = lock(&self.0).begin_partition();
+        let partition = self.0.lock().begin_partition();
         for (side, nodes) in sides.iter().enumerate() {
             nodes.iter().for_each(|node| self.join_side(partition, side, *node));
         }
@@ -277,13 +277,13 @@ impl MemoryNetwork {
     }
     /// Puts one more node on a side of a partition; sides count from 0. Without effect when the partition is over.
     pub fn join_side(&self, partition: u64, side: usize, node: NodeId) {
-        let mut world = lock(&self.0);
+        let mut world = self.0.lock();
         let slot = world.slot(node);
         world.put_on_side(partition, slot, u16::try_from(side + 1).unwrap_or(u16::MAX));
     }
     /// Ends one partition; other cuts stay.
     pub fn end_partition(&self, partition: u64) {
-        lock(&self.0).end_partition(partition);
+        self.0.lock().end_partition(partition);
     }
     pub fn heal(&self, a: NodeId, b: NodeId) {
         self.heal_one_way(a, b);
@@ -291,20 +291,20 @@ impl MemoryNetwork {
     }
     pub fn heal_one_way(&self, from: NodeId, to: NodeId) {
         let (from, to) = self.slots(from, to);
-        lock(&self.0).heal(from, to);
+        self.0.lock().heal(from, to);
     }
     pub fn heal_all(&self) {
-        lock(&self.0).heal_all();
+        self.0.lock().heal_all();
     }
     /// Whether messages from `from` to `to` vanish.
     #[must_use]
     pub fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         let (from, to) = self.slots(from, to);
-        lock(&self.0).is_cut(from, to)
+        self.0.lock().is_cut(from, to)
     }
     /// Changes the behaviour from now on.
     pub fn configure(&self, change: impl FnOnce(&mut MemoryConfig)) {
-        let mut world = lock(&self.0);
+        let mut world = self.0.lock();
         change(&mut world.config);
         let link = world.config.link.clone();
         world.set_default_profile(link);
@@ -312,45 +312,45 @@ impl MemoryNetwork {
     /// Sets how the link from `from` to `to` behaves, whatever else is set for the two.
     pub fn set_link(&self, from: NodeId, to: NodeId, profile: LinkProfile) {
         let (from, to) = self.slots(from, to);
-        lock(&self.0).set_pair_profile(from, to, profile);
+        self.0.lock().set_pair_profile(from, to, profile);
     }
     /// Sets how the node's access line behaves, both ways: all its messages share its bandwidth. Between two nodes
     /// with profiles the slower latency counts, and each line may lose a message.
     pub fn set_node_profile(&self, node: NodeId, profile: LinkProfile) {
-        let mut world = lock(&self.0);
+        let mut world = self.0.lock();
         let slot = world.slot(node);
         world.set_access_profile(slot, profile);
     }
     /// The node's traffic so far.
     #[must_use]
     pub fn counters(&self, node: NodeId) -> NodeCounters {
-        let world = lock(&self.0);
+        let world = self.0.lock();
         world.slots.get(&node).map(|s| world.node(*s).counters).unwrap_or_default()
     }
     /// Shows every message from now on to `observer`, instead of the one before.
     pub fn set_observer(&self, observer: Arc<dyn NetworkObserver>) {
-        lock(&self.0).observer = Some(observer);
+        self.0.lock().observer = Some(observer);
     }
     /// Calls sent so far.
     #[must_use]
     pub fn calls(&self) -> u64 {
-        lock(&self.0).calls
+        self.0.lock().calls
     }
     /// Gossip neighbours of `node` on `topic`; `None` when it has not subscribed.
     #[must_use]
     pub fn gossip_degree(&self, node: NodeId, topic: &Topic) -> Option<usize> {
-        let mut world = lock(&self.0);
+        let mut world = self.0.lock();
         let slot = world.slot(node);
         world.degree_on(slot, topic)
     }
 
     fn slots(&self, a: NodeId, b: NodeId) -> (Slot, Slot) {
-        let mut world = lock(&self.0);
+        let mut world = self.0.lock();
         (world.slot(a), world.slot(b))
     }
 
     fn give_up_later(&self) {
-        let mut world = lock(&self.0);
+        let mut world = self.0.lock();
         let at = Instant::now() + world.config.idle_timeout;
         // One look closes all connections that were cut at the same time.
         if world.gives_up_at.replace(at) != Some(at) {
@@ -361,7 +361,7 @@ impl MemoryNetwork {
     /// Opens a connection and tells both ends.
     fn open(&self, a: Slot, b: Slot) -> bool {
         let (ends, victims) = {
-            let mut world = lock(&self.0);
+            let mut world = self.0.lock();
             if world.is_connected(a, b) {
                 return true;
             }
@@ -384,7 +384,7 @@ impl MemoryNetwork {
     }
 
     fn close(&self, a: Slot, b: Slot) {
-        let was_open = lock(&self.0).remove_link(a, b);
+        let was_open = self.0.lock().remove_link(a, b);
         if was_open {
             self.tell_closed(a, b);
         }
@@ -392,7 +392,7 @@ impl MemoryNetwork {
 
     fn tell_closed(&self, a: Slot, b: Slot) {
         let ends = {
-            let world = lock(&self.0);
+            let world = self.0.lock();
             [(a, b), (b, a)].map(|(node, peer)| (world.node(node).process.clone(), world.node(peer).id))
         };
         for (process, peer) in ends {

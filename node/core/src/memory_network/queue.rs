@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep_until};
 use super::observe::MessageKind;
 use super::{MemoryNetwork, Process, Reply, Slot, World};
 use crate::transport::{FrameStream, Verdict};
-use crate::watch::lock;
 
 /// An event and its data. `run` is that of the receiving process: a message to a former one is lost.
 pub(super) enum Task {
@@ -165,7 +164,7 @@ impl MemoryNetwork {
     /// Starts the delivering task, once. It ends with the network.
     pub(super) fn start_delivery(self: &Arc<Self>) {
         let wake = {
-            let mut world = lock(&self.0);
+            let mut world = self.0.lock();
             if std::mem::replace(&mut world.queue.running, true) {
                 return;
             }
@@ -181,7 +180,7 @@ impl MemoryNetwork {
         let now = Instant::now();
         loop {
             let effect = {
-                let mut world = lock(&self.0);
+                let mut world = self.0.lock();
                 world.queue.wake_at = Some(now); // whatever is pushed now is seen before this returns
                 match world.queue.pop_due(now) {
                     Some(task) => world.effect_of(task),
@@ -202,7 +201,7 @@ impl MemoryNetwork {
                 let judge = || process.inbound.on_gossip(author, &topic, &body);
                 let verdict = catch_unwind(AssertUnwindSafe(|| process.enter(judge)));
                 if matches!(verdict, Ok(Verdict::Accept)) {
-                    lock(&self.0).forward(to, from, id);
+                    self.0.lock().forward(to, from, id);
                 }
             }
             Effect::Stream { process, from, stream } => {
@@ -229,12 +228,12 @@ impl MemoryNetwork {
         let mut context = Context::from_waker(Waker::noop());
         let first = || process.enter(|| handler.as_mut().poll(&mut context));
         match catch_unwind(AssertUnwindSafe(first)) {
-            Ok(Poll::Ready(reply)) => lock(&self.0).answer(id, to, caller, service, reply),
+            Ok(Poll::Ready(reply)) => self.0.lock().answer(id, to, caller, service, reply),
             Ok(Poll::Pending) => {
                 let network = self.clone();
                 process.spawn(async move {
                     let reply = handler.await;
-                    lock(&network.0).answer(id, to, caller, service, reply);
+                    network.0.lock().answer(id, to, caller, service, reply);
                 });
             }
             Err(_panic) => {} // reported by the panic hook; to the caller it is silence, as from a crashed task

@@ -13,7 +13,6 @@ use super::links::{Delivery, Running};
 use super::observe::MessageKind;
 use super::{MemoryNetwork, Slot};
 use crate::transport::{CallError, FrameRecv, FrameSend};
-use crate::watch::lock;
 
 /// Frames under way in one direction of a stream: a slow reader stops its writer after this many.
 const STREAM_FRAMES_MAX: usize = 16;
@@ -28,7 +27,7 @@ pub(super) fn pipe(
     writer: Option<u64>,
 ) -> (PipeSend, PipeRecv) {
     let (tx, rx) = mpsc::channel(STREAM_FRAMES_MAX);
-    let running = lock(&network.0).begin(from.0, to.0);
+    let running = network.0.lock().begin(from.0, to.0);
     let send = PipeSend { network: network.clone(), from: from.0, to, tx, last: Instant::now(), _running: running };
     (send, PipeRecv { network: network.clone(), from, to: to.0, writer, rx, next: None })
 }
@@ -65,7 +64,7 @@ impl FrameSend for PipeSend {
         // Room in the pipe first: a frame that waits for the reader must not take the line's time.
         let room = self.tx.reserve().await.map_err(|_closed| broken(self.to.1))?;
         let (at, idle) = {
-            let mut world = lock(&self.network.0);
+            let mut world = self.network.0.lock();
             let at = world.send(self.from, self.to.0, MessageKind::Stream, frame.len(), Delivery::Reliable);
             (at, world.config.idle_timeout)
         };
@@ -86,22 +85,22 @@ impl FrameRecv for PipeRecv {
             if let Some((at, _)) = &self.next {
                 sleep_until(*at).await;
                 let Some((_, frame)) = self.next.take() else { continue };
-                let mut world = lock(&self.network.0);
+                let mut world = self.network.0.lock();
                 world.node_mut(self.to).counters.received(MessageKind::Stream, frame.len());
                 world.observe(self.from.0, self.to, MessageKind::Stream, frame.len(), super::Fate::Delivered);
                 return Ok(Some(frame));
             }
             let (cut, idle) = {
-                let world = lock(&self.network.0);
+                let world = self.network.0.lock();
                 (world.is_cut(self.from.0, self.to), world.config.idle_timeout)
             };
             match timeout(idle, self.rx.recv()).await {
                 Ok(Some(frame)) => self.next = Some(frame),
                 Ok(None) => {
-                    let alive = self.writer.is_none_or(|w| lock(&self.network.0).runs(self.from.0, w));
+                    let alive = self.writer.is_none_or(|w| self.network.0.lock().runs(self.from.0, w));
                     return if alive { Ok(None) } else { Err(broken(self.from.1)) };
                 }
-                Err(_quiet) if cut && lock(&self.network.0).is_cut(self.from.0, self.to) => {
+                Err(_quiet) if cut && self.network.0.lock().is_cut(self.from.0, self.to) => {
                     return Err(broken(self.from.1));
                 }
                 Err(_quiet) => {}

@@ -17,7 +17,6 @@ use super::queue::Task;
 use super::stream::pipe;
 use super::{MemoryNetwork, Process, Reply, Slot};
 use crate::transport::{CallError, FrameStream, InboundError, SharedTransport, Transport};
-use crate::watch::lock;
 
 /// One node's end of a [`MemoryNetwork`].
 #[derive(Debug)]
@@ -49,7 +48,7 @@ struct Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        lock(&self.network.0).calls_open.remove(&self.id);
+        self.network.0.lock().calls_open.remove(&self.id);
     }
 }
 
@@ -68,7 +67,7 @@ impl MemoryTransport {
     }
 
     fn dial(&self, peer: Slot) -> Dial {
-        let mut world = lock(&self.network.0);
+        let mut world = self.network.0.lock();
         if world.is_connected(self.slot, peer) {
             return match &world.node(peer).process {
                 Some(process) => Dial::Open(process.clone()),
@@ -105,7 +104,7 @@ impl MemoryTransport {
                 sleep(round_trip).await;
                 self.network.open(self.slot, peer);
                 // A node that only calls, and has no process of its own, keeps no connection.
-                let world = lock(&self.network.0);
+                let world = self.network.0.lock();
                 let cut = world.is_cut(self.slot, peer) || world.is_cut(peer, self.slot);
                 if !cut && !world.have_room(self.slot, peer) {
                     return Err(CallError::NotConnected { peer: id, reason: "all connections are in use".into() });
@@ -123,7 +122,7 @@ impl MemoryTransport {
     /// Sends a request to `process`, which runs at `to`; once more if the link doubles it.
     fn request(&self, to: Slot, process: &Process, service: Service, body: Bytes) -> Waiting {
         let (tx, answer) = oneshot::channel();
-        let mut world = lock(&self.network.0);
+        let mut world = self.network.0.lock();
         world.calls += 1;
         let (id, from, run) = (world.calls, self.slot, process.run);
         world.calls_open.insert(id, tx);
@@ -137,11 +136,11 @@ impl MemoryTransport {
     }
 
     fn peer(&self, peer: NodeId) -> Slot {
-        lock(&self.network.0).slot(peer)
+        self.network.0.lock().slot(peer)
     }
 
     fn own_process(&self) -> Result<Arc<Process>, CallError> {
-        lock(&self.network.0).node(self.slot).process.clone().ok_or(CallError::Closed)
+        self.network.0.lock().node(self.slot).process.clone().ok_or(CallError::Closed)
     }
 }
 
@@ -154,30 +153,30 @@ impl Transport for MemoryTransport {
         vec![format!("/memory/{}", self.node.short())]
     }
     fn connected(&self) -> Vec<NodeId> {
-        lock(&self.network.0).neighbours(self.slot)
+        self.network.0.lock().neighbours(self.slot)
     }
     fn connections_max(&self) -> usize {
-        lock(&self.network.0).config.connections_max
+        self.network.0.lock().config.connections_max
     }
     fn is_connected(&self, peer: NodeId) -> bool {
-        let mut world = lock(&self.network.0);
+        let mut world = self.network.0.lock();
         let slot = world.slot(peer);
         world.is_connected(self.slot, slot)
     }
     fn connected_after(&self, node: NodeId) -> Option<NodeId> {
-        let mut world = lock(&self.network.0);
+        let mut world = self.network.0.lock();
         let slot = world.slot(node);
         let next = world.node(self.slot).access.connections.peers_from(slot).next()?;
         Some(world.node(next).id)
     }
     fn keep(&self, peers: Vec<NodeId>) {
-        let mut world = lock(&self.network.0);
+        let mut world = self.network.0.lock();
         let kept = peers.into_iter().map(|peer| world.slot(peer)).collect();
         world.node_mut(self.slot).access.kept = kept;
     }
     fn shut_out(&self, peers: BTreeSet<NodeId>) {
         let connected: Vec<_> = {
-            let mut world = lock(&self.network.0);
+            let mut world = self.network.0.lock();
             let shut_out: BTreeSet<_> = peers.into_iter().map(|peer| world.slot(peer)).collect();
             let connected = shut_out.iter().copied().filter(|peer| world.is_connected(self.slot, *peer)).collect();
             world.node_mut(self.slot).access.shut_out = shut_out;
@@ -186,7 +185,7 @@ impl Transport for MemoryTransport {
         connected.into_iter().for_each(|peer| self.network.close(self.slot, peer));
     }
     fn dial_ahead(&self, peer: NodeId) {
-        let mut world = lock(&self.network.0);
+        let mut world = self.network.0.lock();
         let (from, to) = (self.slot, world.slot(peer));
         if from == to || world.is_connected(from, to) || world.is_cut(from, to) || world.is_cut(to, from) {
             return;
@@ -228,7 +227,7 @@ impl Transport for MemoryTransport {
         let process = if slot == self.slot { self.own_process()? } else { self.reach(peer, slot, limit).await? };
         let (from, run, kind) = (self.slot, process.run, MessageKind::Stream);
         let (mine, at) = {
-            let mut world = lock(&self.network.0);
+            let mut world = self.network.0.lock();
             let mine = world.node(from).process.as_ref().map(|p| p.run);
             (mine, world.send(from, slot, kind, 0, Delivery::Reliable))
         };
@@ -239,7 +238,7 @@ impl Transport for MemoryTransport {
         let (there, their_end) = pipe(&self.network, (from, self.node), (slot, peer), mine);
         let (back, my_end) = pipe(&self.network, (slot, peer), (from, self.node), Some(run));
         let stream = FrameStream { send: Box::new(back), recv: Box::new(their_end) };
-        lock(&self.network.0).queue.push(at, Task::Stream { from, to: slot, run, stream });
+        self.network.0.lock().queue.push(at, Task::Stream { from, to: slot, run, stream });
         Ok(FrameStream { send: Box::new(there), recv: Box::new(my_end) })
     }
 
@@ -248,9 +247,9 @@ impl Transport for MemoryTransport {
             tracing::warn!(topic = topic.name(), len = body.len(), "gossip message too long, dropped");
             return;
         }
-        lock(&self.network.0).publish(self.slot, &topic, body.into());
+        self.network.0.lock().publish(self.slot, &topic, body.into());
     }
     fn subscribe(&self, topic: Topic) {
-        lock(&self.network.0).subscribe(self.slot, &topic);
+        self.network.0.lock().subscribe(self.slot, &topic);
     }
 }

@@ -19,6 +19,7 @@ use crate::runtime::spawn;
 use crate::transport::SharedTransport;
 use ack_record::{ACK_RECORD_QUEUE, AckRecord, write_ack_records};
 use announce::{ANNOUNCE_QUEUE, announce_batches};
+use parking_lot::Mutex;
 use put::{HOLDER_QUEUE, Put, put_batches};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::placement;
@@ -30,7 +31,7 @@ use starling_protocol::wire::{CALL_LEN_BYTES_MAX, RolloutAnnouncement, RolloutCa
 use starling_protocol::{JobId, ModelName, NodeId, RolloutId};
 use starling_storage::{Acknowledged, SharedStore};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -198,7 +199,7 @@ impl Rollouts {
     /// Has the model's leader told of a stored rollout. A full queue drops the announcement, not the rollout: leaders
     /// also list what holders have.
     fn announce(&self, model: &ModelName, announcement: RolloutAnnouncement) {
-        let mut leaders = self.leaders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leaders = self.leaders.lock();
         let queue = leaders.entry(model.clone()).or_insert_with(|| {
             let (tx, rx) = mpsc::channel(ANNOUNCE_QUEUE);
             spawn(announce_batches(self.models.clone(), model.clone(), rx, self.shutdown.clone()));
@@ -224,7 +225,7 @@ impl Rollouts {
     }
 
     fn queue_of(&self, holder: NodeId) -> mpsc::Sender<Put> {
-        let mut holders = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holders = self.holders.lock();
         if let Some(queue) = holders.get(&holder).and_then(mpsc::WeakSender::upgrade) {
             return queue;
         }

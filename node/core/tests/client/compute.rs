@@ -1,5 +1,6 @@
 //! Devices that sample at a steady pace, with tokens that follow from the request, and that fail as the test asks.
 
+use parking_lot::Mutex;
 use starling_core::compute::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
 use starling_core::runtime::spawn;
 use starling_engine::{
@@ -8,8 +9,8 @@ use starling_engine::{
 };
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::{Hash, PolicyVersion};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -172,7 +173,7 @@ struct NoTrainer(Mutex<Vec<oneshot::Sender<Result<Stepped, String>>>>);
 impl StepTrainer for NoTrainer {
     fn step(&self, _: StepInput) -> oneshot::Receiver<Result<Stepped, String>> {
         let (answer, done) = oneshot::channel();
-        self.0.lock().unwrap().push(answer);
+        self.0.lock().push(answer);
         done
     }
 }

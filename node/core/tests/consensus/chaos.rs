@@ -1,7 +1,8 @@
 //! All faults at once, from a seed.
 
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_protocol::record::Role;
@@ -36,7 +37,7 @@ async fn chaos(seed: u64) -> Vec<String> {
                 assert!(v.term >= *before || v.term == Term(0), "seed {seed}: the term of {node} fell");
             }
             if last.insert(*node, now) != Some(now) {
-                trace.lock().unwrap().push(format!("{tick} {} {now:?}", node.short()));
+                trace.lock().push(format!("{tick} {} {now:?}", node.short()));
             }
         }
         if tick % 20 == 0
@@ -49,7 +50,7 @@ async fn chaos(seed: u64) -> Vec<String> {
             let trace = trace.clone();
             tokio::spawn(async move {
                 let outcome = groups.propose_as(&model(), term, entry).await;
-                trace.lock().unwrap().push(format!("{tick} proposed to {}: {outcome:?}", leader.short()));
+                trace.lock().push(format!("{tick} proposed to {}: {outcome:?}", leader.short()));
             });
         }
         // Seven seconds of trouble, long enough for another leader, then five of quiet.
@@ -90,7 +91,7 @@ async fn chaos(seed: u64) -> Vec<String> {
     }
     let consumed: BTreeSet<_> = newest.consumed.to_sorted().into_iter().map(|(r, _)| r).collect();
     assert_eq!(consumed.len(), newest.consumed.len());
-    let mut trace = trace.lock().unwrap().clone();
+    let mut trace = trace.lock().clone();
     trace.push(format!("calls {}", world.network.calls()));
     trace
 }

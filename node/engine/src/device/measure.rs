@@ -1,7 +1,7 @@
 //! Speeds that a device reaches.
 
+use parking_lot::Mutex;
 use std::hint::black_box;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use candle_core::{Device, Tensor};
@@ -65,7 +65,7 @@ fn cpu_flops_per_s() -> f64 {
     let outputs: Vec<Mutex<Vec<f32>>> = (0..threads).map(|_| Mutex::new(vec![0.0; rows * columns])).collect();
     let seconds = best_of(TRIES, || {
         par::for_each(threads, |t| {
-            let mut out = outputs[t].lock().unwrap_or_else(PoisonError::into_inner);
+            let mut out = outputs[t].lock();
             par::serial(|| (0..PRODUCTS).for_each(|_| weight.mul(Lhs::rows(&left, inner), &mut out, false)));
         });
         Ok::<_, DeviceError>(())

@@ -1,6 +1,7 @@
 //! The forward pass for generation on a GPU: what `infer/cpu.rs` does on the processor.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 use super::Gpu;
 use super::layer::{Activations, Lists, fit, list};
@@ -31,7 +32,7 @@ pub(crate) struct Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner).push(self.number);
+        self.free.lock().push(self.number);
     }
 }
 
@@ -46,7 +47,7 @@ impl Blocks for Pages {
     type Block = Arc<Page>;
 
     fn take(&mut self) -> Arc<Page> {
-        let free = self.free.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let free = self.free.lock().pop();
         let number = free.unwrap_or_else(|| {
             self.next += 1;
             self.next - 1

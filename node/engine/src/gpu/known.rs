@@ -1,7 +1,8 @@
 //! The models that this process has on its GPUs, found by what they are: so a sampler and a trainer with the same
 //! weights share one copy. Whoever gets other weights leaves the copy to those who still have it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::{Arc, Weak};
 
 use candle_core::Tensor;
 use starling_protocol::Hash;
@@ -27,7 +28,7 @@ struct Known {
 
 /// Locks the list, without the models that are gone.
 fn models() -> MutexGuard<'static, Vec<Known>> {
-    let mut models = MODELS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut models = MODELS.lock();
     models.retain(|known| known.model.strong_count() > 0);
     models
 }
@@ -38,11 +39,11 @@ pub(crate) fn hash(cfg: &LlamaConfig, params: &[Tensor]) -> Result<Hash, GpuErro
         params.iter().map(|_| Mutex::new(Ok(Hash::default()))).collect();
     par::for_each(params.len(), |i| {
         let hash = with_f32(&params[i], "weights", |w| Ok(Hash::of(bytemuck::cast_slice(w))));
-        *hashes[i].lock().unwrap_or_else(PoisonError::into_inner) = hash;
+        *hashes[i].lock() = hash;
     });
     let mut all = format!("{cfg:?}").into_bytes();
     for hash in hashes {
-        all.extend_from_slice(hash.into_inner().unwrap_or_else(PoisonError::into_inner)?.as_bytes());
+        all.extend_from_slice(hash.into_inner()?.as_bytes());
     }
     Ok(Hash::of(&all))
 }

@@ -1,6 +1,7 @@
 //! The forward pass for generation on the CPU: plain slices, packed weights, no tensor per operation.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 use super::kv::{HostBlocks, KvCache, KvLayout, Room};
 use super::runner::Segment;
@@ -125,7 +126,7 @@ impl CpuRunner {
                 (rest, rest_out) = (tail, tail_out);
             }
             par::for_each(tasks, |i| {
-                let mut part = parts[i].lock().unwrap_or_else(PoisonError::into_inner);
+                let mut part = parts[i].lock();
                 let (work, out) = &mut *part;
                 par::serial(|| self.run(work, output, out));
             });
@@ -151,7 +152,7 @@ impl CpuRunner {
         if work.is_empty() {
             return;
         }
-        let mut s = self.scratch.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
+        let mut s = self.scratch.lock().pop().unwrap_or_default();
         let m = &*self.model;
         let rows: usize = work.iter().map(|w| w.segment.tokens.len()).sum();
         s.x.resize(rows * m.hidden, 0.0);
@@ -193,7 +194,7 @@ impl CpuRunner {
                 m.head.mul(Lhs::rows(normed, m.hidden), out, false);
             }
         }
-        self.scratch.lock().unwrap_or_else(PoisonError::into_inner).push(s);
+        self.scratch.lock().push(s);
     }
 
     /// Rotates, stores keys and values, attends: `qkv [rows, q | k | v]` to `mixed [rows, q]`.
@@ -222,7 +223,7 @@ impl CpuRunner {
         }
         let qkv = &*qkv;
         par::for_each(jobs.len(), |i| {
-            let mut job = jobs[i].lock().unwrap_or_else(PoisonError::into_inner);
+            let mut job = jobs[i].lock();
             let (w, first, out) = &mut *job;
             let (keys, values) = w.cache.layer(layout, layer);
             let start = w.cache.len;

@@ -8,12 +8,13 @@
 
 mod scoring;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::any::Any;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use super::masks::{Drawn, Grammar};
 use super::runner::{Found, Prepared, Runner, Segment};
@@ -73,7 +74,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inbox.lock()
     }
 
     /// Queues a job unless `limit` wait already.
@@ -312,7 +313,7 @@ impl Scheduler {
                 self.tell();
                 return true;
             }
-            inbox = shared.wake.wait(inbox).unwrap_or_else(PoisonError::into_inner);
+            shared.wake.wait(&mut inbox);
         }
     }
 

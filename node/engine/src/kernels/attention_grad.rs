@@ -4,8 +4,8 @@
 //! Keys and values are gathered along that path into blocks by position, so a token's sums are those of its sequence
 //! alone.
 
+use parking_lot::Mutex;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
 use super::attention::{
     AttentionShape, BLOCK, block_dots, softmax_in_place, store_rows, store_transposed, weighted_block,
@@ -379,7 +379,7 @@ fn each_segment(segments: &[Segment], width: usize, out: &mut [f32], f: impl Fn(
         parts.push(Mutex::new(part));
         rest = tail;
     }
-    par::for_each(parts.len(), |i| f(i, &mut parts[i].lock().unwrap_or_else(PoisonError::into_inner)));
+    par::for_each(parts.len(), |i| f(i, &mut parts[i].lock()));
 }
 
 /// Self-attention of packed sequences: `qkv [tokens, q | k | v]` unrotated, to `out [tokens, heads · head_dim]`.
@@ -408,10 +408,10 @@ pub(crate) fn packed_backward(
     let of_prefixes: Vec<Mutex<Vec<f32>>> = segments.iter().map(|_| Mutex::default()).collect();
     each_segment(segments, width, dqkv, |i, dqkv| {
         let of_prefix = segment_backward(qkv, g, &segments[i], shape, rope, dqkv);
-        *of_prefixes[i].lock().unwrap_or_else(PoisonError::into_inner) = of_prefix;
+        *of_prefixes[i].lock() = of_prefix;
     });
     for (segment, of_prefix) in segments.iter().zip(of_prefixes) {
-        let of_prefix = of_prefix.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let of_prefix = of_prefix.into_inner();
         for (row, add) in segment.path().zip(of_prefix.chunks_exact(2 * kl)) {
             let row = &mut dqkv[row * width + ql..(row + 1) * width];
             row.iter_mut().zip(add).for_each(|(r, &a)| *r += a);

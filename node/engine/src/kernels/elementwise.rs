@@ -1,6 +1,6 @@
 //! SwiGLU over fused gate|up rows, and vector helpers.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use super::math::{exp, fma};
 use super::simd_fn;
@@ -64,7 +64,7 @@ pub(crate) fn swiglu_grad(x: &[f32], g: &[f32], inner: usize, dx: &mut [f32], y:
     let chunk = rows * inner;
     let parts: Vec<_> = dx.chunks_mut(2 * chunk).zip(y.chunks_mut(chunk)).map(Mutex::new).collect();
     par::for_each(parts.len(), |i| {
-        let mut part = parts[i].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut part = parts[i].lock();
         let (dx, y) = &mut *part;
         let from = i * chunk;
         swiglu_grad_rows(&x[2 * from..2 * from + dx.len()], &g[from..from + y.len()], inner, dx, y);

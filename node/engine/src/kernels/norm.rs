@@ -1,6 +1,6 @@
 //! RMSNorm, forward and backward, over rows.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use super::attention::AttentionShape;
 use super::math::{dot, fma, sum_map};
@@ -96,7 +96,7 @@ pub(crate) fn backward(x: &[f32], w: &[f32], g: &[f32], eps: f32, dx: &mut [f32]
     let parts: Vec<_> =
         dx.chunks_mut(block).zip(y.chunks_mut(block)).zip(partial.chunks_mut(n)).map(Mutex::new).collect();
     par::for_each(blocks, |i| {
-        let mut part = parts[i].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut part = parts[i].lock();
         let ((dx, y), dw) = &mut *part;
         let at = i * block..i * block + dx.len();
         backward_rows(&x[at.clone()], w, &g[at], eps, dx, dw, y);
@@ -147,7 +147,7 @@ pub(crate) fn heads_backward(x: &[f32], w: &[f32], eps: f32, shape: AttentionSha
     let mut partial = vec![0f32; x.len().div_ceil(block) * w.len()];
     let parts: Vec<_> = g.chunks_mut(block).zip(partial.chunks_mut(w.len())).map(Mutex::new).collect();
     par::for_each(parts.len(), |i| {
-        let mut part = parts[i].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut part = parts[i].lock();
         let (g, dw) = &mut *part;
         let (dwq, dwk) = dw.split_at_mut(shape.head_dim);
         let (mut dx, mut y) = (vec![0f32; qk], vec![0f32; qk]);

@@ -1,7 +1,8 @@
 //! Gradients of one batch: micro-batches in parallel or one by one, summed in one fixed order.
 
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use candle_core::{Device, Tensor, Var};
 use starling_protocol::job::WeightDtype;
@@ -163,14 +164,14 @@ impl GradientPlan<'_> {
                 let part = &micro[micro.len() * lane / lanes..micro.len() * (lane + 1) / lanes];
                 let running = part.iter().take_while(|_| self.go_on().is_ok());
                 let rows = running.flat_map(|m| model.logprobs(&m.packed, &mut tape)).collect();
-                *results[lane].lock().unwrap_or_else(PoisonError::into_inner) = rows;
+                *results[lane].lock() = rows;
             };
             if lanes > 1 {
                 par::for_each(lanes, |lane| par::serial(|| run(lane)));
             } else {
                 run(0);
             }
-            results.into_iter().flat_map(|r| r.into_inner().unwrap_or_else(PoisonError::into_inner)).collect()
+            results.into_iter().flat_map(|r| r.into_inner()).collect()
         } else {
             let model = DeviceModel::new(self.cfg, params.to_vec(), Arc::clone(self.rope))?;
             let mut rows = Vec::new();
@@ -290,12 +291,12 @@ impl GradientPlan<'_> {
         let buffers = Buffers::default();
         let run = |lane: usize| {
             let part = &micro[micro.len() * lane / lanes..micro.len() * (lane + 1) / lanes];
-            let buffer = buffers.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            let buffer = buffers.lock().pop();
             let mut buffer = buffer.unwrap_or_else(|| (Tape::new(self.checkpointing), BackwardScratch::default()));
             let derive = |rows: &[f32], m: &MicroBatch| self.go_on().and_then(|()| derivatives(rows, m, loss, trained));
             let done = run_lane(&model, (&weights, adapters.as_ref()), part, &mut buffer, derive, values);
-            buffers.lock().unwrap_or_else(PoisonError::into_inner).push(buffer);
-            *results[lane].lock().unwrap_or_else(PoisonError::into_inner) = done;
+            buffers.lock().push(buffer);
+            *results[lane].lock() = done;
         };
         if lanes > 1 {
             par::for_each(lanes, |lane| par::serial(|| run(lane)));
@@ -304,7 +305,7 @@ impl GradientPlan<'_> {
         }
         let mut total = Lane::default();
         for lane in results {
-            let lane = lane.into_inner().unwrap_or_else(PoisonError::into_inner);
+            let lane = lane.into_inner();
             if let Some(e) = lane.failed {
                 return Err(e);
             }
@@ -450,11 +451,11 @@ pub(crate) fn global_norm(grads: &[Tensor]) -> candle_core::Result<f64> {
         } else {
             grads[i].sqr().and_then(|s| s.sum_all()).and_then(|s| s.to_scalar::<f32>()).map(f64::from)
         };
-        *parts[i].lock().unwrap_or_else(PoisonError::into_inner) = square;
+        *parts[i].lock() = square;
     });
     let mut total = 0.0;
     for part in parts {
-        total += part.into_inner().unwrap_or_else(PoisonError::into_inner)?;
+        total += part.into_inner()?;
     }
     Ok(total.sqrt())
 }

@@ -1,6 +1,6 @@
 //! AdamW with f32 master weights; every update yields new tensors, so that old snapshots never change.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use candle_core::{Device, Result, Tensor};
 
@@ -121,15 +121,15 @@ impl AdamW {
         let inputs: Vec<_> = slots.into_iter().zip(grads).map(|pair| Mutex::new(Some(pair))).collect();
         let results: Vec<Mutex<Option<Result<Slot>>>> = inputs.iter().map(|_| Mutex::new(None)).collect();
         par::for_each(inputs.len(), |i| {
-            let Some((slot, grad)) = inputs[i].lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+            let Some((slot, grad)) = inputs[i].lock().take() else { return };
             let s = self.scalars(update, grad_scale, slot.value.rank() > 1);
             let result =
                 if slot.value.device().is_cpu() { update_cpu(s, slot, &grad) } else { update_device(s, &slot, &grad) };
-            *results[i].lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+            *results[i].lock() = Some(result);
         });
         results
             .into_iter()
-            .map(|r| match r.into_inner().unwrap_or_else(PoisonError::into_inner) {
+            .map(|r| match r.into_inner() {
                 Some(result) => result,
                 None => candle_core::bail!("optimizer update did not run"),
             })
@@ -170,10 +170,10 @@ impl AdamW {
                     })
                 })
             });
-            *results[i].lock().unwrap_or_else(PoisonError::into_inner) = result;
+            *results[i].lock() = result;
         });
         for result in results {
-            result.into_inner().unwrap_or_else(PoisonError::into_inner)?;
+            result.into_inner()?;
         }
         if !finite.into_inner() {
             candle_core::bail!("AdamW's update overflowed: expected finite weights and moments");

@@ -2,9 +2,10 @@
 
 use crate::api::ApiError;
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use std::num::{NonZeroU32, NonZeroUsize};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -88,7 +89,7 @@ impl Pace {
     fn take(&self, now: Instant, per_s: NonZeroU32) -> Result<(), Duration> {
         const BURST: Duration = Duration::from_secs(1);
         let each = BURST / per_s.get();
-        let mut due = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut due = self.0.lock();
         let next = due.map_or(now, |due| due.max(now)) + each;
         match (next - now).saturating_sub(BURST) {
             Duration::ZERO => {

@@ -7,13 +7,13 @@
 use super::FormatError;
 use super::template::{ChatTemplate, TemplateContext, TemplateSource};
 use minijinja::Value;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -58,7 +58,7 @@ impl Apart {
         gen_prompt: bool,
     ) -> Result<String, FormatError> {
         let asked = Asked { messages: messages.to_vec(), context: context.clone(), gen_prompt };
-        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = || self.idle.lock();
         let waiting = idle().pop();
         let was_waiting = waiting.is_some();
         let mut process = match waiting {

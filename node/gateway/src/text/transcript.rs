@@ -5,9 +5,11 @@
 
 use super::tools::{THINK_CLOSE, THINK_OPEN};
 use super::{ChatFormat, Piece, TemplateContext, TemplateValue, Thinking, ToolFormat};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use starling_protocol::rollout::{FinishReason, Timeline, Turn};
+use std::borrow::Cow;
 use std::ops::Range;
 
 /// Stands for a message's own text while the sample conversations are printed.
@@ -18,24 +20,24 @@ const BEFORE: &str = "starlingbefore";
 const TEMPLATE: &str = "system";
 
 /// A message as the model saw or wrote it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Spoken {
     /// `system`, `user`, `assistant` or `tool`.
-    pub role: &'static str,
+    pub role: Cow<'static, str>,
     /// The turn in which the model sampled it; `None` for what it was given, answers of others' among them.
     pub turn: Option<usize>,
     /// The text.
     pub content: String,
     /// What the model thought first.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reasoning: String,
     /// The functions that it called.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tool_calls: Vec<SpokenCall>,
 }
 
 /// A tool call.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SpokenCall {
     /// The function.
     pub name: String,
@@ -99,7 +101,7 @@ impl ChatFormat {
             self.given(&timeline.tokens[at..], &openings, &mut messages);
             if openings.is_empty() {
                 // The model completes texts, which come from whoever asks it.
-                messages.iter_mut().filter(|m| m.role == TEMPLATE).for_each(|m| m.role = "user");
+                messages.iter_mut().filter(|m| m.role == TEMPLATE).for_each(|m| m.role = "user".into());
             }
             messages
         };
@@ -208,7 +210,7 @@ impl ChatFormat {
         let own = content.trim_end().strip_suffix(close).unwrap_or(&content);
         let content = own.trim_matches('\n').to_owned();
         if opened.is_some() || !content.trim().is_empty() {
-            messages.push(Spoken { role, content, ..Spoken::default() });
+            messages.push(Spoken { role: role.into(), content, ..Spoken::default() });
         }
     }
 
@@ -232,7 +234,7 @@ impl ChatFormat {
             }
         }
         parser.finish(&mut pieces);
-        let mut said = Spoken { role: "assistant", ..Spoken::default() };
+        let mut said = Spoken { role: "assistant".into(), ..Spoken::default() };
         for piece in pieces {
             match (piece, said.tool_calls.last_mut()) {
                 (Piece::Content(text), _) => said.content += &text,

@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use axum::body::{Body, Bytes};
 use axum::http::Request;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
 use starling_gateway::agentjet::{self, ConfigError, Configured, NoRound, Round, Training};
@@ -12,7 +13,7 @@ use starling_protocol::assignment::Purpose;
 use starling_protocol::collection::{ClientStanding, CollectionStatus, EpisodeResult, TaskProgress};
 use starling_protocol::job::{CollectionRule, Sampling};
 use starling_protocol::{EpisodeId, JobId, ModelName, PolicyVersion};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, advance};
 use tower::ServiceExt;
@@ -31,7 +32,7 @@ struct Leader {
 #[async_trait]
 impl Training for Leader {
     async fn round(&self, version: PolicyVersion, agreeing: Vec<String>) -> Result<Round, NoRound> {
-        let mut round = self.says.lock().unwrap().clone()?;
+        let mut round = self.says.lock().clone()?;
         for client in &mut round.status.clients {
             client.agrees |= version == round.status.version && agreeing.contains(&client.name);
         }
@@ -42,23 +43,23 @@ impl Training for Leader {
             let (key, expected, got) = ("ajet.rollout.num_repeat".into(), "2 to 256".into(), "1".into());
             return Err(ConfigError { key, expected, got });
         }
-        *self.configured.lock().unwrap() = Some(yaml.into());
+        *self.configured.lock() = Some(yaml.into());
         Ok(Configured { ignored: vec![("hydra".into(), "why".into())], unknown: vec!["ajet.what".into()] })
     }
     async fn start(&self) -> Result<(), String> {
-        let configured = self.configured.lock().unwrap().is_some();
+        let configured = self.configured.lock().is_some();
         if !configured {
             return Err("no configuration yet".into());
         }
-        *self.says.lock().unwrap() = Err(NoRound::Booting("the leader loads it".into()));
+        *self.says.lock() = Err(NoRound::Booting("the leader loads it".into()));
         Ok(())
     }
     async fn stop(&self) -> Result<(), String> {
-        *self.says.lock().unwrap() = Err(NoRound::Offline("it was stopped".into()));
+        *self.says.lock() = Err(NoRound::Offline("it was stopped".into()));
         Ok(())
     }
     async fn keep_code(&self, archive: Bytes) -> Result<String, String> {
-        self.code.lock().unwrap().push(archive);
+        self.code.lock().push(archive);
         Ok("/data/code.zip".into())
     }
     fn data_dir(&self) -> String {
@@ -115,7 +116,7 @@ impl Swarm {
 
     fn say(&self, says: Result<CollectionStatus, NoRound>) {
         let model = ModelName::new(MODEL).unwrap();
-        *self.leader.says.lock().unwrap() = says.map(|status| Round { model, status });
+        *self.leader.says.lock() = says.map(|status| Round { model, status });
     }
 
     fn rolls(&self, rule: CollectionRule) {
@@ -239,7 +240,7 @@ async fn an_evaluation_is_given_back_and_never_sealed() {
         assert_eq!(swarm.post("/end_episode", end(ALICE, &episode, json!(1))).await.0, 200);
     }
     assert_eq!(swarm.world.node.null_sealed(), 0);
-    assert!(swarm.world.node.aborted.lock().unwrap()[0].contains("reward 1"));
+    assert!(swarm.world.node.aborted.lock()[0].contains("reward 1"));
     let (other, _) = swarm.begin(ALICE, "eval").await;
     swarm.post("/abort_episode", json!({ "client_uuid": ALICE, "episode_uuid": other })).await;
     let (status, refused) = swarm.post("/end_episode", end(ALICE, &other, json!(1))).await;
@@ -305,7 +306,7 @@ async fn each_state_has_its_name_and_its_phrase() {
     let status = swarm.get("/get_engine_status").await;
     assert_eq!((&status["global_step"], &status["engine_status_detail"]), (&json!(2), &Value::Null));
     assert_eq!(swarm.state().await, "ENGINE.ROLLING");
-    *swarm.world.node.wait.lock().unwrap() = Some("24 of at most 24 episodes run".into());
+    *swarm.world.node.wait.lock() = Some("24 of at most 24 episodes run".into());
     let claimed = swarm.claim(ALICE, "train").await;
     assert_eq!(claimed["fail_cause"], "No available episodes to claim. 24 of at most 24 episodes run");
 }
@@ -564,7 +565,7 @@ async fn code_is_taken_from_whoever_has_the_nodes_admin_token() {
     };
     let (status, refused) = send("/sync_train_code").await;
     assert!(status == 403 && refused["detail"].as_str().unwrap().contains("admin token"), "{refused}");
-    assert!(swarm.leader.code.lock().unwrap().is_empty());
+    assert!(swarm.leader.code.lock().is_empty());
     let (status, kept) = send("/agentjet/st-admin/sync_train_code").await;
     assert_eq!((status, &kept["success"]), (200, &json!(true)));
     assert_eq!(kept["temp_ajet_code_path"], "/data/code.zip");

@@ -102,7 +102,7 @@ async fn several_answers_are_sampled_apart_and_each_can_be_gone_on_from() {
     assert_eq!(answer["choices"][2]["index"], 2);
     assert_eq!(answer["usage"]["completion_tokens"], 6);
     {
-        let requests = world.node.requests.lock().unwrap();
+        let requests = world.node.requests.lock();
         let mut seeds: Vec<_> = requests.iter().map(|r| r.seed).collect();
         assert_eq!(seeds[0], 5);
         seeds.sort_unstable();
@@ -239,7 +239,7 @@ async fn an_episodes_job_gives_the_defaults_and_requests_overrule_them() {
     // The length is limited by the room in the context.
     assert_eq!(r.max_tokens as usize, 1024 - r.prompt.len());
     // Seeds come from the episode, one for each call.
-    let seeds: Vec<_> = world.node.requests.lock().unwrap().iter().map(|r| r.seed).collect();
+    let seeds: Vec<_> = world.node.requests.lock().iter().map(|r| r.seed).collect();
     assert_ne!(seeds[0], seeds[1]);
     let other = World::with(GatewayConfig::default(), Purpose::Train, sampling);
     let twin = other.begin().await;

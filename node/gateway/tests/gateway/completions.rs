@@ -51,7 +51,7 @@ async fn prompts_come_as_texts_or_ids_one_or_several() {
         let world = World::new();
         world.script(sent.iter().map(|_| say("x")));
         let answer = ask(&world, request(prompt, json!({}))).await;
-        let requests: Vec<_> = world.node.requests.lock().unwrap().iter().map(|r| r.prompt.clone()).collect();
+        let requests: Vec<_> = world.node.requests.lock().iter().map(|r| r.prompt.clone()).collect();
         assert_eq!(requests, sent);
         let indices: Vec<_> = answer["choices"].as_array().unwrap().iter().map(|c| c["index"].clone()).collect();
         assert_eq!(indices, (0..sent.len()).map(|i| json!(i)).collect::<Vec<_>>());
@@ -66,7 +66,7 @@ async fn several_answers_to_several_prompts_keep_their_places() {
         ask(&world, request(json!(["p", "q"]), json!({ "n": 2, "best_of": 2, "echo": true, "seed": 1 }))).await;
     let texts: Vec<_> = answer["choices"].as_array().unwrap().iter().map(|c| c["text"].as_str().unwrap()).collect();
     assert_eq!(texts, ["pa", "pb", "qc", "qd"]);
-    let mut seeds: Vec<_> = world.node.requests.lock().unwrap().iter().map(|r| r.seed).collect();
+    let mut seeds: Vec<_> = world.node.requests.lock().iter().map(|r| r.seed).collect();
     seeds.sort_unstable();
     seeds.dedup();
     assert_eq!(seeds.len(), 4);
@@ -156,7 +156,7 @@ async fn a_prompts_own_logprobs_come_before_one_greedy_token() {
     assert_eq!(answer["choices"][1]["logprobs"]["token_logprobs"], json!([null, -0.5]));
     assert_eq!(answer["usage"], json!({ "prompt_tokens": 4, "completion_tokens": 2, "total_tokens": 6 }));
     assert_eq!(answer["system_fingerprint"], "starling-v1");
-    assert!(world.node.requests.lock().unwrap().is_empty(), "the scores tell the greedy token");
+    assert!(world.node.requests.lock().is_empty(), "the scores tell the greedy token");
 }
 
 /// Programs do not repeat a refused request, but they repeat an unanswered one.
@@ -168,7 +168,7 @@ async fn a_mesh_that_cannot_score_prompts_says_so_and_one_that_may_later_too() {
         (BackendError::Failed("update one".into()), 400, "unsupported_parameter", json!("logprobs")),
         (BackendError::Unavailable("all are busy".into()), 503, "engine_unavailable", Value::Null),
     ] {
-        *world.node.unscored.lock().unwrap() = Some(why.clone());
+        *world.node.unscored.lock() = Some(why.clone());
         let (got, answer) = world.send("POST", PATH, None, &scored.to_string()).await;
         let error = &answer["error"];
         assert_eq!((got.as_u16(), &error["code"], &error["param"]), (status, &json!(code), &param), "{answer}");
@@ -311,7 +311,7 @@ async fn hanging_up_cancels_every_prompt_and_records_none() {
     let post =
         reqwest::Client::new().post(format!("{url}{PATH}")).header("authorization", format!("Bearer {}", agent.key));
     let response = post.header("content-type", "application/json").body(body).send().await.unwrap();
-    eventually("both generations run", || world.node.requests.lock().unwrap().len() == 2).await;
+    eventually("both generations run", || world.node.requests.lock().len() == 2).await;
     drop(response);
     eventually("the stream is dropped", || world.node.cancelled.load(Ordering::SeqCst) == 1).await;
     assert!(agent.done().await.rollout.turns.is_empty());

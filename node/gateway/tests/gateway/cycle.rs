@@ -132,7 +132,7 @@ async fn ends_at_the_same_time_get_one_rollout() {
 #[tokio::test]
 async fn no_work_is_said_with_its_reason() {
     let world = World::new();
-    *world.node.wait.lock().unwrap() = Some("quota full: 64 of 64 episodes".into());
+    *world.node.wait.lock() = Some("quota full: 64 of 64 episodes".into());
     let (status, answer) = world.send("POST", "/v1/episodes", None, "").await;
     assert_eq!((status.as_u16(), code(&answer)), (503, "no_work"));
     assert_eq!(answer["error"]["message"], "quota full: 64 of 64 episodes");
@@ -141,7 +141,7 @@ async fn no_work_is_said_with_its_reason() {
         (r#"{"model": "a b"}"#, (400, "invalid_value")),
         (r#"{"jobs": 1}"#, (400, "unknown_parameter")),
     ] {
-        *world.node.wait.lock().unwrap() = None;
+        *world.node.wait.lock() = None;
         let (status, answer) = world.send("POST", "/v1/episodes", None, body).await;
         assert_eq!((status.as_u16(), code(&answer)), expected, "{body}");
     }
@@ -156,7 +156,7 @@ async fn an_abort_releases_the_lease_and_refuses_what_comes_after() {
         let (status, answer) = world.send("POST", &path, Some(&agent.key), r#"{"cause": "tests are done"}"#).await;
         assert_eq!((status.as_u16(), answer["state"].as_str().unwrap()), (200, "aborted"));
     }
-    assert_eq!(*world.node.aborted.lock().unwrap(), ["tests are done"]);
+    assert_eq!(*world.node.aborted.lock(), ["tests are done"]);
     let (status, answer) = agent.end(r#"{"reward": 1}"#).await;
     assert_eq!((status.as_u16(), code(&answer)), (409, "episode_aborted"));
     let (status, answer) = agent.chat(request(json!([user("q")]), json!({}))).await;
@@ -258,10 +258,10 @@ async fn silent_and_lost_episodes_are_reaped() {
     let world = World::new();
     let agent = world.begin().await;
     assert!(world.gateway.reap().await.is_empty());
-    *world.node.passed.lock().unwrap() = GatewayConfig::default().episode_idle_max + Duration::from_secs(1);
+    *world.node.passed.lock() = GatewayConfig::default().episode_idle_max + Duration::from_secs(1);
     let reaped = world.gateway.reap().await;
     assert_eq!((reaped.len(), reaped[0].to_string()), (1, agent.id.clone()));
-    assert_eq!(world.node.aborted.lock().unwrap().len(), 1);
+    assert_eq!(world.node.aborted.lock().len(), 1);
 }
 
 #[tokio::test]
@@ -274,7 +274,7 @@ async fn an_ended_episode_is_remembered_for_a_time() {
     let first = agent.end(r#"{"reward": 1}"#).await;
     assert_eq!(first.0, 200);
     assert_eq!(agent.end(r#"{"reward": 0}"#).await, first);
-    *world.node.passed.lock().unwrap() = GatewayConfig::default().ended_kept_for + Duration::from_secs(1);
+    *world.node.passed.lock() = GatewayConfig::default().ended_kept_for + Duration::from_secs(1);
     // No further episode ends here, so the node's next `reap` forgets it.
     world.gateway.reap().await;
     assert!(world.gateway.episodes().is_empty());
@@ -317,7 +317,7 @@ async fn a_call_under_way_ends_when_its_episode_does() {
     world.script([Script::Hang(vec![97])]);
     let calling = agent.chat(request(json!([user("q")]), json!({})));
     let ending = async {
-        eventually("the call runs", || !world.node.requests.lock().unwrap().is_empty()).await;
+        eventually("the call runs", || !world.node.requests.lock().is_empty()).await;
         agent.done().await
     };
     let ((status, answer), verified) = tokio::join!(calling, ending);

@@ -81,7 +81,7 @@ async fn a_key_has_so_many_calls_at_once_and_can_still_end_its_episode() {
         assert_eq!((status.as_u16(), code(&answer)), (409, "episode_ended"));
     };
     let meanwhile = async {
-        eventually("the first call is under way", || world.node.requests.lock().unwrap().len() == 1).await;
+        eventually("the first call is under way", || world.node.requests.lock().len() == 1).await;
         let (status, answer) = busy.chat(ask()).await;
         assert_eq!((status.as_u16(), code(&answer)), (429, "too_many_calls"), "{answer}");
         assert!(answer["error"]["message"].as_str().unwrap().starts_with("1 calls of this key"), "{answer}");

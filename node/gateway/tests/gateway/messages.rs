@@ -231,7 +231,7 @@ async fn hanging_up_cancels_and_records_nothing() {
     let post = reqwest::Client::new().post(format!("{url}{PATH}")).header("x-api-key", &agent.key);
     let body = request(json!([user("q")]), json!({ "stream": true })).to_string();
     let response = post.header("content-type", "application/json").body(body).send().await.unwrap();
-    eventually("the generation runs", || world.node.requests.lock().unwrap().len() == 1).await;
+    eventually("the generation runs", || world.node.requests.lock().len() == 1).await;
     drop(response);
     eventually("the stream is dropped", || world.node.cancelled.load(Ordering::SeqCst) == 1).await;
     assert!(agent.done().await.rollout.turns.is_empty());
@@ -252,7 +252,7 @@ async fn a_count_is_what_a_call_would_send_and_samples_nothing() {
         "<|tools|>calc(x)<|end|><|system|>s<|end|><|user|>q<|end|><|assistant|> spaced <|end|><|user|>r<|end|><|assistant|>",
     );
     assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), json!({ "input_tokens": exact.len() }));
-    assert_eq!(world.node.requests.lock().unwrap().len(), 1);
+    assert_eq!(world.node.requests.lock().len(), 1);
     let (status, _, text) = world.post(COUNT, &[], &request(json!([user("q")]), json!({}))).await;
     assert_eq!(status, 400);
     assert!(text.contains("max_tokens"), "{text}");

@@ -67,10 +67,10 @@ async fn without_a_score_or_a_place_the_application_is_answered_all_the_same() {
     world.script([say("a"), say("bad"), say("b"), say("c")]);
     let (status, _, text) = world.post(CHAT, &[], &ask()).await;
     assert!(status == 200 && text.contains("\"a\""), "{text}");
-    eventually("the episodes are given back", || world.node.aborted.lock().unwrap().len() == 4).await;
+    eventually("the episodes are given back", || world.node.aborted.lock().len() == 4).await;
     assert!(world.sealed().is_empty());
 
-    *world.node.wait.lock().unwrap() = Some("no job runs".into());
+    *world.node.wait.lock() = Some("no job runs".into());
     world.script([say("alone")]);
     let (status, headers, text) = world.post(CHAT, &[], &ask()).await;
     assert!(status == 200 && text.contains("\"alone\"") && headers["starling-episodes"] == "0", "{text}");
@@ -84,7 +84,7 @@ async fn what_is_wrong_is_refused_as_anywhere_and_costs_no_episode() {
     body["temperature"] = 9.into();
     let (status, _, text) = world.post(CHAT, &[], &body).await;
     assert!(status == 400 && text.contains("\"temperature\"") && text.contains("got 9"), "{text}");
-    eventually("the episodes are given back", || world.node.aborted.lock().unwrap().len() == 4).await;
+    eventually("the episodes are given back", || world.node.aborted.lock().len() == 4).await;
     body = ask();
     body["n"] = 2.into();
     let (status, answer) = world.send("POST", CHAT, None, &body.to_string()).await;
@@ -103,5 +103,5 @@ async fn hanging_up_gives_the_episodes_back() {
     let body = ask();
     let asked = world.post(CHAT, &[], &body);
     assert!(tokio::time::timeout(Duration::from_millis(200), asked).await.is_err());
-    eventually("the episodes are given back", || world.node.aborted.lock().unwrap().len() == 4).await;
+    eventually("the episodes are given back", || world.node.aborted.lock().len() == 4).await;
 }

@@ -233,7 +233,7 @@ async fn an_episodes_model_is_its_own() {
 async fn a_model_that_is_still_read_is_to_be_asked_again_in_every_api() {
     let world = World::new();
     let why = "model smol is not there yet: reading smol: 257.1 MiB, for 32 s";
-    *world.node.not_yet.lock().unwrap() = Some(why.into());
+    *world.node.not_yet.lock() = Some(why.into());
     let body = json!({ "model": "smol", "messages": [user("q")], "max_tokens": 9 });
     let text = |field: &str| json!({ "model": "smol", field: "q" });
     let openai = ("server_error", "engine_unavailable", why.to_owned());

@@ -85,7 +85,7 @@ async fn what_failed_or_was_hung_up_on_is_tried_again() {
     let post = reqwest::Client::new().post(format!("{url}/v1/chat/completions")).body(chat.to_string());
     let post = post.header("authorization", &bearer).header("idempotency-key", "h");
     let hung = tokio::spawn(post.try_clone().unwrap().send());
-    eventually("the call is under way", || world.node.requests.lock().unwrap().len() == 5).await;
+    eventually("the call is under way", || world.node.requests.lock().len() == 5).await;
     hung.abort();
     // A repetition that comes before the first answer waits for it.
     let answer: Value = post.send().await.unwrap().json().await.unwrap();

@@ -434,7 +434,7 @@ async fn hanging_up_cancels_and_keeps_nothing() {
         reqwest::Client::new().post(format!("{url}{PATH}")).header("authorization", format!("Bearer {}", agent.key));
     let body = request(json!("q"), json!({ "stream": true })).to_string();
     let response = post.header("content-type", "application/json").body(body).send().await.unwrap();
-    eventually("the generation runs", || world.node.requests.lock().unwrap().len() == 1).await;
+    eventually("the generation runs", || world.node.requests.lock().len() == 1).await;
     drop(response);
     eventually("the stream is dropped", || world.node.cancelled.load(Ordering::SeqCst) == 1).await;
     assert!(agent.done().await.rollout.turns.is_empty());

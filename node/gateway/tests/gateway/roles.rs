@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use starling_gateway::null::{NullBackend, byte_format};
 use starling_gateway::text::ChatFormat;
@@ -17,8 +18,8 @@ use starling_protocol::role::{RoleSpec, Roles};
 use starling_protocol::rollout::{Rollout, verify_rollout};
 use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, ModelName, NodeId, RolloutId, TaskRef, Timestamp};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use tower::ServiceExt;
 
 const PLANNER: &str = "planner-1b";
@@ -86,14 +87,14 @@ impl Backend for Pair {
             let sealed = all.iter().find(|s| s.id == *id).unwrap();
             verify_rollout(*id, &sealed.bytes, &KEY).unwrap().rollout
         };
-        self.sealed.lock().unwrap().push(ids.iter().map(read).collect());
+        self.sealed.lock().push(ids.iter().map(read).collect());
         Ok(ids)
     }
     async fn abort(&self, assignment: &Assignment, _: String) {
-        self.aborted.lock().unwrap().push(assignment.episode);
+        self.aborted.lock().push(assignment.episode);
     }
     fn still_leased(&self, episode: EpisodeId) -> bool {
-        *self.lost.lock().unwrap() != Some(episode)
+        *self.lost.lock() != Some(episode)
     }
     fn models(&self) -> Vec<ModelInfo> {
         self.planner.models()
@@ -174,14 +175,14 @@ async fn each_model_is_called_by_role_or_name_and_ends_with_its_own_reward() {
     let reward = json!({ "reward": { "planner": 1, "solver": 0.25 } });
     let (status, said) = w.send(&format!("/v1/episodes/{episode}/end"), &key, &reward).await;
     assert_eq!(status, 200, "{said}");
-    let sealed = w.pair.sealed.lock().unwrap().clone();
+    let sealed = w.pair.sealed.lock().clone();
     let [together] = &sealed[..] else { panic!("{} times", sealed.len()) };
     let [planner, solver] = &together[..] else { panic!("{} rollouts", together.len()) };
     assert_eq!((planner.model.as_str(), planner.turns.len(), planner.reward.value()), (PLANNER, 2, 1.0));
     assert_eq!((solver.model.as_str(), solver.turns.len(), solver.reward.value()), (SOLVER, 3, 0.25));
     assert_eq!((planner.task.id.as_str(), solver.task.id.as_str()), ("t-1", "sums/t-1"));
     assert_eq!((&planner.ended_with[..], &solver.ended_with[..]), (&[solver.episode][..], &[episode][..]));
-    assert!(w.pair.aborted.lock().unwrap().is_empty() && w.gateway.running().is_empty());
+    assert!(w.pair.aborted.lock().is_empty() && w.gateway.running().is_empty());
 }
 
 #[tokio::test]
@@ -191,8 +192,8 @@ async fn a_model_that_was_not_called_learns_nothing() {
     assert_eq!(w.ask(&key, PLANNER).await.0, 200);
     assert_eq!(w.gateway.running().len(), 2, "both leases are renewed");
     w.gateway.end(episode, 1.0, Default::default()).await.unwrap();
-    assert_eq!(w.pair.sealed.lock().unwrap()[0].len(), 1);
-    assert_eq!(w.pair.aborted.lock().unwrap().len(), 1);
+    assert_eq!(w.pair.sealed.lock()[0].len(), 1);
+    assert_eq!(w.pair.aborted.lock().len(), 1);
     assert!(w.gateway.running().is_empty());
 }
 
@@ -202,16 +203,16 @@ async fn an_episode_begins_with_all_of_its_models_and_is_given_up_with_all() {
     w.pair.has_solver.store(false, Ordering::SeqCst);
     let refused = w.gateway.begin(ClaimRequest::default(), "tester").await.unwrap_err();
     assert_eq!(refused.to_string(), "no episode to run now: role \"solver\": no episode to run now: no job runs");
-    assert_eq!(w.pair.aborted.lock().unwrap().len(), 1);
+    assert_eq!(w.pair.aborted.lock().len(), 1);
 
     w.pair.has_solver.store(true, Ordering::SeqCst);
     let (episode, key) = w.begin().await;
     let solver = w.gateway.running().into_iter().find(|id| *id != episode).unwrap();
     // The solver's leader gave its episode to another node.
-    *w.pair.lost.lock().unwrap() = Some(solver);
+    *w.pair.lost.lock() = Some(solver);
     assert_eq!(w.gateway.reap().await, [episode]);
-    eventually("all is given back", || w.pair.aborted.lock().unwrap().len() == 3).await;
+    eventually("all is given back", || w.pair.aborted.lock().len() == 3).await;
     let (status, said) = w.ask(&key, "solver").await;
     assert_eq!(status, 409, "{said}");
-    assert!(w.pair.sealed.lock().unwrap().is_empty());
+    assert!(w.pair.sealed.lock().is_empty());
 }

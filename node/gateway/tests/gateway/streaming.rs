@@ -147,7 +147,7 @@ async fn hanging_up_on_a_whole_answer_cancels_it_too() {
     let body = request(json!([user("q")]), json!({ "n": 2 }));
     tokio::select! {
         _ = post(&url, &agent.key, &body) => panic!("the engine hangs"),
-        () = eventually("both generations run", || world.node.requests.lock().unwrap().len() == 2) => {}
+        () = eventually("both generations run", || world.node.requests.lock().len() == 2) => {}
     }
     eventually("both streams are dropped", || world.node.cancelled.load(Ordering::SeqCst) == 2).await;
     assert!(agent.done().await.rollout.turns.is_empty());

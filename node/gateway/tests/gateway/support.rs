@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use futures::StreamExt;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use starling_fixtures::TestKey;
 use starling_gateway::null::{NullBackend, byte_format};
@@ -20,8 +21,8 @@ use starling_protocol::rollout::{Rollout, TurnReceipt, VerifiedRollout, verify_r
 use starling_protocol::wire::{Generate, Scores, TokenFrame};
 use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tower::ServiceExt;
 
@@ -93,23 +94,23 @@ impl Backend for Node {
         self.null.node()
     }
     fn now(&self) -> Timestamp {
-        self.null.now() + *self.passed.lock().unwrap()
+        self.null.now() + *self.passed.lock()
     }
     async fn claim(&self, filter: ClaimRequest) -> Result<Assignment, ClaimError> {
-        if let Some(reason) = self.wait.lock().unwrap().clone() {
+        if let Some(reason) = self.wait.lock().clone() {
             return Err(ClaimError::Wait(reason));
         }
         self.null.claim(filter).await
     }
     async fn group_size(&self, model: &ModelName) -> Result<usize, ClaimError> {
-        if let Some(reason) = self.wait.lock().unwrap().clone() {
+        if let Some(reason) = self.wait.lock().clone() {
             return Err(ClaimError::Wait(reason));
         }
         self.null.group_size(model).await
     }
     async fn generate(&self, request: Generate) -> Result<GenerateStream, BackendError> {
-        self.requests.lock().unwrap().push(request.clone());
-        let script = self.scripts.lock().unwrap().pop_front().expect("a script for each generation");
+        self.requests.lock().push(request.clone());
+        let script = self.scripts.lock().pop_front().expect("a script for each generation");
         let frame = |id: &u32| {
             let token = TokenFrame { id: *id, logprob: -0.5, version: PolicyVersion(1), forced: false, top: vec![] };
             Ok(AnswerEvent::Tokens(vec![token]))
@@ -117,7 +118,7 @@ impl Backend for Node {
         match script {
             Script::Say(tokens) => {
                 self.said.store(tokens.len(), Ordering::SeqCst);
-                self.answers.lock().unwrap().push_back(tokens);
+                self.answers.lock().push_back(tokens);
                 let bound = request.grammar.is_some();
                 let answer = self.null.generate(request).await?;
                 if !bound {
@@ -166,7 +167,7 @@ impl Backend for Node {
                 Ok(GenerateStream::new(frames, |_| {}))
             }
             Script::Continued(lost, rest) => {
-                self.answers.lock().unwrap().push_back(rest);
+                self.answers.lock().push_back(rest);
                 let prompt = request.prompt.iter().chain(&lost).copied().collect();
                 let continued = self.null.generate(Generate { prompt, ..request }).await?;
                 let frames: Vec<_> = lost.iter().map(frame).collect();
@@ -193,7 +194,7 @@ impl Backend for Node {
         }
     }
     async fn score(&self, model: &ModelName, tokens: &[u32], top: u8) -> Result<Scores, BackendError> {
-        if let Some(why) = self.unscored.lock().unwrap().clone() {
+        if let Some(why) = self.unscored.lock().clone() {
             return Err(why);
         }
         let mut scores = self.null.score(model, tokens, top).await?;
@@ -214,7 +215,7 @@ impl Backend for Node {
         self.null.seal(rollouts).await
     }
     async fn abort(&self, _: &Assignment, cause: String) {
-        self.aborted.lock().unwrap().push(cause);
+        self.aborted.lock().push(cause);
     }
     fn still_leased(&self, _: EpisodeId) -> bool {
         self.leased.load(Ordering::SeqCst)
@@ -223,7 +224,7 @@ impl Backend for Node {
         self.null.models()
     }
     fn absent(&self, model: &ModelName) -> BackendError {
-        let not_yet = self.not_yet.lock().unwrap().clone();
+        let not_yet = self.not_yet.lock().clone();
         not_yet.map_or_else(|| self.null.absent(model), BackendError::Unavailable)
     }
     async fn chat_format(&self, model: &ModelName) -> Result<Arc<ChatFormat>, BackendError> {
@@ -277,7 +278,7 @@ impl World {
         let format = Arc::new(format);
         let queue = Arc::clone(&answers);
         let null = NullBackend::new(Arc::new(KEY), ModelName::new(MODEL).unwrap(), format, vec![])
-            .answering(move |_| queue.lock().unwrap().pop_front().unwrap())
+            .answering(move |_| queue.lock().pop_front().unwrap())
             .assigning(purpose, sampling);
         let node = Arc::new(Node {
             null,
@@ -300,11 +301,11 @@ impl World {
     }
 
     pub(crate) fn script(&self, scripts: impl IntoIterator<Item = Script>) {
-        self.node.scripts.lock().unwrap().extend(scripts);
+        self.node.scripts.lock().extend(scripts);
     }
 
     pub(crate) fn last_request(&self) -> Generate {
-        self.node.requests.lock().unwrap().last().unwrap().clone()
+        self.node.requests.lock().last().unwrap().clone()
     }
 
     /// Number of tokens in the newest scripted answer, its end included.

@@ -5,6 +5,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use starling_fixtures::TestKey;
 use starling_gateway::null::NullBackend;
@@ -13,7 +14,7 @@ use starling_gateway::{Backend, Gateway, GatewayConfig};
 use starling_protocol::rollout::{Rollout, read_rollout};
 use starling_protocol::{ModelName, NodeId};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tower::ServiceExt;
 
 /// The prompt that the engine got and the tokens that it sampled, for each call.
@@ -97,9 +98,9 @@ async fn episode(format: &Arc<ChatFormat>, end: u32, step: usize) -> (Rollout, V
         let (seen, format) = (Arc::clone(&seen), Arc::clone(format));
         NullBackend::new(Arc::new(TestKey(NodeId([7; 32]))), model.clone(), Arc::clone(&format), vec![]).answering(
             move |request| {
-                let text = answers.lock().unwrap().pop_front().unwrap();
+                let text = answers.lock().pop_front().unwrap();
                 let sampled = odd_tokens(&format, &text, step, end);
-                seen.lock().unwrap().push((request.prompt.clone(), sampled.clone()));
+                seen.lock().push((request.prompt.clone(), sampled.clone()));
                 sampled
             },
         )
@@ -129,6 +130,6 @@ async fn episode(format: &Arc<ChatFormat>, end: u32, step: usize) -> (Rollout, V
     agent.ask(&messages[..6], 1).await;
     agent.post(&format!("/v1/episodes/{}/end", begun["episode"].as_str().unwrap()), json!({ "reward": 1 })).await;
     let rollout = read_rollout(&backend.sealed().pop().unwrap().bytes).unwrap();
-    let seen = seen.lock().unwrap().clone();
+    let seen = seen.lock().clone();
     (rollout, seen)
 }

@@ -16,13 +16,14 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
 use message::{Hop, HopKind, Peer, Reservation, Status, Stop, StopKind};
 use pace::Pace;
+use parking_lot::{Mutex, MutexGuard};
 use starling_bootstrap::identity::peer_id_of_known;
 use starling_bootstrap::node_id_of;
 use starling_protocol::NodeId;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::timeout;
 
@@ -135,7 +136,7 @@ impl Relay {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

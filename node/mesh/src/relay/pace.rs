@@ -1,7 +1,7 @@
 //! The rate at which a relay passes bytes on, for all circuits together.
 
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -57,7 +57,7 @@ impl Pace {
         let now = Instant::now();
         let rate = self.bytes_per_s().max(1);
         let takes = Duration::from_micros(u64::try_from(len).unwrap_or(u64::MAX).saturating_mul(1_000_000) / rate);
-        let mut sent_at = self.sent_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent_at = self.sent_at.lock();
         let at = sent_at.unwrap_or(now).max(now.checked_sub(BURST).unwrap_or(now));
         *sent_at = Some(at + takes);
         at

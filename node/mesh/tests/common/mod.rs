@@ -6,12 +6,13 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use libp2p::Multiaddr;
+use parking_lot::Mutex;
 use starling_bootstrap::Identity;
 use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::wire::{Service, Topic};
 use starling_protocol::{Hash, NodeId};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub const LIMIT: Duration = Duration::from_secs(10);
@@ -54,7 +55,7 @@ struct GivenUp<'a>(&'a Mutex<Seen>);
 
 impl Drop for GivenUp<'_> {
     fn drop(&mut self) {
-        self.0.lock().unwrap().given_up += 1;
+        self.0.lock().given_up += 1;
     }
 }
 
@@ -104,11 +105,11 @@ impl Inbound for Logic {
                 Err(e) => break Err(e.to_string()),
             }
         };
-        self.seen.lock().unwrap().streams.push(end);
+        self.seen.lock().streams.push(end);
     }
 
     fn on_gossip(&self, from: NodeId, topic: &Topic, body: &[u8]) -> Verdict {
-        let mut seen = self.seen.lock().unwrap();
+        let mut seen = self.seen.lock();
         if body.starts_with(b"garbage") {
             seen.refused_gossip += 1;
             return Verdict::Reject;
@@ -118,7 +119,7 @@ impl Inbound for Logic {
     }
 
     fn on_connection(&self, peer: NodeId, connected: bool) {
-        self.seen.lock().unwrap().connections.push((peer, connected));
+        self.seen.lock().connections.push((peer, connected));
     }
 }
 
@@ -132,7 +133,7 @@ impl Node {
         self.mesh.local()
     }
     pub fn has_gossip(&self, body: &[u8]) -> bool {
-        self.logic.seen.lock().unwrap().gossip.iter().any(|(_, _, b)| b == body)
+        self.logic.seen.lock().gossip.iter().any(|(_, _, b)| b == body)
     }
 }
 

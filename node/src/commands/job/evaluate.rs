@@ -1,18 +1,19 @@
 //! `starling job evaluate`.
 
-use super::super::client::AdminClient;
-use super::super::terminal::Terminal;
 use super::LOOK_EVERY;
 use super::choice::{behind, one_job};
+use super::leader::details;
 use super::pause::Pause;
 use super::scores::scores;
 use super::submit::SUBMITTING;
-use crate::job_file::JobFile;
-use crate::submission::SubmitReport;
-use crate::task_source::TaskSource;
-use crate::{BadInput, print};
-use anyhow::{bail, ensure};
-use serde_json::Value;
+use anyhow::{Context, bail};
+use starling_api::client::AdminClient;
+use starling_api::routes;
+use starling_api::terminal::Terminal;
+use starling_api::{BadInput, print};
+use starling_job::job_file::JobFile;
+use starling_job::task_source::TaskSource;
+use starling_protocol::control::EvaluationCompleted;
 use starling_protocol::{JobId, ModelName};
 use std::path::{Path, PathBuf};
 
@@ -46,7 +47,7 @@ pub async fn evaluate(client: &AdminClient, asked: Evaluation, json: bool) -> an
     let file = JobFile::evaluation(model.clone(), source, samples, greedy, pass_reward);
     let mut submission = file.into_submission(Path::new(".")).await.map_err(BadInput::wrap)?;
     submission.only_existing = true;
-    let report: SubmitReport = client.post_long("/jobs", &submission, || SUBMITTING.into()).await?;
+    let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
     tokio::select! {
         evaluation = evaluated(client, report.job, &model) => {
             let evaluation = evaluation?;
@@ -54,23 +55,25 @@ pub async fn evaluate(client: &AdminClient, asked: Evaluation, json: bool) -> an
         }
         _ = tokio::signal::ctrl_c() => {
             // Nobody waits for the scores any more, but the model's other jobs would wait for this one.
-            let _: Value = client.post(&format!("/jobs/{}/stop", report.job), &serde_json::json!({})).await?;
+            client.fetch(routes::STOP_JOB.at(&report.job)).await?;
             bail!("interrupted: the evaluation is stopped")
         }
     }
 }
 
 /// Waits for the evaluation of a job, and prints the reason for the wait on standard error.
-async fn evaluated(client: &AdminClient, id: JobId, model: &ModelName) -> anyhow::Result<Value> {
+async fn evaluated(client: &AdminClient, id: JobId, model: &ModelName) -> anyhow::Result<EvaluationCompleted> {
     let mut pause = Pause::new(Terminal::of_stderr());
     loop {
         let job = one_job(client, id).await?;
-        if !job["end"].is_null() {
-            ensure!(job["evaluations"][0].is_object(), "job {id}: {}", job["end"]);
-            return Ok(job["evaluations"][0].clone());
+        let mut queued = None;
+        if let Some(job) = job.known() {
+            if let Some(end) = &job.end {
+                return job.evaluations.first().cloned().with_context(|| format!("job {id}: {end}"));
+            }
+            queued = behind(client, job).await?;
         }
-        let behind = behind(client, &job).await?;
-        pause.look(&client.get(&format!("/models/{model}")).await?, behind);
+        pause.look(&details(client, model).await?, queued);
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }

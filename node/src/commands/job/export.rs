@@ -8,15 +8,16 @@ pub(super) use file::Format;
 
 use super::LOOK_EVERY;
 use super::choice::{meant, running_or_newest, whole_job};
-use crate::commands::client::AdminClient;
-use crate::commands::terminal::plain;
-use crate::print;
 use clap::Args;
 use file::Export;
 use points::{Point, seconds, step_of};
-use serde_json::{Value, json};
-use starling_protocol::JobId;
-use starling_protocol::control::EvaluationCompleted;
+use serde_json::json;
+use starling_api::client::AdminClient;
+use starling_api::print;
+use starling_api::routes;
+use starling_api::terminal::plain;
+use starling_api::types::jobs::{Job, StepsQuery};
+use starling_protocol::PolicyVersion;
 use starling_protocol::words::count;
 use std::path::PathBuf;
 
@@ -42,43 +43,38 @@ struct Written {
     /// The commit time of each step.
     times: Vec<f64>,
     /// The version of the last step.
-    newest: Option<u64>,
+    newest: Option<PolicyVersion>,
     evaluations: usize,
 }
 
 impl Written {
     /// What is new of `job`: its steps, and each evaluation whose step is there.
-    async fn news(&mut self, client: &AdminClient, id: JobId, job: &Value) -> anyhow::Result<Vec<Point>> {
+    async fn news(&mut self, client: &AdminClient, job: &Job) -> anyhow::Result<Vec<Point>> {
         let mut new = Vec::new();
         // The list of a long job's steps is long, so it is fetched only if there are new ones.
-        if job["steps"].as_u64() != Some(self.times.len() as u64) {
-            let model = job["model"].as_str().unwrap_or_default();
-            let from = self.newest.map_or(0, |version| version + 1);
-            let told: Value = client.get(&format!("/steps/{model}?from={from}")).await?;
-            let steps = told["steps"].as_array().into_iter().flatten();
-            for step in steps.filter(|step| step["job"] == id.to_string().as_str()) {
+        if job.steps != self.times.len() as u64 {
+            let list = client.call(routes::STEPS.at(&job.model), &StepsQuery::after(self.newest)).await?;
+            for step in list.steps.iter().filter(|step| step.job == job.job) {
                 let point = Point::of_step(self.times.len() as u64 + 1, step);
                 self.times.push(point.time);
-                self.newest = step["version"].as_u64();
+                self.newest = Some(step.version);
                 new.push(point);
             }
         }
-        let evaluations = job["evaluations"].as_array().into_iter().flatten().skip(self.evaluations);
-        for told in evaluations {
-            let Ok(evaluation) = serde_json::from_value::<EvaluationCompleted>(told.clone()) else { continue };
-            let step = step_of(&evaluation, self.times.len() as u64);
+        for evaluation in job.evaluations.iter().skip(self.evaluations) {
+            let step = step_of(evaluation, self.times.len() as u64);
             let Some(time) = self.time_of(step, job) else { break };
             self.evaluations += 1;
-            new.push(Point::of_evaluation(&evaluation, step, time));
+            new.push(Point::of_evaluation(evaluation, step, time));
         }
         new.sort_by_key(|point| point.step);
         Ok(new)
     }
 
     /// The time of a step, or of the job's submission; `None` if the step is not there yet.
-    fn time_of(&self, step: u64, job: &Value) -> Option<f64> {
+    fn time_of(&self, step: u64, job: &Job) -> Option<f64> {
         match usize::try_from(step).ok()?.checked_sub(1) {
-            None => Some(seconds(&job["submitted"])),
+            None => Some(seconds(job.submitted)),
             Some(at) => self.times.get(at).copied(),
         }
     }
@@ -95,17 +91,17 @@ pub async fn export(client: &AdminClient, args: &ExportArgs, json: bool) -> anyh
     };
     let mut job = whole_job(client, id).await?;
     let mut written = Written::default();
-    let first = written.news(client, id, &job).await?;
+    let first = written.news(client, &job).await?;
     let mut export = Export::create(args.format, &args.out, id, &first)?;
-    if args.follow && job["end"].is_null() && !json {
+    if args.follow && job.end.is_none() && !json {
         eprintln!("{} grows with each step until the job is over", export.path().display());
     }
-    while args.follow && job["end"].is_null() {
+    while args.follow && job.end.is_none() {
         tokio::time::sleep(LOOK_EVERY).await;
         job = whole_job(client, id).await?;
-        export.add(&written.news(client, id, &job).await?)?;
+        export.add(&written.news(client, &job).await?)?;
     }
-    let (name, steps) = (job["name"].as_str().unwrap_or_default(), written.times.len());
+    let (name, steps) = (&job.name, written.times.len());
     let facts = json!({ "job": id, "name": name, "steps": steps, "out": export.path() });
     print(json, &facts, || {
         let said = format!("{} has {} of job {}", export.path().display(), count(steps, "step"), plain(name));

@@ -1,18 +1,22 @@
 //! The leader's report of its work, as a node's status of the model has it.
 
-use super::super::terminal::plain;
-use serde_json::Value;
+use starling_api::client::AdminClient;
+use starling_api::routes;
+use starling_api::terminal::plain;
+use starling_api::types::models::{ModelDetails, ModelQuery};
+use starling_protocol::ModelName;
 
-/// The leader's own status, if this node has asked it; else this node's.
-pub(super) fn at_leader(model: &Value) -> &Value {
-    if model["at_leader"].is_object() { &model["at_leader"] } else { model }
+/// A model's status on this node, with its leader's report.
+pub(super) async fn details(client: &AdminClient, model: &ModelName) -> anyhow::Result<ModelDetails> {
+    client.call(routes::MODEL.at(model), &ModelQuery { at_leader: true }).await
 }
 
 /// The leader's current work, or what it waits for.
-pub(super) fn doing(model: &Value) -> String {
+pub(super) fn doing(model: &ModelDetails) -> String {
     // The reason for which the leader does not answer tells more than this node's own work.
-    let said = [&model["at_leader_error"], &at_leader(model)["activity"]["doing"], &model["wait"]];
-    plain(said.into_iter().filter_map(Value::as_str).find(|said| !said.is_empty()).unwrap_or_default())
+    let wait = model.local.replica.as_ref().and_then(|replica| replica.wait.as_ref());
+    let texts = [model.at_leader_error.as_ref(), model.activity().map(|activity| &activity.doing), wait];
+    texts.into_iter().flatten().find(|text| !text.is_empty()).map(|text| plain(text)).unwrap_or_default()
 }
 
 /// Consecutive failed episodes, as their leader counts them.
@@ -30,35 +34,50 @@ pub(super) struct Failures {
 
 impl Failures {
     /// `None` if no episode failed, or the leader does not say.
-    pub(super) fn read(model: &Value) -> Option<Self> {
-        let failures = &at_leader(model)["ledger"]["failures"];
-        let (count, newest) = (failures["count"].as_u64().filter(|count| *count > 0)?, &failures["newest"]);
-        let text = |key: &str| plain(newest[key].as_str().unwrap_or_default());
+    pub(super) fn read(model: &ModelDetails) -> Option<Self> {
+        let failures = model.ledger()?.failures.as_ref().filter(|failures| failures.count > 0)?;
+        let (count, newest) = (failures.count, &failures.newest);
         let episodes =
             if count == 1 { "1 episode has failed".into() } else { format!("{count} episodes in a row have failed") };
-        let client: String = text("client").chars().take(8).collect();
-        let head = format!("{episodes}; the newest, task {} of {} on client {client}", text("task"), text("set"));
-        let full_cause = Some(text("full_cause")).filter(|full| !full.is_empty()).unwrap_or_else(|| text("cause"));
-        Some(Self { count, head, cause: text("cause"), full_cause })
+        let (task, set, client) = (plain(&newest.task), plain(&newest.set), newest.client.short());
+        let head = format!("{episodes}; the newest, task {task} of {set} on client {client}");
+        let full_cause = if newest.full_cause.is_empty() { &newest.cause } else { &newest.full_cause };
+        Some(Self { count, head, cause: plain(&newest.cause), full_cause: plain(full_cause) })
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use serde_json::json;
+    use starling_api::types::models::{LeaderReport, ModelView};
+    use starling_protocol::status::{Activity, ModelStatus};
+
+    fn activity(doing: &str) -> Activity {
+        Activity { doing: doing.into(), ..Activity::default() }
+    }
+
+    /// A member's details of a model whose leader was not asked.
+    pub(crate) fn follower(doing: &str, wait: Option<&str>) -> ModelDetails {
+        let status = ModelStatus {
+            member: true,
+            activity: activity(doing),
+            wait: wait.map(str::to_owned),
+            ..ModelStatus::default()
+        };
+        ModelDetails { local: ModelView::new("m".parse().unwrap(), status), at_leader: None, at_leader_error: None }
+    }
 
     #[test]
     fn the_leader_speaks_where_it_was_asked() {
-        let old = json!({ "activity": { "doing": "following 0123" }, "wait": null });
-        assert_eq!(doing(&old), "following 0123");
-        let mut new = old;
-        new["at_leader"] = json!({ "activity": { "doing": "collecting" }, "ledger": null });
-        assert_eq!(doing(&new), "collecting");
-        assert_eq!(doing(&json!({ "wait": "no leader yet" })), "no leader yet");
-        let silent =
-            json!({ "at_leader": null, "at_leader_error": "it is silent", "activity": { "doing": "following 0123" } });
-        assert_eq!(doing(&silent), "it is silent");
-        assert_eq!(Failures::read(&new), None);
+        let local = follower("following 0123", None);
+        assert_eq!(doing(&local), "following 0123");
+        let asked = ModelDetails {
+            at_leader: Some(LeaderReport { activity: activity("collecting"), ledger: None }),
+            ..local.clone()
+        };
+        assert_eq!(doing(&asked), "collecting");
+        assert_eq!(doing(&follower("", Some("no leader yet"))), "no leader yet");
+        assert_eq!(doing(&ModelDetails { at_leader_error: Some("it is silent".into()), ..local }), "it is silent");
+        assert_eq!(Failures::read(&asked), None);
     }
 }

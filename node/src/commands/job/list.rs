@@ -1,38 +1,31 @@
 //! `starling job list` and `starling job stop`.
 
-use super::super::client::AdminClient;
 use super::choice::meant;
 use super::scores::scores;
-use crate::print;
-use serde_json::Value;
+use starling_api::client::AdminClient;
+use starling_api::print;
+use starling_api::routes;
+use starling_api::types::jobs::JobEntry;
 
 /// `job list`.
 ///
 /// # Errors
 /// When the node cannot be asked.
 pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let v: Value = client.get("/jobs").await?;
-    print(json, &v, || {
-        let jobs = v["jobs"].as_array().cloned().unwrap_or_default();
-        let line = |j: &Value| {
-            let end = j["end"].as_str().unwrap_or("running");
-            let text = |k: &str| j[k].as_str().unwrap_or("-").to_owned();
-            let number = |k: &str| j[k].as_u64().map_or("-".to_owned(), |n| n.to_string());
-            format!(
-                "{}  {:<20} {:<20} {:>5}/{:<5} {end}",
-                text("job"),
-                text("name"),
-                text("model"),
-                number("steps"),
-                number("of")
-            )
+    let list = client.fetch(routes::JOBS).await?;
+    print(json, &list, || {
+        let entry = |entry: &JobEntry| {
+            let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+            let (id, name, job) =
+                (or_dash(entry.id().map(|id| id.to_string())), entry.name().unwrap_or("-"), entry.known());
+            let (steps, of) =
+                (or_dash(job.map(|job| job.steps.to_string())), or_dash(job.map(|job| job.of.to_string())));
+            let end = entry.end().map_or("running".into(), ToString::to_string);
+            let scores: String =
+                job.iter().flat_map(|job| &job.evaluations).map(|e| format!("\n{}", indent(&scores(e)))).collect();
+            format!("{id}  {name:<20} {:<20} {steps:>5}/{of:<5} {end}{scores}", entry.model().as_str())
         };
-        let whole = |j: &Value| {
-            let evaluations = j["evaluations"].as_array().into_iter().flatten();
-            let scores = evaluations.map(|e| format!("\n{}", indent(&scores(e)))).collect::<String>();
-            line(j) + &scores
-        };
-        if jobs.is_empty() { "no jobs".into() } else { jobs.iter().map(whole).collect::<Vec<_>>().join("\n") }
+        if list.jobs.is_empty() { "no jobs".into() } else { list.jobs.iter().map(entry).collect::<Vec<_>>().join("\n") }
     })
 }
 
@@ -43,9 +36,9 @@ fn indent(text: &str) -> String {
 /// `job stop`.
 ///
 /// # Errors
-/// [`crate::BadInput`] for the id, or the node's refusal.
+/// [`starling_api::BadInput`] for the id, or the node's refusal.
 pub async fn stop(client: &AdminClient, job: &str, json: bool) -> anyhow::Result<()> {
     let job = meant(client, job).await?;
-    let v: Value = client.post(&format!("/jobs/{job}/stop"), &serde_json::json!({})).await?;
-    print(json, &v, || format!("job {job} is stopped"))
+    let stopped = client.fetch(routes::STOP_JOB.at(&job)).await?;
+    print(json, &stopped, || format!("job {job} is stopped"))
 }

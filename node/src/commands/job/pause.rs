@@ -1,9 +1,9 @@
 //! Messages between two steps: what the model's leader does or waits for, and whose agents fail.
 
-use super::super::terminal::{Colour, Passing, Terminal};
 use super::TELL_EVERY;
 use super::leader::{Failures, doing};
-use serde_json::Value;
+use starling_api::terminal::{Colour, Passing, Terminal};
+use starling_api::types::models::ModelDetails;
 use std::time::{Duration, Instant};
 
 /// Pause before a failure with another cause is printed; failures with the same cause are printed once their number
@@ -51,7 +51,7 @@ impl Pause {
     }
 
     /// Prints the news of a model's status; `behind` is the job that must end before the leader can start this one.
-    pub(super) fn look(&mut self, model: &Value, behind: Option<String>) {
+    pub(super) fn look(&mut self, model: &ModelDetails, behind: Option<String>) {
         if let Some(said) = self.failing(model, Instant::now()) {
             let said = self.out.paint(Colour::Look, &said);
             self.say(&said);
@@ -68,7 +68,7 @@ impl Pause {
     }
 
     /// The newest failure of an agent, if it was not printed yet.
-    fn failing(&mut self, model: &Value, now: Instant) -> Option<String> {
+    fn failing(&mut self, model: &ModelDetails, now: Instant) -> Option<String> {
         let Failures { count, head, cause, full_cause } = Failures::read(model)?;
         let is_same = self.failure.as_ref().is_some_and(|told| told.cause == cause);
         if let Some(told) = &mut self.failure {
@@ -98,22 +98,34 @@ fn end_of(cause: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::leader::tests::follower;
     use super::*;
-    use serde_json::json;
+    use starling_api::types::models::LeaderReport;
+    use starling_protocol::Timestamp;
+    use starling_protocol::ledger::{self, FailedEpisode};
+    use starling_protocol::status::LedgerStatus;
 
     #[test]
     fn a_failure_is_told_once_and_again_when_it_is_another_or_there_are_many() {
         let mut pause = Pause::new(Terminal::default());
         let start = Instant::now();
-        let failures = |count: u64, cause: &str| {
-            let (full, gist) = (cause, cause.lines().last());
-            let newest = json!({
-                "set": "sums", "task": "t7", "cause": gist, "full_cause": full, "client": "0123456789ab", "at_ms": 5,
-            });
-            json!({ "at_leader": { "ledger": { "failures": { "count": count, "newest": newest } } } })
+        let model = |failures| {
+            let ledger = Some(LedgerStatus { failures, ..LedgerStatus::default() });
+            ModelDetails { at_leader: Some(LeaderReport { ledger, ..LeaderReport::default() }), ..follower("", None) }
         };
-        let mut at = |s: u64, model: &Value| pause.failing(model, start + Duration::from_secs(s));
-        assert_eq!(at(0, &json!({ "at_leader": { "ledger": { "failures": null } } })), None);
+        let failures = |count: u64, cause: &str| {
+            let newest = FailedEpisode {
+                set: "sums".into(),
+                task: "t7".into(),
+                cause: cause.lines().last().unwrap().into(),
+                full_cause: cause.into(),
+                client: "0123456789abcdef".repeat(4).parse().unwrap(),
+                at_ms: Timestamp(5),
+            };
+            model(Some(ledger::Failures { count, newest }))
+        };
+        let mut at = |s: u64, model: &ModelDetails| pause.failing(model, start + Duration::from_secs(s));
+        assert_eq!(at(0, &model(None)), None);
         let said = at(0, &failures(4, "agent exited with 1\nTraceback\nKeyError: 'x'\x1b[2J")).unwrap();
         let expected = "4 episodes in a row have failed; the newest, task t7 of sums on client 01234567:\n    agent exited with 1\n    \
                         Traceback\n    KeyError: 'x'\u{fffd}[2J";

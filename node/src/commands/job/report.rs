@@ -1,15 +1,19 @@
 //! `starling job report`.
 
-use super::super::client::AdminClient;
-use super::super::terminal::plain;
 use super::choice::{meant, running_or_newest, whole_job};
-use super::leader::{Failures, at_leader, doing};
-use crate::print;
+use super::leader::{Failures, details, doing};
+use crate::report;
 use crate::report::course::Course;
-use crate::report::{self, Note, Page, Tone, term_marks};
+use crate::report::{Note, Page, Tone, term_marks};
 use serde::Serialize;
-use serde_json::Value;
-use starling_protocol::control::EvaluationCompleted;
+use starling_api::client::AdminClient;
+use starling_api::print;
+use starling_api::routes;
+use starling_api::terminal::plain;
+use starling_api::types::jobs::StepsQuery;
+use starling_api::types::models::ModelDetails;
+use starling_protocol::control::{EvaluationCompleted, JobEnd};
+use starling_protocol::status::LedgerStatus;
 use starling_protocol::{JobId, ModelName};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +27,7 @@ struct Summary<'a> {
     steps_committed: u64,
     steps_wanted: u64,
     /// `null` while it runs.
-    end: &'a Value,
+    end: Option<&'a JobEnd>,
     /// Evaluations in the order in which they were taken.
     evaluations: &'a [EvaluationCompleted],
     /// Terms of the leaders that made its steps.
@@ -31,7 +35,7 @@ struct Summary<'a> {
     episodes: u64,
     groups_uninformative: u64,
     /// The counters of the model's leader while the job runs.
-    leader: Value,
+    leader: Option<&'a LedgerStatus>,
     page: PathBuf,
 }
 
@@ -45,12 +49,11 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         None => running_or_newest(client).await?,
     };
     let job = whole_job(client, id).await?;
-    let name = job["name"].as_str().unwrap_or_default();
-    let model: ModelName = job["model"].as_str().unwrap_or_default().parse()?;
-    let steps: Value = client.get(&format!("/steps/{model}")).await?;
-    let status: Value = client.get(&format!("/models/{model}")).await?;
-    let course = Course::read(&job, steps["steps"].as_array().map_or(&[], Vec::as_slice));
-    let leader = if job["end"].is_null() { at_leader(&status)["ledger"].clone() } else { Value::Null };
+    let (name, model) = (job.name.as_str(), &job.model);
+    let steps = client.call(routes::STEPS.at(model), &StepsQuery::default()).await?.steps;
+    let status = details(client, model).await?;
+    let course = Course::read(&job, &steps);
+    let leader = status.ledger().filter(|_| job.end.is_none());
     let dir = out.unwrap_or_else(|| folder(name, id));
     let summary = Summary {
         job: id,
@@ -58,19 +61,19 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         model: model.clone(),
         steps_committed: course.last(),
         steps_wanted: course.of,
-        end: &job["end"],
+        end: job.end.as_ref(),
         evaluations: &course.evaluations,
         terms: course.terms().iter().map(|(term, ..)| term.0).collect(),
-        episodes: course.steps.iter().flat_map(|s| s.known.episodes.values()).sum(),
-        groups_uninformative: course.steps.iter().map(|s| s.known.groups_uninformative).sum(),
-        leader: leader.clone(),
+        episodes: course.steps.iter().flat_map(|s| s.metrics.episodes.values()).sum(),
+        groups_uninformative: course.steps.iter().map(|s| s.metrics.groups_uninformative).sum(),
+        leader,
         page: dir.join("index.html"),
     };
-    let about = match job["end"].as_str() {
+    let about = match &job.end {
         Some(end) => format!("Job {id} on model {model}, {end}."),
         None => format!("Job {id} on model {model}. Now: {}.", doing(&status)),
     };
-    let failures = Failures::read(&status).filter(|_| job["end"].is_null());
+    let failures = Failures::read(&status).filter(|_| job.end.is_none());
     let note = |f: Failures| Note { tone: Tone::Look, head: format!("{}.", f.head), text: f.cause };
     let page = Page {
         title: name.to_owned(),
@@ -79,7 +82,7 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         course: &course,
         marks: term_marks(&course),
         agents: agent_names(&status),
-        facts: facts(&leader),
+        facts: leader.map(facts).unwrap_or_default(),
     };
     report::write(&dir, &page, &summary)?;
     print(json, &summary, || format!("{} has the curves of job {}", dir.join("index.html").display(), plain(name)))
@@ -94,21 +97,20 @@ fn folder(name: &str, id: JobId) -> PathBuf {
 }
 
 /// Names of the deployed agents in the model's status, by id.
-fn agent_names(status: &Value) -> BTreeMap<String, String> {
-    let bundles = status["agents"]["bundles"].as_array().into_iter().flatten();
-    bundles.filter_map(|b| Some((b["bundle"].as_str()?.to_owned(), b["name"].as_str()?.to_owned()))).collect()
+fn agent_names(status: &ModelDetails) -> BTreeMap<String, String> {
+    let bundles = status.local.replica.iter().flat_map(|replica| &replica.agents.bundles);
+    bundles.map(|bundle| (bundle.bundle.to_string(), bundle.name.clone())).collect()
 }
 
 /// Episodes that did not train, by cause, as far as the leader of this term counts them.
-fn facts(leader: &Value) -> Vec<(&'static str, String)> {
+fn facts(leader: &LedgerStatus) -> Vec<(&'static str, String)> {
     let counts = [
-        ("Episodes given up since the newest change of leader", "aborted"),
-        ("Leases that ran out since then", "leases_expired"),
-        ("Rollouts too old to train on since then", "stale_dropped"),
-        ("Rollouts that were refused since then", "rollouts_invalid"),
+        ("Episodes given up since the newest change of leader", leader.aborted),
+        ("Leases that ran out since then", leader.leases_expired),
+        ("Rollouts too old to train on since then", leader.stale_dropped),
+        ("Rollouts that were refused since then", leader.rollouts_invalid),
     ];
-    let known = counts.into_iter().filter_map(|(name, key)| Some((name, leader[key].as_u64()?.to_string())));
-    known.collect()
+    counts.map(|(name, count)| (name, count.to_string())).into()
 }
 
 #[cfg(test)]

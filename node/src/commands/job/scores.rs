@@ -1,9 +1,7 @@
 //! Held-out scores as text.
 
-use super::super::terminal::plain;
 use crate::report::series::show;
-use serde_json::Value;
-use starling_protocol::PolicyVersion;
+use starling_api::terminal::plain;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::{EvalScore, EvaluationCompleted};
 
@@ -29,21 +27,17 @@ pub(super) fn brief(evaluations: &[EvaluationCompleted]) -> String {
 }
 
 /// An evaluation as lines, one for each set.
-pub(super) fn scores(evaluation: &Value) -> String {
-    let version = PolicyVersion(evaluation["version"].as_u64().unwrap_or_default());
-    let mut lines = vec![format!("version {version}")];
-    for (set, score) in evaluation["scores"].as_object().into_iter().flatten() {
-        let number = |key: &str| score[key].as_f64().unwrap_or_default();
+pub(super) fn scores(evaluation: &EvaluationCompleted) -> String {
+    let mut lines = vec![format!("version {}", evaluation.version)];
+    for (set, score) in &evaluation.scores {
         let mut figures = Vec::new();
-        if number("samples") > 0.0 {
-            figures.push(format!("mean {:.3} ± {:.3} of {}", number("mean"), number("ci95"), score["samples"]));
+        if score.samples > 0 {
+            figures.push(format!("mean {:.3} ± {:.3} of {}", score.mean, score.ci95, score.samples));
         }
-        if number("greedy_samples") > 0.0 {
-            figures.push(format!("greedy {:.3} of {}", number("greedy_mean"), score["greedy_samples"]));
+        if score.greedy_samples > 0 {
+            figures.push(format!("greedy {:.3} of {}", score.greedy_mean, score.greedy_samples));
         }
-        for (k, chance) in score["pass_at"].as_object().into_iter().flatten() {
-            figures.push(format!("pass@{k} {:.3}", chance.as_f64().unwrap_or_default()));
-        }
+        figures.extend(score.pass_at.iter().map(|(k, chance)| format!("pass@{k} {chance:.3}")));
         lines.push(format!("{set}: {}", figures.join(", ")));
     }
     lines.join("\n")

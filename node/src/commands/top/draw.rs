@@ -1,13 +1,9 @@
 //! Draws what was seen.
 
-use super::super::node::{line, paused};
-use super::super::terminal::plain;
+use super::super::node::roles;
 use super::keys::{Page, View};
 use super::seen::Seen;
-use crate::dashboard::now::{self, Tone, sentence};
-use crate::device::describe_json;
 use crate::report::series::{show, show_seconds, smoothed};
-use crate::units::{short, show_bytes, text};
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
@@ -15,7 +11,11 @@ use ratatui::symbols::Marker;
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Axis, Block, Borders, Chart, Dataset, GraphType, Paragraph, Row, Table, TableState, Wrap};
 use ratatui::{Frame, Terminal};
-use serde_json::Value;
+use starling_api::overview::{self, Tone, sentence};
+use starling_api::terminal::plain;
+use starling_api::types::jobs::JobEntry;
+use starling_api::types::nodes::{NodeEntry, describe_device};
+use starling_api::units::{short, show_bytes};
 use starling_protocol::words::count;
 
 /// Lines of the chosen job below the list.
@@ -70,7 +70,7 @@ fn lines(picture: &TestBackend) -> Vec<String> {
 }
 
 fn tabs(seen: &Seen, view: &View) -> Line<'static> {
-    let mut parts = vec![Span::raw("Starling ").bold(), Span::raw(format!("{}   ", short(&seen.status["node"]))).dim()];
+    let mut parts = vec![Span::raw("Starling ").bold(), Span::raw(format!("{}   ", short(&seen.status.node))).dim()];
     for page in Page::ALL {
         let title = if page == view.page { format!("[{}]", page.title()) } else { format!(" {} ", page.title()) };
         parts.push(if page == view.page { title.bold() } else { title.dim() });
@@ -100,9 +100,9 @@ fn sign(tone: Tone) -> Span<'static> {
 
 fn now(seen: &Seen) -> Vec<Line<'static>> {
     let status = &seen.status;
-    let verdict = now::verdict(status, &seen.jobs, &seen.steps, seen.at);
+    let verdict = overview::verdict(status, &seen.jobs, &seen.steps, seen.at);
     let mut out = vec![Line::from(vec![sign(verdict.tone), plain(&verdict.text).bold()]), Line::default()];
-    let waits = now::waits(status, seen.at);
+    let waits = overview::waits(status, seen.at);
     for wait in &waits {
         let age = format!("  for {}", show_seconds(seen.at.since(wait.since).as_secs_f64()));
         let tone = if wait.title.is_some() { Tone::Look } else { Tone::Calm };
@@ -114,27 +114,26 @@ fn now(seen: &Seen) -> Vec<Line<'static>> {
         }
     }
     let told: Vec<&str> = waits.iter().flat_map(|wait| wait.details.iter().copied()).collect();
-    let doing = status["doing"].as_array().into_iter().flatten().map(text).filter(|said| !told.contains(said));
+    let doing = status.doing.iter().map(String::as_str).filter(|said| !told.contains(said));
     out.extend(doing.map(|said| Line::from(format!("  {}", sentence(&plain(said))))));
     out.push(Line::default());
-    for job in now::running(&seen.jobs) {
-        let left = now::left(job, &seen.steps, seen.at)
-            .map(|left| format!(", about {} left", show_seconds(left.as_secs_f64())));
-        let steps = match (job["steps"].as_u64(), job["of"].as_u64()) {
-            (Some(steps), Some(of)) => format!("step {steps} of {of}{}", left.unwrap_or_default()),
-            _ => "its leader does not say how far it is".into(),
-        };
-        let name = plain(job["name"].as_str().unwrap_or("a job"));
-        out.push(Line::from(vec![name.bold(), format!("  {steps}, trains {}", text(&job["model"])).into()]));
+    for entry in seen.jobs.running() {
+        let steps = entry.known().map_or("its leader does not say how far it is".into(), |job| {
+            let left = overview::left(job, &seen.steps, seen.at);
+            let left = left.map(|left| format!(", about {} left", show_seconds(left.as_secs_f64())));
+            format!("step {} of {}{}", job.steps, job.of, left.unwrap_or_default())
+        });
+        let name = plain(entry.name().unwrap_or("a job"));
+        out.push(Line::from(vec![name.bold(), format!("  {steps}, trains {}", entry.model()).into()]));
     }
     out.push(Line::default());
-    let len = |key: &str| status[key].as_array().map_or(0, Vec::len);
-    let store = &status["store"];
-    let room = store["headroom_bytes"].as_u64().map(|room| format!(", {} left", show_bytes(room)));
-    let used = show_bytes(store["size_bytes"].as_u64().unwrap_or_default());
-    out.push(Line::from(format!("mesh    {}, {} connected", count(len("members"), "node"), len("connected"))).dim());
-    out.push(Line::from(format!("disk    {used} used{}", room.unwrap_or_default())).dim());
-    out.push(Line::from(format!("device  {}", plain(&describe_json(&status["device"])))).dim());
+    let (nodes, connected) = (count(status.members.len(), "node"), status.connected.len());
+    let left = status.store.headroom_bytes.map(|bytes| format!(", {} left", show_bytes(bytes)));
+    out.push(Line::from(format!("mesh    {nodes}, {connected} connected")).dim());
+    out.push(
+        Line::from(format!("disk    {} used{}", show_bytes(status.store.size_bytes), left.unwrap_or_default())).dim(),
+    );
+    out.push(Line::from(format!("device  {}", plain(&describe_device(&status.device)))).dim());
     out
 }
 
@@ -147,23 +146,23 @@ fn list(frame: &mut Frame<'_>, area: Rect, table: Table<'_>, rows: usize, view: 
 
 fn nodes(frame: &mut Frame<'_>, area: Rect, seen: &Seen, view: &View) {
     let all = seen.nodes(view);
-    let row = |node: &&Value| {
-        let record = &node["record"];
+    let row = |node: &&NodeEntry| {
+        let record = &node.record;
         let state = match node {
-            _ if node["live"] != true => if node["left"] == true { "○ left" } else { "✕ gone" }.to_owned(),
-            _ if paused(&record["paused"]).is_some() => "○ paused".to_owned(),
-            _ => "✓ live".to_owned(),
+            _ if !node.live && node.left => "○ left",
+            _ if !node.live => "✕ gone",
+            _ if record.paused.is_some() => "○ paused",
+            _ => "✓ live",
         };
-        let roles: Vec<&str> = record["roles"].as_array().into_iter().flatten().map(text).collect();
-        let reach = if node["self"] == true { "this node".into() } else { line(&node["line"]).unwrap_or_default() };
-        let id = short(&record["node"]).to_owned();
+        let connection = node.connection.as_ref().map(ToString::to_string).unwrap_or_default();
+        let connection = if node.is_self { "this node".into() } else { plain(&connection) };
         Row::new([
-            id,
-            state,
-            roles.join(","),
-            plain(text(&record["version"])),
-            plain(text(&record["device"]["name"])),
-            plain(&reach),
+            short(&record.node),
+            state.into(),
+            roles(node),
+            plain(&record.version),
+            plain(&record.device.name),
+            connection,
         ])
     };
     let widths = [16, 8, 14, 8].map(Constraint::Length).into_iter().chain([Constraint::Fill(1), Constraint::Fill(2)]);
@@ -182,14 +181,11 @@ fn jobs(frame: &mut Frame<'_>, area: Rect, seen: &Seen, view: &View) {
         };
         return frame.render_widget(Paragraph::new(why), area);
     }
-    let row = |job: &&Value| {
-        let steps = match (job["steps"].as_u64(), job["of"].as_u64()) {
-            (Some(steps), Some(of)) => format!("{steps}/{of}"),
-            _ => "-".into(),
-        };
-        let name = plain(job["name"].as_str().unwrap_or("-"));
-        let end = job["end"].as_str().unwrap_or("not over").to_owned();
-        Row::new([name, text(&job["model"]).to_owned(), steps, end, text(&job["job"]).chars().take(8).collect()])
+    let row = |entry: &&JobEntry| {
+        let steps = entry.known().map_or("-".into(), |job| format!("{}/{}", job.steps, job.of));
+        let end = entry.end().map_or("not over".into(), ToString::to_string);
+        let id = entry.id().unwrap_or_default().short();
+        Row::new([plain(entry.name().unwrap_or("-")), entry.model().to_string(), steps, end, id])
     };
     let widths = [
         Constraint::Fill(2),
@@ -242,32 +238,42 @@ fn course(frame: &mut Frame<'_>, area: Rect, seen: &Seen) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
-    use starling_protocol::Timestamp;
+    use starling_api::examples;
+    use starling_api::types::jobs::{Job, JobList};
+    use starling_api::types::nodes::NodeList;
+    use starling_api::types::status::Status;
+    use starling_api::types::waits::{Reason, Wait};
+    use starling_protocol::control::JobEnd;
+    use starling_protocol::record::{NodeRecord, Role};
+    use starling_protocol::{NodeId, Timestamp};
 
     fn seen() -> Seen {
-        let node = |id: &str, live: bool| {
-            json!({ "live": live, "left": false, "self": id == "a", "line": null, "record": {
-                "node": id.repeat(64), "roles": ["server"], "version": "0.1.0", "paused": null, "device": null,
-            } })
+        let node = |id: u8, live: bool| {
+            let record = NodeRecord { node: NodeId([id; 32]), roles: vec![Role::Server], ..NodeRecord::default() };
+            NodeEntry { live, is_self: live, record, ..NodeEntry::default() }
         };
         let step = |i: u64| {
-            json!({ "job": "j", "version": i, "term": 1, "at": 40_000 + 1000 * i, "metrics": {
-                "reward": { "sums\u{1b}[2J": i as f64 / 20.0 }, "episodes": {},
-            } })
+            let mut step = examples::step(2, i);
+            (step.at, step.metrics.trained_tokens) = (Timestamp(40_000 + 1000 * i), 9);
+            step.metrics.reward.insert("sums\u{1b}[2J".into(), i as f64 / 20.0);
+            step
         };
+        let text = "no client asks for episodes".to_owned();
+        let old = Job { steps: 9, end: Some(JobEnd::Finished), ..examples::job(1, "old") };
+        let new = Job { steps: 20, of: 30, ..examples::job(2, "new") };
         Seen {
-            status: json!({
-                "node": "a".repeat(64), "members": ["a"], "connected": [], "device": null,
-                "store": { "size_bytes": 1024, "headroom_bytes": 2048 }, "paused": null,
-                "doing": ["no client asks for episodes", "training version 20"],
-                "waits": [{ "reason": "no_client", "text": "no client asks for episodes", "since": 0, "remedy": "`starling join` helps." }],
-            }),
-            jobs: json!({ "jobs": [
-                { "job": "i", "name": "old", "model": "m", "steps": 9, "of": 9, "end": "finished" },
-                { "job": "j", "name": "new", "model": "m", "steps": 20, "of": 30, "end": null },
-            ] }),
-            nodes: json!({ "nodes": [node("a", true), node("b", false)] }),
+            status: Status {
+                doing: vec![text.clone(), "training version 20".into()],
+                waits: vec![Wait {
+                    reason: Reason::NoClient,
+                    text,
+                    since: Timestamp(0),
+                    remedy: Some("`starling join` helps.".into()),
+                }],
+                ..Status::default()
+            },
+            jobs: JobList { jobs: [old, new].map(JobEntry::Known).into() },
+            nodes: NodeList { nodes: vec![node(0xaa, true), node(0xbb, false)] },
             steps: (1..=20).map(step).collect(),
             lost: None,
             at: Timestamp(60_000),

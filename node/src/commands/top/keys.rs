@@ -93,10 +93,11 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use starling_api::examples::job;
+    use starling_api::types::jobs::{JobEntry, JobList};
 
     fn press(view: &mut View, keys: &[KeyCode]) -> Keys {
-        let jobs = json!({ "jobs": [{ "job": "a", "name": "quick" }, { "job": "b", "name": "slow" }] });
+        let jobs = JobList { jobs: [job(1, "quick"), job(2, "slow")].map(JobEntry::Known).into() };
         let seen = Seen { jobs, ..Seen::default() };
         keys.iter().fold(Keys::GoOn, |_, code| view.press(KeyEvent::from(*code), &seen))
     }

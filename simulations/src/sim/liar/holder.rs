@@ -4,6 +4,7 @@ use super::Lies;
 use crate::scenario::Lie;
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::Dispatch;
@@ -11,7 +12,7 @@ use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, RolloutCall, RolloutReply, Service, Topic};
 use starling_protocol::{Hash, NodeId};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The handler of a liar's calls from the network.
 pub(crate) struct Holder {
@@ -26,7 +27,7 @@ impl Holder {
     }
 
     fn tells(&self, lie: Lie) -> bool {
-        let draw = self.rng.lock().unwrap_or_else(PoisonError::into_inner).random_range(0.0..1.0);
+        let draw = self.rng.lock().random_range(0.0..1.0);
         self.lies.iter().any(|lies| lies.tells(lie, draw))
     }
 

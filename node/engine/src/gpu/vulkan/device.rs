@@ -1,8 +1,9 @@
 //! An opened GPU: its memory, its compiled shaders, its queue.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
 use super::calls::{Call, PARTIAL_WORDS};
@@ -77,10 +78,6 @@ impl Memory for VulkanMemory {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Vulkan {
     /// Opens a GPU with all that its driver allows.
     pub(crate) fn open(found: &Found) -> Result<Self, GpuError> {
@@ -101,10 +98,10 @@ impl Vulkan {
         device.on_uncaptured_error(Arc::new(move |e: wgpu::Error| {
             // wgpu tells a chain of causes, one a line.
             let what = e.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
-            lock(&refused).get_or_insert(GpuError::Refused { what });
+            refused.lock().get_or_insert(GpuError::Refused { what });
         }));
         let lost = Arc::clone(&fault);
-        device.set_device_lost_callback(move |_reason, what| *lock(&lost) = Some(GpuError::Lost { what }));
+        device.set_device_lost_callback(move |_reason, what| *lost.lock() = Some(GpuError::Lost { what }));
         let (pipelines, last_lack, lack) = (Arc::default(), Arc::default(), Mutex::default());
         let (partials, shared_partials) = (OnceLock::new(), Arc::default());
         Ok(Self { adapter, device, queue, limits, pipelines, fault, lack, last_lack, partials, shared_partials })
@@ -117,7 +114,7 @@ impl Vulkan {
 
     /// The same GPU for another user.
     pub(crate) fn for_another(&self) -> Self {
-        let lately = lock(&self.last_lack).clone().filter(|lack| lack.at.elapsed() < LACKS_FOR).map(|lack| lack.why);
+        let lately = self.last_lack.lock().clone().filter(|lack| lack.at.elapsed() < LACKS_FOR).map(|lack| lack.why);
         Self {
             adapter: self.adapter.clone(),
             device: self.device.clone(),
@@ -125,7 +122,7 @@ impl Vulkan {
             limits: self.limits.clone(),
             pipelines: Arc::clone(&self.pipelines),
             fault: Arc::clone(&self.fault),
-            lack: Mutex::new(lock(&self.lack).clone().or(lately)),
+            lack: Mutex::new(self.lack.lock().clone().or(lately)),
             last_lack: Arc::clone(&self.last_lack),
             partials: OnceLock::new(),
             shared_partials: Arc::clone(&self.shared_partials),
@@ -134,7 +131,7 @@ impl Vulkan {
 
     /// Why one of its users has no room here, as long as there is such a one.
     pub(crate) fn lacks(&self) -> Option<GpuError> {
-        let last = lock(&self.last_lack);
+        let last = self.last_lack.lock();
         last.as_ref().filter(|lack| Arc::strong_count(&lack.why) > 1).map(|lack| GpuError::clone(&lack.why))
     }
 
@@ -142,7 +139,7 @@ impl Vulkan {
         if let Some(partials) = self.partials.get() {
             return Ok(partials);
         }
-        let mut shared = lock(&self.shared_partials);
+        let mut shared = self.shared_partials.lock();
         let partials = match shared.upgrade() {
             Some(partials) => partials,
             None => Arc::new(allocate(&self.device, &self.limits, PARTIAL_WORDS)?),
@@ -165,8 +162,8 @@ impl Vulkan {
 
     /// The first fault, or this user's lack of room, if there was one. Nothing is computed after it.
     pub(crate) fn fault(&self) -> Option<GpuError> {
-        let fault = lock(&self.fault).clone();
-        fault.or_else(|| lock(&self.lack).as_deref().cloned())
+        let fault = self.fault.lock().clone();
+        fault.or_else(|| self.lack.lock().as_deref().cloned())
     }
 
     /// Ends the device, as a driver may do at any time.
@@ -182,7 +179,7 @@ impl Vulkan {
     }
 
     fn pipeline(&self, kernel: Kernel) -> Pipeline {
-        let mut pipelines = lock(&self.pipelines);
+        let mut pipelines = self.pipelines.lock();
         pipelines.entry(kernel).or_insert_with(|| self.compile(kernel)).clone()
     }
 
@@ -340,10 +337,10 @@ impl Gpu for Vulkan {
     fn give_up(&self, why: &GpuError) {
         if why.lacks_room() {
             let why = Arc::new(why.clone());
-            *lock(&self.last_lack) = Some(Lack { at: Instant::now(), why: Arc::clone(&why) });
-            lock(&self.lack).get_or_insert(why);
+            *self.last_lack.lock() = Some(Lack { at: Instant::now(), why: Arc::clone(&why) });
+            self.lack.lock().get_or_insert(why);
         } else {
-            lock(&self.fault).get_or_insert_with(|| why.clone());
+            self.fault.lock().get_or_insert_with(|| why.clone());
         }
     }
 

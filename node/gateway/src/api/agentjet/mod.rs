@@ -29,13 +29,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use engine::Engine;
 use episodes::Episodes;
+use parking_lot::{Mutex, MutexGuard};
 pub use pool::collection_rule;
 use refusal::Refusal;
 use serde::de::DeserializeOwned;
 use starling_protocol::collection::CollectionStatus;
 use starling_protocol::{ModelName, PolicyVersion};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tower::ServiceExt;
 
 /// The batch that is being collected.
@@ -115,7 +116,7 @@ impl fmt::Debug for AgentJet {
 
 impl AgentJet {
     fn episodes(&self) -> MutexGuard<'_, Episodes> {
-        self.episodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.episodes.lock()
     }
 
     /// Lets callers in who have the node's admin token or that of its HTTP port, or anyone where the port asks for
@@ -193,7 +194,7 @@ async fn name_unheeded(mut request: Request, next: Next) -> Response {
     let unheeded = Unheeded::default();
     request.extensions_mut().insert(unheeded.clone());
     let mut response = next.run(request).await;
-    let fields = unheeded.0.lock().unwrap_or_else(PoisonError::into_inner).join(", ");
+    let fields = unheeded.0.lock().join(", ");
     let fields: String = fields.chars().take(WARNING_LEN_CHARS_MAX).flat_map(char::escape_default).collect();
     if !fields.is_empty()
         && let Ok(warning) = format!("299 starling \"fields without a meaning here: {fields}\"").parse()
@@ -213,7 +214,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         let unheeded = request.extensions().get::<Unheeded>().cloned().unwrap_or_default();
         let body = Bytes::from_request(request, state).await.map_err(|e| Refusal::new(e.status(), e.body_text()))?;
         let mut json = serde_json::Deserializer::from_slice(&body);
-        let mut names = unheeded.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = unheeded.0.lock();
         // serde writes a `?` into the path for each option.
         let mut note = |path: serde_ignored::Path<'_>| names.push(path.to_string().replace(".?", ""));
         let json = serde_ignored::Deserializer::new(&mut json, &mut note);

@@ -9,7 +9,7 @@ use crate::request::{Message, MessageCall, Role, parse_arguments};
 use serde_json::Value;
 use starling_protocol::Hash;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 /// Most stored conversations, however short.
 const RESPONSES_MAX: usize = 4096;
@@ -97,7 +97,7 @@ impl Shelf {
         match self {
             Self::Episode(_, episode) => look(&episode.state().responses, &(Hash::default(), id.to_owned())),
             Self::Open(inner, scope) => {
-                let store = inner.responses.lock().unwrap_or_else(PoisonError::into_inner);
+                let store = inner.responses.lock();
                 look(&store, &(*scope, id.to_owned()))
             }
         }
@@ -110,7 +110,7 @@ impl Shelf {
                 episode.state().responses.put((Hash::default(), id), messages, answer, max);
             }
             Self::Open(inner, scope) => {
-                let mut store = inner.responses.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut store = inner.responses.lock();
                 store.put((*scope, id), messages, answer, inner.config.responses_len_bytes_max);
             }
         }

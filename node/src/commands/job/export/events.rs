@@ -4,30 +4,41 @@
 //! and `summary.proto`.
 
 use super::points::Point;
+use prost::Message;
 
 /// The first record, without which readers take a file for an older kind.
 const VERSION: &str = "brain.Event:2";
 
-/// CRC-32C (Castagnoli) of each byte.
-const TABLE: [u32; 256] = {
-    let mut table = [0; 256];
-    let mut byte: u32 = 0;
-    while byte < 256 {
-        let (mut crc, mut bit) = (byte, 0);
-        while bit < 8 {
-            crc = if crc & 1 == 1 { (crc >> 1) ^ 0x82f6_3b78 } else { crc >> 1 };
-            bit += 1;
-        }
-        table[byte as usize] = crc;
-        byte += 1;
-    }
-    table
-};
+#[derive(Message)]
+struct Event {
+    #[prost(double, tag = "1")]
+    wall_time: f64,
+    #[prost(uint64, tag = "2")]
+    step: u64,
+    #[prost(string, optional, tag = "3")]
+    file_version: Option<String>,
+    #[prost(message, optional, tag = "5")]
+    summary: Option<Summary>,
+}
+
+#[derive(Message)]
+struct Summary {
+    #[prost(message, repeated, tag = "1")]
+    value: Vec<Scalar>,
+}
+
+#[derive(Message)]
+struct Scalar {
+    #[prost(string, tag = "1")]
+    tag: String,
+    /// Optional, so that a zero is written too.
+    #[prost(float, optional, tag = "2")]
+    simple_value: Option<f32>,
+}
 
 /// The checksum of a record's part. It is masked, as checksums of data that has checksums in it are weak.
 fn masked(data: &[u8]) -> u32 {
-    let crc = !data.iter().fold(!0, |crc: u32, byte| (crc >> 8) ^ TABLE[usize::from(crc.to_le_bytes()[0] ^ byte)]);
-    crc.rotate_right(15).wrapping_add(0xa282_ead8)
+    crc32c::crc32c(data).rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
 fn record(data: &[u8]) -> Vec<u8> {
@@ -35,50 +46,17 @@ fn record(data: &[u8]) -> Vec<u8> {
     [&len[..], &masked(&len).to_le_bytes(), data, &masked(data).to_le_bytes()].concat()
 }
 
-fn varint(mut number: u64, out: &mut Vec<u8>) {
-    while number >= 0x80 {
-        out.push(number.to_le_bytes()[0] | 0x80);
-        number >>= 7;
-    }
-    out.push(number.to_le_bytes()[0]);
-}
-
-/// A protobuf field of bytes: a text, or a message.
-fn field(number: u8, bytes: &[u8], out: &mut Vec<u8>) {
-    out.push((number << 3) | 2);
-    varint(bytes.len() as u64, out);
-    out.extend(bytes);
-}
-
-fn event(seconds: f64, step: u64) -> Vec<u8> {
-    let mut event = vec![(1 << 3) | 1];
-    event.extend(seconds.to_le_bytes());
-    event.push(2 << 3);
-    varint(step, &mut event);
-    event
-}
-
 /// The beginning of a file.
 pub(super) fn head(seconds: f64) -> Vec<u8> {
-    let mut event = event(seconds, 0);
-    field(3, VERSION.as_bytes(), &mut event);
-    record(&event)
+    record(&Event { wall_time: seconds, step: 0, file_version: Some(VERSION.into()), summary: None }.encode_to_vec())
 }
 
 /// The record of a point: all its values.
 pub(super) fn scalars(point: &Point) -> Vec<u8> {
-    let mut summary = Vec::new();
-    for (tag, value) in &point.values {
-        let mut scalar = Vec::new();
-        field(1, tag.as_bytes(), &mut scalar);
-        scalar.push((2 << 3) | 5);
-        #[expect(clippy::cast_possible_truncation, reason = "the format has 32 bits for a scalar")]
-        scalar.extend((*value as f32).to_le_bytes());
-        field(1, &scalar, &mut summary);
-    }
-    let mut event = event(point.time, point.step);
-    field(5, &summary, &mut event);
-    record(&event)
+    #[expect(clippy::cast_possible_truncation, reason = "the format has 32 bits for a scalar")]
+    let scalar = |(tag, value): (&String, &f64)| Scalar { tag: tag.clone(), simple_value: Some(*value as f32) };
+    let summary = Some(Summary { value: point.values.iter().map(scalar).collect() });
+    record(&Event { wall_time: point.time, step: point.step, file_version: None, summary }.encode_to_vec())
 }
 
 #[cfg(test)]

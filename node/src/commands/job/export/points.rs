@@ -1,23 +1,10 @@
 //! A job's figures by the tags that people know from other trainers.
 
-use serde_json::Value;
+use starling_protocol::Timestamp;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
+use starling_protocol::step::StepSummary;
 use std::collections::BTreeMap;
-
-/// What the trainer measures. A step that trained nothing has zeros there, which would look like a collapse.
-const OF_TRAINER: [&str; 10] = [
-    "loss",
-    "grad_norm",
-    "learning_rate",
-    "clip_fraction",
-    "masked_fraction",
-    "correction_weight",
-    "mismatch_kl",
-    "reference_kl",
-    "entropy",
-    "mfu",
-];
 
 /// The figures of a step, or of an evaluation after it.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,42 +17,55 @@ pub(super) struct Point {
 }
 
 /// Milliseconds since 1970 in seconds.
-pub(super) fn seconds(ms: &Value) -> f64 {
-    ms.as_f64().unwrap_or_default() / 1000.0
+pub(super) fn seconds(at: Timestamp) -> f64 {
+    at.0 as f64 / 1000.0
 }
 
 impl Point {
-    /// The figures of step `step` as a node lists it. One that this release does not know goes below `train/` too; one
-    /// that is no number, or was not measured, is left out.
-    pub(super) fn of_step(step: u64, told: &Value) -> Self {
-        let mut values = BTreeMap::new();
-        let is_idle = told["metrics"]["trained_tokens"] == 0;
-        for (name, value) in told["metrics"].as_object().into_iter().flatten() {
-            match (name.as_str(), value) {
-                (name, _) if is_idle && OF_TRAINER.contains(&name) => {}
-                ("reward" | "episodes" | "judges" | "fork_causes", Value::Object(of)) => {
-                    let group = match name.as_str() {
-                        "judges" => "judge",
-                        "fork_causes" => "forks",
-                        other => other,
-                    };
-                    let numbers =
-                        of.iter().filter_map(|(part, value)| Some((format!("{group}/{part}"), value.as_f64()?)));
-                    values.extend(numbers);
-                }
-                ("mismatch_alarm", alarm) => {
-                    values.insert("train/mismatch_alarm".into(), f64::from(u8::from(!alarm.is_null())));
-                }
-                (_, value) => {
-                    let (tag, unit) = match name.strip_suffix("_ms") {
-                        Some(phase) => (format!("time/{phase}_seconds"), 1000.0),
-                        None => (format!("train/{name}"), 1.0),
-                    };
-                    values.extend(value.as_f64().map(|value| (tag, value / unit)));
-                }
-            }
+    /// The metrics of step number `step`. One that is not a finite number, or was not measured, is left out.
+    pub(super) fn of_step(step: u64, summary: &StepSummary) -> Self {
+        let m = &summary.metrics;
+        let counts = [
+            ("groups_uninformative", m.groups_uninformative),
+            ("trained_tokens", m.trained_tokens),
+            ("ratios_out_of_range", m.ratios_out_of_range),
+            ("mismatch_alarm", m.mismatch_alarm.is_some().into()),
+            ("staleness_max", m.staleness_max),
+            ("timelines", m.timelines),
+            ("tokens", m.tokens),
+            ("tokens_saved", m.tokens_saved),
+            ("tokens_shared", m.tokens_shared),
+        ];
+        let mut train = counts.map(|(name, count)| (name, count as f64)).to_vec();
+        train.push(("staleness_mean", m.staleness_mean));
+        // A step that trained nothing has zeros here, which would look like a collapse.
+        if m.trained_tokens > 0 {
+            train.extend([
+                ("loss", m.loss),
+                ("grad_norm", m.grad_norm),
+                ("learning_rate", m.learning_rate),
+                ("clip_fraction", m.clip_fraction),
+                ("masked_fraction", m.masked_fraction),
+                ("correction_weight", m.correction_weight),
+                ("mismatch_kl", m.mismatch_kl),
+                ("reference_kl", m.reference_kl),
+                ("entropy", m.entropy),
+                ("mfu", m.mfu),
+            ]);
         }
-        Self { step, time: seconds(&told["at"]), values }
+        let mut values: BTreeMap<_, _> =
+            train.into_iter().map(|(name, value)| (format!("train/{name}"), value)).collect();
+        for (phase, ms) in [("collect", m.collect_ms), ("train", m.train_ms), ("replicate", m.replicate_ms)] {
+            values.insert(format!("time/{phase}_seconds"), ms as f64 / 1000.0);
+        }
+        for (group, means) in [("reward", &m.reward), ("judge", &m.judges)] {
+            values.extend(means.iter().map(|(name, mean)| (format!("{group}/{name}"), *mean)));
+        }
+        for (group, counts) in [("episodes", &m.episodes), ("forks", &m.fork_causes)] {
+            values.extend(counts.iter().map(|(name, count)| (format!("{group}/{name}"), *count as f64)));
+        }
+        values.retain(|_, value| value.is_finite());
+        Self { step, time: seconds(summary.at), values }
     }
 
     /// The scores of an evaluation after step `step`.
@@ -96,32 +96,45 @@ pub(super) fn step_of(evaluation: &EvaluationCompleted, last: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use starling_api::examples;
+    use starling_protocol::step::StepMetrics;
+
+    fn point(metrics: StepMetrics) -> Point {
+        Point::of_step(3, &StepSummary { at: Timestamp(1_700_000_000_500), metrics, ..examples::step(1, 3) })
+    }
 
     #[test]
-    fn figures_have_the_tags_that_people_expect() {
-        let metrics = json!({
-            "reward": { "sums": 0.25, "words": null }, "judges": { "style": 1 }, "loss": -0.5, "collect_ms": 1500,
-            "mismatch_alarm": null, "agents": { "0a": { "episodes": 3 } }, "grad_norm": null, "new_figure": 7,
+    fn metrics_have_the_tags_that_people_expect() {
+        let point = point(StepMetrics {
+            reward: [("sums".into(), 0.25), ("words".into(), f64::NAN)].into(),
+            judges: [("style".into(), 1.0)].into(),
+            trained_tokens: 9,
+            loss: -0.5,
+            grad_norm: f64::INFINITY,
+            collect_ms: 1500,
+            ..StepMetrics::default()
         });
-        let point = Point::of_step(3, &json!({ "at": 1_700_000_000_500_u64, "metrics": metrics }));
-        let tags: Vec<_> = point.values.iter().map(|(tag, value)| (tag.as_str(), *value)).collect();
-        let expected = [
-            ("judge/style", 1.0),
-            ("reward/sums", 0.25),
-            ("time/collect_seconds", 1.5),
-            ("train/loss", -0.5),
-            ("train/mismatch_alarm", 0.0),
-            ("train/new_figure", 7.0),
-        ];
-        assert_eq!(tags, expected);
+        let tags = ["judge/style", "reward/sums", "time/collect_seconds", "train/loss", "train/mismatch_alarm"];
+        assert_eq!(tags.map(|tag| point.values.get(tag).copied()), [1.0, 0.25, 1.5, -0.5, 0.0].map(Some));
+        assert!(!point.values.contains_key("reward/words") && !point.values.contains_key("train/grad_norm"));
         assert_eq!((point.step, point.time), (3, 1_700_000_000.5));
     }
 
     #[test]
+    fn every_number_of_a_step_is_exported() {
+        let metrics = StepMetrics { trained_tokens: 9, ..StepMetrics::default() };
+        let (fields, tags) = (serde_json::to_value(&metrics).unwrap(), point(metrics).values);
+        for (name, _) in fields.as_object().unwrap().iter().filter(|(_, value)| !value.is_object()) {
+            let tag = name.strip_suffix("_ms").map_or(format!("train/{name}"), |phase| format!("time/{phase}_seconds"));
+            assert!(tags.contains_key(&tag), "{tag}");
+        }
+    }
+
+    #[test]
     fn a_step_that_trained_nothing_has_no_loss_and_no_entropy() {
-        let metrics = json!({ "reward": { "sums": 1 }, "trained_tokens": 0, "loss": 0.0, "entropy": 0.0 });
-        let point = Point::of_step(1, &json!({ "metrics": metrics }));
-        assert_eq!(point.values.keys().collect::<Vec<_>>(), ["reward/sums", "train/trained_tokens"]);
+        let tags = point(StepMetrics { reward: [("sums".into(), 1.0)].into(), ..StepMetrics::default() }).values;
+        let has =
+            ["reward/sums", "train/trained_tokens", "train/loss", "train/entropy"].map(|tag| tags.contains_key(tag));
+        assert_eq!(has, [true, true, false, false]);
     }
 }

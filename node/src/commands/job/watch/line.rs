@@ -1,8 +1,9 @@
 //! A committed step as a line.
 
-use super::super::super::terminal::{Colour, Terminal, plain};
 use crate::report::course::{Course, Learned, Step};
 use crate::report::series::{Sample, Scale, bins, parts, show, show_seconds};
+use starling_api::terminal::{Colour, Terminal, plain};
+use starling_protocol::alarm::MismatchAlarm;
 use std::collections::BTreeMap;
 
 /// Blocks of the small curve behind a reward.
@@ -38,7 +39,7 @@ impl Lines {
     /// The line of the next step: its reward, the reward's course so far, and anything out of the ordinary.
     pub(super) fn add(&mut self, step: &Step, course: &Course, out: Terminal) -> String {
         for (set, value) in &step.reward {
-            let episodes = step.known.episodes.get(set).copied().unwrap_or(1);
+            let episodes = step.metrics.episodes.get(set).copied().unwrap_or(1);
             let so_far = self.rewards.entry(set.clone()).or_default();
             so_far.truncate(so_far.partition_point(|s| s.step < step.step));
             so_far.push(Sample { step: step.step, value: *value, episodes });
@@ -52,16 +53,17 @@ impl Lines {
             parts.push(Part(vec![(None, format!("{} {now} ", plain(set))), (Some(Colour::Curve), course)]));
         }
         let judges: Vec<String> = step
-            .known
+            .metrics
             .judges
             .iter()
-            .filter_map(|(name, mean)| mean.map(|mean| format!("{} {}", plain(name), show(mean))))
+            .filter(|(_, mean)| mean.is_finite())
+            .map(|(name, mean)| format!("{} {}", plain(name), show(*mean)))
             .collect();
         if !judges.is_empty() {
             parts.push(Part::new(format!("judges {}", judges.join(", ")), None));
         }
         let seconds = |ms: u64| show_seconds(ms as f64 / 1000.0);
-        let times = format!("collect {}  train {}", seconds(step.known.collect_ms), seconds(step.known.train_ms));
+        let times = format!("collect {}  train {}", seconds(step.metrics.collect_ms), seconds(step.metrics.train_ms));
         parts.push(Part::new(times, Colour::Soft));
         parts.extend(nothing(step, course).map(|said| Part::new(said, Colour::Look)));
         parts.extend(alarm(step).map(|said| Part::new(said, Colour::Alarm)));
@@ -85,10 +87,13 @@ fn nothing(step: &Step, course: &Course) -> Option<String> {
 
 /// The alarm on the mismatch in words. Without an alarm the number tells a person nothing.
 fn alarm(step: &Step) -> Option<String> {
-    let kl = step.known.mismatch_kl.map_or("no number".into(), |kl| format!("{kl:.2}"));
-    let what = match step.known.mismatch_alarm.as_deref()? {
-        "rising" => format!("moves ever further from the one that sampled (mismatch KL {kl})"),
-        _ => format!("is far from the one that sampled (mismatch KL {kl}, above the job's limit)"),
+    let kl = step.metrics.mismatch_kl;
+    let kl = if kl.is_finite() { format!("{kl:.2}") } else { "no number".into() };
+    let what = match step.metrics.mismatch_alarm? {
+        MismatchAlarm::Rising => format!("moves ever further from the one that sampled (mismatch KL {kl})"),
+        MismatchAlarm::AboveLimit => {
+            format!("is far from the one that sampled (mismatch KL {kl}, above the job's limit)")
+        }
     };
     Some(format!("alarm: the trained model {what}"))
 }
@@ -122,17 +127,13 @@ fn laid_out(head: &str, parts: &[Part], out: Terminal) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::course::tests::step;
     use serde_json::{Value, json};
-    use starling_protocol::Timestamp;
-
-    fn step(number: u64, metrics: Value) -> Step {
-        Step::read(number, &json!({ "metrics": metrics }), Timestamp(0))
-    }
 
     fn lines(steps: &[Value], out: Terminal) -> Vec<String> {
         let course = Course { of: 20, group_size: Some(8), ..Course::default() };
         let mut lines = Lines::default();
-        (1..).zip(steps).map(|(i, metrics)| lines.add(&step(i, metrics.clone()), &course, out)).collect()
+        (1..).zip(steps).map(|(i, metrics)| lines.add(&step(i, metrics), &course, out)).collect()
     }
 
     #[test]

@@ -3,20 +3,23 @@
 mod line;
 mod plot;
 
-use super::super::client::AdminClient;
-use super::super::terminal::{Colour, Terminal, plain};
 use super::LOOK_EVERY;
 use super::choice::{behind, meant, running, typed, whole_job};
+use super::leader::details;
 use super::pause::Pause;
 use super::scores::brief;
-use crate::print;
 use crate::report::course::{Course, Step};
 use crate::report::series::show_seconds;
 use line::Lines;
-use serde_json::Value;
+use starling_api::client::AdminClient;
+use starling_api::print;
+use starling_api::routes;
+use starling_api::terminal::{Colour, Terminal, plain};
+use starling_api::types::jobs::{Job, StepsQuery};
+use starling_protocol::PolicyVersion;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
-use starling_protocol::{JobId, Timestamp};
+use starling_protocol::step::StepSummary;
 
 /// `job watch`: prints each step that the job commits, until it is over. Without a name it is the only job that runs.
 ///
@@ -37,24 +40,20 @@ pub async fn watch(client: &AdminClient, job: Option<&str>, json: bool) -> anyho
     };
     let first = whole_job(client, id).await?;
     if !json {
-        let (name, model) = (plain(text(&first, "name")), text(&first, "model"));
+        let (name, model) = (plain(&first.name), &first.model);
         told.pause.say(&format!("job {name} ({}) trains {model}", id.short()));
     }
     let mut job = first;
     loop {
         // The list of a long job's steps is long, so it is fetched only if there are new steps.
-        let steps = if job["steps"].as_u64() == Some(told.course.last()) {
-            Vec::new()
-        } else {
-            newer(client, &job, id, told.newest).await?
-        };
+        let steps = if job.steps == told.course.last() { Vec::new() } else { newer(client, &job, told.newest).await? };
         told.news(&job, &steps)?;
-        if !job["end"].is_null() {
+        if job.end.is_some() {
             let end = ended(&job, &told.course, told.out);
             return if json { Ok(()) } else { print(false, &(), || end) };
         }
         let behind = behind(client, &job).await?;
-        told.pause.look(&client.get(&format!("/models/{}", text(&job, "model"))).await?, behind);
+        told.pause.look(&details(client, &job.model).await?, behind);
         tokio::time::sleep(LOOK_EVERY).await;
         job = whole_job(client, id).await?;
     }
@@ -68,28 +67,29 @@ struct Told {
     course: Course,
     lines: Lines,
     /// The version of the last step.
-    newest: Option<u64>,
+    newest: Option<PolicyVersion>,
 }
 
 impl Told {
     /// Prints new steps and, for people, each evaluation where it belongs between them.
-    fn news(&mut self, job: &Value, steps: &[Value]) -> anyhow::Result<()> {
+    fn news(&mut self, job: &Job, steps: &[StepSummary]) -> anyhow::Result<()> {
         let Course { of, group_size, evaluations, .. } = Course::read(job, &[]);
         (self.course.of, self.course.group_size) = (of, group_size);
-        let submitted = Timestamp(job["submitted"].as_u64().unwrap_or_default());
         for told in steps {
             self.evaluated(&evaluations, false)?;
-            let mut step = Step::read(0, told, submitted);
+            let mut step = Step::read(0, told, job.submitted);
             // After a quorum was lost for good, training may continue from before the last printed steps.
             self.course.steps.retain(|s| s.version < step.version);
             step.step = self.course.last() + 1;
             self.pause.interrupted();
             let (json, course, out) = (self.json, &self.course, self.out);
-            print(false, &(), || if json { told.to_string() } else { self.lines.add(&step, course, out) })?;
+            print(false, &(), || {
+                if json { serde_json::to_string(told).unwrap_or_default() } else { self.lines.add(&step, course, out) }
+            })?;
             self.course.steps.push(step);
-            self.newest = told["version"].as_u64();
+            self.newest = Some(told.version);
         }
-        self.evaluated(&evaluations, !job["end"].is_null())
+        self.evaluated(&evaluations, job.end.is_some())
     }
 
     /// Prints the new evaluations up to the last step.
@@ -113,24 +113,17 @@ impl Told {
     }
 }
 
-fn text<'a>(job: &'a Value, key: &str) -> &'a str {
-    job[key].as_str().unwrap_or_default()
-}
-
 /// The job's steps after the last printed version.
-async fn newer(client: &AdminClient, job: &Value, id: JobId, told: Option<u64>) -> anyhow::Result<Vec<Value>> {
-    let from = told.map_or(String::new(), |version| format!("?from={}", version + 1));
-    let mut all: Value = client.get(&format!("/steps/{}{from}", text(job, "model"))).await?;
-    let mut steps = all["steps"].as_array_mut().map(std::mem::take).unwrap_or_default();
-    // A node of an earlier release returns all steps.
-    steps.retain(|s| s["job"] == id.to_string().as_str() && s["version"].as_u64() > told);
+async fn newer(client: &AdminClient, job: &Job, newest: Option<PolicyVersion>) -> anyhow::Result<Vec<StepSummary>> {
+    let mut steps = client.call(routes::STEPS.at(&job.model), &StepsQuery::after(newest)).await?.steps;
+    steps.retain(|step| step.job == job.job);
     Ok(steps)
 }
 
 /// The last lines: the job's end, its curves, its scores, and the command for more.
-fn ended(job: &Value, course: &Course, out: Terminal) -> String {
+fn ended(job: &Job, course: &Course, out: Terminal) -> String {
     let took = course.steps.last().map_or(String::new(), |s| format!(" in {}", show_seconds(s.at_s)));
-    let end = job["end"].as_str().map_or_else(|| job["end"].to_string(), str::to_owned);
+    let end = job.end.as_ref().map(ToString::to_string).unwrap_or_default();
     let mut said = format!("{end}: {} of {} steps{took}", course.steps.len(), course.of);
     let curves = plot::plot(course, out);
     if !curves.is_empty() {

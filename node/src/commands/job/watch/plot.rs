@@ -1,8 +1,8 @@
 //! The whole job as a curve of text.
 
-use super::super::super::terminal::{Colour, Terminal, plain};
 use crate::report::course::Course;
 use crate::report::series::{Scale, bins, parts, show};
+use starling_api::terminal::{Colour, Terminal, plain};
 
 /// Width of the curve in a file, and its largest width on a terminal.
 const WIDTH_MAX: usize = 100;
@@ -69,14 +69,11 @@ fn eighth(share: f64, row: usize, height: usize) -> char {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::course::Step;
+    use crate::report::course::tests::step;
     use serde_json::json;
-    use starling_protocol::Timestamp;
 
     fn course(rewards: &[f64]) -> Course {
-        let step = |(i, reward): (u64, &f64)| {
-            Step::read(i, &json!({ "metrics": { "reward": { "sums": reward } } }), Timestamp(0))
-        };
+        let step = |(i, reward): (u64, &f64)| step(i, &json!({ "reward": { "sums": reward } }));
         Course { steps: (1..).zip(rewards).map(step).collect(), ..Course::default() }
     }
 

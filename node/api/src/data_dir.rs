@@ -1,0 +1,301 @@
+//! The node's folder: identity, store, admin token, and the running node's address.
+
+use crate::types::nodes::PauseOverride;
+use anyhow::{Context, anyhow, bail};
+use serde::{Deserialize, Serialize};
+use starling_core::standing::Invitation;
+use starling_protocol::roster::Credential;
+use starling_protocol::{Hash, NodeId};
+use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::io::{ErrorKind, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Time within which a starting node opens its store.
+const LOCKS_WITHIN: Duration = Duration::from_secs(1);
+/// Time within which a starting node answers; one that reads a large model may need longer.
+const STARTS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The file of [`DataDir::by_hand`].
+const PAUSE: &str = "pause.json";
+
+/// The folder's layout.
+#[derive(Debug, Clone)]
+pub struct DataDir(PathBuf);
+
+/// `node.json`: the running node writes it, and the command line reads it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Running {
+    /// The node's process id.
+    pub pid: u32,
+    pub node: NodeId,
+    /// `http://address:port`.
+    pub http: String,
+    /// Addresses at which peers dial the node.
+    pub addresses: Vec<String>,
+}
+
+/// `mesh.json`: the node's mesh, and the nodes that it knows there.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct MeshFile {
+    pub network: Hash,
+    /// Nodes to contact, from the ticket and from earlier runs.
+    pub nodes: Vec<(NodeId, Vec<String>)>,
+    /// Nodes whose word counts until a model's log says more. `None`, as in files of release 0.1.0: everybody's.
+    #[serde(default)]
+    pub trusted: Option<BTreeSet<NodeId>>,
+    /// The invitation by which the node came.
+    #[serde(default, with = "credential_text")]
+    pub credential: Option<Credential>,
+}
+
+impl From<&MeshFile> for Invitation {
+    fn from(mesh: &MeshFile) -> Self {
+        let began = |node: &&NodeId| Hash::of(node.as_bytes()) == mesh.network;
+        let founder = mesh.trusted.iter().flatten().find(began).copied();
+        Self { trusted: mesh.trusted.clone(), credential: mesh.credential.clone(), founder }
+    }
+}
+
+/// A credential as hexadecimal digits: its signatures cover bytes that JSON would not keep.
+mod credential_text {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+    use starling_protocol::codec::{decode, encode};
+    use starling_protocol::roster::Credential;
+
+    /// About 300 bytes, and room for what newer releases add.
+    const LEN_BYTES_MAX: usize = 4096;
+
+    pub(super) fn serialize<S: Serializer>(credential: &Option<Credential>, s: S) -> Result<S::Ok, S::Error> {
+        credential.as_ref().map(|c| hex::encode(encode(c))).serialize(s)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Option<Credential>, D::Error> {
+        let read = |text: String| {
+            let bytes = hex::decode(text).map_err(D::Error::custom)?;
+            decode("invitation", &bytes, LEN_BYTES_MAX).map_err(D::Error::custom)
+        };
+        Option::<String>::deserialize(d)?.map(read).transpose()
+    }
+}
+
+impl DataDir {
+    /// The folder asked for, or `~/.starling`.
+    ///
+    /// # Errors
+    /// When it cannot be made.
+    pub fn open(asked: Option<&Path>) -> anyhow::Result<Self> {
+        let path = match asked {
+            Some(p) => p.to_owned(),
+            None => match std::env::var_os("HOME") {
+                Some(home) => PathBuf::from(home).join(".starling"),
+                None => bail!("--data: expected a folder, and HOME is not set to find a default"),
+            },
+        };
+        std::fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        Ok(Self(path))
+    }
+
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// The RocksDB folder.
+    #[must_use]
+    pub fn store(&self) -> PathBuf {
+        self.0.join("store")
+    }
+
+    /// The admin token, made on first use; readable by the owner only.
+    ///
+    /// # Errors
+    /// When it cannot be read or written.
+    pub fn admin_token(&self) -> anyhow::Result<String> {
+        let name = "admin.token";
+        let path = self.0.join(name);
+        match std::fs::read_to_string(&path) {
+            // An empty token would admit callers that bring none.
+            Ok(token) if !token.trim().is_empty() => return Ok(token.trim().to_owned()),
+            Err(e) if e.kind() != ErrorKind::NotFound => {
+                return Err(e).with_context(|| format!("cannot read {}", path.display()));
+            }
+            Ok(_) | Err(_) => {}
+        }
+        let token = format!("st-{}", hex::encode(rand::random::<[u8; 24]>()));
+        self.write_whole(name, token.as_bytes(), 0o600)?;
+        Ok(token)
+    }
+
+    /// The entry that the running node wrote.
+    ///
+    /// # Errors
+    /// When no node runs on this folder.
+    pub fn running(&self) -> anyhow::Result<Running> {
+        let path = self.0.join("node.json");
+        let text = std::fs::read_to_string(&path).with_context(|| {
+            format!("no node runs on {} (start one with `starling node run` or `starling join`; `--data` names another folder)", self.0.display())
+        })?;
+        serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))
+    }
+
+    /// [`Self::running`], but waits for a node that is just starting, as on the line before in a script. Blocks the
+    /// thread.
+    ///
+    /// # Errors
+    /// When no node runs on this folder, nor starts.
+    pub fn running_soon(&self) -> anyhow::Result<Running> {
+        let begun = Instant::now();
+        loop {
+            let running = self.running();
+            let patience = if self.is_in_use() { STARTS_WITHIN } else { LOCKS_WITHIN };
+            if running.is_ok() || begun.elapsed() >= patience {
+                return running;
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Whether another process has the store open, as a node does before it answers. Not for the process that has it
+    /// open itself: closing the file would end its lock.
+    fn is_in_use(&self) -> bool {
+        let Ok(file) = std::fs::File::open(self.store().join("LOCK")) else { return false };
+        #[expect(clippy::cast_possible_truncation, reason = "the constants are single digits")]
+        let [whole_file, wanted, free] = [libc::SEEK_SET, libc::F_WRLCK, libc::F_UNLCK].map(|n| n as libc::c_short);
+        let mut lock = libc::flock { l_type: wanted, l_whence: whole_file, l_start: 0, l_len: 0, l_pid: 0 };
+        // SAFETY: the descriptor is open and the structure is the one that F_GETLK fills.
+        let asked = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &raw mut lock) };
+        asked == 0 && lock.l_type != free
+    }
+
+    /// Writes the node's address for the command line.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn write_running(&self, running: &Running) -> anyhow::Result<()> {
+        self.write_json("node.json", running)
+    }
+
+    /// Removes the entry of a node that has ended.
+    pub fn clear_running(&self) {
+        let _ = std::fs::remove_file(self.0.join("node.json"));
+    }
+
+    /// The mesh of earlier runs, if any.
+    ///
+    /// # Errors
+    /// When the file is damaged.
+    pub fn mesh(&self) -> anyhow::Result<Option<MeshFile>> {
+        let path = self.0.join("mesh.json");
+        match std::fs::read_to_string(&path) {
+            Ok(text) => {
+                Ok(Some(serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?))
+            }
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(e).with_context(|| format!("cannot read {}", path.display())),
+        }
+    }
+
+    /// Remembers the mesh.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn write_mesh(&self, mesh: &MeshFile) -> anyhow::Result<()> {
+        self.write_json("mesh.json", mesh)
+    }
+
+    /// Addresses of the node's last run, as multiaddrs; empty if they are not known. A damaged file
+    /// counts as missing: the node can start without it.
+    #[must_use]
+    pub fn listened(&self) -> Vec<String> {
+        let path = self.0.join("listen.json");
+        let Ok(text) = std::fs::read_to_string(&path) else { return Vec::new() };
+        serde_json::from_str(&text).unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "not read: this node listens on new ports");
+            Vec::new()
+        })
+    }
+
+    /// Remembers the addresses on which the node listens.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn write_listened(&self, addresses: &[String]) -> anyhow::Result<()> {
+        self.write_json("listen.json", &addresses)
+    }
+
+    /// What the operator said last about pauses, if it still counts.
+    ///
+    /// # Errors
+    /// When the file is damaged.
+    pub fn by_hand(&self) -> anyhow::Result<Option<PauseOverride>> {
+        let path = self.0.join(PAUSE);
+        match std::fs::read_to_string(&path) {
+            Ok(text) => {
+                Ok(Some(serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?))
+            }
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(e).with_context(|| format!("cannot read {}", path.display())),
+        }
+    }
+
+    /// Remembers what the operator says about pauses.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn write_by_hand(&self, said: Option<&PauseOverride>) -> anyhow::Result<()> {
+        match said {
+            Some(said) => self.write_json(PAUSE, said),
+            None => match std::fs::remove_file(self.0.join(PAUSE)) {
+                Err(e) if e.kind() != ErrorKind::NotFound => {
+                    Err(e).with_context(|| format!("cannot remove {}", self.0.join(PAUSE).display()))
+                }
+                _ => Ok(()),
+            },
+        }
+    }
+
+    /// Writes a JSON file into the directory, atomically.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn write_json(&self, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
+        self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes(), 0o644)
+    }
+
+    /// Writes the whole file or nothing: after a crash in the middle, or of the machine, the old file is there.
+    fn write_whole(&self, name: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
+        // The temporary file has a fixed name, so that the next write replaces what a killed node left.
+        let (tmp, path) = (self.0.join(format!("{name}.tmp")), self.0.join(name));
+        let write = || {
+            let mut options = OpenOptions::new();
+            let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&tmp)?;
+            file.write_all(bytes)?;
+            file.sync_all()?;
+            std::fs::rename(&tmp, &path)
+        };
+        write().map_err(|e: std::io::Error| anyhow!("cannot write {}: {e}", path.display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn an_empty_token_is_made_anew_and_nobody_else_reads_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(Some(dir.path())).unwrap();
+        let path = dir.path().join("admin.token");
+        // A full disk or a power cut leaves such a file.
+        std::fs::write(&path, "\n").unwrap();
+        let token = data.admin_token().unwrap();
+        assert!(token.len() > 32 && data.admin_token().unwrap() == token, "{token}");
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1, "no other file stays");
+    }
+}

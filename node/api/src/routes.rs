@@ -1,0 +1,195 @@
+//! The routes below [`PREFIX`], each with the types of its input, its response and its path parameter.
+
+use crate::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
+use crate::types::dashboard::{LinkRequest, LinkResponse};
+use crate::types::doctor::Diagnosis;
+use crate::types::jobs::{JobList, JobStopped, StepList, StepsQuery, Submission, SubmitReport};
+use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersRequest, TicketQuery, TicketResponse};
+use crate::types::models::{
+    ExportRequest, Exported, ModelChange, ModelChanged, ModelDetails, ModelList, ModelQuery, Reopened,
+};
+use crate::types::nodes::{NodeList, PauseRequest, PauseStatus};
+use crate::types::rollouts::{RolloutDetails, RolloutList, RolloutPrefix, RolloutsQuery};
+use crate::types::status::Status;
+use reqwest::Method;
+use schemars::JsonSchema;
+use serde::Serialize;
+use starling_core::maintenance::DrainReport;
+use starling_protocol::manifest::Manifest;
+use starling_protocol::{JobId, ModelName};
+use starling_storage::stat::StoreStat;
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::marker::PhantomData;
+
+/// The path that all control routes begin with.
+pub const PREFIX: &str = "/starling/v1";
+
+/// A route with the input `I` and the response `O`. `P` is the parameter in its path, if it has one.
+#[derive(Debug)]
+pub struct Route<I, O, P = ()> {
+    pub method: Method,
+    /// The path below [`PREFIX`], in axum's syntax: `{name}` is one segment and `{*name}` is all the rest.
+    pub path: Cow<'static, str>,
+    types: PhantomData<fn(P, I) -> O>,
+}
+
+impl<I, O, P: Display> Route<I, O, P> {
+    /// The route with its path parameter filled in.
+    #[must_use]
+    pub fn at(self, parameter: &P) -> Route<I, O> {
+        let (before, rest) = self.path.split_once('{').unwrap_or((&self.path, ""));
+        let after = rest.split_once('}').map_or("", |(_name, after)| after);
+        Route { method: self.method.clone(), path: format!("{before}{parameter}{after}").into(), types: PhantomData }
+    }
+}
+
+/// An input in the URL's query string.
+#[derive(Debug)]
+pub struct Query<T>(PhantomData<T>);
+
+/// An input that is a JSON body.
+#[derive(Debug)]
+pub struct Body<T>(PhantomData<T>);
+
+/// An input that is a tar archive, gzipped or not, with `agent.toml` in it.
+#[derive(Debug)]
+pub struct Archive;
+
+/// The way in which a route takes its input: `()` for none, [`Query`], [`Body`] or [`Archive`].
+pub trait Input {
+    /// The value that the caller passes and the handler receives.
+    type Value;
+
+    /// Adds `value` to a request.
+    ///
+    /// # Errors
+    /// When the value cannot be encoded.
+    fn encode(value: &Self::Value, request: &mut reqwest::Request) -> anyhow::Result<()>;
+}
+
+impl Input for () {
+    type Value = ();
+
+    fn encode((): &(), _: &mut reqwest::Request) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+impl<T: Serialize> Input for Query<T> {
+    type Value = T;
+
+    fn encode(value: &T, request: &mut reqwest::Request) -> anyhow::Result<()> {
+        request.url_mut().set_query(Some(&serde_urlencoded::to_string(value)?));
+        Ok(())
+    }
+}
+
+impl<T: Serialize> Input for Body<T> {
+    type Value = T;
+
+    fn encode(value: &T, request: &mut reqwest::Request) -> anyhow::Result<()> {
+        request.headers_mut().insert(reqwest::header::CONTENT_TYPE, "application/json".try_into()?);
+        *request.body_mut() = Some(serde_json::to_vec(value)?.into());
+        Ok(())
+    }
+}
+
+impl Input for Archive {
+    type Value = bytes::Bytes;
+
+    fn encode(value: &bytes::Bytes, request: &mut reqwest::Request) -> anyhow::Result<()> {
+        *request.body_mut() = Some(value.clone().into());
+        Ok(())
+    }
+}
+
+/// Visits every route: see [`each`].
+pub(crate) trait Visitor {
+    fn visit<I: crate::openapi::DescribedInput, O: JsonSchema, P: JsonSchema>(
+        &mut self,
+        route: Route<I, O, P>,
+        summary: &str,
+    );
+}
+
+macro_rules! routes {
+    ($(#[doc = $summary:literal] $name:ident: $method:ident $path:literal, $types:ty;)*) => {
+        $(
+            #[doc = $summary]
+            pub const $name: $types = Route { method: Method::$method, path: Cow::Borrowed($path), types: PhantomData };
+        )*
+
+        pub(crate) fn each(visitor: &mut impl Visitor) {
+            $(visitor.visit($name, $summary.trim());)*
+        }
+    };
+}
+
+routes! {
+    /// The node's state, its current work and its waits.
+    STATUS: GET "/status", Route<(), Status>;
+    /// The nodes of the mesh.
+    NODES: GET "/nodes", Route<(), NodeList>;
+    /// The faults that the node finds in itself and its machine.
+    DOCTOR: GET "/doctor", Route<(), Diagnosis>;
+    /// Creates a ticket, with an invitation if this node is authorized to invite.
+    TICKET: GET "/ticket", Route<Query<TicketQuery>, TicketResponse>;
+    /// The owners, invited nodes and banned nodes of each model.
+    MEMBERS: GET "/members", Route<Query<MembersQuery>, MemberList>;
+    /// Invites a node, bans a node, revokes an invitation or names an owner.
+    CHANGE_MEMBERS: POST "/members", Route<Body<MembersRequest>, MembersChanged>;
+    /// The jobs of all models that the node knows.
+    JOBS: GET "/jobs", Route<(), JobList>;
+    /// Submits a job.
+    SUBMIT_JOB: POST "/jobs", Route<Body<Submission>, SubmitReport>;
+    /// Stops a job.
+    STOP_JOB: POST "/jobs/{job}/stop", Route<(), JobStopped, JobId>;
+    /// The models of the mesh and their servers.
+    MODELS: GET "/models", Route<(), ModelList>;
+    /// A model's Raft group, version and jobs.
+    MODEL: GET "/models/{*model}", Route<Query<ModelQuery>, ModelDetails, ModelName>;
+    /// Moves a model to certain servers, or drops it.
+    CHANGE_MODEL: POST "/models/{*model}", Route<Body<ModelChange>, ModelChanged, ModelName>;
+    /// The committed training steps of a model.
+    STEPS: GET "/steps/{*model}", Route<Query<StepsQuery>, StepList, ModelName>;
+    /// Exports the newest weights to a directory on the node's machine.
+    EXPORT: POST "/checkpoints/{*model}", Route<Body<ExportRequest>, Exported, ModelName>;
+    /// Opens a new generation of a model that has lost its quorum permanently.
+    REOPEN: POST "/reopen/{*model}", Route<(), Reopened, ModelName>;
+    /// The agents that are deployed to a model's clients, with their results.
+    AGENTS: GET "/agents", Route<Query<AgentsQuery>, AgentsReport>;
+    /// Deploys, rolls back, pins or unpins an agent, signed by this node.
+    CHANGE_AGENTS: POST "/agents", Route<Body<AgentsChange>, AgentsReport>;
+    /// Stores an agent's archive, so that it can be deployed.
+    STORE_BUNDLE: POST "/bundles", Route<Archive, Manifest>;
+    /// The contents of the node's store, counted.
+    STORE: GET "/store", Route<(), StoreStat>;
+    /// The progress of the node's drain.
+    DRAIN_STATUS: GET "/drain", Route<(), DrainReport>;
+    /// Starts handing the node's replicas to other nodes.
+    DRAIN: POST "/drain", Route<(), DrainReport>;
+    /// Whether the node is paused, and the work that has not stopped yet.
+    PAUSE_STATUS: GET "/pause", Route<(), PauseStatus>;
+    /// Stops the mesh's computation on this machine.
+    PAUSE: POST "/pause", Route<Body<PauseRequest>, PauseStatus>;
+    /// Ends a pause.
+    RESUME: POST "/resume", Route<(), PauseStatus>;
+    /// The rollouts of a job in the node's store.
+    ROLLOUTS: GET "/rollouts", Route<Query<RolloutsQuery>, RolloutList>;
+    /// One rollout with its messages.
+    ROLLOUT: GET "/rollouts/{id}", Route<(), RolloutDetails, RolloutPrefix>;
+    /// Creates a link to the dashboard, or revokes all links.
+    DASHBOARD: POST "/dashboard", Route<Body<LinkRequest>, LinkResponse>;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_parameter_takes_its_place_in_the_path() {
+        assert_eq!(STEPS.at(&"org/name".parse().unwrap()).path, "/steps/org/name");
+        assert_eq!(STOP_JOB.at(&JobId([0xab; 16])).path, format!("/jobs/{}/stop", "ab".repeat(16)));
+    }
+}

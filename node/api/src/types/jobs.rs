@@ -1,0 +1,264 @@
+//! Jobs and their training steps.
+
+use crate::EMBEDDED_MODEL;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use starling_protocol::control::{EvaluationCompleted, JobEnd};
+use starling_protocol::job::JobSpec;
+use starling_protocol::status::JobStatus;
+use starling_protocol::step::StepSummary;
+use starling_protocol::{JobId, ModelName, PolicyVersion, Timestamp};
+use std::path::PathBuf;
+
+/// The jobs of all models.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct JobList {
+    pub jobs: Vec<JobEntry>,
+}
+
+impl JobList {
+    /// The jobs whose progress is known.
+    pub fn known(&self) -> impl DoubleEndedIterator<Item = &Job> {
+        self.jobs.iter().filter_map(JobEntry::known)
+    }
+
+    /// The running job of each model, the oldest first. A model's other open jobs are queued behind it.
+    #[must_use]
+    pub fn running(&self) -> Vec<&JobEntry> {
+        let mut open: Vec<&JobEntry> = self.jobs.iter().filter(|job| job.is_open()).collect();
+        open.sort_by_key(|job| job.known().map(|job| job.submitted));
+        let mut running: Vec<&JobEntry> = Vec::new();
+        for job in open {
+            if running.iter().all(|other| other.model() != job.model()) {
+                running.push(job);
+            }
+        }
+        running
+    }
+}
+
+/// A job, or a placeholder for the jobs of a model whose servers do not respond.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, try_from = "Value")]
+pub enum JobEntry {
+    Known(Job),
+    Unavailable(UnavailableJobs),
+}
+
+// The reader that serde derives for an untagged enum cannot read the integer keys of `pass_at`.
+impl TryFrom<Value> for JobEntry {
+    type Error = serde_json::Error;
+
+    fn try_from(entry: Value) -> Result<Self, Self::Error> {
+        match UnavailableJobs::deserialize(&entry) {
+            Ok(unavailable) => Ok(Self::Unavailable(unavailable)),
+            Err(_) => Job::deserialize(&entry).map(Self::Known),
+        }
+    }
+}
+
+impl JobEntry {
+    /// The job, if its progress is known.
+    #[must_use]
+    pub fn known(&self) -> Option<&Job> {
+        match self {
+            Self::Known(job) => Some(job),
+            Self::Unavailable(_) => None,
+        }
+    }
+
+    /// The job's id; `None` for the placeholder of a model that runs no job.
+    #[must_use]
+    pub fn id(&self) -> Option<JobId> {
+        match self {
+            Self::Known(job) => Some(job.job),
+            Self::Unavailable(unavailable) => unavailable.job,
+        }
+    }
+
+    #[must_use]
+    pub fn model(&self) -> &ModelName {
+        match self {
+            Self::Known(Job { model, .. }) | Self::Unavailable(UnavailableJobs { model, .. }) => model,
+        }
+    }
+
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.known().map(|job| job.name.as_str())
+    }
+
+    /// How the job ended, if it has.
+    #[must_use]
+    pub fn end(&self) -> Option<&JobEnd> {
+        self.known()?.end.as_ref()
+    }
+
+    /// Whether this is a job that is running or queued.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.id().is_some() && self.end().is_none()
+    }
+}
+
+/// A job with its progress.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Job {
+    pub job: JobId,
+    pub name: String,
+    pub model: ModelName,
+    /// The number of committed steps.
+    pub steps: u64,
+    /// The number of steps that the job takes in all.
+    pub of: u64,
+    /// Null while the job is running or queued.
+    pub end: Option<JobEnd>,
+    pub evaluations: Vec<EvaluationCompleted>,
+    pub submitted: Timestamp,
+    /// The number of episodes in a group; null if callers bring the tasks.
+    pub group_size: Option<u32>,
+}
+
+impl Job {
+    #[must_use]
+    pub fn new(model: &ModelName, job: &JobStatus) -> Self {
+        Self {
+            job: job.job,
+            name: job.name.clone(),
+            model: model.clone(),
+            steps: job.steps,
+            of: job.of,
+            end: job.end.clone(),
+            evaluations: job.evaluations.clone(),
+            submitted: job.at,
+            group_size: (!job.callers && job.group_size > 0).then_some(job.group_size),
+        }
+    }
+}
+
+/// The last announcement of a model whose jobs cannot be listed now.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct UnavailableJobs {
+    pub model: ModelName,
+    /// The running job, if the model has one.
+    pub job: Option<JobId>,
+    pub version: PolicyVersion,
+    /// Always false: this node is not in the model's Raft group.
+    pub member: bool,
+    /// Why no member of the group listed the jobs.
+    pub error: String,
+}
+
+/// A job that was stopped.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JobStopped {
+    pub job: JobId,
+    pub end: JobEnd,
+}
+
+/// The range of steps to list.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct StepsQuery {
+    /// The first version to list.
+    #[serde(default)]
+    pub from: u64,
+}
+
+impl StepsQuery {
+    /// The steps after version `newest`, or all steps.
+    #[must_use]
+    pub fn after(newest: Option<PolicyVersion>) -> Self {
+        Self { from: newest.map_or(0, |version| version.0.saturating_add(1)) }
+    }
+}
+
+/// The committed steps of a model, in ascending order.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct StepList {
+    pub model: ModelName,
+    pub steps: Vec<StepSummary>,
+}
+
+/// A job ready to be submitted: its spec and the task files that the spec's manifests describe.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Submission {
+    pub model: ModelSource,
+    /// The job's spec, for the model's log.
+    pub spec: JobSpec,
+    /// Contents of the task files, JSON lines.
+    pub files: Vec<String>,
+    /// If the mesh lacks the model, it is not created: a new model has nothing to evaluate.
+    #[serde(default)]
+    pub only_existing: bool,
+    /// The file names no learning rate, so the node, which knows the model, chooses it.
+    #[serde(default)]
+    pub chooses_learning_rate: bool,
+}
+
+/// The source of the job's model.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ModelSource {
+    /// The model's name in the mesh.
+    pub name: ModelName,
+    /// A Hugging Face folder or a GGUF file on the submitting machine. Left out: the model exists in the mesh already,
+    /// or is made from the one that the binary carries.
+    pub path: Option<PathBuf>,
+    /// The source that is meant if there is no path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<ModelOrigin>,
+}
+
+impl ModelSource {
+    /// A model by its name.
+    #[must_use]
+    pub fn named(name: ModelName) -> Self {
+        Self { name, path: None, from: None }
+    }
+}
+
+/// The source of a model without a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ModelOrigin {
+    /// The mesh, which must have the model.
+    Mesh,
+    /// The binary's embedded model, unless the mesh has a model of that name.
+    Embedded,
+}
+
+/// Result of a submission.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SubmitReport {
+    /// The job's id.
+    pub job: JobId,
+    pub model: ModelName,
+    /// Whether the submission created the model.
+    pub created: bool,
+    /// The learning rate, if the node chose it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub learning_rate: Option<f64>,
+}
+
+impl SubmitReport {
+    /// The report for people, who know the file that they submitted.
+    #[must_use]
+    pub fn text(&self, submitted: &Submission) -> String {
+        let source = &submitted.model;
+        let how = match (self.created, &source.path) {
+            (false, _) => "already on the mesh",
+            (true, Some(_)) => "new on the mesh",
+            (true, None) if source.from.is_some() || self.model.as_str() == EMBEDDED_MODEL => {
+                "new on the mesh: a copy of the embedded 0.9 M model"
+            }
+            (true, None) => {
+                "new on the mesh: a copy of the embedded 0.9 M model, as no model had that name and `model.path` names no other"
+            }
+        };
+        let rate = self.learning_rate.map(|rate| {
+            format!("\nlearning rate {rate:e}, by the model's size: `trainer.learning_rate` is left to the node")
+        });
+        format!("job {} trains {} ({how}){}", self.job, self.model, rate.unwrap_or_default())
+    }
+}

@@ -1,0 +1,235 @@
+//! Models, their Raft groups, and exports.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use starling_protocol::deployment::DeploymentsReport;
+use starling_protocol::manifest::Manifest;
+use starling_protocol::record::Fitness;
+use starling_protocol::status::{Activity, JobStatus, LedgerStatus, ModelStatus};
+use starling_protocol::{JobId, Line, ModelName, NodeId, PolicyVersion, Term};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+/// The models of the mesh.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct ModelList {
+    pub models: Vec<ModelEntry>,
+}
+
+/// A model and its servers.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ModelEntry {
+    pub model: ModelName,
+    pub version: PolicyVersion,
+    /// Null while the leader, or half of the voters, are down.
+    pub leader: Option<NodeId>,
+    /// The running job.
+    pub job: Option<JobId>,
+    pub served_by: Vec<NodeId>,
+    /// The servers that the model was moved to: empty for all servers, null if this node is not in the model's group.
+    pub moved_to: Option<Vec<NodeId>>,
+}
+
+/// A model as one node sees it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(try_from = "Value")]
+pub struct ModelView {
+    pub model: ModelName,
+    /// Whether the node is in the model's Raft group. Otherwise only `version`, `term` and `leader` follow.
+    pub member: bool,
+    /// The newest committed version that the node knows.
+    pub version: Option<PolicyVersion>,
+    pub term: Option<Term>,
+    pub leader: Option<NodeId>,
+    #[serde(flatten)]
+    pub replica: Option<Replica>,
+}
+
+// The reader that serde derives for a flattened `Option` turns every error into `None`, and cannot read the integer keys
+// of `pass_at`.
+impl TryFrom<Value> for ModelView {
+    type Error = serde_json::Error;
+
+    fn try_from(view: Value) -> Result<Self, Self::Error> {
+        #[derive(Deserialize)]
+        struct Common {
+            model: ModelName,
+            member: bool,
+            version: Option<PolicyVersion>,
+            term: Option<Term>,
+            leader: Option<NodeId>,
+        }
+        let Common { model, member, version, term, leader } = Common::deserialize(&view)?;
+        let replica = member.then(|| Replica::deserialize(&view)).transpose()?;
+        Ok(Self { model, member, version, term, leader, replica })
+    }
+}
+
+/// The state of a model on a member of its Raft group.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Replica {
+    /// The branch of the Raft history that the node is on.
+    pub line: Line,
+    /// The versions at which later generations branched off.
+    pub forks: Vec<PolicyVersion>,
+    pub is_leader: bool,
+    /// How well the node's device can train the model.
+    pub fitness: Fitness,
+    /// The reason why the group is waiting.
+    pub wait: Option<String>,
+    pub voters: Vec<NodeId>,
+    /// The newest optimizer state and its version.
+    pub optimizer_state: Option<(PolicyVersion, Manifest)>,
+    /// The reference policy of the KL penalty, or the base weights under LoRA adapters.
+    pub reference: Option<Manifest>,
+    /// The number of rollouts that were trained on.
+    pub consumed: u64,
+    /// The terms in which a step was committed.
+    pub terms: BTreeSet<Term>,
+    pub agents: DeploymentsReport,
+    pub activity: Activity,
+    /// The episodes of the running job; null unless the node is the leader.
+    pub ledger: Option<LedgerStatus>,
+    /// The model's jobs in the order of submission.
+    pub jobs: Vec<JobStatus>,
+}
+
+impl ModelView {
+    /// The status without the manifests of weights and files, which have one hash for each MiB.
+    #[must_use]
+    pub fn new(model: ModelName, status: ModelStatus) -> Self {
+        let ModelStatus { member, version, term, leader, .. } = status;
+        let replica = member.then_some(Replica {
+            line: status.lineage.line,
+            forks: status.lineage.forks,
+            is_leader: status.is_leader,
+            fitness: status.fitness,
+            wait: status.wait,
+            voters: status.voters,
+            optimizer_state: status.optimizer_state,
+            reference: status.reference,
+            consumed: status.consumed,
+            terms: status.terms,
+            agents: status.agents,
+            activity: status.activity,
+            ledger: status.ledger,
+            jobs: status.jobs,
+        });
+        Self { model, member, version, term, leader, replica }
+    }
+
+    /// The node's replica, if the node is the leader.
+    #[must_use]
+    pub fn led(&self) -> Option<&Replica> {
+        self.replica.as_ref().filter(|replica| replica.is_leader)
+    }
+
+    /// The model's jobs; none on a node outside its group.
+    #[must_use]
+    pub fn jobs(&self) -> &[JobStatus] {
+        self.replica.as_ref().map_or(&[], |replica| &replica.jobs)
+    }
+}
+
+/// The sources of a model's details.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ModelQuery {
+    /// With false the leader is not asked, so an unresponsive leader does not delay the response.
+    #[serde(default = "ask_leader")]
+    pub at_leader: bool,
+}
+
+fn ask_leader() -> bool {
+    true
+}
+
+/// A model as this node sees it, with its leader's report.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ModelDetails {
+    #[serde(flatten)]
+    pub local: ModelView,
+    /// Null if the leader was not asked or did not respond.
+    pub at_leader: Option<LeaderReport>,
+    /// Why the leader did not respond.
+    pub at_leader_error: Option<String>,
+}
+
+/// The leader's report of its work.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct LeaderReport {
+    pub activity: Activity,
+    pub ledger: Option<LedgerStatus>,
+}
+
+impl ModelDetails {
+    /// The leader's activity if it responded, otherwise this node's.
+    #[must_use]
+    pub fn activity(&self) -> Option<&Activity> {
+        let local = self.local.replica.as_ref().map(|replica| &replica.activity);
+        self.at_leader.as_ref().map(|leader| &leader.activity).or(local)
+    }
+
+    /// The leader's episode counts if it responded, otherwise this node's.
+    #[must_use]
+    pub fn ledger(&self) -> Option<&LedgerStatus> {
+        match &self.at_leader {
+            Some(leader) => leader.ledger.as_ref(),
+            None => self.local.replica.as_ref()?.ledger.as_ref(),
+        }
+    }
+}
+
+/// A change to a model.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ModelChange {
+    /// Removes the model from the mesh.
+    Drop,
+    /// Moves the model to these servers, given by their ids or prefixes of them. An empty list means all servers.
+    Move(Vec<String>),
+}
+
+/// A model that was changed.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ModelChanged {
+    pub model: ModelName,
+}
+
+/// The new generation of a model.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Reopened {
+    pub model: ModelName,
+    /// The new branch of the Raft history.
+    pub line: Line,
+}
+
+/// A request to export a checkpoint.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ExportRequest {
+    /// An absolute path on the node's machine.
+    pub out: PathBuf,
+    #[serde(default)]
+    pub part: ExportPart,
+}
+
+/// The weights to export.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ExportPart {
+    /// The newest committed version, with its LoRA adapters merged.
+    #[default]
+    Model,
+    /// The LoRA adapters of the newest step.
+    Adapter,
+    /// The weights that the newest job started from, if it needs them as the base of adapters or for a KL penalty.
+    Base,
+}
+
+/// A checkpoint that was exported.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Exported {
+    pub model: ModelName,
+    pub version: PolicyVersion,
+    pub out: PathBuf,
+}

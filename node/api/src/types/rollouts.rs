@@ -1,0 +1,111 @@
+//! Rollouts in a node's store.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_gateway::text::Spoken;
+use starling_protocol::assignment::Purpose;
+use starling_protocol::deployment::BundleId;
+use starling_protocol::reward::Reward;
+use starling_protocol::rollout::Rollout;
+use starling_protocol::{JobId, PolicyVersion, RolloutId, TaskRef, Timestamp};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+/// The rollouts to list.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RolloutsQuery {
+    pub job: JobId,
+    /// The largest number of rollouts to list.
+    pub limit: u32,
+}
+
+/// Rollouts of a job.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RolloutList {
+    pub job: JobId,
+    pub rollouts: Vec<RolloutEntry>,
+}
+
+/// The summary of a rollout.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RolloutEntry {
+    pub id: RolloutId,
+    pub task: TaskRef,
+    pub reward: f32,
+    pub turns: usize,
+    pub purpose: Purpose,
+    pub agent: String,
+    pub bundle: Option<BundleId>,
+    pub started: Timestamp,
+    /// The version whose step trained on the rollout.
+    pub consumed_by: Option<PolicyVersion>,
+}
+
+impl RolloutEntry {
+    #[must_use]
+    pub fn new(id: RolloutId, rollout: Rollout, consumed_by: Option<PolicyVersion>) -> Self {
+        let (reward, turns) = (rollout.reward.value(), rollout.turns.len());
+        let Rollout { task, purpose, agent, bundle, started, .. } = rollout;
+        Self { id, task, reward, turns, purpose, agent, bundle, started, consumed_by }
+    }
+}
+
+/// A rollout's id, or a prefix of it.
+#[derive(Clone, Debug, JsonSchema)]
+pub struct RolloutPrefix(#[schemars(pattern("^[0-9a-f]{1,64}$"))] String);
+
+impl FromStr for RolloutPrefix {
+    type Err = String;
+
+    fn from_str(digits: &str) -> Result<Self, String> {
+        match (1..=64).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_hexdigit()) {
+            true => Ok(Self(digits.to_ascii_lowercase())),
+            false => Err(format!(
+                "rollout: expected the 64 hexadecimal digits of its id, or the first of them, got {digits:?}"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for RolloutPrefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// A rollout with its texts.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RolloutDetails {
+    pub id: RolloutId,
+    pub len_bytes: usize,
+    pub rollout: Rollout,
+    /// The number of turns that started a new timeline, by cause.
+    pub fork_causes: BTreeMap<String, u64>,
+    /// The text of each timeline.
+    pub texts: Vec<String>,
+    /// The messages of each timeline.
+    pub messages: Vec<Vec<Spoken>>,
+    /// Null until a step has trained on the rollout.
+    pub trained: Option<TrainingUse>,
+    /// Null until a step has trained on the rollout, and for a job without judges.
+    pub judged: Option<JudgeScores>,
+}
+
+/// The step that trained on a rollout.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct TrainingUse {
+    /// The version that the step made.
+    pub version: PolicyVersion,
+    /// Whether the rewards of the rollout's group differ; otherwise its advantage was zero. Null if this node does not
+    /// store the whole group.
+    pub teaches: Option<bool>,
+}
+
+/// The judges' scores of a rollout.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JudgeScores {
+    pub scores: BTreeMap<String, f32>,
+    /// The reward that the rollout was trained with.
+    pub reward: Reward,
+}

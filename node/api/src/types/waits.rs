@@ -1,0 +1,122 @@
+//! The reasons for which nodes wait, and their remedies.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_protocol::Timestamp;
+use starling_protocol::status::Lack;
+
+/// Something that a node waits for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Wait {
+    pub reason: Reason,
+    /// A sentence for people.
+    pub text: String,
+    pub since: Timestamp,
+    /// Null if the wait ends by itself.
+    pub remedy: Option<String>,
+}
+
+/// Why a node waits. Alerts name these, so a name stays as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// Its operator wants the machine back for a while.
+    Paused,
+    /// It hands on what it holds, to leave.
+    Draining,
+    /// The mesh has no model.
+    NoModel,
+    /// No job runs that this node could work for.
+    NoJob,
+    /// As many episodes run, or wait to be trained on, as the next steps need.
+    QuotaFull,
+    /// A model has no leader that answers.
+    NoLeader,
+    /// The leader prepares the job, or cannot train it.
+    Trainer,
+    /// No client asks for the job's episodes.
+    NoClient,
+    /// No server has the model in memory.
+    NoServer,
+    /// Nodes that are to hold an ended episode do not take it.
+    NoHolder,
+    /// Data is on fewer nodes than it should be.
+    FewCopies,
+    /// Agents fail one episode after another, or cannot be run.
+    AgentsFail,
+    /// Clients are to run a deployed agent, and there is none.
+    NoAgent,
+    /// Nobody with a say has let this node in.
+    NoInvitation,
+    /// No other node of the mesh is reachable.
+    PeersUnreachable,
+    /// A node that was there a short while ago, or that others reach, is not reachable from here.
+    PeerMissed,
+    /// Others cannot reach this node, and nobody relays for it.
+    NoRelay,
+    /// The store has no room.
+    DiskFull,
+    /// The disk refuses writes.
+    DiskFailing,
+    /// Two processes run with one identity.
+    IdentityDoubled,
+    /// This node's clock and those of others are hours apart.
+    ClockWrong,
+    /// A reason that has no name here.
+    #[serde(other)]
+    Other,
+}
+
+impl Reason {
+    /// What a person can do about it; `None` where it ends by itself.
+    #[must_use]
+    pub fn remedy(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Paused => "`starling node resume` ends the pause.",
+            Self::NoModel | Self::NoJob => "`starling job submit FILE` starts a job.",
+            Self::NoLeader => {
+                "Start the model's other servers again; if they are gone for good, `starling group reopen MODEL` goes on without them."
+            }
+            Self::Trainer => {
+                "If it lasts, `starling status` says what the leader does, and the node's log why its trainer fails."
+            }
+            Self::NoClient => "`starling join TICKET --role client --agent COMMAND` on any machine runs episodes.",
+            Self::NoServer => "`starling join TICKET --role server` on a machine with enough memory answers for it.",
+            Self::NoHolder | Self::FewCopies => "`starling node list` shows which servers are gone: start one of them.",
+            Self::AgentsFail => "`starling agent status` and `starling status` show the newest failure in full.",
+            Self::NoAgent => "`starling agent deploy FOLDER` gives clients an agent.",
+            Self::NoInvitation => {
+                "Ask an invited node for a `starling ticket`, and start this one with `starling join TICKET`."
+            }
+            Self::PeersUnreachable => "`starling doctor` checks each address and names what is in the way.",
+            Self::PeerMissed => {
+                "See whether that machine is on, and whether firewalls let its port through. Other nodes take its work over meanwhile."
+            }
+            Self::NoRelay => {
+                "`starling doctor` checks the way in; `--external HOST:PORT` names a port that the router forwards."
+            }
+            Self::DiskFull => "Free space on the disk, or start the node with a larger `--store-quota`.",
+            Self::DiskFailing => "Look at the disk and the system's log; the node goes on once writes succeed.",
+            Self::IdentityDoubled => "End one of the two processes, and give it a `--data` folder of its own.",
+            Self::ClockWrong => "Set the clock: `timedatectl set-ntp true`.",
+            Self::Draining | Self::QuotaFull | Self::Other => return None,
+        })
+    }
+
+    /// Its name in the status, in metrics and in alerts.
+    #[must_use]
+    pub fn name(self) -> String {
+        serde_json::to_value(self).ok().and_then(|name| name.as_str().map(str::to_owned)).unwrap_or_default()
+    }
+}
+
+impl From<Lack> for Reason {
+    fn from(lack: Lack) -> Self {
+        match lack {
+            Lack::Trainer => Self::Trainer,
+            Lack::SoundAgents => Self::AgentsFail,
+            Lack::Clients => Self::NoClient,
+            Lack::Newer => Self::Other,
+        }
+    }
+}

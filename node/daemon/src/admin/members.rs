@@ -1,0 +1,244 @@
+//! Admin routes about people: tickets, who may do what, and owners' decisions.
+
+use super::AdminError;
+use crate::admin::reach;
+use crate::node::Node;
+use starling_api::types::members::{
+    Invitation, MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest,
+    ModelMembers, TicketQuery, TicketResponse,
+};
+use starling_api::types::nodes::Reach;
+use starling_api::types::status::RefusedRequest;
+use starling_bootstrap::ticket::{TICKET_NODES_MAX, Ticket};
+use starling_bootstrap::{Identity, Invite};
+use starling_core::members::DecideError;
+use starling_core::models::LeaderError;
+use starling_protocol::control::ModelState;
+use starling_protocol::record::Role;
+use starling_protocol::roster::{Change, Level, MEMBERS_MAX, RosterError, Strangers, Whom};
+use starling_protocol::signed::Signer;
+use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A mesh's name in tickets, for people.
+const MESH_NAME: &str = "starling";
+/// An invitation's usual length in milliseconds, a day, and its longest, a year.
+const INVITE_MS: u64 = 86_400_000;
+const INVITE_MS_MAX: u64 = 366 * INVITE_MS;
+/// Nodes that usually may come by one invitation.
+const INVITE_USES: u32 = 10;
+/// Most strangers that an answer names.
+const STRANGERS_NAMED: usize = 64;
+
+/// The invitation that `node` gives.
+fn invite(node: &Node, query: &TicketQuery) -> Result<Invite, AdminError> {
+    let (length, uses) = (query.for_ms.unwrap_or(INVITE_MS), query.uses.unwrap_or(INVITE_USES));
+    if !(1..=INVITE_MS_MAX).contains(&length) {
+        return Err(AdminError::bad(format!("field `for_ms`: expected 1 to {INVITE_MS_MAX}, got {length}")));
+    }
+    if uses == 0 || uses as usize > MEMBERS_MAX {
+        return Err(AdminError::bad(format!("field `uses`: expected 1 to {MEMBERS_MAX}, got {uses}")));
+    }
+    let expires = (node.core.clock())() + Duration::from_millis(length);
+    Ok(Invite::new(&**node.core.signer(), uses, expires))
+}
+
+/// `GET /ticket`: an invitation if this node may give one and is not asked for a stranger's ticket.
+pub(super) fn ticket(node: &Node, asked: &TicketQuery) -> Result<TicketResponse, AdminError> {
+    let (core, reach) = (&node.core, reach::of(&node.mesh));
+    // Before any model is known, those have a say whose word this node's own ticket brought, and whom they invited.
+    let believed = core.standing().trusted(usize::MAX);
+    let may_invite = believed.as_ref().is_none_or(|believed| believed.contains(&core.node()));
+    if !may_invite && (asked.for_ms.is_some() || asked.uses.is_some()) {
+        let why = "this node has no say here, so it cannot invite: ask an invited node for a `starling ticket`";
+        return Err(AdminError::conflict(why));
+    }
+    let invite = (may_invite && !asked.strangers).then(|| invite(node, asked)).transpose()?;
+    let this_node = may_invite.then(|| core.node());
+    let others = core.standing().trusted(TICKET_NODES_MAX).into_iter().flatten().filter(|n| Some(*n) != this_node);
+    let given = invite.as_ref().map(|invite| {
+        let grant = &invite.grant.grant;
+        Invitation { grant: grant.id(), uses: grant.uses, expires: grant.expires }
+    });
+    let ticket = Ticket {
+        mesh: MESH_NAME.into(),
+        network: node.network,
+        nodes: vec![(core.node(), core.transport().addresses())],
+        expires_ms: None,
+        trusted: this_node.into_iter().chain(others).take(TICKET_NODES_MAX).collect(),
+        invite,
+    };
+    Ok(TicketResponse {
+        ticket: ticket.encode().map_err(AdminError::failed)?,
+        invites: given,
+        may_invite,
+        only_here: reach == Reach::Machine,
+        reach,
+        warning: reach::warning_of_ticket(reach),
+    })
+}
+
+/// `GET /members`: who may do what, for each model.
+pub(super) fn list(node: &Node, query: MembersQuery) -> Result<MemberList, AdminError> {
+    let standing = node.core.standing();
+    let of = |model: ModelName| {
+        let (level, roster) = (standing.level_for(&model, node.core.node()), standing.roster(&model));
+        ModelMembers { model, level, roster: roster.as_deref().cloned() }
+    };
+    let models: Vec<ModelMembers> = models(node, query.model)?.into_iter().map(of).collect();
+    let live = node.core.membership().live();
+    let strangers: Vec<NodeId> = live.into_iter().filter(|n| !standing.has(*n)).take(STRANGERS_NAMED).collect();
+    let trusted = models.is_empty().then(|| standing.trusted(MEMBERS_MAX)).flatten().map(Vec::from_iter);
+    Ok(MemberList { node: node.core.node(), models, strangers, trusted })
+}
+
+/// The model that was asked for, or all.
+fn models(node: &Node, asked: Option<ModelName>) -> Result<Vec<ModelName>, AdminError> {
+    let known: Vec<ModelName> = node.core.models().list().into_iter().map(|a| a.model).collect();
+    match asked {
+        Some(model) if known.contains(&model) => Ok(vec![model]),
+        Some(model) => Err(AdminError::missing(LeaderError::UnknownModel(model))),
+        None => Ok(known),
+    }
+}
+
+/// `POST /members`: decides for each model, and reports the models for which that failed.
+pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersChanged, AdminError> {
+    let node = &node;
+    let (core, standing) = (&node.core, node.core.standing());
+    let mut models = models(node, asked.model)?;
+    if models.is_empty() {
+        let why = "no model is known here yet, and who may do what stands in the models' logs: submit a job first";
+        return Err(AdminError::conflict(why));
+    }
+    let (mut signer, mut spare): (&dyn Signer, _) = (&**core.signer(), None);
+    let change = match asked.change {
+        MemberChange::Invite(id) => Change::Invite { node: known_node(node, &id)? },
+        MemberChange::Revoke { whom, given_by, since } => revoked(node, &whom, given_by, since)?,
+        MemberChange::Own(node) => Change::Own { node },
+        MemberChange::TakeOver(key) => {
+            let key = Identity::of_text(key.as_bytes()).map_err(|got| {
+                AdminError::bad(format!("key: expected one that `starling owner export` wrote, {got}"))
+            })?;
+            let key = spare.insert(key);
+            models.retain(|model| standing.level_for(model, key.node_id()) == Level::Owner);
+            if models.is_empty() {
+                let why = format!("key {} is no owner of a model that is known here", key.node_id().short());
+                return Err(AdminError::conflict(why));
+            }
+            signer = &*key;
+            Change::Own { node: core.node() }
+        }
+    };
+    let outs = |model: &ModelName| -> BTreeSet<NodeId> {
+        standing.roster(model).map(|roster| roster.shut_out.keys().copied().collect()).unwrap_or_default()
+    };
+    let mut decided = Vec::new();
+    for model in &models {
+        let before = outs(model);
+        let result = core.decide(model, change.clone(), signer).await;
+        let shut_out: Vec<NodeId> = outs(model).difference(&before).copied().collect();
+        decided.push((model, result, shut_out));
+    }
+    if let Some((_, Err(why), _)) = decided.first().filter(|_| decided.iter().all(|(_, result, _)| result.is_err())) {
+        return Err(refused(why));
+    }
+    let result = |(model, result, shut_out): (&ModelName, Result<bool, DecideError>, Vec<NodeId>)| {
+        let (changed, error) = (matches!(result, Ok(true)), result.err().map(|e| e.to_string()));
+        MembersChangeResult { model: model.clone(), changed, shut_out, error }
+    };
+    Ok(MembersChanged { change, models: decided.into_iter().map(result).collect() })
+}
+
+fn refused(why: &DecideError) -> AdminError {
+    match why {
+        DecideError::Roster(RosterError::Outdated { .. } | RosterError::OtherRoster) | DecideError::NotHeard(_) => {
+            AdminError::failed(why)
+        }
+        DecideError::Leader(LeaderError::NoLeader { .. }) => AdminError::failed(why),
+        DecideError::Leader(_) | DecideError::Roster(_) => AdminError::conflict(why),
+    }
+}
+
+/// What `starling revoke` means: an invitation that a ticket or its id names, or a node.
+fn revoked(node: &Node, whom: &str, given_by: Option<NodeId>, since: Option<Timestamp>) -> Result<Change, AdminError> {
+    let rosters = node.core.standing().rosters();
+    let grant: Option<GrantId> = whom.parse().ok();
+    let giver = |id: &GrantId| rosters.values().find_map(|roster| Some(roster.grants.get(id)?.by));
+    let known = grant.and_then(|id| Some((id, given_by.or_else(|| giver(&id))?)));
+    let (whom, given_by) = match (known, grant, known_node(node, whom)) {
+        (Some((id, by)), ..) => (Whom::Grant(id), by),
+        (None, _, Ok(found)) => (Whom::Node(found), found),
+        // Nobody came by it yet, so no log knows who gave it. It is ended in this node's name.
+        (None, Some(id), Err(_)) => (Whom::Grant(id), node.core.node()),
+        (None, None, Err(why)) => return Err(why),
+    };
+    Ok(Change::ShutOut { whom, given_by, since })
+}
+
+/// The node whose id begins with `id`, among those that this node knows; a whole id may be that of any node.
+fn known_node(node: &Node, id: &str) -> Result<NodeId, AdminError> {
+    if let Ok(whole) = id.parse() {
+        return Ok(whole);
+    }
+    let rosters = node.core.standing().rosters();
+    let of_rosters = rosters.values().flat_map(|r| r.owners.iter().chain(r.members.keys()).chain(r.shut_out.keys()));
+    let known: BTreeSet<NodeId> = of_rosters.copied().chain(node.core.membership().records().into_keys()).collect();
+    let mut fitting = known.into_iter().filter(|node| !id.is_empty() && node.to_string().starts_with(id));
+    match (fitting.next(), fitting.next()) {
+        (Some(node), None) => Ok(node),
+        (None, _) => Err(AdminError::bad(format!(
+            "node: expected the id of one, or its beginning, as in `starling member list`, got {id:?}"
+        ))),
+        (Some(_), Some(_)) => Err(AdminError::bad(format!("node: expected more of the id, {id:?} fits several"))),
+    }
+}
+
+/// What the status says of people: what this node may not do although it should, then what is good to know.
+pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
+    let (core, mut lacks, mut facts) = (&node.core, Vec::new(), Vec::new());
+    let should_vote = core.has(Role::Server) || core.has(Role::Witness);
+    for model in core.models().list().into_iter().map(|a| a.model) {
+        if let Some(why) = core.lacks_say(&model) {
+            let said = format!("this node has no say for {model}: {why}");
+            if should_vote { lacks.push(said) } else { facts.push(said) }
+        }
+        if let Some(state) = core.groups().state(&model) {
+            facts.extend(new_owners(&model, &state.borrow()));
+            facts.extend(taken_from_strangers(&state.borrow()));
+        }
+    }
+    (lacks, facts)
+}
+
+/// Owners that the first leader named for a model of a former release, until one of them decides something.
+fn new_owners(model: &ModelName, state: &ModelState) -> Option<String> {
+    let roster = &state.roster;
+    let is_old = state.jobs.iter().any(|job| job.spec.strangers == Strangers::Unsaid);
+    let owners: Vec<String> = roster.owners.iter().map(NodeId::short).collect();
+    (is_old && roster.decisions == 0 && !owners.is_empty()).then(|| {
+        format!(
+            "{model} had no owner, and has {} now: `starling member list` says who may do what, and `starling owner export FILE` keeps a spare key",
+            owners.join(", ")
+        )
+    })
+}
+
+fn taken_from_strangers(state: &ModelState) -> Option<String> {
+    let job = state.running_job()?;
+    let name = &job.spec.name;
+    match job.spec.strangers {
+        Strangers::Trusted => Some(format!("job {name} trains on strangers' work, which cannot be proven yet")),
+        Strangers::Unsaid => Some(format!(
+            "job {name} is of a release that knew no strangers, and trains on everybody's work: submit it again to keep them out"
+        )),
+        Strangers::Off | Strangers::Newer => None,
+    }
+}
+
+/// What was refused to others, the newest last.
+pub(crate) fn refusals(node: &Node) -> Vec<RefusedRequest> {
+    let refusals = node.core.standing().refusals().into_iter();
+    refusals.map(|r| RefusedRequest { from: r.from, what: r.what, why: r.why, times: r.times, at: r.at }).collect()
+}

@@ -1,0 +1,97 @@
+//! The handlers of the control routes, behind the admin token. [`starling_api::routes`] declares the routes.
+
+mod agents;
+mod error;
+mod export;
+pub(crate) mod jobs;
+mod members;
+pub(crate) mod models;
+mod nearest;
+mod pause;
+pub mod reach;
+pub(crate) mod rollouts;
+mod router;
+pub(crate) mod status;
+mod store;
+pub(crate) mod submission;
+mod trained;
+pub mod waits;
+
+pub(crate) use agents::list as list_agents;
+pub(crate) use error::{AdminError, JsonBody, QueryParams};
+pub(crate) use router::Routes;
+
+use crate::node::Node;
+use axum::extract::Request;
+use axum::http::header;
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
+use starling_api::routes;
+use starling_api::types::doctor::Diagnosis;
+use starling_protocol::words::Quotes;
+use std::sync::Arc;
+
+/// Examines a running node. The program provides it, as the doctor's checks build on this crate.
+pub type Doctor = Arc<dyn Fn(Node) -> BoxFuture<'static, anyhow::Result<Diagnosis>> + Send + Sync>;
+
+/// The control routes, for callers that bring `token`.
+pub(crate) fn router(node: Node, token: String, doctor: Doctor) -> axum::Router {
+    let token: Arc<str> = token.into();
+    let routes = routes().add(routes::DOCTOR, move |node, (), ()| {
+        let diagnosis = doctor(node);
+        async { diagnosis.await.map_err(|e| AdminError::failed(format!("{e:#}"))) }
+    });
+    routes
+        .into_router()
+        .layer(middleware::from_fn(move |req, next| authorize(token.clone(), req, next)))
+        .with_state(node)
+}
+
+/// The routes that the dashboard shares.
+pub(crate) fn routes() -> Routes<Node> {
+    Routes::new()
+        .add(routes::STATUS, async |node, (), ()| Ok(status::status(&node, Quotes::Shown)))
+        .add(routes::NODES, async |node, (), ()| Ok(status::nodes(&node)))
+        .add(routes::TICKET, async |node, (), query| members::ticket(&node, &query))
+        .add(routes::MEMBERS, async |node, (), query| members::list(&node, query))
+        .add(routes::CHANGE_MEMBERS, |node, (), request| to_the_end(members::change(node, request)))
+        .add(routes::JOBS, async |node, (), ()| Ok(jobs::list(&node).await))
+        .add(routes::SUBMIT_JOB, |node, (), job| to_the_end(async move { submission::submit_job(&node, job).await }))
+        .add(routes::STOP_JOB, |node, job, ()| submission::stop(node, job))
+        .add(routes::STEPS, jobs::steps)
+        .add(routes::MODELS, async |node, (), ()| Ok(models::list(&node)))
+        .add(routes::MODEL, async |node, model, query| Ok(models::details(&node, model, &query).await))
+        .add(routes::CHANGE_MODEL, models::change)
+        .add(routes::EXPORT, |node, model, request| to_the_end(models::export(node, model, request)))
+        .add(routes::REOPEN, |node, model, ()| models::reopen(node, model))
+        .add(routes::AGENTS, |node, (), query| agents::list(node, query))
+        .add(routes::CHANGE_AGENTS, |node, (), request| agents::change(node, request))
+        .add(routes::STORE_BUNDLE, |node, (), archive| agents::store(node, archive))
+        .add(routes::STORE, |node, (), ()| store::count(node))
+        .add(routes::DRAIN_STATUS, async |node, (), ()| Ok(store::drain_status(&node)))
+        .add(routes::DRAIN, async |node, (), ()| store::drain(&node))
+        .add(routes::PAUSE_STATUS, async |node, (), ()| Ok(pause::status(&node)))
+        .add(routes::PAUSE, async |node, (), request| pause::pause(&node, &request))
+        .add(routes::RESUME, async |node, (), ()| pause::resume(&node))
+        .add(routes::ROLLOUTS, |node, (), query| rollouts::list(node, query))
+        .add(routes::ROLLOUT, |node, id, ()| rollouts::show(node, id))
+}
+
+pub(crate) async fn authorize(token: Arc<str>, req: Request, next: Next) -> Response {
+    let given = req.headers().get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
+    let given = given.and_then(|v| v.strip_prefix("Bearer ")).unwrap_or_default();
+    // Hashes of similar tokens differ everywhere, so the time of the comparison tells nothing about the token.
+    if blake3::hash(given.as_bytes()) == blake3::hash(token.as_bytes()) {
+        next.run(req).await
+    } else {
+        AdminError::unauthorized("expected `Authorization: Bearer` with the node's admin token").into_response()
+    }
+}
+
+/// Runs `work` to its end even if the caller hangs up, which drops the request's future.
+async fn to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, AdminError>> + Send + 'static,
+) -> Result<T, AdminError> {
+    tokio::spawn(work).await.map_err(AdminError::failed)?
+}

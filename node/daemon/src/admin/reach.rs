@@ -1,0 +1,112 @@
+//! How this node and others reach each other, in words: for tickets, the status and the list of nodes.
+
+use starling_api::types::nodes::{Connection, ConnectionKind, Reach};
+use starling_api::types::status::{RelayStatus, RelayedMember};
+use starling_mesh::{LineReport, Mesh};
+use starling_protocol::NodeId;
+use std::collections::BTreeMap;
+
+/// What helps a node that nobody outside reaches.
+pub const WHAT_HELPS: &str = "forward a port on the router and start the node with --external HOST:PORT, switch on UPnP \
+                          on the router, or bring one node with a public address into the mesh, which then relays for \
+                          the others";
+
+/// From where this node is reachable.
+pub(crate) fn of(mesh: &Mesh) -> Reach {
+    match mesh.reach() {
+        starling_mesh::Reach::Machine => Reach::Machine,
+        starling_mesh::Reach::Network => Reach::Network,
+        starling_mesh::Reach::Outside => Reach::Outside,
+    }
+}
+
+/// What to know of a ticket whose addresses do not work from everywhere.
+pub(crate) fn warning_of_ticket(reach: Reach) -> Option<String> {
+    match reach {
+        Reach::Machine => Some(
+            "this ticket is for nodes on this machine: to let in others, start the node with \
+             --listen /ip4/0.0.0.0/udp/4001/quic-v1 --listen /ip4/0.0.0.0/tcp/4001"
+                .into(),
+        ),
+        Reach::Network => Some(format!(
+            "this ticket is for nodes in the same network: all its addresses are private. To let in others, {WHAT_HELPS}"
+        )),
+        Reach::Outside => None,
+    }
+}
+
+/// The fault of a node that nobody outside reaches and that has no relay.
+pub const NO_RELAY: &str = "nodes in other networks cannot reach this one, and no member relays for it";
+
+/// What a node lacks that others cannot reach.
+pub(crate) fn lack(mesh: &Mesh) -> Option<String> {
+    mesh.lacks_relay().then(|| format!("{NO_RELAY}: {WHAT_HELPS}"))
+}
+
+/// What this node relays for others.
+pub(crate) fn relayed(mesh: &Mesh) -> Option<RelayStatus> {
+    let report = mesh.relayed()?;
+    let members = report.members.into_iter().map(|(node, bytes)| RelayedMember { node, bytes }).collect();
+    Some(RelayStatus { members, connections: report.circuits, bytes_per_s_max: report.bytes_per_s_max })
+}
+
+/// The connection to each peer.
+pub(crate) fn connections(mesh: &Mesh) -> BTreeMap<NodeId, Connection> {
+    mesh.lines().iter().map(|line| (line.peer, connection(line))).collect()
+}
+
+fn connection(line: &LineReport) -> Connection {
+    let why = match (&line.punched, line.is_relayed) {
+        (None, true) => "a direct connection is being tried".into(),
+        (Some(Ok(())), true) => "the direct connection is gone".into(),
+        (Some(Err(error)), true) => format!("the routers let no direct connection through: {error}"),
+        (Some(Ok(())), false) if line.crosses_nat => "a way through both routers was found".into(),
+        (_, false) if line.is_dialled => "this node reaches its address".into(),
+        (_, false) => "it reaches this node's address".into(),
+    };
+    let kind = if line.is_relayed { ConnectionKind::Relayed } else { ConnectionKind::Direct };
+    Connection { peer: line.peer, kind, relay: line.relay, address: line.address.clone(), why }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_says_direct_or_relayed_and_why() {
+        let [peer, relay] = [NodeId([1; 32]), NodeId([2; 32])];
+        let direct = LineReport {
+            peer,
+            address: "/ip4/203.0.113.7/tcp/1".into(),
+            is_relayed: false,
+            relay: None,
+            is_dialled: true,
+            crosses_nat: false,
+            punched: None,
+        };
+        let relayed = LineReport { is_relayed: true, relay: Some(relay), ..direct.clone() };
+        let failed = LineReport { punched: Some(Err("timeout".into())), ..relayed.clone() };
+        let punched = LineReport { punched: Some(Ok(())), crosses_nat: true, ..direct.clone() };
+        let public = LineReport { crosses_nat: false, ..punched.clone() };
+        for (line, kind, why) in [
+            (direct, ConnectionKind::Direct, "this node reaches its address"),
+            (public, ConnectionKind::Direct, "this node reaches its address"),
+            (relayed, ConnectionKind::Relayed, "a direct connection is being tried"),
+            (failed, ConnectionKind::Relayed, "the routers let no direct connection through: timeout"),
+            (punched, ConnectionKind::Direct, "a way through both routers was found"),
+        ] {
+            let said = connection(&line);
+            assert_eq!((said.kind, said.why.as_str()), (kind, why));
+        }
+    }
+
+    #[test]
+    fn a_ticket_that_works_nowhere_else_says_what_helps() {
+        assert_eq!(warning_of_ticket(Reach::Outside), None);
+        assert!(warning_of_ticket(Reach::Machine).unwrap().contains("--listen /ip4/0.0.0.0/tcp/4001"));
+        let private = warning_of_ticket(Reach::Network).unwrap();
+        for help in ["--external HOST:PORT", "UPnP", "relays"] {
+            assert!(private.contains(help), "{private}");
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The status of this node, and the list of the mesh's nodes.
+
+use super::{members, reach, store, waits};
+use crate::lifecycle::allocator;
+use crate::node::Node;
+use crate::serving::model_loading;
+use starling_agents::RunnerStats;
+use starling_api::types::models::ModelView;
+use starling_api::types::nodes::{NodeEntry, NodeList};
+use starling_api::types::status::{AgentsStatus, ProcessStatus, Status, UnreachablePeer};
+use starling_protocol::record::NodeRecord;
+use starling_protocol::wire::ModelAnnouncement;
+use starling_protocol::words::{Quotes, count};
+
+pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
+    let core = &node.core;
+    let view = |known: ModelAnnouncement| {
+        let status = core.model_status(&known.model);
+        super::models::view(known.model, status, quotes)
+    };
+    let models: Vec<ModelView> = core.models().list().into_iter().map(view).collect();
+    let agents = node.runner.as_ref().map(|runner| agents(runner.stats()));
+    let loading = [node.arrivals.loading(), model_loading::loading(core)].concat();
+    let waits = waits::current(node);
+
+    // `doing` has the current work first, then the waits, then notices.
+    let running = agents.iter().filter(|agents| agents.running > 0);
+    let mut doing: Vec<String> =
+        running.map(|agents| format!("agents run {}", count(agents.running, "episode"))).collect();
+    doing.extend(loading.iter().map(|loading| loading.text.clone()));
+    for view in &models {
+        doing.extend(
+            view.replica.iter().map(|replica| waits::of_model(models.len(), &view.model, &replica.activity.doing)),
+        );
+    }
+    doing.extend(node.pauses.ending(node.runner.as_ref()));
+    doing.extend(waits.iter().filter(|wait| wait.is_in_doing).map(|wait| wait.text(quotes).to_owned()));
+    doing.extend(members::standing(node).1);
+    let is_only = core.membership().live_count() <= 1 && core.missed().is_empty();
+    doing.extend(is_only.then(|| "this is the mesh's only node".to_owned()));
+
+    let connected = core.transport().connected();
+    let unreachable = node.mesh.reachability().into_iter().filter(|report| !connected.contains(&report.peer));
+    let unreachable =
+        unreachable.map(|r| UnreachablePeer { peer: r.peer, address: r.address, error: r.error }).collect();
+    Status {
+        node: core.node(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        network: node.network,
+        pid: std::process::id(),
+        process: ProcessStatus {
+            tasks: tokio::runtime::Handle::current().metrics().num_alive_tasks(),
+            heap: allocator::heap(),
+            store_memory_bytes: core.store().memory_bytes(),
+        },
+        paused: core.paused(),
+        device: core.device().clone(),
+        gpu_unused: node.pauses.gpu_left().or_else(|| core.hosting().unused_gpu().map(|unused| unused.why)),
+        addresses: core.transport().addresses(),
+        reach: reach::of(&node.mesh),
+        connections: reach::connections(&node.mesh).into_values().collect(),
+        relays: reach::relayed(&node.mesh),
+        connected: connected.into_iter().collect(),
+        members: core.membership().live().into_iter().collect(),
+        unreachable,
+        serving: core.hosting().list(),
+        models,
+        agents,
+        episodes_open: node.gateway.running().len(),
+        client: node.backend.client().counts(),
+        store: store::status(node),
+        refused: members::refusals(node),
+        doing,
+        waits: waits.iter().map(|wait| wait.to_api(quotes)).collect(),
+        loading,
+    }
+}
+
+fn agents(stats: RunnerStats) -> AgentsStatus {
+    let pause = stats.last_failure_pause.map(|(slot, pause)| format!(" (slot {slot} pauses {pause:?})"));
+    AgentsStatus {
+        running: stats.running,
+        started: stats.started,
+        ended: stats.ended,
+        ending: stats.ending,
+        aborted: stats.aborted.into_iter().map(|(cause, episodes)| (cause.to_owned(), episodes)).collect(),
+        slots: stats.slots,
+        worker_restarts: stats.worker_restarts,
+        wait: stats.wait,
+        last_failure: stats.last_failure.map(|failure| failure + &pause.unwrap_or_default()),
+    }
+}
+
+pub(super) fn nodes(node: &Node) -> NodeList {
+    let membership = node.core.membership();
+    let (live, mut connections) = (membership.live(), reach::connections(&node.mesh));
+    let entry = |record: NodeRecord| NodeEntry {
+        live: live.contains(&record.node),
+        left: membership.has_left(record.node),
+        is_self: record.node == node.core.node(),
+        connection: connections.remove(&record.node),
+        record,
+    };
+    NodeList { nodes: membership.records().into_values().map(entry).collect() }
+}

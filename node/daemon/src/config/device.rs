@@ -1,0 +1,92 @@
+//! The device of a node, for its record and for the engine.
+
+use crate::config::settings::RunSettings;
+use crate::lifecycle::run::COMPUTE_NICE;
+use anyhow::{Context, anyhow};
+use starling_api::BadInput;
+use starling_api::types::nodes::describe_device;
+use starling_engine::device::{self, Probe};
+use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, WeightFormat};
+use starling_protocol::record::Role;
+use std::path::Path;
+
+/// File in which NVIDIA's driver describes itself on Linux.
+pub const NVIDIA_DRIVER: &str = "/proc/driver/nvidia/version";
+
+/// A node's device, as it was found.
+#[derive(Debug)]
+pub struct Opened {
+    pub device: ComputeDevice,
+    pub probe: Probe,
+    /// Bytes that were free where trainers run: in main memory, unless candle has a GPU.
+    pub trainer_free_bytes: u64,
+}
+
+/// Opens the device that `--device` names and measures it. A node that hosts no models computes nothing: it only names
+/// its processor.
+///
+/// # Errors
+/// A device that is missing, or does not compute; it is the caller's mistake if `--device` named it.
+pub fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
+    if !settings.roles.contains(&Role::Server) {
+        let device = ComputeDevice::from(Device::Cpu);
+        let probe = device::probe(&device)?;
+        return Ok(Opened { device, trainer_free_bytes: probe.memory_free_bytes, probe });
+    }
+    let choice = settings.device;
+    let mut opened = choice.open_nicely(COMPUTE_NICE).map_err(|e| match e {
+        DeviceError::NoCuda | DeviceError::Absent { .. } | DeviceError::Gpu(_) => {
+            BadInput::wrap(anyhow!("--device: {e}"))
+        }
+        e => anyhow::Error::new(e).context("--device"),
+    })?;
+    if !opened.tensors().is_cpu() && settings.weight_format != WeightFormat::F32 {
+        if choice != DeviceChoice::Auto {
+            let format = settings.weight_format;
+            return Err(BadInput::wrap(anyhow!("--weight-format {format}: not with CUDA, add --device cpu or vulkan")));
+        }
+        opened = Device::Cpu.into();
+    }
+    if let Some(unused) = opened.unused_gpu() {
+        tracing::warn!("this machine has a GPU, which stays unused: {}", unused.why);
+    } else if settings.device == DeviceChoice::Auto && opened.is_cpu() {
+        let why = device::no_gpu();
+        if Path::new(NVIDIA_DRIVER).exists() {
+            tracing::warn!("this machine has an NVIDIA GPU, which stays unused: {why}");
+        } else {
+            tracing::info!("the processor computes, as there is no GPU: {why}");
+        }
+    }
+    let (mut opened, mut probe) = measured(opened, settings.threads)?;
+    if choice == DeviceChoice::Auto && !opened.is_cpu() {
+        // The GPU in a processor may be slower than its cores.
+        let processor = measured(Device::Cpu.into(), settings.threads)?;
+        if processor.1.record.flops_per_s > probe.record.flops_per_s {
+            tracing::info!("the processor is used, as it computes faster than {}", describe_device(&probe.record));
+            (opened, probe) = processor;
+        }
+    }
+    let trainer_free_bytes = match opened.tensors().is_cpu() {
+        true => device::probe(&Device::Cpu.into())?.memory_free_bytes,
+        false => probe.memory_free_bytes,
+    };
+    Ok(Opened { device: opened, probe, trainer_free_bytes })
+}
+
+/// The options of a node's engines on this device.
+pub fn inference(settings: &RunSettings, probe: &Probe) -> InferenceOptions {
+    InferenceOptions {
+        max_batch: 128,
+        max_batch_tokens: 8192,
+        threads: settings.threads,
+        nice: COMPUTE_NICE,
+        weight_format: settings.weight_format,
+        cache_bytes: settings.cache_bytes.unwrap_or(probe.memory_free_bytes / 4),
+    }
+}
+
+fn measured(device: ComputeDevice, threads: usize) -> anyhow::Result<(ComputeDevice, Probe)> {
+    let mut probe = device::probe(&device).context("cannot look at the device")?;
+    device::measure(&device, threads, &mut probe).context("cannot measure the device")?;
+    Ok((device, probe))
+}

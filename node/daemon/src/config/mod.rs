@@ -1,0 +1,9 @@
+//! The options of a node, and the checked settings that they become.
+
+pub mod args;
+pub mod device;
+pub mod external;
+pub mod hours;
+pub mod listening;
+pub mod refusal;
+pub mod settings;

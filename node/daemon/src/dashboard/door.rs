@@ -1,0 +1,230 @@
+//! The way in: a link's code becomes a cookie and a key, and every request for data must bring both.
+
+use super::Page;
+use super::access::{Access, Closed, Keys, Rights, Session};
+use crate::admin::{AdminError, JsonBody};
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+use serde_json::json;
+use starling_api::data_dir::DataDir;
+use starling_api::types::dashboard::{LinkRequest, LinkResponse};
+use starling_api::wall_clock;
+use starling_core::runtime::blocking;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// The header with the key. No page of another origin may send one without asking first, and the answer is no.
+const KEY: &str = "x-starling-page";
+/// The file that keeps links and open pages over a restart.
+const FILE: &str = "dashboard.json";
+/// How long somebody waits for it.
+const WRITE_LIMIT: Duration = Duration::from_secs(1);
+
+/// Who may come in.
+#[derive(Debug)]
+pub(super) struct Door {
+    access: Mutex<Access>,
+    /// Held by whoever writes the file.
+    writing: Mutex<()>,
+    data: DataDir,
+    /// The cookie's name: the nodes of one machine share their cookies.
+    cookie: String,
+}
+
+impl Door {
+    pub(super) fn new(data: &DataDir, node: &str) -> Self {
+        let kept = std::fs::read(data.path().join(FILE)).ok();
+        // Without the file, or with a damaged one, people ask for a new link.
+        let access = kept.and_then(|kept| serde_json::from_slice(&kept).ok()).unwrap_or_default();
+        Self {
+            access: Mutex::new(access),
+            writing: Mutex::default(),
+            data: data.clone(),
+            cookie: format!("starling-{node}"),
+        }
+    }
+
+    /// Lets somebody in once the file has it, so that a link that was used opens nothing after a crash either. Nobody
+    /// waits for long: a page is needed most where the disk is slow or full.
+    async fn admit<T>(self: &Arc<Self>, change: impl FnOnce(&mut Access) -> T) -> T {
+        let admitted = change(&mut *self.access.lock().await);
+        let door = self.clone();
+        let kept = tokio::spawn(async move {
+            if let Err(error) = door.keep().await {
+                tracing::warn!(%error, "links and pages of the dashboard end with this process");
+            }
+        });
+        let _late = tokio::time::timeout(WRITE_LIMIT, kept).await;
+        admitted
+    }
+
+    /// Keeps over a restart who may come in now.
+    async fn keep(&self) -> Result<(), AdminError> {
+        let _one_at_a_time = self.writing.lock().await;
+        let (data, kept) = (self.data.clone(), self.access.lock().await.clone());
+        let written = blocking(move || data.write_json(FILE, &kept)).await.map_err(AdminError::failed)?;
+        written.map_err(AdminError::failed)
+    }
+
+    /// The session of a request.
+    pub(super) async fn session(&self, headers: &HeaderMap) -> Option<Session> {
+        if !is_own(headers) {
+            return None;
+        }
+        let key = headers.get(KEY)?.to_str().ok()?;
+        let cookies = headers.get_all(header::COOKIE).into_iter().filter_map(|cookie| cookie.to_str().ok());
+        let pairs = cookies.flat_map(|all| all.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        let access = self.access.lock().await;
+        // Another program on this machine may have set a cookie of that name, too.
+        pairs.filter(|(name, _)| *name == self.cookie).find_map(|(_, cookie)| {
+            access.session(&Keys { cookie: cookie.to_owned(), key: key.to_owned() }, wall_clock())
+        })
+    }
+}
+
+/// Whether the page's own script sent this, as far as the browser says where a request comes from.
+fn is_own(headers: &HeaderMap) -> bool {
+    let text = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
+    let host = text("host").unwrap_or_default();
+    let same = |origin: &[u8]| {
+        let site = origin.windows(3).position(|part| part == b"://").map(|at| &origin[at + 3..]);
+        site.is_some_and(|site| site.eq_ignore_ascii_case(host))
+    };
+    text("sec-fetch-site").is_none_or(|site| site == b"same-origin") && text("origin").is_none_or(same)
+}
+
+pub(super) async fn link(page: Page, asked: LinkRequest) -> Result<LinkResponse, AdminError> {
+    let LinkRequest { read_only, with_texts, revoke } = asked;
+    let rights = if read_only { Rights::Reader { with_texts } } else { Rights::Owner };
+    if revoke {
+        let (links, pages) = page.door.access.lock().await.revoke(wall_clock());
+        page.door.keep().await?;
+        return Ok(LinkResponse::Revoked { links, pages });
+    }
+    let running = page.door.data.running().map_err(AdminError::failed)?;
+    let (code, ends) = page.door.admit(|access| access.link(rights, wall_clock())).await;
+    // Behind the `#` it is in no server's log, and no other page is told it.
+    Ok(LinkResponse::Link { link: format!("{}/dashboard#code={code}", browsable(&running.http)), ends })
+}
+
+/// An address as browsers take it: a node that listens on all addresses names none.
+fn browsable(http: &str) -> String {
+    http.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct EnterRequest {
+    code: String,
+}
+
+/// `POST /dashboard/session`: a link's code becomes a session.
+pub(super) async fn enter(
+    State(page): State<Page>,
+    headers: HeaderMap,
+    JsonBody(asked): JsonBody<EnterRequest>,
+) -> Result<Response, AdminError> {
+    if !is_own(&headers) {
+        return Ok(refused("not_own", "only the page's own script opens a session"));
+    }
+    let now = wall_clock();
+    let (keys, session) = match page.door.admit(|access| access.open(&asked.code, now)).await {
+        Ok(opened) => opened,
+        Err(Closed::Unknown) => return Ok(refused("old_link", "this link is too old, or was revoked")),
+        Err(Closed::UsedTwice) => {
+            let why = "this link was used before; as somebody else may have seen it, the page that it opened is closed";
+            return Ok(refused("used_link", why));
+        }
+    };
+    let secure = if headers.get("x-forwarded-proto").is_some_and(|by| by == "https") { "; Secure" } else { "" };
+    let cookie = format!(
+        "{}={}; Path=/dashboard; HttpOnly; SameSite=Strict; Max-Age={}{secure}",
+        page.door.cookie,
+        keys.cookie,
+        session.ends.since(now).as_secs()
+    );
+    let body = Json(json!({ "key": keys.key, "session": shown(&page, session) }));
+    Ok(([(header::SET_COOKIE, cookie)], body).into_response())
+}
+
+/// `GET /dashboard/session`: what this page may do.
+pub(super) async fn session(State(page): State<Page>, session: axum::Extension<Session>) -> Json<serde_json::Value> {
+    Json(shown(&page, *session))
+}
+
+fn shown(page: &Page, session: Session) -> serde_json::Value {
+    json!({
+        "may_act": session.rights.may_act(), "sees_texts": session.rights.sees_texts(), "ends": session.ends,
+        "node": page.node.core.node(), "version": env!("CARGO_PKG_VERSION"),
+    })
+}
+
+/// Lets requests of an open page through, with its session.
+pub(super) async fn check(State(page): State<Page>, mut request: Request, next: Next) -> Response {
+    match page.door.session(request.headers()).await {
+        Some(session) => {
+            request.extensions_mut().insert(session);
+            next.run(request).await
+        }
+        None => refused("no_session", "this page is not open any more: `starling dashboard` prints a new link"),
+    }
+}
+
+fn refused(code: &str, why: &str) -> Response {
+    (StatusCode::UNAUTHORIZED, Json(json!({ "error": { "code": code, "message": why } }))).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(all: &[(&'static str, &str)]) -> HeaderMap {
+        all.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn only_the_nodes_own_page_is_its_own() {
+        let host = ("host", "127.0.0.1:10086");
+        assert!(is_own(&headers(&[host, ("origin", "http://127.0.0.1:10086"), ("sec-fetch-site", "same-origin")])));
+        assert!(is_own(&headers(&[host])), "a program without a browser has the key or it has not");
+        for (name, value) in [
+            // Another program's page on the same machine: the same site, and not the same origin.
+            ("origin", "http://127.0.0.1:8000"),
+            ("sec-fetch-site", "same-site"),
+            ("sec-fetch-site", "cross-site"),
+            ("sec-fetch-site", "none"),
+            ("origin", "null"),
+        ] {
+            assert!(!is_own(&headers(&[host, (name, value)])), "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn a_link_names_an_address_that_browsers_take() {
+        assert_eq!(browsable("http://0.0.0.0:10086"), "http://127.0.0.1:10086");
+        assert_eq!(browsable("http://[::]:10086"), "http://[::1]:10086");
+        assert_eq!(browsable("http://127.0.0.1:1"), "http://127.0.0.1:1");
+    }
+
+    #[tokio::test]
+    async fn a_session_takes_both_halves_and_outlives_the_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(Some(dir.path())).unwrap();
+        let door = Arc::new(Door::new(&data, "0a1b2c3d"));
+        let now = wall_clock();
+        let code = door.admit(|access| access.link(Rights::Owner, now).0).await;
+        let (keys, session) = door.admit(|access| access.open(&code, now)).await.unwrap();
+        let door = Door::new(&data, "0a1b2c3d");
+        // The first cookie is another program's.
+        let cookie = format!("a=b; starling-0a1b2c3d=other; starling-0a1b2c3d={}", keys.cookie);
+        let given = |key: &str| headers(&[("host", "localhost:1"), ("cookie", &cookie), (KEY, key)]);
+        assert_eq!(door.session(&given(&keys.key)).await, Some(session));
+        assert_eq!(door.session(&given(&keys.cookie)).await, None);
+        assert_eq!(door.session(&headers(&[("cookie", &cookie)])).await, None);
+        assert_eq!(door.session(&headers(&[(KEY, &keys.key)])).await, None);
+    }
+}

@@ -1,0 +1,150 @@
+//! The node's HTTP port: connections, TLS, and which browser pages may call it. Routes come from the gateway and from
+//! [`crate::admin`].
+
+mod openapi;
+mod origin;
+pub mod settings;
+mod tls;
+
+pub use tls::Tls;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use serde_json::json;
+use settings::HttpSettings;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
+
+/// Connections at a time; more wait in the kernel. Eight times the calls that are answered at a time, 8192 × some 20
+/// KiB of buffers = 160 MiB at worst.
+pub(crate) const CONNECTIONS_MAX: usize = 8192;
+/// A TLS handshake must be over within this time.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// Time from the last answer within which the next request's head must come: an idle connection is kept for as long.
+const HEAD_MAX: Duration = Duration::from_secs(75);
+/// Pause after a connection could not be accepted, mostly for want of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// `routes` behind the checks and headers that all of them share.
+pub fn guard(routes: Router, settings: &HttpSettings) -> Router {
+    let origins = Arc::new(origin::Origins::new(settings));
+    let app = routes
+        .merge(own_routes())
+        .fallback(no_route)
+        .method_not_allowed_fallback(no_method)
+        .layer(axum::middleware::from_fn_with_state(origins, origin::check));
+    let app = if settings.cors.is_empty() { app } else { app.layer(cors(&settings.cors)) };
+    starling_gateway::with_request_ids(app)
+}
+
+fn own_routes() -> Router {
+    Router::new().route("/openapi.json", get(openapi::openapi))
+}
+
+/// Lets pages of these origins read answers.
+fn cors(origins: &[HeaderValue]) -> CorsLayer {
+    let origins =
+        if origins.iter().any(|o| o == "*") { AllowOrigin::any() } else { AllowOrigin::list(origins.to_vec()) };
+    CorsLayer::new()
+        .allow_origin(origins)
+        .allow_methods([Method::GET, Method::POST])
+        // In this header `*` does not cover `Authorization` (Fetch standard, CORS-unsafe request-header names).
+        .allow_headers(AllowHeaders::mirror_request())
+        .expose_headers(Any)
+        .max_age(Duration::from_secs(3600))
+}
+
+async fn no_route(method: Method, uri: Uri) -> Response {
+    let mut message = format!("there is no {method} {}", uri.path());
+    if let Some(meant) = openapi::meant(uri.path()) {
+        message += &format!(
+            "; did you mean {meant}? The base URL of OpenAI's clients ends with /v1, that of Anthropic's does not"
+        );
+    }
+    refusal(StatusCode::NOT_FOUND, "route_not_found", message)
+}
+
+async fn no_method(method: Method, uri: Uri) -> Response {
+    refusal(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", format!("{} takes no {method}", uri.path()))
+}
+
+/// An error in the format that OpenAI's clients read, and the command line too.
+fn refusal(status: StatusCode, code: &str, message: String) -> Response {
+    let error = json!({ "message": message, "type": "invalid_request_error", "param": null, "code": code });
+    (status, axum::Json(json!({ "error": error }))).into_response()
+}
+
+/// Serves `app` until `shutdown`, then lets each connection finish its answer.
+pub async fn serve(listener: TcpListener, tls: Option<Arc<Tls>>, app: Router, shutdown: CancellationToken) {
+    let app = if tls.is_some() { app.layer(axum::middleware::map_request(say_https)) } else { app };
+    let places = Arc::new(Semaphore::new(crate::lifecycle::open_files::connections(CONNECTIONS_MAX)));
+    let connections = TaskTracker::new();
+    let next = async || {
+        let place = places.clone().acquire_owned().await.ok()?;
+        Some((listener.accept().await, place))
+    };
+    while let Some(Some((accepted, place))) = shutdown.run_until_cancelled(next()).await {
+        match accepted {
+            Ok((stream, _)) => {
+                let (tls, app, shutdown) = (tls.clone(), app.clone(), shutdown.clone());
+                connections.spawn(async move {
+                    connection(stream, tls, app, shutdown).await;
+                    drop(place);
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "an HTTP connection could not be taken");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+    connections.close();
+    connections.wait().await;
+}
+
+/// Marks the request as HTTPS, for answers that name the address by which the caller came.
+async fn say_https(mut request: Request) -> Request {
+    request.headers_mut().insert("x-forwarded-proto", HeaderValue::from_static("https"));
+    request
+}
+
+async fn connection(stream: TcpStream, tls: Option<Arc<Tls>>, app: Router, shutdown: CancellationToken) {
+    // Each token is sent when it is sampled, in a packet of its own, which Nagle's algorithm would delay.
+    let _ = stream.set_nodelay(true);
+    let Some(tls) = tls else { return talk(stream, app, shutdown).await };
+    match tokio::time::timeout(HANDSHAKE_MAX, tls.acceptor().accept(stream)).await {
+        Ok(Ok(stream)) => talk(stream, app, shutdown).await,
+        Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
+        Err(_elapsed) => tracing::debug!("a TLS handshake took too long"),
+    }
+}
+
+async fn talk(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, app: Router, shutdown: CancellationToken) {
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_MAX)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
+    let mut connection = std::pin::pin!(connection);
+    let ended = tokio::select! {
+        ended = connection.as_mut() => ended,
+        () = shutdown.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "an HTTP connection broke");
+    }
+}

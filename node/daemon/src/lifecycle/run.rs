@@ -1,0 +1,405 @@
+//! A running node: store, identity, mesh, core, gateway, agents, HTTP; started in this order, ended in reverse.
+
+use crate::admin;
+use crate::admin::waits;
+use crate::config::device;
+use crate::config::device::Opened;
+use crate::config::listening;
+use crate::config::settings::RunSettings;
+use crate::dashboard;
+use crate::http;
+use crate::lifecycle::allocator;
+use crate::lifecycle::gpu_preemption::GpuMemory;
+use crate::lifecycle::joining::{mesh_of, tell_standing};
+use crate::lifecycle::open_files;
+use crate::lifecycle::pauses::Pauses;
+use crate::lifecycle::peers::{drop_the_gone, remember_peers};
+use crate::lifecycle::shutdown::{Parts, Signals};
+use crate::lifecycle::systemd;
+use crate::metrics;
+use crate::metrics::{CountedStore, CountedTransport, Metrics};
+use crate::node::Node;
+use crate::serving::agentjet::NodeTraining;
+use crate::serving::backend::NodeBackend;
+use crate::serving::bundles::Bundles;
+use crate::serving::host::GatewayHost;
+use crate::serving::judge;
+use crate::serving::model_files;
+use crate::serving::model_files::read_model;
+use crate::serving::model_loading::{Arrivals, Stage};
+use anyhow::{Context, anyhow};
+use futures::future::OptionFuture;
+use libp2p::Multiaddr;
+use starling_agents::{ModelApi, Network, RunError, Runner};
+use starling_api::BadInput;
+use starling_api::data_dir::{DataDir, Running};
+use starling_api::types::nodes::describe_device;
+use starling_api::wall_clock;
+use starling_bootstrap::identity::{Ed25519Verifier, Identity};
+use starling_bootstrap::ticket::{Ticket, parse_address};
+use starling_core::client::{Client, ClientConfig};
+use starling_core::compute::{LocalCompute, TrainerOptions};
+use starling_core::consensus::{GroupConfig, UPGRADE_ROWS, upgrade};
+use starling_core::maintenance::MaintenanceConfig;
+use starling_core::membership::MembershipConfig;
+use starling_core::standing::Invitation;
+use starling_core::transport::Transport;
+use starling_core::{CoreConfig, Dispatch, NodeCore, watch};
+use starling_gateway::{Gateway, GatewayConfig, agentjet};
+use starling_mesh::{Mesh, MeshConfig};
+use starling_protocol::record::{NodeRecord, Pause, Role};
+use starling_protocol::words::and_time_left;
+use starling_protocol::{ModelName, NodeId};
+use starling_storage::{RocksOptions, RocksStore, SharedStore};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+/// Niceness of compute threads: heartbeats and HTTP come first.
+pub(crate) const COMPUTE_NICE: i32 = 10;
+/// How often idle episodes are searched for.
+const REAP_BEAT: Duration = Duration::from_secs(5);
+
+/// How often the log says how far an upgrade of the store is.
+const UPGRADE_TOLD_EVERY: Duration = Duration::from_secs(5);
+/// How often the directory of models is checked for a new one.
+const DIRECTORY_BEAT: Duration = Duration::from_millis(20);
+
+/// Runs a node until SIGINT or SIGTERM. `doctor` answers `GET /doctor`.
+///
+/// # Errors
+/// When it cannot start, with the address, file or setting at fault; or when its store has to be opened again, which
+/// takes a new process.
+pub async fn run(
+    data: DataDir,
+    settings: RunSettings,
+    ticket: Option<Ticket>,
+    doctor: admin::Doctor,
+) -> anyhow::Result<()> {
+    let mut signals = Signals::new()?;
+    let to_bring = settings.bring.clone();
+    let started = tokio::select! {
+        biased;
+        started = Box::pin(start(&data, settings, ticket, doctor)) => started,
+        () = signals.next() => return Ok(()),
+    };
+    let (parts, arrivals) = started?;
+    let bringing = async {
+        bring(&parts.core, &to_bring, &arrivals).await?;
+        std::future::pending().await
+    };
+    let outcome = tokio::select! {
+        () = signals.next() => Ok(()),
+        cause = parts.core.store_lost() => {
+            Err(anyhow!("the store takes no more writes until the node is started again: {cause}"))
+        }
+        failed = bringing => failed,
+    };
+    tracing::info!("ending");
+    systemd::stopping(&parts.core).await;
+    parts.end().await;
+    data.clear_running();
+    outcome
+}
+
+/// Starts a node. The models of `--model` are created afterwards.
+async fn start(
+    data: &DataDir,
+    settings: RunSettings,
+    ticket: Option<Ticket>,
+    doctor: admin::Doctor,
+) -> anyhow::Result<(Parts, Arrivals)> {
+    let shutdown = CancellationToken::new();
+    open_files::warn_if_few(&settings);
+    let identity = Identity::load_or_create(data.path())?;
+    let mesh_file = mesh_of(data, identity.node_id(), ticket)?;
+    let options =
+        RocksOptions { quota_bytes: settings.store_quota_bytes, ..RocksOptions::within(settings.store_memory_bytes) };
+    let folder = data.store();
+    let store = tokio::task::spawn_blocking(move || RocksStore::open(folder, &options)).await?;
+    let metrics = Arc::new(Metrics::default());
+    let store = store.context("cannot open the store")?;
+    let store: SharedStore = Arc::new(CountedStore::new(store, metrics.writes.clone()));
+    let former = store.clone();
+    let upgraded = tokio::task::spawn_blocking(move || upgrade(&*former, UPGRADE_ROWS, tell_of_upgrade())).await?;
+    match upgraded.context("cannot upgrade the store")? {
+        0 => {}
+        rewritten => tracing::info!(rewritten, "the store was upgraded: former releases do not open it any more"),
+    }
+    // Only this process has the store open, so no running agent uses this folder.
+    starling_agents::remove_leftovers(&data.path().join("scratch"));
+    let wanted = settings.clone();
+    let device = tokio::task::spawn_blocking(move || device::open(&wanted)).await??;
+    tracing::info!("computes on {}", describe_device(&device.probe.record));
+    let token = data.admin_token()?;
+
+    let mut config = MeshConfig::new(identity.clone(), mesh_file.network);
+    config.mdns = settings.mdns;
+    config.relay = settings.relay;
+    config.ask_router = settings.port_mapping;
+    config.upload = settings.upload;
+    config.bootstrap = bootstrap_list(&mesh_file.nodes)?;
+    if let Some(listen) = listening::beyond_loopback(&config.bootstrap) {
+        config.listen = listen;
+    }
+    let mesh = listening::start(data, &settings.listen, &settings.external, config).await?;
+
+    let signer: Arc<Identity> = Arc::new(identity);
+    let verifier = Arc::new(Ed25519Verifier);
+    let gpu = GpuMemory::new(device.device.clone());
+    let config = core_config(&settings, &mesh, Invitation::from(&mesh_file), device);
+    let transport = Arc::new(CountedTransport::new(mesh.clone(), metrics.traffic.clone()));
+    let core = NodeCore::start(config, transport, store, signer, verifier, shutdown.clone())
+        .await
+        .context("cannot start the node")?;
+    let pauses = Pauses::new(core.clone(), data.clone(), settings.hours.clone(), gpu)?;
+    let logic = (Dispatch(core.clone()), core.node());
+    mesh.serve(Arc::new(CountedTransport::new(logic, metrics.traffic.clone())));
+
+    let listen = settings.http.listen;
+    let listener = TcpListener::bind(listen).await.with_context(|| format!("--http {listen}: cannot listen"))?;
+    // Programs of this machine need no certificate, and no certificate is made out to loopback.
+    let tls = settings.http.tls.clone();
+    let local = if tls.is_some() { Some(TcpListener::bind("127.0.0.1:0").await?) } else { None };
+    let address = local.as_ref().unwrap_or(&listener).local_addr()?;
+    let judges_key = judge::key();
+    let config = ClientConfig { agents_from: settings.agents_from.clone(), ..ClientConfig::default() };
+    let arrivals = Arrivals::new(&settings.bring);
+    let backend = NodeBackend::new(Client::new(core.clone(), config), settings.services.clone(), arrivals.clone());
+    let gateway = Gateway::new(
+        backend.clone(),
+        GatewayConfig {
+            base_url: format!("http://{address}/v1"),
+            open_inference: settings.http.token.is_none(),
+            admin_token: settings.http.token.clone(),
+            episode_limits: settings.http.episode_limits,
+            keys: [settings.http.keys.clone(), vec![judges_key.clone()]].concat(),
+            ..GatewayConfig::default()
+        },
+    );
+    let at = judge::Address { base_url: format!("http://{address}/v1"), api_key: judges_key.key };
+    settings.judges.start(&gateway, &backend, &core, &at, &shutdown)?;
+    let mut agent = settings.agent.clone();
+    let mut for_agents = None;
+    if let Some(sandbox) = agent.as_mut().and_then(|agent| agent.sandbox.as_mut())
+        && sandbox.network == Network::Model
+    {
+        // Sandboxed agents get a port with the model's routes alone: the node's own port has routes that begin and end
+        // jobs, and asks for no token unless one was set.
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        sandbox.model = Some(ModelApi { named: address, answers: listener.local_addr()? });
+        let routes = metrics.count_requests(gateway.model_router());
+        for_agents = Some(http::serve(listener, None, http::guard(routes, &settings.http), shutdown.clone()));
+    }
+    let deployed = agent.as_ref().is_some_and(|agent| agent.deployed);
+    let bundles = deployed.then(|| Bundles::new(core.clone(), data.path().join("agents"))).transpose();
+    let bundles = bundles.context("cannot make the folder for deployed agents")?.map(Arc::new);
+    let runner = agent.map(Runner::new).transpose()?;
+    let node = Node {
+        core: core.clone(),
+        mesh: mesh.clone(),
+        gateway: gateway.clone(),
+        backend: backend.clone(),
+        runner: runner.clone(),
+        bundles: bundles.clone(),
+        pauses: pauses.clone(),
+        network: mesh_file.network,
+        arrivals: arrivals.clone(),
+        waits: Arc::default(),
+        metrics: metrics.clone(),
+    };
+    let training = Arc::new(NodeTraining::new(node.clone(), data.clone(), token.clone()));
+    let routes = gateway.router().merge(agentjet::router(&gateway, training));
+    let routes = routes
+        .merge(metrics::router(node.clone(), &settings.http, &token))
+        .merge(admin::router(node.clone(), token, doctor))
+        .merge(dashboard::router(node.clone(), data));
+    let routes = metrics.count_requests(routes);
+    let app = http::guard(routes, &settings.http);
+    let running = Running {
+        pid: std::process::id(),
+        node: core.node(),
+        http: format!("http://{address}"),
+        addresses: mesh.addresses(),
+    };
+    data.write_running(&running)?;
+    tracing::info!(node = %core.node(), http = %running.http, addresses = ?running.addresses, roles = ?settings.roles, "the node runs");
+
+    if let Some(tls) = tls.clone() {
+        tracing::info!(address = %listener.local_addr()?, "HTTP with TLS");
+        let stop = shutdown.clone();
+        tokio::spawn(async move { stop.run_until_cancelled(tls.keep_fresh()).await });
+    }
+    let served = {
+        let local = local.map(|local| http::serve(local, None, app.clone(), shutdown.clone()));
+        let outside = http::serve(listener, tls, app, shutdown.clone());
+        tokio::spawn(async move {
+            tokio::join!(outside, OptionFuture::from(local), OptionFuture::from(for_agents));
+        })
+    };
+    systemd::ready();
+    tokio::spawn(allocator::trim_now_and_then(shutdown.clone()));
+    tokio::spawn(pauses.watch(shutdown.clone()));
+    tokio::spawn(keep_episodes(node.clone(), shutdown.clone()));
+    tokio::spawn(drop_the_gone(core.membership().events(), node.clone(), shutdown.clone()));
+    tokio::spawn(metrics::follow_steps(node.clone(), shutdown.clone()));
+    tokio::spawn(waits::watch(node.clone(), shutdown.clone()));
+    tokio::spawn(tell_standing(node.clone(), shutdown.clone()));
+    tokio::spawn(remember_peers(data.clone(), mesh_file, node.clone(), shutdown.clone()));
+    let agents = runner.map(|runner| {
+        let host = Arc::new(GatewayHost {
+            gateway: gateway.clone(),
+            backend: backend.clone(),
+            models: settings.models.clone(),
+            agent: settings.agent_name.clone(),
+            bundles,
+        });
+        tokio::spawn(run_agents(runner, host, core.pauses(), shutdown.clone()))
+    });
+    Ok((Parts { shutdown, agents, served, core, mesh }, arrivals))
+}
+
+/// Says in the log every few seconds how far the store's upgrade is.
+fn tell_of_upgrade() -> impl FnMut(usize, usize) {
+    let (since, mut told) = (Instant::now(), Instant::now());
+    move |done, of| {
+        if told.elapsed() >= UPGRADE_TOLD_EVERY {
+            told = Instant::now();
+            let left = and_time_left(done as u64, of as u64, since.elapsed());
+            tracing::info!("upgrading the store: {done} of {of} values{left}");
+        }
+    }
+}
+
+/// Creates the models of `--model` that neither this node's store nor the mesh has.
+async fn bring(core: &Arc<NodeCore>, models: &[(ModelName, PathBuf)], arrivals: &Arrivals) -> anyhow::Result<()> {
+    for (model, path) in models {
+        if bring_one(core, model, path, arrivals).await? {
+            tracing::info!(%model, path = %path.display(), "the model is on the mesh");
+        } else {
+            tracing::info!(%model, "the mesh has this model already");
+        }
+        // The group's first announcement has to reach this node's own directory, too.
+        while core.models().get(model).is_none() && !core.models().is_dropped(model) {
+            tokio::time::sleep(DIRECTORY_BEAT).await;
+        }
+        arrivals.end(model);
+    }
+    Ok(())
+}
+
+/// Whether `model` had to be created.
+async fn bring_one(core: &Arc<NodeCore>, model: &ModelName, path: &Path, arrivals: &Arrivals) -> anyhow::Result<bool> {
+    let is_known = || core.models().get(model).is_some() || core.groups().state(model).is_some();
+    // After a restart the model is in this node's store.
+    if is_known() {
+        return Ok(false);
+    }
+    arrivals.enter(model, Stage::Reading);
+    let (from, read) = (path.to_owned(), arrivals.read_bytes(model));
+    let files = tokio::task::spawn_blocking(move || read_model(&from, &read)).await?;
+    let files = files.context("--model").map_err(BadInput::wrap)?;
+    // Meanwhile gossip may have told of the mesh's models.
+    if is_known() {
+        return Ok(false);
+    }
+    arrivals.enter(model, Stage::Founding);
+    model_files::create(core, model, files).await.map_err(|e| anyhow!("--model {}: {e}", path.display()))?;
+    Ok(true)
+}
+
+/// Nodes to contact, with their addresses parsed.
+fn bootstrap_list(nodes: &[(NodeId, Vec<String>)]) -> anyhow::Result<Vec<(NodeId, Vec<Multiaddr>)>> {
+    let parse = |(node, addresses): &(NodeId, Vec<String>)| {
+        let parsed = addresses.iter().map(|a| parse_address(*node, a).map_err(anyhow::Error::msg));
+        Ok((*node, parsed.collect::<anyhow::Result<Vec<_>>>()?))
+    };
+    nodes.iter().map(parse).collect()
+}
+
+fn core_config(
+    settings: &RunSettings,
+    mesh: &Mesh,
+    invitation: Invitation,
+    Opened { device, probe, trainer_free_bytes }: Opened,
+) -> CoreConfig {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let inference = device::inference(settings, &probe);
+    CoreConfig {
+        roles: settings.roles.clone(),
+        record: NodeRecord {
+            node: mesh.local(),
+            roles: settings.roles.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            device: probe.record,
+            cores: u32::try_from(cores).unwrap_or(u32::MAX),
+            ..NodeRecord::default()
+        },
+        invitation,
+        membership: MembershipConfig::default(),
+        maintenance: MaintenanceConfig { rollouts_kept: settings.rollouts_kept, ..MaintenanceConfig::default() },
+        groups: GroupConfig {
+            witness: !settings.roles.contains(&Role::Server),
+            generation_after: settings.generation_after,
+            ..GroupConfig::with_times(settings.heartbeat, settings.election_timeout)
+        },
+        compute: Arc::new(LocalCompute {
+            device,
+            inference,
+            trainer: TrainerOptions { threads: settings.threads, nice: COMPUTE_NICE, micro_batch_tokens: 8192 },
+            memory_free_bytes: Some(trainer_free_bytes),
+        }),
+        seed: rand::random(),
+        clock: Arc::new(wall_clock),
+    }
+}
+
+/// Runs agents whenever the node gives compute. A pause ends their programs and gives their episodes back.
+async fn run_agents(
+    runner: Runner,
+    host: Arc<GatewayHost>,
+    mut pauses: watch::Receiver<Option<Pause>>,
+    shutdown: CancellationToken,
+) -> Result<(), RunError> {
+    while !shutdown.is_cancelled() {
+        if pauses.borrow_and_update().is_none() {
+            let mut pauses = pauses.clone();
+            let paused = async { while pauses.borrow_and_update().is_none() && pauses.changed().await.is_ok() {} };
+            let stop = async {
+                tokio::select! {
+                    () = shutdown.cancelled() => {}
+                    () = paused => {}
+                }
+            };
+            runner.run(host.clone(), stop).await?;
+        } else {
+            let _ends = shutdown.run_until_cancelled(pauses.changed()).await;
+        }
+    }
+    Ok(())
+}
+
+/// Renews the leases of every open episode and gives idle ones back.
+async fn keep_episodes(node: Node, shutdown: CancellationToken) {
+    let client = node.backend.client();
+    let mut beat = tokio::time::interval(REAP_BEAT);
+    loop {
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return,
+            () = client.renewal_due() => {
+                let running = node.gateway.running();
+                for lost in client.claim(&[], 0, &running).await.revoked {
+                    let _ = node.gateway.abort(lost, "its lease was given to another node").await;
+                }
+            }
+            _ = beat.tick() => {
+                node.gateway.reap().await;
+                let slots = node.runner.as_ref().map_or(0, |runner| runner.stats().slots);
+                node.core.set_agent_slots(u32::try_from(slots).unwrap_or(u32::MAX));
+            }
+        }
+    }
+}

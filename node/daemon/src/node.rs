@@ -1,0 +1,46 @@
+//! A running node as its HTTP handlers see it.
+
+use crate::admin::waits::Waits;
+use crate::lifecycle::pauses::Pauses;
+use crate::metrics::Metrics;
+use crate::serving::backend::NodeBackend;
+use crate::serving::bundles::Bundles;
+use crate::serving::model_loading::Arrivals;
+use starling_agents::Runner;
+use starling_core::NodeCore;
+use starling_gateway::Gateway;
+use starling_mesh::Mesh;
+use starling_protocol::Hash;
+use std::sync::Arc;
+
+/// The parts of a running node that HTTP handlers use.
+#[derive(Clone)]
+pub struct Node {
+    /// The node's services above the wire.
+    pub core: Arc<NodeCore>,
+    pub mesh: Arc<Mesh>,
+    /// The agents' API.
+    pub gateway: Gateway,
+    /// The backend of the gateway.
+    pub backend: Arc<NodeBackend>,
+    /// The agent runner; only a client has one.
+    pub runner: Option<Runner>,
+    /// The deployed agents that this node has unpacked, if it runs those.
+    pub bundles: Option<Arc<Bundles>>,
+    /// When the node gives compute.
+    pub pauses: Arc<Pauses>,
+    /// The mesh's id.
+    pub network: Hash,
+    /// Models of `--model` that are still on their way to the mesh.
+    pub arrivals: Arrivals,
+    /// What the node waits for, and since when.
+    pub waits: Arc<Waits>,
+    /// What is counted for `/metrics`.
+    pub metrics: Arc<Metrics>,
+}
+
+impl std::fmt::Debug for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Node").field("node", &self.core.node()).finish_non_exhaustive()
+    }
+}

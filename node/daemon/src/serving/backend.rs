@@ -1,0 +1,264 @@
+//! The node behind its gateway: a [`Client`] of the mesh with the chat formats of its models.
+
+use crate::metrics;
+use crate::metrics::Episodes;
+use crate::serving::model_loading::Arrivals;
+use crate::serving::services::Services;
+use async_trait::async_trait;
+use axum::response::Response;
+use futures::stream;
+use parking_lot::Mutex;
+use starling_core::NodeCore;
+use starling_core::client::{Client, Generation, GenerationError};
+use starling_gateway::text::ChatFormat;
+use starling_gateway::{
+    AnswerEvent, Backend, BackendError, ClaimError, ClaimRequest, GenerateStream, ModelInfo, SealError,
+};
+use starling_protocol::assignment::Assignment;
+use starling_protocol::rollout::Rollout;
+use starling_protocol::wire::{Generate, Scores};
+use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::{OnceCell, mpsc};
+
+#[derive(Debug)]
+pub struct NodeBackend {
+    client: Client,
+    formats: PerModel<ChatFormat>,
+    services: Services,
+    arrivals: Arrivals,
+    episodes: Arc<Episodes>,
+}
+
+impl NodeBackend {
+    /// A backend over `client`, with `services` outside the mesh. Requests for a model of `arrivals` wait for it a
+    /// while.
+    #[must_use]
+    pub fn new(client: Client, services: Services, arrivals: Arrivals) -> Arc<Self> {
+        Arc::new(Self { client, formats: PerModel::default(), services, arrivals, episodes: Arc::default() })
+    }
+
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// What became of this node's episodes.
+    pub(crate) fn episodes(&self) -> &Episodes {
+        &self.episodes
+    }
+
+    fn core(&self) -> &Arc<NodeCore> {
+        self.client.core()
+    }
+
+    async fn fetch_format(&self, model: &ModelName) -> Result<ChatFormat, BackendError> {
+        if self.core().models().get(model).is_none() && self.core().groups().state(model).is_none() {
+            return Err(self.absent(model));
+        }
+        let files = crate::serving::model_files::fetch(self.core(), model).await.map_err(BackendError::Unavailable)?;
+        crate::serving::model_files::chat_format(&files).map_err(|e| BackendError::Failed(e.to_string()))
+    }
+}
+
+/// A value for each model, made once and kept. A caller that waits for one model's value delays no other model.
+#[derive(Debug)]
+struct PerModel<T>(Mutex<BTreeMap<ModelName, Cell<T>>>);
+
+type Cell<T> = Arc<OnceCell<Arc<T>>>;
+
+impl<T> Default for PerModel<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T> PerModel<T> {
+    /// The model's value, made by `make` if there is none yet. Callers that come meanwhile wait for it; if `make`
+    /// fails, the next caller tries again, and the model is not remembered.
+    async fn get_or_make<E>(&self, model: &ModelName, make: impl Future<Output = Result<T, E>>) -> Result<Arc<T>, E> {
+        let cells = || self.0.lock();
+        let cell = cells().entry(model.clone()).or_default().clone();
+        let made = cell.get_or_try_init(|| async { make.await.map(Arc::new) }).await.cloned();
+        if made.is_err() {
+            let mut cells = cells();
+            // Two references, the map's and this call's, mean that no other caller waits for the value.
+            if cells.get(model).is_some_and(|c| c.get().is_none() && Arc::ptr_eq(c, &cell) && Arc::strong_count(c) == 2)
+            {
+                cells.remove(model);
+            }
+        }
+        made
+    }
+}
+
+/// An answer, and the handle by which the gateway stops it.
+struct Answer {
+    generation: Generation,
+    stops: mpsc::Receiver<u32>,
+    times: metrics::Answer,
+}
+
+impl Answer {
+    async fn next(&mut self) -> Option<Result<AnswerEvent, BackendError>> {
+        loop {
+            tokio::select! {
+                biased;
+                Some(keep) = self.stops.recv() => self.generation.stop(keep),
+                event = self.generation.next() => {
+                    if let Some(Ok(AnswerEvent::Tokens(tokens))) = &event {
+                        self.times.tokens(tokens.len());
+                    }
+                    return event.map(|event| event.map_err(backend_error));
+                }
+            }
+        }
+    }
+}
+
+fn backend_error(e: GenerationError) -> BackendError {
+    match e {
+        GenerationError::NoModel(model) => BackendError::NoModel(model),
+        GenerationError::Grammar(reason) => BackendError::Grammar(reason),
+        GenerationError::Refused(_) => BackendError::Failed(e.to_string()),
+        GenerationError::NoServer { .. } | GenerationError::Silent { .. } => BackendError::Unavailable(e.to_string()),
+    }
+}
+
+#[async_trait]
+impl Backend for NodeBackend {
+    fn node(&self) -> NodeId {
+        self.core().node()
+    }
+
+    fn now(&self) -> Timestamp {
+        (self.core().clock())()
+    }
+
+    async fn claim(&self, filter: ClaimRequest) -> Result<Assignment, ClaimError> {
+        let models: Vec<ModelName> = filter.model.into_iter().collect();
+        if let Some(m) = models.first()
+            && self.core().models().get(m).is_none()
+        {
+            return Err(self.arrivals.why_not_yet(m).map_or_else(|| ClaimError::NoModel(m.clone()), ClaimError::Wait));
+        }
+        let runs = |job| {
+            let running = self.core().models().list();
+            running.iter().any(|a| a.running_job == Some(job) && models.first().is_none_or(|m| *m == a.model))
+        };
+        if let Some(job) = filter.job.filter(|job| !runs(*job)) {
+            return Err(ClaimError::NoJob(job));
+        }
+        let claimed = match models.first().filter(|_| filter.brings_task) {
+            Some(model) => self.client.claim_for_task(model).await,
+            None if filter.brings_task => return Err(ClaimError::NeedsModel),
+            None => self.client.claim_one(&models, filter.job).await,
+        };
+        // A model's next job may have begun meanwhile.
+        if let Some((job, other)) = filter.job.zip(claimed.assignments.first()).filter(|(job, a)| a.job != *job) {
+            self.client.abort(other, "an episode of another job was asked for".into()).await;
+            return Err(ClaimError::NoJob(job));
+        }
+        claimed
+            .assignments
+            .into_iter()
+            .next()
+            .ok_or_else(|| ClaimError::Wait(claimed.wait.unwrap_or_else(|| "the leader gave no reason".into())))
+    }
+
+    async fn group_size(&self, model: &ModelName) -> Result<usize, ClaimError> {
+        // This status takes part in no agreement, so its version means nothing.
+        let status = self.client.collection(model, PolicyVersion(0), Vec::new()).await;
+        status.map(|status| status.group_size as usize).map_err(|e| ClaimError::Wait(e.to_string()))
+    }
+
+    async fn generate(&self, request: Generate) -> Result<GenerateStream, BackendError> {
+        self.episodes.calls(request.episode, &request.model);
+        let times = metrics::Answer::new(self.episodes.clone(), request.model.clone());
+        let generation = self.client.generate(request).await.map_err(backend_error)?;
+        let (stop, stops) = mpsc::channel(1);
+        let answer = Answer { generation, stops, times };
+        let events = stream::unfold(answer, |mut a| async move { a.next().await.map(|e| (e, a)) });
+        Ok(GenerateStream::new(events, move |keep| {
+            let _ = stop.try_send(keep);
+        }))
+    }
+
+    async fn score(&self, model: &ModelName, tokens: &[u32], top: u8) -> Result<Scores, BackendError> {
+        self.client.score(model, tokens, top).await.map_err(backend_error)
+    }
+
+    async fn seal(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError> {
+        let ended: Vec<metrics::Ended> = rollouts.iter().map(Into::into).collect();
+        let sealed = self.client.seal_together(rollouts).await;
+        if sealed.is_ok() {
+            ended.into_iter().for_each(|ended| self.episodes.acknowledged(ended));
+        }
+        sealed
+    }
+
+    async fn abort(&self, assignment: &Assignment, cause: String) {
+        let is_leased = self.still_leased(assignment.episode);
+        self.episodes.given_back(assignment.episode, &assignment.model, is_leased);
+        self.client.abort(assignment, cause).await;
+    }
+
+    fn still_leased(&self, episode: EpisodeId) -> bool {
+        self.client.lease(episode).is_some()
+    }
+
+    fn models(&self) -> Vec<ModelInfo> {
+        let known = self.core().models().list();
+        known.into_iter().map(|a| ModelInfo { name: a.model, version: a.version, created: Timestamp(0) }).collect()
+    }
+
+    fn absent(&self, model: &ModelName) -> BackendError {
+        let not_yet = self.arrivals.why_not_yet(model);
+        not_yet.map_or_else(|| BackendError::NoModel(model.clone()), BackendError::Unavailable)
+    }
+
+    async fn chat_format(&self, model: &ModelName) -> Result<Arc<ChatFormat>, BackendError> {
+        // The check is not in `fetch_format`, where each caller would wait anew behind those before it.
+        if self.core().models().servers_of(model).is_empty() {
+            self.arrivals.wait_a_while(model).await.map_err(BackendError::Unavailable)?;
+        }
+        self.formats.get_or_make(model, self.fetch_format(model)).await
+    }
+
+    fn has_service(&self, name: &str) -> bool {
+        self.services.has(name)
+    }
+
+    async fn call_service(&self, name: &str, path: &str, body: String) -> Result<Response, BackendError> {
+        self.services.call(name, path, body).await.map_err(BackendError::Unavailable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::{pending, ready};
+
+    #[tokio::test]
+    async fn a_model_whose_format_is_slow_keeps_nobody_from_another() {
+        let formats: PerModel<u32> = PerModel::default();
+        let (slow, fast) = (ModelName::new("slow").unwrap(), ModelName::new("fast").unwrap());
+        let got = tokio::select! {
+            biased;
+            _ = formats.get_or_make(&slow, pending::<Result<u32, String>>()) => panic!("it never comes"),
+            got = formats.get_or_make(&fast, ready(Ok::<_, String>(7))) => got,
+        };
+        assert_eq!(got, Ok(Arc::new(7)));
+        assert_eq!(formats.get_or_make(&fast, ready(Err("made twice".to_owned()))).await, Ok(Arc::new(7)));
+    }
+
+    #[tokio::test]
+    async fn what_could_not_be_made_is_tried_again_and_not_remembered() {
+        let formats: PerModel<u32> = PerModel::default();
+        let model = ModelName::new("m").unwrap();
+        assert_eq!(formats.get_or_make(&model, ready(Err("no"))).await, Err("no"));
+        assert!(formats.0.lock().is_empty());
+        assert_eq!(formats.get_or_make(&model, ready(Ok::<_, &str>(1))).await, Ok(Arc::new(1)));
+    }
+}

@@ -1,0 +1,97 @@
+//! The agent runner's host: episodes come from leaders through the backend, and are begun at this node's gateway.
+
+use crate::serving::backend::NodeBackend;
+use crate::serving::bundles::Bundles;
+use async_trait::async_trait;
+use starling_agents::{AbortCause, ClaimOutcome, EndRefused, EpisodeHost, EpisodeReport, EpisodeStart};
+use starling_gateway::{EndError, Gateway, SealError};
+use starling_protocol::{EpisodeId, ModelName};
+use std::sync::Arc;
+
+pub struct GatewayHost {
+    /// The gateway that begins and ends the episodes.
+    pub gateway: Gateway,
+    /// The source of the episodes.
+    pub backend: Arc<NodeBackend>,
+    /// Models whose episodes are run; all when empty.
+    pub models: Vec<ModelName>,
+    /// The agent's name in rollouts.
+    pub agent: String,
+    /// Unpacked deployed agents, if the node runs those.
+    pub bundles: Option<Arc<Bundles>>,
+}
+
+impl std::fmt::Debug for GatewayHost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("GatewayHost")
+    }
+}
+
+#[async_trait]
+impl EpisodeHost for GatewayHost {
+    async fn claim(&self, want: usize, running: &[EpisodeId]) -> ClaimOutcome {
+        let client = self.backend.client();
+        let trouble = self.bundles.as_deref().and_then(Bundles::trouble);
+        let want = if trouble.is_some() { 0 } else { want };
+        let claimed = match self.bundles {
+            Some(_) => client.claim_deployed(&self.models, want, running).await,
+            None => client.claim(&self.models, want, running).await,
+        };
+        let mut wait = trouble.or(claimed.wait);
+        let mut episodes = Vec::with_capacity(claimed.assignments.len());
+        for a in claimed.assignments {
+            let bundle = self.bundles.as_ref().zip(a.bundle.and_then(|id| claimed.bundles.get(&id)));
+            let program = match bundle {
+                Some((bundles, bundle)) => match bundles.program(&a.model, bundle).await {
+                    Ok(program) => Some(program),
+                    Err(why) => {
+                        client.abort(&a, why.clone()).await;
+                        wait = Some(why);
+                        continue;
+                    }
+                },
+                None => None,
+            };
+            let agent = program.as_ref().map_or(&self.agent, |p| &p.name);
+            match self.gateway.begin_with(a.clone(), agent.clone()).await {
+                Ok(h) => {
+                    self.backend.episodes().begins(h.assignment.episode);
+                    let start = EpisodeStart::from_assignment(&h.assignment, h.base_url, h.key.0);
+                    episodes.push(EpisodeStart { program, ..start });
+                }
+                Err(e) => {
+                    wait = Some(e.to_string());
+                    client.abort(&a, e.to_string()).await;
+                }
+            }
+        }
+        ClaimOutcome { episodes, revoked: claimed.revoked, wait, renewed: claimed.renewed }
+    }
+
+    async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
+        let refused = |e: EndError| match e {
+            EndError::Seal(SealError::Storage(_)) => EndRefused::NotNow(e.to_string()),
+            EndError::Unknown(_)
+            | EndError::Aborted { .. }
+            | EndError::LeaseLost(_)
+            | EndError::Seal(SealError::LeaseLost(_)) => EndRefused::Over(e.to_string()),
+            EndError::NotFinite { .. }
+            | EndError::Reward { .. }
+            | EndError::WrongTask { .. }
+            | EndError::TaskUnnamed { .. }
+            | EndError::Seal(SealError::Invalid(_)) => EndRefused::Never(e.to_string()),
+        };
+        self.gateway.note_output(episode, report.output);
+        self.gateway.end(episode, report.reward, report.metrics).await.map(drop).map_err(refused)
+    }
+
+    async fn abort(&self, episode: EpisodeId, cause: AbortCause) {
+        if cause.blames_agent() {
+            self.backend.episodes().fails(episode);
+            self.backend.client().agent_failed(episode, cause.to_string()).await;
+        }
+        if let Err(e) = self.gateway.abort(episode, cause.to_string()).await {
+            tracing::debug!(episode = %episode.short(), error = %e, "nothing to abort");
+        }
+    }
+}

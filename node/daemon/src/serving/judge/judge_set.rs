@@ -1,0 +1,236 @@
+//! The judges of jobs: the leader asks them about whole groups ([`starling_core::leader::Judges`]).
+
+use super::patience::Patience;
+use super::program::ProgramJudge;
+use super::service::ServiceJudges;
+use crate::serving::backend::NodeBackend;
+use async_trait::async_trait;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
+use starling_core::leader::{JudgeFailure, Judges};
+use starling_gateway::{AskError, Backend, Gateway, asked_again, number_in, winner_in};
+use starling_protocol::job::JobSpec;
+use starling_protocol::judge::{JudgeModel, JudgedBy, Scores, comparisons};
+use starling_protocol::ledger::{AcceptedRollout, Unjudged};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Questions that the judge of one group gets at a time.
+const AT_ONCE_MAX: usize = 16;
+/// Most of an episode that a judge is shown, counted from its end.
+const SHOWN_LEN_BYTES_MAX: usize = 24 << 10;
+/// Tokens for a number or a letter, and for the text that some models write around it.
+const ANSWER_TOKENS_MAX: u32 = 16;
+
+const BY_RUBRIC: &str = "You judge how an AI agent did a task. You are shown a rubric, the task, and what the agent wrote. Say how \
+    far the agent meets the rubric: a whole number from 0, not at all, to 10, fully. Say the number and nothing else.";
+const BY_COMPARISON: &str = "You compare two attempts of an AI agent at the same task, A and B. You are shown the task, both attempts, \
+    and a question. Answer it with A or with B, or with = if neither is ahead, and say nothing else.";
+
+/// Asks judges of all kinds: programs of this node, models of the mesh, and services.
+#[derive(Debug)]
+pub struct JudgeSet {
+    gateway: Gateway,
+    backend: Arc<NodeBackend>,
+    programs: BTreeMap<String, Arc<ProgramJudge>>,
+    services: ServiceJudges,
+    patience: Patience,
+}
+
+/// Form of the answer that a model is to give.
+struct Wanted {
+    instruction: &'static str,
+    in_words: &'static str,
+    read: fn(&str) -> Option<f64>,
+}
+
+const SCORE: Wanted = Wanted { instruction: BY_RUBRIC, in_words: "one whole number from 0 to 10", read: number_in };
+const WINNER: Wanted = Wanted { instruction: BY_COMPARISON, in_words: "A, B or =", read: winner_in };
+
+/// An episode as judges see it.
+struct ShownEpisode<'a> {
+    rollout: &'a AcceptedRollout,
+    /// The text of all its timelines, one after the other.
+    text: String,
+}
+
+impl JudgeSet {
+    /// The judges of this node, with `programs` by the names that jobs use.
+    #[must_use]
+    pub fn new(gateway: Gateway, backend: Arc<NodeBackend>, programs: BTreeMap<String, Arc<ProgramJudge>>) -> Self {
+        let services = ServiceJudges::new(backend.clone());
+        Self { gateway, backend, programs, services, patience: Patience::default() }
+    }
+
+    async fn by_program(
+        &self,
+        name: &str,
+        job: &JobSpec,
+        task: &str,
+        episodes: &[ShownEpisode<'_>],
+    ) -> Result<Vec<f64>, JudgeFailure> {
+        let missing = || JudgeFailure::NotNow(format!("this node has no program of that name: --judge {name}=COMMAND"));
+        let program = self.programs.get(name).ok_or_else(missing)?;
+        let task: Value = serde_json::from_str(task).unwrap_or_default();
+        let mut asked = Vec::with_capacity(episodes.len());
+        for episode in episodes {
+            let rollout = &episode.rollout.rollout;
+            let task = json!({
+                "id": rollout.task.id, "task": task, "text": episode.text,
+                "reward": rollout.reward, "metrics": rollout.metrics,
+            });
+            asked.push(async move {
+                let score = program.ask(&rollout.task.id, job.model.as_str(), &task).await;
+                score.map_err(JudgeFailure::Failed)
+            });
+        }
+        some_at_once(asked).await
+    }
+
+    async fn by_rubric(
+        &self,
+        model: &JudgeModel,
+        rubric: &str,
+        task: &str,
+        episodes: &[ShownEpisode<'_>],
+    ) -> Result<Vec<f64>, JudgeFailure> {
+        let room = self.room(model).await?;
+        let mut asked = Vec::with_capacity(episodes.len());
+        for episode in episodes {
+            let text = end_of(&episode.text, room);
+            let question =
+                format!("Rubric:\n{rubric}\n\nTask:\n{task}\n\nWhat the agent wrote:\n{text}\n\nYour number:");
+            asked.push(async move { Ok(self.verdict(model, &SCORE, &question).await? / 10.0) });
+        }
+        some_at_once(asked).await
+    }
+
+    async fn by_comparison(
+        &self,
+        model: &JudgeModel,
+        question: &str,
+        task: &str,
+        episodes: &[ShownEpisode<'_>],
+    ) -> Result<Vec<f64>, JudgeFailure> {
+        let room = self.room(model).await? / 2;
+        let mut asked = Vec::new();
+        for (a, b) in comparisons(episodes.len()) {
+            let [first, second] = [a, b].map(|i| end_of(&episodes[i].text, room));
+            let question =
+                format!("Task:\n{task}\n\nA:\n{first}\n\nB:\n{second}\n\nQuestion:\n{question}\n\nYour answer:");
+            asked.push(async move { Ok((a, b, self.verdict(model, &WINNER, &question).await?)) });
+        }
+        let mut shares = vec![(0.0, 0.0); episodes.len()];
+        for (a, b, won) in some_at_once(asked).await? {
+            for (i, won) in [(a, won), (b, 1.0 - won)] {
+                shares[i].0 += won;
+                shares[i].1 += 1.0;
+            }
+        }
+        Ok(shares.into_iter().map(|(won, of)| if of > 0.0 { won / of } else { 0.0 }).collect())
+    }
+
+    /// Bytes of episodes that fit into a question to `model`: half of its context at two bytes a token, which few
+    /// texts need.
+    async fn room(&self, model: &JudgeModel) -> Result<usize, JudgeFailure> {
+        let JudgeModel::Mesh(model) = model else { return Ok(SHOWN_LEN_BYTES_MAX) };
+        let format = self.backend.chat_format(model).await.map_err(|e| JudgeFailure::NotNow(e.to_string()))?;
+        Ok(format.context_len().min(SHOWN_LEN_BYTES_MAX))
+    }
+
+    /// The parsed answer of `model`. An answer that cannot be parsed is asked for a second time.
+    async fn verdict(&self, model: &JudgeModel, wanted: &Wanted, question: &str) -> Result<f64, JudgeFailure> {
+        let mut said = self.ask(model, wanted.instruction, question).await?;
+        if (wanted.read)(&said).is_none() {
+            let again = asked_again(question, &said, wanted.in_words);
+            said = self.ask(model, wanted.instruction, &again).await?;
+        }
+        let unread = || JudgeFailure::Failed(format!("expected {}, got {said:?} twice", wanted.in_words));
+        (wanted.read)(&said).ok_or_else(unread)
+    }
+
+    async fn ask(&self, model: &JudgeModel, instruction: &str, question: &str) -> Result<String, JudgeFailure> {
+        match model {
+            JudgeModel::Mesh(model) => {
+                let said = self.gateway.ask(model, instruction, question, ANSWER_TOKENS_MAX).await;
+                said.map_err(|e| match e {
+                    AskError::NotNow(why) => JudgeFailure::NotNow(why),
+                    AskError::Refused(why) => JudgeFailure::Failed(why),
+                })
+            }
+            JudgeModel::Service { service, model } => self.services.ask(service, model, instruction, question).await,
+        }
+    }
+}
+
+#[async_trait]
+impl Judges for JudgeSet {
+    async fn scores(&self, job: &JobSpec, unjudged: &Unjudged) -> Result<Vec<Scores>, JudgeFailure> {
+        let format = self.backend.chat_format(&job.model).await;
+        let format = format.map_err(|e| JudgeFailure::NotNow(e.to_string()))?;
+        let show = |rollout: &'_ AcceptedRollout| {
+            let timelines = rollout.rollout.timelines.iter().map(|t| format.decode(&t.tokens));
+            timelines.collect::<Vec<_>>().join("\n\n")
+        };
+        let episodes: Vec<ShownEpisode<'_>> =
+            unjudged.rollouts.iter().map(|rollout| ShownEpisode { rollout, text: show(rollout) }).collect();
+        let judges = &job.judging.judges;
+        let mut order: Vec<usize> = (0..judges.len()).collect();
+        order.sort_by_key(|i| !self.patience.is_in_doubt(&judges[*i]));
+        let mut by_judge = vec![Vec::new(); judges.len()];
+        for i in order {
+            let judge = &judges[i];
+            let name = |why: String| format!("judge {:?}: {why}", judge.name);
+            let named = |failure| match failure {
+                JudgeFailure::NotNow(why) => JudgeFailure::NotNow(name(why)),
+                JudgeFailure::Failed(why) => JudgeFailure::Failed(name(why)),
+            };
+            self.patience.may_ask(judge, Instant::now()).map_err(named)?;
+            let said = match &judge.by {
+                JudgedBy::Program(name) => self.by_program(name, job, &unjudged.task, &episodes).await,
+                JudgedBy::Rubric(model, rubric) => self.by_rubric(model, rubric, &unjudged.task, &episodes).await,
+                JudgedBy::Compare(model, question) => {
+                    self.by_comparison(model, question, &unjudged.task, &episodes).await
+                }
+            };
+            let said = said.and_then(|said| said.into_iter().map(finite).collect::<Result<Vec<f32>, _>>());
+            let failed = |failure| self.patience.on_failure(judge, unjudged.place, failure, Instant::now());
+            by_judge[i] = said.map_err(failed).map_err(named)?;
+            self.patience.on_scores(judge);
+        }
+        // The leader wants a row for each episode.
+        let of = |episode: usize| by_judge.iter().filter_map(|said| said.get(episode).copied()).collect();
+        Ok((0..episodes.len()).map(of).collect())
+    }
+}
+
+/// All answers in order, or the first failure.
+async fn some_at_once<T>(asked: Vec<impl Future<Output = Result<T, JudgeFailure>>>) -> Result<Vec<T>, JudgeFailure> {
+    stream::iter(asked).buffered(AT_ONCE_MAX).try_collect().await
+}
+
+/// At most `len` bytes from the end of `text`.
+fn end_of(text: &str, len: usize) -> &str {
+    &text[text.ceil_char_boundary(text.len().saturating_sub(len))..]
+}
+
+fn finite(score: f64) -> Result<f32, JudgeFailure> {
+    #[expect(clippy::cast_possible_truncation, reason = "an overflow becomes infinite and is refused")]
+    let short = score as f32;
+    if short.is_finite() {
+        Ok(short)
+    } else {
+        Err(JudgeFailure::Failed(format!("expected a finite number, got {score}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_a_long_text_the_end_is_shown() {
+        assert_eq!((end_of("abc", 2), end_of("abc", 9), end_of("aéb", 2)), ("bc", "abc", "b"));
+    }
+}

@@ -1,0 +1,12 @@
+//! The node's side of the gateway and of the agent runner: models, episodes, judges and external services.
+
+pub(crate) mod agentjet;
+pub mod backend;
+pub mod bundles;
+pub mod embedded;
+pub mod host;
+pub mod judge;
+pub mod model_files;
+pub mod model_loading;
+pub mod services;
+pub mod template_worker;

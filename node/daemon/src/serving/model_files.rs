@@ -1,0 +1,158 @@
+//! Models as files: read from a folder, brought to the mesh, and fetched from wherever the mesh has them.
+
+use anyhow::{Context, bail};
+use starling_core::NodeCore;
+use starling_engine::{Checkpoint, Device, LlamaConfig, Weights};
+use starling_gateway::text::{ChatFormat, FormatError, ModelFiles as FormatFiles};
+use starling_protocol::manifest::Manifest;
+use starling_protocol::status::ModelStatus;
+use starling_protocol::wire::{Ask, LeaderReply};
+use starling_protocol::{ModelName, PolicyVersion};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+/// The weights as f32 safetensors and the other files, by name, of a Hugging Face folder or a GGUF file. `read` counts the
+/// bytes of weights that are read so far.
+///
+/// # Errors
+/// Names the file, config key or tensor at fault; also for a tokenizer or chat template that does not work.
+pub fn read_model(path: &Path, read: &AtomicU64) -> anyhow::Result<BTreeMap<String, Vec<u8>>> {
+    let checkpoint = Checkpoint::load_counted(path, &Device::Cpu, read).map_err(|e| {
+        let path = path.display().to_string();
+        // Some errors name the folder, or the file in it, themselves.
+        if e.to_string().starts_with(&path) { anyhow::Error::new(e) } else { anyhow::Error::new(e).context(path) }
+    })?;
+    let mut files = checkpoint.files;
+    files.insert("config.json".into(), checkpoint.config.to_json().into_bytes());
+    files.insert("model.safetensors".into(), checkpoint.weights.to_safetensors()?);
+    if !files.contains_key("tokenizer.json") {
+        bail!(
+            "{}: expected a tokenizer.json in it, which `save_pretrained()` of transformers' tokenizers writes, or a tokenizer \
+             in a GGUF",
+            path.display()
+        );
+    }
+    // A model without a working chat format is refused now, not at its first request.
+    let format = chat_format(&files).with_context(|| path.display().to_string())?;
+    if !format.has_template() {
+        tracing::warn!(path = %path.display(), "the model has no chat template: it completes texts and takes no conversations");
+    }
+    Ok(files)
+}
+
+/// The chat format from a model's files.
+///
+/// # Errors
+/// [`FormatError`] naming the file.
+pub fn chat_format(files: &BTreeMap<String, Vec<u8>>) -> Result<ChatFormat, FormatError> {
+    let file = |name: &str| files.get(name).map(Vec::as_slice);
+    ChatFormat::apart(
+        crate::serving::template_worker::program(),
+        &FormatFiles {
+            tokenizer: file("tokenizer.json").unwrap_or_default(),
+            tokenizer_config: file("tokenizer_config.json"),
+            chat_template: file("chat_template.jinja"),
+            config: file("config.json").unwrap_or_default(),
+            generation_config: file("generation_config.json"),
+        },
+    )
+}
+
+/// Creates `model` on the mesh from the files of a folder.
+///
+/// # Errors
+/// The failure, in words.
+pub async fn create(
+    core: &Arc<NodeCore>,
+    model: &ModelName,
+    mut files: BTreeMap<String, Vec<u8>>,
+) -> Result<(), String> {
+    let weights = files.remove("model.safetensors").ok_or("model.safetensors is missing")?;
+    let config = files.get("config.json").ok_or("config.json is missing")?;
+    let config = LlamaConfig::from_json(config).map_err(|e| e.to_string())?;
+    // The weights become f32 whatever the folder has: they are the optimizer's master weights.
+    let weights = tokio::task::spawn_blocking(move || {
+        Weights::from_safetensors(&config, &weights, &Device::Cpu)
+            .map_err(|e| e.to_string())?
+            .to_safetensors()
+            .map_err(|e| e.to_string())
+    })
+    .await
+    .map_err(|e| e.to_string())??;
+    core.create_model(model, weights, files).await
+}
+
+/// The newest weights of a model, as safetensors, from wherever the mesh has them.
+///
+/// # Errors
+/// The failure, in words, with the node that was asked.
+pub async fn weights(core: &NodeCore, model: &ModelName) -> Result<Vec<u8>, String> {
+    let status = status(core, model).await?;
+    let weights = status.weights.ok_or_else(|| format!("model {model} has no weights yet"))?;
+    let sources = core.models().sources_of(model);
+    core.blobs().fetch_either_way(&weights, status.weights_delta.as_ref(), &sources).await.map_err(|e| e.to_string())
+}
+
+/// The newest adapters of a model, if its last step published some, from wherever the mesh has them.
+///
+/// # Errors
+/// The failure, in words, with the node that was asked.
+pub async fn adapters(core: &NodeCore, model: &ModelName) -> Result<Option<Vec<u8>>, String> {
+    let Some(delta) = status(core, model).await?.weights_delta else { return Ok(None) };
+    let sources = core.models().sources_of(model);
+    core.blobs().fetch_adapters(&delta.patch, &sources).await.map_err(|e| e.to_string())
+}
+
+/// Manifest of a model's newest optimizer state, with its version, from this node's group or from a node that is in it.
+///
+/// # Errors
+/// The failure, in words, with the node that was asked.
+pub async fn optimizer_state(core: &NodeCore, model: &ModelName) -> Result<Option<(PolicyVersion, Manifest)>, String> {
+    Ok(status(core, model).await?.optimizer_state)
+}
+
+/// Manifest of the weights that a model's adapters lie on, from this node's group or from a node that is in it.
+///
+/// # Errors
+/// The failure, in words, with the node that was asked.
+pub async fn reference(core: &NodeCore, model: &ModelName) -> Result<Option<Manifest>, String> {
+    Ok(status(core, model).await?.reference)
+}
+
+/// The model's status, from this node's group or from a node that is in it.
+async fn status(core: &NodeCore, model: &ModelName) -> Result<ModelStatus, String> {
+    let here = core.model_status(model);
+    if here.member {
+        return Ok(here);
+    }
+    match core.ask_leader(model, Ask::Status).await.map_err(|e| e.to_string())? {
+        LeaderReply::Status(status) => Ok(*status),
+        other => Err(format!("unexpected answer {other:?}")),
+    }
+}
+
+/// The files of a model, by name.
+///
+/// # Errors
+/// The failure, in words, with the node that was asked.
+pub async fn fetch(core: &NodeCore, model: &ModelName) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let files = status(core, model).await?.files;
+    let sources = core.models().sources_of(model);
+    let mut out = BTreeMap::new();
+    for (name, m) in files {
+        out.insert(name, core.blobs().fetch(&m, &sources).await.map_err(|e| e.to_string())?);
+    }
+    Ok(out)
+}
+
+/// One of a model's files, by its name.
+///
+/// # Errors
+/// The failure, in words, with the node that was asked.
+pub async fn fetch_one(core: &NodeCore, model: &ModelName, file: &str) -> Result<Vec<u8>, String> {
+    let files = status(core, model).await?.files;
+    let manifest = files.get(file).ok_or_else(|| format!("model {model} has no {file}"))?;
+    core.blobs().fetch(manifest, &core.models().sources_of(model)).await.map_err(|e| e.to_string())
+}

@@ -1,0 +1,108 @@
+//! The agent: before a start it runs one task here, later its episodes tell.
+
+use super::place::Place;
+use super::trial::{self, Ended, Trial};
+use starling_agents::RunnerStats;
+use starling_api::types::doctor::{Fault, Finding, Outcome};
+use std::time::Duration;
+
+/// An agent that takes longer may still be a good one.
+const LIMIT: Duration = Duration::from_millis(2800);
+
+pub async fn look(place: &Place) -> Vec<Outcome> {
+    if let Some(node) = &place.node {
+        return vec![match &node.runner {
+            Some(runner) => judge_stats(&runner.stats()),
+            None => Outcome::Fine(NO_AGENT.into()),
+        }];
+    }
+    let Some(config) = place.settings.agent.clone() else { return vec![Outcome::Fine(NO_AGENT.into())] };
+    if config.deployed {
+        return vec![Outcome::NotMeasured("deployed agents come with their episodes".into())];
+    }
+    match trial::run(config, place.task.clone().unwrap_or_default(), LIMIT).await {
+        Ok(trial) => vec![judge_trial(&trial, place.task.is_some())],
+        Err(why) => vec![Outcome::NotMeasured(why)],
+    }
+}
+
+const NO_AGENT: &str = "this node is to run none";
+
+fn judge_trial(trial: &Trial, has_own_task: bool) -> Outcome {
+    let called = match trial.called {
+        Some(called) => format!("called the model after {:.1} s", called.as_secs_f64()),
+        None => "did not call the model".into(),
+    };
+    match &trial.ended {
+        Ended::Reward => {
+            Outcome::Fine(format!("ended a task with a reward in {:.1} s, and {called}", trial.took.as_secs_f64()))
+        }
+        Ended::Late => Outcome::NotMeasured(format!("it still ran after {LIMIT:?}, and {called}")),
+        Ended::Failed(said) => {
+            let remedy = match has_own_task {
+                true => "Run it by hand with this task: docs/training/agents.md.",
+                false => "Run it by hand, or try it with your own task: `starling doctor job.toml --agent …`.",
+            };
+            let what = format!("the agent failed at one task; it {called}");
+            Outcome::Fault(Finding::new(Fault::AgentFails, what, "its episodes would be lost", remedy).saying(said))
+        }
+    }
+}
+
+fn judge_stats(stats: &RunnerStats) -> Outcome {
+    let aborted: u64 = stats.aborted.values().sum();
+    match &stats.last_failure {
+        // One in three is more than bad luck.
+        Some(said) if aborted * 2 >= stats.ended.max(1) => {
+            let what = format!("{aborted} of {} episodes of this node's agent were lost", aborted + stats.ended);
+            let remedy = "Mend the agent and start the node again, or deploy it again: `starling status` has the failure in full.";
+            let effect = "their tasks are run again, here or elsewhere";
+            Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(said))
+        }
+        _ if stats.ended == 0 => Outcome::NotMeasured("this node's agent has ended no episode yet".into()),
+        _ => Outcome::Fine(format!("{} episodes ended, {aborted} lost", stats.ended)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::place::tests::place;
+    use super::super::tests::ids;
+    use super::*;
+
+    async fn tried(script: &str) -> Vec<Outcome> {
+        let (_folder, place, refused) = place(&["--agent", &format!("sh -c '{script}'")]);
+        assert_eq!(refused, []);
+        look(&place).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_agent_ends_a_task_or_its_own_words_are_told() {
+        let good = tried(r#"grep -q sums && echo "{\"reward\": 1}""#).await;
+        assert!(matches!(&good[..], [Outcome::Fine(said)] if said.contains("ended a task")), "{good:?}");
+        let bad = tried(r#"echo "no module named openai" >&2; exit 1"#).await;
+        assert_eq!(ids(&bad), ["agent-fails"], "{bad:?}");
+        let Outcome::Fault(finding) = &bad[0] else { unreachable!("it has an id") };
+        assert!(finding.said.as_ref().unwrap().contains("no module named openai"), "{finding:?}");
+        assert!(!finding.what.contains("openai"), "{finding:?}");
+        let missing = tried("exec no-such-program").await;
+        assert_eq!(ids(&missing), ["agent-fails"]);
+        let slow = tried("sleep 60").await;
+        assert!(matches!(&slow[..], [Outcome::NotMeasured(_)]), "{slow:?}");
+    }
+
+    #[test]
+    fn a_running_agent_is_judged_by_its_episodes() {
+        let of = |ended, lost: u64| {
+            let aborted = if lost > 0 { [("exit", lost)].into() } else { Default::default() };
+            judge_stats(&RunnerStats {
+                ended,
+                aborted,
+                last_failure: (lost > 0).then(|| "x".into()),
+                ..RunnerStats::default()
+            })
+        };
+        assert_eq!(ids(&[of(100, 3), of(0, 0)]), [""; 0]);
+        assert_eq!(ids(&[of(0, 1), of(10, 7)]), ["agent-fails"; 2]);
+    }
+}

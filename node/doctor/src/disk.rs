@@ -1,0 +1,264 @@
+//! The disk with the node's folder: its room, the time of a synced write, and whether it is another machine's.
+
+use super::place::Place;
+use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_api::units::show_bytes;
+use starling_core::maintenance::MaintenanceConfig;
+use starling_storage::blobs::{delete_blobs, put_blob};
+use starling_storage::{Durability, RocksOptions, RocksStore, Store, StoreError};
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Bytes of a synced write: a small part of a step.
+const PROBE_LEN_BYTES: usize = 64 << 10;
+/// Writes of which the fastest counts.
+const TRIES: u8 = 3;
+/// No further write is tried after so long.
+const TRIES_WITHIN: Duration = Duration::from_secs(1);
+/// Votes and log entries are synced before they are answered, and a heartbeat leaves less than 190 ms for all of it.
+const SYNC_MAX: Duration = Duration::from_millis(100);
+/// Weights and the optimizer's two moments, all in f32.
+const COPIES: u64 = 3;
+/// Room for a store without a model: its log and its files.
+const STORE_LEN_BYTES: u64 = 128 << 20;
+/// Room that rollouts take besides weights.
+const ROLLOUTS_LEN_BYTES: u64 = 64 << 20;
+
+/// File systems that are another machine's.
+const REMOTE: [&str; 12] = [
+    "nfs",
+    "nfs4",
+    "cifs",
+    "smb3",
+    "smbfs",
+    "ceph",
+    "lustre",
+    "afs",
+    "fuse.sshfs",
+    "fuse.glusterfs",
+    "fuse.ceph",
+    "fuse.s3fs",
+];
+
+#[derive(Debug, Default)]
+struct Facts {
+    folder: String,
+    /// Bytes that the store would still take, or why it takes none.
+    room: Option<Result<u64, WriteError>>,
+    /// Room for models of `--model`, or for the next step of those that the node has.
+    needed_bytes: u64,
+    sync: Option<Duration>,
+    kind: Option<String>,
+}
+
+/// Blocks.
+pub(super) fn look(place: &Place) -> Vec<Outcome> {
+    judge(&read(place))
+}
+
+fn read(place: &Place) -> Facts {
+    let folder = place.data.path();
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let kind = folder.canonicalize().ok().and_then(|folder| file_system(&mounts, &folder));
+    let facts = Facts { folder: folder.display().to_string(), kind, ..Facts::default() };
+    let (tried, needed_bytes) = match &place.node {
+        Some(node) => {
+            let models = node.core.models().list().into_iter().map(|known| node.core.model_status(&known.model));
+            let weights = models.filter_map(|status| status.weights).map(|weights| weights.len_bytes).max();
+            (try_out(node.core.store()), weights.unwrap_or_default() * COPIES)
+        }
+        None => (try_new(folder, &place.settings), needed_before(&place.settings.bring)),
+    };
+    match tried {
+        Ok((room, sync)) => Facts { room: room.map(Ok), needed_bytes, sync: Some(sync), ..facts },
+        Err(why) => Facts { room: Some(Err(why)), needed_bytes, ..facts },
+    }
+}
+
+/// Bytes that the models of `--model` will take: as many versions as are kept, each with its optimizer's state.
+fn needed_before(models: &[(starling_protocol::ModelName, std::path::PathBuf)]) -> u64 {
+    let versions = MaintenanceConfig::default().versions_kept + 1;
+    let weights = models.iter().map(|(_, path)| super::memory::weights_len_bytes(path).unwrap_or_default());
+    STORE_LEN_BYTES + weights.sum::<u64>() * COPIES * versions
+}
+
+/// A store of its own in the folder, as the node's may be in use or broken.
+fn try_new(
+    folder: &Path,
+    settings: &starling_daemon::config::settings::RunSettings,
+) -> Result<(Option<u64>, Duration), WriteError> {
+    let beside = tempfile::Builder::new().prefix(".doctor-").tempdir_in(folder)?;
+    let sync = fastest(|bytes| {
+        let mut file = File::create(beside.path().join("probe"))?;
+        file.write_all(bytes)?;
+        file.sync_data()
+    })?;
+    // Making a store takes dozens of synced writes: on a slow disk, more time than the doctor has.
+    if sync > SYNC_MAX {
+        return Ok((None, sync));
+    }
+    let options = RocksOptions { quota_bytes: settings.store_quota_bytes, ..RocksOptions::default() };
+    let store = RocksStore::open(beside.path().join("store"), &options)?;
+    try_out(&store)
+}
+
+/// Room of the store, and the time of a synced write.
+fn try_out(store: &dyn Store) -> Result<(Option<u64>, Duration), WriteError> {
+    let room = store.headroom_bytes()?;
+    let mut written = Vec::new();
+    let sync = fastest(|bytes| put_blob(store, bytes, Durability::Synced).map(|hash| written.push(hash)));
+    delete_blobs(store, written)?;
+    Ok((room, sync?))
+}
+
+/// The time of the fastest of some writes, each of other bytes.
+fn fastest<E>(mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<Duration, E> {
+    let (first, mut least) = (Instant::now(), Duration::MAX);
+    for i in (0..TRIES).take_while(|i| *i == 0 || first.elapsed() < TRIES_WITHIN) {
+        let (bytes, begun) = (vec![i; PROBE_LEN_BYTES], Instant::now());
+        write(&bytes)?;
+        least = least.min(begun.elapsed());
+    }
+    Ok(least)
+}
+
+/// Why nothing can be stored.
+#[derive(Debug)]
+enum WriteError {
+    Full(String),
+    Failed(String),
+}
+
+impl From<std::io::Error> for WriteError {
+    fn from(error: std::io::Error) -> Self {
+        if is_full(&error) { Self::Full(error.to_string()) } else { Self::Failed(error.to_string()) }
+    }
+}
+
+impl From<StoreError> for WriteError {
+    fn from(error: StoreError) -> Self {
+        let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
+        let message = format!("{error}{}", cause.unwrap_or_default());
+        match &error {
+            StoreError::DiskFull { .. } | StoreError::QuotaReached { .. } => Self::Full(message),
+            StoreError::Io { source, .. } if is_full(source) => Self::Full(message),
+            _ => Self::Failed(message),
+        }
+    }
+}
+
+fn is_full(error: &std::io::Error) -> bool {
+    matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+}
+
+/// The kind of the file system on which `folder` lies, by the lines of `/proc/self/mountinfo` (proc_pid_mountinfo(5)).
+fn file_system(mounts: &str, folder: &Path) -> Option<String> {
+    let mount = |line: &str| {
+        let (place, kind) = line.split_once(" - ")?;
+        let point = place.split(' ').nth(4)?.replace("\\040", " ");
+        Some((point, kind.split(' ').next()?.to_owned()))
+    };
+    let around = mounts.lines().filter_map(mount).filter(|(point, _)| folder.starts_with(point));
+    // Of mounts at one place the last one counts.
+    around.max_by_key(|(point, _)| point.len()).map(|(_, kind)| kind)
+}
+
+fn judge(facts: &Facts) -> Vec<Outcome> {
+    let mut outcomes = Vec::new();
+    let folder = &facts.folder;
+    let other_folder = "Choose a --data folder on another disk.";
+    match &facts.room {
+        Some(Err(WriteError::Full(why))) => {
+            outcomes.push(Outcome::Fault(full(folder, why, facts)));
+        }
+        Some(Err(WriteError::Failed(why))) => outcomes.push(Outcome::Fault(Finding::new(
+            Fault::DiskFails,
+            format!("nothing can be stored in {folder}: {why}"),
+            "the node cannot run",
+            "Give this user the right to write there, or choose another --data folder.",
+        ))),
+        Some(Ok(room)) if *room < facts.needed_bytes.max(ROLLOUTS_LEN_BYTES) => {
+            let has = format!("the store has room for {}", show_bytes(*room));
+            outcomes.push(Outcome::Fault(full(folder, &has, facts)));
+        }
+        Some(Ok(room)) => outcomes.push(Outcome::Fine(format!("room for {}", show_bytes(*room)))),
+        None => {}
+    }
+    match facts.sync {
+        Some(took) if took > SYNC_MAX => outcomes.push(Outcome::Fault(Finding::new(
+            Fault::DiskSlow,
+            format!("a synced write to {folder} takes {} ms", took.as_millis()),
+            "each vote, step and end of an episode waits for one or more",
+            other_folder,
+        ))),
+        Some(took) => outcomes.push(Outcome::Fine(format!("a synced write takes {:.1} ms", took.as_secs_f64() * 1e3))),
+        None => {}
+    }
+    if let Some(kind) = facts.kind.as_ref().filter(|kind| REMOTE.contains(&kind.as_str())) {
+        outcomes.push(Outcome::Fault(Finding::new(
+            Fault::DiskRemote,
+            format!("{folder} lies on another machine ({kind})"),
+            "a cut network stops the store, and some such disks lose what they said was written",
+            other_folder,
+        )));
+    }
+    outcomes
+}
+
+fn full(folder: &str, has: &str, facts: &Facts) -> Finding {
+    let needed = show_bytes(facts.needed_bytes.max(ROLLOUTS_LEN_BYTES));
+    Finding::new(
+        Fault::DiskFull,
+        format!("{folder} is too small: {has}, and {needed} are needed"),
+        "a full node takes no rollouts or weights, and leads no training",
+        "Make room, raise --store-quota, or choose a --data folder on a larger disk.",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::place::tests::place;
+    use super::super::tests::ids;
+    use super::*;
+
+    const MOUNTS: &str = "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
+        40 22 0:40 / /home rw shared:5 - nfs4 server:/home rw\n41 22 0:41 / /mnt/my\\040disk rw - fuse.sshfs a:/ rw\n";
+
+    #[test]
+    fn the_innermost_mount_tells_the_file_system() {
+        let of = |folder: &str| file_system(MOUNTS, Path::new(folder)).unwrap();
+        let kinds = ["/var/lib/starling", "/home/me/.starling", "/homely", "/mnt/my disk/x"].map(of);
+        assert_eq!(kinds, ["ext4", "nfs4", "ext4", "fuse.sshfs"]);
+    }
+
+    #[test]
+    fn a_folder_here_has_room_and_is_left_as_it_was() {
+        let (folder, place, _) = place(&[]);
+        let found = look(&place);
+        assert!(found.len() >= 2, "{found:?}");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        let (_folder, small, _) = super::super::place::tests::place(&["--store-quota", "256MiB"]);
+        let said = format!("{:?}", look(&small));
+        assert!(said.contains("room for") || said.contains("disk-full"), "{said}");
+    }
+
+    #[test]
+    fn each_fault_of_a_disk_is_told_apart() {
+        let facts = |room| Facts { folder: "/data".into(), room: Some(room), ..Facts::default() };
+        assert_eq!(ids(&judge(&facts(Ok(1 << 30)))), [""; 0]);
+        assert_eq!(ids(&judge(&facts(Ok(1 << 20)))), ["disk-full"]);
+        assert_eq!(ids(&judge(&Facts { needed_bytes: 2 << 30, ..facts(Ok(1 << 30)) })), ["disk-full"]);
+        assert_eq!(
+            ids(&judge(&facts(Err(WriteError::Full("No space left on device (os error 28)".into()))))),
+            ["disk-full"]
+        );
+        assert_eq!(
+            ids(&judge(&facts(Err(WriteError::Failed("Permission denied (os error 13)".into()))))),
+            ["disk-fails"]
+        );
+        assert_eq!(ids(&judge(&Facts { sync: Some(Duration::from_millis(400)), ..facts(Ok(1 << 30)) })), ["disk-slow"]);
+        assert_eq!(ids(&judge(&Facts { kind: Some("nfs4".into()), ..facts(Ok(1 << 30)) })), ["disk-remote"]);
+    }
+}

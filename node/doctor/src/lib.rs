@@ -1,0 +1,122 @@
+//! `starling doctor`: each check reads facts, and judges them apart from that, so that each fault can be made in a test.
+//!
+//! Before a start the command looks at the machine and the folder, as the node would find them. A node that runs
+//! measures itself, as only it knows its limits, its connections and its store.
+
+pub mod agent;
+mod blot;
+pub mod bundle;
+mod clock;
+mod device;
+mod dialling;
+mod disk;
+mod http;
+mod identity;
+pub mod job;
+mod limits;
+mod link;
+mod log;
+mod memory;
+mod outside;
+pub mod place;
+mod ports;
+mod processor;
+mod reach;
+mod store;
+pub mod trial;
+mod version;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all};
+use place::Place;
+use starling_api::data_dir::DataDir;
+use starling_api::types::doctor::{Diagnosis, Outcome, Report};
+use starling_api::types::waits::Reason;
+use starling_core::runtime::blocking;
+use starling_daemon::admin::{Doctor, waits};
+use starling_daemon::config::args::RunArgs;
+use starling_daemon::node::Node;
+use starling_protocol::words::Quotes;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Longest time of a check. All run side by side, and the whole run takes at most five seconds.
+const CHECK_LIMIT: Duration = Duration::from_millis(3500);
+
+const NO_NODE: &str = "no node runs here yet";
+
+/// The handler of `GET /doctor` for a node that runs on `data` with the options `args`.
+#[must_use]
+pub fn of_running_node(data: DataDir, args: RunArgs) -> Doctor {
+    Arc::new(move |node| examine(node, data.clone(), args.clone()).boxed())
+}
+
+async fn examine(node: Node, data: DataDir, args: RunArgs) -> anyhow::Result<Diagnosis> {
+    let (place, refused) = blocking(move || Place::of_running(node, data, args)).await??;
+    let names = |options: &[String]| options.iter().filter_map(|o| Some(o.split_once('=')?.0.to_owned())).collect();
+    let (judges, services) = (names(&place.args.judge.judge), names(&place.args.agents.service));
+    let mut report = check(&place).await;
+    report.add("options", refused.into_iter().map(Outcome::Fault).collect());
+    Ok(Diagnosis { report, judges, services })
+}
+
+/// Runs all checks at once.
+pub async fn check(place: &Place) -> Report {
+    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 15] = [
+        ("version", aside(place, version::look)),
+        ("identity", aside(place, identity::look)),
+        ("clock", clock::look(place).boxed()),
+        ("ports", ports::look(place).boxed()),
+        ("reach", reach::look(place).boxed()),
+        ("from outside", aside(place, outside::look)),
+        ("link", link::look(place).boxed()),
+        ("disk", aside(place, disk::look)),
+        ("memory", aside(place, memory::look)),
+        ("device", device::look(place).boxed()),
+        ("processor", aside(place, processor::look)),
+        ("limits", aside(place, limits::look)),
+        ("agent", agent::look(place).boxed()),
+        ("store", aside(place, store::look)),
+        ("HTTP", aside(place, http::look)),
+    ];
+    let in_time = checks.map(|(name, check)| async move {
+        let late = |_elapsed| vec![Outcome::NotMeasured(format!("no answer within {CHECK_LIMIT:?}"))];
+        (name, timeout(CHECK_LIMIT, check).await.unwrap_or_else(late))
+    });
+    let mut report = Report::default();
+    for (name, outcomes) in join_all(in_time).await {
+        report.add(name, outcomes);
+    }
+    report
+}
+
+/// The sentences of the node's waits for `reason`: faults that the node detects by itself are not detected again.
+fn waits_for(node: &Node, reason: Reason) -> Vec<String> {
+    let waits = waits::current(node).into_iter().filter(|wait| wait.reason == reason);
+    waits.map(|wait| wait.text(Quotes::Hidden).to_owned()).collect()
+}
+
+/// A check that may block, on a thread of its own.
+fn aside(place: &Place, look: fn(&Place) -> Vec<Outcome>) -> BoxFuture<'static, Vec<Outcome>> {
+    let place = place.clone();
+    let looked = async move {
+        let looked = tokio::task::spawn_blocking(move || look(&place)).await;
+        looked.unwrap_or_else(|failed| vec![Outcome::NotMeasured(format!("the check failed: {failed}"))])
+    };
+    looked.boxed()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use starling_api::types::doctor::Outcome;
+
+    /// The ids of the faults among `outcomes`.
+    pub(crate) fn ids(outcomes: &[Outcome]) -> Vec<String> {
+        let id = |outcome: &Outcome| match outcome {
+            Outcome::Fault(finding) => Some(finding.id.clone()),
+            Outcome::Fine(_) | Outcome::NotMeasured(_) => None,
+        };
+        outcomes.iter().filter_map(id).collect()
+    }
+}

@@ -1,0 +1,172 @@
+//! The line to other holders of a model: how long they take to answer, and how long a step's weights take.
+
+use super::place::Place;
+use futures::future::join_all;
+use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_daemon::node::Node;
+use starling_protocol::codec::encode;
+use starling_protocol::status::ModelStatus;
+use starling_protocol::wire::{BlobCall, BlobReply, Service};
+use starling_protocol::{Hash, ModelName, NodeId};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Holders that are asked: the rollouts and weights of this node have two or three.
+const PEERS_MAX: usize = 3;
+/// Questions without a load; the fastest answer tells the line's delay.
+const QUESTIONS: usize = 4;
+/// Limit for one chunk of weights. What has not come by then was slow.
+const CHUNK_LIMIT: Duration = Duration::from_secs(2);
+/// Weights that take longer hold up each step more than its training.
+const STEP_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug, PartialEq)]
+struct Line {
+    peer: String,
+    delay: Duration,
+    /// Bytes a second; `None` if the peer has no chunk to measure it with.
+    rate: Option<f64>,
+}
+
+#[derive(Debug)]
+struct Facts {
+    model: ModelName,
+    /// Bytes that each step sends to every server; `None` before the first one.
+    step_bytes: Option<u64>,
+    lines: Vec<Line>,
+    /// `--upload`, in bytes a second.
+    upload: Option<u64>,
+    heartbeat: Duration,
+}
+
+pub(super) async fn look(place: &Place) -> Vec<Outcome> {
+    let Some(node) = &place.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
+    let models = node.core.models().list().into_iter().map(|known| known.model);
+    let with_status = models.map(|model| (node.core.model_status(&model), model));
+    // A group that late heartbeats leave without a leader has voters, and no weights yet.
+    let with_voters = with_status.filter(|(status, _)| !status.voters.is_empty());
+    let len_bytes = |status: &ModelStatus| status.weights.as_ref().map_or(0, |weights| weights.len_bytes);
+    // The largest model says most about the line.
+    let Some((status, model)) = with_voters.max_by_key(|(status, _)| len_bytes(status)) else {
+        return vec![Outcome::Fine("this node holds no weights".into())];
+    };
+    let peers = status.voters.iter().copied().filter(|peer| *peer != node.core.node()).take(PEERS_MAX);
+    let chunk = status.weights.as_ref().and_then(|weights| weights.chunks.first().copied());
+    let measured = join_all(peers.map(|peer| measure(node, peer, chunk))).await;
+    let lines: Vec<Line> = measured.into_iter().flatten().collect();
+    if lines.is_empty() {
+        return vec![Outcome::Fine("no other node holds its models".into())];
+    }
+    let (upload, heartbeat) = (place.settings.upload, place.settings.heartbeat);
+    judge(&Facts { model, step_bytes: step(&status), lines, upload, heartbeat })
+}
+
+/// Bytes of the newest step: what it changed, if that was published, else all weights.
+fn step(status: &ModelStatus) -> Option<u64> {
+    status.version.filter(|version| version.0 > 0)?;
+    let changed = status.weights_delta.as_ref().map(|delta| &delta.patch);
+    changed.or(status.weights.as_ref()).map(|manifest| manifest.len_bytes)
+}
+
+async fn measure(node: &Node, peer: NodeId, chunk: Option<Hash>) -> Option<Line> {
+    let mut delay = None;
+    for _ in 0..QUESTIONS {
+        let begun = Instant::now();
+        node.core.blobs().lacks(peer, Vec::new()).await.ok()?;
+        delay = Some(delay.map_or(begun.elapsed(), |least: Duration| least.min(begun.elapsed())));
+    }
+    let (delay, begun) = (delay?, Instant::now());
+    let rate = match chunk {
+        Some(chunk) => {
+            let call = encode(&BlobCall::Get(chunk)).into();
+            let answer = node.core.transport().call(peer, Service::Blobs, call, CHUNK_LIMIT).await;
+            let len = answer.as_ref().map(|answer| BlobReply::chunk_in(answer).map(<[u8]>::len));
+            let took = begun.elapsed().saturating_sub(delay).as_secs_f64().max(1e-4);
+            match len {
+                Ok(Some(len)) => Some(len as f64 / took),
+                Ok(None) => None,
+                // A chunk is a mebibyte.
+                Err(_late) => Some(f64::from(1 << 20) / CHUNK_LIMIT.as_secs_f64()),
+            }
+        }
+        None => None,
+    };
+    Some(Line { peer: peer.short(), delay, rate })
+}
+
+fn judge(facts: &Facts) -> Vec<Outcome> {
+    let mut outcomes = Vec::new();
+    let Facts { model, step_bytes, heartbeat, .. } = facts;
+    let slowest = facts.lines.iter().filter_map(|line| Some((line.rate?, format!("to {}", line.peer))));
+    let limited = facts.upload.map(|rate| (rate as f64, "that --upload leaves".to_owned()));
+    if let Some((rate, which)) = slowest.chain(limited).min_by(|a, b| a.0.total_cmp(&b.0)) {
+        outcomes.push(Outcome::Fine(format!("{:.0} Mbit/s on the line {which}", rate / 125_000.0)));
+        let takes = step_bytes.and_then(|bytes| Duration::try_from_secs_f64(bytes as f64 / rate).ok());
+        outcomes.extend(takes.filter(|takes| *takes > STEP_MAX).map(|takes| {
+            let what = format!("the weights of {model} take {} a step on the line {which}", in_words(takes));
+            let remedy = "Train adapters (`[trainer.lora]`), or move the model to servers with faster lines: `starling model move`.";
+            Outcome::Fault(Finding::new(Fault::LinkSlow, what, "all servers wait for them after each step", remedy))
+        }));
+    }
+    // See `--heartbeat`.
+    let most = *heartbeat * 3 / 4;
+    for line in &facts.lines {
+        let said = format!("{} answers after {} ms", line.peer, line.delay.as_millis());
+        outcomes.push(match line.delay > most {
+            true => {
+                let effect = format!(
+                    "heartbeats every {heartbeat:?} need less than {most:?}, so the model's leader changes without need"
+                );
+                let remedy = "Give all nodes a longer --heartbeat and --election-timeout.";
+                Outcome::Fault(Finding::new(Fault::LinkLate, said, effect, remedy))
+            }
+            false => Outcome::Fine(said),
+        });
+    }
+    outcomes
+}
+
+/// `90 s`, or `11 min`.
+fn in_words(time: Duration) -> String {
+    match time.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds => format!("{} min", seconds / 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::ids;
+    use super::*;
+
+    fn facts(rate: f64, delay_ms: u64) -> Facts {
+        Facts {
+            model: ModelName::new("smol").unwrap(),
+            step_bytes: Some(300_000_000),
+            lines: vec![Line { peer: "ab12".into(), delay: Duration::from_millis(delay_ms), rate: Some(rate) }],
+            upload: None,
+            heartbeat: Duration::from_millis(250),
+        }
+    }
+
+    #[test]
+    fn a_thin_line_is_told_by_the_time_of_a_step() {
+        assert_eq!(ids(&judge(&facts(12e6, 30))), [""; 0]);
+        let slow = judge(&facts(450_000.0, 30));
+        assert_eq!(ids(&slow), ["link-slow"]);
+        assert!(format!("{slow:?}").contains("take 11 min a step on the line to ab12"), "{slow:?}");
+        assert_eq!(
+            ids(&judge(&Facts { step_bytes: None, ..facts(450_000.0, 30) })),
+            [""; 0],
+            "nothing was trained yet"
+        );
+        let limited = judge(&Facts { upload: Some(125_000), ..facts(12e6, 30) });
+        assert!(format!("{limited:?}").contains("40 min a step on the line that --upload leaves"), "{limited:?}");
+    }
+
+    #[test]
+    fn a_late_answer_is_measured_by_the_heartbeat() {
+        assert_eq!(ids(&judge(&facts(12e6, 188))), ["link-late"]);
+        assert_eq!(ids(&judge(&Facts { heartbeat: Duration::from_secs(1), ..facts(12e6, 188) })), [""; 0]);
+    }
+}

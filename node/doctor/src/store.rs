@@ -1,0 +1,84 @@
+//! The store: its format, values that were found corrupt, and a check that did not end.
+
+use super::place::Place;
+use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_protocol::words::count;
+use starling_storage::{RocksStore, Store, StoreError, fsck, quarantine};
+
+/// Blocks. A store without a node is opened for reading, which changes nothing.
+pub(super) fn look(place: &Place) -> Vec<Outcome> {
+    let outcomes = match &place.node {
+        Some(node) => look_into(&**node.core.store()),
+        None => RocksStore::open_read_only(place.data.store()).and_then(|store| look_into(&store)),
+    };
+    outcomes.unwrap_or_else(|error| vec![judge_error(&error)])
+}
+
+fn look_into(store: &dyn Store) -> Result<Vec<Outcome>, StoreError> {
+    let mut outcomes = vec![match quarantine::quarantined(store)?.len() {
+        0 => Outcome::Fine("no corrupt value was met".into()),
+        values => Outcome::Fault(Finding::new(
+            Fault::StoreCorrupt,
+            format!("{} found corrupt and set aside", count(values as u64, "value")),
+            "good copies are fetched from other nodes, but the disk or memory may be failing",
+            "Stop the node and run `starling store fsck`, which checks all; `starling store gc` then empties the quarantine.",
+        )),
+    }];
+    if fsck::is_unfinished(store)? {
+        outcomes.push(Outcome::Fault(Finding::new(
+            Fault::StoreUnchecked,
+            "the last check of the store did not reach its end",
+            "corrupt values that it did not read still count as copies",
+            "Stop the node and run `starling store fsck` again.",
+        )));
+    }
+    Ok(outcomes)
+}
+
+fn judge_error(error: &StoreError) -> Outcome {
+    let remedy = match error {
+        StoreError::Missing { .. } => return Outcome::Fine("the first start makes one".into()),
+        StoreError::Format { .. } | StoreError::UnknownFamily { .. } => {
+            "Start the program that wrote it, or this one with another --data folder."
+        }
+        _ => "Move the folder `store` away and start the node: it fetches what others have.",
+    };
+    let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
+    Outcome::Fault(Finding::new(Fault::StoreFails, format!("{error}{cause}"), "the node will not start", remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::place::tests::place;
+    use super::super::tests::ids;
+    use super::*;
+    use starling_storage::blobs::put_blob;
+    use starling_storage::schema::{FORMAT_KEY, FORMAT_VERSION};
+    use starling_storage::{Batch, Durability, Family, RocksOptions};
+
+    #[test]
+    fn a_store_of_a_newer_release_and_corrupt_values_are_found() {
+        let (_folder, place, _) = place(&[]);
+        assert_eq!(ids(&look(&place)), [""; 0], "there is none yet");
+        let open = || RocksStore::open(place.data.store(), &RocksOptions::default()).unwrap();
+        let hash = put_blob(&open(), b"weights", Durability::Synced).unwrap();
+        assert_eq!(ids(&look(&place)), [""; 0]);
+        quarantine::quarantine_blob(&open(), hash).unwrap();
+        assert_eq!(ids(&look(&place)), ["store-corrupt"]);
+
+        let mut batch = Batch::new();
+        batch.put(Family::Meta, FORMAT_KEY, (FORMAT_VERSION + 1).to_be_bytes());
+        open().write(batch, Durability::Synced).unwrap();
+        let found = look(&place);
+        assert_eq!(ids(&found), ["store-fails"]);
+        assert!(format!("{found:?}").contains("Start the program that wrote it"), "{found:?}");
+    }
+
+    #[test]
+    fn a_damaged_store_comes_with_the_database_s_words() {
+        let (_folder, place, _) = place(&[]);
+        drop(RocksStore::open(place.data.store(), &RocksOptions::default()).unwrap());
+        std::fs::write(place.data.store().join("CURRENT"), "nonsense").unwrap();
+        assert_eq!(ids(&look(&place)), ["store-fails"]);
+    }
+}

@@ -1,0 +1,664 @@
+//! `job.toml`: the file that a person writes, read into the submission that a node sends.
+//!
+//! Two stages: [`JobFile`] is the typed text, with unknown keys refused; [`JobFile::into_submission`] reads the
+//! task files it names.
+
+mod learning_rate;
+
+use crate::task_source::TaskSource;
+use crate::task_source::dataset::{HELDOUT, TRAIN};
+use anyhow::{Context, anyhow, bail, ensure};
+use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
+use serde::de::{DeserializeOwned, IntoDeserializer, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::{Deserialize, Deserializer};
+use starling_api::types::jobs::{ModelOrigin, ModelSource, Submission};
+use starling_protocol::advantage::AdvantageRule;
+use starling_protocol::algorithm::{
+    Aggregation, AlgorithmSpec, Bounds, Correction, Objective, OldPolicy, Preset, ReferenceKl,
+};
+use starling_protocol::ids::NAME_LEN_BYTES_MAX;
+use starling_protocol::job::{
+    CollectionRule, EvaluateSpec, JobSpec, Sampling, Schedule, SetSettings, TaskSetSpec, TrainerSpec, WeightDtype,
+};
+use starling_protocol::judge::{JudgeModel, JudgeSpec, JudgedBy, Judging};
+use starling_protocol::lora::{LoraSpec, LoraTarget};
+use starling_protocol::manifest::Manifest;
+use starling_protocol::mix::TaskWeight;
+use starling_protocol::role::RoleSpec;
+use starling_protocol::roster::Strangers;
+use starling_protocol::task::read_task_set;
+use starling_protocol::text_file::lookalike;
+use starling_protocol::timeline::HistoryRule;
+use starling_protocol::{ModelName, NodeId};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+pub use learning_rate::learning_rate;
+
+/// The keys of `job.toml`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JobFile {
+    /// A name for people.
+    pub name: String,
+    pub model: ModelSource,
+    /// Seed of task order and sampling.
+    #[serde(default)]
+    pub seed: u64,
+    pub steps: u64,
+    /// Groups in a step.
+    #[serde(default = "default_groups")]
+    pub groups_per_step: u32,
+    /// Episodes in a group.
+    #[serde(default = "default_group_size")]
+    pub group_size: u32,
+    /// When a step's batch is complete; `None`: the algorithm's default.
+    #[serde(default)]
+    pub collection: Option<CollectionRule>,
+    /// Number of versions by which a rollout may lag.
+    #[serde(default = "default_staleness")]
+    pub staleness_max: u32,
+    /// Number of holders of a rollout.
+    #[serde(default = "default_replication")]
+    pub replication: u8,
+    /// Seconds without a sign of life after which an episode is leased to another client.
+    #[serde(default = "default_lease")]
+    pub lease_ttl_s: u64,
+    /// Optimizer state is kept with every n-th step.
+    #[serde(default = "default_state_every")]
+    pub optimizer_state_every: u64,
+    /// Defaults of requests.
+    #[serde(default)]
+    pub sampling: SamplingTable,
+    /// When a call of an episode continues an earlier one.
+    #[serde(default)]
+    pub timelines: HistoryRule,
+    #[serde(default)]
+    pub trainer: TrainerTable,
+    /// Advantages and loss.
+    #[serde(default)]
+    pub algorithm: AlgorithmChoice,
+    /// At least one set, or `"callers"`.
+    pub tasks: TasksChoice,
+    #[serde(default)]
+    pub evaluate: EvaluateTable,
+    /// Nodes that may deploy agents; if left out, the submitting node.
+    #[serde(default)]
+    pub deployers: Vec<NodeId>,
+    /// Whether work of nodes without an invitation trains.
+    #[serde(default)]
+    pub strangers: StrangersChoice,
+    /// Models that take part in the job's episodes, by the names under which agents call them.
+    #[serde(default)]
+    pub roles: BTreeMap<String, RoleTable>,
+    /// Weight of the agent's own reward beside the judges' scores.
+    #[serde(default = "one")]
+    pub reward_weight: f32,
+    /// Judges that score episodes besides the agent.
+    #[serde(default)]
+    pub judges: Vec<JudgeTable>,
+}
+
+/// `strangers`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StrangersChoice {
+    #[default]
+    Off,
+    Trusted,
+}
+
+/// One of `[[judges]]`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JudgeTable {
+    name: String,
+    #[serde(default = "one")]
+    weight: f32,
+    program: Option<String>,
+    rubric: Option<String>,
+    compare: Option<String>,
+    /// The model's name in the mesh, or at the service.
+    model: Option<String>,
+    service: Option<String>,
+}
+
+impl JudgeTable {
+    fn spec(self, i: usize) -> anyhow::Result<JudgeSpec> {
+        let at = |field: &str| format!("judges[{i}].{field}");
+        let model = |model: Option<String>, service| {
+            let model = model.with_context(|| format!("{}: expected who judges, got nothing", at("model")))?;
+            Ok::<_, anyhow::Error>(match service {
+                Some(service) => JudgeModel::Service { service, model },
+                None => JudgeModel::Mesh(ModelName::new(&model).with_context(|| at("model"))?),
+            })
+        };
+        let by = match (self.program, self.rubric, self.compare) {
+            (Some(program), None, None) => {
+                if self.model.is_some() || self.service.is_some() {
+                    bail!("{}: expected no model and no service, as a program judges", at("program"));
+                }
+                JudgedBy::Program(program)
+            }
+            (None, Some(text), None) => JudgedBy::Rubric(model(self.model, self.service)?, text),
+            (None, None, Some(text)) => JudgedBy::Compare(model(self.model, self.service)?, text),
+            _ => bail!("judges[{i}]: expected one of `program`, `rubric`, `compare`"),
+        };
+        Ok(JudgeSpec { name: self.name, weight: self.weight, by })
+    }
+}
+
+/// One of `[roles]`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RoleTable {
+    /// The model's name in the mesh, or at the service.
+    model: String,
+    /// A frozen model answers and is not trained.
+    #[serde(default)]
+    frozen: bool,
+    /// A service outside the mesh, by the name that clients gave it.
+    service: Option<String>,
+}
+
+impl RoleTable {
+    fn spec(self, role: &str, own: &ModelName) -> anyhow::Result<RoleSpec> {
+        if let Some(name) = self.service {
+            return Ok(RoleSpec::Service { name, model: self.model });
+        }
+        let model = ModelName::new(&self.model).with_context(|| format!("roles.{role}.model"))?;
+        Ok(match self.frozen {
+            true => RoleSpec::Frozen(model),
+            false if model == *own => RoleSpec::Own,
+            false => RoleSpec::Learns(model),
+        })
+    }
+}
+
+/// `[sampling]`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct SamplingTable {
+    temperature: f32,
+    top_p: f32,
+    top_k: u32,
+    max_tokens: u32,
+}
+
+impl Default for SamplingTable {
+    fn default() -> Self {
+        let s = Sampling::default();
+        Self { temperature: s.temperature, top_p: s.top_p, top_k: s.top_k, max_tokens: s.max_tokens }
+    }
+}
+
+/// `[trainer]`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct TrainerTable {
+    /// `None`: [`learning_rate()`] chooses it by the model's size.
+    learning_rate: Option<f64>,
+    weight_decay: f64,
+    betas: [f64; 2],
+    max_grad_norm: f64,
+    minibatches: u32,
+    schedule: Schedule,
+    mismatch_kl_alarm: f64,
+    gradient_checkpointing: bool,
+    dtype: WeightDtype,
+    lora: Option<LoraTable>,
+}
+
+/// `[trainer.lora]`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LoraTable {
+    rank: u32,
+    alpha: Option<f64>,
+    targets: Option<Vec<LoraTarget>>,
+}
+
+impl LoraTable {
+    /// The spec with its defaults: a scale of 1, and every linear layer.
+    fn spec(&self) -> LoraSpec {
+        LoraSpec {
+            rank: self.rank,
+            alpha: self.alpha.unwrap_or(f64::from(self.rank)),
+            targets: self.targets.clone().unwrap_or_else(|| LoraTarget::ALL.to_vec()),
+        }
+    }
+}
+
+impl Default for TrainerTable {
+    fn default() -> Self {
+        let t = TrainerSpec::default();
+        Self {
+            learning_rate: None,
+            weight_decay: t.weight_decay,
+            betas: [t.betas.0, t.betas.1],
+            max_grad_norm: t.max_grad_norm,
+            minibatches: t.minibatches,
+            schedule: t.schedule,
+            mismatch_kl_alarm: t.mismatch_kl_alarm,
+            gradient_checkpointing: t.gradient_checkpointing,
+            dtype: t.dtype,
+            lora: None,
+        }
+    }
+}
+
+/// `algorithm = "dapo"`, or `[algorithm]` with the differences from a preset.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct AlgorithmChoice(AlgorithmTable);
+
+/// `[algorithm]`. Keys that are left out are as in the preset.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct AlgorithmTable {
+    preset: Preset,
+    advantage: Option<AdvantageRule>,
+    objective: Option<Objective>,
+    old_policy: Option<OldPolicy>,
+    correction: Option<Correction>,
+    outlier_guard: Option<Bounds>,
+    aggregation: Option<Aggregation>,
+    kl: Option<ReferenceKl>,
+    mismatch_penalty: Option<f32>,
+    entropy_bonus: Option<f32>,
+}
+
+impl<'de> Deserialize<'de> for AlgorithmChoice {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        // Deserialized by hand, as an untagged enum would forget the mistake's place in the file.
+        struct NameOrTable;
+        impl<'de> Visitor<'de> for NameOrTable {
+            type Value = AlgorithmChoice;
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("an algorithm's name, or a table of its parts")
+            }
+            fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<Self::Value, E> {
+                let preset = Preset::deserialize(name.into_deserializer())?;
+                Ok(AlgorithmChoice(AlgorithmTable { preset, ..AlgorithmTable::default() }))
+            }
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+                AlgorithmTable::deserialize(MapAccessDeserializer::new(map)).map(AlgorithmChoice)
+            }
+        }
+        d.deserialize_any(NameOrTable)
+    }
+}
+
+impl AlgorithmChoice {
+    /// The preset with the file's changes.
+    fn spec(&self, max_tokens: u32) -> AlgorithmSpec {
+        let t = &self.0;
+        let base = t.preset.spec(max_tokens);
+        AlgorithmSpec {
+            preset: t.preset,
+            advantage: t.advantage.unwrap_or(base.advantage),
+            objective: t.objective.unwrap_or(base.objective),
+            old_policy: t.old_policy.unwrap_or(base.old_policy),
+            correction: t.correction.unwrap_or(base.correction),
+            outlier_guard: t.outlier_guard.or(base.outlier_guard),
+            aggregation: t.aggregation.unwrap_or(base.aggregation),
+            kl: t.kl.unwrap_or(base.kl),
+            mismatch_penalty: t.mismatch_penalty.unwrap_or(base.mismatch_penalty),
+            entropy_bonus: t.entropy_bonus.unwrap_or(base.entropy_bonus),
+        }
+    }
+}
+
+/// `[[tasks]]`, or `tasks = "callers"`: the caller that runs an episode brings its task.
+#[derive(Debug, Clone)]
+pub enum TasksChoice {
+    /// The job's own task sets.
+    Sets(Vec<TaskTable>),
+    /// Callers bring the tasks.
+    Callers,
+}
+
+impl<'de> Deserialize<'de> for TasksChoice {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        // Deserialized by hand, as an untagged enum would forget the mistake's place in the file.
+        struct CallersOrSets;
+        impl<'de> Visitor<'de> for CallersOrSets {
+            type Value = TasksChoice;
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("at least one task set, or \"callers\"")
+            }
+            fn visit_str<E: serde::de::Error>(self, word: &str) -> Result<Self::Value, E> {
+                if word == "callers" {
+                    Ok(TasksChoice::Callers)
+                } else {
+                    Err(E::invalid_value(Unexpected::Str(word), &self))
+                }
+            }
+            fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Self::Value, A::Error> {
+                let sets = Vec::<TaskTable>::deserialize(SeqAccessDeserializer::new(list))?;
+                if sets.is_empty() {
+                    Err(serde::de::Error::invalid_length(0, &self))
+                } else {
+                    Ok(TasksChoice::Sets(sets))
+                }
+            }
+        }
+        d.deserialize_any(CallersOrSets)
+    }
+}
+
+impl TasksChoice {
+    /// The job's own sets.
+    pub fn sets_mut(&mut self) -> &mut [TaskTable] {
+        match self {
+            Self::Sets(sets) => sets,
+            Self::Callers => &mut [],
+        }
+    }
+}
+
+/// `[[tasks]]`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TaskTable {
+    name: String,
+    #[serde(default)]
+    weight: WeightChoice,
+    train: TaskSource,
+    heldout: Option<TaskSource>,
+    advantage: Option<AdvantageRule>,
+    #[serde(default = "one")]
+    scale: f32,
+    #[serde(default)]
+    sampling: SetSampling,
+}
+
+/// `sampling` of a task set. Keys that are left out are as in the job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetSampling {
+    temperature: Option<f32>,
+    top_p: Option<f32>,
+    top_k: Option<u32>,
+    max_tokens: Option<u32>,
+}
+
+impl SetSampling {
+    fn over(self, job: &Sampling) -> Option<Sampling> {
+        (self != Self::default()).then(|| Sampling {
+            temperature: self.temperature.unwrap_or(job.temperature),
+            top_p: self.top_p.unwrap_or(job.top_p),
+            top_k: self.top_k.unwrap_or(job.top_k),
+            max_tokens: self.max_tokens.unwrap_or(job.max_tokens),
+        })
+    }
+}
+
+/// A task weight: a number, or a table with its change over the steps.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct WeightChoice(TaskWeight);
+
+impl Default for WeightChoice {
+    fn default() -> Self {
+        Self(1.0.into())
+    }
+}
+
+impl<'de> Deserialize<'de> for WeightChoice {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        // Deserialized by hand, as an untagged enum would forget the mistake's place in the file.
+        struct NumberOrTable;
+        impl<'de> Visitor<'de> for NumberOrTable {
+            type Value = WeightChoice;
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("a number, or a table with one of `linear`, `cosine`, `by_success`")
+            }
+            fn visit_f64<E: serde::de::Error>(self, weight: f64) -> Result<Self::Value, E> {
+                Ok(WeightChoice(weight.into()))
+            }
+            fn visit_i64<E: serde::de::Error>(self, weight: i64) -> Result<Self::Value, E> {
+                self.visit_f64(weight as f64)
+            }
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+                TaskWeight::deserialize(MapAccessDeserializer::new(map)).map(WeightChoice)
+            }
+        }
+        d.deserialize_any(NumberOrTable)
+    }
+}
+
+/// `[evaluate]`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct EvaluateTable {
+    at_start: bool,
+    at_end: bool,
+    every: u64,
+    /// Sampled episodes; without this key and `greedy` it is [`EVALUATED`].
+    samples: Option<u32>,
+    greedy: Option<u32>,
+    pass_reward: f32,
+}
+
+/// Default number of sampled episodes in a set's evaluation: their mean is within 0.06 of the model's.
+pub const EVALUATED: u32 = 256;
+
+impl Default for EvaluateTable {
+    fn default() -> Self {
+        Self { at_start: false, at_end: false, every: 0, samples: None, greedy: None, pass_reward: 1.0 }
+    }
+}
+
+impl EvaluateTable {
+    fn spec(&self) -> EvaluateSpec {
+        let Self { at_start, at_end, every, samples, greedy, pass_reward } = *self;
+        let spec = EvaluateSpec { at_start, at_end, every, samples: 0, greedy: greedy.unwrap_or(0), pass_reward };
+        let samples = samples.unwrap_or(if spec.is_some() && greedy.is_none() { EVALUATED } else { 0 });
+        EvaluateSpec { samples, ..spec }
+    }
+}
+
+impl TaskTable {
+    /// Removes the leading `prefix` from the paths of its files: for a job whose files were moved along.
+    pub fn rebase(&mut self, prefix: &str) {
+        std::iter::once(&mut self.train).chain(&mut self.heldout).for_each(|source| source.rebase(prefix));
+    }
+}
+
+fn one() -> f32 {
+    1.0
+}
+fn default_groups() -> u32 {
+    16
+}
+fn default_group_size() -> u32 {
+    8
+}
+fn default_staleness() -> u32 {
+    1
+}
+fn default_replication() -> u8 {
+    2
+}
+fn default_lease() -> u64 {
+    60
+}
+fn default_state_every() -> u64 {
+    1
+}
+
+/// Reads TOML that a person wrote.
+///
+/// # Errors
+/// toml's message, with line, column and what was expected.
+///
+/// # Errors
+/// toml's message, with line and column.
+pub fn from_toml<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
+    toml::from_str(text).map_err(|e| {
+        let hint = e.span().map(|at| lookalike(text, at.start)).unwrap_or_default();
+        anyhow!("{}{hint}", e.to_string().trim_end())
+    })
+}
+
+/// Reads a job file and the task sets that it names.
+///
+/// # Errors
+/// Names the field or the file at fault.
+pub async fn read_submission(file: &Path) -> anyhow::Result<Submission> {
+    let text = starling_protocol::text_file::read(std::fs::read(file)?)?;
+    let base = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    JobFile::parse(&text)?.into_submission(base).await
+}
+
+impl JobFile {
+    /// Parses the text of a `job.toml`.
+    ///
+    /// # Errors
+    /// toml's message, with line, column and the keys expected.
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
+        from_toml(text)
+    }
+
+    /// A job that trains nothing and evaluates `model` once, on one set.
+    #[must_use]
+    pub fn evaluation(
+        model: ModelName,
+        tasks: TaskSource,
+        samples: Option<u32>,
+        greedy: Option<u32>,
+        pass_reward: f32,
+    ) -> Self {
+        let evaluate = EvaluateTable { at_start: true, samples, greedy, pass_reward, ..EvaluateTable::default() };
+        let name = format!("evaluation on {tasks}");
+        let name = name[..name.floor_char_boundary(NAME_LEN_BYTES_MAX)].to_owned();
+        let set = TaskTable {
+            name: "tasks".into(),
+            weight: WeightChoice::default(),
+            train: tasks.clone(),
+            heldout: Some(tasks),
+            advantage: None,
+            scale: one(),
+            sampling: SetSampling::default(),
+        };
+        Self {
+            name,
+            model: ModelSource::named(model),
+            seed: 0,
+            steps: 0,
+            groups_per_step: default_groups(),
+            group_size: default_group_size(),
+            collection: None,
+            staleness_max: default_staleness(),
+            replication: default_replication(),
+            lease_ttl_s: default_lease(),
+            optimizer_state_every: default_state_every(),
+            sampling: SamplingTable::default(),
+            timelines: HistoryRule::default(),
+            trainer: TrainerTable::default(),
+            algorithm: AlgorithmChoice::default(),
+            tasks: TasksChoice::Sets(vec![set]),
+            evaluate,
+            deployers: Vec::new(),
+            strangers: StrangersChoice::Off,
+            roles: BTreeMap::new(),
+            reward_weight: one(),
+            judges: Vec::new(),
+        }
+    }
+
+    /// Reads the task files, relative to `base`, checks everything and makes the submission.
+    ///
+    /// # Errors
+    /// Names the file and line, or the field.
+    pub async fn into_submission(self, base: &Path) -> anyhow::Result<Submission> {
+        let SamplingTable { temperature, top_p, top_k, max_tokens } = self.sampling;
+        let sampling = Sampling { temperature, top_p, top_k, max_tokens };
+        let mut files = Vec::new();
+        let mut tasks = Vec::new();
+        for t in match &self.tasks {
+            TasksChoice::Sets(sets) => sets.as_slice(),
+            TasksChoice::Callers => &[],
+        } {
+            let heldout = match &t.heldout {
+                Some(source) => Some(add_tasks(&mut files, source, source.read(base, HELDOUT).await?)?),
+                None => None,
+            };
+            let train = match &heldout {
+                // A job without steps does not train, so its dataset may lack a split for training.
+                Some(heldout) if self.steps == 0 && t.heldout.as_ref() == Some(&t.train) => heldout.clone(),
+                _ => add_tasks(&mut files, &t.train, t.train.read(base, TRAIN).await?)?,
+            };
+            let own = SetSettings { advantage: t.advantage, scale: t.scale, sampling: t.sampling.over(&sampling) };
+            tasks.push(TaskSetSpec { name: t.name.clone(), weight: t.weight.0, train, heldout, own });
+        }
+        let own = &self.model.name;
+        let roles = self.roles.into_iter().map(|(name, role)| Ok((name.clone(), role.spec(&name, own)?)));
+        let roles = roles.collect::<anyhow::Result<_>>()?;
+        let judges = self.judges.into_iter().enumerate().map(|(i, judge)| judge.spec(i));
+        let judges = judges.collect::<anyhow::Result<_>>()?;
+        let t = &self.trainer;
+        let spec = JobSpec {
+            name: self.name,
+            model: self.model.name.clone(),
+            seed: self.seed,
+            steps: self.steps,
+            groups_per_step: self.groups_per_step,
+            group_size: self.group_size,
+            collection: self.collection.unwrap_or(self.algorithm.0.preset.collection()),
+            staleness_max: self.staleness_max,
+            replication: self.replication,
+            lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),
+            optimizer_state_every: self.optimizer_state_every,
+            sampling,
+            timelines: self.timelines,
+            trainer: TrainerSpec {
+                learning_rate: t.learning_rate.unwrap_or(TrainerSpec::default().learning_rate),
+                weight_decay: t.weight_decay,
+                betas: (t.betas[0], t.betas[1]),
+                max_grad_norm: t.max_grad_norm,
+                minibatches: t.minibatches,
+                schedule: t.schedule,
+                mismatch_kl_alarm: t.mismatch_kl_alarm,
+                algorithm: self.algorithm.spec(self.sampling.max_tokens),
+                lora: t.lora.as_ref().map(LoraTable::spec),
+                gradient_checkpointing: t.gradient_checkpointing,
+                dtype: t.dtype,
+            },
+            tasks,
+            evaluate: self.evaluate.spec(),
+            deployers: self.deployers,
+            roles,
+            judging: Judging { reward_weight: self.reward_weight, judges },
+            strangers: match self.strangers {
+                StrangersChoice::Off => Strangers::Off,
+                StrangersChoice::Trusted => Strangers::Trusted,
+            },
+        };
+        spec.validate()?;
+        let mut model = self.model;
+        if let Some(path) = &mut model.path {
+            ensure!(
+                model.from.is_none(),
+                "model.from: expected nothing, as `model.path` says where the model comes from"
+            );
+            *path = base.join(&*path).canonicalize().with_context(|| format!("model.path {}", path.display()))?;
+            if !path.is_file() && !path.join("config.json").is_file() {
+                bail!("model.path {}: expected a Hugging Face folder with config.json, or a GGUF file", path.display());
+            }
+        }
+        let only_existing = model.from == Some(ModelOrigin::Mesh);
+        let chooses_learning_rate = t.learning_rate.is_none() && spec.steps > 0;
+        Ok(Submission { model, spec, files, only_existing, chooses_learning_rate })
+    }
+}
+
+/// Checks the lines of a set, and adds them to the submission's files.
+fn add_tasks(files: &mut Vec<String>, source: &TaskSource, lines: String) -> anyhow::Result<Manifest> {
+    read_task_set(lines.as_bytes(), starling_core::task_id).with_context(|| source.to_string())?;
+    let manifest = Manifest::of(lines.as_bytes());
+    files.push(lines);
+    Ok(manifest)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,5 @@
+//! Job files and the task sets that they name, read into a submission.
+
+pub mod http_client;
+pub mod job_file;
+pub mod task_source;
