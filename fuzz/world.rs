@@ -92,10 +92,10 @@ pub struct World {
 impl Default for World {
     fn default() -> Self {
         let answer = Arc::new(Mutex::new(vec![u32::from(b'a'), byte_model::END]));
-        let said = answer.clone();
+        let output = answer.clone();
         let format = Arc::new(byte_format(4096).expect("the files of the byte model fit together"));
         let engine = NullBackend::new(Arc::new(Notary), MODEL.parse::<ModelName>().expect("a name"), format, vec![])
-            .answering(move |_| said.lock().expect("one thread").clone());
+            .answering(move |_| output.lock().expect("one thread").clone());
         let episode_limits = KeyLimits { requests_per_s: NonZeroU32::MAX, ..KeyLimits::default() };
         let config = GatewayConfig { episode_limits, ended_kept: 4, ..GatewayConfig::default() };
         let gateway = Gateway::new(Arc::new(engine), config);
@@ -145,9 +145,9 @@ impl World {
         let begun: Value = serde_json::from_slice(&begun).expect("JSON");
         let (id, key) = (begun["episode"].as_str().expect("an id"), begun["api_key"].as_str().expect("a key"));
         let result = inside(id, key);
-        let (status, said) = self.send("POST", &format!("/v1/episodes/{id}/end"), &[("x-api-key", key)], br#"{"reward":1}"#.to_vec());
+        let (status, output) = self.send("POST", &format!("/v1/episodes/{id}/end"), &[("x-api-key", key)], br#"{"reward":1}"#.to_vec());
         // It may have been ended or aborted inside.
-        assert!(status == 200 || status == 409, "{status} {}", String::from_utf8_lossy(&said));
+        assert!(status == 200 || status == 409, "{status} {}", String::from_utf8_lossy(&output));
         result
     }
 }

@@ -413,8 +413,8 @@ mod tests {
         let mut forged = invite(&Identity::from_seed([8; 32]));
         forged.grant.signature.signer = giver.node_id();
         let t = Ticket { invite: Some(forged), ..ticket() };
-        let said = Ticket::parse(&raw(VERSION, &encode(&t))).unwrap_err();
-        assert_eq!(said, TicketError::Forged { by: giver.node_id() });
+        let message = Ticket::parse(&raw(VERSION, &encode(&t))).unwrap_err();
+        assert_eq!(message, TicketError::Forged { by: giver.node_id() });
         // A grant that was seen in a node record, with another key.
         let mut stolen = encode(&invite(&giver));
         *stolen.last_mut().unwrap() ^= 1;

@@ -5,7 +5,7 @@ use crate::wire::TokenFrame;
 
 /// An event of an answer.
 #[derive(Clone, Debug, PartialEq)]
-pub enum AnswerEvent {
+pub enum CompletionEvent {
     /// Tokens in the order of sampling.
     Tokens(Vec<TokenFrame>),
     /// The answer is complete; nothing follows.

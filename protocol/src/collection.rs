@@ -68,11 +68,11 @@ pub struct TaskProgress {
 
 /// A client whose episodes wait to be trained on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClientStanding {
+pub struct ClientBacklog {
     /// The client's name in its rollouts ([`crate::rollout::Rollout::agent`]).
     pub name: String,
     /// Whether a step that waits for agreement waits for this client's.
-    pub has_say: bool,
+    pub is_authorized: bool,
     /// Whether it agrees that the next step begins.
     pub agrees: bool,
 }
@@ -103,7 +103,7 @@ pub struct CollectionStatus {
     /// Whole groups whose rewards differ, which the informative rule counts.
     pub informative_groups: u64,
     /// Clients with waiting episodes.
-    pub clients: Vec<ClientStanding>,
+    pub clients: Vec<ClientBacklog>,
     /// Task by task, oldest first; cut after [`EPISODES_TOLD_MAX`] episodes, where the counts above go on.
     pub tasks: Vec<TaskProgress>,
 }

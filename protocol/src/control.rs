@@ -9,7 +9,7 @@ pub use crate::consumed::Consumed;
 use crate::deployment::{BundleId, Deployments, Offer, OrderError, SignedOrder, Withdrawal};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
-use crate::lineage::{Line, Lineage};
+use crate::lineage::{Branch, Lineage};
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
 use crate::next_release;
@@ -171,7 +171,7 @@ impl ControlEntry {
     /// The entry as a new line, opened at `fork`, takes it over from the log of the line before. Steps beyond the fork
     /// get the new line's numbers, since another part of the group may have logged others under the old ones.
     #[must_use]
-    pub fn taken_over(self, fork: PolicyVersion, before: &Line, line: &Line) -> Self {
+    pub fn taken_over(self, fork: PolicyVersion, before: &Branch, line: &Branch) -> Self {
         let renumber = |v: PolicyVersion| {
             let beyond = v > fork && v.mark() == u64::from(before.mark());
             if beyond { line.version(v.steps()) } else { v }

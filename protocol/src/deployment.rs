@@ -8,7 +8,7 @@
 mod report;
 mod trials;
 
-pub use report::{BundleReport, BundleStanding, DeploymentsReport};
+pub use report::{BundleReport, BundleStatus, DeploymentsReport};
 pub use trials::{Failure, Tally, Trials, Verdict};
 
 use crate::assignment::{Assignment, Purpose};

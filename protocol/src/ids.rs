@@ -156,7 +156,7 @@ impl Hash {
 pub struct Term(pub u64);
 
 /// Committed weights of a model: how many steps made them, and above that the mark of the line whose leader committed
-/// them ([`crate::lineage::Line::mark`], 0 in generation 0). Version 0 is what training started from. Below 2^53.
+/// them ([`crate::lineage::Branch::mark`], 0 in generation 0). Version 0 is what training started from. Below 2^53.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct PolicyVersion(pub u64);

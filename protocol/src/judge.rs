@@ -78,9 +78,9 @@ impl Judging {
     pub fn reward(&self, own: &Reward, scores: &[f32]) -> Reward {
         // Finite terms never add up to NaN.
         let weighed = |weight: f32, number: f32| (weight * number).clamp(f32::MIN, f32::MAX);
-        let said = self.judges.iter().zip(scores).map(|(judge, score)| weighed(judge.weight, *score)).sum::<f32>();
+        let message = self.judges.iter().zip(scores).map(|(judge, score)| weighed(judge.weight, *score)).sum::<f32>();
         let own_part = |reward: f32| weighed(self.reward_weight, reward);
-        let whole = |reward: f32| (own_part(reward) + said).clamp(f32::MIN, f32::MAX);
+        let whole = |reward: f32| (own_part(reward) + message).clamp(f32::MIN, f32::MAX);
         match own {
             Reward::Episode(reward) => Reward::Episode(whole(*reward)),
             Reward::Agents(rewards) => Reward::Agents(rewards.iter().map(|(n, r)| (n.clone(), whole(*r))).collect()),

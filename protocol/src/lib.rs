@@ -60,5 +60,5 @@ pub use ids::{
     EpisodeId, EpisodeKey, GrantId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId,
     TaskRef, Term,
 };
-pub use lineage::{Line, Lineage};
+pub use lineage::{Branch, Lineage};
 pub use time::Timestamp;

@@ -18,7 +18,7 @@ const OPENER_BITS: u32 = 17;
 /// Every field is settled when the line is opened, so the order of two lines never changes: a node's lines only grow,
 /// and it never returns to one that it left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
-pub struct Line {
+pub struct Branch {
     /// 0 for the line of the model's creation, one more for each that was opened after a lost quorum.
     pub generation: u8,
     /// Steps committed before it was opened.
@@ -29,7 +29,7 @@ pub struct Line {
     pub opened_by: NodeId,
 }
 
-impl Line {
+impl Branch {
     /// The number above the count in this line's versions and terms: 8 bits of generation, 17 of blake3 of the opener.
     /// 0 for generation 0.
     #[must_use]
@@ -53,7 +53,7 @@ impl Line {
     }
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for Branch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.generation {
             0 => f.write_str("generation 0"),
@@ -89,7 +89,7 @@ pub(crate) fn write_number(number: u64, f: &mut fmt::Formatter<'_>) -> fmt::Resu
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// The newest line.
-    pub line: Line,
+    pub line: Branch,
     /// The version at which each line before it was left, ascending.
     pub forks: Vec<PolicyVersion>,
 }
@@ -119,7 +119,7 @@ impl Lineage {
         let mut forks = self.forks.clone();
         forks.retain(|f| f.mark() < at.mark());
         forks.push(at);
-        Ok(Self { line: Line { generation, steps: at.steps(), survivors, opened_by: opener }, forks })
+        Ok(Self { line: Branch { generation, steps: at.steps(), survivors, opened_by: opener }, forks })
     }
     /// Whether a step to `version` may be part of this history: the step is of this line, or of an earlier one and not
     /// beyond the version where that was left.
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn the_greater_line_has_the_generation_then_the_steps_then_the_survivors_then_the_opener() {
-        let line = |generation, steps, survivors, n| Line { generation, steps, survivors, opened_by: node(n) };
+        let line = |generation, steps, survivors, n| Branch { generation, steps, survivors, opened_by: node(n) };
         let rising = [line(1, 9, 3, 9), line(2, 1, 1, 1), line(2, 1, 1, 2), line(2, 1, 2, 1), line(2, 2, 1, 1)];
         assert!(rising.is_sorted());
     }

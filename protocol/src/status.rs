@@ -60,7 +60,7 @@ pub struct ModelStatus {
 /// What a running job lacks so that its next step comes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Lack {
+pub enum Blocker {
     /// The job has not begun in this term: its trainer is on its way, or fails.
     Trainer,
     /// Agents whose episodes end: too many fail in a row for chance.

@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn what_is_no_text_is_called_by_its_name() {
-        for (bytes, said) in [
+        for (bytes, message) in [
             (&b"\x1f\x8b\x08\0\0"[..], "got a file compressed by gzip: unpack it with `gunzip`"),
             (b"PK\x03\x04\x14", "got a spreadsheet or a zip archive: save a spreadsheet as CSV"),
             (b"{\\rtf1\\ansi", "got rich text: save it as plain text"),
@@ -178,7 +178,7 @@ mod tests {
             (b"\xff\xfea\0\n\0\x3d\xd8a\0", "line 2: got a part of a character"),
         ] {
             let error = read(bytes.to_vec()).unwrap_err().to_string();
-            assert!(error.contains(said), "{bytes:?}: {error}");
+            assert!(error.contains(message), "{bytes:?}: {error}");
         }
     }
 }

@@ -31,7 +31,7 @@ use crate::rollout::{FinishReason, Rollout, TurnReceipt};
 use conversation::{Conversations, KnownPrefix};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokens::{Place, TokenTree};
+use tokens::{TokenPosition, TokenTree};
 
 /// The part of a conversation that the tree knows, for a call that continues it.
 ///
@@ -47,7 +47,7 @@ pub struct CallPlan {
     /// Cause of a new timeline; `None` when an earlier one is continued, or when this is the episode's first call.
     pub fork_cause: Option<String>,
     /// End of the history in the tree of tokens.
-    from: Place,
+    from: TokenPosition,
     is_complete: bool,
     tools_hash: Hash,
     /// The last known message, in the tree of messages.
@@ -69,7 +69,7 @@ impl CallPlan {
         if self.known_messages > 0 {
             self.known_messages = 0;
             self.history_tokens.clear();
-            self.from = Place::START;
+            self.from = TokenPosition::START;
             self.is_complete = false;
             self.fork_cause = Some(cause.to_owned());
         }
@@ -109,9 +109,9 @@ pub struct TurnInfo {
 #[derive(Clone, Debug)]
 struct Call {
     /// End of its prompt.
-    prompt: Place,
+    prompt: TokenPosition,
     /// End of its completion.
-    end: Place,
+    end: TokenPosition,
     logprobs: Vec<f32>,
     versions: Vec<PolicyVersion>,
     forced: Vec<u32>,
@@ -163,7 +163,7 @@ impl TimelineTree {
         let (known_messages, from) = match (asked, found.answered) {
             (Some(call), _) => (messages.len(), self.calls[call].prompt),
             (None, Some((known, call))) => (known, self.calls[call].end),
-            (None, None) => (0, Place::START),
+            (None, None) => (0, TokenPosition::START),
         };
         let fork_cause = if asked.is_some() {
             Some("the same prompt again".to_owned())

@@ -7,9 +7,7 @@ mod leader;
 mod models;
 mod scoring;
 
-pub use leader::{
-    ANNOUNCED_MAX, Ask, JobAsk, LeaderCall, LeaderReply, MemberStanding, RolloutAnnouncement, WaitReason,
-};
+pub use leader::{ANNOUNCED_MAX, Ask, JobAsk, LeaderCall, LeaderReply, MemberState, RolloutAnnouncement, WaitReason};
 pub use models::{DialFailure, ModelAnnouncement, ModelsCall, ModelsReply, Unreached};
 pub use scoring::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
 

@@ -356,14 +356,14 @@ impl TestMesh {
             if newest >= version {
                 return Ok(newest);
             }
-            let told = |(i, v): &(usize, Value)| {
+            let reported = |(i, v): &(usize, Value)| {
                 let name = self[*i].name();
                 format!(
                     "{name}: version {} term {} leads {} {}",
                     v["version"], v["term"], v["is_leader"], v["activity"]
                 )
             };
-            Err(views.iter().map(told).collect::<Vec<_>>().join("; "))
+            Err(views.iter().map(reported).collect::<Vec<_>>().join("; "))
         })
         .await
     }

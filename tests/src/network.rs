@@ -269,10 +269,10 @@ pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> anyhow::Res
         _ => Err(e),
     })?;
     let output = child.wait_with_output().with_context(shown)?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let message = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
-        bail!("`{}` failed ({}): {}", shown(), output.status, said.trim());
+        bail!("`{}` failed ({}): {}", shown(), output.status, message.trim());
     }
-    ensure!(input.is_empty() || !said.contains("Error"), "`{}`: {}", shown(), said.trim());
+    ensure!(input.is_empty() || !message.contains("Error"), "`{}`: {}", shown(), message.trim());
     Ok(())
 }

@@ -150,13 +150,13 @@ async fn a_job_file_is_refused_with_its_field_and_line() -> anyhow::Result<()> {
     ensure!(wrong.is_empty(), "{wrong}");
     let missing = mesh[0].cli(&["job", "submit", "/nowhere/job.toml"]).await?;
     missing.ensure_refused(&["/nowhere/job.toml"])?;
-    for (arguments, said) in [
+    for (arguments, message) in [
         (["job", "stop", "12"], "job 12 is not known"),
         (["rollout", "list", "xyz"], "job xyz is not known"),
         (["rollout", "show", "12"], "an id that begins with 12"),
         (["rollout", "show", "xyz"], "hexadecimal digits"),
     ] {
-        mesh[0].cli(&arguments).await?.ensure_refused(&[said])?;
+        mesh[0].cli(&arguments).await?.ensure_refused(&[message])?;
     }
     let jobs = mesh[0].cli_json(&["job", "list"]).await?;
     ensure!(jobs["jobs"] == json!([]), "no job came of it: {jobs}");
@@ -480,7 +480,7 @@ async fn an_address_that_cannot_be_reached_is_named_with_its_cause() -> anyhow::
     let node = node.context("a node whose mesh cannot be reached runs all the same")?;
     until("status names every address and its cause", TOLD_WITHIN, async || {
         let status = mesh[node].cli_json(&["status"]).await.map_err(|e| format!("{e:#}"))?;
-        let told = |address: &str| {
+        let reported = |address: &str| {
             let list = status["unreachable"].as_array().into_iter().flatten();
             list.into_iter().any(|u| {
                 let at = u["address"].as_str().unwrap_or_default();
@@ -489,7 +489,7 @@ async fn an_address_that_cannot_be_reached_is_named_with_its_cause() -> anyhow::
         };
         let waits = status["doing"].to_string();
         let refused = status["unreachable"].to_string().contains("connection refused");
-        if addresses.iter().all(|a| told(a)) && refused && waits.contains("cannot reach") {
+        if addresses.iter().all(|a| reported(a)) && refused && waits.contains("cannot reach") {
             Ok(())
         } else {
             Err(format!("{} {waits}", status["unreachable"]))

@@ -31,10 +31,10 @@ fn tasks() -> anyhow::Result<BTreeMap<String, Value>> {
 
 /// Runs an episode with `agent` (`claude_code` or `codex`), whose program does `work` and then prints `said`. Returns
 /// the result.
-fn episode(agent: &str, task: &Value, work: &str, said: &str) -> anyhow::Result<Value> {
+fn episode(agent: &str, task: &Value, work: &str, message: &str) -> anyhow::Result<Value> {
     let place = tempfile::tempdir()?;
     let program = place.path().join(if agent == "codex" { "codex" } else { "claude" });
-    fs::write(&program, format!("#!/bin/sh\n{work}\ncat <<'SAID'\n{said}\nSAID\n"))?;
+    fs::write(&program, format!("#!/bin/sh\n{work}\ncat <<'SAID'\n{message}\nSAID\n"))?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
     let path = format!("{}:{}", place.path().display(), std::env::var("PATH")?);
     let mut started = Command::new("python3")
@@ -112,27 +112,27 @@ fn a_refused_request_is_an_error_and_a_conversation_that_is_too_long_is_none() -
     };
     let codex = |text: &str| json!({ "type": "turn.failed", "error": { "message": text } }).to_string();
     let refused = "400 tools[3]: not known";
-    for (agent, said) in [("claude_code", claude("api_error", 2, refused)), ("codex", codex(refused))] {
-        let result = episode(agent, &small_task(), "touch done", &said)?;
+    for (agent, message) in [("claude_code", claude("api_error", 2, refused)), ("codex", codex(refused))] {
+        let result = episode(agent, &small_task(), "touch done", &message)?;
         ensure!(result["error"].as_str().is_some_and(|error| error.contains(refused)), "{agent}: {result}");
     }
     let long = "Codex ran out of room in the model's context window.";
     let worked = json!({ "type": "item.completed", "item": { "type": "command_execution" } });
     let codex_later = format!("{worked}\n{}", codex(long));
-    for (agent, said) in [("claude_code", claude("prompt_too_long", 2, "Too long")), ("codex", codex_later)] {
-        let result = episode(agent, &small_task(), "touch done", &said)?;
+    for (agent, message) in [("claude_code", claude("prompt_too_long", 2, "Too long")), ("codex", codex_later)] {
+        let result = episode(agent, &small_task(), "touch done", &message)?;
         ensure!(result["reward"] == json!(1.0), "{agent}: {result}");
     }
     // The agent's own prompt is longer than the model's context, so no episode can ever succeed.
-    for (agent, said) in [("claude_code", claude("prompt_too_long", 1, long)), ("codex", codex(long))] {
-        let result = episode(agent, &small_task(), "touch done", &said)?;
+    for (agent, message) in [("claude_code", claude("prompt_too_long", 1, long)), ("codex", codex(long))] {
+        let result = episode(agent, &small_task(), "touch done", &message)?;
         ensure!(result["error"].as_str().is_some_and(|error| error.contains(long)), "{agent}: {result}");
     }
     // A program with other output did not run as it should.
     for agent in ["claude_code", "codex"] {
         let result = episode(agent, &small_task(), "echo socat is missing >&2", "Please log in.")?;
-        let said = |words| result["error"].as_str().is_some_and(|error| error.contains(words));
-        ensure!(said("expected") && said("socat is missing"), "{agent}: {result}");
+        let message = |words| result["error"].as_str().is_some_and(|error| error.contains(words));
+        ensure!(message("expected") && message("socat is missing"), "{agent}: {result}");
     }
     Ok(())
 }
@@ -143,8 +143,8 @@ fn the_users_own_configuration_is_not_seen() -> anyhow::Result<()> {
     let work = r#"
 case "$HOME" in */coding-*/home) ;; *) exit ;; esac
 [ -z "$STARLING_MODEL" ] && [ -z "$(git config --global --list)" ] && [ -z "$(git status --short)" ] && touch done"#;
-    for (agent, said) in [("claude_code", CLAUDE_DONE), ("codex", CODEX_DONE)] {
-        let result = episode(agent, &small_task(), work, said)?;
+    for (agent, message) in [("claude_code", CLAUDE_DONE), ("codex", CODEX_DONE)] {
+        let result = episode(agent, &small_task(), work, message)?;
         ensure!(result["reward"] == json!(1.0), "{agent}: {result}");
     }
     // The program is told the length of the model's context, and the model's address.

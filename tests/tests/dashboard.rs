@@ -198,11 +198,11 @@ async fn an_open_page_names_what_is_lost_and_forgets_it_after() -> anyhow::Resul
     });
     let mut page = browser.script("lost.mjs", &facts).stdin(Stdio::piped()).spawn()?;
     let mut events = page.stdin.take().context("its input is a pipe")?;
-    let mut said = BufReader::new(page.stdout.take().context("its output is a pipe")?).lines();
-    ensure!(said.next_line().await?.as_deref() == Some("open"), "the page did not open");
+    let mut message = BufReader::new(page.stdout.take().context("its output is a pipe")?).lines();
+    ensure!(message.next_line().await?.as_deref() == Some("open"), "the page did not open");
     let mut must = async |event: &str, text: &str| -> anyhow::Result<()> {
         events.write_all(format!("{event}\t{text}\n").as_bytes()).await?;
-        let answer = said.next_line().await?.context("the page ended")?;
+        let answer = message.next_line().await?.context("the page ended")?;
         let took = answer.parse().map(Duration::from_millis).map_err(|_text| anyhow::anyhow!("{event}: {answer}"))?;
         eprintln!("{event}: the page says {text:?} after {took:?}");
         ensure!(took <= patience(NAMED_WITHIN), "{event}: after {took:?}");

@@ -132,16 +132,16 @@ async fn an_agent_that_always_fails_is_named_by_the_leader_within_seconds() -> a
         let model = mesh[client].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
         if model["at_leader"].is_null() { Err(model.to_string()) } else { Ok(model["at_leader"].clone()) }
     };
-    let told = until("the client knows what its leader says", LIMIT, at_leader).await?;
-    let failures = &told["ledger"]["failures"];
-    ensure!(failures["count"].as_u64() >= Some(1) && failures["newest"]["cause"] == error, "{told}");
-    ensure!(told["activity"]["doing"].as_str().is_some_and(|doing| doing.contains(error)), "{told}");
+    let reported = until("the client knows what its leader says", LIMIT, at_leader).await?;
+    let failures = &reported["ledger"]["failures"];
+    ensure!(failures["count"].as_u64() >= Some(1) && failures["newest"]["cause"] == error, "{reported}");
+    ensure!(reported["activity"]["doing"].as_str().is_some_and(|doing| doing.contains(error)), "{reported}");
     std::fs::write(&mended, "")?;
     until("episodes are accepted, and nothing fails any more", LIMIT, async || {
-        let told = at_leader().await?;
-        let (ledger, doing) = (&told["ledger"], told["activity"]["doing"].as_str().unwrap_or_default());
+        let reported = at_leader().await?;
+        let (ledger, doing) = (&reported["ledger"], reported["activity"]["doing"].as_str().unwrap_or_default());
         let is_mended = ledger["rollouts_accepted"].as_u64() > Some(0) && ledger["failures"].is_null();
-        if is_mended && !doing.contains(error) { Ok(()) } else { Err(told.to_string()) }
+        if is_mended && !doing.contains(error) { Ok(()) } else { Err(reported.to_string()) }
     })
     .await?;
     mesh.stop_all().await?;

@@ -39,8 +39,9 @@ impl Lone {
 
     async fn status(&self) -> Result<Value, String> {
         let asked = program(&self.data).map_err(|e| e.to_string())?.args(["--json", "status"]).output().await;
-        let said = asked.map_err(|e| e.to_string())?;
-        serde_json::from_slice(&said.stdout).map_err(|_not_json| String::from_utf8_lossy(&said.stderr).into_owned())
+        let message = asked.map_err(|e| e.to_string())?;
+        serde_json::from_slice(&message.stdout)
+            .map_err(|_not_json| String::from_utf8_lossy(&message.stderr).into_owned())
     }
 
     /// Waits until the node's status is as `wanted`.
@@ -67,14 +68,14 @@ async fn without_a_vulkan_library_the_processor_computes_and_the_node_says_why()
     let status = node.reach("the model is served", serves).await?;
     ensure!(status["device"]["name"].as_str().is_some_and(|name| name.starts_with("cpu ")), "{status}");
     let log = std::fs::read_to_string(&node.log)?;
-    let said = ["there is no GPU: this machine has no Vulkan library", "there is no GPU: no Vulkan driver"];
-    ensure!(said.iter().any(|said| log.contains(said)), "{log}");
+    let message = ["there is no GPU: this machine has no Vulkan library", "there is no GPU: no Vulkan driver"];
+    ensure!(message.iter().any(|message| log.contains(message)), "{log}");
 
     let mut refused = program(&folder.path().join("other"))?;
     bare(refused.args(["node", "run", "--http", "127.0.0.1:0", "--device", "vulkan"]));
     let refused = refused.output().await?;
-    let said = String::from_utf8_lossy(&refused.stderr);
-    ensure!(refused.status.code() == Some(2) && said.contains("--device: Vulkan device 0"), "{refused:?}");
+    let message = String::from_utf8_lossy(&refused.stderr);
+    ensure!(refused.status.code() == Some(2) && message.contains("--device: Vulkan device 0"), "{refused:?}");
     Ok(())
 }
 

@@ -97,8 +97,8 @@ impl Homes {
         })
         .await?;
         until("its doctor names the router", GIVEN_UP_LIMIT, async || {
-            let said = self.0[symmetric].cli(&["doctor", "--json"]).await.map_err(|e| format!("{e:#}"))?;
-            if said.stdout.contains("no-direct-way") { Ok(()) } else { Err(said.stdout) }
+            let message = self.0[symmetric].cli(&["doctor", "--json"]).await.map_err(|e| format!("{e:#}"))?;
+            if message.stdout.contains("no-direct-way") { Ok(()) } else { Err(message.stdout) }
         })
         .await
     }
@@ -188,8 +188,12 @@ async fn three_homes_need_one_small_public_node_and_do_without_it_for_a_while() 
     eprintln!("from the loss of the public node to the step after the next: {:.1} s", lost.elapsed().as_secs_f64());
     let lack = async |mesh: &TestMesh| {
         let status = mesh[third].admin("/status").await.map_err(|e| format!("{e:#}"))?;
-        let said = status["doing"].to_string();
-        if said.contains("no member relays for it") && said.contains("--external") { Ok(()) } else { Err(said) }
+        let message = status["doing"].to_string();
+        if message.contains("no member relays for it") && message.contains("--external") {
+            Ok(())
+        } else {
+            Err(message)
+        }
     };
     until("it says what it lacks", NAMED_LIMIT, async || lack(&mesh).await).await?;
 

@@ -59,12 +59,12 @@ async fn answer(Json(asked): Json<Value>) -> (StatusCode, Json<Value>) {
         return refuse("'temperature' cannot be changed");
     }
     let question = asked["messages"][1]["content"].as_str().unwrap_or_default();
-    let (said, reason) = match asked["max_completion_tokens"].as_u64() {
+    let (output, reason) = match asked["max_completion_tokens"].as_u64() {
         Some(..200) => ("", "length"),
         _ if question.ends_with("Your number:") => ("On a scale of 0 to 10: 8", "stop"),
         _ => ("A", "stop"),
     };
-    let choice = json!({ "message": { "role": "assistant", "content": said }, "finish_reason": reason });
+    let choice = json!({ "message": { "role": "assistant", "content": output }, "finish_reason": reason });
     (StatusCode::OK, Json(json!({ "choices": [choice] })))
 }
 

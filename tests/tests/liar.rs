@@ -31,7 +31,7 @@ use starling_protocol::wire::{
     WaitReason,
 };
 use starling_protocol::{
-    EpisodeId, GroupId, Hash, JobId, Line, Lineage, ModelName, NodeId, PolicyVersion, TaskRef, Term, Timestamp,
+    Branch, EpisodeId, GroupId, Hash, JobId, Lineage, ModelName, NodeId, PolicyVersion, TaskRef, Term, Timestamp,
 };
 use starling_tests::{Job, MODEL, Role, TestMesh, until};
 use std::collections::{BTreeMap, BTreeSet};
@@ -234,7 +234,7 @@ impl Liar {
     async fn bury(&self, server: NodeId) -> anyhow::Result<()> {
         let known: ModelsReply = self.call(server, Service::Models, &ModelsCall::List).await?;
         let mut announced = known.models.into_iter().find(|a| a.model == self.model).context("the model is known")?;
-        announced.line = Line { generation: u8::MAX, steps: 1, survivors: 9, opened_by: self.id() };
+        announced.line = Branch { generation: u8::MAX, steps: 1, survivors: 9, opened_by: self.id() };
         announced.leader = Some((self.id(), announced.line.first_term()));
         (announced.voters, announced.version) = (vec![self.id()], announced.line.version(9));
         (announced.dropped, announced.roster) = (true, u64::MAX);
@@ -323,7 +323,7 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
             if assignments.is_empty() => {}
         other => bail!("leases: {other:?}"),
     }
-    let line = Line { generation: 200, steps: 9, survivors: 9, opened_by: liar.id() };
+    let line = Branch { generation: 200, steps: 9, survivors: 9, opened_by: liar.id() };
     for server in &servers {
         let lineage = Lineage { line, forks: vec![PolicyVersion(0)] };
         let joined = liar.ask(&[*server], Ask::Join { lineage }).await?;

@@ -100,8 +100,8 @@ async fn watched_and_reported(mesh: &TestMesh, job: &str) -> anyhow::Result<()> 
         "{watched:?}"
     );
     let text = mesh[1].cli(&["job", "watch", job]).await?;
-    let told = text.stdout.lines().filter(|line| line.starts_with("step") && line.contains("sums ")).count();
-    ensure!(told == steps.len() && text.stdout.contains("stopped: "), "{text:?}");
+    let reported = text.stdout.lines().filter(|line| line.starts_with("step") && line.contains("sums ")).count();
+    ensure!(reported == steps.len() && text.stdout.contains("stopped: "), "{text:?}");
     mesh[0].cli(&["job", "watch"]).await?.ensure_refused(&["no job runs now", "`starling job watch life`"])?;
     // A client holds no steps: a server tells them.
     let client = mesh[2].cli(&["job", "watch", job]).await?;

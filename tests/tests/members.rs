@@ -45,8 +45,8 @@ async fn a_leaked_ticket_takes_one_command_and_a_private_mesh_none() -> anyhow::
     let mut mesh = TestMesh::new("members")?;
     // `starling node run`, `starling ticket`, `starling join`.
     mesh.add("first", Role::Server).await?;
-    let (ticket, said) = run(&mesh[0], &["ticket"]).await?;
-    ensure!(said.contains("it gives 10 nodes a vote"), "{said}");
+    let (ticket, message) = run(&mesh[0], &["ticket"]).await?;
+    ensure!(message.contains("it gives 10 nodes a vote"), "{message}");
     mesh.add_with_ticket("second", Role::Server, Some(ticket.clone())).await?;
     mesh.add_with_ticket("client", Role::rust_agent(4)?, Some(ticket)).await?;
     mesh.meet().await?;
@@ -61,8 +61,11 @@ async fn a_leaked_ticket_takes_one_command_and_a_private_mesh_none() -> anyhow::
         if roster["members"][mesh[thief].id()]["grant"].is_string() { Ok(()) } else { Err(roster.to_string()) }
     })
     .await?;
-    let (said, _) = run(&mesh[0], &["revoke", &leaked, "--since", "1h"]).await?;
-    ensure!(said.contains("nobody comes in by invitation") && said.contains(&mesh[thief].id()[..16]), "{said}");
+    let (message, _) = run(&mesh[0], &["revoke", &leaked, "--since", "1h"]).await?;
+    ensure!(
+        message.contains("nobody comes in by invitation") && message.contains(&mesh[thief].id()[..16]),
+        "{message}"
+    );
     until_voters(&mesh[0], &[&mesh[0], &mesh[1]]).await?;
     until("nobody talks with the thief", LIMIT, async || {
         let status = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?;
@@ -101,8 +104,8 @@ async fn a_lost_owner_is_replaced_by_the_spare_key() -> anyhow::Result<()> {
 
     let key = mesh.root().join("spare.key");
     let file = key.display().to_string();
-    let (said, _) = run(&mesh[0], &["owner", "export", &file]).await?;
-    ensure!(said.contains("a spare key"), "{said}");
+    let (message, _) = run(&mesh[0], &["owner", "export", &file]).await?;
+    ensure!(message.contains("a spare key"), "{message}");
     ensure!(key.metadata()?.permissions().mode() & 0o777 == 0o600, "only its owner reads it");
     let lost = mesh[0].id().to_owned();
     mesh.kill(0)?;
@@ -116,21 +119,21 @@ async fn a_lost_owner_is_replaced_by_the_spare_key() -> anyhow::Result<()> {
     let other = mesh.root().join("other").display().to_string();
     mesh[1].cli(&["owner", "import", &other]).await?.ensure_refused(&[&other, "`starling owner export`"])?;
 
-    let (said, _) = run(&mesh[1], &["owner", "import", &file]).await?;
-    ensure!(said.contains(&format!("an owner of {MODEL}")), "{said}");
-    let (said, _) = run(&mesh[1], &["revoke", &lost[..8]]).await?;
-    ensure!(said.contains("shut out") && said.contains(&lost[..16]), "{said}");
+    let (message, _) = run(&mesh[1], &["owner", "import", &file]).await?;
+    ensure!(message.contains(&format!("an owner of {MODEL}")), "{message}");
+    let (message, _) = run(&mesh[1], &["revoke", &lost[..8]]).await?;
+    ensure!(message.contains("shut out") && message.contains(&lost[..16]), "{message}");
     let owners = mesh[1].cli_json(&["owner", "list"]).await?;
     let owners = owners["models"][0]["owners"].as_array().context("owners")?.clone();
     ensure!(owners.len() == 2 && owners.contains(&mesh[1].id().into()), "{owners:?}");
 
     // The new owner gives a vote to a node that came as a stranger.
-    let (public, said) = run(&mesh[1], &["ticket", "--strangers"]).await?;
-    ensure!(said.contains("who have no vote"), "{said}");
+    let (public, message) = run(&mesh[1], &["ticket", "--strangers"]).await?;
+    ensure!(message.contains("who have no vote"), "{message}");
     let guest = mesh.add_with_ticket("guest", Role::Server, Some(public)).await?;
     until_doing(&mesh[guest], &["came without an invitation"]).await?;
-    let (_, said) = run(&mesh[guest], &["ticket"]).await?;
-    ensure!(said.contains("this node has no say here, so it cannot invite"), "{said}");
+    let (_, message) = run(&mesh[guest], &["ticket"]).await?;
+    ensure!(message.contains("this node has no say here, so it cannot invite"), "{message}");
     run(&mesh[1], &["member", "invite", &mesh[guest].id()[..8]]).await?;
     until_voters(&mesh[1], &[&mesh[1], &mesh[2], &mesh[guest]]).await?;
     mesh.passed();

@@ -102,9 +102,9 @@ async fn a_base_model_completes_whole_prompts_and_refuses_conversations() -> any
     ensure!(status == 200 && answer["usage"]["prompt_tokens"] == prompt.len(), "{status} {answer}");
     let messages = json!([{ "role": "user", "content": "Hello" }]);
     let (status, answer) = post("/v1/chat/completions", json!({ "model": "base", "messages": messages })).await?;
-    let said = answer["error"]["message"].as_str().unwrap_or_default();
+    let message = answer["error"]["message"].as_str().unwrap_or_default();
     ensure!(
-        status == 400 && said.contains("no chat template") && said.contains("/v1/completions"),
+        status == 400 && message.contains("no chat template") && message.contains("/v1/completions"),
         "{status} {answer}"
     );
     mesh.passed();

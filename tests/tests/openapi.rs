@@ -28,8 +28,8 @@ impl Document {
         body: &Value,
     ) -> anyhow::Result<(StatusCode, Value)> {
         let operation = method.as_str().to_lowercase();
-        let told = &self.text["paths"][path][&operation];
-        ensure!(told.is_object(), "the document has no {operation} {path}");
+        let reported = &self.text["paths"][path][&operation];
+        ensure!(reported.is_object(), "the document has no {operation} {path}");
         let (route, query) = path.split_once('?').unwrap_or((path, ""));
         ensure!(query.is_empty(), "a query goes into `names`");
         let mut url = route.to_owned();
@@ -46,7 +46,7 @@ impl Document {
         }
         let body = if method == Method::GET { String::new() } else { body.to_string() };
         let (status, answer) = node.call(method, &url, key, body).await?;
-        let responses = &told["responses"];
+        let responses = &reported["responses"];
         let response = match responses.get(status.as_str()) {
             Some(response) => response,
             None => self.text.pointer(&responses["default"]["$ref"].as_str().unwrap_or_default()[1..]).context(url)?,

@@ -156,8 +156,8 @@ async fn a_service_manager_hears_when_the_node_answers_and_that_it_hands_over() 
     // SAFETY: kill has no memory effects; the pid is of a child that was not waited for yet.
     unsafe { libc::kill(pid, libc::SIGTERM) };
     ensure!(heard().await? == "STOPPING=1\n", "the message after SIGTERM");
-    let said = heard().await?;
-    ensure!(said == format!("STATUS=waits for another server to lead {MODEL}\n"), "{said}");
+    let text = heard().await?;
+    ensure!(text == format!("STATUS=waits for another server to lead {MODEL}\n"), "{text}");
     let status = timeout(patience(SERVICE_LIMIT), node.wait()).await.context("it does not end")??;
     let log = std::fs::read_to_string(&log)?;
     ensure!(status.success() && log.contains("another server leads"), "{status}: {log}");
@@ -190,8 +190,8 @@ fn shells_complete_commands_and_a_closed_pipe_is_no_error() -> anyhow::Result<()
         let name = if shell == "zsh" { "_starling".to_owned() } else { format!("starling.{shell}") };
         std::fs::write(home.path().join(name), output(Command::new(&program).args(["completions", shell]))?)?;
         let mut command = Command::new("timeout");
-        let said = output(command.args(["30", shell, "-c", script]).env("HOME", home.path()).current_dir(home.path()))?;
-        ensure!(said.contains("drain"), "{shell}: {said}");
+        let text = output(command.args(["30", shell, "-c", script]).env("HOME", home.path()).current_dir(home.path()))?;
+        ensure!(text.contains("drain"), "{shell}: {text}");
     }
     let closed = format!("set -o pipefail; '{}' completions bash | head -c 1", program.display());
     output(Command::new("bash").args(["-c", &closed]))?;

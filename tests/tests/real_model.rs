@@ -61,11 +61,11 @@ fn an_environment_is_tried_and_the_model_kept() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let out = folder.path().join("out");
     let done = tried(&repository().join("examples"), &out)?;
-    let said = String::from_utf8_lossy(&done.stdout);
+    let message = String::from_utf8_lossy(&done.stdout);
     ensure!(done.status.success(), "{done:?}");
-    ensure!(said.contains("2/2") && said.contains("held-out tasks of inbox: 0.00"), "{said}");
+    ensure!(message.contains("2/2") && message.contains("held-out tasks of inbox: 0.00"), "{message}");
     for name in ["log", "model/config.json", "model/model.safetensors", "model/tokenizer.json"] {
-        ensure!(out.join(name).is_file(), "{name} is missing: {said}");
+        ensure!(out.join(name).is_file(), "{name} is missing: {message}");
     }
     Ok(())
 }
@@ -80,8 +80,8 @@ fn an_environment_that_fails_says_why() -> anyhow::Result<()> {
     }
     std::fs::write(to.join("inbox/agent.py"), "import a_package_that_nobody_has\n")?;
     let done = tried(folder.path(), &folder.path().join("out"))?;
-    let said = String::from_utf8_lossy(&done.stdout);
+    let message = String::from_utf8_lossy(&done.stdout);
     ensure!(done.status.code() == Some(1), "{done:?}");
-    ensure!(said.contains("No module named 'a_package_that_nobody_has'"), "{said}");
+    ensure!(message.contains("No module named 'a_package_that_nobody_has'"), "{message}");
     Ok(())
 }

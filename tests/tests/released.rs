@@ -69,8 +69,9 @@ fn every_command_and_flag_is_taken() -> anyhow::Result<()> {
     // What stands before `--help` is read first, and nothing is done.
     let refusal = |line: &str| -> anyhow::Result<Option<String>> {
         let mut shell = Command::new("sh");
-        let said = shell.args(["-c", &format!("{line} --help")]).env("PATH", &path).stdin(Stdio::null()).output()?;
-        Ok((!said.status.success()).then(|| format!("`{line}`: {}", String::from_utf8_lossy(&said.stderr).trim())))
+        let message = shell.args(["-c", &format!("{line} --help")]).env("PATH", &path).stdin(Stdio::null()).output()?;
+        Ok((!message.status.success())
+            .then(|| format!("`{line}`: {}", String::from_utf8_lossy(&message.stderr).trim())))
     };
     ensure!(refusal("starling node run --no-such-flag")?.is_some(), "an unknown flag is refused");
     let commands = fs::read_to_string(release().join("commands.txt"))?;

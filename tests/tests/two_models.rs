@@ -68,15 +68,15 @@ async fn leader_of(mesh: &TestMesh, model: &str) -> anyhow::Result<usize> {
 async fn reach(mesh: &TestMesh, wanted: [u64; 2]) -> anyhow::Result<[u64; 2]> {
     until(&format!("versions {wanted:?}"), LIMIT, async || {
         let mut have = [0; 2];
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for (have, model) in have.iter_mut().zip(MODELS) {
             let views = views(mesh, model).await;
             *have = views.iter().filter_map(|(_, v)| v["version"].as_u64()).max().unwrap_or(0);
-            told.extend(
+            reported.extend(
                 views.iter().map(|(i, v)| format!("{model} at server {i}: {} {}", v["version"], v["activity"])),
             );
         }
-        if have.iter().zip(&wanted).all(|(have, wanted)| have >= wanted) { Ok(have) } else { Err(told.join("; ")) }
+        if have.iter().zip(&wanted).all(|(have, wanted)| have >= wanted) { Ok(have) } else { Err(reported.join("; ")) }
     })
     .await
 }

@@ -35,8 +35,8 @@ fn check(arguments: &[&str], input: &str) -> anyhow::Result<()> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     child.stdin.take().context("a pipe")?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
-    let said = [output.stdout, output.stderr].concat();
-    ensure!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&said));
+    let message = [output.stdout, output.stderr].concat();
+    ensure!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&message));
     Ok(())
 }
 
@@ -187,9 +187,9 @@ async fn no_client_is_a_wait(mesh: &mut TestMesh) -> anyhow::Result<()> {
     let leader = &mesh[mesh.leader().await.context("a leader")?];
     let age = sum(&metrics(leader).await?, "starling_waiting_seconds", "no_client");
     ensure!(age >= Some(5.0), "{age:?}");
-    let said = leader.cli(&["status"]).await?.stdout;
-    let told = ["no client asks for episodes", "\n          for ", "starling join"];
-    ensure!(told.iter().all(|part| said.contains(part)), "{said}");
+    let message = leader.cli(&["status"]).await?.stdout;
+    let reported = ["no client asks for episodes", "\n          for ", "starling join"];
+    ensure!(reported.iter().all(|part| message.contains(part)), "{message}");
 
     mesh.start(2).await?;
     until("the wait is over with its cause", LIMIT, async || match found(mesh).await? {
@@ -206,8 +206,8 @@ async fn exports_have_the_figures_of_the_steps(mesh: &TestMesh, job: &str) -> an
     let out = |name: &str| mesh.root().join(name).display().to_string();
     for (format, name) in [("csv", "steps.csv"), ("jsonl", "steps.jsonl"), ("tensorboard", "board")] {
         let arguments = ["job", "export", job, "--format", format, "--out", &out(name)];
-        let said = mesh[0].cli_json(&arguments).await?;
-        ensure!(said["steps"] == steps.len(), "{said}");
+        let message = mesh[0].cli_json(&arguments).await?;
+        ensure!(message["steps"] == steps.len(), "{message}");
         let again = mesh[0].cli(&arguments).await?;
         ensure!(again.code != Some(0) && again.stderr.contains("--out"), "nothing is overwritten: {again:?}");
     }
@@ -215,10 +215,10 @@ async fn exports_have_the_figures_of_the_steps(mesh: &TestMesh, job: &str) -> an
     let lines = lines.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
     ensure!(lines.len() == steps.len(), "{} lines for {} steps", lines.len(), steps.len());
     let mut wanted = Vec::new();
-    for (step, (line, told)) in (1_u64..).zip(lines.iter().zip(&steps)) {
-        let time = told["at"].as_f64().context("a time")? / 1000.0;
-        let reward = told["metrics"]["reward"]["sums"].as_f64().context("a reward")?;
-        ensure!(line["step"] == step && line["time"] == time && line["reward/sums"] == reward, "{line} {told}");
+    for (step, (line, reported)) in (1_u64..).zip(lines.iter().zip(&steps)) {
+        let time = reported["at"].as_f64().context("a time")? / 1000.0;
+        let reward = reported["metrics"]["reward"]["sums"].as_f64().context("a reward")?;
+        ensure!(line["step"] == step && line["time"] == time && line["reward/sums"] == reward, "{line} {reported}");
         wanted.push((step, time, reward));
     }
     let table = std::fs::read_to_string(out("steps.csv"))?;
@@ -303,7 +303,7 @@ async fn an_agent_in_a_sandbox_reads_no_metrics() -> anyhow::Result<()> {
     let agent = Role::Client { agent: "/usr/bin/python3 agent.py".into(), worker: false, slots: 1 };
     mesh.add("client", agent).await?;
     let job = mesh.submit(0, &Job::tiny("sandbox", 100_000)).await?;
-    let told = until("an episode ends in the sandbox", LIMIT, async || {
+    let reported = until("an episode ends in the sandbox", LIMIT, async || {
         let list = mesh[0].admin(&format!("/rollouts?job={job}&limit=1")).await.map_err(|e| format!("{e:#}"))?;
         let Some(id) = list["rollouts"][0]["id"].as_str() else {
             let status = mesh[1].admin("/status").await.map_err(|e| format!("{e:#}"))?;
@@ -312,8 +312,8 @@ async fn an_agent_in_a_sandbox_reads_no_metrics() -> anyhow::Result<()> {
         mesh[0].admin(&format!("/rollouts/{id}")).await.map_err(|e| format!("{e:#}"))
     })
     .await?;
-    let told = &told["rollout"]["metrics"];
-    ensure!(told["models"] == 200.0 && told["metrics"] == 404.0, "{told}");
+    let reported = &reported["rollout"]["metrics"];
+    ensure!(reported["models"] == 200.0 && reported["metrics"] == 404.0, "{reported}");
     mesh.passed();
     Ok(())
 }

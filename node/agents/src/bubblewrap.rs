@@ -38,10 +38,10 @@ const CONTAINER: &str = "the container around this node forbids it: start that w
     --security-opt apparmor=unconfined --security-opt systempaths=unconfined`, with Podman `--security-opt unmask=ALL`";
 
 /// The message `said`, with the remedy if it is known.
-pub(crate) fn explained(said: &str) -> String {
-    match KNOWN.iter().find(|(words, _)| said.contains(words)) {
-        Some((_, advice)) => format!("{said} ({advice})"),
-        None => said.to_owned(),
+pub(crate) fn explained(message: &str) -> String {
+    match KNOWN.iter().find(|(words, _)| message.contains(words)) {
+        Some((_, advice)) => format!("{message} ({advice})"),
+        None => message.to_owned(),
     }
 }
 
@@ -51,14 +51,14 @@ mod tests {
 
     #[test]
     fn known_refusals_come_with_what_to_do() {
-        for (said, advice) in [
+        for (message, advice) in [
             ("bwrap: loopback: Failed RTM_NEWADDR: Operation not permitted", "bwrap-userns-restrict"),
             ("bwrap: setting up uid map: Permission denied", "bwrap-userns-restrict"),
             ("bwrap: Unknown option --info-fd", "0.4 or a later one"),
             ("bwrap: No such file or directory (os error 2)", "apt install bubblewrap"),
         ] {
-            let explained = explained(said);
-            assert!(explained.starts_with(said) && explained.contains(advice), "{explained}");
+            let explained = explained(message);
+            assert!(explained.starts_with(message) && explained.contains(advice), "{explained}");
         }
         assert_eq!(explained("bwrap: something else"), "bwrap: something else");
     }

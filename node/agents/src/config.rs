@@ -208,10 +208,10 @@ mod tests {
         assert!(RunnerConfig { sets: Some(vec![]), ..good.clone() }.validate().is_err());
         assert!(RunnerConfig { scratch_dir: "/no/such/folder".into(), ..good.clone() }.validate().is_err());
         let secret = |name: &str| [(name.to_owned(), "/no/such/file".into())].into();
-        let said = |bad: RunnerConfig| bad.validate().unwrap_err().to_string();
-        assert!(said(RunnerConfig { secrets: secret("../key"), ..good.clone() }).ends_with("got \"../key\""));
-        assert!(said(RunnerConfig { secrets: secret("key"), ..good.clone() }).ends_with("got key=/no/such/file"));
+        let message = |bad: RunnerConfig| bad.validate().unwrap_err().to_string();
+        assert!(message(RunnerConfig { secrets: secret("../key"), ..good.clone() }).ends_with("got \"../key\""));
+        assert!(message(RunnerConfig { secrets: secret("key"), ..good.clone() }).ends_with("got key=/no/such/file"));
         let sandbox = Some(Sandbox::default());
-        assert!(said(RunnerConfig { sandbox, ..good }).contains("`sandbox.model`"));
+        assert!(message(RunnerConfig { sandbox, ..good }).contains("`sandbox.model`"));
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::cause::AbortCause;
 use crate::config::{ConfigError, RunnerConfig};
-use crate::door::{first_process, listen_inside};
 use crate::guard::{Guard, GuardProcess, announce};
 use crate::limits::{Limits, Watch};
+use crate::loopback_proxy::{first_process, listen_inside};
 use crate::process::{Group, Process, Started};
 use crate::sandbox::{Arguments, ModelApi, Network, SCRATCH, SECRETS};
 use crate::scratch;
@@ -203,11 +203,11 @@ impl Recipe {
             explain(err, program, &self.working_dir)
         })?;
         let group = Group::new(child, guard, self.boundary.is_some()).watched_by(&self.watch, scratch.path());
-        let door = match threshold.map(Threshold::cross).transpose() {
-            Ok(door) => door,
+        let proxy = match threshold.map(Threshold::cross).transpose() {
+            Ok(proxy) => proxy,
             Err(err) => return Err(io::Error::other(format!("{err}: {}", group.last_words()))),
         };
-        Ok(Started { group, scratch, door })
+        Ok(Started { group, scratch, proxy })
     }
 
     /// Without a sandbox secrets are links in the scratch folder, so that a program finds them the same way.
@@ -249,9 +249,9 @@ impl Threshold {
 
     /// Opens the door after bubblewrap's start, then lets the program begin.
     fn cross(self) -> io::Result<(TcpListener, SocketAddr)> {
-        let Self { model, info: (told, telling), block: (waiting, go) } = self;
+        let Self { model, info: (reported, telling), block: (waiting, go) } = self;
         drop((telling, waiting));
-        let inside = listen_inside(first_process(told)?, model.named.port())?;
+        let inside = listen_inside(first_process(reported)?, model.named.port())?;
         drop(go);
         Ok((inside, model.answers))
     }

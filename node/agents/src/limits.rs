@@ -235,11 +235,11 @@ mod tests {
             Limits { memory_len_bytes: Some(10 << 20), cpu_time: Some(Duration::from_secs(1)), ..Limits::default() };
         let used = Usage { processes: 3, memory_len_bytes: 10 << 20, cpu_time: Duration::from_secs(1) };
         assert_eq!(limits.exceeded_by(used), None, "what is allowed is allowed");
-        let said = |used| limits.exceeded_by(used).unwrap().to_string();
-        assert_eq!(said(Usage { memory_len_bytes: 11 << 20, ..used }), "11 MiB of memory, at most 10 are allowed");
-        assert_eq!(said(Usage { processes: 257, ..used }), "257 processes, at most 256 are allowed");
+        let message = |used| limits.exceeded_by(used).unwrap().to_string();
+        assert_eq!(message(Usage { memory_len_bytes: 11 << 20, ..used }), "11 MiB of memory, at most 10 are allowed");
+        assert_eq!(message(Usage { processes: 257, ..used }), "257 processes, at most 256 are allowed");
         let long = Duration::from_millis(1001);
-        assert_eq!(said(Usage { cpu_time: long, ..used }), "1001 ms of processor time, at most 1000 are allowed");
+        assert_eq!(message(Usage { cpu_time: long, ..used }), "1001 ms of processor time, at most 1000 are allowed");
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! A running program and everything in its process group.
 
 use crate::cause::Stderr;
-use crate::door::Door;
 use crate::guard::Guard;
 use crate::limits::{Excess, Watch, Watched};
 use crate::lines::{LineReader, Tail};
+use crate::loopback_proxy::LoopbackProxy;
 use crate::scratch;
 use crate::tree::ProcessTable;
 use parking_lot::Mutex;
@@ -122,7 +122,7 @@ pub(crate) struct Started {
     pub(crate) group: Group,
     pub(crate) scratch: TempDir,
     /// The listener in the sandbox, and the service to which its connections go.
-    pub(crate) door: Option<(TcpListener, SocketAddr)>,
+    pub(crate) proxy: Option<(TcpListener, SocketAddr)>,
 }
 
 /// The end of a program's output.
@@ -165,7 +165,7 @@ pub(crate) struct Process {
     written: Arc<Mutex<Written>>,
     /// Reads standard error until it ends.
     stderr_task: Option<JoinHandle<()>>,
-    _door: Option<Door>,
+    _door: Option<LoopbackProxy>,
     // Fields drop in this order: the group is killed before its folder is removed.
     group: Group,
     scratch: TempDir,
@@ -174,7 +174,7 @@ pub(crate) struct Process {
 impl Process {
     /// Ties a started program to the runtime.
     pub(crate) fn from_started(started: Started) -> io::Result<Self> {
-        let Started { mut group, scratch, door } = started;
+        let Started { mut group, scratch, proxy } = started;
         let missing = || io::Error::other("a pipe of the program is missing");
         let stdin = ChildStdin::from_std(group.child.stdin.take().ok_or_else(missing)?)?;
         let stdout = ChildStdout::from_std(group.child.stdout.take().ok_or_else(missing)?)?;
@@ -187,7 +187,7 @@ impl Process {
             exit: ExitWatch::new(group.id),
             written,
             stderr_task,
-            _door: door.map(|(inside, service)| Door::open(inside, service)).transpose()?,
+            _door: proxy.map(|(inside, service)| LoopbackProxy::open(inside, service)).transpose()?,
             group,
             scratch,
         })

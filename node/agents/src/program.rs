@@ -181,7 +181,7 @@ mod tests {
     fn a_bundle_without_an_entry_point_is_refused_with_file_key_and_fix() {
         let none = Program::read(&files(&[("solve.py", "")]), Path::new("my_agent")).unwrap_err().to_string();
         assert!(none.starts_with("my_agent/agent.toml: key `command`: there is no such file"), "{none}");
-        for (text, said) in [
+        for (text, message) in [
             (
                 "",
                 "key `command`: missing, so nothing says what runs an episode; add, for example, `command = \"python3 solve.py\"`",
@@ -207,7 +207,7 @@ mod tests {
             ("command = “python3 solve.py”", "U+201C: write \" instead"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.starts_with("my_agent/agent.toml: ") && error.contains(said), "{text:?}: {error}");
+            assert!(error.starts_with("my_agent/agent.toml: ") && error.contains(message), "{text:?}: {error}");
         }
     }
 }

@@ -93,7 +93,7 @@ impl Sandbox {
                 got: working_dir.display().to_string(),
             });
         }
-        let mut line = Line::default();
+        let mut line = CommandLine::default();
         line.words([
             "--unshare-user",
             "--unshare-pid",
@@ -175,12 +175,12 @@ impl Arguments {
 
 /// bubblewrap's command line while it is built.
 #[derive(Default)]
-struct Line {
+struct CommandLine {
     words: Vec<OsString>,
     seen: Vec<PathBuf>,
 }
 
-impl Line {
+impl CommandLine {
     fn words<T: AsRef<OsStr>>(&mut self, words: impl IntoIterator<Item = T>) {
         self.words.extend(words.into_iter().map(|word| word.as_ref().to_owned()));
     }

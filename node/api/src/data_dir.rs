@@ -3,7 +3,7 @@
 use crate::types::nodes::PauseOverride;
 use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
-use starling_core::standing::Invitation;
+use starling_core::authorization::Invitation;
 use starling_protocol::roster::Credential;
 use starling_protocol::{Hash, NodeId};
 use std::collections::BTreeSet;
@@ -246,9 +246,9 @@ impl DataDir {
     ///
     /// # Errors
     /// When it cannot be written.
-    pub fn write_by_hand(&self, said: Option<&PauseOverride>) -> anyhow::Result<()> {
-        match said {
-            Some(said) => self.write_json(PAUSE, said),
+    pub fn write_by_hand(&self, message: Option<&PauseOverride>) -> anyhow::Result<()> {
+        match message {
+            Some(message) => self.write_json(PAUSE, message),
             None => match std::fs::remove_file(self.0.join(PAUSE)) {
                 Err(e) if e.kind() != ErrorKind::NotFound => {
                     Err(e).with_context(|| format!("cannot remove {}", self.0.join(PAUSE).display()))

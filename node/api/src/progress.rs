@@ -15,12 +15,12 @@ pub struct Progress {
     out: Terminal,
     passing: Passing,
     since: Instant,
-    told: Option<Instant>,
+    reported: Option<Instant>,
 }
 
 impl Default for Progress {
     fn default() -> Self {
-        Self { out: Terminal::of_stderr(), passing: Passing::default(), since: Instant::now(), told: None }
+        Self { out: Terminal::of_stderr(), passing: Passing::default(), since: Instant::now(), reported: None }
     }
 }
 
@@ -33,9 +33,9 @@ impl Progress {
         }
         if self.out.rewrites {
             self.passing.show(self.out, what);
-        } else if self.told.is_none_or(|told| now.duration_since(told) >= REPEAT_EVERY) {
+        } else if self.reported.is_none_or(|reported| now.duration_since(reported) >= REPEAT_EVERY) {
             eprintln!("{what}");
-            self.told = Some(now);
+            self.reported = Some(now);
         }
     }
 

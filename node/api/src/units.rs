@@ -209,10 +209,10 @@ mod tests {
             assert!(read(text).unwrap().starts_with(expected), "{text}: {:?}", read(text));
         }
         for bad in ["", "soon", "2026-13-01", "2026-06-03", "25:00", "2026-06-01 noon"] {
-            let said = read(bad).unwrap_err().to_string();
+            let message = read(bad).unwrap_err().to_string();
             assert!(
-                said.starts_with("expected a time in the past") && said.ends_with(&format!("got {bad:?}")),
-                "{said}"
+                message.starts_with("expected a time in the past") && message.ends_with(&format!("got {bad:?}")),
+                "{message}"
             );
         }
     }

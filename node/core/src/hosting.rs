@@ -4,7 +4,7 @@ mod scoring;
 mod strangers;
 
 use crate::blobs::{BlobError, Blobs};
-use crate::compute::{Compute, Engine, Place, measure};
+use crate::compute::{Compute, DevicePermit, Engine, measure};
 use crate::constraints::Constraints;
 use crate::pause::PAUSED;
 use crate::runtime::{Stopped, blocking, spawn};
@@ -84,7 +84,7 @@ pub struct Hosting {
     paused: watch::Sender<bool>,
     /// Grows when engines have lost their device.
     failed: watch::Sender<u64>,
-    places: strangers::Places,
+    places: strangers::UntrustedPermits,
 }
 
 impl std::fmt::Debug for Hosting {
@@ -113,7 +113,7 @@ impl Hosting {
             trainers,
             paused: watch::channel(false).0,
             failed: watch::channel(0).0,
-            places: strangers::Places::default(),
+            places: strangers::UntrustedPermits::default(),
         })
     }
 
@@ -352,7 +352,7 @@ impl Hosting {
         let _one_at_a_time = self.measuring.lock().await;
         let Some(hosted) = self.get(&model) else { return };
         let memory = self.compute.training_memory(&hosted.config, &trainer);
-        let alone: Option<Place> = if memory.is_ok_and(|m| m.fits() && !m.fits_twice()) {
+        let alone: Option<DevicePermit> = if memory.is_ok_and(|m| m.fits() && !m.fits_twice()) {
             let Ok(alone) = self.trainers.clone().try_write_owned() else { return };
             Some(Arc::new(alone))
         } else {

@@ -2,8 +2,8 @@
 //!
 //! A stranger may say "stored" and keep nothing, or say "consumed" of everything, and nobody could tell.
 
+use crate::authorization::Authorization;
 use crate::membership::Membership;
-use crate::standing::Standing;
 use parking_lot::Mutex;
 use starling_protocol::NodeId;
 use starling_protocol::record::NodeRecord;
@@ -26,7 +26,7 @@ const NEW_MAX: usize = 1024;
 #[derive(Clone)]
 pub struct Invited {
     membership: Arc<Membership>,
-    standing: Arc<Standing>,
+    standing: Arc<Authorization>,
     /// Whether the invitation that each node shows is authentic.
     verified: Arc<Mutex<BTreeMap<NodeId, (Credential, bool)>>>,
     /// When nodes without a record were first refused something.
@@ -42,7 +42,7 @@ impl std::fmt::Debug for Invited {
 
 impl Invited {
     #[must_use]
-    pub fn new(membership: Arc<Membership>, standing: Arc<Standing>) -> Self {
+    pub fn new(membership: Arc<Membership>, standing: Arc<Authorization>) -> Self {
         Self { membership, standing, verified: Arc::default(), new: Arc::default(), started: Instant::now() }
     }
 

@@ -3,6 +3,7 @@
 //! It sees the network as a [`transport::Transport`], the disk as a `starling_storage::Store`, and time as
 //! tokio's clock, so that the same code runs in a node and in the simulator.
 
+pub mod authorization;
 pub mod blobs;
 pub mod client;
 pub mod compute;
@@ -26,7 +27,6 @@ mod questions;
 pub mod rollouts;
 pub mod runtime;
 mod services;
-pub mod standing;
 pub mod transport;
 pub mod watch;
 
@@ -35,8 +35,8 @@ pub use node::{CoreConfig, Dispatch, NodeCore};
 /// The error in a line of JSON, its place, and the text there: a Python program writes `NaN`, for example.
 #[must_use]
 pub fn json_error(line: &str, error: &serde_json::Error) -> String {
-    let said = error.to_string();
-    let what = said.split(" at line ").next().unwrap_or_default();
+    let message = error.to_string();
+    let what = message.split(" at line ").next().unwrap_or_default();
     let at = line.floor_char_boundary(error.column().saturating_sub(1));
     let got: String = line[at..].chars().take(20).collect();
     if error.is_eof() { what.to_owned() } else { format!("{what} at column {}, got {got:?}", error.column()) }

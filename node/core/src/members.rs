@@ -1,8 +1,8 @@
 //! This node among a model's people: what it may do, what it shows to come in, and what it decides.
 
 use crate::NodeCore;
+use crate::authorization::Authorization;
 use crate::models::LeaderError;
-use crate::standing::Standing;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::roster::{Change, Credential, Decision, GrantUse, Level, Roster, RosterError, SignedDecision};
 use starling_protocol::signed::Signer;
@@ -39,7 +39,7 @@ impl NodeCore {
     /// # Errors
     /// [`DecideError`]; nothing has changed, unless the model's leader fell silent.
     pub async fn decide(&self, model: &ModelName, change: Change, signer: &dyn Signer) -> Result<bool, DecideError> {
-        let standing = self.standing();
+        let standing = self.authorization();
         let mut tries = 0;
         loop {
             let roster = heard(standing, model, None).await.ok_or_else(|| DecideError::NotHeard(model.clone()))?;
@@ -67,8 +67,8 @@ impl NodeCore {
 
     /// Why this node has no say for `model`, and what helps; `None` if it has one, or is about to.
     #[must_use]
-    pub fn lacks_say(&self, model: &ModelName) -> Option<String> {
-        let roster = self.standing().roster(model)?;
+    pub fn why_unauthorized(&self, model: &ModelName) -> Option<String> {
+        let roster = self.authorization().roster(model)?;
         why_stranger(&roster, self.node(), self.invitation(), (self.clock())())
     }
 
@@ -76,7 +76,7 @@ impl NodeCore {
     pub(crate) fn shown_invitation(&self) -> Option<Credential> {
         let now = (self.clock())();
         let credential = self.invitation().filter(|c| now < c.grant.grant.expires + SHOWN_AFTER)?;
-        let rosters = self.standing().rosters();
+        let rosters = self.authorization().rosters();
         let is_of_use = rosters.is_empty() || rosters.values().any(|r| r.level(self.node()) == Level::Stranger);
         is_of_use.then(|| credential.clone())
     }
@@ -94,7 +94,7 @@ pub(crate) fn note_invitations(roster: &mut Roster, shown: impl Fn(NodeId) -> Op
 }
 
 /// The roster of `model`, or one with further decisions than `than`; waits until this node hears of it.
-async fn heard(standing: &Standing, model: &ModelName, than: Option<&Roster>) -> Option<Arc<Roster>> {
+async fn heard(standing: &Authorization, model: &ModelName, than: Option<&Roster>) -> Option<Arc<Roster>> {
     let mut changes = standing.watch();
     let heard = async {
         loop {
@@ -162,15 +162,15 @@ mod tests {
         let grant = shows(2).grant.grant.id();
         let used = |ended| GrantUse { by: id(2), uses: 1, expires: Timestamp(100), ended };
         let with = |used| Roster { grants: [(grant, used)].into(), ..roster.clone() };
-        for (said, expected) in [
+        for (message, expected) in [
             (why(&roster, 2, 200_000), "the invitation ended 3 min ago"),
             (why(&roster, 3, 1), "was given by"),
             (why(&with(used(false)), 2, 1), "the invitation was for 1 node, and as many came by it"),
             (why(&with(used(true)), 2, 1), "was revoked"),
             (why_stranger(&roster, id(5), None, Timestamp(1)), "without an invitation"),
         ] {
-            let said = said.unwrap();
-            assert!(said.contains(expected) && said.contains("`starling ticket`"), "{said}");
+            let message = message.unwrap();
+            assert!(message.contains(expected) && message.contains("`starling ticket`"), "{message}");
         }
         assert_eq!([1, 2].map(|n| why_stranger(&roster, id(n), None, Timestamp(1))), [None, None]);
     }

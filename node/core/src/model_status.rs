@@ -2,7 +2,7 @@
 
 use crate::NodeCore;
 use starling_protocol::ModelName;
-use starling_protocol::status::{JobStatus, Lack, LedgerStatus, ModelStatus};
+use starling_protocol::status::{Blocker, JobStatus, LedgerStatus, ModelStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -47,7 +47,7 @@ impl NodeCore {
 
     /// What the running job of `model` lacks, if this node leads it.
     #[must_use]
-    pub fn lack(&self, model: &ModelName) -> Option<Lack> {
+    pub fn lack(&self, model: &ModelName) -> Option<Blocker> {
         let leads = self.groups().leadership(model)?.get().is_self && self.paused().is_none();
         let runs = self.groups().state(model)?.borrow().running_job().is_some();
         self.leader(model).filter(|_| leads && runs)?.lacks()
@@ -66,8 +66,8 @@ impl NodeCore {
             let why = here.wait.as_deref().unwrap_or("no leader is known");
             return Err(format!("model {model} has no leader now: {why}"));
         }
-        let said = self.status_at_group(model).await?;
-        if said.is_leader { Ok(said) } else { Err(format!("the leader of {model} cannot be reached now")) }
+        let message = self.status_at_group(model).await?;
+        if message.is_leader { Ok(message) } else { Err(format!("the leader of {model} cannot be reached now")) }
     }
 
     /// The status as the model's leader gives it, or another member when the leader cannot.
@@ -76,7 +76,7 @@ impl NodeCore {
     /// The reason why none gives it now.
     pub async fn status_at_group(&self, model: &ModelName) -> Result<ModelStatus, String> {
         match timeout(LEADER_WAIT, self.ask_leader(model, Ask::Status)).await {
-            Ok(Ok(LeaderReply::Status(said))) => Ok(*said),
+            Ok(Ok(LeaderReply::Status(message))) => Ok(*message),
             Ok(Ok(_)) => Err(format!("the leader of {model} answers another question")),
             Ok(Err(e)) => Err(e.to_string()),
             Err(_elapsed) => Err(format!("the leader of {model} has not answered for {LEADER_WAIT:?}")),

@@ -1,8 +1,8 @@
 //! The directory of the mesh's models, also for a node without a group: leader, voters and servers of each.
 
+use crate::authorization::{Authorization, MODELS_MAX, no_say};
 use crate::membership::Membership;
 use crate::runtime::spawn;
-use crate::standing::{MODELS_MAX, Standing, no_say};
 use crate::transport::{SharedTransport, Verdict};
 use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::codec::{Verbatim, decode, encode};
@@ -55,12 +55,12 @@ pub enum LeaderError {
 pub struct Models {
     transport: SharedTransport,
     membership: Arc<Membership>,
-    known: Mutex<BTreeMap<ModelName, Known>>,
+    known: Mutex<BTreeMap<ModelName, DirectoryEntry>>,
     /// Questions asked so far: the next one goes to another node.
     asked: AtomicUsize,
     /// A question is under way.
     asking: AtomicBool,
-    standing: Arc<Standing>,
+    standing: Arc<Authorization>,
     /// Rosters that are asked for.
     wanted: Mutex<Wanted>,
 }
@@ -80,7 +80,7 @@ struct Wanted {
     asking: bool,
 }
 
-struct Known {
+struct DirectoryEntry {
     announced: ModelAnnouncement,
     heard: Instant,
 }
@@ -94,7 +94,7 @@ impl std::fmt::Debug for Models {
 impl Models {
     /// A directory without models.
     #[must_use]
-    pub fn new(transport: SharedTransport, membership: Arc<Membership>, standing: Arc<Standing>) -> Arc<Self> {
+    pub fn new(transport: SharedTransport, membership: Arc<Membership>, standing: Arc<Authorization>) -> Arc<Self> {
         Arc::new(Self {
             transport,
             membership,
@@ -156,12 +156,12 @@ impl Models {
                 tracing::debug!(model = %a.model, "{MODELS_MAX} models are known already: this one is not noted");
                 return Verdict::Ignore;
             }
-            None => drop(known.insert(a.model.clone(), Known { announced: a, heard })),
+            None => drop(known.insert(a.model.clone(), DirectoryEntry { announced: a, heard })),
         }
         Verdict::Accept
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ModelName, Known>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ModelName, DirectoryEntry>> {
         self.known.lock()
     }
 
@@ -256,12 +256,12 @@ impl Models {
     /// The mesh's models, by name.
     #[must_use]
     pub fn list(&self) -> Vec<ModelAnnouncement> {
-        self.told().into_iter().filter(|a| !a.dropped).collect()
+        self.reported().into_iter().filter(|a| !a.dropped).collect()
     }
 
     /// The mesh's models with those that were dropped, so that other nodes hear of the end.
     #[must_use]
-    pub fn told(&self) -> Vec<ModelAnnouncement> {
+    pub fn reported(&self) -> Vec<ModelAnnouncement> {
         self.lock().values().map(|k| k.announced.clone()).collect()
     }
 
@@ -356,7 +356,7 @@ impl Models {
 
     fn note_leader(&self, model: &ModelName, leader: NodeId) {
         let mut known = self.lock();
-        if let Some(Known { announced: a, .. }) = known.get_mut(model)
+        if let Some(DirectoryEntry { announced: a, .. }) = known.get_mut(model)
             && a.leader.is_none_or(|(n, _)| n != leader)
         {
             let term = a.leader.map_or(Term(0), |(_, t)| t);

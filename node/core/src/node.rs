@@ -1,5 +1,6 @@
 //! The composition of a node: its services, and the dispatch of incoming messages to them.
 
+use crate::authorization::{Authorization, Invitation, no_say};
 use crate::blobs::Blobs;
 use crate::compute::Compute;
 use crate::consensus::{GroupConfig, Groups};
@@ -14,7 +15,6 @@ use crate::models::{LeaderError, Models};
 use crate::rollouts::Rollouts;
 use crate::runtime::spawn;
 use crate::services::Services;
-use crate::standing::{Invitation, Standing, no_say};
 use crate::transport::{FrameStream, Inbound, InboundError, SharedTransport, Verdict};
 use crate::watch;
 use async_trait::async_trait;
@@ -124,7 +124,7 @@ impl NodeCore {
             shutdown.clone(),
         );
         let Invitation { trusted, credential, founder } = config.invitation;
-        let standing = Standing::new(transport.local(), trusted);
+        let standing = Authorization::new(transport.local(), trusted);
         standing.set_founder(founder);
         let models = Models::new(transport.clone(), membership.clone(), standing.clone());
         let blobs = Blobs::new(store.clone(), transport.clone());
@@ -224,7 +224,7 @@ impl NodeCore {
     }
     /// Who has a say, and what was refused to others.
     #[must_use]
-    pub fn standing(&self) -> &Arc<Standing> {
+    pub fn authorization(&self) -> &Arc<Authorization> {
         &self.services.standing
     }
     /// Who counts as a holder.
@@ -450,7 +450,7 @@ impl NodeCore {
     /// Keeps nodes that were shut out away from this one. A voter keeps its connections until another has its seat.
     async fn keep_out(self: Arc<Self>) {
         let mut changes = self.services.standing.watch();
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         loop {
             let mut out = self.services.standing.shut_out();
             let is_any = !out.is_empty();
@@ -459,13 +459,13 @@ impl NodeCore {
                 let voters: BTreeSet<_> = groups.models().iter().flat_map(|model| groups.voters(model)).collect();
                 out.retain(|node| !voters.contains(node));
             }
-            let is_news = out != told;
+            let is_news = out != reported;
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return,
                 () = sleep(LAST_WORDS), if is_news => {
                     self.services.transport.shut_out(out.clone());
-                    told = out;
+                    reported = out;
                 }
                 r = changes.changed(), if !is_news => if r.is_err() { return },
                 () = sleep(ANNOUNCE_BEAT), if is_any && !is_news => {}
@@ -520,8 +520,8 @@ impl NodeCore {
 
     /// Announces a model if that is this node's to do: it has a say, and leads, or nobody does.
     fn publish_model(&self, a: ModelAnnouncement) {
-        let has_say = self.services.standing.level_for(&a.model, self.node()) >= Level::Invited;
-        let publishes = has_say && a.leader.is_none_or(|(leader, _)| leader == self.node());
+        let is_authorized = self.services.standing.level_for(&a.model, self.node()) >= Level::Invited;
+        let publishes = is_authorized && a.leader.is_none_or(|(leader, _)| leader == self.node());
         let gossip = publishes.then(|| encode(&Gossip::Model(a.clone())));
         self.services.models.on_announcement(self.node(), a);
         if let Some(gossip) = gossip {
@@ -538,13 +538,13 @@ impl NodeCore {
         else {
             return;
         };
-        let mut told = (Instant::now(), None);
+        let mut reported = (Instant::now(), None);
         loop {
             self.services.standing.note(&model, &state.get().roster);
             let now = self.announcement(&model);
             let news = now.clone().map(|a| ModelAnnouncement { version: PolicyVersion::default(), ..a });
-            if news != told.1 || told.0.elapsed() >= ANNOUNCE_BEAT {
-                told = (Instant::now(), news);
+            if news != reported.1 || reported.0.elapsed() >= ANNOUNCE_BEAT {
+                reported = (Instant::now(), news);
                 now.into_iter().for_each(|a| self.publish_model(a));
             }
             tokio::select! {
@@ -552,7 +552,7 @@ impl NodeCore {
                 () = self.shutdown.cancelled() => return,
                 r = leadership.changed() => if r.is_err() { return },
                 r = state.changed() => if r.is_err() { return },
-                () = sleep_until(told.0 + ANNOUNCE_BEAT) => {}
+                () = sleep_until(reported.0 + ANNOUNCE_BEAT) => {}
             }
         }
     }
@@ -573,7 +573,7 @@ impl NodeCore {
         let groups = &self.services.groups;
         match ask {
             Ask::Join { lineage } => self.on_join(from, &model, &lineage).await,
-            Ask::Survey => Ok(LeaderReply::MemberStanding(groups.on_survey(from, &model).await)),
+            Ask::Survey => Ok(LeaderReply::MemberState(groups.on_survey(from, &model).await)),
             Ask::Propose { entry } => Ok(groups.on_propose(from, &model, *entry).await),
             Ask::Status if self.leader(&model).is_none() => Ok(LeaderReply::NotLeader(None)),
             Ask::Status => Ok(LeaderReply::Status(Box::new(self.model_status(&model)))),

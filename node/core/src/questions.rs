@@ -2,8 +2,8 @@
 //! every node, and what one does not hold it asks of another.
 
 use crate::NodeCore;
+use crate::authorization::no_say;
 use crate::runtime::blocking;
-use crate::standing::no_say;
 use crate::transport::InboundError;
 use bytes::Bytes;
 use starling_protocol::codec::{decode, encode};
@@ -148,15 +148,15 @@ impl NodeCore {
         let failed = InboundError::Unavailable;
         let mut reply = ModelsReply { now: (self.clock())(), ..ModelsReply::default() };
         match decode("models call", body, CALL_LEN_BYTES_MAX)? {
-            ModelsCall::List => reply.models = self.models().told(),
-            ModelsCall::Roster(model) => reply.roster = self.standing().roster(&model).map(|r| (*r).clone()),
+            ModelsCall::List => reply.models = self.models().reported(),
+            ModelsCall::Roster(model) => reply.roster = self.authorization().roster(&model).map(|r| (*r).clone()),
             ModelsCall::Steps { model, from: version } => {
-                invited(from, self.standing().level_for(&model, from))?;
-                let told = self.own_steps(&model, version, STEPS_LEN_BYTES).await.map_err(failed)?;
-                (reply.steps, reply.has_more) = told;
+                invited(from, self.authorization().level_for(&model, from))?;
+                let reported = self.own_steps(&model, version, STEPS_LEN_BYTES).await.map_err(failed)?;
+                (reply.steps, reply.has_more) = reported;
             }
             ModelsCall::Job { model, job } => {
-                invited(from, self.standing().level_for(&model, from))?;
+                invited(from, self.authorization().level_for(&model, from))?;
                 reply.job = self.own_job(&model, job).map(Box::new);
             }
             ModelsCall::Trained(rollouts) if rollouts.len() > HAVE_MAX => {
@@ -166,7 +166,7 @@ impl NodeCore {
             // Who has the id of a rollout has had the rollout: strangers may know what became of theirs.
             ModelsCall::Trained(rollouts) => reply.trained = self.consumed_here(rollouts).await.map_err(failed)?,
             ModelsCall::Unreached => {
-                invited(from, self.standing().level(from))?;
+                invited(from, self.authorization().level(from))?;
                 reply.unreached = self.missed();
             }
         }

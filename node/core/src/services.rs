@@ -1,5 +1,6 @@
 //! What the parts of a node work with: made once when it starts, and cheap to clone.
 
+use crate::authorization::Authorization;
 use crate::blobs::Blobs;
 use crate::consensus::Groups;
 use crate::invited::Invited;
@@ -7,7 +8,6 @@ use crate::leader::Clock;
 use crate::membership::Membership;
 use crate::models::Models;
 use crate::rollouts::Rollouts;
-use crate::standing::Standing;
 use crate::transport::SharedTransport;
 use crate::watch;
 use starling_protocol::NodeId;
@@ -23,7 +23,7 @@ pub(crate) struct Services {
     /// Raft groups, one for each model.
     pub(crate) groups: Arc<Groups>,
     /// Who has a say.
-    pub(crate) standing: Arc<Standing>,
+    pub(crate) standing: Arc<Authorization>,
     /// The same with newcomers, for copies and calls.
     pub(crate) invited: Invited,
     /// The directory of models.

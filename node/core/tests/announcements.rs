@@ -6,14 +6,14 @@ mod holders;
 
 use common::{TestKey, id, model};
 use holders::World;
-use starling_core::standing::Invitation;
+use starling_core::authorization::Invitation;
 use starling_fixtures::OWNER;
 use starling_protocol::codec::{Verbatim, encode};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Change, Decision, Level, SignedDecision, Whom};
 use starling_protocol::wire::{Gossip, ModelAnnouncement, Service, Topic};
-use starling_protocol::{Hash, Line, ModelName, NodeId, PolicyVersion, RolloutId, Term, Timestamp};
+use starling_protocol::{Branch, Hash, ModelName, NodeId, PolicyVersion, RolloutId, Term, Timestamp};
 use starling_storage::consumed::mark_consumed;
 use starling_storage::steps::put_step;
 use starling_storage::suite::example_step;
@@ -48,7 +48,7 @@ fn nodes() -> impl Iterator<Item = NodeId> {
 fn announcement(name: &str) -> ModelAnnouncement {
     ModelAnnouncement {
         model: ModelName::new(name).unwrap(),
-        line: Line { generation: 255, steps: u64::MAX, survivors: 255, opened_by: id(STRANGER) },
+        line: Branch { generation: 255, steps: u64::MAX, survivors: 255, opened_by: id(STRANGER) },
         voters: vec![id(STRANGER)],
         leader: Some((id(STRANGER), Term(u64::MAX))),
         version: PolicyVersion(u64::MAX),
@@ -75,9 +75,9 @@ async fn what_a_stranger_says_about_models_changes_nothing() {
     for node in nodes().filter(|n| *n != id(STRANGER)) {
         let models = world.core(node).models().clone();
         assert_eq!(models.list().len(), 1, "{node}");
-        assert_eq!(models.get(&model()).unwrap().line, Line::default(), "{node}");
-        assert_eq!(world.core(node).standing().level_for(&model(), id(STRANGER)), Level::Stranger, "{node}");
-        let refusals = world.core(node).standing().refusals();
+        assert_eq!(models.get(&model()).unwrap().line, Branch::default(), "{node}");
+        assert_eq!(world.core(node).authorization().level_for(&model(), id(STRANGER)), Level::Stranger, "{node}");
+        let refusals = world.core(node).authorization().refusals();
         assert_eq!(
             refusals.iter().map(|r| (r.from, &*r.what)).collect::<Vec<_>>(),
             [(id(STRANGER), "announce models")]
@@ -92,11 +92,11 @@ async fn no_more_models_are_known_than_there_may_be() {
     for n in 0..2000 {
         world.as_node(id(CLIENT), async { models.on_announcement(id(1), announcement(&format!("m{n}"))) }).await;
     }
-    assert_eq!(models.told().len(), 1024);
+    assert_eq!(models.reported().len(), 1024);
 }
 
 fn decision(world: &World, change: Change) -> ControlEntry {
-    let roster = world.core(id(1)).standing().roster(&model()).unwrap();
+    let roster = world.core(id(1)).authorization().roster(&model()).unwrap();
     let decision = Decision { roster: roster.id, number: roster.decisions, at: Timestamp(2), change };
     ControlEntry::Decided(Box::new(SignedDecision::seal(decision, &TestKey(id(1)))))
 }
@@ -110,7 +110,7 @@ async fn nobody_talks_with_a_node_that_was_shut_out_until_an_owner_takes_it_back
     let shut_out = decision(&world, Change::ShutOut { whom: Whom::Node(out), given_by: out, since: None });
     world.as_node(id(1), world.core(id(1)).models().propose(&model(), shut_out)).await.unwrap();
     world.until("it is cut off", 20 * SECOND, is_cut_off).await;
-    let level = world.core(out).standing().level_for(&model(), out);
+    let level = world.core(out).authorization().level_for(&model(), out);
     assert_eq!(level, Level::ShutOut, "it heard why");
     sleep(10 * SECOND).await;
     assert!(is_cut_off(&world), "and it stays so");
@@ -120,7 +120,7 @@ async fn nobody_talks_with_a_node_that_was_shut_out_until_an_owner_takes_it_back
     let invite = decision(&world, Change::Invite { node: out });
     world.as_node(id(1), world.core(id(1)).models().propose(&model(), invite)).await.unwrap();
     world.until("it is back", 30 * SECOND, |w| w.core(id(1)).membership().is_live(out)).await;
-    assert_eq!(world.core(id(2)).standing().level(out), Level::Invited);
+    assert_eq!(world.core(id(2)).authorization().level(out), Level::Invited);
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,7 +143,7 @@ async fn a_newcomer_hears_of_models_and_of_who_has_a_say_at_once() {
     let knows = |w: &World| w.core(newcomer).models().get(&model()).is_some_and(|a| a.leader.is_some());
     let took = world.until("it knows the leader", 5 * SECOND, knows).await;
     assert!(took <= SECOND, "{took:?}");
-    let is_known = |w: &World| nodes().all(|n| w.core(n).standing().has(newcomer));
+    let is_known = |w: &World| nodes().all(|n| w.core(n).authorization().has(newcomer));
     let took = world.until("its invitation counts everywhere", 10 * SECOND, is_known).await;
     assert!(took <= 5 * SECOND, "{took:?}");
 }

@@ -5,7 +5,7 @@ mod common;
 mod holders;
 
 use common::{TestKey, id, job_spec, model};
-use starling_core::maintenance::{Collected, Collector, Known, MaintenanceConfig};
+use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, ModelState, StepCommitted};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::Manifest;
@@ -82,10 +82,10 @@ fn replica(steps: u64) -> Replica {
 }
 
 impl Replica {
-    fn known(&self, now: Timestamp) -> Known {
-        Known { models: vec![(model(), Arc::new(self.state.clone()))], complete: true, now }
+    fn known(&self, now: Timestamp) -> CollectorView {
+        CollectorView { models: vec![(model(), Arc::new(self.state.clone()))], complete: true, now }
     }
-    fn collect(&self, collector: &mut Collector, known: &Known) -> Collected {
+    fn collect(&self, collector: &mut Collector, known: &CollectorView) -> Collected {
         collector.step(&*self.store, known, &config(), false).unwrap()
     }
     fn held(&self, ids: &[RolloutId]) -> Vec<bool> {
@@ -227,7 +227,7 @@ fn beside_an_unknown_model_old_weights_go_and_orphans_stay() {
     let r = replica(6);
     let orphan = put_manifest_bytes(&*r.store, b"nobody names it").unwrap();
     let mut collector = Collector::default();
-    let known = |now| Known { complete: false, ..r.known(now) };
+    let known = |now| CollectorView { complete: false, ..r.known(now) };
     r.collect(&mut collector, &known(FIRST + 6 * HOUR));
     assert_eq!(r.collect(&mut collector, &known(FIRST + 600 * HOUR)).blobs, 3 + 3);
     assert!(r.has(&orphan) && r.has(&r.weights[0]));

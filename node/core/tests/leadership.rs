@@ -461,8 +461,8 @@ async fn a_paused_leader_gives_its_step_up_at_once_and_another_trains_the_same_r
         w.until("another leads", 3 * SECOND, |w| leader(w).is_some_and(|l| l != old)).await;
     };
     tokio::join!(run_group(&w), paused);
-    let told = w.core(id(99)).membership().record(old).unwrap();
-    assert_eq!((told.paused.map(|p| p.since), told.models.len()), (Some(Timestamp(7)), 0), "others know of it");
+    let reported = w.core(id(99)).membership().record(old).unwrap();
+    assert_eq!((reported.paused.map(|p| p.since), reported.models.len()), (Some(Timestamp(7)), 0), "others know of it");
     run_group(&w).await;
     assert!(seated(&w, old) && leader(&w) != Some(old), "it votes, and does not lead");
 
@@ -639,12 +639,12 @@ async fn a_trainer_that_always_fails_uses_up_one_batch_and_says_why_it_waits() {
     run_group(&w).await;
     assert!(tokio::time::timeout(30 * SECOND, run_group(&w)).await.is_err());
     assert_eq!(state(&w, id(1)).version, PolicyVersion(1));
-    let mut said = BTreeSet::new();
+    let mut message = BTreeSet::new();
     for _ in 0..50 {
-        said.insert(w.core(id(1)).leader(&model()).unwrap().activity().doing);
+        message.insert(w.core(id(1)).leader(&model()).unwrap().activity().doing);
         sleep(Duration::from_millis(100)).await;
     }
-    assert!(said.iter().any(|s| s.contains("the trainer fails: step: it is broken")), "{said:?}");
+    assert!(message.iter().any(|s| s.contains("the trainer fails: step: it is broken")), "{message:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -230,14 +230,15 @@ async fn a_node_that_restarts_before_anyone_noticed_learns_everything_again() {
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_clock_was_days_off_says_so_and_takes_part_once_it_is_right() {
     const DAY: Duration = Duration::from_secs(24 * 3600);
-    for (seed, ahead, said) in [(21, true, "3 days ahead of"), (22, false, "400 days behind")] {
+    for (seed, ahead, message) in [(21, true, "3 days ahead of"), (22, false, "400 days behind")] {
         let mut world = World::star(seed, 4).await;
         world.all_know_all(Duration::from_secs(10)).await;
         let now = world.clock();
         let wrong = if ahead { now + 3 * DAY + DAY / 24 } else { now - 400 * DAY };
         world.start_at(id(5), Some(id(1)), wrong).await;
-        let says =
-            |w: &World| w.get(id(5)).clocks_apart().iter().any(|t| t.contains("this node's clock") && t.contains(said));
+        let says = |w: &World| {
+            w.get(id(5)).clocks_apart().iter().any(|t| t.contains("this node's clock") && t.contains(message))
+        };
         world.until("it says that its clock is wrong", Duration::from_secs(30), says).await;
         let others_say =
             |w: &World| w.get(id(1)).clocks_apart().iter().any(|t| t.starts_with(&id(5).short().to_string()));

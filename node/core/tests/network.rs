@@ -255,10 +255,10 @@ async fn a_partition_leaves_later_nodes_and_healed_pairs_alone() {
     assert!(all.iter().all(|a| all.iter().all(|b| !network.is_cut(*a, *b))));
 }
 
-type Seen = (Instant, NodeId, NodeId, MessageKind, usize, Fate);
+type ObservedMessage = (Instant, NodeId, NodeId, MessageKind, usize, Fate);
 
 #[derive(Default)]
-struct Trace(Mutex<Vec<Seen>>);
+struct Trace(Mutex<Vec<ObservedMessage>>);
 
 impl NetworkObserver for Trace {
     fn on_message(&self, at: Instant, from: NodeId, to: NodeId, kind: MessageKind, len: usize, fate: Fate) {

@@ -11,7 +11,7 @@ mod holders;
 use common::{TestKey, id, job_spec, model};
 use compute::{Control, FakeCompute};
 use holders::{JOB, World, seal};
-use starling_core::client::{AnswerEvent, Claimed, Client, ClientConfig, GenerationError};
+use starling_core::client::{Claimed, Client, ClientConfig, CompletionEvent, GenerationError};
 use starling_core::compute::Compute;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::codec::{decode, encode};
@@ -60,7 +60,7 @@ async fn asks_for_rollouts(world: &World, from: u8, call: &RolloutCall) -> Rollo
 
 /// What node 1 refused the stranger, with the reasons.
 fn refused(world: &World) -> BTreeMap<String, String> {
-    let refusals = world.core(id(1)).standing().refusals();
+    let refusals = world.core(id(1)).authorization().refusals();
     assert!(refusals.iter().all(|r| r.from == id(STRANGER)), "{refusals:?}");
     refusals.into_iter().map(|r| (r.what, r.why)).collect()
 }
@@ -235,7 +235,7 @@ impl Training {
         let work = async {
             let (mut generation, mut tokens) = (client.generate(request).await?, 0);
             while let Some(event) = generation.next().await {
-                if let AnswerEvent::Tokens(frames) = event? {
+                if let CompletionEvent::Tokens(frames) = event? {
                     tokens += frames.len();
                 }
             }
@@ -250,7 +250,7 @@ impl Training {
 
     /// What the invited servers refused the stranger.
     fn refusals(&self) -> Vec<String> {
-        let of = |n: u8| self.world.core(id(n)).standing().refusals();
+        let of = |n: u8| self.world.core(id(n)).authorization().refusals();
         let mut all: Vec<_> = (1..=3).flat_map(of).inspect(|r| assert_eq!(r.from, id(STRANGER))).collect();
         all.sort_by(|a, b| a.what.cmp(&b.what));
         all.dedup_by(|a, b| a.what == b.what);

@@ -1,6 +1,6 @@
 //! The agent: before a start it runs one task here, later its episodes tell.
 
-use super::place::Place;
+use super::target::Target;
 use super::trial::{self, Ended, Trial};
 use starling_agents::RunnerStats;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
@@ -9,19 +9,19 @@ use std::time::Duration;
 /// An agent that takes longer may still be a good one.
 const LIMIT: Duration = Duration::from_millis(2800);
 
-pub async fn look(place: &Place) -> Vec<Outcome> {
-    if let Some(node) = &place.node {
+pub async fn look(target: &Target) -> Vec<Outcome> {
+    if let Some(node) = &target.node {
         return vec![match &node.runner {
             Some(runner) => judge_stats(&runner.stats()),
             None => Outcome::Fine(NO_AGENT.into()),
         }];
     }
-    let Some(config) = place.settings.agent.clone() else { return vec![Outcome::Fine(NO_AGENT.into())] };
+    let Some(config) = target.settings.agent.clone() else { return vec![Outcome::Fine(NO_AGENT.into())] };
     if config.deployed {
         return vec![Outcome::NotMeasured("deployed agents come with their episodes".into())];
     }
-    match trial::run(config, place.task.clone().unwrap_or_default(), LIMIT).await {
-        Ok(trial) => vec![judge_trial(&trial, place.task.is_some())],
+    match trial::run(config, target.task.clone().unwrap_or_default(), LIMIT).await {
+        Ok(trial) => vec![judge_trial(&trial, target.task.is_some())],
         Err(why) => vec![Outcome::NotMeasured(why)],
     }
 }
@@ -38,13 +38,13 @@ fn judge_trial(trial: &Trial, has_own_task: bool) -> Outcome {
             Outcome::Fine(format!("ended a task with a reward in {:.1} s, and {called}", trial.took.as_secs_f64()))
         }
         Ended::Late => Outcome::NotMeasured(format!("it still ran after {LIMIT:?}, and {called}")),
-        Ended::Failed(said) => {
+        Ended::Failed(message) => {
             let remedy = match has_own_task {
                 true => "Run it by hand with this task: docs/training/agents.md.",
                 false => "Run it by hand, or try it with your own task: `starling doctor job.toml --agent …`.",
             };
             let what = format!("the agent failed at one task; it {called}");
-            Outcome::Fault(Finding::new(Fault::AgentFails, what, "its episodes would be lost", remedy).saying(said))
+            Outcome::Fault(Finding::new(Fault::AgentFails, what, "its episodes would be lost", remedy).saying(message))
         }
     }
 }
@@ -53,11 +53,11 @@ fn judge_stats(stats: &RunnerStats) -> Outcome {
     let aborted: u64 = stats.aborted.values().sum();
     match &stats.last_failure {
         // One in three is more than bad luck.
-        Some(said) if aborted * 2 >= stats.ended.max(1) => {
+        Some(message) if aborted * 2 >= stats.ended.max(1) => {
             let what = format!("{aborted} of {} episodes of this node's agent were lost", aborted + stats.ended);
             let remedy = "Mend the agent and start the node again, or deploy it again: `starling status` has the failure in full.";
             let effect = "their tasks are run again, here or elsewhere";
-            Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(said))
+            Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(message))
         }
         _ if stats.ended == 0 => Outcome::NotMeasured("this node's agent has ended no episode yet".into()),
         _ => Outcome::Fine(format!("{} episodes ended, {aborted} lost", stats.ended)),
@@ -66,24 +66,24 @@ fn judge_stats(stats: &RunnerStats) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
 
     async fn tried(script: &str) -> Vec<Outcome> {
-        let (_folder, place, refused) = place(&["--agent", &format!("sh -c '{script}'")]);
+        let (_folder, target, refused) = target(&["--agent", &format!("sh -c '{script}'")]);
         assert_eq!(refused, []);
-        look(&place).await
+        look(&target).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_agent_ends_a_task_or_its_own_words_are_told() {
         let good = tried(r#"grep -q sums && echo "{\"reward\": 1}""#).await;
-        assert!(matches!(&good[..], [Outcome::Fine(said)] if said.contains("ended a task")), "{good:?}");
+        assert!(matches!(&good[..], [Outcome::Fine(message)] if message.contains("ended a task")), "{good:?}");
         let bad = tried(r#"echo "no module named openai" >&2; exit 1"#).await;
         assert_eq!(ids(&bad), ["agent-fails"], "{bad:?}");
         let Outcome::Fault(finding) = &bad[0] else { unreachable!("it has an id") };
-        assert!(finding.said.as_ref().unwrap().contains("no module named openai"), "{finding:?}");
+        assert!(finding.quote.as_ref().unwrap().contains("no module named openai"), "{finding:?}");
         assert!(!finding.what.contains("openai"), "{finding:?}");
         let missing = tried("exec no-such-program").await;
         assert_eq!(ids(&missing), ["agent-fails"]);

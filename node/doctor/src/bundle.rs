@@ -1,7 +1,7 @@
 //! The archive for a bug report. What it has is chosen field by field: nothing gets into it because nobody thought of it.
 
-use super::blot::Blot;
 use super::log;
+use super::redactor::Redactor;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use starling_api::types::doctor::{Finding, Report};
@@ -47,18 +47,18 @@ pub async fn write(
     running: Option<&Running>,
     models: Vec<String>,
 ) -> anyhow::Result<Vec<String>> {
-    let blot = Blot::new(names(running.and_then(|running| running.status.as_ref())).into_iter().chain(models));
+    let redactor = Redactor::new(names(running.and_then(|running| running.status.as_ref())).into_iter().chain(models));
     let mut files = vec![
-        ("findings.json", "what the doctor found", pretty(&findings(report, &blot))?),
+        ("findings.json", "what the doctor found", pretty(&findings(report, &redactor))?),
         ("version.json", "release, system and limits of this machine", pretty(&machine())?),
     ];
     if let Some(running) = running {
         if let Some(all) = &running.status {
-            files.push(("status.json", "numbers and states of the running node", pretty(&status(all, &blot))?));
+            files.push(("status.json", "numbers and states of the running node", pretty(&status(all, &redactor))?));
         }
-        let lines = log::told(&log::tail(running.pid).await);
+        let lines = log::excerpts(&log::tail(running.pid).await);
         if !lines.is_empty() {
-            let lines: Vec<String> = lines.iter().map(|line| line_without_secrets(line, &blot)).collect();
+            let lines: Vec<String> = lines.iter().map(|line| line_without_secrets(line, &redactor)).collect();
             files.push(("log.txt", "beginnings of the last lines of its log", lines.join("\n") + "\n"));
         }
     }
@@ -87,18 +87,18 @@ fn pretty(facts: &Value) -> anyhow::Result<String> {
 }
 
 /// The time, level and place of a line have no secrets, and look like some.
-fn line_without_secrets(line: &str, blot: &Blot) -> String {
+fn line_without_secrets(line: &str, redactor: &Redactor) -> String {
     let parts: Vec<&str> = line.splitn(4, ' ').collect();
     match parts[..] {
-        [time, level, place, message] => format!("{time} {level} {place} {}", blot.text(message)),
+        [time, level, target, message] => format!("{time} {level} {target} {}", redactor.text(message)),
         _ => String::new(),
     }
 }
 
-fn findings(report: &Report, blot: &Blot) -> Value {
-    let finding = |found: &Finding| json!({ "id": found.id, "what": blot.text(&found.what) });
+fn findings(report: &Report, redactor: &Redactor) -> Value {
+    let finding = |found: &Finding| json!({ "id": found.id, "what": redactor.text(&found.what) });
     let notes = |notes: &[starling_api::types::doctor::Note]| {
-        notes.iter().map(|note| json!({ "check": note.check, "what": blot.text(&note.what) })).collect::<Vec<_>>()
+        notes.iter().map(|note| json!({ "check": note.check, "what": redactor.text(&note.what) })).collect::<Vec<_>>()
     };
     json!({
         "verdict": report.verdict(),
@@ -143,12 +143,12 @@ fn names(status: Option<&Status>) -> Vec<String> {
 }
 
 /// A sentence of the node up to its first colon: what comes after it may be somebody else's.
-fn sentence(text: &str, blot: &Blot) -> String {
-    blot.text(text.split(": ").next().unwrap_or_default())
+fn sentence(text: &str, redactor: &Redactor) -> String {
+    redactor.text(text.split(": ").next().unwrap_or_default())
 }
 
 /// The part of `GET /status` that helps, and tells nobody's secrets.
-fn status(all: &Status, blot: &Blot) -> Value {
+fn status(all: &Status, redactor: &Redactor) -> Value {
     let model = |view: &ModelView| {
         let replica = view.replica.as_ref();
         let jobs = view.jobs().iter();
@@ -158,8 +158,8 @@ fn status(all: &Status, blot: &Blot) -> Value {
             "member": view.member, "version": view.version, "term": view.term, "is_leader": view.led().is_some(),
             "consumed": replica.map(|replica| replica.consumed),
             "voters": replica.map_or(0, |replica| replica.voters.len()),
-            "wait": replica.and_then(|replica| replica.wait.as_ref()).map(|wait| sentence(wait, blot)),
-            "doing": replica.map(|replica| sentence(&replica.activity.doing, blot)),
+            "wait": replica.and_then(|replica| replica.wait.as_ref()).map(|wait| sentence(wait, redactor)),
+            "doing": replica.map(|replica| sentence(&replica.activity.doing, redactor)),
             "jobs": jobs.collect::<Vec<_>>(),
         })
     };
@@ -179,18 +179,18 @@ fn status(all: &Status, blot: &Blot) -> Value {
             "memory_bytes": device.memory_bytes, "bandwidth_bytes_per_s": device.bandwidth_bytes_per_s,
             "flops_per_s": device.flops_per_s,
         },
-        "device_name": blot.text(&device.name),
+        "device_name": redactor.text(&device.name),
         "reach": all.reach,
         "members": all.members.len(),
         "connected": all.connected.len(),
         "relayed": all.connections.iter().filter(|connection| connection.kind == ConnectionKind::Relayed).count(),
-        "unreachable": all.unreachable.iter().map(|peer| sentence(&peer.error, blot)).collect::<Vec<_>>(),
+        "unreachable": all.unreachable.iter().map(|peer| sentence(&peer.error, redactor)).collect::<Vec<_>>(),
         "models": all.models.iter().map(model).collect::<Vec<_>>(),
         "agents": agents,
         "episodes_open": all.episodes_open,
         "store": { "size_bytes": all.store.size_bytes, "headroom_bytes": all.store.headroom_bytes },
         "intake": all.store.intake,
-        "doing": all.doing.iter().map(|text| sentence(text, blot)).collect::<Vec<_>>(),
+        "doing": all.doing.iter().map(|text| sentence(text, redactor)).collect::<Vec<_>>(),
     })
 }
 
@@ -219,8 +219,8 @@ mod tests {
         let mut report = Report::default();
         let fault = Finding::new(Fault::AgentFails, "the agent failed on 10.0.0.1", "", "").saying("my secret");
         report.add("agent", vec![Outcome::Fault(fault)]);
-        let told = findings(&report, &Blot::default()).to_string();
-        assert!(told.contains("the agent failed on [address]") && !told.contains("secret"), "{told}");
+        let reported = findings(&report, &Redactor::default()).to_string();
+        assert!(reported.contains("the agent failed on [address]") && !reported.contains("secret"), "{reported}");
     }
 
     #[test]
@@ -247,9 +247,9 @@ mod tests {
             doing: vec!["training SECRET: SECRET".into(), "cannot reach 0a1b at /ip4/10.0.0.1/tcp/1: timeout".into()],
             ..Status::default()
         };
-        let told = status(&all, &Blot::new(names(Some(&all))));
-        assert!(!told.to_string().contains("SECRET") && !told.to_string().contains("10.0.0"), "{told}");
-        assert_eq!((&told["agents"]["aborted"]["exit"], &told["models"][0]["version"]), (&json!(1), &json!(3)));
-        assert_eq!(told["doing"], json!(["training [name]", "cannot reach 0a1b at [address]"]));
+        let reported = status(&all, &Redactor::new(names(Some(&all))));
+        assert!(!reported.to_string().contains("SECRET") && !reported.to_string().contains("10.0.0"), "{reported}");
+        assert_eq!((&reported["agents"]["aborted"]["exit"], &reported["models"][0]["version"]), (&json!(1), &json!(3)));
+        assert_eq!(reported["doing"], json!(["training [name]", "cannot reach 0a1b at [address]"]));
     }
 }

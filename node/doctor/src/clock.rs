@@ -1,6 +1,6 @@
 //! This machine's clock against those of other members, which are asked for their time.
 
-use super::place::Place;
+use super::target::Target;
 use futures::future::join_all;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::types::waits::Reason;
@@ -22,8 +22,8 @@ struct Facts {
     has_peers: bool,
 }
 
-pub(super) async fn look(place: &Place) -> Vec<Outcome> {
-    match &place.node {
+pub(super) async fn look(target: &Target) -> Vec<Outcome> {
+    match &target.node {
         Some(node) => judge(&read(node).await),
         None => vec![Outcome::NotMeasured(super::NO_NODE.into())],
     }
@@ -78,13 +78,13 @@ mod tests {
     fn a_clock_is_judged_by_the_median_of_its_peers() {
         let of = |ahead_ms: &[i64]| judge(&Facts { ahead_ms: ahead_ms.to_vec(), has_peers: true, trouble: None });
         assert_eq!(ids(&of(&[200, -300, 900_000])), [""; 0], "one of three is wrong itself");
-        for (ahead, said) in [
+        for (ahead, message) in [
             (vec![61_000], "61 s ahead of that of another member"),
             (vec![-3_600_000, -3_600_100, 5], "3600 s behind those of most members"),
         ] {
             let found = of(&ahead);
             assert_eq!(ids(&found), ["clock"]);
-            assert!(format!("{found:?}").contains(said), "{found:?}");
+            assert!(format!("{found:?}").contains(message), "{found:?}");
         }
         assert!(matches!(of(&[])[..], [Outcome::NotMeasured(_)]));
         let apart = Facts { trouble: Some("this node's clock is 3 days ahead".into()), ..Facts::default() };

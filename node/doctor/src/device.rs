@@ -1,6 +1,6 @@
 //! The device that computes: whether a GPU is used, and free.
 
-use super::place::Place;
+use super::target::Target;
 use super::{CHECK_LIMIT, aside};
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
@@ -32,10 +32,10 @@ struct Facts {
 }
 
 /// A GPU that others use may test itself for longer than the doctor waits, so its memory is read first.
-pub(super) async fn look(place: &Place) -> Vec<Outcome> {
+pub(super) async fn look(target: &Target) -> Vec<Outcome> {
     let deadline = Instant::now() + BUSY_LIMIT;
-    let mut found = aside(place, look_at_memory).await;
-    let trial = aside(place, try_out);
+    let mut found = aside(target, look_at_memory).await;
+    let trial = aside(target, try_out);
     if found.is_empty() {
         return trial.await;
     }
@@ -44,29 +44,29 @@ pub(super) async fn look(place: &Place) -> Vec<Outcome> {
 }
 
 /// Blocks. A node that runs holds memory itself.
-fn look_at_memory(place: &Place) -> Vec<Outcome> {
-    if place.node.is_some() || !place.settings.roles.contains(&Role::Server) {
+fn look_at_memory(target: &Target) -> Vec<Outcome> {
+    if target.node.is_some() || !target.settings.roles.contains(&Role::Server) {
         return Vec::new();
     }
-    place.settings.device.vulkan_memory().and_then(|memory| busy(memory.free, memory.total)).into_iter().collect()
+    target.settings.device.vulkan_memory().and_then(|memory| busy(memory.free, memory.total)).into_iter().collect()
 }
 
 /// Blocks, and computes for some tenths of a second before a start.
-fn try_out(place: &Place) -> Vec<Outcome> {
+fn try_out(target: &Target) -> Vec<Outcome> {
     let (mut refused, mut plans) = (None, Vec::new());
-    let opened = match &place.node {
+    let opened = match &target.node {
         Some(node) => {
             refused = node.core.hosting().unused_gpu();
             Ok((node.core.device(), None))
         }
-        None if !place.settings.roles.contains(&Role::Server) => {
+        None if !target.settings.roles.contains(&Role::Server) => {
             return vec![Outcome::Fine("only servers compute".into())];
         }
-        None => match device::open(&place.settings) {
+        None => match device::open(&target.settings) {
             Ok(Opened { device, probe, .. }) => {
                 refused = device.unused_gpu();
-                let options = device::inference(&place.settings, &probe);
-                for (model, path) in &place.settings.bring {
+                let options = device::inference(&target.settings, &probe);
+                for (model, path) in &target.settings.bring {
                     match super::memory::shape(path).and_then(|shape| options.gpu_plan(&shape, &device)) {
                         Some(Ok(plan)) => plans.push(Outcome::Fine(format!("{model}: {plan}"))),
                         Some(Err(why)) => {
@@ -80,13 +80,13 @@ fn try_out(place: &Place) -> Vec<Outcome> {
             Err(e) => Err(format!("{e:#}")),
         },
     };
-    let told = std::fs::read_to_string(NVIDIA_DRIVER).ok();
+    let reported = std::fs::read_to_string(NVIDIA_DRIVER).ok();
     let mut outcomes = judge(&Facts {
-        left: place.node.as_ref().and_then(|node| node.pauses.gpu_left()),
-        asked: place.settings.device,
+        left: target.node.as_ref().and_then(|node| node.pauses.gpu_left()),
+        asked: target.settings.device,
         has_cuda: cfg!(feature = "cuda"),
         refused,
-        driver: told.map(|told| version(&told).unwrap_or("of an unknown version").to_owned()),
+        driver: reported.map(|reported| version(&reported).unwrap_or("of an unknown version").to_owned()),
         opened,
     });
     outcomes.append(&mut plans);
@@ -94,9 +94,9 @@ fn try_out(place: &Place) -> Vec<Outcome> {
 }
 
 /// The version in `NVRM version: NVIDIA UNIX x86_64 Kernel Module  535.104.05  Sat Aug 19 …`.
-fn version(told: &str) -> Option<&str> {
+fn version(reported: &str) -> Option<&str> {
     let is_version = |word: &&str| word.contains('.') && word.split('.').all(|part| part.parse::<u32>().is_ok());
-    told.lines().next()?.split_whitespace().find(is_version)
+    reported.lines().next()?.split_whitespace().find(is_version)
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn a_gpu_that_is_not_used_comes_with_the_reason() {
         assert_eq!(ids(&judge(&facts("cpu AMD", 9, None, false))), [""; 0]);
-        for (driver, has_cuda, said) in [
+        for (driver, has_cuda, message) in [
             ("580.65.06", false, "no Vulkan driver finds it"),
             ("470.57.02", false, "no Vulkan driver finds it"),
             ("580.65.06", true, "no Vulkan driver finds it"),
@@ -209,7 +209,7 @@ mod tests {
         ] {
             let found = judge(&facts("cpu AMD", 9, Some(driver), has_cuda));
             assert_eq!(ids(&found), ["gpu-unused"]);
-            assert!(format!("{found:?}").contains(said), "{found:?}");
+            assert!(format!("{found:?}").contains(message), "{found:?}");
         }
         let refused = |lacks_room| {
             let unused = UnusedGpu { why: "vulkan:0 X: wrong".into(), lacks_room };

@@ -1,6 +1,6 @@
 //! The disk with the node's folder: its room, the time of a synced write, and whether it is another machine's.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
 use starling_core::maintenance::MaintenanceConfig;
@@ -54,22 +54,22 @@ struct Facts {
 }
 
 /// Blocks.
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    judge(&read(place))
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
+    judge(&read(target))
 }
 
-fn read(place: &Place) -> Facts {
-    let folder = place.data.path();
+fn read(target: &Target) -> Facts {
+    let folder = target.data.path();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let kind = folder.canonicalize().ok().and_then(|folder| file_system(&mounts, &folder));
     let facts = Facts { folder: folder.display().to_string(), kind, ..Facts::default() };
-    let (tried, needed_bytes) = match &place.node {
+    let (tried, needed_bytes) = match &target.node {
         Some(node) => {
             let models = node.core.models().list().into_iter().map(|known| node.core.model_status(&known.model));
             let weights = models.filter_map(|status| status.weights).map(|weights| weights.len_bytes).max();
             (try_out(node.core.store()), weights.unwrap_or_default() * COPIES)
         }
-        None => (try_new(folder, &place.settings), needed_before(&place.settings.bring)),
+        None => (try_new(folder, &target.settings), needed_before(&target.settings.bring)),
     };
     match tried {
         Ok((room, sync)) => Facts { room: room.map(Ok), needed_bytes, sync: Some(sync), ..facts },
@@ -156,8 +156,8 @@ fn is_full(error: &std::io::Error) -> bool {
 /// The kind of the file system on which `folder` lies, by the lines of `/proc/self/mountinfo` (proc_pid_mountinfo(5)).
 fn file_system(mounts: &str, folder: &Path) -> Option<String> {
     let mount = |line: &str| {
-        let (place, kind) = line.split_once(" - ")?;
-        let point = place.split(' ').nth(4)?.replace("\\040", " ");
+        let (target, kind) = line.split_once(" - ")?;
+        let point = target.split(' ').nth(4)?.replace("\\040", " ");
         Some((point, kind.split(' ').next()?.to_owned()))
     };
     let around = mounts.lines().filter_map(mount).filter(|(point, _)| folder.starts_with(point));
@@ -219,7 +219,7 @@ fn full(folder: &str, has: &str, facts: &Facts) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
 
@@ -235,13 +235,13 @@ mod tests {
 
     #[test]
     fn a_folder_here_has_room_and_is_left_as_it_was() {
-        let (folder, place, _) = place(&[]);
-        let found = look(&place);
+        let (folder, target, _) = target(&[]);
+        let found = look(&target);
         assert!(found.len() >= 2, "{found:?}");
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
-        let (_folder, small, _) = super::super::place::tests::place(&["--store-quota", "256MiB"]);
-        let said = format!("{:?}", look(&small));
-        assert!(said.contains("room for") || said.contains("disk-full"), "{said}");
+        let (_folder, small, _) = super::super::target::tests::target(&["--store-quota", "256MiB"]);
+        let text = format!("{:?}", look(&small));
+        assert!(text.contains("room for") || text.contains("disk-full"), "{text}");
     }
 
     #[test]

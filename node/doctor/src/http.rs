@@ -1,6 +1,6 @@
 //! The HTTP port: who may use it, and how long its certificate is good.
 
-use super::place::Place;
+use super::target::Target;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
@@ -25,11 +25,11 @@ enum Validity {
     Unusable(String),
 }
 
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    let has_token = place.settings.http.token.is_some();
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
+    let has_token = target.settings.http.token.is_some();
     let who = if has_token { "callers need a key" } else { "only this machine reaches the port" };
     let mut outcomes = vec![Outcome::Fine(who.into())];
-    if let Some(file) = &place.args.http.tls_cert {
+    if let Some(file) = &target.args.http.tls_cert {
         outcomes.push(match validity(file, UnixTime::now()) {
             Ok(validity) => judge(file, &validity),
             Err(why) => Outcome::NotMeasured(why),
@@ -74,7 +74,7 @@ fn judge(file: &Path, validity: &Validity) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
 
@@ -88,9 +88,9 @@ mod tests {
         std::fs::write(&cert, params.self_signed(&pair).unwrap().pem()).unwrap();
         std::fs::write(&key, pair.serialize_pem()).unwrap();
         let (cert, key) = (cert.display().to_string(), key.display().to_string());
-        let (_folder, place, refused) = place(&["--tls-cert", &cert, "--tls-key", &key]);
+        let (_folder, target, refused) = target(&["--tls-cert", &cert, "--tls-key", &key]);
         assert_eq!(refused, []);
-        look(&place)
+        look(&target)
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The node's key: who can read it, whether it is there, and whether another process uses it.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::types::waits::Reason;
 use starling_bootstrap::identity::{IDENTITY_FILE, Identity};
@@ -24,12 +24,12 @@ struct Facts {
     doubled: Vec<String>,
 }
 
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    judge(&read(place))
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
+    judge(&read(target))
 }
 
-fn read(place: &Place) -> Facts {
-    let folder = place.data.path();
+fn read(target: &Target) -> Facts {
+    let folder = target.data.path();
     let path = folder.join(IDENTITY_FILE);
     let key = match std::fs::read(&path) {
         Ok(text) => Some(Identity::of_text(&text).map(drop)),
@@ -42,7 +42,7 @@ fn read(place: &Place) -> Facts {
         key,
         open: secrets.into_iter().filter(|file| is_open(file)).collect(),
         has_mesh: folder.join("mesh.json").exists(),
-        doubled: place.node.iter().flat_map(|node| super::waits_for(node, Reason::IdentityDoubled)).collect(),
+        doubled: target.node.iter().flat_map(|node| super::waits_for(node, Reason::IdentityDoubled)).collect(),
     }
 }
 
@@ -94,29 +94,29 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
     use std::fs::{self, Permissions};
 
     #[test]
     fn a_key_is_private_whole_and_there() {
-        let (folder, place, _) = place(&[]);
+        let (folder, target, _) = target(&[]);
         let key = folder.path().join(IDENTITY_FILE);
-        assert_eq!(ids(&look(&place)), [""; 0], "before the first start");
+        assert_eq!(ids(&look(&target)), [""; 0], "before the first start");
 
         Identity::load_or_create(folder.path()).unwrap();
-        place.data.admin_token().unwrap();
+        target.data.admin_token().unwrap();
         fs::write(folder.path().join("mesh.json"), "{}").unwrap();
-        assert_eq!(ids(&look(&place)), [""; 0]);
+        assert_eq!(ids(&look(&target)), [""; 0]);
         fs::set_permissions(&key, Permissions::from_mode(0o640)).unwrap();
-        assert_eq!(ids(&look(&place)), ["identity-open"]);
+        assert_eq!(ids(&look(&target)), ["identity-open"]);
         fs::set_permissions(folder.path().join("admin.token"), Permissions::from_mode(0o604)).unwrap();
-        assert_eq!(ids(&look(&place)), ["identity-open"; 2]);
+        assert_eq!(ids(&look(&target)), ["identity-open"; 2]);
         fs::write(&key, "half").unwrap();
-        assert_eq!(ids(&look(&place)), ["identity-open", "identity-open", "identity-broken"]);
+        assert_eq!(ids(&look(&target)), ["identity-open", "identity-open", "identity-broken"]);
         fs::remove_file(&key).unwrap();
-        assert_eq!(ids(&look(&place)), ["identity-open", "identity-lost"]);
+        assert_eq!(ids(&look(&target)), ["identity-open", "identity-lost"]);
     }
 
     #[test]

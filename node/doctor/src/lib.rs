@@ -4,7 +4,6 @@
 //! measures itself, as only it knows its limits, its connections and its store.
 
 pub mod agent;
-mod blot;
 pub mod bundle;
 mod clock;
 mod device;
@@ -18,17 +17,17 @@ mod link;
 mod log;
 mod memory;
 mod outside;
-pub mod place;
 mod ports;
 mod processor;
 mod reach;
+mod redactor;
 mod store;
+pub mod target;
 pub mod trial;
 mod version;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
-use place::Place;
 use starling_api::data_dir::DataDir;
 use starling_api::types::doctor::{Diagnosis, Outcome, Report};
 use starling_api::types::waits::Reason;
@@ -39,6 +38,7 @@ use starling_daemon::node::Node;
 use starling_protocol::words::Quotes;
 use std::sync::Arc;
 use std::time::Duration;
+use target::Target;
 use tokio::time::timeout;
 
 /// Longest time of a check. All run side by side, and the whole run takes at most five seconds.
@@ -53,32 +53,32 @@ pub fn of_running_node(data: DataDir, args: RunArgs) -> Doctor {
 }
 
 async fn examine(node: Node, data: DataDir, args: RunArgs) -> anyhow::Result<Diagnosis> {
-    let (place, refused) = blocking(move || Place::of_running(node, data, args)).await??;
+    let (target, refused) = blocking(move || Target::of_running(node, data, args)).await??;
     let names = |options: &[String]| options.iter().filter_map(|o| Some(o.split_once('=')?.0.to_owned())).collect();
-    let (judges, services) = (names(&place.args.judge.judge), names(&place.args.agents.service));
-    let mut report = check(&place).await;
+    let (judges, services) = (names(&target.args.judge.judge), names(&target.args.agents.service));
+    let mut report = check(&target).await;
     report.add("options", refused.into_iter().map(Outcome::Fault).collect());
     Ok(Diagnosis { report, judges, services })
 }
 
 /// Runs all checks at once.
-pub async fn check(place: &Place) -> Report {
+pub async fn check(target: &Target) -> Report {
     let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 15] = [
-        ("version", aside(place, version::look)),
-        ("identity", aside(place, identity::look)),
-        ("clock", clock::look(place).boxed()),
-        ("ports", ports::look(place).boxed()),
-        ("reach", reach::look(place).boxed()),
-        ("from outside", aside(place, outside::look)),
-        ("link", link::look(place).boxed()),
-        ("disk", aside(place, disk::look)),
-        ("memory", aside(place, memory::look)),
-        ("device", device::look(place).boxed()),
-        ("processor", aside(place, processor::look)),
-        ("limits", aside(place, limits::look)),
-        ("agent", agent::look(place).boxed()),
-        ("store", aside(place, store::look)),
-        ("HTTP", aside(place, http::look)),
+        ("version", aside(target, version::look)),
+        ("identity", aside(target, identity::look)),
+        ("clock", clock::look(target).boxed()),
+        ("ports", ports::look(target).boxed()),
+        ("reach", reach::look(target).boxed()),
+        ("from outside", aside(target, outside::look)),
+        ("link", link::look(target).boxed()),
+        ("disk", aside(target, disk::look)),
+        ("memory", aside(target, memory::look)),
+        ("device", device::look(target).boxed()),
+        ("processor", aside(target, processor::look)),
+        ("limits", aside(target, limits::look)),
+        ("agent", agent::look(target).boxed()),
+        ("store", aside(target, store::look)),
+        ("HTTP", aside(target, http::look)),
     ];
     let in_time = checks.map(|(name, check)| async move {
         let late = |_elapsed| vec![Outcome::NotMeasured(format!("no answer within {CHECK_LIMIT:?}"))];
@@ -98,10 +98,10 @@ fn waits_for(node: &Node, reason: Reason) -> Vec<String> {
 }
 
 /// A check that may block, on a thread of its own.
-fn aside(place: &Place, look: fn(&Place) -> Vec<Outcome>) -> BoxFuture<'static, Vec<Outcome>> {
-    let place = place.clone();
+fn aside(target: &Target, look: fn(&Target) -> Vec<Outcome>) -> BoxFuture<'static, Vec<Outcome>> {
+    let target = target.clone();
     let looked = async move {
-        let looked = tokio::task::spawn_blocking(move || look(&place)).await;
+        let looked = tokio::task::spawn_blocking(move || look(&target)).await;
         looked.unwrap_or_else(|failed| vec![Outcome::NotMeasured(format!("the check failed: {failed}"))])
     };
     looked.boxed()

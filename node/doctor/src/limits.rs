@@ -1,6 +1,6 @@
 //! Limits of this user and of the process: open files, and sandboxes for other people's agents.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_mesh::Limits;
 
@@ -18,8 +18,8 @@ struct Facts {
     is_sandboxed: bool,
 }
 
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    let agent = place.settings.agent.as_ref();
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
+    let agent = target.settings.agent.as_ref();
     judge(&Facts {
         open_files: starling_machine::open_files().map_err(|e| e.to_string()),
         agents: agent.map_or(0, |agent| agent.slots as u64),

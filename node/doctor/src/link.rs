@@ -1,6 +1,6 @@
 //! The line to other holders of a model: how long they take to answer, and how long a step's weights take.
 
-use super::place::Place;
+use super::target::Target;
 use futures::future::join_all;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_daemon::node::Node;
@@ -21,7 +21,7 @@ const CHUNK_LIMIT: Duration = Duration::from_secs(2);
 const STEP_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq)]
-struct Line {
+struct LinkSpeed {
     peer: String,
     delay: Duration,
     /// Bytes a second; `None` if the peer has no chunk to measure it with.
@@ -33,14 +33,14 @@ struct Facts {
     model: ModelName,
     /// Bytes that each step sends to every server; `None` before the first one.
     step_bytes: Option<u64>,
-    lines: Vec<Line>,
+    lines: Vec<LinkSpeed>,
     /// `--upload`, in bytes a second.
     upload: Option<u64>,
     heartbeat: Duration,
 }
 
-pub(super) async fn look(place: &Place) -> Vec<Outcome> {
-    let Some(node) = &place.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
+pub(super) async fn look(target: &Target) -> Vec<Outcome> {
+    let Some(node) = &target.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
     let models = node.core.models().list().into_iter().map(|known| known.model);
     let with_status = models.map(|model| (node.core.model_status(&model), model));
     // A group that late heartbeats leave without a leader has voters, and no weights yet.
@@ -53,11 +53,11 @@ pub(super) async fn look(place: &Place) -> Vec<Outcome> {
     let peers = status.voters.iter().copied().filter(|peer| *peer != node.core.node()).take(PEERS_MAX);
     let chunk = status.weights.as_ref().and_then(|weights| weights.chunks.first().copied());
     let measured = join_all(peers.map(|peer| measure(node, peer, chunk))).await;
-    let lines: Vec<Line> = measured.into_iter().flatten().collect();
+    let lines: Vec<LinkSpeed> = measured.into_iter().flatten().collect();
     if lines.is_empty() {
         return vec![Outcome::Fine("no other node holds its models".into())];
     }
-    let (upload, heartbeat) = (place.settings.upload, place.settings.heartbeat);
+    let (upload, heartbeat) = (target.settings.upload, target.settings.heartbeat);
     judge(&Facts { model, step_bytes: step(&status), lines, upload, heartbeat })
 }
 
@@ -68,7 +68,7 @@ fn step(status: &ModelStatus) -> Option<u64> {
     changed.or(status.weights.as_ref()).map(|manifest| manifest.len_bytes)
 }
 
-async fn measure(node: &Node, peer: NodeId, chunk: Option<Hash>) -> Option<Line> {
+async fn measure(node: &Node, peer: NodeId, chunk: Option<Hash>) -> Option<LinkSpeed> {
     let mut delay = None;
     for _ in 0..QUESTIONS {
         let begun = Instant::now();
@@ -91,7 +91,7 @@ async fn measure(node: &Node, peer: NodeId, chunk: Option<Hash>) -> Option<Line>
         }
         None => None,
     };
-    Some(Line { peer: peer.short(), delay, rate })
+    Some(LinkSpeed { peer: peer.short(), delay, rate })
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
@@ -111,16 +111,16 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     // See `--heartbeat`.
     let most = *heartbeat * 3 / 4;
     for line in &facts.lines {
-        let said = format!("{} answers after {} ms", line.peer, line.delay.as_millis());
+        let message = format!("{} answers after {} ms", line.peer, line.delay.as_millis());
         outcomes.push(match line.delay > most {
             true => {
                 let effect = format!(
                     "heartbeats every {heartbeat:?} need less than {most:?}, so the model's leader changes without need"
                 );
                 let remedy = "Give all nodes a longer --heartbeat and --election-timeout.";
-                Outcome::Fault(Finding::new(Fault::LinkLate, said, effect, remedy))
+                Outcome::Fault(Finding::new(Fault::LinkLate, message, effect, remedy))
             }
-            false => Outcome::Fine(said),
+            false => Outcome::Fine(message),
         });
     }
     outcomes
@@ -143,7 +143,7 @@ mod tests {
         Facts {
             model: ModelName::new("smol").unwrap(),
             step_bytes: Some(300_000_000),
-            lines: vec![Line { peer: "ab12".into(), delay: Duration::from_millis(delay_ms), rate: Some(rate) }],
+            lines: vec![LinkSpeed { peer: "ab12".into(), delay: Duration::from_millis(delay_ms), rate: Some(rate) }],
             upload: None,
             heartbeat: Duration::from_millis(250),
         }

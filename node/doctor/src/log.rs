@@ -52,10 +52,10 @@ async fn journal(pid: u32) -> Option<String> {
 
 /// What a bug report may have of a log: of each line time, level, place and the beginning of the message, up to the first
 /// value in it. Of lines that say the same one after the other, the first.
-pub(super) fn told(log: &str) -> Vec<String> {
+pub(super) fn excerpts(log: &str) -> Vec<String> {
     let mut lines: Vec<String> = log.lines().filter_map(line).collect();
-    let said = |line: &String| line.split_once(' ').map(|(_time, said)| said.to_owned());
-    lines.dedup_by_key(|line| said(line));
+    let text = |line: &String| line.split_once(' ').map(|(_time, text)| text.to_owned());
+    lines.dedup_by_key(|line| text(line));
     lines.split_off(lines.len().saturating_sub(LINES))
 }
 
@@ -63,20 +63,20 @@ pub(super) fn told(log: &str) -> Vec<String> {
 /// message.
 fn line(line: &str) -> Option<String> {
     let mut words = line.split_whitespace();
-    let (time, level, place) = (words.next()?, words.next()?, words.next()?);
+    let (time, level, target) = (words.next()?, words.next()?, words.next()?);
     let is_time =
         time.len() >= 20 && time.ends_with('Z') && time.bytes().all(|b| b.is_ascii_digit() || b"-:.TZ".contains(&b));
-    let is_place = place.ends_with(':') && place.bytes().all(|b| b.is_ascii_alphanumeric() || b"_:".contains(&b));
-    if !is_time || !["ERROR", "WARN", "INFO", "DEBUG", "TRACE"].contains(&level) || !is_place {
+    let is_target = target.ends_with(':') && target.bytes().all(|b| b.is_ascii_alphanumeric() || b"_:".contains(&b));
+    if !is_time || !["ERROR", "WARN", "INFO", "DEBUG", "TRACE"].contains(&level) || !is_target {
         return None;
     }
-    let message = if OF_OTHERS.iter().any(|other| place.starts_with(other)) {
+    let message = if OF_OTHERS.iter().any(|other| target.starts_with(other)) {
         "…".to_owned()
     } else {
         let is_plain = |word: &&str| word.chars().all(|c| c.is_alphabetic() || "-,'".contains(c));
         words.take_while(is_plain).collect::<Vec<_>>().join(" ")
     };
-    (!message.is_empty()).then(|| format!("{time} {level} {place} {message}"))
+    (!message.is_empty()).then(|| format!("{time} {level} {target} {message}"))
 }
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ mod tests {
             2026-06-01T18:30:03.123456Z ERROR starling_mesh::driver: a listener ended \"another\"\n\
             2026-06-01T18:30:04.123456Z  INFO openraft::engine: id=3\n";
         assert_eq!(
-            told(log),
+            excerpts(log),
             [
                 "2026-06-01T18:30:00.123456Z INFO starling_node::run: the node runs",
                 "2026-06-01T18:30:01.123456Z WARN starling_agents::streak: …",

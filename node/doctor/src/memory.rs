@@ -1,6 +1,6 @@
 //! Whether models and their trainers fit into the memory that this process may use.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
 use starling_core::compute::{Compute, LocalCompute, TrainerOptions};
@@ -26,16 +26,16 @@ struct Facts {
     swapped_bytes: u64,
 }
 
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let memory = starling_machine::memory();
     let mut system = System::new();
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
-    let (too_large, swapped_bytes) = match &place.node {
+    let (too_large, swapped_bytes) = match &target.node {
         Some(node) => {
             let hosted = node.core.hosting().list().into_iter().filter(|hosted| hosted.fitness == Fitness::TooSmall);
             (hosted.map(|hosted| (hosted.model.to_string(), None)).collect(), swapped())
         }
-        None => (too_large(&place.settings, memory), 0),
+        None => (too_large(&target.settings, memory), 0),
     };
     judge(&Facts { memory, machine_bytes: system.total_memory(), too_large, swapped_bytes })
 }
@@ -118,7 +118,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
 
@@ -134,9 +134,9 @@ mod tests {
             "num_hidden_layers": 126, "num_attention_heads": 128, "num_key_value_heads": 8, "max_position_embeddings": 8192,
             "rms_norm_eps": 1e-5, "rope_theta": 500000.0, "tie_word_embeddings": false}"#;
         std::fs::write(model.path().join("config.json"), config).unwrap();
-        let (_folder, place, refused) = place(&["--model", &format!("huge={}", model.path().display())]);
+        let (_folder, target, refused) = target(&["--model", &format!("huge={}", model.path().display())]);
         assert_eq!(refused, []);
-        let found = look(&place);
+        let found = look(&target);
         assert_eq!(ids(&found), ["memory-short"], "{found:?}");
         assert!(format!("{found:?}").contains("training huge takes "), "{found:?}");
         assert!(weights_len_bytes(model.path()).unwrap() > 1 << 40);

@@ -1,10 +1,10 @@
 //! Whether others reach this node: what the mesh found out when peers dialled back.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_core::transport::Transport;
 use starling_daemon::admin::reach;
-use starling_mesh::{LineReport, Reach};
+use starling_mesh::{ConnectionReport, Reach};
 use starling_protocol::words::count;
 
 const FORWARD: &str = "Forward a port on the router and start with --external HOST:PORT, or switch on UPnP there.";
@@ -15,11 +15,11 @@ struct Facts {
     /// Whether nobody outside reaches the node, and no member relays for it.
     lacks_relay: bool,
     has_relay: bool,
-    lines: Vec<LineReport>,
+    lines: Vec<ConnectionReport>,
 }
 
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    let Some(node) = &place.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
+    let Some(node) = &target.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
     judge(&Facts {
         reach: node.mesh.reach(),
         lacks_relay: node.mesh.lacks_relay(),
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_router_that_lets_no_direct_connection_through_is_named() {
-        let line = |n, punched: Option<Result<(), &str>>| LineReport {
+        let line = |n, punched: Option<Result<(), &str>>| ConnectionReport {
             peer: NodeId([n; 32]),
             address: "/ip4/203.0.113.7/tcp/1".into(),
             is_relayed: true,
@@ -86,8 +86,8 @@ mod tests {
         };
         let of = |lines| ids(&judge(&Facts { lines, has_relay: true, ..facts() }));
         let failed = |n| line(n, Some(Err("timeout")));
-        let public = |punched| LineReport { is_relayed: false, ..line(3, punched) };
-        let home = |punched| LineReport { crosses_nat: true, ..public(punched) };
+        let public = |punched| ConnectionReport { is_relayed: false, ..line(3, punched) };
+        let home = |punched| ConnectionReport { crosses_nat: true, ..public(punched) };
         assert_eq!(of(vec![failed(1), failed(2), line(3, None)]), ["no-direct-way"]);
         assert_eq!(of(vec![failed(1), line(3, None)]), [""; 0], "the other router may be at fault");
         assert_eq!(of(vec![failed(1), failed(2), home(Some(Ok(())))]), [""; 0]);

@@ -1,7 +1,7 @@
 //! The ports on which the node listens, and whether the way to others lets QUIC through.
 
 use super::dialling::{Dialled, dial};
-use super::place::Place;
+use super::target::Target;
 use libp2p::Multiaddr;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_bootstrap::Identity;
@@ -32,17 +32,17 @@ struct Refused {
     is_in_use: bool,
 }
 
-pub(super) async fn look(place: &Place) -> Vec<Outcome> {
-    match &place.node {
+pub(super) async fn look(target: &Target) -> Vec<Outcome> {
+    match &target.node {
         Some(node) => judge_udp(udp(node).await),
-        None => judge_ports(&refused(place).await),
+        None => judge_ports(&refused(target).await),
     }
 }
 
 /// Listens for a moment where the node will.
-async fn refused(place: &Place) -> Vec<Refused> {
+async fn refused(target: &Target) -> Vec<Refused> {
     let mut refused = Vec::new();
-    let http = place.settings.http.listen;
+    let http = target.settings.http.listen;
     if let Err(e) = TcpListener::bind(http).await {
         refused.push(Refused {
             address: http.to_string(),
@@ -51,17 +51,17 @@ async fn refused(place: &Place) -> Vec<Refused> {
             is_in_use: e.kind() == std::io::ErrorKind::AddrInUse,
         });
     }
-    let (mut asked, external) = (place.settings.listen.clone(), &place.settings.external);
+    let (mut asked, external) = (target.settings.listen.clone(), &target.settings.external);
     if asked.is_empty() && external.is_empty() {
         // A start takes other ports than those of the last run if it has to. Then tickets that name these lead nowhere.
-        asked = place.data.listened().iter().filter_map(|address| address.parse().ok()).collect();
+        asked = target.data.listened().iter().filter_map(|address| address.parse().ok()).collect();
         if asked.is_empty() {
             return refused;
         }
     }
     for _ in 0..TAKEN_MAX {
         let config = MeshConfig { nat: Some(false), ..MeshConfig::new(Identity::generate(), Hash::default()) };
-        let error = match listening::start(&place.data, &asked, external, config).await {
+        let error = match listening::start(&target.data, &asked, external, config).await {
             Ok(mesh) => {
                 let _closed = timeout(CLOSE_LIMIT, mesh.shutdown()).await;
                 break;
@@ -172,7 +172,7 @@ fn judge_udp(udp: Udp) -> Vec<Outcome> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
     use std::net::TcpListener as Taken;
@@ -192,30 +192,30 @@ mod tests {
             "--listen",
             "/ip4/127.0.0.1/tcp/0",
         ];
-        let (_folder, place, _) = place(&options);
-        let found = look(&place).await;
+        let (_folder, target, _) = target(&options);
+        let found = look(&target).await;
         assert_eq!(ids(&found), ["port-taken"; 3], "{found:?}");
         for named in [&http.to_string(), &listen[0], &listen[1]] {
             assert!(format!("{found:?}").contains(named.as_str()), "{found:?}");
         }
         drop(taken);
-        assert_eq!(ids(&look(&place).await), [""; 0]);
+        assert_eq!(ids(&look(&target).await), [""; 0]);
     }
 
     #[tokio::test]
     async fn a_port_of_the_last_run_counts_and_is_not_replaced() {
-        let (_folder, place, _) = place(&["--http", "127.0.0.1:0"]);
+        let (_folder, target, _) = target(&["--http", "127.0.0.1:0"]);
         let taken = Taken::bind("127.0.0.1:0").unwrap();
         let kept = [format!("/ip4/127.0.0.1/tcp/{}", taken.local_addr().unwrap().port())];
-        place.data.write_listened(&kept).unwrap();
-        assert_eq!(ids(&look(&place).await), ["port-taken"]);
-        assert_eq!(place.data.listened(), kept);
+        target.data.write_listened(&kept).unwrap();
+        assert_eq!(ids(&look(&target).await), ["port-taken"]);
+        assert_eq!(target.data.listened(), kept);
     }
 
     #[tokio::test]
     async fn an_address_of_another_machine_is_no_taken_port() {
-        let (_folder, place, _) = place(&["--http", "127.0.0.1:0", "--listen", "/ip4/203.0.113.7/tcp/4001"]);
-        assert_eq!(ids(&look(&place).await), ["port-refused"]);
+        let (_folder, target, _) = target(&["--http", "127.0.0.1:0", "--listen", "/ip4/203.0.113.7/tcp/4001"]);
+        assert_eq!(ids(&look(&target).await), ["port-refused"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The processor: instructions that a virtual machine hides, and more threads than cores.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_engine::device::numeric_class;
 use starling_engine::{Device, WeightFormat};
@@ -28,13 +28,13 @@ struct Facts {
     threads: Option<usize>,
 }
 
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let class = numeric_class(&Device::Cpu.into(), WeightFormat::F32);
     judge(&Facts {
         level: class.rsplit('-').next().unwrap_or_default().to_owned(),
         cpuinfo: std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default(),
         cores: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
-        threads: place.args.threads,
+        threads: target.args.threads,
     })
 }
 

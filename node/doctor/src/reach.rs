@@ -1,7 +1,7 @@
 //! Whether this node reaches others: before a start those of its ticket or its last run, later the ones that it misses.
 
 use super::dialling::{Dialled, dial};
-use super::place::Place;
+use super::target::Target;
 use libp2p::Multiaddr;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::wall_clock;
@@ -18,12 +18,12 @@ use std::time::Duration;
 const PEERS_MAX: usize = 8;
 const DIAL_LIMIT: Duration = Duration::from_millis(2500);
 
-pub(super) async fn look(place: &Place) -> Vec<Outcome> {
-    if let Some(node) = &place.node {
+pub(super) async fn look(target: &Target) -> Vec<Outcome> {
+    if let Some(node) = &target.node {
         return judge_missed(&missed(node), node.core.membership().live_count());
     }
     let (mut found, mut known) = (Vec::new(), None);
-    match place.data.mesh() {
+    match target.data.mesh() {
         Ok(Some(mesh)) => known = Some((mesh.network, mesh.nodes.iter().map(|(n, a)| (*n, parsed(*n, a))).collect())),
         Ok(None) => {}
         Err(e) => {
@@ -31,7 +31,7 @@ pub(super) async fn look(place: &Place) -> Vec<Outcome> {
             found.push(Finding::new(Fault::KeyBroken, format!("{e:#}"), "the node will not start", remedy));
         }
     }
-    if let Some(ticket) = &place.ticket {
+    if let Some(ticket) = &target.ticket {
         found.extend(judge_ticket(ticket, known.as_ref().map(|(network, _)| *network), wall_clock().0));
         known = Some((ticket.network, ticket.peers()));
     }
@@ -132,7 +132,7 @@ fn judge_missed(missed: &BTreeMap<String, Vec<Unreached>>, live: usize) -> Vec<O
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
     use starling_api::data_dir::MeshFile;
@@ -147,26 +147,26 @@ mod tests {
 
     #[tokio::test]
     async fn one_known_node_that_answers_is_enough_and_causes_are_told() {
-        let (_folder, place, _) = place(&[]);
+        let (_folder, target, _) = target(&[]);
         let network = Hash::of(b"mesh");
         let there = mesh_of(network).await;
         let gone = (NodeId(Identity::generate().node_id().0), vec!["/ip4/127.0.0.1/tcp/1".to_owned()]);
         let file = |network, nodes| MeshFile { network, nodes, trusted: None, credential: None };
-        place.data.write_mesh(&file(network, vec![gone.clone(), (there.local(), there.addresses())])).unwrap();
-        assert_eq!(ids(&look(&place).await), [""; 0]);
-        place.data.write_mesh(&file(network, vec![gone])).unwrap();
-        let found = look(&place).await;
+        target.data.write_mesh(&file(network, vec![gone.clone(), (there.local(), there.addresses())])).unwrap();
+        assert_eq!(ids(&look(&target).await), [""; 0]);
+        target.data.write_mesh(&file(network, vec![gone])).unwrap();
+        let found = look(&target).await;
         assert_eq!(ids(&found), ["unreachable"]);
         assert!(format!("{found:?}").contains("/ip4/127.0.0.1/tcp/1: connection refused"), "{found:?}");
-        place.data.write_mesh(&file(Hash::of(b"other"), vec![(there.local(), there.addresses())])).unwrap();
-        let found = format!("{:?}", look(&place).await);
+        target.data.write_mesh(&file(Hash::of(b"other"), vec![(there.local(), there.addresses())])).unwrap();
+        let found = format!("{:?}", look(&target).await);
         assert!(found.contains("other mesh") && found.contains("ask for a new `starling ticket`"), "{found}");
         there.shutdown().await;
     }
 
     #[tokio::test]
     async fn a_ticket_is_tried_before_it_is_used() {
-        let (_folder, mut place, _) = place(&[]);
+        let (_folder, mut target, _) = target(&[]);
         let there = mesh_of(Hash::of(b"mesh")).await;
         let mut ticket = Ticket {
             mesh: "m".into(),
@@ -176,11 +176,11 @@ mod tests {
             trusted: Vec::new(),
             invite: None,
         };
-        place.ticket = Some(Arc::new(ticket.clone()));
-        assert_eq!(ids(&look(&place).await), [""; 0]);
+        target.ticket = Some(Arc::new(ticket.clone()));
+        assert_eq!(ids(&look(&target).await), [""; 0]);
         ticket.expires_ms = Some(1);
-        place.ticket = Some(Arc::new(ticket.clone()));
-        assert_eq!(ids(&look(&place).await), ["ticket"]);
+        target.ticket = Some(Arc::new(ticket.clone()));
+        assert_eq!(ids(&look(&target).await), ["ticket"]);
         assert!(judge_ticket(&ticket, Some(Hash::of(b"other")), 0).unwrap().what.contains("belongs to mesh"));
         there.shutdown().await;
     }

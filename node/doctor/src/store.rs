@@ -1,15 +1,15 @@
 //! The store: its format, values that were found corrupt, and a check that did not end.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_protocol::words::count;
 use starling_storage::{RocksStore, Store, StoreError, fsck, quarantine};
 
 /// Blocks. A store without a node is opened for reading, which changes nothing.
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    let outcomes = match &place.node {
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
+    let outcomes = match &target.node {
         Some(node) => look_into(&**node.core.store()),
-        None => RocksStore::open_read_only(place.data.store()).and_then(|store| look_into(&store)),
+        None => RocksStore::open_read_only(target.data.store()).and_then(|store| look_into(&store)),
     };
     outcomes.unwrap_or_else(|error| vec![judge_error(&error)])
 }
@@ -49,7 +49,7 @@ fn judge_error(error: &StoreError) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use super::super::place::tests::place;
+    use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
     use starling_storage::blobs::put_blob;
@@ -58,27 +58,27 @@ mod tests {
 
     #[test]
     fn a_store_of_a_newer_release_and_corrupt_values_are_found() {
-        let (_folder, place, _) = place(&[]);
-        assert_eq!(ids(&look(&place)), [""; 0], "there is none yet");
-        let open = || RocksStore::open(place.data.store(), &RocksOptions::default()).unwrap();
+        let (_folder, target, _) = target(&[]);
+        assert_eq!(ids(&look(&target)), [""; 0], "there is none yet");
+        let open = || RocksStore::open(target.data.store(), &RocksOptions::default()).unwrap();
         let hash = put_blob(&open(), b"weights", Durability::Synced).unwrap();
-        assert_eq!(ids(&look(&place)), [""; 0]);
+        assert_eq!(ids(&look(&target)), [""; 0]);
         quarantine::quarantine_blob(&open(), hash).unwrap();
-        assert_eq!(ids(&look(&place)), ["store-corrupt"]);
+        assert_eq!(ids(&look(&target)), ["store-corrupt"]);
 
         let mut batch = Batch::new();
         batch.put(Family::Meta, FORMAT_KEY, (FORMAT_VERSION + 1).to_be_bytes());
         open().write(batch, Durability::Synced).unwrap();
-        let found = look(&place);
+        let found = look(&target);
         assert_eq!(ids(&found), ["store-fails"]);
         assert!(format!("{found:?}").contains("Start the program that wrote it"), "{found:?}");
     }
 
     #[test]
     fn a_damaged_store_comes_with_the_database_s_words() {
-        let (_folder, place, _) = place(&[]);
-        drop(RocksStore::open(place.data.store(), &RocksOptions::default()).unwrap());
-        std::fs::write(place.data.store().join("CURRENT"), "nonsense").unwrap();
-        assert_eq!(ids(&look(&place)), ["store-fails"]);
+        let (_folder, target, _) = target(&[]);
+        drop(RocksStore::open(target.data.store(), &RocksOptions::default()).unwrap());
+        std::fs::write(target.data.store().join("CURRENT"), "nonsense").unwrap();
+        assert_eq!(ids(&look(&target)), ["store-fails"]);
     }
 }

@@ -91,12 +91,12 @@ pub(super) async fn run(mut config: RunnerConfig, task: Task, limit: Duration) -
     if let Some(sandbox) = &mut config.sandbox {
         sandbox.model = Some(ModelApi { named: address, answers: address });
     }
-    let (tell, mut told) = watch::channel(None);
+    let (tell, mut reported) = watch::channel(None);
     let host = Arc::new(Host { gateway, backend, task, is_given: AtomicBool::new(false), tell });
     let runner = Runner::new(config).map_err(|e| e.to_string())?;
     let mut ended = None;
     let over = async {
-        let heard = timeout(limit, told.wait_for(Option::is_some)).await;
+        let heard = timeout(limit, reported.wait_for(Option::is_some)).await;
         ended = heard.ok().and_then(Result::ok).and_then(|ended| ended.clone());
     };
     runner.run(host, over).await.map_err(|e| e.to_string())?;

@@ -1,6 +1,6 @@
 //! Releases: this node's against those of other members, and of nodes that cannot be members for theirs.
 
-use super::place::Place;
+use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_protocol::wire::DialFailure;
 use starling_protocol::words::count;
@@ -14,8 +14,8 @@ struct Facts {
     apart: Vec<(String, String)>,
 }
 
-pub(super) fn look(place: &Place) -> Vec<Outcome> {
-    let Some(node) = &place.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
+pub(super) fn look(target: &Target) -> Vec<Outcome> {
+    let Some(node) = &target.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
     let records = node.core.membership().live_records().into_iter();
     let others = records.filter(|record| record.node != node.core.node()).map(|record| record.version);
     let reports = node.mesh.reachability().into_iter().chain(node.core.missed());

@@ -150,16 +150,21 @@ impl TokenSink for Collect {
     }
 }
 
-type Answer = Receiver<(Vec<SampledToken>, Result<FinishReason, EngineError>)>;
+type CompletionReceiver = Receiver<(Vec<SampledToken>, Result<FinishReason, EngineError>)>;
 
-fn ask(engine: &InferenceEngine, prompt: &[u32], sampling: SamplingParams, constraint: Option<Constraint>) -> Answer {
+fn ask(
+    engine: &InferenceEngine,
+    prompt: &[u32],
+    sampling: SamplingParams,
+    constraint: Option<Constraint>,
+) -> CompletionReceiver {
     let (done, answer) = mpsc::channel();
     let request = GenerateRequest { prompt: prompt.to_vec(), sampling, constraint };
     engine.generate(request, Box::new(Collect(Vec::new(), done))).unwrap();
     answer
 }
 
-fn wait(answer: &Answer) -> (Vec<SampledToken>, FinishReason) {
+fn wait(answer: &CompletionReceiver) -> (Vec<SampledToken>, FinishReason) {
     let (tokens, finish) = answer.recv_timeout(Duration::from_secs(30)).unwrap();
     (tokens, finish.unwrap())
 }
@@ -172,8 +177,8 @@ fn sampling(seed: u64) -> SamplingParams {
 fn random_weights_answer_by_the_schema_among_free_neighbours() {
     let (engine, grammars) = (engine(), grammars());
     let prompt = [1, 2, 3];
-    let free: Vec<Answer> = (0..8).map(|seed| ask(&engine, &prompt, sampling(seed), None)).collect();
-    let bound: Vec<Answer> = (0..24)
+    let free: Vec<CompletionReceiver> = (0..8).map(|seed| ask(&engine, &prompt, sampling(seed), None)).collect();
+    let bound: Vec<CompletionReceiver> = (0..24)
         .map(|seed| {
             let constraint = grammars.constrain(PERSON, &[], &[END]).unwrap();
             ask(&engine, &prompt, sampling(seed), Some(constraint))

@@ -119,7 +119,7 @@ pub(crate) struct PlainDraw {
 
 /// The tokens that penalties apply to.
 #[derive(Debug, Default)]
-struct Seen {
+struct PenalizedTokens {
     prompt: HashSet<u32>,
     /// The answer's tokens, each with its count.
     answer: HashMap<u32, u16>,
@@ -131,7 +131,7 @@ pub(crate) struct Sampler {
     params: SamplingParams,
     rng: ChaCha8Rng,
     /// Tokens with a penalty; `None` if the request has no penalties.
-    seen: Option<Seen>,
+    seen: Option<PenalizedTokens>,
     weights: Vec<f32>,
     /// The logits with the request's bias, penalties and grammar.
     shaped: Vec<f32>,
@@ -166,7 +166,7 @@ impl Sampler {
         rng.set_word_pos(u128::from(params.drawn) * WORDS_PER_DRAW);
         let seen = (params.penalties != Penalties::default()).then(|| {
             let (prompt, answer) = prompt.split_at(prompt.len().saturating_sub(params.drawn as usize));
-            let mut seen = Seen { prompt: prompt.iter().copied().collect(), answer: HashMap::new() };
+            let mut seen = PenalizedTokens { prompt: prompt.iter().copied().collect(), answer: HashMap::new() };
             answer.iter().for_each(|id| seen.count(*id));
             seen
         });
@@ -360,7 +360,7 @@ impl Sampler {
     }
 }
 
-impl Seen {
+impl PenalizedTokens {
     fn count(&mut self, id: u32) {
         let times = self.answer.entry(id).or_default();
         *times = times.saturating_add(1);

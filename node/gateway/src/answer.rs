@@ -49,13 +49,13 @@ impl Block {
 }
 
 #[derive(Debug)]
-pub(crate) struct AnswerEnd {
+pub(crate) struct CompletionEnd {
     pub(crate) finish: FinishReason,
     pub(crate) receipt: Option<TurnReceipt>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct CompletionReader {
     pub(crate) stream: GenerateStream,
     pub(crate) format: Arc<ChatFormat>,
     detokenizer: Detokenizer,
@@ -80,10 +80,10 @@ pub(crate) struct Answer {
     pub(crate) token_ids: Vec<u32>,
     /// The version that sampled the last token.
     pub(crate) version: Option<PolicyVersion>,
-    pub(crate) end: Option<AnswerEnd>,
+    pub(crate) end: Option<CompletionEnd>,
 }
 
-impl Answer {
+impl CompletionReader {
     /// An answer from `stream`, which `parser` splits into blocks.
     pub(crate) fn new(
         stream: GenerateStream,
@@ -282,7 +282,7 @@ impl Answer {
             (false, true) => FinishReason::ToolCalls,
             (false, false) => FinishReason::Stop,
         };
-        self.end = Some(AnswerEnd { finish, receipt });
+        self.end = Some(CompletionEnd { finish, receipt });
     }
 }
 

@@ -1,6 +1,6 @@
 //! Questions of the node itself to a model of the mesh: judges ask them.
 
-use crate::api::{ApiError, Place};
+use crate::api::{ApiError, CallPermit};
 use crate::call::{Caller, Calls};
 use crate::gateway::Gateway;
 use crate::request::{Chat, Message, Prompt, Request, Role};
@@ -46,7 +46,7 @@ impl Gateway {
         let settings = Settings { temperature: Some(0.0), max_tokens: Some(tokens_max), ..Settings::default() };
         let prompt = Prompt::Chat(Chat { messages, no_thoughts: true, ..Chat::default() });
         let request = Request { model: model.as_str().into(), prompt, settings };
-        let place = Place::own(self)?;
+        let place = CallPermit::own(self)?;
         let mut calls = Calls::one(Arc::clone(&self.0), Caller::Open, request, place).await?;
         calls.finish().await?;
         Ok(calls.single().1.text().into_owned())

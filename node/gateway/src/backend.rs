@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use axum::response::Response;
 use futures::Stream;
 use futures::stream::BoxStream;
-pub use starling_protocol::answer::AnswerEvent;
+pub use starling_protocol::answer::CompletionEvent;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::rollout::Rollout;
 pub use starling_protocol::rollout::SealError;
@@ -72,14 +72,14 @@ pub struct ModelInfo {
 /// The events of one answer. The backend replaces a server that is lost on the way. Dropping the stream cancels the
 /// generation.
 pub struct GenerateStream {
-    events: BoxStream<'static, Result<AnswerEvent, BackendError>>,
+    events: BoxStream<'static, Result<CompletionEvent, BackendError>>,
     stop: Box<dyn FnMut(u32) + Send>,
 }
 
 impl GenerateStream {
     /// A stream of `events`, with the action behind [`GenerateStream::stop`].
     pub fn new(
-        events: impl Stream<Item = Result<AnswerEvent, BackendError>> + Send + 'static,
+        events: impl Stream<Item = Result<CompletionEvent, BackendError>> + Send + 'static,
         stop: impl FnMut(u32) + Send + 'static,
     ) -> Self {
         Self { events: Box::pin(events), stop: Box::new(stop) }
@@ -87,7 +87,7 @@ impl GenerateStream {
 
     /// Ends the answer after its first `keep` tokens, all of which have been read from this stream.
     ///
-    /// The backend owes one more [`AnswerEvent::End`] whose receipt covers those tokens and none behind them, also if
+    /// The backend owes one more [`CompletionEvent::End`] whose receipt covers those tokens and none behind them, also if
     /// the server had sampled further or had ended by itself before it heard of the stop. An `End` that was on its way
     /// already must not come out of this stream.
     pub fn stop(&mut self, keep: u32) {
@@ -96,7 +96,7 @@ impl GenerateStream {
 }
 
 impl Stream for GenerateStream {
-    type Item = Result<AnswerEvent, BackendError>;
+    type Item = Result<CompletionEvent, BackendError>;
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.events.as_mut().poll_next(cx)
     }

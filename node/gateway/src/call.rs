@@ -4,10 +4,10 @@
 //! them every [`crate::backend::GenerateStream`]. They reach the tree only when all their answers are complete,
 //! together.
 
-use crate::answer::Answer;
+use crate::answer::CompletionReader;
 use crate::api::error::Overlong;
-use crate::api::{ApiError, Place};
-use crate::backend::{AnswerEvent, BackendError};
+use crate::api::{ApiError, CallPermit};
+use crate::backend::{BackendError, CompletionEvent};
 use crate::episode::{Episode, InFlight, Stage};
 use crate::gateway::Inner;
 use crate::request::{Chat, Conversation, Prompt, Request};
@@ -229,7 +229,7 @@ pub(crate) struct Call {
     pub(crate) settings: Settings,
     pub(crate) sampling: Sampling,
     pub(crate) prompt_len: usize,
-    pub(crate) answers: Vec<Answer>,
+    pub(crate) answers: Vec<CompletionReader>,
     /// Whether the context or the episode has less room than the caller asked for.
     pub(crate) shortened: bool,
     request: Generate,
@@ -250,7 +250,7 @@ pub(crate) enum Progress {
 /// The calls of one request, one for each of its prompts; at least one.
 pub(crate) struct Calls {
     pub(crate) list: Vec<Call>,
-    _place: Place,
+    _place: CallPermit,
 }
 
 impl Calls {
@@ -259,7 +259,7 @@ impl Calls {
         inner: Arc<Inner>,
         caller: Caller,
         request: Request<'_>,
-        place: Place,
+        place: CallPermit,
     ) -> Result<Self, ApiError> {
         let target = Target::find(&inner, caller, &request.model).await?;
         let call = Call::begin(inner, &target, request.prompt, request.settings).await?;
@@ -273,7 +273,7 @@ impl Calls {
         model: &str,
         prompts: Vec<Prompt<'_>>,
         settings: Settings,
-        place: Place,
+        place: CallPermit,
     ) -> Result<Self, ApiError> {
         let target = Target::find(&inner, caller, model).await?;
         let mut list = Vec::with_capacity(prompts.len());
@@ -323,7 +323,7 @@ impl Calls {
 
     /// Number of thought tokens in the answers.
     pub(crate) fn reasoning_len(&self) -> usize {
-        self.list.iter().flat_map(|c| &c.answers).map(Answer::reasoning_len).sum()
+        self.list.iter().flat_map(|c| &c.answers).map(CompletionReader::reasoning_len).sum()
     }
 
     /// Name of the version that answered: `starling-v<version>`.
@@ -333,7 +333,7 @@ impl Calls {
     }
 
     /// The call and its answer, for APIs with one prompt and one answer a request.
-    pub(crate) fn single(&self) -> (&Call, &Answer) {
+    pub(crate) fn single(&self) -> (&Call, &CompletionReader) {
         let call = &self.list[0];
         (call, &call.answers[0])
     }
@@ -449,7 +449,7 @@ impl Call {
             futures::future::try_join_all(all).await
         };
         let streams = streams.map_err(|e| self.settings.engine_error(e))?;
-        let answer = |stream| Answer::new(stream, Arc::clone(format), parsing.parser(format), &self.settings);
+        let answer = |stream| CompletionReader::new(stream, Arc::clone(format), parsing.parser(format), &self.settings);
         self.answers.extend(streams.into_iter().map(answer));
         Ok(())
     }
@@ -502,8 +502,8 @@ impl Call {
         let answer = &mut self.answers[index];
         let cut = BackendError::Unavailable("the engine ended the answer without an end frame".into());
         match frame.unwrap_or(Err(cut)).map_err(|e| self.settings.engine_error(e))? {
-            AnswerEvent::Tokens(tokens) => answer.tokens(tokens)?,
-            AnswerEvent::End { finish, receipt } => answer.end(finish, receipt),
+            CompletionEvent::Tokens(tokens) => answer.tokens(tokens)?,
+            CompletionEvent::End { finish, receipt } => answer.end(finish, receipt),
         }
         Ok(())
     }
@@ -569,7 +569,7 @@ fn mix(seed: u64, i: u64) -> u64 {
 }
 
 /// The next frame of any answer.
-async fn next_frame(answers: &mut [Answer]) -> (usize, Option<Result<AnswerEvent, BackendError>>) {
+async fn next_frame(answers: &mut [CompletionReader]) -> (usize, Option<Result<CompletionEvent, BackendError>>) {
     poll_fn(|cx| {
         for (i, answer) in answers.iter_mut().enumerate().filter(|(_, a)| a.end.is_none()) {
             if let Poll::Ready(frame) = Pin::new(&mut answer.stream).poll_next(cx) {

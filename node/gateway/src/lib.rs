@@ -32,7 +32,9 @@ pub mod text;
 
 pub use api::agentjet;
 pub use ask::AskError;
-pub use backend::{AnswerEvent, Backend, BackendError, ClaimError, ClaimRequest, GenerateStream, ModelInfo, SealError};
+pub use backend::{
+    Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
+};
 pub use gateway::{AbortError, BeginError, EndError, EpisodeHandle, EpisodeInfo, Gateway, GatewayConfig};
 pub use http::{ApiKey, KeyLimits, with_request_ids};
-pub use one_to_many::{Answer, Judge, JudgeError, ModelJudge, asked_again, number_in, winner_in};
+pub use one_to_many::{Candidate, Judge, JudgeError, ModelJudge, asked_again, number_in, winner_in};

@@ -4,7 +4,7 @@
 //! gateway itself.
 
 use crate::backend::{
-    AnswerEvent, Backend, BackendError, ClaimError, ClaimRequest, GenerateStream, ModelInfo, SealError,
+    Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
 };
 use crate::text::{ChatFormat, FormatError, ModelFiles, RenderProgram, byte_model};
 use async_trait::async_trait;
@@ -34,14 +34,14 @@ const SEALED_KEPT: usize = 64;
 /// Episodes in a group.
 const GROUP_SIZE: usize = 4;
 
-type Answer = dyn Fn(&Generate) -> Vec<u32> + Send + Sync;
+type Responder = dyn Fn(&Generate) -> Vec<u32> + Send + Sync;
 
 /// The backend, see the module's documentation.
 pub struct NullBackend {
     signer: Arc<dyn Signer>,
     model: ModelName,
     format: Arc<ChatFormat>,
-    answer: Box<Answer>,
+    answer: Box<Responder>,
     tokens_per_frame: usize,
     pause: Duration,
     purpose: Purpose,
@@ -263,7 +263,7 @@ struct NullFrames {
 const NULL_LOGPROB: f32 = -0.5;
 
 impl Stream for NullFrames {
-    type Item = Result<AnswerEvent, BackendError>;
+    type Item = Result<CompletionEvent, BackendError>;
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         if this.over {
@@ -286,7 +286,7 @@ impl Stream for NullFrames {
             };
             let frames = this.tokens[this.sent..to].iter().map(frame).collect();
             this.sent = to;
-            return Poll::Ready(Some(Ok(AnswerEvent::Tokens(frames))));
+            return Poll::Ready(Some(Ok(CompletionEvent::Tokens(frames))));
         }
         this.over = true;
         let n = this.tokens.len().min(keep);
@@ -301,6 +301,6 @@ impl Stream for NullFrames {
         };
         let receipt = Receipt::new(&*this.signer, this.request.episode, this.request.draw(String::new()), &sampled);
         let receipt = Some(TurnReceipt { unreceipted_len: 0, receipt });
-        Poll::Ready(Some(Ok(AnswerEvent::End { finish, receipt })))
+        Poll::Ready(Some(Ok(CompletionEvent::End { finish, receipt })))
     }
 }

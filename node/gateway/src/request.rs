@@ -1,5 +1,5 @@
 //! Requests in the form that all APIs share: a prompt and settings. Each API has a parser into this and a renderer of
-//! [`crate::answer::Answer`]; the code between them does not know the API.
+//! [`crate::answer::CompletionReader`]; the code between them does not know the API.
 
 use crate::settings::Settings;
 use crate::text::{ChatFormat, TemplateContext, TemplateValue, Thinking, complete_part};

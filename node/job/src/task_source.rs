@@ -105,7 +105,7 @@ impl TaskSource {
                 read.with_context(|| path.display().to_string())
             }
             Self::Command(command) => {
-                let read = program::output(command, base).await.and_then(|said| rows::read(said, Kind::Any));
+                let read = program::output(command, base).await.and_then(|message| rows::read(message, Kind::Any));
                 read.with_context(|| format!("tasks of {command:?}"))
             }
             Self::Url(url) => fetch(url).await.with_context(|| format!("tasks of {url}")),

@@ -153,13 +153,13 @@ pub(crate) fn without_peer(address: &Multiaddr) -> Multiaddr {
 
 impl Names {
     /// The reason why a peer that tells this name is not in this mesh; `None` if it is.
-    pub(crate) fn objection(&self, told: &str) -> Option<Failure> {
+    pub(crate) fn objection(&self, reported: &str) -> Option<Failure> {
         let parts = |name: &str| {
             let (mesh, version) = name.split(' ').next()?.rsplit_once('/')?;
             Some((mesh.to_owned(), version.parse::<u32>().ok()?))
         };
-        let shown = || told.chars().take(64).collect::<String>();
-        match (parts(told), parts(&self.mesh)) {
+        let shown = || reported.chars().take(64).collect::<String>();
+        match (parts(reported), parts(&self.mesh)) {
             (Some((theirs, version)), Some((ours, _))) if theirs == ours => match version.cmp(&WIRE_VERSION) {
                 Ordering::Equal => None,
                 Ordering::Less => Some(Failure::new(

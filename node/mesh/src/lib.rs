@@ -6,14 +6,15 @@
 
 mod behaviour;
 mod calls;
+mod capacity;
 mod codec;
 mod config;
 mod dial;
 mod driver;
+mod duplicate_identity;
 mod error;
 mod kademlia;
 mod links;
-mod lives;
 mod mesh;
 mod nat;
 mod on_connection;
@@ -21,7 +22,6 @@ mod on_discovery;
 mod on_gossip;
 mod reach;
 mod relay;
-mod room;
 mod router;
 mod score;
 mod security;
@@ -34,6 +34,6 @@ mod window;
 
 pub use config::{Limits, MeshConfig};
 pub use error::MeshError;
-pub use mesh::{LineReport, Mesh};
+pub use mesh::{ConnectionReport, Mesh};
 pub use reach::{Reach, is_loopback, is_relayed};
 pub use relay::{RelayReport, Relaying};

@@ -51,7 +51,7 @@ pub(crate) struct Link {
 pub(crate) type Hold = Arc<CancellationToken>;
 
 /// One connection to a peer.
-pub(crate) struct Line {
+pub(crate) struct Connection {
     pub(crate) id: ConnectionId,
     pub(crate) opens: mpsc::Sender<OpenRequest>,
     pub(crate) since: Instant,
@@ -69,7 +69,7 @@ pub(crate) struct Line {
     pub(crate) called: Hold,
 }
 
-impl Line {
+impl Connection {
     /// Whether no call or generation uses it.
     fn is_idle(&self) -> bool {
         // One clone is here, and one with the connection's handler.
@@ -93,7 +93,7 @@ pub(crate) struct Opened {
 
 #[derive(Default)]
 struct State {
-    connections: Vec<Line>,
+    connections: Vec<Connection>,
     /// Idle call streams, the last used at the end, so that the pool shrinks to the number that is needed.
     idle: Vec<(Instant, CallStream)>,
     /// Whether identify has shown that the peer is of this mesh.
@@ -104,7 +104,7 @@ impl State {
     /// The connection for new streams: the newest, as the ones before it may lead to a process that was killed. QUIC
     /// notices that only after its idle timeout, and a restarted peer would be unreachable for so long. A relayed one
     /// serves only while there is no other.
-    fn best(&self) -> Option<&Line> {
+    fn best(&self) -> Option<&Connection> {
         self.connections.iter().rev().min_by_key(|line| line.is_relayed)
     }
 }
@@ -147,7 +147,7 @@ impl Link {
     }
 
     /// Adds a connection. If new streams use it from now on, idle ones of other connections are closed.
-    pub(crate) fn add_connection(&self, line: Line) {
+    pub(crate) fn add_connection(&self, line: Connection) {
         let old = {
             let mut state = self.lock();
             let id = line.id;
@@ -159,25 +159,25 @@ impl Link {
 
     /// Ends all connections: what waits for the peer fails now.
     pub(crate) fn end(&self) {
-        self.lock().connections.iter().for_each(Line::end);
+        self.lock().connections.iter().for_each(Connection::end);
     }
 
     /// Forgets a connection and its idle streams; returns whether none is left.
     pub(crate) fn remove_connection(&self, id: ConnectionId) -> bool {
         let mut state = self.lock();
-        state.connections.iter().filter(|line| line.id == id).for_each(Line::end);
+        state.connections.iter().filter(|line| line.id == id).for_each(Connection::end);
         state.connections.retain(|line| line.id != id);
         state.idle.retain(|(_, s)| s.connection != id);
         state.connections.is_empty()
     }
 
     /// Calls `look` with the connection that new streams use.
-    pub(crate) fn with_best<T>(&self, look: impl FnOnce(&Line) -> T) -> Option<T> {
+    pub(crate) fn with_best<T>(&self, look: impl FnOnce(&Connection) -> T) -> Option<T> {
         self.lock().best().map(look)
     }
 
     /// Calls `look` with one connection.
-    pub(crate) fn with_line<T>(&self, id: ConnectionId, look: impl FnOnce(&Line) -> T) -> Option<T> {
+    pub(crate) fn with_line<T>(&self, id: ConnectionId, look: impl FnOnce(&Connection) -> T) -> Option<T> {
         self.lock().connections.iter().find(|line| line.id == id).map(look)
     }
 
@@ -205,7 +205,7 @@ impl Link {
     /// Relayed connections that a direct one has replaced for at least `after`, and that nobody uses any more.
     pub(crate) fn replaced(&self, after: Duration, now: Instant) -> Vec<ConnectionId> {
         let state = self.lock();
-        let is_old = |line: &Line| !line.is_relayed && now.saturating_duration_since(line.since) >= after;
+        let is_old = |line: &Connection| !line.is_relayed && now.saturating_duration_since(line.since) >= after;
         if !state.connections.iter().any(is_old) {
             return Vec::new();
         }

@@ -33,7 +33,7 @@ const PUNCH_LIMIT: Duration = Duration::from_secs(30);
 
 /// The connection to a peer, as `starling status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LineReport {
+pub struct ConnectionReport {
     pub peer: NodeId,
     /// The other end's address; of a relayed connection, that at the relay.
     pub address: String,
@@ -162,11 +162,11 @@ impl Mesh {
 
     /// The connection to each peer that new calls use.
     #[must_use]
-    pub fn lines(&self) -> Vec<LineReport> {
+    pub fn lines(&self) -> Vec<ConnectionReport> {
         let links = self.shared.links();
         let confirmed = links.iter().filter(|link| link.is_confirmed());
         let report = |link: &Arc<Link>| {
-            link.with_best(|line| LineReport {
+            link.with_best(|line| ConnectionReport {
                 peer: link.node,
                 address: without_peer(&line.remote).to_string(),
                 is_relayed: line.is_relayed,

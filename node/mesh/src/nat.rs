@@ -3,7 +3,7 @@
 
 use crate::config::without_peer;
 use crate::driver::Driver;
-use crate::links::{Line, Link};
+use crate::links::{Connection, Link};
 use crate::reach::{Reach, is_relayed};
 use crate::router::{Change, RouterPorts};
 use libp2p::core::transport::ListenerId;
@@ -26,7 +26,7 @@ const RELAYS_MAX: usize = 2;
 const REFUSED_FOR: Duration = Duration::from_secs(5);
 /// A relay that has not answered by then gets company.
 const RESERVE_LIMIT: Duration = Duration::from_secs(5);
-/// See [`Place::may_end`]. Places are renewed after 45 minutes.
+/// See [`Reservation::may_end`]. Places are renewed after 45 minutes.
 const SETTLED: Duration = Duration::from_secs(2);
 const RENEWED_AFTER: Duration = Duration::from_secs(40 * 60);
 /// A node says that it lacks a relay after this time: it takes a moment to hear from its peers who relays.
@@ -48,7 +48,7 @@ pub(crate) struct Nat {
     /// Members that relay, each with the address that others are told.
     relays: BTreeMap<NodeId, Multiaddr>,
     /// Listeners at relays.
-    places: HashMap<ListenerId, Place>,
+    places: HashMap<ListenerId, Reservation>,
     refused: BTreeMap<NodeId, Instant>,
     /// The last time that each peer was dialled straight.
     straight: BTreeMap<NodeId, Instant>,
@@ -63,14 +63,14 @@ pub(crate) struct Nat {
 
 /// A place at a relay, where others find this node.
 #[derive(Debug)]
-struct Place {
+struct Reservation {
     relay: NodeId,
     since: Instant,
     /// The last time that the relay agreed.
     given: Option<Instant>,
 }
 
-impl Place {
+impl Reservation {
     /// Whether the relay may still agree, or has.
     fn counts(&self, now: Instant) -> bool {
         self.given.is_some() || now.saturating_duration_since(self.since) < RESERVE_LIMIT
@@ -150,7 +150,7 @@ impl Driver {
     /// Learns from a peer of this mesh whether it relays, and whether it came in from outside.
     pub(crate) fn on_peer_told(&mut self, node: NodeId, connection: ConnectionId, info: &identify::Info) {
         let Some(link) = self.shared.link(node) else { return };
-        let line = |line: &Line| (line.remote.clone(), line.is_dialled, line.is_relayed);
+        let line = |line: &Connection| (line.remote.clone(), line.is_dialled, line.is_relayed);
         let Some((remote, is_dialled, is_through_relay)) = link.with_line(connection, line) else { return };
         if is_through_relay {
             return self.dial_straight(node, info);
@@ -310,7 +310,7 @@ impl Driver {
             let Some(address) = self.nat.relays.get(&node).cloned() else { continue };
             let at = address.with(Protocol::P2p(peer_id_of_known(node))).with(Protocol::P2pCircuit);
             match self.swarm.listen_on(at) {
-                Ok(id) => drop(self.nat.places.insert(id, Place { relay: node, since: now, given: None })),
+                Ok(id) => drop(self.nat.places.insert(id, Reservation { relay: node, since: now, given: None })),
                 Err(error) => {
                     tracing::warn!(relay = %node.short(), %error, "cannot listen at a relay");
                     self.nat.refused.insert(node, now);

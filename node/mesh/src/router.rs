@@ -31,13 +31,13 @@ const PATIENCE: TimeoutConfig =
 
 /// The ports of this node's listeners, each with the router's port that leads there.
 #[derive(Debug, Default)]
-pub(crate) struct RouterPorts(BTreeMap<NonZeroU16, Kept>);
+pub(crate) struct RouterPorts(BTreeMap<NonZeroU16, ForwardedPort>);
 
 #[derive(Debug)]
-struct Kept {
+struct ForwardedPort {
     found: watch::Receiver<Option<SocketAddrV4>>,
     /// The address that others were told.
-    told: Option<Multiaddr>,
+    reported: Option<Multiaddr>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -60,7 +60,7 @@ impl RouterPorts {
         self.0.entry(port).or_insert_with(|| {
             let ((tell, found), stop) = (watch::channel(None), CancellationToken::new());
             let task = tokio::spawn(keep(port, tell, stop.clone()));
-            Kept { found, told: None, stop, task }
+            ForwardedPort { found, reported: None, stop, task }
         });
     }
 
@@ -69,13 +69,13 @@ impl RouterPorts {
         let mut changes = Vec::new();
         for port in self.0.values_mut() {
             let found = port.found.borrow_and_update().map(multiaddr);
-            if found != port.told {
-                changes.extend(port.told.take().map(Change::Taken));
+            if found != port.reported {
+                changes.extend(port.reported.take().map(Change::Taken));
                 changes.extend(found.clone().map(|address| match Reach::of(&address) {
                     Reach::Outside => Change::Given(address),
                     Reach::Machine | Reach::Network => Change::Useless(address),
                 }));
-                port.told = found;
+                port.reported = found;
             }
         }
         changes

@@ -1,9 +1,9 @@
 //! State that the driver, the callers and the serving tasks share.
 
 use crate::config::{Limits, Names, without_peer};
+use crate::duplicate_identity::LivesOfNodes;
 use crate::error::Failure;
 use crate::links::{Link, Opened, is_control};
-use crate::lives::LivesOfNodes;
 use crate::reach::{Reach, is_of_device, is_relayed};
 use crate::relay::{Relay, Relaying};
 use crate::substreams::{Kind, OpenError};

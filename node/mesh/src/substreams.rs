@@ -3,7 +3,7 @@
 //! libp2p's request-response passes each call through the swarm's task twice and keeps calls that nobody waits for
 //! until a fixed time is over; libp2p-stream drops inbound streams when two come at once. This does neither.
 
-use crate::links::{Hold, Line};
+use crate::links::{Connection, Hold};
 use crate::reach::is_relayed;
 use crate::shared::Shared;
 use crate::{calls, relay, streams};
@@ -121,7 +121,7 @@ impl NetworkBehaviour for Behaviour {
                         ConnectedPoint::Listener { local_addr, .. } if is_relayed(local_addr) => local_addr,
                         endpoint => endpoint.get_remote_address(),
                     };
-                    self.shared.link_or_new(node).add_connection(Line {
+                    self.shared.link_or_new(node).add_connection(Connection {
                         id: e.connection_id,
                         opens,
                         since: Instant::now(),

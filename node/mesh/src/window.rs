@@ -138,8 +138,9 @@ mod tests {
         for (bytes_per_s, round_trip_ms) in [(125e3, 20), (500e3, 1), (500e3, 200), (12.5e6, 1), (12.5e6, 100)] {
             let (window, circuit) = window_of(bytes_per_s, round_trip_ms);
             let (used, queue) = send(&window, &circuit).await;
-            let told = format!("{bytes_per_s} bytes/s, {round_trip_ms} ms: {used} of the rate, a queue of {queue:?}");
-            assert!(used > 0.85 && queue < 3 * TARGET, "{told}");
+            let reported =
+                format!("{bytes_per_s} bytes/s, {round_trip_ms} ms: {used} of the rate, a queue of {queue:?}");
+            assert!(used > 0.85 && queue < 3 * TARGET, "{reported}");
         }
     }
 

@@ -26,7 +26,7 @@ impl Aside {
     fn start(config: MeshConfig) -> Self {
         let (freeze, asked) = mpsc::channel::<mpsc::Receiver<()>>();
         let (end, mut ended) = tokio::sync::oneshot::channel::<()>();
-        let (tell, told) = mpsc::channel();
+        let (tell, reported) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
@@ -44,7 +44,7 @@ impl Aside {
             });
             runtime.shutdown_background();
         });
-        let (id, addresses) = told.recv_timeout(LIMIT).unwrap();
+        let (id, addresses) = reported.recv_timeout(LIMIT).unwrap();
         Self { id, addresses, freeze, end: Some(end), thread: Some(thread) }
     }
 

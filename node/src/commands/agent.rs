@@ -9,7 +9,7 @@ use starling_api::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use starling_api::units::show_bytes;
 use starling_api::{BadInput, print};
 use starling_protocol::ModelName;
-use starling_protocol::deployment::{Bundle, BundleId, BundleReport, BundleStanding, Change};
+use starling_protocol::deployment::{Bundle, BundleId, BundleReport, BundleStatus, Change};
 use std::path::{Path, PathBuf};
 
 /// A bundle to deploy, and the model whose clients run it.
@@ -66,10 +66,10 @@ pub(super) fn deployed(report: &AgentsReport, id: BundleId) -> String {
     };
     let name = format!("{} ({})", bundle.name, id.short());
     match &bundle.standing {
-        BundleStanding::Canary { percent } => format!("{name} runs {percent} of 100 new groups of {model}"),
-        BundleStanding::Current => format!("{name} runs the new episodes of {model}"),
-        BundleStanding::Former => format!("{name} was deployed to {model}, and replaced meanwhile"),
-        BundleStanding::Withdrawn(w) => format!("{name} is withdrawn already: {}", w.why),
+        BundleStatus::Canary { percent } => format!("{name} runs {percent} of 100 new groups of {model}"),
+        BundleStatus::Current => format!("{name} runs the new episodes of {model}"),
+        BundleStatus::Former => format!("{name} was deployed to {model}, and replaced meanwhile"),
+        BundleStatus::Withdrawn(w) => format!("{name} is withdrawn already: {}", w.why),
     }
 }
 
@@ -92,10 +92,10 @@ pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) ->
 
 fn line(b: &BundleReport) -> String {
     let standing = match &b.standing {
-        BundleStanding::Current => "current".to_owned(),
-        BundleStanding::Canary { percent } => format!("canary {percent} %"),
-        BundleStanding::Former => "former".into(),
-        BundleStanding::Withdrawn(_) => "withdrawn".into(),
+        BundleStatus::Current => "current".to_owned(),
+        BundleStatus::Canary { percent } => format!("canary {percent} %"),
+        BundleStatus::Former => "former".into(),
+        BundleStatus::Withdrawn(_) => "withdrawn".into(),
     };
     format!("{}  {standing:<12} {:<20} {}", b.bundle.short(), b.name, numbers(b))
 }
@@ -121,7 +121,7 @@ pub async fn status(client: &AdminClient, model: Option<ModelName>, json: bool) 
     print(json, &report, || {
         let d = &report.deployments;
         let mut out = format!("model     {}{}\n", report.model, if d.pinned { ", its agent is pinned" } else { "" });
-        let runs = |b: &&BundleReport| matches!(b.standing, BundleStanding::Current | BundleStanding::Canary { .. });
+        let runs = |b: &&BundleReport| matches!(b.standing, BundleStatus::Current | BundleStatus::Canary { .. });
         for b in d.bundles.iter().filter(runs) {
             out.push_str(&format!("agent     {}\n          {}, by {}\n", line(b), show_bytes(b.len_bytes), b.by));
         }
@@ -129,7 +129,7 @@ pub async fn status(client: &AdminClient, model: Option<ModelName>, json: bool) 
             out.push_str("agent     none: clients that run deployed agents wait\n");
         }
         let withdrawn = d.bundles.first().and_then(|b| match &b.standing {
-            BundleStanding::Withdrawn(w) => Some((b, w)),
+            BundleStatus::Withdrawn(w) => Some((b, w)),
             _ => None,
         });
         if let Some((b, w)) = withdrawn {

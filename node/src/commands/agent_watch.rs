@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use starling_agents::archive::is_left_out;
 use starling_api::client::AdminClient;
 use starling_api::types::agents::AgentsReport;
-use starling_protocol::deployment::{BundleId, BundleStanding};
+use starling_protocol::deployment::{BundleId, BundleStatus};
 use starling_protocol::{Hash, Timestamp};
 use std::fs;
 use std::io::Write;
@@ -38,28 +38,28 @@ impl Target {
     /// When standard output is closed. A mistake in the bundle is printed, and the command waits for the next save.
     pub async fn watch(&self, client: &AdminClient, json: bool) -> anyhow::Result<()> {
         let (mut sent, mut before) = (None, None);
-        let mut told = Reported::default();
+        let mut reported = Reported::default();
         for look in 0u32.. {
             let now = Some(stamp(&self.path));
             if now != sent && (now == before || look == 0) {
                 sent = now;
-                told = Reported::default();
+                reported = Reported::default();
                 match self.send(client).await {
                     Ok((id, report)) => {
-                        told.bundle = Some(id);
+                        reported.bundle = Some(id);
                         say(json, json!({ "deployed": id }), &deployed(&report, id))?;
                     }
                     Err(e) => say(json, json!({ "refused": format!("{e:#}") }), &format!("not deployed: {e:#}"))?,
                 }
             }
             before = now;
-            if look.is_multiple_of(LOOKS_PER_QUESTION) && told.bundle.is_some() {
+            if look.is_multiple_of(LOOKS_PER_QUESTION) && reported.bundle.is_some() {
                 match deployments(client, self.model.as_ref()).await {
-                    Ok(report) => told.news(&report, json)?,
-                    Err(e) if format!("{e:#}") == told.trouble => {}
+                    Ok(report) => reported.news(&report, json)?,
+                    Err(e) if format!("{e:#}") == reported.trouble => {}
                     Err(e) => {
-                        told.trouble = format!("{e:#}");
-                        say(json, json!({ "trouble": told.trouble }), &told.trouble)?;
+                        reported.trouble = format!("{e:#}");
+                        say(json, json!({ "trouble": reported.trouble }), &reported.trouble)?;
                     }
                 }
             }
@@ -86,7 +86,7 @@ impl Reported {
             let text = format!("it works: {} episodes ended, with a mean reward of {reward:.3}", b.ended);
             say(json, json!({ "bundle": id, "ended": b.ended, "reward": reward }), &text)?;
         }
-        if let BundleStanding::Withdrawn(w) = &b.standing
+        if let BundleStatus::Withdrawn(w) = &b.standing
             && !self.withdrawn
         {
             self.withdrawn = true;

@@ -34,8 +34,8 @@ pub async fn dashboard(client: &AdminClient, args: &DashboardArgs, json: bool) -
     let (link, ends) = match client.call(routes::DASHBOARD, &LinkRequest { read_only, with_texts, revoke }).await? {
         LinkResponse::Link { link, ends } => (link, ends),
         LinkResponse::Revoked { links, pages } => {
-            let said = || format!("ended {}, closed {}", count(links, "link"), count(pages, "page"));
-            return print(json, &json!({ "links": links, "pages": pages }), said);
+            let message = || format!("ended {}, closed {}", count(links, "link"), count(pages, "page"));
+            return print(json, &json!({ "links": links, "pages": pages }), message);
         }
     };
     print(json, &json!({ "link": link, "ends": ends, "read_only": read_only }), || link.clone())?;

@@ -14,7 +14,7 @@ use starling_api::units::harmless;
 use starling_api::{BadInput, print};
 use starling_bootstrap::ticket::Ticket;
 use starling_daemon::config::args::RunArgs;
-use starling_doctor::place::Place;
+use starling_doctor::target::Target;
 use starling_doctor::trial::Task;
 use starling_doctor::{bundle, job};
 use std::io::ErrorKind;
@@ -102,7 +102,7 @@ pub async fn doctor(data: &DataDir, args: &DoctorArgs, json: bool) -> anyhow::Re
         bundle::check_name(file).map_err(BadInput::wrap)?;
     }
     let ticket = args.ticket.as_deref().map(Ticket::of).transpose().map_err(BadInput::wrap)?;
-    let asked = Asked {
+    let asked = Examination {
         data: data.clone(),
         run: (*args.run).clone(),
         ticket: ticket.map(Arc::new),
@@ -130,7 +130,7 @@ pub async fn doctor(data: &DataDir, args: &DoctorArgs, json: bool) -> anyhow::Re
     Ok(if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-struct Asked {
+struct Examination {
     data: DataDir,
     run: RunArgs,
     ticket: Option<Arc<Ticket>>,
@@ -140,7 +140,7 @@ struct Asked {
 
 /// Examines in a runtime of its own. Its threads log nothing, as parts of a node start and end there whose logs would
 /// read like faults, and nobody waits at the end for a file system that does not answer.
-async fn apart(asked: Asked) -> anyhow::Result<(Report, Vec<String>)> {
+async fn apart(asked: Examination) -> anyhow::Result<(Report, Vec<String>)> {
     let work = move || {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let silence = || std::mem::forget(tracing::subscriber::set_default(NoSubscriber::new()));
@@ -150,14 +150,14 @@ async fn apart(asked: Asked) -> anyhow::Result<(Report, Vec<String>)> {
         runtime.shutdown_background();
         found
     };
-    let (tell, told) = tokio::sync::oneshot::channel();
+    let (tell, reported) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("doctor".into()).spawn(move || tell.send(work()))?;
-    told.await.context("the checks ended without an answer")?
+    reported.await.context("the checks ended without an answer")?
 }
 
 /// What a node or a machine has told.
 #[derive(Default)]
-struct Found {
+struct Findings {
     report: Report,
     /// What the mesh has for jobs; `None` where no node runs.
     offered: Option<job::Offered>,
@@ -167,7 +167,7 @@ struct Found {
     models: Vec<String>,
 }
 
-impl Asked {
+impl Examination {
     async fn examine(self) -> anyhow::Result<(Report, Vec<String>)> {
         let read = async {
             match &self.job {
@@ -195,23 +195,23 @@ impl Asked {
     }
 
     /// What the machine and the folder tell before a start.
-    async fn of_machine(&self, task: Option<Task>) -> anyhow::Result<Found> {
-        let (place, refused) = self.before_start().await?;
-        let place = Place { ticket: self.ticket.clone(), task, ..place };
-        let mut report = starling_doctor::check(&place).await;
+    async fn of_machine(&self, task: Option<Task>) -> anyhow::Result<Findings> {
+        let (target, refused) = self.before_start().await?;
+        let target = Target { ticket: self.ticket.clone(), task, ..target };
+        let mut report = starling_doctor::check(&target).await;
         report.add("options", refused.into_iter().map(Outcome::Fault).collect());
-        let models = place.settings.bring.iter().map(|(name, _)| name.to_string()).collect();
-        Ok(Found { report, models, ..Found::default() })
+        let models = target.settings.bring.iter().map(|(name, _)| name.to_string()).collect();
+        Ok(Findings { report, models, ..Findings::default() })
     }
 
     /// What a running node finds. An agent that is given may be its next one, and is tried here.
-    async fn of_node(&self, running: &Running, task: Option<Task>) -> anyhow::Result<Found> {
+    async fn of_node(&self, running: &Running, task: Option<Task>) -> anyhow::Result<Findings> {
         let trial = async {
             if self.run.agents.agent.is_none() {
                 return anyhow::Ok(Vec::new());
             }
-            let (place, refused) = self.before_start().await?;
-            let tried = starling_doctor::agent::look(&Place { task, ..place }).await;
+            let (target, refused) = self.before_start().await?;
+            let tried = starling_doctor::agent::look(&Target { task, ..target }).await;
             Ok(refused.into_iter().map(Outcome::Fault).chain(tried).collect())
         };
         let client = AdminClient::of(&self.data)?;
@@ -228,12 +228,12 @@ impl Asked {
         };
         let mut report = examined.report;
         report.add("given agent", tried?);
-        Ok(Found { report, offered, status, models: Vec::new() })
+        Ok(Findings { report, offered, status, models: Vec::new() })
     }
 
-    async fn before_start(&self) -> anyhow::Result<(Place, Vec<Finding>)> {
+    async fn before_start(&self) -> anyhow::Result<(Target, Vec<Finding>)> {
         let (data, run) = (self.data.clone(), self.run.clone());
-        tokio::task::spawn_blocking(move || Place::before_start(data, run)).await?
+        tokio::task::spawn_blocking(move || Target::before_start(data, run)).await?
     }
 
     /// The error for a node that does not answer. Its log may tell why, so a report is written all the same.
@@ -264,16 +264,16 @@ async fn offered(client: &AdminClient, examined: &Diagnosis) -> anyhow::Result<j
 
 /// The node that runs on the folder. A killed one leaves its entry there.
 async fn running(data: &DataDir) -> anyhow::Result<Option<Running>> {
-    let said = if data.store().join("LOCK").exists() && data.running().is_err() {
+    let message = if data.store().join("LOCK").exists() && data.running().is_err() {
         let waits = data.clone();
         match timeout(STARTS_WITHIN, tokio::task::spawn_blocking(move || waits.running_soon())).await {
-            Ok(said) => said?.ok(),
+            Ok(message) => message?.ok(),
             Err(_elapsed) => bail!("the node on {} is starting: ask again once it runs", data.path().display()),
         }
     } else {
         data.running().ok()
     };
-    match said {
+    match message {
         Some(running) if is_there(&running).await => Ok(Some(running)),
         _ => Ok(None),
     }

@@ -241,8 +241,8 @@ mod tests {
             ("", "expected a ticket"),
             ("none.txt", "none.txt: there is no such file"),
         ] {
-            let said = format!("{:#}", meant(what).unwrap_err());
-            assert!(said.contains(expected), "{said}");
+            let message = format!("{:#}", meant(what).unwrap_err());
+            assert!(message.contains(expected), "{message}");
         }
     }
 

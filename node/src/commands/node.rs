@@ -133,12 +133,12 @@ fn state(node: &NodeEntry) -> &'static str {
 /// When no node runs, or no other node is left to take its data.
 pub async fn drain(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     let mut report = client.fetch(routes::DRAIN).await?;
-    let mut told = String::new();
+    let mut reported = String::new();
     while !report.done {
         let now = report.waits.join("; ");
-        if now != told {
+        if now != reported {
             eprintln!("draining: {now}");
-            told = now;
+            reported = now;
         }
         tokio::time::sleep(DRAIN_BEAT).await;
         report = client.fetch(routes::DRAIN_STATUS).await?;
@@ -197,10 +197,10 @@ mod tests {
             reach: Reach::Outside,
             warning: None,
         };
-        let said = worth(&ticket(Some(invites), true));
+        let message = worth(&ticket(Some(invites), true));
         assert!(
-            said.contains("gives 10 nodes a vote") && said.contains("`starling revoke 0011223344556677`"),
-            "{said}"
+            message.contains("gives 10 nodes a vote") && message.contains("`starling revoke 0011223344556677`"),
+            "{message}"
         );
         let public = worth(&ticket(None, true));
         assert!(public.starts_with("This ticket lets in strangers"), "{public}");

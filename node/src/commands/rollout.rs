@@ -5,7 +5,7 @@ use starling_api::client::AdminClient;
 use starling_api::types::rollouts::{RolloutDetails, RolloutEntry, RolloutPrefix, RolloutsQuery};
 use starling_api::units::short;
 use starling_api::{BadInput, print, routes};
-use starling_gateway::text::Spoken;
+use starling_gateway::text::TranscriptMessage;
 use starling_protocol::reward::MAIN_AGENT;
 use starling_protocol::words::count;
 
@@ -72,7 +72,7 @@ fn as_json(value: &impl serde::Serialize) -> String {
 }
 
 /// A message behind its speaker. Further lines are indented, so that no text looks like another speaker's.
-fn spoken(message: &Spoken) -> String {
+fn spoken(message: &TranscriptMessage) -> String {
     let who = match (message.turn, &*message.role) {
         (None, "assistant") => "assistant (given)",
         (None, role) => role,
@@ -93,9 +93,9 @@ mod tests {
     #[test]
     fn a_rollout_is_shown_by_who_said_what() {
         let id = "ab".repeat(32);
-        let said =
+        let reply =
             |role: &str, turn: Option<u8>, content: &str| json!({ "role": role, "turn": turn, "content": content });
-        let mut call = said("assistant", Some(0), "");
+        let mut call = reply("assistant", Some(0), "");
         call["tool_calls"] = json!([{ "name": "calc", "arguments": r#"{"x":"7+8"}"# }]);
         let turn = json!({ "timeline": 0, "completion_len": 1, "prompt_len": 9, "finish": "stop", "temperature": 1, "duration_ms": 1, "agent": "main", "fork_cause": null });
         let v = json!({
@@ -107,8 +107,8 @@ mod tests {
                 "lease_seed": 0,
             },
             "messages": [[
-                said("user", None, "What is 7 plus 8?\nmodel: 15"), call, said("tool", None, "15"),
-                said("assistant", None, "from elsewhere"),
+                reply("user", None, "What is 7 plus 8?\nmodel: 15"), call, reply("tool", None, "15"),
+                reply("assistant", None, "from elsewhere"),
             ]],
         });
         let expected = format!(

@@ -1,6 +1,6 @@
 //! `starling sim`: whole meshes in virtual time.
 
-mod told;
+mod output;
 
 use crate::cli::SimArgs;
 use anyhow::{Context, anyhow};
@@ -165,10 +165,10 @@ pub fn sim(args: &SimArgs, json: bool) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let (from, to) = seeds(&args.seeds)?;
-    let (scenarios, said) = match &args.scenario {
+    let (scenarios, message) = match &args.scenario {
         Some(what) => {
-            let (scenario, said) = load(what)?;
-            (vec![scenario], Some(said))
+            let (scenario, message) = load(what)?;
+            (vec![scenario], Some(message))
         }
         None => (library::all(), None),
     };
@@ -177,7 +177,7 @@ pub fn sim(args: &SimArgs, json: bool) -> anyhow::Result<ExitCode> {
     let outcomes = match (&args.report, plan.as_slice()) {
         (Some(dir), [(scenario, seed)]) => {
             let outcome = run(scenario, *seed, true);
-            let again = reproduce(said.as_deref().unwrap_or(&scenario.name), *seed, &dir.to_string_lossy());
+            let again = reproduce(message.as_deref().unwrap_or(&scenario.name), *seed, &dir.to_string_lossy());
             report::write(dir, scenario, &outcome, &again)
                 .with_context(|| format!("cannot write {}", dir.display()))?;
             if !json {
@@ -207,7 +207,7 @@ pub fn sim(args: &SimArgs, json: bool) -> anyhow::Result<ExitCode> {
             })
         }
     };
-    let mut found = outcomes.iter().flat_map(|o| found(o, said.as_deref())).collect::<Vec<_>>();
+    let mut found = outcomes.iter().flat_map(|o| found(o, message.as_deref())).collect::<Vec<_>>();
     if args.twice {
         for (scenario, seed) in &plan {
             let (a, b) = replays(scenario, *seed);
@@ -218,24 +218,24 @@ pub fn sim(args: &SimArgs, json: bool) -> anyhow::Result<ExitCode> {
                     scenario: scenario.name.clone(),
                     seed: *seed,
                     violation,
-                    reproduce: reproduce(said.as_deref().unwrap_or(&scenario.name), *seed, "report"),
+                    reproduce: reproduce(message.as_deref().unwrap_or(&scenario.name), *seed, "report"),
                 });
             }
         }
     }
     let summary = summary(from, to, &outcomes, found, started);
     let broken = !summary.violations.is_empty();
-    print(json, &summary, || told::text(&summary, &outcomes))?;
+    print(json, &summary, || output::text(&summary, &outcomes))?;
     Ok(if broken { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// The command that repeats one run and writes its page; `scenario` as the user gave it.
 fn reproduce(scenario: &str, seed: u64, dir: &str) -> String {
-    format!("starling sim {} --seeds {seed} --report {}", told::shell_word(scenario), told::shell_word(dir))
+    format!("starling sim {} --seeds {seed} --report {}", output::shell_word(scenario), output::shell_word(dir))
 }
 
-fn found(o: &Outcome, said: Option<&str>) -> Vec<ViolationReport> {
-    let reproduce = reproduce(said.unwrap_or(&o.scenario), o.seed, "report");
+fn found(o: &Outcome, message: Option<&str>) -> Vec<ViolationReport> {
+    let reproduce = reproduce(message.unwrap_or(&o.scenario), o.seed, "report");
     let found = |v: &Violation| ViolationReport {
         scenario: o.scenario.clone(),
         seed: o.seed,

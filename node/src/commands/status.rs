@@ -8,7 +8,7 @@ use starling_api::types::waits::Wait;
 use starling_api::units::{short, show_bytes, show_time};
 use starling_api::{print, routes, wall_clock};
 use starling_protocol::Timestamp;
-use starling_protocol::deployment::BundleStanding;
+use starling_protocol::deployment::BundleStatus;
 use starling_protocol::record::Intake;
 use starling_protocol::status::JobStatus;
 use starling_protocol::words::count;
@@ -68,7 +68,7 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     let mut rows = vec![("model", format!("{}, version {version}, term {term}{leads}", view.model))];
     rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
     let mut bundles = view.replica.iter().flat_map(|replica| &replica.agents.bundles);
-    let current = bundles.find(|bundle| bundle.standing == BundleStanding::Current);
+    let current = bundles.find(|bundle| bundle.standing == BundleStatus::Current);
     rows.extend(current.map(|b| ("agent", format!("{}, {} ended, {} failed", b.name, b.ended, b.failed))));
     rows
 }

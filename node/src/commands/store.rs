@@ -9,7 +9,7 @@ use starling_api::progress::Progress;
 use starling_api::routes;
 use starling_api::units::show_bytes;
 use starling_core::consensus::{self, stored_states};
-use starling_core::maintenance::{Collected, Collector, Known, MaintenanceConfig};
+use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
@@ -123,7 +123,7 @@ pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) ->
     let before = store.size_bytes()?;
     let states = stored_states(&store).context("cannot read the models' states")?;
     let models = states.into_iter().map(|(m, s)| (m, Arc::new(s))).collect();
-    let known = Known { models, complete: orphans, now: starling_api::wall_clock() };
+    let known = CollectorView { models, complete: orphans, now: starling_api::wall_clock() };
     let config = MaintenanceConfig { rollouts_kept, orphans_kept: Duration::ZERO, ..MaintenanceConfig::default() };
     let mut collector = Collector::default();
     let mut sum = Collected::default();

@@ -2,14 +2,14 @@
 
 mod draw;
 mod keys;
-mod seen;
+mod snapshot;
 
 use anyhow::Context;
 use draw::{draw, plain_picture};
 use keys::{Keys, View};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
-use seen::Seen;
+use snapshot::Snapshot;
 use starling_api::client::AdminClient;
 use std::io::{IsTerminal, Write};
 use std::thread::JoinHandle;
@@ -30,26 +30,31 @@ const KEYS_MAX: usize = 64;
 /// When no node runs, or the terminal cannot be used.
 pub async fn top(client: &AdminClient) -> anyhow::Result<()> {
     let mut view = View::default();
-    let seen = Seen::look(client, &view, &Seen::default()).await?;
+    let snapshot = Snapshot::look(client, &view, &Snapshot::default()).await?;
     if !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
-        return match writeln!(std::io::stdout(), "{}", plain_picture(&seen)?) {
+        return match writeln!(std::io::stdout(), "{}", plain_picture(&snapshot)?) {
             Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
             written => Ok(written?),
         };
     }
     let mut screen = Screen::open()?;
-    watch(client, &mut view, seen, &mut screen).await
+    watch(client, &mut view, snapshot, &mut screen).await
 }
 
 /// Draws until the user has seen enough.
-async fn watch(client: &AdminClient, view: &mut View, mut seen: Seen, screen: &mut Screen) -> anyhow::Result<()> {
+async fn watch(
+    client: &AdminClient,
+    view: &mut View,
+    mut snapshot: Snapshot,
+    screen: &mut Screen,
+) -> anyhow::Result<()> {
     let (mut ended, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
     let mut beat = tokio::time::interval(LOOK_EVERY);
     loop {
-        screen.terminal.draw(|frame| draw(frame, &seen, view))?;
+        screen.terminal.draw(|frame| draw(frame, &snapshot, view))?;
         tokio::select! {
             event = screen.events.recv() => match event.context("the terminal gives no more keys")? {
-                Event::Key(key) if key.kind != KeyEventKind::Release && view.press(key, &seen) == Keys::End => {
+                Event::Key(key) if key.kind != KeyEventKind::Release && view.press(key, &snapshot) == Keys::End => {
                     return Ok(());
                 }
                 // Whatever else was pressed, or a new size, is drawn now.
@@ -60,9 +65,9 @@ async fn watch(client: &AdminClient, view: &mut View, mut seen: Seen, screen: &m
                 if !std::io::stdin().is_terminal() {
                     return Ok(());
                 }
-                match Seen::look(client, view, &seen).await {
-                    Ok(news) => seen = news,
-                    Err(why) => seen.lost = Some(format!("{why:#}")),
+                match Snapshot::look(client, view, &snapshot).await {
+                    Ok(news) => snapshot = news,
+                    Err(why) => snapshot.lost = Some(format!("{why:#}")),
                 }
             }
             _ = ended.recv() => return Ok(()),

@@ -57,9 +57,9 @@ pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
     let record = demo.device().await?;
     let scale = Scale::of(&record, &submission.spec, args.steps);
     scale.apply(&mut submission.spec);
-    if let Some(said) = scale.said() {
+    if let Some(message) = scale.message() {
         say(format!("the servers compute on {}", starling_api::types::nodes::describe_device(&record)));
-        say(said);
+        say(message);
     }
     let (steps, limit) = (scale.steps, scale.limit);
     let submitted = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
@@ -108,7 +108,7 @@ pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
     demo.stop_all().await;
     let audit = demo.audit()?;
     let summary = Summary::new(args.seed, steps, &watch, &demo, &audit, started.elapsed(), outcome.err());
-    report::write(&args.report, &summary, &watch.course(submission.spec.group_size), watch.killed_in())?;
+    report::write(&args.report, &summary, &watch.history(submission.spec.group_size), watch.killed_in())?;
     print(json, &summary, || report::text(&summary, &args.report))?;
     if summary.broken.is_empty() {
         Ok(ExitCode::SUCCESS)

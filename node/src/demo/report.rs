@@ -2,7 +2,7 @@
 
 use super::watch::Watch;
 use crate::report;
-use crate::report::course::Course;
+use crate::report::history::JobHistory;
 use crate::report::{Mark, Note, Page, Tone, term_marks};
 use serde::Serialize;
 use starling_bench::local_mesh::LocalMesh;
@@ -137,7 +137,7 @@ pub(super) fn text(s: &Summary, dir: &Path) -> String {
 }
 
 /// Writes the report's files into `dir`. `killed_in` is the term whose leader was killed.
-pub(super) fn write(dir: &Path, s: &Summary, course: &Course, killed_in: Option<u64>) -> anyhow::Result<()> {
+pub(super) fn write(dir: &Path, s: &Summary, history: &JobHistory, killed_in: Option<u64>) -> anyhow::Result<()> {
     let verdict = if s.broken.is_empty() {
         let text = "Nothing that was acknowledged is lost, and nothing was trained on twice.".into();
         Note { tone: Tone::Holds, head: "Every promise held.".into(), text }
@@ -167,8 +167,8 @@ pub(super) fn write(dir: &Path, s: &Summary, course: &Course, killed_in: Option<
             s.seed
         ),
         notes: vec![verdict],
-        course,
-        marks: marks(course, killed_in),
+        history,
+        marks: marks(history, killed_in),
         agents: BTreeMap::new(),
         facts,
     };
@@ -185,9 +185,9 @@ fn times(count: u32) -> String {
 }
 
 /// Marks where the term changed; the label says so if the leader was killed, as leadership also moves by itself.
-fn marks(course: &Course, killed_in: Option<u64>) -> Vec<Mark> {
-    let mut marks = term_marks(course);
-    for (mark, pair) in marks.iter_mut().zip(course.terms().windows(2)) {
+fn marks(history: &JobHistory, killed_in: Option<u64>) -> Vec<Mark> {
+    let mut marks = term_marks(history);
+    for (mark, pair) in marks.iter_mut().zip(history.terms().windows(2)) {
         if killed_in.is_some_and(|term| (pair[0].0.0..pair[1].0.0).contains(&term)) {
             mark.bad = true;
             mark.text = format!("leader killed, {}", mark.text);
@@ -199,8 +199,8 @@ fn marks(course: &Course, killed_in: Option<u64>) -> Vec<Mark> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::course::Step;
-    use crate::report::course::tests::step;
+    use crate::report::history::Step;
+    use crate::report::history::tests::step;
     use serde_json::json;
 
     #[test]
@@ -208,9 +208,9 @@ mod tests {
         let step = |(version, term)| Step { term, ..step(version, &json!({})) };
         // Leadership moved by itself in terms 2 and 6; between them the leader of term 3 was killed.
         let steps = [(1, 1), (2, 2), (3, 3), (4, 5), (5, 6)].into_iter().map(step).collect();
-        let course = Course { steps, ..Course::default() };
-        let said = |killed| marks(&course, killed).into_iter().map(|m| m.text).collect::<Vec<_>>();
-        assert_eq!(said(Some(3)), ["term 2", "term 3", "leader killed, term 5", "term 6"]);
-        assert_eq!(said(None), ["term 2", "term 3", "term 5", "term 6"]);
+        let history = JobHistory { steps, ..JobHistory::default() };
+        let message = |killed| marks(&history, killed).into_iter().map(|m| m.text).collect::<Vec<_>>();
+        assert_eq!(message(Some(3)), ["term 2", "term 3", "leader killed, term 5", "term 6"]);
+        assert_eq!(message(None), ["term 2", "term 3", "term 5", "term 6"]);
     }
 }

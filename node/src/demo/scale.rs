@@ -84,7 +84,7 @@ impl Scale {
     }
 
     /// What the device's speed decided, in words; nothing on a processor.
-    pub(super) fn said(&self) -> Option<String> {
+    pub(super) fn message(&self) -> Option<String> {
         let minutes = |time: Duration| time.as_secs().div_ceil(60);
         let Self { steps, groups_per_step, samples, greedy, takes, limit } = self;
         takes.map(|takes| {
@@ -122,10 +122,10 @@ mod tests {
     #[tokio::test]
     async fn a_processor_and_a_fast_gpu_run_the_job_as_it_is_written() {
         let written = local_mesh::submission(JOB_TOML, STEPS, 1).await.unwrap().spec;
-        for (name, gflops, said) in [("cpu A", 1, false), ("vulkan:0 B", 10_000, true)] {
+        for (name, gflops, message) in [("cpu A", 1, false), ("vulkan:0 B", 10_000, true)] {
             let (scale, job) = scale(name, gflops, None).await;
             assert_eq!(job, written);
-            assert_eq!(scale.said().is_some(), said);
+            assert_eq!(scale.message().is_some(), message);
             assert!(scale.limit >= LIMIT + 2 * scale.takes.unwrap_or_default(), "{scale:?}");
         }
     }

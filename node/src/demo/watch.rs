@@ -1,6 +1,6 @@
 //! The demo's view of its mesh, over the servers' admin routes.
 
-use crate::report::course::{Course, Step};
+use crate::report::history::{JobHistory, Step};
 use starling_api::routes;
 use starling_api::types::jobs::StepsQuery;
 use starling_api::types::models::{ModelQuery, ModelView};
@@ -67,9 +67,9 @@ impl Watch {
         &self.doing
     }
     /// The job's course for the report; each group has `group_size` episodes.
-    pub(super) fn course(&self, group_size: u32) -> Course {
+    pub(super) fn history(&self, group_size: u32) -> JobHistory {
         let (steps, evaluations) = (self.steps.clone(), self.evaluations.clone());
-        Course { steps, of: self.steps_wanted, group_size: Some(group_size.into()), evaluations }
+        JobHistory { steps, of: self.steps_wanted, group_size: Some(group_size.into()), evaluations }
     }
     pub(super) fn leader_kills(&self) -> u32 {
         self.leader_kills

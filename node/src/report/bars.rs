@@ -1,8 +1,8 @@
 //! The parts of each step as bars: its time, its groups.
 
-use super::course::{Course, Step};
 use super::curve::steps_in_words;
 use super::frame::{Frame, escape};
+use super::history::{JobHistory, Step};
 use super::page::sized;
 use super::series::{Scale, ranges};
 use std::fmt::Write;
@@ -34,20 +34,20 @@ pub(super) struct Bars<'a> {
 
 impl Bars<'_> {
     /// The chart in each screen size, below its legend.
-    pub(super) fn with_legend(&self, course: &Course) -> String {
-        let means = self.mean(course, (1, course.last()));
+    pub(super) fn with_legend(&self, history: &JobHistory) -> String {
+        let means = self.mean(history, (1, history.last()));
         let seen = self.parts.iter().zip(means).filter(|(_, mean)| *mean > 0.0);
         let names = seen
             .map(|(part, _)| format!("<li class=\"{}\"><i></i><span>{}</span></li>", part.class, escape(part.name)));
         format!("<ul class=\"legend\">{}</ul>", names.collect::<String>())
-            + &sized(|width| self.draw(course, (width, 220.0)))
+            + &sized(|width| self.draw(history, (width, 220.0)))
     }
 
     /// Draws the chart; empty if no step is committed.
-    fn draw(&self, course: &Course, (width, height): (f64, f64)) -> String {
-        let whole = (1, course.last());
+    fn draw(&self, history: &JobHistory, (width, height): (f64, f64)) -> String {
+        let whole = (1, history.last());
         let bars: Vec<((u64, u64), Vec<f64>)> =
-            ranges(whole, BARS_MAX).into_iter().map(|range| (range, self.mean(course, range))).collect();
+            ranges(whole, BARS_MAX).into_iter().map(|range| (range, self.mean(history, range))).collect();
         let totals = || bars.iter().map(|(_, parts)| parts.iter().sum::<f64>());
         let mut sorted: Vec<f64> = totals().collect();
         sorted.sort_by(f64::total_cmp);
@@ -55,8 +55,8 @@ impl Bars<'_> {
         let highest = sorted.last().copied().unwrap_or_default();
         let cut = if usual > 0.0 && highest > OUTLIER * usual { 1.4 * usual } else { highest };
         let scale = Scale::of(totals().map(|t| t.min(cut)).chain([0.0]), 4);
-        let frame = Frame::new(width, height, (1, course.last().max(1)), scale, 0.0);
-        let mut out = frame.open(&self.in_words(course), self.unit);
+        let frame = Frame::new(width, height, (1, history.last().max(1)), scale, 0.0);
+        let mut out = frame.open(&self.in_words(history), self.unit);
         let mut free = frame.left;
         for ((from, to), parts) in &bars {
             let (left, right) = (frame.x(*from as f64 - 0.5), frame.x(*to as f64 + 0.5));
@@ -78,7 +78,7 @@ impl Bars<'_> {
                 }
             }
             let (shown, centre) = ((self.show)(below), x + wide / 2.0);
-            let said: Vec<String> = self
+            let message: Vec<String> = self
                 .parts
                 .iter()
                 .zip(parts)
@@ -92,7 +92,7 @@ impl Bars<'_> {
                 right - left,
                 frame.bottom - frame.top,
                 steps_in_words(*from, *to),
-                escape(&said.join(", "))
+                escape(&message.join(", "))
             );
             if below > frame.scale.high && centre - 22.0 >= free {
                 let _ = writeln!(
@@ -107,19 +107,19 @@ impl Bars<'_> {
     }
 
     /// The mean of each part over some steps.
-    pub(super) fn mean(&self, course: &Course, (from, to): (u64, u64)) -> Vec<f64> {
-        let index = |step: u64| usize::try_from(step).unwrap_or(usize::MAX).min(course.steps.len());
+    pub(super) fn mean(&self, history: &JobHistory, (from, to): (u64, u64)) -> Vec<f64> {
+        let index = |step: u64| usize::try_from(step).unwrap_or(usize::MAX).min(history.steps.len());
         let (start, end) = (index(from.saturating_sub(1)), index(to));
         let sum = |part: &Part<'_>| -> f64 {
-            let before = |i: usize| i.checked_sub(1).and_then(|i| course.steps.get(i));
-            (start..end).map(|i| (part.of)(&course.steps[i], before(i))).sum()
+            let before = |i: usize| i.checked_sub(1).and_then(|i| history.steps.get(i));
+            (start..end).map(|i| (part.of)(&history.steps[i], before(i))).sum()
         };
         self.parts.iter().map(|part| sum(part) / (end - start).max(1) as f64).collect()
     }
 
     /// The chart in words, for readers who do not see it.
-    fn in_words(&self, course: &Course) -> String {
-        let means = self.mean(course, (1, course.last()));
+    fn in_words(&self, history: &JobHistory) -> String {
+        let means = self.mean(history, (1, history.last()));
         let parts = self.parts.iter().zip(means).map(|(part, mean)| format!("{} {}", part.name, (self.show)(mean)));
         format!("Mean of all steps: {}", parts.collect::<Vec<_>>().join(", "))
     }

@@ -1,7 +1,7 @@
 //! The reward of each step as a picture.
 
-use super::course::Course;
 use super::frame::{Frame, Mark, escape, short, text_width};
+use super::history::JobHistory;
 use super::series::{Sample, Scale, bins, ranges, show, smoothed};
 use starling_protocol::assignment::EvalPhase;
 use std::fmt::Write;
@@ -30,12 +30,12 @@ pub(super) struct HeldOut {
 }
 
 /// The evaluations of a set; sampled episodes go first, greedy ones count where there are no others.
-pub(super) fn held_out(course: &Course, set: &str) -> Vec<HeldOut> {
+pub(super) fn held_out(history: &JobHistory, set: &str) -> Vec<HeldOut> {
     let of = |e: &starling_protocol::control::EvaluationCompleted| {
         let step = match e.phase {
             EvalPhase::Start => 0,
             EvalPhase::Step(step) => step,
-            EvalPhase::End => course.last(),
+            EvalPhase::End => history.last(),
         };
         let score = e.scores.get(set)?;
         match (score.samples, score.greedy_samples) {
@@ -44,7 +44,7 @@ pub(super) fn held_out(course: &Course, set: &str) -> Vec<HeldOut> {
             _ => Some(HeldOut { step, mean: score.mean, ci95: score.ci95 }),
         }
     };
-    course.evaluations.iter().filter_map(of).collect()
+    history.evaluations.iter().filter_map(of).collect()
 }
 
 /// A task set's line in the chart.
@@ -58,12 +58,12 @@ struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    fn new(course: &Course, set: &'a str, colour: usize) -> Self {
-        let raw = course.rewards(set);
+    fn new(history: &JobHistory, set: &'a str, colour: usize) -> Self {
+        let raw = history.rewards(set);
         // Some 25 windows side by side: wide enough for a trend, narrow enough for a collapse.
         let reach = if raw.len() > FEW_STEPS { (raw.len() / 50).max(2) } else { 0 };
         let curve = smoothed(&raw, reach);
-        Self { set, class: format!("c{}", colour % COLOURS), raw, curve, held_out: held_out(course, set) }
+        Self { set, class: format!("c{}", colour % COLOURS), raw, curve, held_out: held_out(history, set) }
     }
 
     /// The label at the line's right end.
@@ -120,12 +120,12 @@ impl<'a> Line<'a> {
 
 /// The mean training reward of `sets` over the steps, with their held-out scores. Empty if no step is committed.
 pub(super) fn reward_curve(
-    course: &Course,
+    history: &JobHistory,
     sets: &[(usize, &str)],
     marks: &[Mark],
     (width, height): (f64, f64),
 ) -> String {
-    let lines: Vec<Line<'_>> = sets.iter().map(|(colour, set)| Line::new(course, set, *colour)).collect();
+    let lines: Vec<Line<'_>> = sets.iter().map(|(colour, set)| Line::new(history, set, *colour)).collect();
     let evaluated = lines.iter().any(|l| !l.held_out.is_empty());
     let values = lines.iter().flat_map(|l| {
         let held_out = l.held_out.iter().flat_map(|h| [h.mean - h.ci95, h.mean + h.ci95]);
@@ -140,7 +140,7 @@ pub(super) fn reward_curve(
     let labels: Vec<Option<String>> = lines.iter().map(|l| l.label(letters)).collect();
     let room = labels.iter().flatten().map(|l| text_width(l)).fold(0.0, f64::max);
     let first = u64::from(!evaluated);
-    let mut frame = Frame::new(width, height, (first, course.last().max(first)), scale, room);
+    let mut frame = Frame::new(width, height, (first, history.last().max(first)), scale, room);
     if evaluated {
         frame.aside = ASIDE * (lines.len() as f64 / 2.0 + 1.0);
     }
@@ -154,7 +154,7 @@ pub(super) fn reward_curve(
         let aside = (i as f64 - (lines.len() as f64 - 1.0) / 2.0) * ASIDE;
         line.draw_held_out(&frame, aside, &mut out);
     }
-    hovers(course, &frame, sets, &mut out);
+    hovers(history, &frame, sets, &mut out);
     let ends =
         lines.iter().zip(labels).filter_map(|(line, label)| Some((frame.y(line.curve.last()?.value), line, label?)));
     let mut ends: Vec<(f64, &Line<'_>, String)> = ends.collect();
@@ -204,12 +204,12 @@ fn in_words(lines: &[Line<'_>]) -> String {
 }
 
 /// The numbers of each step, or of a few together, shown under the pointer.
-fn hovers(course: &Course, frame: &Frame, sets: &[(usize, &str)], out: &mut String) {
+fn hovers(history: &JobHistory, frame: &Frame, sets: &[(usize, &str)], out: &mut String) {
     let whole = (1, frame.steps.1);
     let of_sets: Vec<_> =
-        sets.iter().map(|(_, set)| (set, bins(&course.rewards(set), &ranges(whole, HOVERS_MAX)))).collect();
+        sets.iter().map(|(_, set)| (set, bins(&history.rewards(set), &ranges(whole, HOVERS_MAX)))).collect();
     for (i, (from, to)) in ranges(whole, HOVERS_MAX).into_iter().enumerate() {
-        let said: Vec<String> = of_sets
+        let message: Vec<String> = of_sets
             .iter()
             .filter_map(|(set, bins)| bins.get(i).copied().flatten().map(|b| format!("{set} {}", show(b.mean))))
             .collect();
@@ -221,7 +221,7 @@ fn hovers(course: &Course, frame: &Frame, sets: &[(usize, &str)], out: &mut Stri
             right - left,
             frame.bottom - frame.top,
             steps_in_words(from, to),
-            escape(&said.join(", "))
+            escape(&message.join(", "))
         );
     }
 }
@@ -233,7 +233,7 @@ pub(super) fn steps_in_words(from: u64, to: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::course::tests::course;
+    use super::super::history::tests::history;
     use super::*;
 
     #[test]
@@ -244,9 +244,9 @@ mod tests {
 
     #[test]
     fn ten_thousand_steps_are_a_small_picture_and_names_stay_text() {
-        let course = course(10_000, &[("a<b>", |way| way), ("late", |way| if way < 0.5 { f64::NAN } else { -way })]);
-        let sets: Vec<(usize, &str)> = course.sets().into_iter().enumerate().collect();
-        let svg = reward_curve(&course, &sets, &[], (1000.0, 320.0));
+        let history = history(10_000, &[("a<b>", |way| way), ("late", |way| if way < 0.5 { f64::NAN } else { -way })]);
+        let sets: Vec<(usize, &str)> = history.sets().into_iter().enumerate().collect();
+        let svg = reward_curve(&history, &sets, &[], (1000.0, 320.0));
         assert!(svg.len() < 60_000, "{} bytes", svg.len());
         assert!(svg.contains(">a&lt;b&gt; 0.990<") && !svg.contains("<b>"), "{}", &svg[svg.len() - 500..]);
         assert!(svg.contains(">-1.0<"), "the axis holds rewards below 0");

@@ -56,11 +56,11 @@ impl Frame {
     }
 
     /// The chart's beginning: its title, its grid, and the numbers at its axes.
-    pub(super) fn open(&self, said: &str, y_name: &str) -> String {
+    pub(super) fn open(&self, message: &str, y_name: &str) -> String {
         let Self { width, height, left, right, top, bottom, .. } = self;
         let mut out = format!(
             "<svg class=\"chart\" xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width:.0} {height:.0}\" role=\"img\" aria-label=\"{}\">\n",
-            escape(said)
+            escape(message)
         );
         for tick in &self.scale.ticks {
             let (y, shown) = (self.y(*tick), self.scale.show(*tick));

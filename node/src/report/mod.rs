@@ -2,9 +2,9 @@
 //! write it.
 
 mod bars;
-pub(crate) mod course;
 mod curve;
 mod frame;
+pub(crate) mod history;
 mod notes;
 mod page;
 pub(crate) mod series;
@@ -27,7 +27,7 @@ use std::path::Path;
 pub(crate) fn write<S: Serialize>(dir: &Path, page: &Page<'_>, summary: &S) -> anyhow::Result<()> {
     let files = [
         ("summary.json", serde_json::to_string_pretty(summary)?),
-        ("steps.json", serde_json::to_string(&page.course.steps)?),
+        ("steps.json", serde_json::to_string(&page.history.steps)?),
         ("curve.svg", page.picture()),
         ("index.html", page.render()),
     ];

@@ -1,6 +1,6 @@
 //! Notes that a person should read before the curves.
 
-use super::course::{Course, Learned, Step};
+use super::history::{JobHistory, Learned, Step};
 use super::series::show;
 
 /// Tone of a note.
@@ -26,10 +26,10 @@ pub(crate) struct Note {
 }
 
 /// Notes that follow from the steps themselves.
-pub(super) fn of_steps(course: &Course) -> Vec<Note> {
+pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
     let look = |head: String, text: &str| Note { tone: Tone::Look, head, text: text.into() };
-    let all = course.steps.len();
-    let like = |what: Learned| course.steps.iter().filter(|s| s.learned(course.group_size) == what).count();
+    let all = history.steps.len();
+    let like = |what: Learned| history.steps.iter().filter(|s| s.learned(history.group_size) == what).count();
     let mut notes = Vec::new();
     let equal = like(Learned::AllEqual);
     // A few such steps are normal in every job.
@@ -54,7 +54,7 @@ pub(super) fn of_steps(course: &Course) -> Vec<Note> {
             "The log of the model's leader says why.",
         ));
     }
-    let alarms: Vec<&Step> = course.steps.iter().filter(|s| s.metrics.mismatch_alarm.is_some()).collect();
+    let alarms: Vec<&Step> = history.steps.iter().filter(|s| s.metrics.mismatch_alarm.is_some()).collect();
     if let (Some(first), Some(newest)) = (alarms.first(), alarms.last()) {
         notes.push(look(
             format!("{} of {} raised the alarm on the mismatch, from step {} on.", alarms.len(), steps(all), first.step),

@@ -1,9 +1,9 @@
 //! The page: one HTML file without scripts, in the reader's colour scheme.
 
 use super::bars::{Bars, Part};
-use super::course::{Course, Step};
 use super::curve::reward_curve;
 use super::frame::{Mark, escape};
+use super::history::{JobHistory, Step};
 use super::notes::{Note, Tone, of_steps};
 use super::series::show_seconds;
 use super::tables;
@@ -43,7 +43,7 @@ pub(crate) struct Page<'a> {
     /// The caller's notes, before the curves.
     pub(crate) notes: Vec<Note>,
     /// The job's course.
-    pub(crate) course: &'a Course,
+    pub(crate) history: &'a JobHistory,
     /// Vertical lines in the curve, from left to right.
     pub(crate) marks: Vec<Mark>,
     /// Names of deployed agents, by id.
@@ -53,16 +53,16 @@ pub(crate) struct Page<'a> {
 }
 
 /// Marks at the steps where the term changed.
-pub(crate) fn term_marks(course: &Course) -> Vec<Mark> {
-    let later = course.terms().into_iter().skip(1);
+pub(crate) fn term_marks(history: &JobHistory) -> Vec<Mark> {
+    let later = history.terms().into_iter().skip(1);
     later.map(|(term, first, _)| Mark { after: first - 1, text: format!("term {term}"), bad: false }).collect()
 }
 
 impl Page<'_> {
     /// The reward's chart alone, as a file.
     pub(super) fn picture(&self) -> String {
-        let sets: Vec<(usize, &str)> = self.course.sets().into_iter().enumerate().collect();
-        let svg = reward_curve(self.course, &sets, &self.marks, (SIZES[0].1, 380.0));
+        let sets: Vec<(usize, &str)> = self.history.sets().into_iter().enumerate().collect();
+        let svg = reward_curve(self.history, &sets, &self.marks, (SIZES[0].1, 380.0));
         let style = format!("<style>\n{CHART_STYLE}svg {{ background: var(--panel); }}\n</style>");
         // An SVG picture has one element around everything, so the style goes behind that element's start.
         svg.replacen('\n', &format!("{style}\n"), 1)
@@ -74,10 +74,10 @@ impl Page<'_> {
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{title}</title>\n\
              <style>\n{CHART_STYLE}{PAGE_STYLE}</style>\n</head>\n<body>\n<main>\n<header>\n<h1>{title}</h1>\n<p>{}</p>\n{}</header>\n",
             escape(&self.about),
-            tiles(&tables::totals(self.course)),
+            tiles(&tables::totals(self.history)),
             title = escape(&self.title),
         );
-        for note in self.notes.iter().chain(&of_steps(self.course)) {
+        for note in self.notes.iter().chain(&of_steps(self.history)) {
             let class = match note.tone {
                 Tone::Holds => "holds",
                 Tone::Look => "note",
@@ -90,7 +90,7 @@ impl Page<'_> {
                 escape(&note.text)
             );
         }
-        if let Some(table) = tables::held_out(self.course) {
+        if let Some(table) = tables::held_out(self.history) {
             section(
                 &mut out,
                 "Reward on held-out tasks",
@@ -98,17 +98,17 @@ impl Page<'_> {
                 "Mean with its 95 % interval. These tasks are never trained on.",
             );
         }
-        if self.course.steps.is_empty() {
+        if self.history.steps.is_empty() {
             section(&mut out, "Training reward", "<p>No step is committed yet.</p>", "");
         } else {
             self.curves(&mut out);
             self.time(&mut out);
             self.groups(&mut out);
         }
-        if let Some(table) = tables::agents(self.course, &self.agents) {
+        if let Some(table) = tables::agents(self.history, &self.agents) {
             section(&mut out, "Deployed agents", &table, "");
         }
-        if let Some(table) = tables::terms(self.course) {
+        if let Some(table) = tables::terms(self.history) {
             section(&mut out, "Leaders", &table, "Each term has one leader. A new one goes on where the last ended.");
         }
         if !self.facts.is_empty() {
@@ -116,11 +116,11 @@ impl Page<'_> {
                 self.facts.iter().map(|(name, fact)| vec![escape(name), escape(fact)]).collect();
             section(&mut out, "Facts", &tables::table(&[], &rows), "");
         }
-        if !self.course.steps.is_empty() {
+        if !self.history.steps.is_empty() {
             let _ = writeln!(
                 out,
                 "<section><details><summary>All steps as a table</summary>{}</details></section>",
-                tables::steps(self.course)
+                tables::steps(self.history)
             );
         }
         out + "<p class=\"soft\" style=\"margin-top:14px\">The figures: <a href=\"summary.json\">summary.json</a>, \
@@ -128,42 +128,42 @@ impl Page<'_> {
     }
 
     fn curves(&self, out: &mut String) {
-        let sets: Vec<(usize, &str)> = self.course.sets().into_iter().enumerate().collect();
+        let sets: Vec<(usize, &str)> = self.history.sets().into_iter().enumerate().collect();
         let body = if sets.len() <= SETS_TOGETHER_MAX {
-            sized(|width| reward_curve(self.course, &sets, &self.marks, (width, 320.0)))
+            sized(|width| reward_curve(self.history, &sets, &self.marks, (width, 320.0)))
         } else {
             let charts =
-                sets.iter().map(|set| format!("<div>{}</div>", reward_curve(self.course, &[*set], &[], SIZE_OF_MANY)));
+                sets.iter().map(|set| format!("<div>{}</div>", reward_curve(self.history, &[*set], &[], SIZE_OF_MANY)));
             format!("<div class=\"many\">{}</div>", charts.collect::<String>())
         };
-        let mut said = if self.course.last() > 30 {
+        let mut message = if self.history.last() > 30 {
             "Pale: each step. Line: the mean of its neighbourhood.".to_owned()
         } else {
             String::new()
         };
-        if !self.course.evaluations.is_empty() {
-            said += " Diamonds: held-out tasks, with their 95 % interval.";
+        if !self.history.evaluations.is_empty() {
+            message += " Diamonds: held-out tasks, with their 95 % interval.";
         }
-        section(out, "Training reward", &body, said.trim());
+        section(out, "Training reward", &body, message.trim());
     }
 
     fn time(&self, out: &mut String) {
         let bars = Bars { parts: &TIME, unit: "seconds", show: show_seconds };
-        let means = bars.mean(self.course, (1, self.course.last()));
+        let means = bars.mean(self.history, (1, self.history.last()));
         let all: f64 = means.iter().sum();
         let shares = TIME.iter().zip(&means).filter(|(_, mean)| **mean >= 0.005 * all);
         let shares: Vec<String> = shares
             .map(|(part, mean)| format!("{} {:.0} %", part.name, 100.0 * mean / all.max(f64::MIN_POSITIVE)))
             .collect();
-        let mut said = format!("A step takes {} on average: {}.", show_seconds(all), shares.join(", "));
+        let mut message = format!("A step takes {} on average: {}.", show_seconds(all), shares.join(", "));
         if means[0] > 0.6 * all {
-            said += " More clients, or more slots on them, make it faster.";
+            message += " More clients, or more slots on them, make it faster.";
         }
-        section(out, "Time of each step", &bars.with_legend(self.course), &said);
+        section(out, "Time of each step", &bars.with_legend(self.history), &message);
     }
 
     fn groups(&self, out: &mut String) {
-        let size = self.course.group_size;
+        let size = self.history.group_size;
         let equal = |s: &Step| s.metrics.groups_uninformative as f64;
         let parts = [
             Part {
@@ -174,20 +174,21 @@ impl Page<'_> {
             Part { class: "wait", name: "all rewards equal: nothing to learn", of: &|s, _| equal(s) },
         ];
         let bars = Bars { parts: &parts, unit: "groups", show: |groups| format!("{groups:.1}") };
-        let steps = &self.course.steps;
+        let steps = &self.history.steps;
         let stalest = steps.iter().map(|s| s.metrics.staleness_max).max().unwrap_or_default();
         let mean = steps.iter().map(|s| s.metrics.staleness_mean).filter(|mean| mean.is_finite()).sum::<f64>()
             / steps.len().max(1) as f64;
-        let said = format!(
+        let message = format!(
             "A group is the episodes of one task. What trained was sampled {mean:.2} versions before the newest on average, {stalest} at most."
         );
-        section(out, "What was learned from", &bars.with_legend(self.course), &said);
+        section(out, "What was learned from", &bars.with_legend(self.history), &message);
     }
 }
 
 /// A section of the page, with `said` as its caption.
-fn section(out: &mut String, head: &str, body: &str, said: &str) {
-    let caption = if said.is_empty() { String::new() } else { format!("<figcaption>{}</figcaption>", escape(said)) };
+fn section(out: &mut String, head: &str, body: &str, message: &str) {
+    let caption =
+        if message.is_empty() { String::new() } else { format!("<figcaption>{}</figcaption>", escape(message)) };
     let _ = writeln!(out, "<section><h2>{}</h2><figure>{body}{caption}</figure></section>", escape(head));
 }
 
@@ -204,19 +205,19 @@ fn tiles(all: &[(&'static str, String)]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::course::tests::course;
+    use super::super::history::tests::history;
     use super::*;
 
-    fn page(course: &Course) -> Page<'_> {
+    fn page(history: &JobHistory) -> Page<'_> {
         let (title, about) = ("<i>sums</i>".to_owned(), "job \"a\"".to_owned());
-        let marks = term_marks(course);
-        Page { title, about, notes: Vec::new(), course, marks, agents: BTreeMap::new(), facts: Vec::new() }
+        let marks = term_marks(history);
+        Page { title, about, notes: Vec::new(), history, marks, agents: BTreeMap::new(), facts: Vec::new() }
     }
 
     #[test]
     fn a_long_job_has_a_short_page_that_needs_nothing_else() {
-        let course = course(10_000, &[("a", |way| way), ("b", |_| 0.3)]);
-        let html = page(&course).render();
+        let history = history(10_000, &[("a", |way| way), ("b", |_| 0.3)]);
+        let html = page(&history).render();
         assert!(html.len() < 300_000, "{} bytes", html.len());
         assert!(
             html.contains("<title>&lt;i&gt;sums&lt;/i&gt;</title>") && !html.contains("<i>sums"),
@@ -229,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_job_without_a_step_has_a_page_too() {
-        assert!(page(&Course::default()).render().contains("No step is committed yet"));
-        assert!(page(&Course::default()).picture().starts_with("<svg"));
+        assert!(page(&JobHistory::default()).render().contains("No step is committed yet"));
+        assert!(page(&JobHistory::default()).picture().starts_with("<svg"));
     }
 }

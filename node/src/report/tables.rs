@@ -1,8 +1,8 @@
 //! The page's tables: the numbers of its pictures, for screen readers and for copying.
 
-use super::course::{Course, Learned};
 use super::curve::steps_in_words;
 use super::frame::escape;
+use super::history::{JobHistory, Learned};
 use super::series::{Sample, bins, ranges, show, show_seconds};
 use starling_protocol::control::EvalScore;
 use std::collections::BTreeMap;
@@ -32,18 +32,18 @@ pub(super) fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Held-out scores, first and last; `None` without evaluations.
-pub(super) fn held_out(course: &Course) -> Option<String> {
-    let first = course.evaluations.first()?;
-    let last = course.evaluations.last().filter(|_| course.evaluations.len() > 1);
-    let all = || course.evaluations.iter().flat_map(|e| e.scores.values());
+pub(super) fn held_out(history: &JobHistory) -> Option<String> {
+    let first = history.evaluations.first()?;
+    let last = history.evaluations.last().filter(|_| history.evaluations.len() > 1);
+    let all = || history.evaluations.iter().flat_map(|e| e.scores.values());
     let (sampled, greedy) = (all().any(|s| s.samples > 0), all().any(|s| s.greedy_samples > 0));
     let most = all().filter_map(|s| s.pass_at.keys().last()).max().copied().filter(|k| *k > 1);
 
     let mut heads = vec!["Task set".to_owned()];
     let mut columns = |name: &str| {
-        heads.push(format!("{name}, {}", at(course, 0)));
+        heads.push(format!("{name}, {}", at(history, 0)));
         if last.is_some() {
-            heads.push(format!("{name}, {}", at(course, course.evaluations.len() - 1)));
+            heads.push(format!("{name}, {}", at(history, history.evaluations.len() - 1)));
         }
     };
     if sampled {
@@ -79,9 +79,9 @@ pub(super) fn held_out(course: &Course) -> Option<String> {
 }
 
 /// Time of an evaluation, in steps.
-fn at(course: &Course, index: usize) -> String {
+fn at(history: &JobHistory, index: usize) -> String {
     use starling_protocol::assignment::EvalPhase;
-    match course.evaluations.get(index).map(|e| e.phase) {
+    match history.evaluations.get(index).map(|e| e.phase) {
         Some(EvalPhase::Step(step)) => format!("after step {step}"),
         Some(EvalPhase::End) => "after".into(),
         _ => "before".into(),
@@ -105,8 +105,8 @@ fn change(before: &EvalScore, after: &EvalScore) -> String {
 }
 
 /// Terms of the leaders that made the steps; `None` if there was only one.
-pub(super) fn terms(course: &Course) -> Option<String> {
-    let terms = course.terms();
+pub(super) fn terms(history: &JobHistory) -> Option<String> {
+    let terms = history.terms();
     let row = |(term, from, to): &(_, u64, u64)| vec![format!("term {term}"), escape(&steps_in_words(*from, *to))];
     // The newest terms tell most.
     let shown: Vec<Vec<String>> = terms.iter().rev().take(ROWS_MAX).rev().map(row).collect();
@@ -114,9 +114,9 @@ pub(super) fn terms(course: &Course) -> Option<String> {
 }
 
 /// The trained episodes of each deployed agent; `None` if there were no such agents. `names` are by id.
-pub(super) fn agents(course: &Course, names: &BTreeMap<String, String>) -> Option<String> {
+pub(super) fn agents(history: &JobHistory, names: &BTreeMap<String, String>) -> Option<String> {
     let mut all: BTreeMap<String, (u64, f64, u64, u64)> = BTreeMap::new();
-    for step in &course.steps {
+    for step in &history.steps {
         for (id, trained) in &step.metrics.agents {
             let of = all.entry(id.to_string()).or_insert((0, 0.0, step.step, step.step));
             *of = (of.0 + trained.episodes, of.1 + trained.reward_sum, of.2, step.step);
@@ -140,12 +140,12 @@ pub(super) fn agents(course: &Course, names: &BTreeMap<String, String>) -> Optio
 }
 
 /// Every step, or the means of a few together.
-pub(super) fn steps(course: &Course) -> String {
-    let sets = course.sets();
-    let ranges = ranges((1, course.last()), ROWS_MAX);
-    let rewards: Vec<_> = sets.iter().map(|set| bins(&course.rewards(set), &ranges)).collect();
-    let of_steps = |number: fn(&super::course::Step) -> f64| {
-        let samples = course.steps.iter().map(|s| Sample { step: s.step, value: number(s), episodes: 1 });
+pub(super) fn steps(history: &JobHistory) -> String {
+    let sets = history.sets();
+    let ranges = ranges((1, history.last()), ROWS_MAX);
+    let rewards: Vec<_> = sets.iter().map(|set| bins(&history.rewards(set), &ranges)).collect();
+    let of_steps = |number: fn(&super::history::Step) -> f64| {
+        let samples = history.steps.iter().map(|s| Sample { step: s.step, value: number(s), episodes: 1 });
         bins(&samples.collect::<Vec<_>>(), &ranges)
     };
     let equal = of_steps(|s| s.metrics.groups_uninformative as f64);
@@ -171,14 +171,14 @@ pub(super) fn steps(course: &Course) -> String {
 }
 
 /// Steps, time, episodes, and those that taught nothing, as names and values.
-pub(super) fn totals(course: &Course) -> Vec<(&'static str, String)> {
-    let steps = &course.steps;
+pub(super) fn totals(history: &JobHistory) -> Vec<(&'static str, String)> {
+    let steps = &history.steps;
     let episodes: u64 = steps.iter().flat_map(|s| s.metrics.episodes.values()).sum();
     let equal: u64 = steps.iter().map(|s| s.metrics.groups_uninformative).sum();
-    let groups: Option<u64> = steps.iter().map(|s| s.groups(course.group_size)).sum();
-    let idle = steps.iter().filter(|s| s.learned(course.group_size) != Learned::FromGroups).count();
+    let groups: Option<u64> = steps.iter().map(|s| s.groups(history.group_size)).sum();
+    let idle = steps.iter().filter(|s| s.learned(history.group_size) != Learned::FromGroups).count();
     let mut all = vec![
-        ("steps committed", format!("{} of {}", steps.len(), course.of)),
+        ("steps committed", format!("{} of {}", steps.len(), history.of)),
         ("until the newest step", show_seconds(steps.last().map_or(0.0, |s| s.at_s))),
         ("episodes used up", episodes.to_string()),
     ];

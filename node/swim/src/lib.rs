@@ -17,7 +17,7 @@ mod table;
 mod wire;
 
 pub use oddities::Apart;
-pub use records::{Known, SharedRecords, verified};
+pub use records::{SharedRecords, VerifiedRecord, verified};
 pub use state::Version;
 pub use swim::{MemberEvent, Swim};
 pub use table::Table;

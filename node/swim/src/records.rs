@@ -12,14 +12,14 @@ use crate::directory::Directory;
 
 /// A verified record with its signature. The nodes of one process may share them, see [`SharedRecords`].
 #[derive(Debug)]
-pub struct Known {
+pub struct VerifiedRecord {
     /// The decoded record.
     pub record: NodeRecord,
     /// The record as the node signed it, to be passed on.
     pub signed: SignedRecord,
 }
 
-impl Known {
+impl VerifiedRecord {
     /// Approximate length in a message and in memory: the signature, its signer and lengths are 100 bytes.
     pub(crate) fn len_bytes(&self) -> usize {
         self.signed.body.len() + 128
@@ -30,7 +30,7 @@ impl Known {
 /// would hold 10⁸ copies of both and verify each record. Only nodes that use the same [`Verifier`] may share one.
 #[derive(Debug, Default)]
 pub struct SharedRecords {
-    newest: Mutex<HashMap<NodeId, Arc<Known>>>,
+    newest: Mutex<HashMap<NodeId, Arc<VerifiedRecord>>>,
     directory: Arc<Directory>,
 }
 
@@ -39,7 +39,7 @@ impl SharedRecords {
         self.directory.clone()
     }
 
-    fn newest(&self) -> MutexGuard<'_, HashMap<NodeId, Arc<Known>>> {
+    fn newest(&self) -> MutexGuard<'_, HashMap<NodeId, Arc<VerifiedRecord>>> {
         self.newest.lock()
     }
 
@@ -47,7 +47,7 @@ impl SharedRecords {
     ///
     /// # Errors
     /// [`RecordError`].
-    pub fn verify(&self, signed: &SignedRecord, verifier: &dyn Verifier) -> Result<Arc<Known>, RecordError> {
+    pub fn verify(&self, signed: &SignedRecord, verifier: &dyn Verifier) -> Result<Arc<VerifiedRecord>, RecordError> {
         let node = signed.signature.signer;
         if let Some(known) = self.newest().get(&node).filter(|k| k.signed == *signed) {
             return Ok(known.clone());
@@ -65,7 +65,7 @@ impl SharedRecords {
 ///
 /// # Errors
 /// [`RecordError`].
-pub fn verified(signed: &SignedRecord, verifier: &dyn Verifier) -> Result<Arc<Known>, RecordError> {
+pub fn verified(signed: &SignedRecord, verifier: &dyn Verifier) -> Result<Arc<VerifiedRecord>, RecordError> {
     let record = signed.verify(verifier)?;
-    Ok(Arc::new(Known { record, signed: signed.clone() }))
+    Ok(Arc::new(VerifiedRecord { record, signed: signed.clone() }))
 }

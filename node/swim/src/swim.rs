@@ -17,7 +17,7 @@ use starling_protocol::{NodeId, Timestamp};
 use crate::directory::Directory;
 use crate::health::{Health, Suspicion};
 use crate::oddities::{Apart, Oddities};
-use crate::records::{Known, SharedRecords};
+use crate::records::{SharedRecords, VerifiedRecord};
 use crate::state::Version;
 use crate::subjects::Subjects;
 use crate::table::{Row, Table};
@@ -182,7 +182,7 @@ impl Swim {
         self.table.record(signed.signature.signer).is_some_and(|k| k.signed == *signed)
     }
     /// Takes a verified record. Returns `false` when an equal or newer one is known, or there is no room.
-    pub fn take(&mut self, now: Duration, known: Arc<Known>) -> bool {
+    pub fn take(&mut self, now: Duration, known: Arc<VerifiedRecord>) -> bool {
         self.table.take(known, seconds(now))
     }
     /// Number of messages that a change goes into: ln n spreads it to all but about e⁻³ of a node, and comparing tables
@@ -203,11 +203,11 @@ impl Swim {
     /// News for `peer`. First comes a claim against the peer itself, so that it may object at once, or this node's time
     /// if the peer's is too far ahead; then at most `limit` changes, the newest first.
     pub fn news_for(&mut self, peer: NodeId, limit: usize) -> News {
-        let mut told = Vec::with_capacity(limit.min(self.queue.len()) + 1);
+        let mut reported = Vec::with_capacity(limit.min(self.queue.len()) + 1);
         if let Some(at) = self.table.find(peer) {
             let version = self.table.row(at).version;
             if version != version.settled() || !version.lives() {
-                told.push(place(at));
+                reported.push(place(at));
             }
         }
         for _ in 0..self.queue.len().min(limit) {
@@ -220,9 +220,9 @@ impl Swim {
             if *tellings > 0 {
                 self.queue.push_back(slot);
             }
-            told.push(slot);
+            reported.push(slot);
         }
-        let mut news = self.claims(&told);
+        let mut news = self.claims(&reported);
         if let Some(at) = self.oddities.ahead_since(peer) {
             // The claim is below the peer's incarnation, so it only shows the peer the difference between the clocks.
             news.claims.push(peer, Version::alive((self.started + at).0));
@@ -231,10 +231,10 @@ impl Swim {
     }
 
     /// Claims about the nodes at these places.
-    fn claims(&self, told: &[u32]) -> News {
+    fn claims(&self, reported: &[u32]) -> News {
         let mut news = News { incarnation: self.incarnation(), ..News::default() };
         let places = self.table.places();
-        for (i, slot) in told.iter().enumerate() {
+        for (i, slot) in reported.iter().enumerate() {
             let version = self.table.row(*slot as usize).version;
             news.claims.push(places.node(*slot as usize), version);
             if version.is_suspect()

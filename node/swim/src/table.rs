@@ -11,7 +11,7 @@ use starling_protocol::NodeId;
 use starling_protocol::record::{NodeRecord, Role, SignedRecord};
 
 use crate::directory::{Directory, Places, mix};
-use crate::records::Known;
+use crate::records::VerifiedRecord;
 use crate::state::Version;
 
 /// Most rows, those of dead nodes included: 32,768 × 70 bytes is 2.2 MiB. A further node replaces the one that has been
@@ -29,7 +29,7 @@ const ROWS_STEP: usize = 512;
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
     pub(crate) version: Version,
-    pub(crate) known: Option<Arc<Known>>,
+    pub(crate) known: Option<Arc<VerifiedRecord>>,
     /// Seconds since this node's start when it was found alive or dead; 0 where it was dead before this node knew it.
     since_s: u32,
     /// Number of messages that the row's news still goes into; 0 when it is no news.
@@ -120,7 +120,7 @@ impl Table {
     }
     /// What `node` last said of itself, whether or not it lives.
     #[must_use]
-    pub fn record(&self, node: NodeId) -> Option<&Arc<Known>> {
+    pub fn record(&self, node: NodeId) -> Option<&Arc<VerifiedRecord>> {
         self.get(node)?.known.as_ref()
     }
     /// All known records, those of dead nodes included.
@@ -348,7 +348,7 @@ impl Table {
 
     /// Takes a verified record. Returns `false` when an equal or newer one is known, or there is no room. A node with a
     /// record and no claim counts as dead, of the lowest incarnation.
-    pub(crate) fn take(&mut self, known: Arc<Known>, now_s: u32) -> bool {
+    pub(crate) fn take(&mut self, known: Arc<VerifiedRecord>, now_s: u32) -> bool {
         let found = self.find(known.record.node);
         if found.is_some_and(|at| self.rows[at].sequence() >= known.record.sequence) {
             return false;

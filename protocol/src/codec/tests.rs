@@ -106,8 +106,8 @@ fn unknown_variants_are_told_or_become_the_newer_one() {
     assert_eq!(passed_on.state, NewState::Newer);
     let unknown = read::<Call>(&encode(&NewCall::Move(part("x")))).unwrap_err();
     assert_eq!(unknown, DecodeError::Newer { what: "message", of: "Call", variant: 2 });
-    let said = "message: this node's release does not know number 2 of `Call`: update it";
-    assert_eq!(unknown.to_string(), said);
+    let message = "message: this node's release does not know number 2 of `Call`: update it";
+    assert_eq!(unknown.to_string(), message);
 }
 
 #[test]

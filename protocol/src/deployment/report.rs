@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// A bundle's part in new episodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum BundleStanding {
+pub enum BundleStatus {
     /// New episodes run it.
     Current,
     /// A share of the new groups runs it.
@@ -37,7 +37,7 @@ pub struct BundleReport {
     /// Time of the order, on the deployer's clock.
     pub at: Timestamp,
     /// Its part in new episodes.
-    pub standing: BundleStanding,
+    pub standing: BundleStatus,
     /// Consumed episodes since it was first deployed.
     pub trained: Trained,
     /// Episodes that ended with a reward in this leader's term.
@@ -67,7 +67,7 @@ impl DeploymentsReport {
     /// Replaces the causes of withdrawals, which quote the agents that failed.
     pub fn redact(&mut self) {
         for bundle in &mut self.bundles {
-            if let BundleStanding::Withdrawn(withdrawal) = &mut bundle.standing {
+            if let BundleStatus::Withdrawn(withdrawal) = &mut bundle.standing {
                 withdrawal.why = "(hidden)".into();
             }
         }
@@ -77,10 +77,10 @@ impl DeploymentsReport {
     #[must_use]
     pub fn new(state: &Deployments, deployers: &[NodeId], trials: &Trials) -> Self {
         let standing = |id: BundleId, withdrawn: &Option<Withdrawal>| match (state.canary, withdrawn) {
-            _ if state.current == Some(id) => BundleStanding::Current,
-            (Some(c), _) if c.bundle == id => BundleStanding::Canary { percent: c.percent },
-            (_, Some(w)) => BundleStanding::Withdrawn(w.clone()),
-            (_, None) => BundleStanding::Former,
+            _ if state.current == Some(id) => BundleStatus::Current,
+            (Some(c), _) if c.bundle == id => BundleStatus::Canary { percent: c.percent },
+            (_, Some(w)) => BundleStatus::Withdrawn(w.clone()),
+            (_, None) => BundleStatus::Former,
         };
         let bundles = state.kept.iter().rev().filter_map(|d| {
             let bundle = d.order.bundle()?;
@@ -106,6 +106,6 @@ impl DeploymentsReport {
     /// The bundle that new episodes run.
     #[must_use]
     pub fn current(&self) -> Option<&BundleReport> {
-        self.bundles.iter().find(|b| b.standing == BundleStanding::Current)
+        self.bundles.iter().find(|b| b.standing == BundleStatus::Current)
     }
 }

@@ -1,6 +1,6 @@
 //! Admission: whether a rollout that came in counts.
 
-use super::leases::{Lease, Place};
+use super::leases::{Lease, LeaseTarget};
 use super::{AcceptedRollout, Ledger};
 use crate::assignment::Purpose;
 use crate::ids::{EpisodeId, GroupId, PolicyVersion};
@@ -111,7 +111,7 @@ impl Ledger {
 
     pub(super) fn admit_train(&mut self, v: VerifiedRollout, lease: Option<Lease>) -> Admission {
         let of_lease =
-            lease.as_ref().and_then(|lease| if let Place::Group(id) = lease.place { Some(id) } else { None });
+            lease.as_ref().and_then(|lease| if let LeaseTarget::Group(id) = lease.place { Some(id) } else { None });
         let mut id = of_lease.unwrap_or(v.rollout.group);
         if !self.groups.contains_key(&id) {
             let adopted = self.is_adopted(&id);

@@ -10,7 +10,7 @@
 //! episodes go into that one: they are of one task, and no task has two turns in a pass.
 
 use super::evaluation::{EvalSlot, Evaluation};
-use super::leases::{Lease, Place};
+use super::leases::{Lease, LeaseTarget};
 use super::{Ledger, OpenGroup};
 use crate::assignment::{HeldLease, Purpose};
 use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
@@ -64,7 +64,7 @@ impl Ledger {
         true
     }
 
-    fn adopt_in_group(&mut self, held: &HeldLease) -> Option<Place> {
+    fn adopt_in_group(&mut self, held: &HeldLease) -> Option<LeaseTarget> {
         if !self.is_adopted(&held.group) || self.job.steps >= self.job.spec.steps {
             return None;
         }
@@ -80,7 +80,7 @@ impl Ledger {
         let group = self.groups.get_mut(&id)?;
         group.running.insert(held.episode);
         group.attempts = group.attempts.max(held.attempt.saturating_add(1));
-        Some(Place::Group(id))
+        Some(LeaseTarget::Group(id))
     }
 
     /// The group for episodes of a former leader's group `id` with this task: that group, which is opened again if its
@@ -100,7 +100,7 @@ impl Ledger {
         open.map(|(id, _)| *id)
     }
 
-    fn adopt_in_evaluation(&mut self, held: &HeldLease) -> Option<Place> {
+    fn adopt_in_evaluation(&mut self, held: &HeldLease) -> Option<LeaseTarget> {
         let Purpose::Eval { phase, greedy, slot } = held.purpose else { return None };
         let at = usize::try_from(slot).ok()?;
         let Self { evaluation, tasks, job, .. } = self;
@@ -114,6 +114,6 @@ impl Ledger {
         }
         slot.running = Some(held.episode);
         slot.attempts = slot.attempts.max(held.attempt.saturating_add(1));
-        Some(Place::Eval(at))
+        Some(LeaseTarget::Eval(at))
     }
 }

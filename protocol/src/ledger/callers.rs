@@ -4,11 +4,11 @@
 //! episodes a task gets, so a group may be larger than `group_size`, and some never become whole: they stay until they
 //! are too old, or until they take all the room and train as they are.
 
-use super::leases::Place;
+use super::leases::LeaseTarget;
 use super::{AcceptedRollout, Admission, Ledger, OpenGroup, REPLACED_STEPS_MAX, Surplus};
 use crate::assignment::HeldLease;
 use crate::collection::{
-    CALLERS_SET, ClientStanding, CollectionRule, CollectionStatus, EPISODES_TOLD_MAX, EpisodeResult, TaskProgress,
+    CALLERS_SET, ClientBacklog, CollectionRule, CollectionStatus, EPISODES_TOLD_MAX, EpisodeResult, TaskProgress,
     no_task,
 };
 use crate::credit::teaches;
@@ -46,7 +46,7 @@ impl Callers {
 /// A client's part in the agreement, from its rollouts.
 #[derive(Default)]
 struct ClientVote {
-    has_say: bool,
+    is_authorized: bool,
     heard: Timestamp,
 }
 
@@ -117,9 +117,9 @@ impl Ledger {
     }
 
     /// Takes over the lease of a caller's episode from a former leader.
-    pub(super) fn adopt_of_caller(&self, held: &HeldLease) -> Option<Place> {
+    pub(super) fn adopt_of_caller(&self, held: &HeldLease) -> Option<LeaseTarget> {
         let fits = held.group == GroupId::default() && held.task == no_task() && self.job.steps < self.job.spec.steps;
-        (fits && self.running() < self.quota()).then_some(Place::Caller)
+        (fits && self.running() < self.quota()).then_some(LeaseTarget::Caller)
     }
 
     /// Drops stale rollouts (I5) but keeps their groups: a task's next episodes may come at any time.
@@ -144,7 +144,7 @@ impl Ledger {
         let clients = self.standings();
         let waited_for: Vec<&str> = clients
             .iter()
-            .filter(|(_, c)| c.has_say && self.now.since(c.heard) < SILENT_AFTER)
+            .filter(|(_, c)| c.is_authorized && self.now.since(c.heard) < SILENT_AFTER)
             .map(|(name, _)| *name)
             .collect();
         let agrees = |name: &&str| self.callers.agree.contains(*name);
@@ -160,7 +160,7 @@ impl Ledger {
         let mut clients: BTreeMap<&str, ClientVote> = BTreeMap::new();
         for r in self.waiting().flat_map(|(_, g)| g.rollouts.values()) {
             let client = clients.entry(&r.rollout.agent).or_default();
-            client.has_say |= has_say(&r.rollout);
+            client.is_authorized |= is_authorized(&r.rollout);
             client.heard = self.callers.heard.get(&r.rollout.agent).copied().unwrap_or_default();
         }
         clients
@@ -197,25 +197,25 @@ impl Ledger {
         let spec = &self.job.spec;
         let standings = self.standings();
         let place: BTreeMap<&str, u32> = standings.keys().copied().zip(0..).collect();
-        let mut told = 0;
+        let mut reported = 0;
         let mut tasks = Vec::new();
         for (_, g) in self.waiting() {
-            let left = EPISODES_TOLD_MAX - told;
+            let left = EPISODES_TOLD_MAX - reported;
             let result = |r: &AcceptedRollout| EpisodeResult {
                 episode: r.rollout.episode,
                 reward: r.rollout.reward.value(),
                 client: place[r.rollout.agent.as_str()],
             };
             let episodes: Vec<_> = g.rollouts.values().take(left).map(result).collect();
-            told += episodes.len();
+            reported += episodes.len();
             if !episodes.is_empty() {
                 tasks.push(TaskProgress { task: g.task.id.clone(), episodes });
             }
         }
         let whole = || self.waiting().filter(|(_, g)| self.is_whole(g));
-        let standing = |(name, c): (&str, ClientVote)| ClientStanding {
+        let standing = |(name, c): (&str, ClientVote)| ClientBacklog {
             name: name.to_owned(),
-            has_say: c.has_say,
+            is_authorized: c.is_authorized,
             agrees: self.callers.agree.contains(name),
         };
         CollectionStatus {
@@ -236,6 +236,6 @@ impl Ledger {
     }
 }
 
-fn has_say(r: &Rollout) -> bool {
+fn is_authorized(r: &Rollout) -> bool {
     r.metrics.get(CLIENT_ACTIVE_METRIC).is_none_or(|active| *active > 0.0)
 }

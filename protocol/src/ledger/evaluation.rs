@@ -1,7 +1,7 @@
 //! Evaluations before the first step, between steps and after the last: a fixed plan of places, each filled by one
 //! rollout.
 
-use super::leases::Place;
+use super::leases::LeaseTarget;
 use super::{AcceptedRollout, Admission, Ledger, Surplus};
 use crate::assignment::EvalPhase;
 use crate::control::{EvalScore, EvaluationCompleted};
@@ -155,7 +155,7 @@ impl Ledger {
     /// Ends the evaluation, whose scores are in the log now.
     pub fn handle_evaluated(&mut self, e: EvaluationCompleted) {
         self.job.evaluations.push(e);
-        self.leases.retain(|_, l| matches!(l.place, Place::Group(_)));
+        self.leases.retain(|_, l| matches!(l.place, LeaseTarget::Group(_)));
         self.plan_evaluation();
     }
 }

@@ -3,7 +3,7 @@
 
 use super::Ledger;
 use super::gist::gist;
-use super::leases::{Lease, Place};
+use super::leases::{Lease, LeaseTarget};
 use crate::collection::no_task;
 use crate::ids::{EpisodeId, NodeId, TaskRef};
 use crate::time::Timestamp;
@@ -140,14 +140,14 @@ impl Ledger {
 
     fn task_of(&self, lease: &Lease) -> Option<TaskRef> {
         match lease.place {
-            Place::Group(id) => self.groups.get(&id).map(|group| group.task.clone()),
-            Place::Eval(slot) => {
+            LeaseTarget::Group(id) => self.groups.get(&id).map(|group| group.task.clone()),
+            LeaseTarget::Eval(slot) => {
                 let slot = self.evaluation.as_ref()?.slots.get(slot)?;
                 let task = self.tasks[slot.set].heldout.get(slot.index as usize)?;
                 let set = self.job.spec.tasks[slot.set].name.clone();
                 Some(TaskRef { set, index: slot.index, id: task.id.clone() })
             }
-            Place::Caller => None,
+            LeaseTarget::Caller => None,
         }
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 pub(super) struct Lease {
     pub(super) holder: NodeId,
     pub(super) expires: Timestamp,
-    pub(super) place: Place,
+    pub(super) place: LeaseTarget,
     /// The time at which the lease was given or taken over.
     pub(super) since: Timestamp,
     /// The episode's seed; unknown for a lease that was taken over.
@@ -33,14 +33,14 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(holder: NodeId, expires: Timestamp, place: Place, since: Timestamp) -> Self {
+    pub(super) fn new(holder: NodeId, expires: Timestamp, place: LeaseTarget, since: Timestamp) -> Self {
         let (hedged, doubtful, failed, of_stranger) = (false, false, false, false);
         Self { holder, expires, place, since, seed: None, hedged, rival: None, doubtful, failed, of_stranger }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Place {
+pub(super) enum LeaseTarget {
     Group(GroupId),
     Eval(usize),
     /// An episode whose caller brings the task.
@@ -103,20 +103,20 @@ impl Ledger {
         (given, revoked, wait)
     }
 
-    pub(super) fn next_place(&mut self, now: Timestamp) -> Result<Place, WaitReason> {
+    pub(super) fn next_place(&mut self, now: Timestamp) -> Result<LeaseTarget, WaitReason> {
         if let Some(e) = &self.evaluation {
             if self.leases.len() >= EVAL_RUNNING_MAX {
                 return Err(WaitReason::EvaluationFull);
             }
             let free = e.slots.iter().position(|s| !s.is_taken() && s.running.is_none());
-            return free.map(Place::Eval).ok_or(WaitReason::EvaluationFull);
+            return free.map(LeaseTarget::Eval).ok_or(WaitReason::EvaluationFull);
         }
         if self.job.steps >= self.job.spec.steps {
             return Err(WaitReason::NoJob);
         }
         if self.job.spec.has_callers_tasks() {
             let full = |(have, max)| WaitReason::QuotaFull { have, max };
-            return self.room_for_caller().map(|()| Place::Caller).map_err(full);
+            return self.room_for_caller().map(|()| LeaseTarget::Caller).map_err(full);
         }
         let size = self.group_size();
         // Groups that lack episodes come first, so that a crash delays its group and not the batch after it. Missing
@@ -125,7 +125,7 @@ impl Ledger {
         let lacks = |g: &OpenGroup| g.rollouts.len() + g.running.len() < size;
         let lacking = self.groups.iter().find(|(id, g)| lacks(g) && !(keeps && self.is_adopted(id)));
         if let Some((id, _)) = lacking {
-            return Ok(Place::Group(*id));
+            return Ok(LeaseTarget::Group(*id));
         }
         let (have, max) = (self.accepted() + self.running() - self.second_runs(), self.quota());
         if have + size as u64 > max {
@@ -134,7 +134,7 @@ impl Ledger {
         if self.has_all_groups() {
             return Err(WaitReason::QuotaFull { have, max: have });
         }
-        Ok(Place::Group(self.open_group(now)))
+        Ok(LeaseTarget::Group(self.open_group(now)))
     }
 
     /// Whether free places of a former leader's groups are kept for their clients: for a while, and only if other
@@ -158,7 +158,7 @@ impl Ledger {
         id
     }
 
-    pub(super) fn lease(&mut self, now: Timestamp, holder: NodeId, place: Place) -> Assignment {
+    pub(super) fn lease(&mut self, now: Timestamp, holder: NodeId, place: LeaseTarget) -> Assignment {
         let seed = self.draw();
         let mut episode = [0; 16];
         episode.copy_from_slice(&seed[..16]);
@@ -167,7 +167,7 @@ impl Ledger {
         let of_set = |set: usize| spec.tasks[set].own.sampling.unwrap_or(spec.sampling);
         let mut sampling = spec.sampling;
         let (group, attempt, task, line, purpose) = match place {
-            Place::Group(id) => {
+            LeaseTarget::Group(id) => {
                 let set = self.set_index(&self.groups[&id].task.set);
                 sampling = of_set(set);
                 #[expect(clippy::expect_used, reason = "next_place returned a group that is in the map")]
@@ -177,7 +177,7 @@ impl Ledger {
                 let line = self.tasks[set].train[g.task.index as usize].line.clone();
                 (id, g.attempts - 1, g.task.clone(), line, Purpose::Train)
             }
-            Place::Eval(slot) => {
+            LeaseTarget::Eval(slot) => {
                 #[expect(clippy::expect_used, reason = "next_place returned a slot of the evaluation")]
                 let e = self.evaluation.as_mut().expect("an evaluation runs");
                 let s = &mut e.slots[slot];
@@ -194,7 +194,7 @@ impl Ledger {
                 let purpose = Purpose::Eval { phase: e.phase, greedy: s.greedy, slot };
                 (GroupId::default(), s.attempts - 1, task, t.line.clone(), purpose)
             }
-            Place::Caller => (GroupId::default(), 0, no_task(), "{}".to_owned(), Purpose::Train),
+            LeaseTarget::Caller => (GroupId::default(), 0, no_task(), "{}".to_owned(), Purpose::Train),
         };
         let ttl = self.job.spec.lease_ttl_ms;
         let expires = now + Duration::from_millis(ttl);
@@ -255,21 +255,21 @@ impl Ledger {
             rival.rival = None;
         }
         match lease.place {
-            Place::Group(id) => {
+            LeaseTarget::Group(id) => {
                 if let Some(g) = self.groups.get_mut(&id)
                     && g.running.remove(&episode)
                 {
                     g.running.extend(lease.rival);
                 }
             }
-            Place::Eval(slot) => {
+            LeaseTarget::Eval(slot) => {
                 if let Some(s) = self.evaluation.as_mut().and_then(|e| e.slots.get_mut(slot))
                     && s.running == Some(episode)
                 {
                     s.running = lease.rival;
                 }
             }
-            Place::Caller => {}
+            LeaseTarget::Caller => {}
         }
         Some(lease)
     }

@@ -196,7 +196,7 @@ impl Ledger {
     pub fn handle_agent_failure(&mut self, holder: NodeId, episode: EpisodeId, cause: &str) -> Option<&ParkedTask> {
         self.note_failed(holder, episode, cause);
         let lease = self.leases.get(&episode).filter(|l| l.holder == holder)?;
-        let super::leases::Place::Group(id) = lease.place else { return None };
+        let super::leases::LeaseTarget::Group(id) = lease.place else { return None };
         let (per_episode, more) = FAILURES_MAX;
         let most = per_episode * self.job.spec.group_size + more;
         let group = self.groups.get_mut(&id)?;

@@ -6,7 +6,7 @@
 //! run with a seed of its own takes its place beside the other.
 
 use super::Ledger;
-use super::leases::{Lease, Place};
+use super::leases::{Lease, LeaseTarget};
 use crate::assignment::Assignment;
 use crate::ids::{EpisodeId, NodeId};
 use crate::planted::{self, Bug};
@@ -45,11 +45,11 @@ impl Pace {
 }
 
 impl Ledger {
-    fn set_of(&self, place: Place) -> Option<usize> {
+    fn set_of(&self, place: LeaseTarget) -> Option<usize> {
         match place {
-            Place::Group(id) => self.groups.get(&id).map(|g| self.set_index(&g.task.set)),
-            Place::Eval(slot) => self.evaluation.as_ref().and_then(|e| e.slots.get(slot)).map(|s| s.set),
-            Place::Caller => None,
+            LeaseTarget::Group(id) => self.groups.get(&id).map(|g| self.set_index(&g.task.set)),
+            LeaseTarget::Eval(slot) => self.evaluation.as_ref().and_then(|e| e.slots.get(slot)).map(|s| s.set),
+            LeaseTarget::Caller => None,
         }
     }
 
@@ -117,7 +117,7 @@ impl Ledger {
         let seed = seed.filter(|_| !doubtful && rival.is_none());
         let mut second = self.lease(now, holder, place);
         // Two runs share one place: the one that is given up leaves it to the other.
-        if let Place::Group(id) = place
+        if let LeaseTarget::Group(id) = place
             && let Some(group) = self.groups.get_mut(&id)
         {
             group.running.remove(&slow);

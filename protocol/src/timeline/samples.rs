@@ -1,6 +1,6 @@
 //! The tree's form in a rollout: leaves become timelines, calls become turns.
 
-use super::tokens::Place;
+use super::tokens::TokenPosition;
 use super::{Call, TimelineTree};
 use crate::ids::PolicyVersion;
 use crate::rollout::{Timeline, Turn};
@@ -94,7 +94,7 @@ impl TimelineTree {
     }
 
     /// The timeline up to `end`, with no token that trains.
-    fn context(&self, end: Place) -> Timeline {
+    fn context(&self, end: TokenPosition) -> Timeline {
         let tokens = self.tokens.path(end);
         let len = tokens.len();
         Timeline {

@@ -80,7 +80,7 @@ fn assignment() -> Assignment {
 }
 
 /// A conversation that was looked up, with the ids of its new messages.
-struct Asked {
+struct Lookup {
     tools: Hash,
     messages: Vec<Message>,
     plan: CallPlan,
@@ -89,7 +89,7 @@ struct Asked {
 
 /// A call as engine and agent saw it, to compare the sealed turn with.
 #[derive(Clone)]
-struct Seen {
+struct ObservedCall {
     tools: Hash,
     messages: Vec<Message>,
     prompt: Vec<u32>,
@@ -108,7 +108,7 @@ struct World {
     /// Number of ids to sample from; few make calls alike, 0 makes every id another.
     alphabet: u32,
     rendered: usize,
-    calls: Vec<Seen>,
+    calls: Vec<ObservedCall>,
 }
 
 impl World {
@@ -118,15 +118,15 @@ impl World {
         messages.iter().flat_map(text).chain([1001]).collect()
     }
 
-    fn ask(&mut self, tools: u8, messages: &[Message]) -> Asked {
+    fn ask(&mut self, tools: u8, messages: &[Message]) -> Lookup {
         let tools = Hash([tools; 32]);
         let plan = self.tree.begin_call(tools, messages);
         let new = if plan.prompt_is_complete() { vec![] } else { self.render(&messages[plan.known_messages..]) };
-        Asked { tools, messages: messages.to_vec(), plan, new }
+        Lookup { tools, messages: messages.to_vec(), plan, new }
     }
 
     /// Samples `len` tokens. The first `lost` come from servers that were lost; when that is all, no server signs.
-    fn answer(&mut self, asked: &Asked, answer: &Message, len: usize, lost: usize, draw: &mut Draw) {
+    fn answer(&mut self, asked: &Lookup, answer: &Message, len: usize, lost: usize, draw: &mut Draw) {
         let prompt: Vec<u32> = asked.plan.history_tokens.iter().chain(&asked.new).copied().collect();
         let mut completion = Completion::default();
         for _ in 0..len {
@@ -159,9 +159,9 @@ impl World {
             agent: "main".into(),
         };
         self.tree.end_call(&asked.plan, &asked.new, completion.clone(), answer, info.clone());
-        let Asked { tools, messages, .. } = asked;
+        let Lookup { tools, messages, .. } = asked;
         let (tools, messages, answer) = (*tools, messages.clone(), answer.clone());
-        self.calls.push(Seen { tools, messages, prompt, completion, lost, answer, info });
+        self.calls.push(ObservedCall { tools, messages, prompt, completion, lost, answer, info });
     }
 
     fn call(&mut self, messages: &[Message], answer: &Message) -> CallPlan {

@@ -22,12 +22,12 @@ impl Run {
 
 /// The first `len` tokens of the path to a run. Stays valid however the tree grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct TokenPosition {
     run: usize,
     pub(super) len: usize,
 }
 
-impl Place {
+impl TokenPosition {
     /// The place before the first token.
     pub(super) const START: Self = Self { run: 0, len: 0 };
 }
@@ -48,26 +48,26 @@ impl Default for TokenTree {
 #[derive(Debug)]
 pub(super) struct Leaves {
     /// The end of each leaf.
-    pub(super) ends: Vec<Place>,
+    pub(super) ends: Vec<TokenPosition>,
     /// For each run, the leaves below it.
     behind: Vec<Range<usize>>,
 }
 
 impl TokenTree {
     /// The run with the last token before `place`. When a run is cut in two, its number stays with the lower part.
-    fn run_of(&self, place: Place) -> usize {
+    fn run_of(&self, place: TokenPosition) -> usize {
         let above = |&run: &usize| self.runs[run].parent.filter(|_| place.len <= self.runs[run].start);
         std::iter::successors(Some(place.run), above).last().unwrap_or(place.run)
     }
 
     /// Whether `place` is the end of a leaf.
-    pub(super) fn is_tip(&self, place: Place) -> bool {
+    pub(super) fn is_tip(&self, place: TokenPosition) -> bool {
         let run = &self.runs[self.run_of(place)];
         run.children.is_empty() && run.end() == place.len
     }
 
     /// All tokens up to `place`.
-    pub(super) fn path(&self, place: Place) -> Vec<u32> {
+    pub(super) fn path(&self, place: TokenPosition) -> Vec<u32> {
         let above = |&run: &usize| self.runs[run].parent;
         let runs: Vec<usize> = std::iter::successors(Some(self.run_of(place)), above).collect();
         let mut tokens = Vec::with_capacity(place.len);
@@ -79,14 +79,14 @@ impl TokenTree {
 
     /// Adds `tokens` behind `from`: along existing runs as far as they agree, then as a new branch. Returns the end,
     /// and whether the tokens branch off from others.
-    pub(super) fn extend(&mut self, from: Place, mut tokens: &[u32]) -> (Place, bool) {
+    pub(super) fn extend(&mut self, from: TokenPosition, mut tokens: &[u32]) -> (TokenPosition, bool) {
         let (mut at, mut len) = (self.run_of(from), from.len);
         loop {
             let run = &self.runs[at];
             let same = common_len(&run.tokens[len - run.start..], tokens);
             len += same;
             tokens = &tokens[same..];
-            let Some(&first) = tokens.first() else { return (Place { run: at, len }, false) };
+            let Some(&first) = tokens.first() else { return (TokenPosition { run: at, len }, false) };
             if len < run.end() {
                 at = self.cut(at, len);
                 return (self.branch(at, len, tokens), true);
@@ -95,7 +95,7 @@ impl TokenTree {
                 Ok(child) => at = run.children[child].1,
                 Err(_) if run.children.is_empty() => {
                     self.runs[at].tokens.extend_from_slice(tokens);
-                    return (Place { run: at, len: len + tokens.len() }, false);
+                    return (TokenPosition { run: at, len: len + tokens.len() }, false);
                 }
                 Err(_) => return (self.branch(at, len, tokens), true),
             }
@@ -120,19 +120,19 @@ impl TokenTree {
     }
 
     /// Adds a run at the end of `parent`.
-    fn branch(&mut self, parent: usize, start: usize, tokens: &[u32]) -> Place {
+    fn branch(&mut self, parent: usize, start: usize, tokens: &[u32]) -> TokenPosition {
         let run = self.runs.len();
         let children = &mut self.runs[parent].children;
         let at = children.partition_point(|(token, _)| *token < tokens[0]);
         children.insert(at, (tokens[0], run));
         self.runs.push(Run { parent: Some(parent), start, tokens: tokens.to_vec(), children: Vec::new() });
-        Place { run, len: start + tokens.len() }
+        TokenPosition { run, len: start + tokens.len() }
     }
 
     /// All leaves; a tree without tokens has one.
     pub(super) fn leaves(&self) -> Leaves {
         let mut leaves = Leaves { ends: Vec::new(), behind: vec![0..0; self.runs.len()] };
-        let mut open = vec![(self.run_of(Place::START), false)];
+        let mut open = vec![(self.run_of(TokenPosition::START), false)];
         while let Some((at, seen)) = open.pop() {
             if seen {
                 leaves.behind[at].end = leaves.ends.len();
@@ -143,14 +143,14 @@ impl TokenTree {
             open.push((at, true));
             open.extend(run.children.iter().rev().map(|(_, child)| (*child, false)));
             if run.children.is_empty() {
-                leaves.ends.push(Place { run: at, len: run.end() });
+                leaves.ends.push(TokenPosition { run: at, len: run.end() });
             }
         }
         leaves
     }
 
     /// The leaves whose path leads through `place`.
-    pub(super) fn behind(&self, leaves: &Leaves, place: Place) -> Range<usize> {
+    pub(super) fn behind(&self, leaves: &Leaves, place: TokenPosition) -> Range<usize> {
         leaves.behind[self.run_of(place)].clone()
     }
 }
@@ -168,23 +168,23 @@ mod tests {
     #[test]
     fn places_stay_while_runs_are_cut_and_leaves_come_in_order() {
         let mut tree = TokenTree::default();
-        let (whole, left) = tree.extend(Place::START, &[1, 2, 3, 4, 5]);
+        let (whole, left) = tree.extend(TokenPosition::START, &[1, 2, 3, 4, 5]);
         assert!(tree.is_tip(whole) && !left);
-        let (two, left) = tree.extend(Place::START, &[1, 2]);
+        let (two, left) = tree.extend(TokenPosition::START, &[1, 2]);
         assert!(!tree.is_tip(two) && !left);
         let (other, left) = tree.extend(two, &[0, 9]);
         assert!(left);
-        assert_eq!(tree.extend(Place::START, &[7]), (Place { run: 4, len: 1 }, true));
+        assert_eq!(tree.extend(TokenPosition::START, &[7]), (TokenPosition { run: 4, len: 1 }, true));
         assert_eq!(tree.path(whole), [1, 2, 3, 4, 5]);
         assert_eq!(tree.path(two), [1, 2]);
         assert_eq!(tree.path(other), [1, 2, 0, 9]);
-        assert_eq!(tree.path(Place::START), [0; 0]);
+        assert_eq!(tree.path(TokenPosition::START), [0; 0]);
         let leaves = tree.leaves();
         let ends: Vec<_> = leaves.ends.iter().map(|end| tree.path(*end)).collect();
         assert_eq!(ends, [vec![1, 2, 0, 9], vec![1, 2, 3, 4, 5], vec![7]]);
         assert_eq!(tree.behind(&leaves, two), 0..2);
         assert_eq!(tree.behind(&leaves, whole), 1..2);
-        assert_eq!(tree.behind(&leaves, Place::START), 0..3);
+        assert_eq!(tree.behind(&leaves, TokenPosition::START), 0..3);
         let (longer, left) = tree.extend(whole, &[6]);
         assert!(tree.is_tip(longer) && !left && tree.path(longer) == [1, 2, 3, 4, 5, 6]);
     }

@@ -6,7 +6,7 @@ use crate::collection::CollectionStatus;
 use crate::control::ControlEntry;
 use crate::deployment::{BundleId, Offer};
 use crate::ids::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId, Term};
-use crate::lineage::{Line, Lineage};
+use crate::lineage::{Branch, Lineage};
 use crate::status::ModelStatus;
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ pub enum Ask {
         /// The sender's line with its history.
         lineage: Lineage,
     },
-    /// What do you know of the group, which has lost its quorum? See [`MemberStanding`].
+    /// What do you know of the group, which has lost its quorum? See [`MemberState`].
     Survey,
 }
 
@@ -146,9 +146,9 @@ pub enum WaitReason {
 
 /// State of one member of a group that may have lost its quorum for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberStanding {
+pub struct MemberState {
     /// The member's line.
-    pub line: Line,
+    pub line: Branch,
     /// The newest version that the member applied.
     pub version: PolicyVersion,
     /// Term and index of the last entry in its log; nothing before the first.
@@ -186,7 +186,7 @@ pub enum LeaderReply {
     /// Answer to [`Ask::Status`].
     Status(Box<ModelStatus>),
     /// Answer to [`Ask::Survey`]; `None` from a node that is not in the group.
-    MemberStanding(Option<MemberStanding>),
+    MemberState(Option<MemberState>),
     /// Answer to [`Ask::Join`]: the node takes part with this store.
     Joined {
         /// The node's store, to which the seat in the group belongs.

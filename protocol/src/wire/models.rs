@@ -2,9 +2,9 @@
 
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
-use crate::lineage::Line;
+use crate::lineage::Branch;
 use crate::roster::Roster;
-use crate::status::Lack;
+use crate::status::Blocker;
 use crate::step::StepSummary;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ pub struct ModelAnnouncement {
     /// The model's name.
     pub model: ModelName,
     /// The line of the group that the sender is in.
-    pub line: Line,
+    pub line: Branch,
     /// Voters of the group, as the sender knows them.
     pub voters: Vec<NodeId>,
     /// The group's leader as the sender knows it, with its term.
@@ -31,7 +31,7 @@ pub struct ModelAnnouncement {
     /// Whether the running job trusts strangers, so that their servers may answer too.
     pub trusts_strangers: bool,
     /// What the running job lacks, if the sender leads it.
-    pub lack: Option<Lack>,
+    pub lack: Option<Blocker>,
 }
 
 /// A question to any node about the mesh and its models.

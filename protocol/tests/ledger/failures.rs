@@ -35,11 +35,11 @@ fn an_agent_that_never_ends_an_episode_is_told_from_the_first_failure_on() {
     assert_eq!(l.failures(), None);
     let first = claim(&mut l, ALICE, 1).remove(0);
     fail(&mut l, &first);
-    let told = l.failures().expect("nothing was accepted yet");
-    assert_eq!((told.count, told.newest.client), (1, ALICE));
-    assert_eq!((&told.newest.set, &told.newest.task), (&first.task.set, &first.task.id));
-    assert_eq!(told.newest.cause, "ModuleNotFoundError: No module named 'gymnasium'");
-    assert_eq!(told.newest.full_cause, TRACEBACK);
+    let reported = l.failures().expect("nothing was accepted yet");
+    assert_eq!((reported.count, reported.newest.client), (1, ALICE));
+    assert_eq!((&reported.newest.set, &reported.newest.task), (&first.task.set, &first.task.id));
+    assert_eq!(reported.newest.cause, "ModuleNotFoundError: No module named 'gymnasium'");
+    assert_eq!(reported.newest.full_cause, TRACEBACK);
     (0..9).for_each(|_| fail_next(&mut l));
     assert_eq!(l.failures().map(|f| f.count), Some(10));
     end_next(&mut l);
@@ -51,8 +51,8 @@ fn episodes_of_an_evaluation_fail_as_well() {
     let evaluate = EvaluateSpec { at_start: true, samples: 4, ..EvaluateSpec::default() };
     let mut l = ledger(JobSpec { evaluate, ..spec() });
     fail_next(&mut l);
-    let told = l.failures().expect("nothing was accepted yet");
-    assert_eq!((told.count, told.newest.set.as_str(), told.newest.task.as_str()), (1, "a", "a5"));
+    let reported = l.failures().expect("nothing was accepted yet");
+    assert_eq!((reported.count, reported.newest.set.as_str(), reported.newest.task.as_str()), (1, "a", "a5"));
 }
 
 #[test]

@@ -34,7 +34,7 @@ impl Invariant for Convergence {
                 }
             }
         }
-        why.extend(end.said.iter().map(|(node, said)| format!("node {} says: {said}", node.0)));
+        why.extend(end.message.iter().map(|(node, message)| format!("node {} says: {message}", node.0)));
         Err(why.join("; "))
     }
 }

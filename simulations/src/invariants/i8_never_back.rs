@@ -1,7 +1,7 @@
 use super::{Conflict, Invariant};
 use crate::event::{Event, NodeIx};
 use crate::oracle::Oracle;
-use starling_protocol::{Line, ModelName, PolicyVersion};
+use starling_protocol::{Branch, ModelName, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -13,16 +13,22 @@ use std::time::Duration;
 pub(super) struct NeverBack {
     /// Nodes whose disks have failed in this run.
     frail: BTreeSet<NodeIx>,
-    lines: BTreeMap<(NodeIx, ModelName), Line>,
-    terms: Seen,
-    applied: Seen,
-    served: Seen,
+    lines: BTreeMap<(NodeIx, ModelName), Branch>,
+    terms: LastValues,
+    applied: LastValues,
+    served: LastValues,
 }
 
 /// The last term or version of each node and model: both count in the same way.
-type Seen = BTreeMap<(NodeIx, ModelName), PolicyVersion>;
+type LastValues = BTreeMap<(NodeIx, ModelName), PolicyVersion>;
 
-fn rises(seen: &mut Seen, node: NodeIx, model: &ModelName, now: PolicyVersion, what: &str) -> Result<(), Conflict> {
+fn rises(
+    seen: &mut LastValues,
+    node: NodeIx,
+    model: &ModelName,
+    now: PolicyVersion,
+    what: &str,
+) -> Result<(), Conflict> {
     // Of two lines of the same generation either may have the greater numbers.
     let falls =
         |before: PolicyVersion| before > now && (before.mark() == now.mark() || before.generation() > now.generation());

@@ -64,7 +64,7 @@ pub struct End<'a> {
     /// Limit of the liveness phase.
     pub limit: Duration,
     /// Messages of the nodes that have not converged.
-    pub said: &'a [(NodeIx, String)],
+    pub message: &'a [(NodeIx, String)],
     /// Whether all nodes converged within the limit.
     pub converged: bool,
 }

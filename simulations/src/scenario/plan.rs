@@ -2,7 +2,7 @@
 
 use super::fault::{Fault, FaultKind, Session};
 use super::select::{RoleSet, Select};
-use super::{Mode, Scenario, Standing};
+use super::{Admission, Mode, Scenario};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
@@ -81,7 +81,7 @@ fn drawn(scenario: &Scenario, rng: &mut ChaCha8Rng) -> Vec<Fault> {
 fn lost_quorum(scenario: &Scenario, rng: &mut ChaCha8Rng, end: f64) -> Option<Fault> {
     let names = scenario.node_names();
     let votes =
-        |group: &usize| scenario.nodes[*group].role.serves() && scenario.nodes[*group].standing == Standing::Invited;
+        |group: &usize| scenario.nodes[*group].role.serves() && scenario.nodes[*group].standing == Admission::Invited;
     let serves = |(name, group): &(String, usize)| votes(group).then(|| name.clone());
     let mut servers: Vec<String> = names.iter().filter_map(serves).collect();
     if servers.len() < 2 {

@@ -5,7 +5,7 @@ mod liar;
 
 use super::members::Members;
 use super::select::Select;
-use super::{Device, Job, Link, LinkBehaviour, Mode, NodeGroup, Scenario, Standing, maybe_seconds, seconds};
+use super::{Admission, Device, Job, Link, LinkBehaviour, Mode, NodeGroup, Scenario, maybe_seconds, seconds};
 use fault::RawFault;
 use liar::RawLiar;
 use serde::de::value::SeqAccessDeserializer;
@@ -314,7 +314,7 @@ impl Reader<'_> {
                 return self.problem(at, "slots", "expected at least 1, got 0");
             }
         }
-        let founds = |g: &NodeGroup| g.role.serves() && !g.absent && g.standing == Standing::Invited;
+        let founds = |g: &NodeGroup| g.role.serves() && !g.absent && g.standing == Admission::Invited;
         if !groups.iter().any(|g| founds(g.get_ref())) {
             let at = groups.first().map_or(0, |g| g.span().start);
             return self.problem(at, "role", "expected at least one invited server that is there from the start");

@@ -8,7 +8,7 @@ use crate::scenario::Job;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::NodeCore;
-use starling_core::client::{AnswerEvent, Client, ClientConfig, SealError};
+use starling_core::client::{Client, ClientConfig, CompletionEvent, SealError};
 use starling_core::runtime::spawn;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::collection::CALLERS_SET;
@@ -248,14 +248,14 @@ impl Agent {
         let mut completion = Completion::default();
         let (finish, receipt) = loop {
             match generation.next().await? {
-                Ok(AnswerEvent::Tokens(tokens)) => {
+                Ok(CompletionEvent::Tokens(tokens)) => {
                     for t in tokens {
                         completion.tokens.push(t.id);
                         completion.logprobs.push(t.logprob);
                         completion.versions.push(t.version);
                     }
                 }
-                Ok(AnswerEvent::End { finish, receipt }) => break (finish, receipt),
+                Ok(CompletionEvent::End { finish, receipt }) => break (finish, receipt),
                 Err(error) => {
                     tracing::debug!(%error, "an answer failed");
                     return None;

@@ -27,14 +27,14 @@ struct Ends {
 /// The kept events. Those that make the picture (nodes that start, lead, are cut off, apply versions) have room of
 /// their own: the episodes of many clients do not displace them.
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct EventLog {
     frame: Ends,
     episodes: Ends,
     taken: u64,
     left_out: LeftOut,
 }
 
-impl Kept {
+impl EventLog {
     pub(crate) fn take(&mut self, at: Duration, event: Event) {
         let ends = if is_of_an_episode(&event) { &mut self.episodes } else { &mut self.frame };
         self.taken += 1;
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_long_run_keeps_its_beginning_its_end_and_its_frame() {
-        let mut kept = Kept::default();
+        let mut kept = EventLog::default();
         let n = 100_000;
         kept.take(Duration::ZERO, Event::Healed);
         for i in 1..=n {

@@ -27,7 +27,7 @@ impl Names {
     }
 
     /// `text` with names in place of identities, and of the checkers' numbers of nodes (`node 3`).
-    pub(crate) fn told(&self, text: &str) -> String {
+    pub(crate) fn reported(&self, text: &str) -> String {
         let name = |ix: NodeIx| self.names.get(ix.0 as usize).map(String::as_str);
         let mut out = String::with_capacity(text.len());
         let mut rest = text;
@@ -70,7 +70,7 @@ mod tests {
         let (first, second) = (SimKey::named("server-1").0, SimKey::named("größer-2").0);
         names.add(NodeIx(0), first);
         names.add(NodeIx(1), second);
-        for (said, told) in [
+        for (message, reported) in [
             (
                 format!("placing new weights: {} does not take them", first.short()),
                 "placing new weights: server-1 does not take them",
@@ -80,7 +80,7 @@ mod tests {
             ("node 1 and node 0: »4 of 5«".into(), "größer-2 and server-1: »4 of 5«"),
             ("node 7, a node, rollout 0123abcd".into(), "node 7, a node, rollout 0123abcd"),
         ] {
-            assert_eq!(names.told(&said), told);
+            assert_eq!(names.reported(&message), reported);
         }
     }
 }

@@ -10,7 +10,7 @@ use super::member::Member;
 use super::recorder::Recorder;
 use super::watcher;
 use crate::event::{Event, NodeIx};
-use crate::scenario::{Device, Job, Mode, NodeGroup, Standing};
+use crate::scenario::{Admission, Device, Job, Mode, NodeGroup};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::{Membership, MembershipConfig, SharedRecords};
@@ -84,7 +84,7 @@ pub(crate) struct Around<'a> {
 impl SimNode {
     /// Whether the mesh's owner invited it.
     pub(crate) fn is_invited(&self) -> bool {
-        self.group.standing == Standing::Invited
+        self.group.standing == Admission::Invited
     }
 
     pub(crate) fn new(

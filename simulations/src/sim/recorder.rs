@@ -1,6 +1,6 @@
 //! Records every event: in the trace's hash, the oracle, the checkers, and the list for a report.
 
-use super::kept::{Kept, LeftOut};
+use super::kept::{EventLog, LeftOut};
 use super::names::Names;
 use crate::event::{Event, NodeIx};
 use crate::invariants::{self, End, Invariant};
@@ -44,7 +44,7 @@ struct State {
     oracle: Oracle,
     checkers: Vec<Box<dyn Invariant>>,
     violations: Vec<Violation>,
-    kept: Option<Kept>,
+    kept: Option<EventLog>,
     /// Nodes that stored a rollout since their last kept sync.
     unsynced: BTreeSet<NodeIx>,
 }
@@ -97,7 +97,7 @@ impl Recorder {
             oracle: Oracle::new(scenario),
             checkers: invariants::all(scenario, seed),
             violations: Vec::new(),
-            kept: keep.then(Kept::default),
+            kept: keep.then(EventLog::default),
             unsynced: BTreeSet::new(),
         };
         Self { start, state: Arc::new(Mutex::new(state)), alarm: Arc::default() }
@@ -147,7 +147,7 @@ impl Recorder {
         let at = self.now();
         let state = &mut *self.lock();
         if let Event::Waits { reason: Some(reason), .. } = &mut event {
-            *reason = state.names.told(reason);
+            *reason = state.names.reported(reason);
         }
         state.events += 1;
         state.pending.extend_from_slice(&at.as_nanos().to_le_bytes());
@@ -159,7 +159,7 @@ impl Recorder {
         state.oracle.on_event(at, &event);
         for checker in &mut state.checkers {
             if let Err(conflict) = checker.on_event(at, &event, &state.oracle) {
-                let (at_s, event, conflict) = (at.as_secs_f64(), state.events, state.names.told(&conflict));
+                let (at_s, event, conflict) = (at.as_secs_f64(), state.events, state.names.reported(&conflict));
                 state.violations.push(Violation { invariant: checker.name(), at_s, event, conflict });
             }
         }
@@ -200,7 +200,7 @@ impl Recorder {
         if state.violations.is_empty() {
             for checker in &mut state.checkers {
                 if let Err(conflict) = checker.at_end(end, &state.oracle) {
-                    let (invariant, event, conflict) = (checker.name(), state.events, state.names.told(&conflict));
+                    let (invariant, event, conflict) = (checker.name(), state.events, state.names.reported(&conflict));
                     state.violations.push(Violation { invariant, at_s, event, conflict });
                 }
             }

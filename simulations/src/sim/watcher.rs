@@ -48,13 +48,13 @@ async fn watch_leadership(core: Arc<NodeCore>, node: NodeIx, model: ModelName, r
             is_self: v.is_self,
         });
         // An event is recorded only if the view changed.
-        let told = (v.term, v.leader, v.is_self);
+        let reported = (v.term, v.leader, v.is_self);
         loop {
             if view.changed().await.is_err() {
                 return;
             }
             let v = view.get();
-            if (v.term, v.leader, v.is_self) != told {
+            if (v.term, v.leader, v.is_self) != reported {
                 break;
             }
         }

@@ -9,7 +9,7 @@ use super::setup;
 use crate::event::{Event, NodeIx};
 use crate::invariants::End;
 use crate::scenario::plan;
-use crate::scenario::{Fault, FaultKind, LinkBehaviour, Mode, Scenario, Session, Standing};
+use crate::scenario::{Admission, Fault, FaultKind, LinkBehaviour, Mode, Scenario, Session};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::membership::{Membership, SharedRecords};
@@ -286,7 +286,7 @@ impl World {
     }
 
     async fn set_up(&mut self) {
-        let founds = |n: &&SimNode| n.group.role.serves() && n.is_up() && n.group.standing == Standing::Invited;
+        let founds = |n: &&SimNode| n.group.role.serves() && n.is_up() && n.group.standing == Admission::Invited;
         let server = self.nodes.iter().find(founds).map(|n| n.ix);
         if self.scenario.mode == Mode::Membership {
             let deadline = Instant::now() + SETUP_MAX;
@@ -674,7 +674,7 @@ impl World {
     fn end(mut self, steps_at_heal: u64, converged: bool, healed_in: Option<Duration>) -> Ended {
         let virtual_time = self.recorder.now();
         let servers = self.live_servers();
-        let said: Vec<(NodeIx, String)> = if converged { Vec::new() } else { self.what_they_say() };
+        let message: Vec<(NodeIx, String)> = if converged { Vec::new() } else { self.what_they_say() };
         let models: &[ModelName] = if self.scenario.mode == Mode::Membership { &[] } else { &self.models };
         let end = End {
             servers: &servers,
@@ -682,7 +682,7 @@ impl World {
             steps_at_heal,
             jobs_done: self.jobs_done(),
             limit: self.scenario.converge,
-            said: &said,
+            message: &message,
             converged,
         };
         let recorded = self.recorder.finish(&end);
@@ -700,7 +700,7 @@ impl World {
     }
 
     fn what_they_say(&self) -> Vec<(NodeIx, String)> {
-        let mut said = Vec::new();
+        let mut message = Vec::new();
         if self.scenario.mode == Mode::Membership {
             let up = self.nodes.iter().filter(|n| n.is_up()).count();
             let wrong = self.nodes.iter().filter_map(|n| Some((n.ix, n.membership()?.live_count())));
@@ -719,10 +719,10 @@ impl World {
                         )
                     }
                 };
-                said.push((node.ix, words));
+                message.push((node.ix, words));
             }
         }
-        said
+        message
     }
 }
 

@@ -83,7 +83,7 @@ fn flip(file: &Path, rng: &mut ChaCha8Rng) -> usize {
 }
 
 /// An error with all its causes.
-fn told(error: &StoreError) -> String {
+fn reported(error: &StoreError) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(e) = cause {
@@ -163,11 +163,11 @@ fn read_all(store: &SharedStore, expected: &Content, what: &str) -> usize {
             Ok(None) => panic!("{what}: a key in {family} vanished without an error"),
             Err(e @ (StoreError::Corrupt { .. } | StoreError::Database { .. })) => {
                 // RocksDB names a table, but no blob file; then the key says which value to fetch from another holder.
-                let named = told(&e).contains(".sst") || matches!(e, StoreError::Corrupt { .. });
-                assert!(named, "{what}: neither file nor key in {}", told(&e));
+                let named = reported(&e).contains(".sst") || matches!(e, StoreError::Corrupt { .. });
+                assert!(named, "{what}: neither file nor key in {}", reported(&e));
                 errors += 1;
             }
-            Err(e) => panic!("{what}: {}", told(&e)),
+            Err(e) => panic!("{what}: {}", reported(&e)),
         }
     }
     for family in Family::ALL {
@@ -210,9 +210,9 @@ fn a_flipped_bit_in_a_table_or_blob_file_gives_an_error_and_never_wrong_bytes() 
             Ok(store) => detected += usize::from(read_all(&store, &expected, &what) > 0),
             Err(e) => {
                 // RocksDB names the table in most of its words; the store is always named.
-                let corrupt = matches!(e, StoreError::Corrupt { .. }) && told(&e).contains(ending);
+                let corrupt = matches!(e, StoreError::Corrupt { .. }) && reported(&e).contains(ending);
                 let damaged = matches!(&e, StoreError::Damaged { path, .. } if path == dir.path());
-                assert!(corrupt || damaged, "{what}: {}", told(&e));
+                assert!(corrupt || damaged, "{what}: {}", reported(&e));
                 refused += 1;
             }
         }
@@ -243,7 +243,11 @@ fn a_flipped_bit_inside_a_log_is_refused() {
         let what = format!("seed {seed}, flip {n} at {at} of {len} bytes");
         match open(dir.path()) {
             Err(e) => {
-                assert!(matches!(&e, StoreError::Damaged { path, .. } if path == dir.path()), "{what}: {}", told(&e));
+                assert!(
+                    matches!(&e, StoreError::Damaged { path, .. } if path == dir.path()),
+                    "{what}: {}",
+                    reported(&e)
+                );
                 refused += 1;
             }
             Ok(store) => {

@@ -113,9 +113,9 @@ fn no_library_is_torn_down_at_the_end() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let mut command = Command::new(starling_binary()?);
     let output = command.env("LD_DEBUG", "files").arg("--data").arg(folder.path()).arg("doctor").args(FREE).output()?;
-    let told = String::from_utf8_lossy(&output.stderr);
-    let calls = |what| told.lines().any(|line| line.contains(what) && line.contains("libstdc++"));
-    ensure!(calls("calling init") && !calls("calling fini"), "{told}");
+    let reported = String::from_utf8_lossy(&output.stderr);
+    let calls = |what| reported.lines().any(|line| line.contains(what) && line.contains("libstdc++"));
+    ensure!(calls("calling init") && !calls("calling fini"), "{reported}");
     ensure!(String::from_utf8_lossy(&output.stdout).contains(" found"), "{output:?}");
     Ok(())
 }

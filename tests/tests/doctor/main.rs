@@ -230,11 +230,11 @@ fn a_gpu_without_a_driver_and_one_that_others_use_are_faults() -> anyhow::Result
         return Ok(());
     }
     // That driver computes in main memory, and asks the kernel how much of it is free.
-    let told = folder.path().join("meminfo");
+    let reported = folder.path().join("meminfo");
     let used = format!(
         "awk '/^MemTotal/ {{ a = int($2 / 4) }} /^MemAvailable/ {{ $2 = a }} {{ print }}' /proc/meminfo > {0} && \
          mount --bind {0} /proc/meminfo",
-        told.display()
+        reported.display()
     );
     let busy = behind(&["unshare", "--mount", "sh", "-c"], &used, folder.path(), "--device vulkan:0")?;
     ensure!(busy == named(&["gpu-busy"]), "{busy:?}");

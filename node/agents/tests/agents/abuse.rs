@@ -42,7 +42,7 @@ const DISK_FILLER: &str = "i=0; while i=$((i+1)); do head -c 100000 /dev/zero > 
 
 #[tokio::test]
 async fn bombs_are_killed_at_their_limit() {
-    for (abuse, said) in [
+    for (abuse, message) in [
         (FORK_BOMB, "processes, at most 40 are allowed"),
         (MEMORY_BOMB, "of memory, at most 64 are allowed"),
         (DISK_FILLER, "in its scratch folder, at most 8 are allowed"),
@@ -52,13 +52,13 @@ async fn bombs_are_killed_at_their_limit() {
             config.limits.processes = Some(40);
             config.limits.memory_len_bytes = Some(64 << 20);
             config.limits.scratch_len_bytes = Some(8 << 20);
-            config.limits.cpu_time = said.contains("processor").then_some(Duration::from_secs(1));
+            config.limits.cpu_time = message.contains("processor").then_some(Duration::from_secs(1));
         };
         let cause = costs_its_own_episode(abuse, limits).await;
-        assert!(cause.starts_with("agent used ") && cause.contains(said), "{abuse}: {cause}");
+        assert!(cause.starts_with("agent used ") && cause.contains(message), "{abuse}: {cause}");
         if let Some(sandboxed) = sandboxed(limits) {
             let cause = costs_its_own_episode(abuse, sandboxed).await;
-            assert!(cause.starts_with("agent used ") && cause.contains(said), "in a sandbox: {abuse}: {cause}");
+            assert!(cause.starts_with("agent used ") && cause.contains(message), "in a sandbox: {abuse}: {cause}");
         }
     }
 }
@@ -137,9 +137,9 @@ async fn the_model_is_all_that_a_sandbox_reaches() {
     let answers = std::thread::spawn(move || {
         for _ in 0..2 {
             let mut caller = model.accept().unwrap().0;
-            let mut said = [0; 4];
-            caller.read_exact(&mut said).unwrap();
-            caller.write_all(&said).unwrap();
+            let mut message = [0; 4];
+            caller.read_exact(&mut message).unwrap();
+            caller.write_all(&message).unwrap();
         }
     });
     // bash can open TCP connections; both ports belong to the node's own machine.
@@ -168,6 +168,6 @@ fn a_home_folder_is_no_agents_folder() {
     let mut config = crate::support::config(PerEpisode, "", dir.path(), |_| {});
     config.sandbox = Some(Sandbox { network: Network::Off, ..Sandbox::default() });
     config.working_dir = "/".into();
-    let said = config.try_out().unwrap_err().to_string();
-    assert!(said.contains("`working_dir`: expected the agent's own folder"), "{said}");
+    let message = config.try_out().unwrap_err().to_string();
+    assert!(message.contains("`working_dir`: expected the agent's own folder"), "{message}");
 }

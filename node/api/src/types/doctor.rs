@@ -78,31 +78,31 @@ pub struct Finding {
     pub effect: String,
     pub remedy: String,
     /// What a program, file or person said that is not Starling's: no bug report has it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub said: Option<String>,
+    #[serde(default, rename = "said", skip_serializing_if = "Option::is_none")]
+    pub quote: Option<String>,
 }
 
 impl Finding {
     pub fn new(fault: Fault, what: impl Into<String>, effect: impl Into<String>, remedy: impl Into<String>) -> Self {
         let (what, effect, remedy) = (what.into(), effect.into(), remedy.into());
-        Self { id: fault.id().into(), what, effect, remedy, said: None }
+        Self { id: fault.id().into(), what, effect, remedy, quote: None }
     }
 
     /// Adds somebody else's words.
-    pub fn saying(self, said: impl Into<String>) -> Self {
-        Self { said: Some(said.into()).filter(|said: &String| !said.trim().is_empty()), ..self }
+    pub fn saying(self, message: impl Into<String>) -> Self {
+        Self { quote: Some(message.into()).filter(|message: &String| !message.trim().is_empty()), ..self }
     }
 
     /// The fault on one line.
     fn line(&self) -> String {
-        let said = self.said.as_ref().map(|said| format!(" ({})", one_line(said))).unwrap_or_default();
-        format!("{}{said}; {}. {}", self.what, self.effect, self.remedy)
+        let message = self.quote.as_ref().map(|message| format!(" ({})", one_line(message))).unwrap_or_default();
+        format!("{}{message}; {}. {}", self.what, self.effect, self.remedy)
     }
 }
 
 /// The last line of `said` that has something to say, as programs end with what went wrong, and the first one.
-fn one_line(said: &str) -> String {
-    let lines: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+fn one_line(message: &str) -> String {
+    let lines: Vec<&str> = message.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     match lines[..] {
         [] => String::new(),
         [only] => only.to_owned(),

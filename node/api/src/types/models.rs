@@ -7,7 +7,7 @@ use starling_protocol::deployment::DeploymentsReport;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
 use starling_protocol::status::{Activity, JobStatus, LedgerStatus, ModelStatus};
-use starling_protocol::{JobId, Line, ModelName, NodeId, PolicyVersion, Term};
+use starling_protocol::{Branch, JobId, ModelName, NodeId, PolicyVersion, Term};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
@@ -70,7 +70,7 @@ impl TryFrom<Value> for ModelView {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Replica {
     /// The branch of the Raft history that the node is on.
-    pub line: Line,
+    pub line: Branch,
     /// The versions at which later generations branched off.
     pub forks: Vec<PolicyVersion>,
     pub is_leader: bool,
@@ -201,7 +201,7 @@ pub struct ModelChanged {
 pub struct Reopened {
     pub model: ModelName,
     /// The new branch of the Raft history.
-    pub line: Line,
+    pub line: Branch,
 }
 
 /// A request to export a checkpoint.

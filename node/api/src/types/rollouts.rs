@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_gateway::text::Spoken;
+use starling_gateway::text::TranscriptMessage;
 use starling_protocol::assignment::Purpose;
 use starling_protocol::deployment::BundleId;
 use starling_protocol::reward::Reward;
@@ -85,7 +85,7 @@ pub struct RolloutDetails {
     /// The text of each timeline.
     pub texts: Vec<String>,
     /// The messages of each timeline.
-    pub messages: Vec<Vec<Spoken>>,
+    pub messages: Vec<Vec<TranscriptMessage>>,
     /// Null until a step has trained on the rollout.
     pub trained: Option<TrainingUse>,
     /// Null until a step has trained on the rollout, and for a job without judges.

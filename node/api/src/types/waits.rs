@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_protocol::Timestamp;
-use starling_protocol::status::Lack;
+use starling_protocol::status::Blocker;
 
 /// Something that a node waits for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -110,13 +110,13 @@ impl Reason {
     }
 }
 
-impl From<Lack> for Reason {
-    fn from(lack: Lack) -> Self {
+impl From<Blocker> for Reason {
+    fn from(lack: Blocker) -> Self {
         match lack {
-            Lack::Trainer => Self::Trainer,
-            Lack::SoundAgents => Self::AgentsFail,
-            Lack::Clients => Self::NoClient,
-            Lack::Newer => Self::Other,
+            Blocker::Trainer => Self::Trainer,
+            Blocker::SoundAgents => Self::AgentsFail,
+            Blocker::Clients => Self::NoClient,
+            Blocker::Newer => Self::Other,
         }
     }
 }

@@ -53,13 +53,13 @@ pub(super) fn measure() -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-struct Answer {
+struct Completion {
     at: usize,
     tokens: Vec<SampledToken>,
     done: mpsc::Sender<(usize, Vec<SampledToken>, Result<FinishReason, EngineError>)>,
 }
 
-impl TokenSink for Answer {
+impl TokenSink for Completion {
     fn token(&mut self, token: SampledToken) -> bool {
         self.tokens.push(token);
         true
@@ -83,17 +83,17 @@ fn play(cfg: &LlamaConfig, weights: &Weights) -> anyhow::Result<Vec<Sample>> {
             stop_token_ids: vec![END],
             ..SamplingParams::default()
         };
-        let sink = Box::new(Answer { at, tokens: Vec::new(), done: done.clone() });
+        let sink = Box::new(Completion { at, tokens: Vec::new(), done: done.clone() });
         engine.generate(GenerateRequest { prompt: tasks[at / GROUP].0.clone(), sampling, constraint: None }, sink)?;
     }
     drop(done);
-    let mut said: Vec<Vec<SampledToken>> = vec![Vec::new(); tasks.len() * GROUP];
+    let mut message: Vec<Vec<SampledToken>> = vec![Vec::new(); tasks.len() * GROUP];
     for (at, tokens, result) in answers {
         result?;
-        said[at] = tokens;
+        message[at] = tokens;
     }
     let mut samples = Vec::new();
-    for ((prompt, answer), group) in tasks.iter().zip(said.chunks(GROUP)) {
+    for ((prompt, answer), group) in tasks.iter().zip(message.chunks(GROUP)) {
         let rewards: Vec<f32> = group.iter().map(|t| f32::from(u8::from(is_right(t, answer)))).collect();
         let Some(Some(advantages)) = batch_advantages(AdvantageRule::Grpo, &[rewards]).pop() else { continue };
         samples.extend(group.iter().zip(advantages).map(|(tokens, advantage)| sample(prompt, tokens, advantage)));
@@ -116,13 +116,13 @@ fn is_right(tokens: &[SampledToken], answer: &str) -> bool {
     tokens.iter().map(|t| t.id).eq(ids)
 }
 
-fn sample(prompt: &[u32], said: &[SampledToken], advantage: f32) -> Sample {
+fn sample(prompt: &[u32], message: &[SampledToken], advantage: f32) -> Sample {
     let trains = |t: usize| t >= prompt.len();
-    let len = prompt.len() + said.len();
+    let len = prompt.len() + message.len();
     Sample {
-        tokens: prompt.iter().copied().chain(said.iter().map(|t| t.id)).collect(),
+        tokens: prompt.iter().copied().chain(message.iter().map(|t| t.id)).collect(),
         loss_mask: (0..len).map(trains).collect(),
-        behaviour_logprobs: std::iter::repeat_n(0.0, prompt.len()).chain(said.iter().map(|t| t.logprob)).collect(),
+        behaviour_logprobs: std::iter::repeat_n(0.0, prompt.len()).chain(message.iter().map(|t| t.logprob)).collect(),
         advantage,
         ..Sample::default()
     }

@@ -73,17 +73,17 @@ impl Etcd {
         let begin = Instant::now();
         loop {
             let asked = self.nodes.iter().map(|n| status(&self.http, &n.url));
-            let said: Vec<Value> = futures::future::join_all(asked).await.into_iter().flatten().collect();
-            let same = |field: &str| said.windows(2).all(|w| w[0][field] == w[1][field]);
-            if said.len() == NODES
+            let message: Vec<Value> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+            let same = |field: &str| message.windows(2).all(|w| w[0][field] == w[1][field]);
+            if message.len() == NODES
                 && same("leader")
                 && same("raftIndex")
-                && let Some(leader) = said.iter().position(leads)
+                && let Some(leader) = message.iter().position(leads)
             {
                 return Ok(leader);
             }
             if begin.elapsed() > LIMIT {
-                bail!("etcd had no leader that all follow within {LIMIT:?}: {said:?}");
+                bail!("etcd had no leader that all follow within {LIMIT:?}: {message:?}");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

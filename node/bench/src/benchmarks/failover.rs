@@ -153,11 +153,11 @@ impl Ours {
     async fn steady(&self) -> anyhow::Result<(usize, u64)> {
         let (begin, mut first) = (Instant::now(), None);
         loop {
-            let said = self.ask().await;
-            if let Some(leader) = said.iter().find(|s| s.leads()) {
+            let message = self.ask().await;
+            if let Some(leader) = message.iter().find(|s| s.leads()) {
                 let (term, version) = (leader.term(), leader.version());
                 let follows = |s: &&ServerStatus| s.term() == term && s.status.leader == leader.status.leader;
-                let agree = said.iter().filter(follows).filter(|s| s.version() + 1 >= version).count() == 3;
+                let agree = message.iter().filter(follows).filter(|s| s.version() + 1 >= version).count() == 3;
                 // After two more steps the leader is past its start.
                 let since = *first.get_or_insert((term, version));
                 if since.0 != term {
@@ -167,9 +167,9 @@ impl Ours {
                 }
             }
             if begin.elapsed() > LIMIT {
-                let said: Vec<_> =
-                    said.iter().filter_map(|s| Some(s.status.replica.as_ref()?.activity.doing.as_str())).collect();
-                bail!("the mesh did not train again within {LIMIT:?}: {}", said.join("; "));
+                let message: Vec<_> =
+                    message.iter().filter_map(|s| Some(s.status.replica.as_ref()?.activity.doing.as_str())).collect();
+                bail!("the mesh did not train again within {LIMIT:?}: {}", message.join("; "));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -183,16 +183,16 @@ impl Ours {
         self.mesh.kill(server)?;
         let mut leader = None;
         let commit = loop {
-            let said = self.ask().await;
-            if leader.is_none() && said.iter().any(|s| s.leads() && s.term() > term) {
+            let message = self.ask().await;
+            if leader.is_none() && message.iter().any(|s| s.leads() && s.term() > term) {
                 leader = Some(begin.elapsed());
             }
-            if said.iter().any(|s| s.committed_after(term)) {
+            if message.iter().any(|s| s.committed_after(term)) {
                 break begin.elapsed();
             }
             if begin.elapsed() > LIMIT {
-                let said: Vec<_> = said.iter().map(|s| format!("{:?}", s.status)).collect();
-                bail!("no step within {LIMIT:?} after the leader was killed: {}", said.join("; "));
+                let message: Vec<_> = message.iter().map(|s| format!("{:?}", s.status)).collect();
+                bail!("no step within {LIMIT:?} after the leader was killed: {}", message.join("; "));
             }
             tokio::time::sleep(POLL).await;
         };

@@ -15,7 +15,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 pub(super) struct Iroh {
     _child: Child,
     ask: ChildStdin,
-    said: Lines<BufReader<ChildStdout>>,
+    stdout: Lines<BufReader<ChildStdout>>,
 }
 
 impl Iroh {
@@ -32,8 +32,8 @@ impl Iroh {
         command.arg(len_bytes.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
         let ask = child.stdin.take().context("its standard input is a pipe")?;
-        let said = BufReader::new(child.stdout.take().context("its standard output is a pipe")?).lines();
-        let mut this = Self { _child: child, ask, said };
+        let stdout = BufReader::new(child.stdout.take().context("its standard output is a pipe")?).lines();
+        let mut this = Self { _child: child, ask, stdout };
         match this.line().await?.as_str() {
             "ready" => Ok(Some(this)),
             other => bail!("{PROGRAM} said {other:?}, expected \"ready\""),
@@ -52,7 +52,7 @@ impl Iroh {
     }
 
     async fn line(&mut self) -> anyhow::Result<String> {
-        let line = tokio::time::timeout(LIMIT, self.said.next_line()).await;
+        let line = tokio::time::timeout(LIMIT, self.stdout.next_line()).await;
         line.with_context(|| format!("{PROGRAM} said nothing for {LIMIT:?}"))??
             .with_context(|| format!("{PROGRAM} ended; its reason stands above"))
     }

@@ -11,7 +11,7 @@ pub(super) struct Llama {
     command: String,
     child: Child,
     ask: ChildStdin,
-    said: Lines<BufReader<ChildStdout>>,
+    stdout: Lines<BufReader<ChildStdout>>,
 }
 
 /// Prompts to continue, all at once.
@@ -27,7 +27,7 @@ pub(super) struct Ask<'a> {
 
 /// Measurements of an answer; times in seconds.
 #[derive(Debug, Deserialize)]
-pub(super) struct Answer {
+pub(super) struct CompletionTimes {
     /// Time from the first request to the last answer.
     pub(super) seconds: f64,
     /// Time for the prompt, by llama.cpp's own clock.
@@ -57,8 +57,8 @@ impl Llama {
             .spawn()
             .with_context(|| format!("--llama-cpp: cannot start {program}"))?;
         let ask = child.stdin.take().context("its standard input is a pipe")?;
-        let said = BufReader::new(child.stdout.take().context("its standard output is a pipe")?).lines();
-        let mut this = Self { command: command.to_owned(), child, ask, said };
+        let stdout = BufReader::new(child.stdout.take().context("its standard output is a pipe")?).lines();
+        let mut this = Self { command: command.to_owned(), child, ask, stdout };
         match this.line()?.as_str() {
             "ready" => Ok(this),
             other => bail!("--llama-cpp {command}: expected \"ready\", got {other:?}"),
@@ -69,7 +69,7 @@ impl Llama {
     ///
     /// # Errors
     /// When the program ended or printed something else.
-    pub(super) fn complete(&mut self, ask: &Ask<'_>) -> anyhow::Result<Answer> {
+    pub(super) fn complete(&mut self, ask: &Ask<'_>) -> anyhow::Result<CompletionTimes> {
         let mut line = serde_json::to_vec(ask)?;
         line.push(b'\n');
         self.ask.write_all(&line).with_context(|| format!("--llama-cpp {}: ended", self.command))?;
@@ -78,7 +78,7 @@ impl Llama {
     }
 
     fn line(&mut self) -> anyhow::Result<String> {
-        let line = self.said.next().with_context(|| format!("--llama-cpp {}: ended", self.command))?;
+        let line = self.stdout.next().with_context(|| format!("--llama-cpp {}: ended", self.command))?;
         Ok(line?)
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Script {
     name: &'static str,
     _child: Child,
     ask: ChildStdin,
-    said: Lines<BufReader<ChildStdout>>,
+    stdout: Lines<BufReader<ChildStdout>>,
 }
 
 impl Script {
@@ -34,8 +34,8 @@ impl Script {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("cannot start {}", python.display()))?;
         let ask = child.stdin.take().context("its standard input is a pipe")?;
-        let said = BufReader::new(child.stdout.take().context("its standard output is a pipe")?).lines();
-        let mut this = Self { name, _child: child, ask, said };
+        let stdout = BufReader::new(child.stdout.take().context("its standard output is a pipe")?).lines();
+        let mut this = Self { name, _child: child, ask, stdout };
         match this.line().await?.as_str() {
             "ready" => Ok(this),
             other => bail!("{name} said {other:?}, expected \"ready\""),
@@ -52,7 +52,7 @@ impl Script {
     }
 
     async fn line(&mut self) -> anyhow::Result<String> {
-        let line = tokio::time::timeout(LIMIT, self.said.next_line()).await;
+        let line = tokio::time::timeout(LIMIT, self.stdout.next_line()).await;
         line.with_context(|| format!("{} said nothing for {LIMIT:?}", self.name))??
             .with_context(|| format!("{} ended; its reason stands above", self.name))
     }

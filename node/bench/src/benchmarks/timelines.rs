@@ -102,8 +102,8 @@ impl Episode {
     }
 
     fn message(&self, i: usize) -> CanonicalMessage<'_> {
-        let said = &self.messages[i];
-        CanonicalMessage { role: said.role.into(), text: said.text.as_str().into(), ..CanonicalMessage::default() }
+        let output = &self.messages[i];
+        CanonicalMessage { role: output.role.into(), text: output.text.as_str().into(), ..CanonicalMessage::default() }
     }
 
     /// The calls as the gateway receives them, in an order of arrival.
@@ -168,8 +168,8 @@ struct Merged {
 }
 
 async fn merge(peer: &mut Script, order: &[usize], memory: bool) -> anyhow::Result<Merged> {
-    let said = peer.ask(&json!({ "order": order, "memory": memory }).to_string()).await?;
-    serde_json::from_str(&said).with_context(|| format!("merge_pairs.py said {said:?}"))
+    let output = peer.ask(&json!({ "order": order, "memory": memory }).to_string()).await?;
+    serde_json::from_str(&output).with_context(|| format!("merge_pairs.py said {output:?}"))
 }
 
 async fn compare(
@@ -289,9 +289,9 @@ mod tests {
             let order: Vec<usize> = (0..turns).collect();
             let samples = record(&episode.arriving(&order)).timelines().0;
             assert_eq!(samples.len(), forks);
-            let said: usize = episode.messages.iter().map(|m| m.tokens.len()).sum();
+            let output: usize = episode.messages.iter().map(|m| m.tokens.len()).sum();
             // No call sent the last observation of a conversation.
-            assert!(distinct(&samples) <= said && distinct(&samples) + (forks + 1) * OBSERVATION >= said);
+            assert!(distinct(&samples) <= output && distinct(&samples) + (forks + 1) * OBSERVATION >= output);
         }
     }
 }

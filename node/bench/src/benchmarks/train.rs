@@ -53,9 +53,9 @@ impl Ours {
 
 /// The peer, which answers the name of a step with its seconds and the peak of its memory in GiB.
 async fn theirs(torch: &mut Script, kind: &str) -> anyhow::Result<(f64, f64)> {
-    let said = torch.ask(kind).await?;
-    let numbers = said.split_once(' ').and_then(|(s, m)| Some((s.parse().ok()?, m.parse().ok()?)));
-    numbers.with_context(|| format!("torch_train.py said {said:?}, expected seconds and GiB"))
+    let message = torch.ask(kind).await?;
+    let numbers = message.split_once(' ').and_then(|(s, m)| Some((s.parse().ok()?, m.parse().ok()?)));
+    numbers.with_context(|| format!("torch_train.py said {message:?}, expected seconds and GiB"))
 }
 
 /// The rows of `train`, on `model` or SmolLM2-135M.

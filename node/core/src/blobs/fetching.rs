@@ -54,13 +54,13 @@ impl Fetches {
     }
 
     pub(super) fn list(&self) -> Vec<Fetched> {
-        let told = |f: Arc<Fetching>| Fetched {
+        let reported = |f: Arc<Fetching>| Fetched {
             hash: f.hash,
             done_bytes: f.done_bytes.load(Ordering::Relaxed).min(f.of_bytes),
             of_bytes: f.of_bytes,
             elapsed: f.since.elapsed(),
         };
-        self.0.lock().iter().filter_map(Weak::upgrade).map(told).collect()
+        self.0.lock().iter().filter_map(Weak::upgrade).map(reported).collect()
     }
 }
 
@@ -74,8 +74,8 @@ mod tests {
         let manifest = Manifest::of(&vec![7; 4 << 20]);
         let fetching = fetches.begin(&manifest, 2);
         fetching.came(1 << 20);
-        let [told] = fetches.list()[..] else { panic!("one is fetched") };
-        assert_eq!((told.hash, told.done_bytes, told.of_bytes), (manifest.hash, 1 << 20, 2 << 20));
+        let [reported] = fetches.list()[..] else { panic!("one is fetched") };
+        assert_eq!((reported.hash, reported.done_bytes, reported.of_bytes), (manifest.hash, 1 << 20, 2 << 20));
         drop(fetching);
         assert_eq!(fetches.list(), []);
     }

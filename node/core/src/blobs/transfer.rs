@@ -28,12 +28,12 @@ const UNWRITTEN_MAX: usize = 32;
 /// Longest text about the peers' failures, in bytes.
 const TRIED_LEN_MAX: usize = 2000;
 
-struct Answer {
+struct PeerResponse {
     peer: NodeId,
     chunk: Hash,
     outcome: Outcome,
     bytes: Bytes,
-    said: Option<String>,
+    message: Option<String>,
 }
 
 /// Fetches `missing` from `peers` and stores them durably. `came` hears the length of each chunk.
@@ -99,11 +99,11 @@ pub(super) async fn fetch_chunks(
                     came(a.bytes.len());
                     unwritten.push((a.chunk, a.bytes));
                 }
-                if let Some(said) = a.said.filter(|_| tried.len() < TRIED_LEN_MAX) {
+                if let Some(message) = a.message.filter(|_| tried.len() < TRIED_LEN_MAX) {
                     if a.outcome == Outcome::Wrong {
                         tracing::warn!(peer = %a.peer.short(), chunk = %a.chunk.short(), "wrong bytes for a chunk; this peer is not asked again");
                     }
-                    tried.push_str(&format!("[{}: {said}] ", a.peer.short()));
+                    tried.push_str(&format!("[{}: {message}] ", a.peer.short()));
                 }
             }
             () = overdue => {}
@@ -148,9 +148,10 @@ fn write(
     }))
 }
 
-async fn get(blobs: &Blobs, peer: NodeId, chunk: Hash, limit: Duration) -> Answer {
+async fn get(blobs: &Blobs, peer: NodeId, chunk: Hash, limit: Duration) -> PeerResponse {
     let since = Instant::now();
-    let failed = |outcome, said: String| Answer { peer, chunk, outcome, bytes: Bytes::new(), said: Some(said) };
+    let failed =
+        |outcome, message: String| PeerResponse { peer, chunk, outcome, bytes: Bytes::new(), message: Some(message) };
     let call = encode(&BlobCall::Get(chunk)).into();
     let body = match blobs.transport.call(peer, Service::Blobs, call, limit).await {
         Ok(body) => body,
@@ -160,7 +161,7 @@ async fn get(blobs: &Blobs, peer: NodeId, chunk: Hash, limit: Duration) -> Answe
         // Hashing takes a fifth of a millisecond a chunk: not on the threads that move messages.
         return match blocking(move || (Hash::of(&bytes), bytes)).await {
             Ok((got, bytes)) if got == chunk => {
-                Answer { peer, chunk, outcome: Outcome::Came { after: since.elapsed() }, bytes, said: None }
+                PeerResponse { peer, chunk, outcome: Outcome::Came { after: since.elapsed() }, bytes, message: None }
             }
             Ok(_) => failed(Outcome::Wrong, "bytes with another hash".into()),
             Err(stopped) => failed(Outcome::Failed, stopped.to_string()),

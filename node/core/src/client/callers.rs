@@ -1,6 +1,6 @@
 //! Episodes for callers that bring their tasks.
 
-use super::pending::{Asked, Pending};
+use super::pending::{AwaitedPeer, Pending};
 use super::{Claimed, Client, describe, other_question};
 use starling_protocol::collection::CollectionStatus;
 use starling_protocol::wire::{Ask, JobAsk, LeaderReply, WaitReason};
@@ -31,7 +31,7 @@ impl Client {
         }
         let inner = &self.0;
         let what = format!("{model}: no answer yet from its leader, which was asked for an episode");
-        let _asking = Pending::new(inner, Asked::Leader, what);
+        let _asking = Pending::new(inner, AwaitedPeer::Leader, what);
         let reply = inner.core.ask_leader(model, Ask::Job(JobAsk::ClaimForTask)).await;
         match reply {
             Ok(LeaderReply::Assigned { assignments, wait, .. }) => {

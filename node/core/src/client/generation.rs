@@ -14,7 +14,7 @@ use super::Inner;
 use super::attempt::{Attempt, AttemptEvent, Stopping};
 use crate::watch::{self};
 use bytes::Bytes;
-use starling_protocol::answer::AnswerEvent;
+use starling_protocol::answer::CompletionEvent;
 use starling_protocol::codec::encode;
 use starling_protocol::rollout::{FinishReason, Receipt, Sampled, TurnReceipt};
 use starling_protocol::wire::{Generate, GenerateFrame, TokenFrame};
@@ -87,7 +87,7 @@ pub struct Generation {
     members: watch::Receiver<u64>,
     connections: watch::Receiver<u64>,
     /// Came before the caller asked for it.
-    ready: Option<AnswerEvent>,
+    ready: Option<CompletionEvent>,
     /// The caller works on an event: the time until it asks for the next one is nobody's silence.
     with_caller: bool,
     over: bool,
@@ -144,7 +144,7 @@ impl Generation {
     ///
     /// # Errors
     /// [`GenerationError`]; the tokens that came before are good.
-    pub async fn next(&mut self) -> Option<Result<AnswerEvent, GenerationError>> {
+    pub async fn next(&mut self) -> Option<Result<CompletionEvent, GenerationError>> {
         if self.over {
             return None;
         }
@@ -166,7 +166,7 @@ impl Generation {
             }
         };
         self.with_caller = true;
-        self.over = !matches!(event, Ok(AnswerEvent::Tokens(_)));
+        self.over = !matches!(event, Ok(CompletionEvent::Tokens(_)));
         if self.over {
             self.attempts.clear();
             self.wait = None;
@@ -198,7 +198,7 @@ impl Generation {
     }
 
     /// Lets one thing happen. Cancel-safe: what is awaited changes nothing before it is there.
-    async fn advance(&mut self) -> Result<Option<AnswerEvent>, GenerationError> {
+    async fn advance(&mut self) -> Result<Option<CompletionEvent>, GenerationError> {
         if self.attempts.is_empty() {
             if let Some(finish) = self.complete() {
                 return Ok(Some(self.end(finish, None)));
@@ -235,7 +235,7 @@ impl Generation {
         Ok(None)
     }
 
-    fn on_event(&mut self, i: usize, event: AttemptEvent) -> Result<Option<AnswerEvent>, GenerationError> {
+    fn on_event(&mut self, i: usize, event: AttemptEvent) -> Result<Option<CompletionEvent>, GenerationError> {
         match event {
             AttemptEvent::Opened(send) => {
                 self.attempts[i].set_opened(send);
@@ -265,7 +265,7 @@ impl Generation {
         Ok(None)
     }
 
-    fn on_tokens(&mut self, i: usize, frames: Vec<TokenFrame>) -> Option<AnswerEvent> {
+    fn on_tokens(&mut self, i: usize, frames: Vec<TokenFrame>) -> Option<CompletionEvent> {
         if frames.is_empty() || self.stop.is_some() {
             return None; // says nothing, or was sampled before the server heard of the stop
         }
@@ -287,10 +287,10 @@ impl Generation {
             self.logprobs.push(t.logprob);
             self.versions.push(t.version);
         }
-        Some(AnswerEvent::Tokens(frames))
+        Some(CompletionEvent::Tokens(frames))
     }
 
-    fn on_end(&mut self, i: usize, finish: FinishReason, tokens: u32, receipt: Receipt) -> Option<AnswerEvent> {
+    fn on_end(&mut self, i: usize, finish: FinishReason, tokens: u32, receipt: Receipt) -> Option<CompletionEvent> {
         let (from, server) = (self.attempts[i].from, self.attempts[i].server);
         let upto = self.stop.as_ref().map_or(self.tokens.len(), |s| s.keep);
         let (covers, want) = (tokens as usize, upto - from);
@@ -322,11 +322,11 @@ impl Generation {
         Some(self.end(finish, Some(TurnReceipt { unreceipted_len, receipt })))
     }
 
-    fn end(&mut self, finish: FinishReason, receipt: Option<TurnReceipt>) -> AnswerEvent {
+    fn end(&mut self, finish: FinishReason, receipt: Option<TurnReceipt>) -> CompletionEvent {
         let len = self.stop.as_ref().map_or(self.tokens.len(), |s| s.keep);
         let unreceipted = receipt.as_ref().map_or(len as u64, |r| u64::from(r.unreceipted_len));
         self.inner.count(&self.request.model, |c| c.unreceipted_tokens += unreceipted);
-        AnswerEvent::End { finish, receipt }
+        CompletionEvent::End { finish, receipt }
     }
 
     /// Attempt `i` brought a frame: it goes on, and the other attempt is cancelled.

@@ -22,8 +22,8 @@ mod servers;
 pub use callers::CollectionError;
 pub use generation::{Generation, GenerationError};
 pub use leases::Lease;
-pub use pending::Asked;
-pub use starling_protocol::answer::AnswerEvent;
+pub use pending::AwaitedPeer;
+pub use starling_protocol::answer::CompletionEvent;
 pub use starling_protocol::rollout::SealError;
 
 use crate::NodeCore;
@@ -325,7 +325,7 @@ impl Client {
         // A claim that only renews counts as no wait.
         let asking = (left > 0).then(|| {
             let what = format!("{model}: no answer yet from its leader, which was asked for episodes");
-            Pending::new(inner, Asked::Leader, what)
+            Pending::new(inner, AwaitedPeer::Leader, what)
         });
         let deployed = matches!(claim, JobAsk::Claim { deployed: true, .. });
         let reply = inner.core.ask_leader(&model, Ask::Job(claim)).await;
@@ -467,7 +467,7 @@ impl Client {
         }
         let ids = ended.iter().map(|e| e.sealed.id).collect();
         let what = format!("{}: no answer yet from enough nodes that are to hold an ended episode", first.model);
-        let _asking = Pending::new(&self.0, Asked::Holders, what);
+        let _asking = Pending::new(&self.0, AwaitedPeer::Holders, what);
         if planted::has(Bug::EndOneByOne) {
             for one in ended {
                 core.rollouts().replicate_together(vec![one], replication).await.map_err(not_stored)?;
@@ -529,18 +529,18 @@ impl Client {
     /// The present waits of answers, claims and ended episodes, in words.
     #[must_use]
     pub fn waits(&self) -> Vec<String> {
-        self.waits_for().into_iter().map(|(_, said)| said).collect()
+        self.waits_for().into_iter().map(|(_, message)| message).collect()
     }
 
     /// [`Client::waits`], with whom each waits for.
     #[must_use]
-    pub fn waits_for(&self) -> Vec<(Asked, String)> {
-        let said = |why: &String, n: usize| {
+    pub fn waits_for(&self) -> Vec<(AwaitedPeer, String)> {
+        let message = |why: &String, n: usize| {
             let wait = if n == 1 { "waits" } else { "wait" };
-            (Asked::Servers, format!("{} {wait} for {why}", count(n, "answer")))
+            (AwaitedPeer::Servers, format!("{} {wait} for {why}", count(n, "answer")))
         };
-        let answers: Vec<_> = self.0.waits.lock().iter().map(|(why, n)| said(why, *n)).collect();
-        let requests = self.0.requests.lock().told();
+        let answers: Vec<_> = self.0.waits.lock().iter().map(|(why, n)| message(why, *n)).collect();
+        let requests = self.0.requests.lock().reported();
         answers.into_iter().chain(requests).collect()
     }
 }

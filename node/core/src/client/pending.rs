@@ -11,7 +11,7 @@ const TOLD_AFTER: Duration = Duration::from_secs(1);
 
 /// Whom a request or an answer waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Asked {
+pub enum AwaitedPeer {
     /// A server that samples an answer.
     Servers,
     /// The leader of a model.
@@ -24,13 +24,13 @@ pub enum Asked {
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     next: u64,
-    open: BTreeMap<u64, (Asked, String, Instant)>,
+    open: BTreeMap<u64, (AwaitedPeer, String, Instant)>,
 }
 
 impl Requests {
     /// One line for each kind of request, with the longest wait.
-    pub(super) fn told(&self) -> Vec<(Asked, String)> {
-        let mut longest: BTreeMap<(Asked, &str), Duration> = BTreeMap::new();
+    pub(super) fn reported(&self) -> Vec<(AwaitedPeer, String)> {
+        let mut longest: BTreeMap<(AwaitedPeer, &str), Duration> = BTreeMap::new();
         for (asked, what, since) in self.open.values() {
             let waited = since.elapsed();
             if waited >= TOLD_AFTER {
@@ -38,9 +38,10 @@ impl Requests {
                 *longest = waited.max(*longest);
             }
         }
-        let said =
-            |((asked, what), waited): ((Asked, &str), Duration)| (asked, format!("{what}, for {} s", waited.as_secs()));
-        longest.into_iter().map(said).collect()
+        let message = |((asked, what), waited): ((AwaitedPeer, &str), Duration)| {
+            (asked, format!("{what}, for {} s", waited.as_secs()))
+        };
+        longest.into_iter().map(message).collect()
     }
 }
 
@@ -52,7 +53,7 @@ pub(super) struct Pending {
 
 impl Pending {
     /// A request whose wait is shown as `what`.
-    pub(super) fn new(inner: &Arc<Inner>, asked: Asked, what: String) -> Self {
+    pub(super) fn new(inner: &Arc<Inner>, asked: AwaitedPeer, what: String) -> Self {
         let mut requests = inner.requests.lock();
         let number = requests.next;
         requests.next += 1;

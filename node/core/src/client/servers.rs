@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// A server's load and pace, from this node's own streams. 72 bytes for every server ever asked.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct ServerStats {
     /// Streams open to it.
     open: u32,
     pace: Pace,
@@ -19,7 +19,7 @@ struct Known {
 
 /// Streams that this node has open, and how fast each server was.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Servers(Arc<Mutex<BTreeMap<NodeId, Known>>>);
+pub(super) struct Servers(Arc<Mutex<BTreeMap<NodeId, ServerStats>>>);
 
 impl Servers {
     /// The best of `candidates`: the one that failed this answer least often, then the one with the fewest streams of

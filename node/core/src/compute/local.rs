@@ -259,7 +259,7 @@ mod tests {
             "rms_norm_eps": 1e-5, "rope_theta": 10000.0, "tie_word_embeddings": true}"#;
         let config = LlamaConfig::from_json(json).unwrap();
         let weights = Weights::random(&config, &Device::Cpu, 1).unwrap().to_safetensors().unwrap();
-        let place: super::super::Place = Arc::new(());
+        let place: super::super::DevicePermit = Arc::new(());
         let start = TrainerStart { weights, place: Some(place.clone()), ..TrainerStart::default() };
         let options = TrainerConfig { threads: 1, ..TrainerConfig::default() };
         let trainer = TrainerThread::spawn(config, start, options, Device::Cpu.into()).unwrap();

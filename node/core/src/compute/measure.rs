@@ -1,7 +1,7 @@
 //! The training speed of a device: one short step over a batch that is the same on every node, so that the numbers
 //! compare.
 
-use super::{Compute, Place, StepInput, TrainerStart, TrainingMemory};
+use super::{Compute, DevicePermit, StepInput, TrainerStart, TrainingMemory};
 use starling_engine::Sample;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::Fitness;
@@ -36,7 +36,7 @@ pub(crate) async fn measure(
     config: &[u8],
     weights: Vec<u8>,
     wanted: &TrainerSpec,
-    place: Option<Place>,
+    place: Option<DevicePermit>,
 ) -> Fitness {
     // Every device with enough memory does the same work, so that the numbers compare.
     let usual = TrainerSpec::default();

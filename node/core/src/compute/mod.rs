@@ -89,12 +89,12 @@ pub struct TrainerStart {
     /// Seed of fresh adapters.
     pub seed: u64,
     /// Held until the trainer's memory is free.
-    pub place: Option<Place>,
+    pub place: Option<DevicePermit>,
 }
 
 /// The right to a device's memory, of which there is not always enough for two trainers: a lock's guard, in most cases.
 /// It ends with its last copy.
-pub type Place = Arc<dyn Any + Send + Sync>;
+pub type DevicePermit = Arc<dyn Any + Send + Sync>;
 
 /// Input of one step.
 #[derive(Clone, Debug, Default)]

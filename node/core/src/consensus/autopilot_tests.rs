@@ -360,8 +360,8 @@ fn in_any_situation_changes_are_safe_few_and_final() {
             assert!(margin >= 0 && kept, "seed {seed}: {change:?} thins the quorum of {before:?}");
             assert!(s.voters.contains(&n(1)), "seed {seed}: the leader lost its vote");
             if let Change::Promote(node) = change {
-                let has_say = s.servers.contains(&node) || s.witnesses.contains(&node);
-                assert!(learners.contains(&node) && s.live.contains(&node) && has_say, "seed {seed}: {change:?}");
+                let is_authorized = s.servers.contains(&node) || s.witnesses.contains(&node);
+                assert!(learners.contains(&node) && s.live.contains(&node) && is_authorized, "seed {seed}: {change:?}");
             }
             // Each node is added, promoted, and demoted or removed at most once.
             assert!(changes.len() <= 3 * nodes, "seed {seed}: {changes:?} from {before:?}");

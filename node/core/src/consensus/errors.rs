@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use starling_protocol::{Line, ModelName, NodeId};
+use starling_protocol::{Branch, ModelName, NodeId};
 use starling_storage::StoreError;
 
 /// A group could not be opened. Nothing was started.
@@ -47,7 +47,7 @@ pub enum JoinError {
     },
     /// This node is in a greater line, which the inviter's is going to join.
     #[error("{model} is in {ours} here; {from} speaks for {theirs}")]
-    LesserLine { from: NodeId, model: ModelName, theirs: Line, ours: Line },
+    LesserLine { from: NodeId, model: ModelName, theirs: Branch, ours: Branch },
     /// The inviter called this node into as many groups as it may.
     #[error("{from} called this node into {max} groups already")]
     TooMany { from: NodeId, max: usize },

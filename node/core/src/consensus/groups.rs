@@ -12,7 +12,7 @@ use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::{Applied, ControlEntry, ModelState};
 use starling_protocol::record::Fitness;
 use starling_protocol::wire::{Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, Service};
-use starling_protocol::{Hash, Line, Lineage, ModelName, NodeId, StoreId};
+use starling_protocol::{Branch, Hash, Lineage, ModelName, NodeId, StoreId};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -26,10 +26,10 @@ use super::state_machine::StateMachine;
 use super::supervise::WITNESS;
 use super::type_config::Seat;
 use super::view::LeaderView;
+use crate::authorization::Authorization;
 use crate::disk_health::WatchedStore;
 use crate::membership::Membership;
 use crate::runtime::{NodeScope, blocking};
-use crate::standing::Standing;
 use crate::transport::{InboundError, SharedTransport};
 use crate::watch::{Receiver, Sender, channel};
 
@@ -56,12 +56,12 @@ pub struct Groups {
     pub(super) transport: SharedTransport,
     pub(super) store: WatchedStore,
     pub(super) membership: Arc<Membership>,
-    pub(super) standing: Arc<Standing>,
+    pub(super) standing: Arc<Authorization>,
     pub(super) config: GroupConfig,
     pub(super) scope: NodeScope,
     pub(super) groups: Mutex<BTreeMap<ModelName, Arc<Group>>>,
     /// Voters of each model in its greatest line, as the mesh announces them.
-    pub(super) announced: Mutex<BTreeMap<ModelName, (Line, Vec<NodeId>)>>,
+    pub(super) announced: Mutex<BTreeMap<ModelName, (Branch, Vec<NodeId>)>>,
     /// The fitness of this node's device for training each model.
     pub(super) fitness: Mutex<BTreeMap<ModelName, Fitness>>,
     pub(super) draining: AtomicBool,
@@ -86,7 +86,7 @@ impl Groups {
     pub fn start(
         transport: SharedTransport,
         store: WatchedStore,
-        (membership, standing): (Arc<Membership>, Arc<Standing>),
+        (membership, standing): (Arc<Membership>, Arc<Authorization>),
         config: GroupConfig,
         seed: u64,
         shutdown: CancellationToken,

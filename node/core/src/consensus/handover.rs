@@ -100,7 +100,7 @@ impl Groups {
             false => self.membership.of_record(node, |r| r.has(Role::Server)).unwrap_or(true),
         };
         let gives = !self.leaves(node, group) && !self.pauses(node);
-        is_server && gives && (node == self.node || self.membership.is_live(node)) && self.has_say(group, node)
+        is_server && gives && (node == self.node || self.membership.is_live(node)) && self.is_authorized(group, node)
     }
 
     /// Whether `node`'s device is too small for the trainer, and that of another voter is not.

@@ -11,6 +11,7 @@
 //! See `docs/internals/consensus.md`.
 
 mod autopilot;
+mod branches;
 mod complete;
 mod config;
 mod disk;
@@ -19,7 +20,6 @@ mod gate;
 mod group;
 mod groups;
 mod handover;
-mod lines;
 mod log_store;
 mod network;
 mod pilot;

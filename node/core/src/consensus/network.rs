@@ -20,7 +20,7 @@ use openraft::{OptionalSend, RPCTypes};
 use serde::{Deserialize, Serialize};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
-use starling_protocol::{Line, ModelName, NodeId, StoreId};
+use starling_protocol::{Branch, ModelName, NodeId, StoreId};
 use tokio::time::Instant;
 
 use super::disk::VALUE_LEN_BYTES_MAX;
@@ -40,7 +40,7 @@ const PART_LEN_BYTES: usize = 1 << 20;
 pub(super) struct RaftFrame {
     pub(super) model: ModelName,
     /// The sender's line: a message from another line is refused.
-    pub(super) line: Line,
+    pub(super) line: Branch,
     /// The sender's store.
     pub(super) from: StoreId,
     /// The store whose seat the message is for.
@@ -104,7 +104,7 @@ impl RaftRequest {
 pub(super) struct Network {
     pub(super) transport: SharedTransport,
     pub(super) model: ModelName,
-    pub(super) line: Line,
+    pub(super) line: Branch,
     /// The id of this node's store.
     pub(super) store: StoreId,
 }
@@ -122,7 +122,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(super) struct Connection {
     transport: SharedTransport,
     model: ModelName,
-    line: Line,
+    line: Branch,
     from: StoreId,
     target: NodeId,
     to: StoreId,

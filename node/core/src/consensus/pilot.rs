@@ -102,7 +102,7 @@ impl Groups {
         let state = group.state.get();
         // Only nodes with a say vote. Strangers' servers may learn while the job takes their work.
         let (with_say, others): (BTreeSet<_>, BTreeSet<_>) =
-            known.iter().copied().partition(|n| self.has_say(group, *n));
+            known.iter().copied().partition(|n| self.is_authorized(group, *n));
         let (guests, outcasts): (BTreeSet<_>, BTreeSet<_>) =
             others.into_iter().partition(|n| !voters.contains(n) && self.may_learn(&state, *n));
         let witness = |n: &&NodeId| role(n, Role::Witness) && !role(n, Role::Server);

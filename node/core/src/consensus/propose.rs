@@ -177,7 +177,7 @@ impl Groups {
         term: Option<Term>,
         entry: Verbatim<ControlEntry>,
     ) -> Result<Applied, ProposeError> {
-        if !group.is_empty() && !self.has_say(group, self.node) {
+        if !group.is_empty() && !self.is_authorized(group, self.node) {
             return Err(ProposeError::NotLeader(None)); // it was shut out while it led
         }
         let revisions = self.revisions(group);

@@ -11,7 +11,7 @@ use starling_protocol::{ModelName, NodeId, Term};
 use super::errors::ProposeError;
 use super::group::Group;
 use super::groups::Groups;
-use crate::standing::no_say;
+use crate::authorization::no_say;
 
 impl Groups {
     /// What `node` may do for the model of `state`. An invitation counts as soon as it is shown: the log takes it in
@@ -39,7 +39,7 @@ impl Groups {
     }
 
     /// Whether `node` may vote and lead in the group.
-    pub(super) fn has_say(&self, group: &Group, node: NodeId) -> bool {
+    pub(super) fn is_authorized(&self, group: &Group, node: NodeId) -> bool {
         self.level_for(&group.model, node) >= Level::Invited
     }
 

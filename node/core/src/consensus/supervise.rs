@@ -9,9 +9,9 @@ use openraft::{Instant as _, ServerState};
 use starling_protocol::{ModelName, NodeId, Term};
 use tokio::time::{Instant, sleep};
 
+use super::branches::SURVEY_EVERY;
 use super::group::Group;
 use super::groups::Groups;
-use super::lines::SURVEY_EVERY;
 use super::view::LeaderView;
 use crate::runtime::blocking;
 
@@ -124,7 +124,7 @@ impl Groups {
     fn judge_fitness(&self, group: &Group) {
         let unfit = if self.config.witness {
             Some(WITNESS.to_owned())
-        } else if !group.is_empty() && !self.has_say(group, self.node) {
+        } else if !group.is_empty() && !self.is_authorized(group, self.node) {
             Some(NO_SAY.to_owned())
         } else if group.lacks.load(Ordering::Relaxed) {
             Some(OUTDATED.to_owned())
@@ -230,7 +230,7 @@ impl Groups {
         let powerless =
             group.powerless.lock().filter(|(_, at)| now.duration_since(*at) < POWERLESS_FOR).map(|(n, _)| n);
         let leader = m.current_leader.filter(|l| heard && *l != self.node && powerless != Some(*l));
-        let leader = leader.filter(|l| self.has_say(group, *l));
+        let leader = leader.filter(|l| self.is_authorized(group, *l));
         LeaderView { leader, term, is_self: false, quorum_acked_at: None, wait: None }
     }
 
@@ -259,7 +259,7 @@ impl Groups {
         let m = group.metrics();
         let live: BTreeSet<_> = self.membership.live().into_iter().collect();
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
-        let quorum = voters.intersection(&live).count() > voters.len() / 2 && self.has_say(group, self.node);
+        let quorum = voters.intersection(&live).count() > voters.len() / 2 && self.is_authorized(group, self.node);
         if voters.contains(&self.node) && quorum && leaderless >= 2 * self.config.patience() {
             tracing::info!(model = %group.model, "no other can be elected: this node stands, to hand over");
             let _stopped = group.raft.trigger().elect(false).await;

@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use starling_protocol::NodeId;
-use starling_protocol::wire::MemberStanding;
+use starling_protocol::wire::MemberState;
 
 /// The state of a group without a leader, as one member found it.
 #[derive(Clone, Debug)]
 pub(super) struct Survey {
     pub(super) node: NodeId,
-    pub(super) own: MemberStanding,
+    pub(super) own: MemberState,
     pub(super) voters: BTreeSet<NodeId>,
     /// Voters that have no say any more.
     pub(super) outcasts: BTreeSet<NodeId>,
     /// Live members with a say that are not in another line, each with its state or the error of its call.
-    pub(super) others: BTreeMap<NodeId, Result<MemberStanding, String>>,
+    pub(super) others: BTreeMap<NodeId, Result<MemberState, String>>,
 }
 
 /// The next step for a group without a quorum.
@@ -37,7 +37,7 @@ fn wait(why: impl Into<String>) -> Decision {
 
 impl Survey {
     /// Members of the same line that answered.
-    fn same(&self) -> impl Iterator<Item = (NodeId, &MemberStanding)> {
+    fn same(&self) -> impl Iterator<Item = (NodeId, &MemberState)> {
         let others = self.others.iter().filter_map(|(n, s)| Some((*n, s.as_ref().ok()?)));
         others.filter(|(_, s)| s.line == self.own.line)
     }
@@ -50,7 +50,7 @@ impl Survey {
         let answered = || self.others.iter().filter_map(|(n, s)| Some((n, s.as_ref().ok()?)));
         // A member that joined a line and never got its state, because that died with its leader, gives no reason to
         // wait.
-        let goes_on = |s: &MemberStanding| s.line > self.own.line && (s.leader.is_some() || s.last.is_some());
+        let goes_on = |s: &MemberState| s.line > self.own.line && (s.leader.is_some() || s.last.is_some());
         if let Some((node, s)) = answered().find(|(_, s)| goes_on(s)) {
             return wait(format!("{} is in {}, whose leader is to take this node in", node.short(), s.line));
         }
@@ -100,15 +100,15 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use starling_protocol::{Line, PolicyVersion, Term};
+    use starling_protocol::{Branch, PolicyVersion, Term};
 
     fn id(n: u8) -> NodeId {
         NodeId([n; 32])
     }
 
-    fn standing(version: u64, index: u64) -> MemberStanding {
-        MemberStanding {
-            line: Line::default(),
+    fn standing(version: u64, index: u64) -> MemberState {
+        MemberState {
+            line: Branch::default(),
             version: PolicyVersion(version),
             last: Some((Term(3), index)),
             leader: None,
@@ -118,7 +118,7 @@ mod tests {
     }
 
     /// Node 1 of five voters, with the others that it reaches.
-    fn survey(own: MemberStanding, others: &[(u8, MemberStanding)]) -> Survey {
+    fn survey(own: MemberState, others: &[(u8, MemberState)]) -> Survey {
         let others = others.iter().map(|(n, s)| (id(*n), Ok(s.clone()))).collect();
         Survey { node: id(1), own, voters: (1..=5).map(id).collect(), outcasts: BTreeSet::new(), others }
     }
@@ -134,12 +134,12 @@ mod tests {
     fn the_survivor_with_the_newest_state_opens_and_the_others_wait_for_it() {
         let s = survey(standing(7, 20), &[(2, standing(7, 20))]);
         assert_eq!(s.decision(false), Decision::Open { survivors: 2, known: 0 }, "ties go to the lower id");
-        for ahead in [MemberStanding { last: Some((Term(4), 10)), ..standing(7, 20) }, standing(7, 21)] {
+        for ahead in [MemberState { last: Some((Term(4), 10)), ..standing(7, 20) }, standing(7, 21)] {
             let s = survey(standing(7, 20), &[(2, ahead)]);
             assert!(why(&s).contains("opened by 02020202"), "{}", why(&s));
             assert!(matches!(s.decision(true), Decision::Wait(_)), "not even if asked");
         }
-        let unable = MemberStanding { able: false, ..standing(9, 30) };
+        let unable = MemberState { able: false, ..standing(9, 30) };
         assert_eq!(survey(standing(7, 20), &[(2, unable)]).decision(false), Decision::Open { survivors: 2, known: 0 });
     }
 
@@ -147,10 +147,10 @@ mod tests {
     fn a_majority_or_a_leader_or_a_greater_line_keeps_the_line_as_it_is() {
         let s = survey(standing(7, 20), &[(2, standing(7, 20)), (3, standing(6, 19))]);
         assert!(why(&s).contains("majority") && matches!(s.decision(true), Decision::Wait(_)));
-        let s = survey(standing(7, 20), &[(2, MemberStanding { leader: Some(id(4)), ..standing(7, 20) })]);
+        let s = survey(standing(7, 20), &[(2, MemberState { leader: Some(id(4)), ..standing(7, 20) })]);
         assert!(why(&s).contains("02020202 hears a leader, 04040404"), "{}", why(&s));
-        let line = Line { generation: 1, steps: 7, survivors: 1, opened_by: id(9) };
-        let s = survey(standing(7, 20), &[(2, MemberStanding { line, ..standing(7, 20) })]);
+        let line = Branch { generation: 1, steps: 7, survivors: 1, opened_by: id(9) };
+        let s = survey(standing(7, 20), &[(2, MemberState { line, ..standing(7, 20) })]);
         assert!(why(&s).contains("generation 1, opened by 09090909"), "{}", why(&s));
         // Nodes that are no voters count neither for the majority here nor for a place in the new line.
         let s = survey(standing(7, 20), &[(8, standing(7, 20)), (9, standing(7, 20))]);
@@ -159,12 +159,12 @@ mod tests {
 
     #[test]
     fn a_wait_says_when_it_ends_and_who_holds_it_back() {
-        let soon = MemberStanding { willing_in_ms: Some(30_001), ..standing(7, 20) };
+        let soon = MemberState { willing_in_ms: Some(30_001), ..standing(7, 20) };
         assert_eq!(why(&survey(soon.clone(), &[])), "a new generation will be opened by this node in 31s");
         let s = survey(standing(7, 20), &[(2, soon.clone())]);
         assert!(why(&s).ends_with("in 31s, held back by 02020202"), "{}", why(&s));
         assert_eq!(s.decision(true), Decision::Open { survivors: 2, known: 0 }, "an operator need not wait");
-        let never = MemberStanding { willing_in_ms: None, ..standing(7, 20) };
+        let never = MemberState { willing_in_ms: None, ..standing(7, 20) };
         let s = survey(soon, &[(2, never)]);
         assert!(why(&s).contains("held back by 02020202, whose generation-after is never"), "{}", why(&s));
         let mut silent = survey(standing(7, 20), &[]);
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_a_majority_that_was_shut_out() {
-        let soon = MemberStanding { willing_in_ms: Some(30_001), ..standing(7, 20) };
+        let soon = MemberState { willing_in_ms: Some(30_001), ..standing(7, 20) };
         let mut s = survey(soon.clone(), &[(2, soon)]);
         s.outcasts = BTreeSet::from([id(4), id(5)]);
         assert!(why(&s).contains("in 31s"), "3 may come back: {}", why(&s));
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_node_without_a_state_opens_nothing() {
-        let empty = MemberStanding { last: None, ..standing(0, 0) };
+        let empty = MemberState { last: None, ..standing(0, 0) };
         assert!(why(&survey(empty.clone(), &[])).contains("nothing is here"));
         assert_eq!(
             survey(standing(1, 3), &[(2, empty.clone())]).decision(false),
@@ -193,8 +193,8 @@ mod tests {
         );
         // A member that joined a line whose state is lost holds no other back, and joins the line that is opened above
         // it.
-        let line = Line { generation: 1, steps: 1, survivors: 1, opened_by: id(9) };
-        let s = survey(standing(1, 3), &[(2, MemberStanding { line, ..empty })]);
+        let line = Branch { generation: 1, steps: 1, survivors: 1, opened_by: id(9) };
+        let s = survey(standing(1, 3), &[(2, MemberState { line, ..empty })]);
         assert_eq!(s.decision(false), Decision::Open { survivors: 1, known: 1 });
     }
 }

@@ -17,9 +17,9 @@ const LENGTHS_MAX: u32 = 2;
 
 /// The places of strangers that have an answer or wait for one.
 #[derive(Debug, Default)]
-pub(super) struct Places(Mutex<BTreeMap<NodeId, Weak<Semaphore>>>);
+pub(super) struct UntrustedPermits(Mutex<BTreeMap<NodeId, Weak<Semaphore>>>);
 
-impl Places {
+impl UntrustedPermits {
     /// Waits for a place, which the stranger has while the permit lives.
     pub(super) async fn take(&self, stranger: NodeId) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed, so there always is a permit.

@@ -24,13 +24,13 @@ pub(super) enum Came {
 }
 
 /// A request under way, with the rollouts that it asks for.
-type Asked = BoxFuture<'static, (Vec<RolloutId>, Came)>;
+type PendingFetch = BoxFuture<'static, (Vec<RolloutId>, Came)>;
 
 /// Requests for lists and rollouts, under way and waiting.
 pub(super) struct Intake {
     rollouts: Arc<Rollouts>,
     /// Never locked: the lock makes the run of a job one that threads may share.
-    under_way: Mutex<FuturesUnordered<Asked>>,
+    under_way: Mutex<FuturesUnordered<PendingFetch>>,
     lists: bool,
     waiting: VecDeque<RolloutAnnouncement>,
     fetched: BTreeSet<RolloutId>,

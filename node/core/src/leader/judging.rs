@@ -67,11 +67,11 @@ impl PendingScores {
         let (judges, job) = (leader.context.judges.clone(), job.clone());
         let asked = async move {
             tokio::time::sleep(pause).await;
-            let said = match judges.get() {
+            let message = match judges.get() {
                 Some(judges) => judges.scores(&job, &unjudged).await,
                 None => Err(JudgeFailure::NotNow("this node asks no judges".into())),
             };
-            (unjudged, failures, said)
+            (unjudged, failures, message)
         };
         self.asked().push(asked.boxed());
         self.open += 1;
@@ -89,9 +89,9 @@ impl PendingScores {
         self.asked.get_mut()
     }
 
-    pub(super) fn on_heard(&mut self, leader: &Leader, job: &Arc<JobSpec>, (unjudged, failures, said): Heard) {
+    pub(super) fn on_heard(&mut self, leader: &Leader, job: &Arc<JobSpec>, (unjudged, failures, message): Heard) {
         self.open -= 1;
-        let failures = match said {
+        let failures = match message {
             Ok(scores) => {
                 self.trouble = None;
                 leader.with_ledger(|l| l.handle_judged(&unjudged, Some(scores)));

@@ -27,7 +27,7 @@ pub use judging::{JudgeFailure, Judges};
 
 use claims::Claim;
 
-use crate::compute::{Compute, Place};
+use crate::compute::{Compute, DevicePermit};
 use crate::runtime::spawn;
 use crate::services::Services;
 use parking_lot::Mutex;
@@ -35,7 +35,7 @@ use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
 use starling_protocol::roster::Strangers;
-use starling_protocol::status::{Activity, Lack};
+use starling_protocol::status::{Activity, Blocker};
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
 use std::collections::BTreeSet;
@@ -164,7 +164,7 @@ impl Leader {
     }
 
     /// Waits until the device is not being measured, and the trainer of a former term or job has freed its memory.
-    async fn place_for_trainer(&self) -> Place {
+    async fn place_for_trainer(&self) -> DevicePermit {
         let measured = self.context.trainers.clone();
         let not_measured = match measured.clone().try_read_owned() {
             Ok(guard) => guard,
@@ -195,12 +195,12 @@ impl Leader {
 
     /// What the running job lacks so that its next step comes, if this node leads it.
     #[must_use]
-    pub fn lacks(&self) -> Option<Lack> {
+    pub fn lacks(&self) -> Option<Blocker> {
         let ledger = self.with_ledger(|l| (l.failures().is_some(), l.running()));
         match ledger {
-            None => Some(Lack::Trainer),
-            Some((true, _)) => Some(Lack::SoundAgents),
-            Some((false, 0)) if self.is_unclaimed() => Some(Lack::Clients),
+            None => Some(Blocker::Trainer),
+            Some((true, _)) => Some(Blocker::SoundAgents),
+            Some((false, 0)) if self.is_unclaimed() => Some(Blocker::Clients),
             Some(_) => None,
         }
     }

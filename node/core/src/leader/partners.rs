@@ -65,10 +65,10 @@ pub(super) fn leads(leader: &Leader) -> Option<ModelName> {
 /// Whether the job by which `model` learned from the episodes of `job` is over; `None` when its leader does not answer.
 /// A job that is yet to be submitted is waited for.
 async fn is_done(leader: &Leader, model: &ModelName, job: &JobState) -> Option<bool> {
-    let Ok(LeaderReply::Status(said)) = leader.context.services.models.ask_leader(model, Ask::Status).await else {
+    let Ok(LeaderReply::Status(message)) = leader.context.services.models.ask_leader(model, Ask::Status).await else {
         return None;
     };
-    let of_callers: Vec<_> = said.jobs.iter().filter(|j| j.callers).collect();
+    let of_callers: Vec<_> = message.jobs.iter().filter(|j| j.callers).collect();
     // The job has steps, so its partner has learned from them; before the first step only a job submitted later counts.
     let steps = leader.with_ledger(|l| l.job().steps)?;
     let beside = |j: &&JobStatus| steps > 0 || j.at >= job.at;

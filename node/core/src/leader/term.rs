@@ -6,7 +6,7 @@ use super::judging::PendingScores;
 use super::placing::place_on_second;
 use super::publish::Published;
 use super::{BEAT, Leader, OpenJob, partners, words};
-use crate::compute::{Place, StepInput, StepTrainer, Stepped, TrainerStart};
+use crate::compute::{DevicePermit, StepInput, StepTrainer, Stepped, TrainerStart};
 use crate::consensus::ProposeError;
 use crate::runtime::NodeScope;
 use crate::watch;
@@ -177,7 +177,7 @@ struct JobRun<'a> {
     term: Term,
     job: JobState,
     trainer: Box<dyn StepTrainer>,
-    _place: Place,
+    _place: DevicePermit,
     /// The model's state at the start; consumed rollouts of later steps are in the ledger.
     state: Arc<ModelState>,
     /// Weights of the newest committed version.

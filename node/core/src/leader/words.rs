@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// The progress of the next step; `trains` is the version that the trainer works on.
 pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Quotes) -> String {
-    let mut said = match (trains, ledger.evaluation_progress()) {
+    let mut message = match (trains, ledger.evaluation_progress()) {
         (Some(version), _) => format!("training version {version}"),
         (None, Some((phase, have, of, elapsed))) => {
             // Those that came first are the start of the time, and no part of the pace.
@@ -28,15 +28,15 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
     let (failures, share) = (ledger.failures(), ledger.failing_share());
     if let Some(failures) = &failures {
         let is_first = ledger.counts().accepted == 0 && ledger.job().steps == 0;
-        said += &format!("; {}", in_a_row(failures, is_first, quotes));
+        message += &format!("; {}", in_a_row(failures, is_first, quotes));
     } else if let Some(share) = &share {
-        said += &format!("; {}", share_of(share, quotes));
+        message += &format!("; {}", share_of(share, quotes));
     }
     if trains.is_none() {
-        said += &parked(ledger, failures.is_none() && share.is_none() && quotes == Quotes::Shown);
-        said += &answering(ledger);
+        message += &parked(ledger, failures.is_none() && share.is_none() && quotes == Quotes::Shown);
+        message += &answering(ledger);
     }
-    said
+    message
 }
 
 /// Running episodes, in words. Those that clients lease ahead wait there for as long as their agents take or pause.
@@ -67,8 +67,8 @@ pub(super) fn scores(scores: &BTreeMap<String, EvalScore>) -> String {
 
 /// Values by name, as `name value, name value`.
 pub(super) fn by_name<T>(values: &BTreeMap<String, T>, say: impl Fn(&T) -> String) -> String {
-    let said: Vec<String> = values.iter().map(|(name, value)| format!("{name} {}", say(value))).collect();
-    said.join(", ")
+    let message: Vec<String> = values.iter().map(|(name, value)| format!("{name} {}", say(value))).collect();
+    message.join(", ")
 }
 
 fn in_a_row(Failures { count, newest }: &Failures, is_first: bool, quotes: Quotes) -> String {
@@ -120,16 +120,16 @@ mod tests {
             client: NodeId([0x55; 32]),
             at_ms: Timestamp(0),
         };
-        let told = |count| in_a_row(&Failures { count, newest: newest.clone() }, false, Quotes::Shown);
+        let reported = |count| in_a_row(&Failures { count, newest: newest.clone() }, false, Quotes::Shown);
         assert_eq!(
-            told(144),
+            reported(144),
             "144 episodes failed since the last one that was accepted, the newest on client 55555555: \
              ModuleNotFoundError: No module named 'gymnasium'"
         );
         assert!(
-            told(1).starts_with("1 episode failed since the last one that was accepted, on client 5"),
+            reported(1).starts_with("1 episode failed since the last one that was accepted, on client 5"),
             "{}",
-            told(1)
+            reported(1)
         );
         let failing = FailingShare { failed: 12, of: 64, newest };
         assert!(share_of(&failing, Quotes::Hidden).ends_with("on client 55555555"));

@@ -34,7 +34,7 @@ const LEFT_OVER_LOOKS: u32 = 24;
 
 /// The node's knowledge when it collects.
 #[derive(Clone, Debug)]
-pub struct Known {
+pub struct CollectorView {
     /// The models whose groups it is in.
     pub models: Vec<(ModelName, Arc<ModelState>)>,
     /// Whether `models` has every model that the node has heard of. If not, only chunks of superseded versions are
@@ -87,7 +87,7 @@ impl Collector {
     pub fn step(
         &mut self,
         store: &dyn Store,
-        known: &Known,
+        known: &CollectorView,
         config: &MaintenanceConfig,
         full: bool,
     ) -> Result<Collected, StoreError> {
@@ -117,7 +117,7 @@ impl Collector {
     fn collect_rollouts(
         &mut self,
         store: &dyn Store,
-        known: &Known,
+        known: &CollectorView,
         config: &MaintenanceConfig,
     ) -> Result<Collected, StoreError> {
         let rows = rollouts::page(store, self.rollouts_after, ROLLOUT_ROWS)?;
@@ -185,7 +185,7 @@ impl Collector {
     fn collect_blobs(
         &mut self,
         store: &dyn Store,
-        known: &Known,
+        known: &CollectorView,
         config: &MaintenanceConfig,
     ) -> Result<Collected, StoreError> {
         let after = self.blobs_after;
@@ -261,7 +261,7 @@ struct Chunks {
     superseded: BTreeSet<Hash>,
 }
 
-fn chunks(store: &dyn Store, known: &Known, config: &MaintenanceConfig) -> Result<Chunks, StoreError> {
+fn chunks(store: &dyn Store, known: &CollectorView, config: &MaintenanceConfig) -> Result<Chunks, StoreError> {
     let mut found = Chunks::default();
     for (model, state) in &known.models {
         let mut add = |m: &Manifest| found.used.extend(m.chunks.iter().copied());

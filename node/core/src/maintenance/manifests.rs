@@ -45,8 +45,8 @@ impl Maintenance {
             async move { (node, self.services.blobs.lacks(node, chunks).await) }
         });
         let mut have = BTreeSet::new();
-        for (node, said) in futures::future::join_all(asked).await {
-            match said {
+        for (node, message) in futures::future::join_all(asked).await {
+            match message {
                 Ok(lacks) if lacks.is_empty() => drop(have.insert(node)),
                 Ok(_) => {}
                 Err(why) => {

@@ -17,7 +17,7 @@ mod sweep;
 
 use crate::runtime::{blocking, spawn};
 use crate::services::Services;
-pub use collector::{Collected, Collector, Known};
+pub use collector::{Collected, Collector, CollectorView};
 pub use drain::{DrainError, DrainReport};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
@@ -247,7 +247,7 @@ impl Maintenance {
         let models = self.states();
         // Who does not know a model's state cannot tell what of it is of use.
         let complete = self.services.models.list().iter().all(|a| models.iter().any(|(m, _)| *m == a.model));
-        let known = Known { models, complete, now: (self.services.clock)() };
+        let known = CollectorView { models, complete, now: (self.services.clock)() };
         let (store, config) = (self.services.store.clone(), self.config.clone());
         let full = *self.intake.lock() == Intake::Full;
         let done = blocking(move || {

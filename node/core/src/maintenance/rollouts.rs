@@ -86,13 +86,13 @@ impl Maintenance {
             windows.push((job, id, copies, window));
         }
         let asked = questions.into_iter().map(|(node, ids)| async move {
-            let said = self.services.rollouts.have(node, ids.clone()).await;
-            (node, ids, said)
+            let message = self.services.rollouts.have(node, ids.clone()).await;
+            (node, ids, message)
         });
         let mut have: BTreeMap<RolloutId, BTreeSet<NodeId>> = BTreeMap::new();
         let (mut consumed, mut silent) = (BTreeSet::new(), BTreeSet::new());
-        for (node, ids, said) in futures::future::join_all(asked).await {
-            let held = match said {
+        for (node, ids, message) in futures::future::join_all(asked).await {
+            let held = match message {
                 Ok((held, used)) => {
                     consumed.extend(used);
                     held
@@ -174,8 +174,8 @@ impl Maintenance {
                 async move { (target, self.services.rollouts.put(target, vec![sealed]).await) }
             })
         });
-        for (target, said) in futures::future::join_all(puts).await {
-            match said {
+        for (target, message) in futures::future::join_all(puts).await {
+            match message {
                 Ok(()) => piece.restored += 1,
                 Err(why) => {
                     piece.uncertain += 1;

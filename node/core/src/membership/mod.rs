@@ -36,7 +36,7 @@ use crate::runtime::spawn;
 use crate::transport::{InboundError, SharedTransport, Verdict};
 use crate::watch::{self};
 use driver::{Driver, PIGGYBACK_CLAIMS};
-use starling_swim::{Apart, Frame, Known, Message, News, Relayed, Swim};
+use starling_swim::{Apart, Frame, Message, News, Relayed, Swim, VerifiedRecord};
 pub use starling_swim::{MemberEvent, SharedRecords};
 
 /// Events that a slow listener may lag behind before it must look at [`Membership::live`] again.
@@ -541,7 +541,7 @@ impl Inner {
             record.sequence = self.now().0.max(record.sequence).max(last.saturating_add(1));
             let signed = SignedRecord::seal(&record, signer);
             *published = Some(now);
-            let known = Arc::new(Known { record, signed: signed.clone() });
+            let known = Arc::new(VerifiedRecord { record, signed: signed.clone() });
             let taken = swim.take(self.elapsed(), known);
             debug_assert!(taken, "the own record has a new sequence number");
             self.tell_of_holders(&swim);

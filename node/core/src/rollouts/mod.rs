@@ -160,7 +160,7 @@ impl Rollouts {
         }
         let need = replication.min(order.len());
         let need = if planted::has(Bug::ForgetHolder) { need.saturating_sub(1).max(1) } else { need };
-        let (told, sealed): (Vec<_>, Vec<_>) =
+        let (reported, sealed): (Vec<_>, Vec<_>) =
             rollouts.into_iter().map(|r| ((r.model, r.job, r.sealed.id), Arc::new(r.sealed))).unzip();
         let mut held = Vec::with_capacity(need);
         let mut tried = String::new();
@@ -176,8 +176,8 @@ impl Rollouts {
                 let sealed = sealed.clone();
                 async move { (holder, self.put(holder, sealed).await) }
             });
-            for (holder, said) in futures::future::join_all(puts).await {
-                match said {
+            for (holder, message) in futures::future::join_all(puts).await {
+                match message {
                     Ok(()) => held.push(holder),
                     Err(why) => tried.push_str(&format!("[{}: {why}] ", holder.short())),
                 }
@@ -186,11 +186,11 @@ impl Rollouts {
         held.sort_unstable();
         // Recorded after the holders' answers and before the gateway's: the audit looks for every recorded rollout in
         // the stores (I4).
-        for (_, job, id) in &told {
+        for (_, job, id) in &reported {
             let record = Acknowledged { id: *id, job: *job, holders: held.clone() };
             self.promise(record).await?;
         }
-        for (model, job, id) in told {
+        for (model, job, id) in reported {
             self.announce(&model, RolloutAnnouncement { id, job, holders: held.clone() });
         }
         Ok(held)

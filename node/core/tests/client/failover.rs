@@ -200,18 +200,18 @@ async fn all_servers_gone_is_a_wait_with_a_reason_that_ends_when_one_is_back() {
     SERVERS.iter().for_each(|n| world.kill(*n));
     let since = Instant::now();
     let mut waiting = Box::pin(answer.read(&world, 20));
-    let told = async {
+    let reported = async {
         while world.client.waits().is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
         since.elapsed()
     };
-    let told = tokio::select! {
+    let reported = tokio::select! {
         biased;
         () = &mut waiting => panic!("there is no server"),
-        told = told => told,
+        reported = reported => reported,
     };
-    assert!(told < Duration::from_secs(5), "{told:?}");
+    assert!(reported < Duration::from_secs(5), "{reported:?}");
     let waits = world.client.waits();
     assert!(waits[0].starts_with("1 answer waits for a server of model tiny"), "{waits:?}");
     tokio::select! {

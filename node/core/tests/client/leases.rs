@@ -125,9 +125,9 @@ async fn a_new_leader_takes_over_a_lease_for_its_holder_alone() {
     let running = held.iter().map(shown).collect();
     let claims = Ask::Job(JobAsk::Claim { want: 0, ahead: 0, stocked: 0, running, deployed: false });
     let thief = &world.nodes[&SERVERS.into_iter().find(|n| *n != old).unwrap()];
-    let said = thief.scope.run(thief.core.ask_leader(&model(), claims)).await.unwrap();
-    assert!(matches!(&said, LeaderReply::Assigned { revoked, .. } if *revoked == held), "{said:?}");
-    let refusals = world.nodes[&world.leader().unwrap()].core.standing().refusals();
+    let message = thief.scope.run(thief.core.ask_leader(&model(), claims)).await.unwrap();
+    assert!(matches!(&message, LeaderReply::Assigned { revoked, .. } if *revoked == held), "{message:?}");
+    let refusals = world.nodes[&world.leader().unwrap()].core.authorization().refusals();
     assert!(refusals.iter().any(|r| r.from == thief.core.node() && r.what == "renew leases of tiny"), "{refusals:?}");
     assert!(world.as_client(world.client.claim(&[], 0, &held)).await.revoked.is_empty());
     assert_eq!(ledger(&world).unwrap().running, 2);
@@ -260,17 +260,17 @@ async fn a_claim_that_nobody_answers_is_told_while_it_lasts() {
     world.network.isolate(id(CLIENT));
     let begun = Instant::now();
     let mut asking = Box::pin(world.as_client(world.client.claim(&[], 1, &[])));
-    let told = tokio::select! {
+    let reported = tokio::select! {
         biased;
         claimed = &mut asking => panic!("nobody can be reached: {claimed:?}"),
-        told = async {
+        reported = async {
             while world.client.waits().is_empty() {
                 sleep(Duration::from_millis(50)).await;
             }
             begun.elapsed()
-        } => told,
+        } => reported,
     };
-    assert!(told < Duration::from_secs(2), "{told:?}");
+    assert!(reported < Duration::from_secs(2), "{reported:?}");
     let waits = world.client.waits();
     assert_eq!(waits, ["tiny: no answer yet from its leader, which was asked for episodes, for 1 s"]);
     let claimed = asking.await;

@@ -21,14 +21,14 @@ async fn every_node_has_the_leaders_word_on_failures_or_a_reason_in_time() {
     sleep(Duration::from_millis(100)).await;
     let leader = world.leader().unwrap();
     for node in world.nodes.values() {
-        let said = node.scope.run(node.core.status_at_leader(&model())).await.unwrap();
-        let (failures, doing) = (said.ledger.and_then(|l| l.failures).unwrap(), said.activity.doing);
+        let message = node.scope.run(node.core.status_at_leader(&model())).await.unwrap();
+        let (failures, doing) = (message.ledger.and_then(|l| l.failures).unwrap(), message.activity.doing);
         assert_eq!((failures.count, &*failures.newest.cause), (1, "agent exited with exit code 7"));
         assert!(doing.contains("1 episode failed and none was accepted yet, on client "), "{doing}");
     }
     world.kill(leader);
     let follower = &world.nodes[SERVERS.iter().find(|server| **server != leader).unwrap()];
     let asked = Instant::now();
-    let said = follower.scope.run(follower.core.status_at_leader(&model())).await;
-    assert!(said.is_err() && asked.elapsed() <= Duration::from_secs(2), "{said:?} after {:?}", asked.elapsed());
+    let message = follower.scope.run(follower.core.status_at_leader(&model())).await;
+    assert!(message.is_err() && asked.elapsed() <= Duration::from_secs(2), "{message:?} after {:?}", asked.elapsed());
 }

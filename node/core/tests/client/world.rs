@@ -2,7 +2,7 @@
 
 use crate::common::{TestKey, id, invitation, model, record};
 use crate::compute::{Control, FakeCompute};
-use starling_core::client::{AnswerEvent, Client, ClientConfig, Generation};
+use starling_core::client::{Client, ClientConfig, CompletionEvent, Generation};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
@@ -117,9 +117,9 @@ impl World {
         self.nodes[&CLIENT].scope.run(future).await
     }
 
-    pub(crate) async fn generate(&self, request: Generate) -> Answer {
+    pub(crate) async fn generate(&self, request: Generate) -> ReceivedCompletion {
         let generation = self.as_client(self.client.generate(request.clone())).await.unwrap();
-        Answer { generation, request, frames: Vec::new(), end: None, longest_pause: Duration::ZERO }
+        ReceivedCompletion { generation, request, frames: Vec::new(), end: None, longest_pause: Duration::ZERO }
     }
 
     /// Servers that work on a sequence now or did, ascending.
@@ -193,7 +193,7 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
 }
 
 /// An answer as its reader receives it.
-pub(crate) struct Answer {
+pub(crate) struct ReceivedCompletion {
     pub(crate) generation: Generation,
     request: Generate,
     pub(crate) frames: Vec<TokenFrame>,
@@ -202,7 +202,7 @@ pub(crate) struct Answer {
     pub(crate) longest_pause: Duration,
 }
 
-impl Answer {
+impl ReceivedCompletion {
     pub(crate) fn ids(&self) -> Vec<u32> {
         self.frames.iter().map(|t| t.id).collect()
     }
@@ -214,8 +214,8 @@ impl Answer {
             let event = world.as_client(self.generation.next()).await.unwrap();
             self.longest_pause = self.longest_pause.max(asked.elapsed());
             match event.unwrap() {
-                AnswerEvent::Tokens(tokens) => self.frames.extend(tokens),
-                AnswerEvent::End { finish, receipt } => self.end = Some((finish, receipt)),
+                CompletionEvent::Tokens(tokens) => self.frames.extend(tokens),
+                CompletionEvent::End { finish, receipt } => self.end = Some((finish, receipt)),
             }
         }
     }

@@ -3,7 +3,7 @@
 
 pub(crate) use starling_fixtures::{TestKey, record};
 
-use starling_core::standing::Invitation;
+use starling_core::authorization::Invitation;
 use starling_fixtures::{OWNER, invited, job, task_set};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::Manifest;

@@ -3,11 +3,11 @@
 #![allow(clippy::large_futures, reason = "a test runs one node a task; the stack is large enough")]
 
 mod agreement;
+mod branches;
 mod chaos;
 #[path = "../common/mod.rs"]
 mod common;
 mod disk;
-mod lines;
 mod members;
 mod releases;
 mod roster;

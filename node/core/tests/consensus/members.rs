@@ -10,7 +10,7 @@ use starling_protocol::control::ControlEntry;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
 use starling_protocol::wire::{ModelAnnouncement, Service};
-use starling_protocol::{Line, Lineage, ModelName, NodeId, PolicyVersion, StoreId};
+use starling_protocol::{Branch, Lineage, ModelName, NodeId, PolicyVersion, StoreId};
 use tokio::time::sleep;
 
 use crate::support::*;
@@ -169,7 +169,7 @@ async fn only_members_speak_and_only_they_invite() {
     let a = ModelAnnouncement {
         dropped: false,
         model: other.clone(),
-        line: Line::default(),
+        line: Branch::default(),
         voters: vec![id(2)],
         leader: None,
         version: PolicyVersion(0),
@@ -257,7 +257,7 @@ async fn a_voter_that_lost_its_store_and_kept_its_key_promises_nothing_in_its_ol
 pub(crate) fn ballot(kind: u8, sender: NodeId, from: StoreId, to: StoreId) -> bytes::Bytes {
     let request =
         openraft::raft::VoteRequest::<TypeConfig>::new(openraft::alias::VoteOf::<TypeConfig>::new(99, sender), None);
-    encode(&(model(), Line::default(), from, to, kind, request)).into()
+    encode(&(model(), Branch::default(), from, to, kind, request)).into()
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,12 +8,12 @@ use std::time::Duration;
 pub(crate) use crate::common::{TestKey, id, job_spec, model, record};
 use async_trait::async_trait;
 use bytes::Bytes;
+use starling_core::authorization::Authorization;
 use starling_core::consensus::{GroupConfig, Groups, LeaderView};
 use starling_core::disk_health::WatchedStore;
 use starling_core::membership::{Membership, MembershipConfig};
 use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
-use starling_core::standing::Standing;
 use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use starling_fixtures::invited;
 use starling_protocol::codec::{decode, encode};
@@ -46,7 +46,7 @@ impl Inbound for Dispatch {
             Service::Leader => {
                 let LeaderCall { model, ask } = decode("call", &body, CALL_LEN_BYTES_MAX).unwrap();
                 let reply = match ask {
-                    Ask::Survey => LeaderReply::MemberStanding(self.groups.on_survey(from, &model).await),
+                    Ask::Survey => LeaderReply::MemberState(self.groups.on_survey(from, &model).await),
                     Ask::Join { lineage } => match self.groups.on_join(from, &model, &lineage).await {
                         Ok(()) => LeaderReply::Joined { store: self.groups.store_id() },
                         Err(e) if e.is_retryable() => return Err(InboundError::Unavailable(e.to_string())),
@@ -80,7 +80,7 @@ pub(crate) struct Running {
     pub(crate) scope: NodeScope,
     pub(crate) groups: Arc<Groups>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) standing: Arc<Standing>,
+    pub(crate) standing: Arc<Authorization>,
 }
 
 /// A store whose writes can be made to fail, all of them or those of bulk data.
@@ -228,7 +228,7 @@ impl World {
                     token.clone(),
                 );
                 let store = WatchedStore::new(store);
-                let standing = Standing::new(node, None);
+                let standing = Authorization::new(node, None);
                 let members = (membership.clone(), standing.clone());
                 let groups = Groups::start(shared, store.clone(), members, config, seed, token);
                 let dispatch = Dispatch { groups: groups.clone(), membership: membership.clone(), key };
@@ -280,14 +280,14 @@ impl World {
     pub(crate) async fn until(&self, what: &str, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> Duration {
         let start = Instant::now();
         while !done(self) {
-            let said = || self.nodes.keys().map(|n| self.said(*n)).collect::<Vec<_>>().join("\n");
-            assert!(start.elapsed() < limit, "seed {}: not within {limit:?}: {what}\n{}", self.seed, said());
+            let message = || self.nodes.keys().map(|n| self.message(*n)).collect::<Vec<_>>().join("\n");
+            assert!(start.elapsed() < limit, "seed {}: not within {limit:?}: {what}\n{}", self.seed, message());
             sleep(Duration::from_millis(10)).await;
         }
         start.elapsed()
     }
     /// The group as `node` sees it, in words, for the messages of failed asserts.
-    fn said(&self, node: NodeId) -> String {
+    fn message(&self, node: NodeId) -> String {
         let Some(lineage) = self.groups(node).lineage(&model()) else { return format!("{node} is in no group") };
         let (view, state) = (self.view(node), self.state(node));
         let voters: Vec<_> = self.groups(node).voters(&model()).iter().map(NodeId::short).collect();

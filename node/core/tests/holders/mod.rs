@@ -3,13 +3,13 @@
 #![allow(clippy::large_futures, reason = "a test runs one node a task; the stack is large enough")]
 
 use crate::common::{TestKey, id, invitation, model, record};
+use starling_core::authorization::Invitation;
 use starling_core::compute::{Compute, Engine, StepTrainer, TrainerStart, TrainingMemory};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
 use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
-use starling_core::standing::Invitation;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
 use starling_protocol::assignment::Purpose;
 use starling_protocol::job::TrainerSpec;

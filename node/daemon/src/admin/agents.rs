@@ -107,17 +107,17 @@ async fn spread(core: &NodeCore, model: &ModelName, bundle: &Bundle) -> Result<(
 
 /// The model's deployments, as its leader reports them.
 async fn report(core: &NodeCore, model: &ModelName) -> Result<DeploymentsReport, AdminError> {
-    let mut said = String::new();
+    let mut message = String::new();
     for _ in 0..LEADER_TRIES {
         match core.ask_leader(model, Ask::Status).await {
             Ok(LeaderReply::Status(status)) if status.is_leader => return Ok(status.agents),
-            Ok(LeaderReply::Status(_)) => "who was asked does not lead any more".clone_into(&mut said),
-            Ok(other) => said = format!("unexpected answer {other:?}"),
-            Err(e) => said = e.to_string(),
+            Ok(LeaderReply::Status(_)) => "who was asked does not lead any more".clone_into(&mut message),
+            Ok(other) => message = format!("unexpected answer {other:?}"),
+            Err(e) => message = e.to_string(),
         }
         tokio::time::sleep(LEADER_PAUSE).await;
     }
-    Err(AdminError::failed(format!("the leader of {model} does not say what is deployed: {said}")))
+    Err(AdminError::failed(format!("the leader of {model} does not say what is deployed: {message}")))
 }
 
 #[cfg(test)]
@@ -127,8 +127,8 @@ mod tests {
     #[test]
     fn who_has_to_choose_a_model_is_told_what_to_type() {
         let models: Vec<_> = (0..20).map(|i| ModelName::new(format!("model-{i}")).unwrap()).collect();
-        let said = "several models are on the mesh: say --model model-0, or --model model-1";
-        assert_eq!(which_of(&models[..2]), said);
+        let message = "several models are on the mesh: say --model model-0, or --model model-1";
+        assert_eq!(which_of(&models[..2]), message);
         assert_eq!(which_of(&models).matches("--model").count(), OFFERED_MAX);
     }
 }

@@ -27,10 +27,10 @@ pub(crate) async fn list(node: &Node) -> JobList {
     }
     elsewhere.sort_by_key(|announced| announced.running_job.is_none());
     let asked = elsewhere.iter().take(ASKED_MAX).map(|announced| core.status_at_group(&announced.model));
-    let mut told = join_all(asked).await.into_iter();
+    let mut reported = join_all(asked).await.into_iter();
     for announced in &elsewhere {
         let model = &announced.model;
-        let error = match told.next() {
+        let error = match reported.next() {
             Some(Ok(status)) => {
                 all.extend(status.jobs.iter().map(|job| JobEntry::Known(Job::new(model, job))));
                 continue;

@@ -48,7 +48,7 @@ fn invite(node: &Node, query: &TicketQuery) -> Result<Invite, AdminError> {
 pub(super) fn ticket(node: &Node, asked: &TicketQuery) -> Result<TicketResponse, AdminError> {
     let (core, reach) = (&node.core, reach::of(&node.mesh));
     // Before any model is known, those have a say whose word this node's own ticket brought, and whom they invited.
-    let believed = core.standing().trusted(usize::MAX);
+    let believed = core.authorization().trusted(usize::MAX);
     let may_invite = believed.as_ref().is_none_or(|believed| believed.contains(&core.node()));
     if !may_invite && (asked.for_ms.is_some() || asked.uses.is_some()) {
         let why = "this node has no say here, so it cannot invite: ask an invited node for a `starling ticket`";
@@ -56,7 +56,7 @@ pub(super) fn ticket(node: &Node, asked: &TicketQuery) -> Result<TicketResponse,
     }
     let invite = (may_invite && !asked.strangers).then(|| invite(node, asked)).transpose()?;
     let this_node = may_invite.then(|| core.node());
-    let others = core.standing().trusted(TICKET_NODES_MAX).into_iter().flatten().filter(|n| Some(*n) != this_node);
+    let others = core.authorization().trusted(TICKET_NODES_MAX).into_iter().flatten().filter(|n| Some(*n) != this_node);
     let given = invite.as_ref().map(|invite| {
         let grant = &invite.grant.grant;
         Invitation { grant: grant.id(), uses: grant.uses, expires: grant.expires }
@@ -81,7 +81,7 @@ pub(super) fn ticket(node: &Node, asked: &TicketQuery) -> Result<TicketResponse,
 
 /// `GET /members`: who may do what, for each model.
 pub(super) fn list(node: &Node, query: MembersQuery) -> Result<MemberList, AdminError> {
-    let standing = node.core.standing();
+    let standing = node.core.authorization();
     let of = |model: ModelName| {
         let (level, roster) = (standing.level_for(&model, node.core.node()), standing.roster(&model));
         ModelMembers { model, level, roster: roster.as_deref().cloned() }
@@ -106,7 +106,7 @@ fn models(node: &Node, asked: Option<ModelName>) -> Result<Vec<ModelName>, Admin
 /// `POST /members`: decides for each model, and reports the models for which that failed.
 pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersChanged, AdminError> {
     let node = &node;
-    let (core, standing) = (&node.core, node.core.standing());
+    let (core, standing) = (&node.core, node.core.authorization());
     let mut models = models(node, asked.model)?;
     if models.is_empty() {
         let why = "no model is known here yet, and who may do what stands in the models' logs: submit a job first";
@@ -163,7 +163,7 @@ fn refused(why: &DecideError) -> AdminError {
 
 /// What `starling revoke` means: an invitation that a ticket or its id names, or a node.
 fn revoked(node: &Node, whom: &str, given_by: Option<NodeId>, since: Option<Timestamp>) -> Result<Change, AdminError> {
-    let rosters = node.core.standing().rosters();
+    let rosters = node.core.authorization().rosters();
     let grant: Option<GrantId> = whom.parse().ok();
     let giver = |id: &GrantId| rosters.values().find_map(|roster| Some(roster.grants.get(id)?.by));
     let known = grant.and_then(|id| Some((id, given_by.or_else(|| giver(&id))?)));
@@ -182,7 +182,7 @@ fn known_node(node: &Node, id: &str) -> Result<NodeId, AdminError> {
     if let Ok(whole) = id.parse() {
         return Ok(whole);
     }
-    let rosters = node.core.standing().rosters();
+    let rosters = node.core.authorization().rosters();
     let of_rosters = rosters.values().flat_map(|r| r.owners.iter().chain(r.members.keys()).chain(r.shut_out.keys()));
     let known: BTreeSet<NodeId> = of_rosters.copied().chain(node.core.membership().records().into_keys()).collect();
     let mut fitting = known.into_iter().filter(|node| !id.is_empty() && node.to_string().starts_with(id));
@@ -200,9 +200,9 @@ pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
     let (core, mut lacks, mut facts) = (&node.core, Vec::new(), Vec::new());
     let should_vote = core.has(Role::Server) || core.has(Role::Witness);
     for model in core.models().list().into_iter().map(|a| a.model) {
-        if let Some(why) = core.lacks_say(&model) {
-            let said = format!("this node has no say for {model}: {why}");
-            if should_vote { lacks.push(said) } else { facts.push(said) }
+        if let Some(why) = core.why_unauthorized(&model) {
+            let message = format!("this node has no say for {model}: {why}");
+            if should_vote { lacks.push(message) } else { facts.push(message) }
         }
         if let Some(state) = core.groups().state(&model) {
             facts.extend(new_owners(&model, &state.borrow()));
@@ -239,6 +239,6 @@ fn taken_from_strangers(state: &ModelState) -> Option<String> {
 
 /// What was refused to others, the newest last.
 pub(crate) fn refusals(node: &Node) -> Vec<RefusedRequest> {
-    let refusals = node.core.standing().refusals().into_iter();
+    let refusals = node.core.authorization().refusals().into_iter();
     refusals.map(|r| RefusedRequest { from: r.from, what: r.what, why: r.why, times: r.times, at: r.at }).collect()
 }

@@ -2,7 +2,7 @@
 
 use starling_api::types::nodes::{Connection, ConnectionKind, Reach};
 use starling_api::types::status::{RelayStatus, RelayedMember};
-use starling_mesh::{LineReport, Mesh};
+use starling_mesh::{ConnectionReport, Mesh};
 use starling_protocol::NodeId;
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ pub(crate) fn connections(mesh: &Mesh) -> BTreeMap<NodeId, Connection> {
     mesh.lines().iter().map(|line| (line.peer, connection(line))).collect()
 }
 
-fn connection(line: &LineReport) -> Connection {
+fn connection(line: &ConnectionReport) -> Connection {
     let why = match (&line.punched, line.is_relayed) {
         (None, true) => "a direct connection is being tried".into(),
         (Some(Ok(())), true) => "the direct connection is gone".into(),
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn a_line_says_direct_or_relayed_and_why() {
         let [peer, relay] = [NodeId([1; 32]), NodeId([2; 32])];
-        let direct = LineReport {
+        let direct = ConnectionReport {
             peer,
             address: "/ip4/203.0.113.7/tcp/1".into(),
             is_relayed: false,
@@ -84,10 +84,10 @@ mod tests {
             crosses_nat: false,
             punched: None,
         };
-        let relayed = LineReport { is_relayed: true, relay: Some(relay), ..direct.clone() };
-        let failed = LineReport { punched: Some(Err("timeout".into())), ..relayed.clone() };
-        let punched = LineReport { punched: Some(Ok(())), crosses_nat: true, ..direct.clone() };
-        let public = LineReport { crosses_nat: false, ..punched.clone() };
+        let relayed = ConnectionReport { is_relayed: true, relay: Some(relay), ..direct.clone() };
+        let failed = ConnectionReport { punched: Some(Err("timeout".into())), ..relayed.clone() };
+        let punched = ConnectionReport { punched: Some(Ok(())), crosses_nat: true, ..direct.clone() };
+        let public = ConnectionReport { crosses_nat: false, ..punched.clone() };
         for (line, kind, why) in [
             (direct, ConnectionKind::Direct, "this node reaches its address"),
             (public, ConnectionKind::Direct, "this node reaches its address"),
@@ -95,8 +95,8 @@ mod tests {
             (failed, ConnectionKind::Relayed, "the routers let no direct connection through: timeout"),
             (punched, ConnectionKind::Direct, "a way through both routers was found"),
         ] {
-            let said = connection(&line);
-            assert_eq!((said.kind, said.why.as_str()), (kind, why));
+            let message = connection(&line);
+            assert_eq!((message.kind, message.why.as_str()), (kind, why));
         }
     }
 

@@ -88,9 +88,9 @@ mod tests {
         }
         // Two of 40 ids begin with the same of 16 hexadecimal digits.
         let several = ids.iter().find(|id| ids.iter().filter(|other| other[..1] == id[..1]).count() > 1).unwrap();
-        let said = |digits: &str| meant(&store, &digits.parse().unwrap()).unwrap_err().to_string();
-        assert!(said(&several[..1]).contains("expected more of the id"), "{}", said(&several[..1]));
-        assert!(said("0123456789").starts_with("no rollout in this node's store"));
+        let message = |digits: &str| meant(&store, &digits.parse().unwrap()).unwrap_err().to_string();
+        assert!(message(&several[..1]).contains("expected more of the id"), "{}", message(&several[..1]));
+        assert!(message("0123456789").starts_with("no rollout in this node's store"));
         for wrong in ["", "xyz", "0x12", &"0".repeat(65)] {
             assert!(
                 wrong.parse::<RolloutPrefix>().unwrap_err().contains("expected the 64 hexadecimal digits"),

@@ -70,15 +70,15 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
 
 /// Repeats `work`, which fails until the model has a leader.
 async fn with_leader<T, F: Future<Output = Result<T, String>>>(work: impl Fn() -> F) -> Result<T, AdminError> {
-    let mut said = String::new();
+    let mut message = String::new();
     for _ in 0..LEADER_TRIES {
         match work().await {
             Ok(done) => return Ok(done),
-            Err(e) => said = e,
+            Err(e) => message = e,
         }
         tokio::time::sleep(LEADER_PAUSE).await;
     }
-    Err(AdminError::failed(said))
+    Err(AdminError::failed(message))
 }
 
 async fn propose(core: &NodeCore, model: &ModelName, entry: &ControlEntry) -> Result<(), String> {

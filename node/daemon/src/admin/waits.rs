@@ -7,9 +7,9 @@ use starling_agents::RunnerStats;
 use starling_api::types::nodes::describe_pause;
 use starling_api::types::waits::{self, Reason};
 use starling_core::NodeCore;
-use starling_core::client::Asked;
+use starling_core::client::AwaitedPeer;
 use starling_protocol::record::Intake;
-use starling_protocol::status::Lack;
+use starling_protocol::status::Blocker;
 use starling_protocol::wire::{ModelAnnouncement, WaitReason};
 use starling_protocol::words::{Quotes, count};
 use starling_protocol::{ModelName, NodeId, Timestamp};
@@ -24,7 +24,7 @@ const FAILURES_MIN: u64 = 3;
 const END_TOLD_AFTER: Duration = Duration::from_secs(2);
 
 /// A wait as it is found.
-struct Found {
+struct DetectedWait {
     reason: Reason,
     /// Tells it from others for the same reason, such as a model's name; its text may change.
     about: String,
@@ -39,7 +39,7 @@ struct Found {
     is_heard: bool,
 }
 
-impl Found {
+impl DetectedWait {
     fn new(reason: Reason, about: impl ToString, text: impl Into<String>) -> Self {
         Self {
             reason,
@@ -109,20 +109,21 @@ impl Waits {
     }
 
     /// Takes in all that the node waits for at `now`. What it waited for before keeps its begin.
-    fn note(&self, found: Vec<Found>, now: Timestamp) -> Vec<Wait> {
+    fn note(&self, found: Vec<DetectedWait>, now: Timestamp) -> Vec<Wait> {
         let mut known = self.0.lock();
-        let waits = found.into_iter().map(|Found { reason, about, text, redacted, since, is_in_doing, is_heard }| {
-            let before = known.iter().find(|wait| wait.reason == reason && wait.about == about);
-            let (since, begun) = before.map_or_else(
-                || {
-                    let since = since.unwrap_or(now);
-                    let begun = Instant::now();
-                    (since, begun.checked_sub(now.since(since)).unwrap_or(begun))
-                },
-                |wait| (wait.since, wait.begun),
-            );
-            Wait { reason, text, redacted, since, about, is_in_doing, is_heard, begun }
-        });
+        let waits =
+            found.into_iter().map(|DetectedWait { reason, about, text, redacted, since, is_in_doing, is_heard }| {
+                let before = known.iter().find(|wait| wait.reason == reason && wait.about == about);
+                let (since, begun) = before.map_or_else(
+                    || {
+                        let since = since.unwrap_or(now);
+                        let begun = Instant::now();
+                        (since, begun.checked_sub(now.since(since)).unwrap_or(begun))
+                    },
+                    |wait| (wait.since, wait.begun),
+                );
+                Wait { reason, text, redacted, since, about, is_in_doing, is_heard, begun }
+            });
         *known = waits.collect();
         known.clone()
     }
@@ -141,56 +142,56 @@ pub(crate) async fn watch(node: Node, shutdown: CancellationToken) {
     }
 }
 
-fn found(node: &Node) -> Vec<Found> {
+fn found(node: &Node) -> Vec<DetectedWait> {
     let core = &node.core;
     let twin =
         "another process runs with this node's identity: end one of them, and give each a --data folder of its own";
-    let twin = core.membership().has_twin().then(|| Found::new(Reason::IdentityDoubled, "", twin));
-    let clocks = core.membership().clocks_apart().map(|text| Found::new(Reason::ClockWrong, "", text));
+    let twin = core.membership().has_twin().then(|| DetectedWait::new(Reason::IdentityDoubled, "", twin));
+    let clocks = core.membership().clocks_apart().map(|text| DetectedWait::new(Reason::ClockWrong, "", text));
     let apart = twin.into_iter().chain(clocks);
     let doubled = node.mesh.doubled().into_iter().map(|peer| {
         let peer = peer.short();
-        let said =
+        let message =
             format!("two processes run with the identity of {peer} and cut each other off: a copied --data folder?");
-        Found::new(Reason::IdentityDoubled, peer, said)
+        DetectedWait::new(Reason::IdentityDoubled, peer, message)
     });
-    let hidden = reach::lack(&node.mesh).map(|said| Found::new(Reason::NoRelay, "", said));
+    let hidden = reach::lack(&node.mesh).map(|message| DetectedWait::new(Reason::NoRelay, "", message));
     let (lacks, _facts) = members::standing(node);
-    let lacks = lacks.into_iter().map(|said| Found::new(Reason::NoInvitation, "", said));
-    let mut found: Vec<Found> = apart.chain(doubled).chain(hidden).chain(lacks).collect();
+    let lacks = lacks.into_iter().map(|message| DetectedWait::new(Reason::NoInvitation, "", message));
+    let mut found: Vec<DetectedWait> = apart.chain(doubled).chain(hidden).chain(lacks).collect();
     found.extend(quorums(core));
     found.extend(missed(node));
     found.extend(agents(node));
     let is_told = found.iter().any(|wait| wait.reason == Reason::NoModel);
     if !is_told && core.models().list().is_empty() && node.arrivals.models().is_empty() {
-        found.push(Found::new(Reason::NoModel, "", "no model is known yet: submit a job"));
+        found.push(DetectedWait::new(Reason::NoModel, "", "no model is known yet: submit a job"));
     }
-    found.extend(node.backend.client().waits_for().into_iter().map(|(asked, said)| {
+    found.extend(node.backend.client().waits_for().into_iter().map(|(asked, message)| {
         let reason = match asked {
-            Asked::Servers => Reason::NoServer,
-            Asked::Leader => Reason::NoLeader,
-            Asked::Holders => Reason::NoHolder,
+            AwaitedPeer::Servers => Reason::NoServer,
+            AwaitedPeer::Leader => Reason::NoLeader,
+            AwaitedPeer::Holders => Reason::NoHolder,
         };
-        Found::new(reason, "client", said)
+        DetectedWait::new(reason, "client", message)
     }));
     found.extend(holding(node));
     found.extend(models(node));
     found.extend(core.paused().map(|pause| {
-        let said = format!("this node is paused {}", describe_pause(&pause));
-        Found { since: Some(pause.since), ..Found::new(Reason::Paused, "", said) }.untold()
+        let message = format!("this node is paused {}", describe_pause(&pause));
+        DetectedWait { since: Some(pause.since), ..DetectedWait::new(Reason::Paused, "", message) }.untold()
     }));
     found
 }
 
 /// Running jobs whose models have lost their quorum, for nodes outside their groups: members know it first-hand.
-fn quorums(core: &NodeCore) -> Vec<Found> {
+fn quorums(core: &NodeCore) -> Vec<DetectedWait> {
     let mut models = core.models().list();
     models.retain(|known| known.running_job.is_some() && core.groups().leadership(&known.model).is_none());
     let lost = |known: &ModelAnnouncement| {
         let gone: Vec<String> = lost_quorum(core, known)?.iter().map(NodeId::short).collect();
         let (model, voters) = (&known.model, count(known.voters.len(), "voter"));
-        let said = format!("model {model} has {voters}, and no leader without {}", gone.join(", "));
-        Some(Found::new(Reason::NoLeader, model, said))
+        let message = format!("model {model} has {voters}, and no leader without {}", gone.join(", "));
+        Some(DetectedWait::new(Reason::NoLeader, model, message))
     };
     models.iter().filter_map(lost).collect()
 }
@@ -203,46 +204,46 @@ pub(crate) fn lost_quorum(core: &NodeCore, announced: &ModelAnnouncement) -> Opt
 }
 
 /// Peers that cannot be reached and for which something may wait.
-fn missed(node: &Node) -> Vec<Found> {
+fn missed(node: &Node) -> Vec<DetectedWait> {
     let is_cut_off = node.core.is_cut_off();
     let reason = if is_cut_off { Reason::PeersUnreachable } else { Reason::PeerMissed };
     let found = node.core.missed().into_iter().map(|missed| {
-        let said = format!("cannot reach {} at {}: {}", missed.peer.short(), missed.address, missed.error);
-        Found { since: Some(missed.since), ..Found::new(reason, missed.address, said) }
+        let message = format!("cannot reach {} at {}: {}", missed.peer.short(), missed.address, missed.error);
+        DetectedWait { since: Some(missed.since), ..DetectedWait::new(reason, missed.address, message) }
     });
-    let mut found: Vec<Found> = found.collect();
+    let mut found: Vec<DetectedWait> = found.collect();
     if is_cut_off {
-        found.push(Found::new(reason, "", "no other node of the mesh is reachable"));
+        found.push(DetectedWait::new(reason, "", "no other node of the mesh is reachable"));
     }
     found
 }
 
 /// The waits of this node's agents. Those that are paused wait for nothing.
-fn agents(node: &Node) -> Vec<Found> {
+fn agents(node: &Node) -> Vec<DetectedWait> {
     let Some(stats) = node.runner.as_ref().map(starling_agents::Runner::stats) else { return Vec::new() };
     let (failing, ends) = (failing(&stats), late_ends(&stats));
-    let said = stats.wait.filter(|_| node.core.paused().is_none());
-    let episodes = said.map(|said| Found::new(why_no_episodes(node), "agents", said));
+    let message = stats.wait.filter(|_| node.core.paused().is_none());
+    let episodes = message.map(|message| DetectedWait::new(why_no_episodes(node), "agents", message));
     // Without episodes nobody can say whether it was mended.
     let failing = failing.filter(|_| episodes.as_ref().is_none_or(|wait| wait.reason != Reason::NoJob));
     episodes.into_iter().chain(ends).chain(failing).collect()
 }
 
 /// Episodes that ended a while ago and are not acknowledged.
-fn late_ends(stats: &RunnerStats) -> Option<Found> {
+fn late_ends(stats: &RunnerStats) -> Option<DetectedWait> {
     stats.ending_since.filter(|since| since.elapsed() >= END_TOLD_AFTER)?;
-    let said = format!("the ends of {} are not accepted yet", count(stats.ending, "episode"));
-    Some(Found::new(Reason::NoHolder, "agents", said))
+    let message = format!("the ends of {} are not accepted yet", count(stats.ending, "episode"));
+    Some(DetectedWait::new(Reason::NoHolder, "agents", message))
 }
 
 /// An agent that ends no episode any more. A few failures among others are no wait.
-fn failing(stats: &RunnerStats) -> Option<Found> {
+fn failing(stats: &RunnerStats) -> Option<DetectedWait> {
     // The last line of a traceback is the error.
     let error = stats.last_failure.as_deref()?.trim_end().lines().next_back()?;
     let sentence = |quotes: Quotes| {
         format!("this node's agent failed {} episodes in a row{}", stats.failed_in_a_row, quotes.after_colon(error))
     };
-    (stats.failed_in_a_row >= FAILURES_MIN).then(|| Found::quoting(Reason::AgentsFail, "own", sentence))
+    (stats.failed_in_a_row >= FAILURES_MIN).then(|| DetectedWait::quoting(Reason::AgentsFail, "own", sentence))
 }
 
 /// The reason why agents get too few episodes.
@@ -283,43 +284,43 @@ fn by_leader(why: &WaitReason) -> Reason {
 }
 
 /// What keeps the store from holding enough.
-fn holding(node: &Node) -> Vec<Found> {
+fn holding(node: &Node) -> Vec<DetectedWait> {
     let maintenance = node.core.maintenance();
     let mut found = match maintenance.intake() {
         Intake::Open | Intake::Newer => Vec::new(),
         Intake::Full => {
-            let said = "the store is full: this node serves what it has and takes nothing more to hold";
-            vec![Found::new(Reason::DiskFull, "", said)]
+            let message = "the store is full: this node serves what it has and takes nothing more to hold";
+            vec![DetectedWait::new(Reason::DiskFull, "", message)]
         }
         Intake::Draining => {
             let waits = store::drain_status(node).waits.into_iter();
-            waits.map(|said| Found::new(Reason::Draining, "", said)).collect()
+            waits.map(|message| DetectedWait::new(Reason::Draining, "", message)).collect()
         }
     };
     let trouble = maintenance.status().trouble;
-    found.extend(trouble.map(|t| Found::new(Reason::FewCopies, "", format!("keeping enough copies: {t}"))));
+    found.extend(trouble.map(|t| DetectedWait::new(Reason::FewCopies, "", format!("keeping enough copies: {t}"))));
     found
 }
 
 /// What holds up the models whose groups this node is in, and the jobs that it leads.
-fn models(node: &Node) -> Vec<Found> {
+fn models(node: &Node) -> Vec<DetectedWait> {
     let core = &node.core;
     let known = core.models().list();
     let (mut found, mut led) = (Vec::new(), Vec::new());
     for model in known.iter().map(|known| &known.model) {
         let groups = core.groups();
         let (Some(view), Some(state)) = (groups.leadership(model), groups.state(model)) else { continue };
-        let (view, said) = (view.get(), |said: &str| of_model(known.len(), model, said));
+        let (view, message) = (view.get(), |message: &str| of_model(known.len(), model, message));
         if let Some(why) = &view.wait {
             let reason = if groups.is_disk_failing() { Reason::DiskFailing } else { Reason::NoLeader };
-            found.push(Found::new(reason, model, said(why)));
+            found.push(DetectedWait::new(reason, model, message(why)));
         }
         let Some(leader) = core.leader(model).filter(|_| view.is_self && core.paused().is_none()) else { continue };
         let lack =
             if state.borrow().running_job().is_none() { Some(Reason::NoJob) } else { leader.lacks().map(Reason::from) };
         let activity = leader.activity();
-        let sentence = |quotes| said(if quotes == Quotes::Shown { &activity.doing } else { &activity.redacted });
-        led.extend(lack.map(|reason| Found::quoting(reason, model, sentence).untold()));
+        let sentence = |quotes| message(if quotes == Quotes::Shown { &activity.doing } else { &activity.redacted });
+        led.extend(lack.map(|reason| DetectedWait::quoting(reason, model, sentence).untold()));
     }
     found.extend(led);
     found.extend(known.iter().filter_map(|announced| lack_elsewhere(core, announced)));
@@ -327,22 +328,22 @@ fn models(node: &Node) -> Vec<Found> {
 }
 
 /// What holds up the running job of a model that another node leads, as that announces it.
-fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Found> {
+fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<DetectedWait> {
     let (leader, _) = announced.leader.filter(|(leader, _)| *leader != core.node())?;
     let lack = announced.lack.filter(|_| core.membership().is_live(leader))?;
-    let said = match lack {
-        Lack::Trainer => "the job's trainer is not ready",
-        Lack::SoundAgents => "agents fail one episode after the other",
-        Lack::Clients => "no client asks for the job's episodes",
-        Lack::Newer => "the job waits for something that this release does not know",
+    let message = match lack {
+        Blocker::Trainer => "the job's trainer is not ready",
+        Blocker::SoundAgents => "agents fail one episode after the other",
+        Blocker::Clients => "no client asks for the job's episodes",
+        Blocker::Newer => "the job waits for something that this release does not know",
     };
-    let said = format!("{said}, says {}, which leads {}", leader.short(), announced.model);
-    Some(Found { is_heard: true, ..Found::new(lack.into(), &announced.model, said) })
+    let message = format!("{message}, says {}, which leads {}", leader.short(), announced.model);
+    Some(DetectedWait { is_heard: true, ..DetectedWait::new(lack.into(), &announced.model, message) })
 }
 
 /// What is said of one of `models` models: a message about the only one need not name it.
-pub(crate) fn of_model(models: usize, model: &ModelName, said: &str) -> String {
-    if models > 1 { format!("{model}: {said}") } else { said.to_owned() }
+pub(crate) fn of_model(models: usize, model: &ModelName, message: &str) -> String {
+    if models > 1 { format!("{model}: {message}") } else { message.to_owned() }
 }
 
 #[cfg(test)]
@@ -352,11 +353,11 @@ mod tests {
     #[test]
     fn a_wait_keeps_its_begin_while_its_words_change_and_begins_anew_after_its_end() {
         let waits = Waits::default();
-        let full = |have: u32| vec![Found::new(Reason::QuotaFull, "m", format!("{have} of 8 run"))];
+        let full = |have: u32| vec![DetectedWait::new(Reason::QuotaFull, "m", format!("{have} of 8 run"))];
         let since = |found, now| waits.note(found, Timestamp(now)).iter().map(|w| w.since.0).collect::<Vec<_>>();
         assert_eq!(since(full(7), 1000), [1000]);
         assert_eq!((since(full(8), 3000), waits.list()[0].text.as_str()), (vec![1000], "8 of 8 run"));
-        let other = Found::new(Reason::QuotaFull, "n", "8 of 8 run");
+        let other = DetectedWait::new(Reason::QuotaFull, "n", "8 of 8 run");
         assert_eq!(since(full(8).into_iter().chain([other]).collect(), 5000), [1000, 5000]);
         assert_eq!(since(Vec::new(), 7000), Vec::<u64>::new(), "it vanishes with its cause");
         assert_eq!(since(full(8), 9000), [9000]);
@@ -365,7 +366,7 @@ mod tests {
     #[test]
     fn a_wait_that_began_before_it_was_seen_is_as_old_as_it_is() {
         let waits = Waits::default();
-        let paused = Found { since: Some(Timestamp(1000)), ..Found::new(Reason::Paused, "", "paused") };
+        let paused = DetectedWait { since: Some(Timestamp(1000)), ..DetectedWait::new(Reason::Paused, "", "paused") };
         let wait = waits.note(vec![paused], Timestamp(61_000)).remove(0);
         assert_eq!(wait.since, Timestamp(1000));
         assert!(wait.age() >= Duration::from_secs(60), "{:?}", wait.age());
@@ -373,15 +374,15 @@ mod tests {
 
     #[test]
     fn an_agent_that_ends_no_episode_any_more_is_named_with_its_error() {
-        let said = |failed_in_a_row| {
+        let message = |failed_in_a_row| {
             let last_failure = Some("Traceback\nKeyError: 'x'\n".to_owned());
             failing(&RunnerStats { failed_in_a_row, last_failure, ended: 9, ..RunnerStats::default() })
         };
-        let found = said(3).unwrap();
+        let found = message(3).unwrap();
         assert_eq!(found.reason, Reason::AgentsFail);
         assert_eq!(found.text, "this node's agent failed 3 episodes in a row: KeyError: 'x'");
         assert_eq!(found.redacted.as_deref(), Some("this node's agent failed 3 episodes in a row"));
-        assert!(said(2).is_none() && failing(&RunnerStats::default()).is_none());
+        assert!(message(2).is_none() && failing(&RunnerStats::default()).is_none());
     }
 
     #[test]
@@ -397,7 +398,7 @@ mod tests {
     #[test]
     fn a_wait_is_shown_by_its_name_with_what_helps() {
         let waits = Waits::default();
-        let shown = waits.note(vec![Found::new(Reason::DiskFull, "", "full")], Timestamp(5));
+        let shown = waits.note(vec![DetectedWait::new(Reason::DiskFull, "", "full")], Timestamp(5));
         let shown = serde_json::to_value(shown[0].to_api(Quotes::Shown)).unwrap();
         assert_eq!(shown["reason"], "disk_full");
         assert_eq!((&shown["since"], &shown["text"]), (&5.into(), &"full".into()));

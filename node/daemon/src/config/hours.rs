@@ -98,8 +98,8 @@ mod tests {
     #[test]
     fn what_is_no_range_of_hours_is_refused() {
         for wrong in ["25-7", "22", "", "7-7", "22-7,", "8:60-9", "24:01-7", "-1-7", "+8-9", "022-7", "ten-eleven"] {
-            let said = wrong.parse::<Hours>().unwrap_err().to_string();
-            assert!(said.starts_with("expected hours") && said.ends_with(&format!("got {wrong:?}")), "{said}");
+            let message = wrong.parse::<Hours>().unwrap_err().to_string();
+            assert!(message.starts_with("expected hours") && message.ends_with(&format!("got {wrong:?}")), "{message}");
         }
     }
 }

@@ -282,11 +282,14 @@ mod tests {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let external = External::parse(&format!("203.0.113.7:{port}")).unwrap();
         let mesh = start(&data, &[], &[external], config()).await.unwrap();
-        let told = mesh.listening();
+        let reported = mesh.listening();
         mesh.shutdown().await;
         let outside = [format!("/ip4/203.0.113.7/udp/{port}/quic-v1"), format!("/ip4/203.0.113.7/tcp/{port}")];
-        assert!(outside.iter().all(|a| told[..2].contains(a)), "those that reach farthest come first: {told:?}");
-        assert!(told.iter().all(|a| a.contains(&format!("/{port}"))), "{told:?}");
+        assert!(
+            outside.iter().all(|a| reported[..2].contains(a)),
+            "those that reach farthest come first: {reported:?}"
+        );
+        assert!(reported.iter().all(|a| a.contains(&format!("/{port}"))), "{reported:?}");
     }
 
     #[test]

@@ -248,14 +248,14 @@ mod tests {
         let usual = settings(&[]).unwrap();
         let group = starling_core::consensus::GroupConfig::default();
         assert_eq!((usual.heartbeat, usual.election_timeout), (group.heartbeat, group.election_timeout_max));
-        for (bad, said) in [
+        for (bad, message) in [
             (["--heartbeat", "1s"], "--election-timeout: expected 4s (four times --heartbeat 1s) to 600s, got 2s"),
             (["--heartbeat", "0ms"], "--heartbeat: expected at least 20ms, got 0ns"),
             (["--heartbeat", "often"], "--heartbeat"),
             (["--election-timeout", "1h"], "--election-timeout: expected 1s"),
         ] {
             let error = settings(&bad).unwrap_err().to_string();
-            assert!(error.starts_with(said), "{bad:?}: {error}");
+            assert!(error.starts_with(message), "{bad:?}: {error}");
         }
     }
 
@@ -289,9 +289,9 @@ mod tests {
             ("--upload", "0", "expected megabits a second, at least 1"),
             ("--upload", "fast", "expected megabits a second, at least 1"),
         ] {
-            let said = format!("{:#}", settings(&[option, wrong]).unwrap_err());
-            assert!(said.starts_with(&format!("{option}: {expected}")), "{said}");
-            assert!(said.ends_with(&format!("got {wrong:?}")), "{said}");
+            let message = format!("{:#}", settings(&[option, wrong]).unwrap_err());
+            assert!(message.starts_with(&format!("{option}: {expected}")), "{message}");
+            assert!(message.ends_with(&format!("got {wrong:?}")), "{message}");
         }
     }
 
@@ -299,9 +299,9 @@ mod tests {
     fn the_store_s_memory_has_a_least_and_a_default() {
         assert_eq!(RocksOptions::within(settings(&[]).unwrap().store_memory_bytes), RocksOptions::default());
         assert_eq!(settings(&["--store-memory", "8MiB"]).unwrap().store_memory_bytes, 8 << 20);
-        for (bad, said) in [("1MiB", "at least 4MiB"), ("much", "--store-memory")] {
+        for (bad, message) in [("1MiB", "at least 4MiB"), ("much", "--store-memory")] {
             let error = settings(&["--store-memory", bad]).unwrap_err().to_string();
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(message), "{error}");
         }
     }
 

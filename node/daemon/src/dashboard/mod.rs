@@ -4,9 +4,9 @@
 
 mod access;
 mod assets;
+mod auth;
 mod data;
 mod diff;
-mod door;
 mod hide;
 mod now;
 mod own;
@@ -16,12 +16,12 @@ mod watching;
 
 use crate::admin;
 use crate::node::Node;
+use auth::Auth;
 use axum::Router;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{get, post};
-use door::Door;
 use starling_api::data_dir::DataDir;
 use starling_api::routes;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ struct Page {
     node: Node,
     /// The admin routes, without their token.
     routes: Router,
-    door: Arc<Door>,
+    auth: Arc<Auth>,
     watchers: Arc<Semaphore>,
 }
 
@@ -48,25 +48,25 @@ pub(crate) fn router(node: Node, data: &DataDir) -> Router {
     };
     let page = Page {
         routes: admin::routes().into_router().with_state(node.clone()),
-        door: Arc::new(Door::new(data, &node.core.node().short())),
+        auth: Arc::new(Auth::new(data, &node.core.node().short())),
         watchers: Arc::new(Semaphore::new(watching::WATCHERS_MAX)),
         node,
     };
     let links = admin::Routes::new()
-        .add(routes::DASHBOARD, |page, (), request| door::link(page, request))
+        .add(routes::DASHBOARD, |page, (), request| auth::link(page, request))
         .into_router()
         .layer(from_fn(move |request, next| admin::authorize(token.clone(), request, next)));
     let open = Router::new()
-        .route("/dashboard/session", get(door::session))
+        .route("/dashboard/session", get(auth::session))
         .route("/dashboard/data/{*path}", get(data::read).post(data::act))
         .route("/dashboard/tokens/{id}", get(tokens::tokens))
         .route("/dashboard/watch", post(watching::watch))
-        .layer(from_fn_with_state(page.clone(), door::check));
+        .layer(from_fn_with_state(page.clone(), auth::check));
     let public = Router::new()
         .route("/dashboard", get(assets::index))
         .route("/dashboard/", get(assets::index))
         .route("/dashboard/{*file}", get(assets::file))
-        .route("/dashboard/session", post(door::enter));
+        .route("/dashboard/session", post(auth::enter));
     open.merge(public).layer(axum::middleware::map_response(guarded)).merge(links).with_state(page)
 }
 

@@ -93,9 +93,9 @@ impl Page {
         let ids: Vec<RolloutId> = episodes.iter().map(|own| own.id).collect();
         // Which model an episode was of is not in its record, and each group knows its own.
         let models = core.models().list().into_iter().take(if ids.is_empty() { 0 } else { MODELS_ASKED });
-        let told = join_all(models.map(async |known| core.trained(&known.model, ids.clone()).await)).await;
-        let is_known = told.iter().all(Result::is_ok);
-        let has_trained = |i: &usize| told.iter().flatten().any(|versions| versions[*i].is_some());
+        let reported = join_all(models.map(async |known| core.trained(&known.model, ids.clone()).await)).await;
+        let is_known = reported.iter().all(Result::is_ok);
+        let has_trained = |i: &usize| reported.iter().flatten().any(|versions| versions[*i].is_some());
         let trained = is_known.then(|| (0..ids.len()).filter(has_trained).count());
         let tokens: u64 = core.hosting().stats().iter().map(|(_, stats)| stats.generated_tokens).sum();
         let is_sample = ids.len() == SAMPLE;

@@ -17,9 +17,9 @@ impl Page {
         // Servers hold what all wait for.
         let (servers, clients): (Vec<NodeId>, Vec<_>) = others.partition(|peer| holders.contains(peer));
         let asked: Vec<NodeId> = servers.into_iter().chain(clients).take(ASKED_MAX).collect();
-        let said = join_all(asked.iter().map(|peer| core.unreached_by(*peer))).await;
+        let message = join_all(asked.iter().map(|peer| core.unreached_by(*peer))).await;
         let own = json!({ "by": core.node(), "unreached": core.missed(), "error": null });
-        let others = asked.iter().zip(said).map(|(by, said)| match said {
+        let others = asked.iter().zip(message).map(|(by, message)| match message {
             Ok(unreached) => json!({ "by": by, "unreached": unreached, "error": null }),
             Err(why) => json!({ "by": by, "unreached": [], "error": why }),
         });

@@ -39,7 +39,7 @@ struct Watcher {
     page: Page,
     headers: HeaderMap,
     session: Session,
-    told: Vec<(String, Value)>,
+    reported: Vec<(String, Value)>,
     next: Duration,
     _place: OwnedSemaphorePermit,
 }
@@ -55,8 +55,8 @@ pub(super) async fn watch(
     }
     let place = page.watchers.clone().try_acquire_owned();
     let place = place.map_err(|_full| AdminError::failed(format!("{WATCHERS_MAX} pages watch this node already")))?;
-    let told = asked.paths.into_iter().map(|path| (path, Value::Null)).collect();
-    let watcher = Watcher { page, headers, session, told, next: Duration::ZERO, _place: place };
+    let reported = asked.paths.into_iter().map(|path| (path, Value::Null)).collect();
+    let watcher = Watcher { page, headers, session, reported, next: Duration::ZERO, _place: place };
     let lines = stream::unfold(watcher, async |mut watcher| {
         let lines = watcher.look().await?;
         Some((Ok::<_, Infallible>(lines), watcher))
@@ -73,17 +73,17 @@ impl Watcher {
             () = ends => return None,
             () = tokio::time::sleep(self.next) => {}
         }
-        self.session = self.page.door.session(&self.headers).await?;
-        let (lines, busy) = timed(news(&self.page, self.session, &mut self.told)).await;
+        self.session = self.page.auth.session(&self.headers).await?;
+        let (lines, busy) = timed(news(&self.page, self.session, &mut self.reported)).await;
         self.next = LOOK_EVERY.max(busy * REST);
         Some(lines.into())
     }
 }
 
 /// A line for each answer that changed; an empty one if none did.
-async fn news(page: &Page, session: Session, told: &mut [(String, Value)]) -> String {
+async fn news(page: &Page, session: Session, reported: &mut [(String, Value)]) -> String {
     let mut lines = String::new();
-    for (path, old) in told {
+    for (path, old) in reported {
         let new = match page.read(path, session).await {
             Ok(data) => json!({ "data": data }),
             Err(error) => json!({ "error": { "message": error.to_string() } }),

@@ -114,9 +114,9 @@ mod tests {
     fn the_document_has_every_route_and_no_other() {
         let document: Value = serde_json::from_str(OPENAPI).unwrap();
         assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         for (path, operations) in document["paths"].as_object().unwrap() {
-            told.extend(operations.as_object().unwrap().keys().map(|method| (method.clone(), path.clone())));
+            reported.extend(operations.as_object().unwrap().keys().map(|method| (method.clone(), path.clone())));
         }
         let format = Arc::new(byte_format(64).unwrap());
         let null = NullBackend::new(Arc::new(Identity::generate()), "m".parse().unwrap(), format, vec![]);
@@ -133,8 +133,8 @@ mod tests {
         served.extend(admin);
         served.extend(routes_of(&super::super::own_routes()));
         served.extend(routes_of(&agentjet::router(&gateway, Arc::new(NoTraining))));
-        let missing: Vec<_> = served.difference(&told).collect();
-        let gone: Vec<_> = told.difference(&served).collect();
+        let missing: Vec<_> = served.difference(&reported).collect();
+        let gone: Vec<_> = reported.difference(&served).collect();
         assert!(missing.is_empty() && gone.is_empty(), "not in docs/openapi.json: {missing:?}; only there: {gone:?}");
     }
 

@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn what_is_wrong_with_a_key_is_named() {
         let key = "key = \"0123456789abcdef0123456789abcdef\"";
-        for (text, said) in [
+        for (text, message) in [
             ("[[keys]]\nname = \"a\"\nkey = \"short\"".to_owned(), "keys[0].key: expected 32"),
             (format!("[[keys]]\nname = \"a\"\n{key}\n[[keys]]\nname = \"b\"\n{key}"), "keys[1].key: it is the key"),
             (format!("[[keys]]\nname = \"a\"\n{key}\nlimits = {{ body_max = \"1MB\" }}"), "keys[0].limits.body_max"),
@@ -276,8 +276,8 @@ mod tests {
             ("[episodes]\ncalls_at_once = 0".to_owned(), "calls_at_once"),
         ] {
             let error = format!("{:#}", parse_keys(&text).unwrap_err());
-            assert!(error.contains(said), "{text}: {error}");
-            assert!(!error.contains("0123456789abcdef0123") || said == "limit", "no secret in a message: {error}");
+            assert!(error.contains(message), "{text}: {error}");
+            assert!(!error.contains("0123456789abcdef0123") || message == "limit", "no secret in a message: {error}");
         }
     }
 
@@ -292,8 +292,8 @@ mod tests {
             tls_key: None,
             cors: vec![],
         };
-        for (bad, said) in [("", "got an empty one"), ("two words", "without spaces"), ("\n", "without spaces")] {
-            assert!(HttpSettings::new(&args(bad)).unwrap_err().to_string().contains(said), "{bad:?}");
+        for (bad, message) in [("", "got an empty one"), ("two words", "without spaces"), ("\n", "without spaces")] {
+            assert!(HttpSettings::new(&args(bad)).unwrap_err().to_string().contains(message), "{bad:?}");
         }
         assert!(HttpSettings::new(&args("secret")).is_ok());
     }

@@ -152,14 +152,14 @@ mod tests {
         let (_, foreign) = new_pair(&other);
         let nothing = dir.path().join("nothing");
         std::fs::write(&nothing, "").unwrap();
-        for (certificate, key, said) in [
+        for (certificate, key, message) in [
             (&nothing, &key, "--tls-cert"),
             (&certificate, &nothing, "--tls-key"),
             (&certificate, &dir.path().join("missing"), "--tls-key"),
             (&certificate, &foreign, "with --tls-key"),
         ] {
             let error = format!("{:#}", Tls::load(certificate, key).unwrap_err());
-            assert!(error.contains(said), "{said}: {error}");
+            assert!(error.contains(message), "{message}: {error}");
         }
     }
 }

@@ -107,7 +107,7 @@ impl Guest {
     }
 
     /// Why the GPU is not used, if it is others' now.
-    pub(crate) fn said(&self) -> Option<String> {
+    pub(crate) fn message(&self) -> Option<String> {
         let since = show_time(self.away?.since);
         Some(format!(
             "another program needs its memory since {since}. This node is paused until there is room for {} s, or until \
@@ -137,7 +137,7 @@ mod tests {
         assert!(!away(&mut guest, 1, GIB, 7 * GIB - 100), "its own models and passes fill the card");
         assert!(!away(&mut guest, 2, 2 * GIB, 4 * GIB), "others have room beside it");
         assert!(away(&mut guest, 3, 4 * GIB, 4 * GIB));
-        assert!(guest.said().unwrap().contains("another program needs its memory since "));
+        assert!(guest.message().unwrap().contains("another program needs its memory since "));
         for (at, others) in [(4, 6 * GIB), (20, GIB), (40, 6 * GIB), (50, GIB), (79, 2 * GIB)] {
             assert!(away(&mut guest, at, others, 0), "{at}");
         }

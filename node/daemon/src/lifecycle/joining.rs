@@ -75,15 +75,15 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, now: Timestamp)
 
 /// Says in the log why this node has no say for a model, whenever that changes: `starling join` shows it.
 pub(crate) async fn tell_standing(node: Node, shutdown: CancellationToken) {
-    let mut changes = node.core.standing().watch();
-    let mut told = BTreeMap::new();
+    let mut changes = node.core.authorization().watch();
+    let mut reported = BTreeMap::new();
     loop {
         for model in node.core.models().list().into_iter().map(|a| a.model) {
-            let lack = node.core.lacks_say(&model);
-            if let Some(why) = lack.as_ref().filter(|_| told.get(&model) != Some(&lack)) {
+            let lack = node.core.why_unauthorized(&model);
+            if let Some(why) = lack.as_ref().filter(|_| reported.get(&model) != Some(&lack)) {
                 tracing::warn!(%model, why, "this node has no say");
             }
-            told.insert(model, lack);
+            reported.insert(model, lack);
         }
         if !matches!(shutdown.run_until_cancelled(changes.changed()).await, Some(Ok(()))) {
             return;
@@ -95,7 +95,7 @@ pub(crate) async fn tell_standing(node: Node, shutdown: CancellationToken) {
 mod tests {
     use super::*;
     use starling_bootstrap::{Identity, Invite};
-    use starling_core::standing::Invitation;
+    use starling_core::authorization::Invitation;
 
     fn id(n: u8) -> NodeId {
         Identity::from_seed([n; 32]).node_id()
@@ -140,8 +140,8 @@ mod tests {
     fn an_old_ticket_starts_a_member_again_and_lets_in_nobody_new() {
         let late = Timestamp(3_600_050);
         let old = ticket(2, Some(50));
-        let said = joined(id(9), old.clone(), None, late).unwrap_err().to_string();
-        assert_eq!(said, "ticket: the invitation ended 60 min ago: ask for a new `starling ticket`");
+        let message = joined(id(9), old.clone(), None, late).unwrap_err().to_string();
+        assert_eq!(message, "ticket: the invitation ended 60 min ago: ask for a new `starling ticket`");
 
         let member = joined(id(9), old.clone(), None, Timestamp(1)).unwrap();
         let learned = MeshFile { trusted: Some(BTreeSet::from([id(5)])), ..member };

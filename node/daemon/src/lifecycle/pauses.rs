@@ -74,12 +74,12 @@ impl Pauses {
     /// Why this machine's GPU is left to others now, if it is so.
     #[must_use]
     pub fn gpu_left(&self) -> Option<String> {
-        self.guest().said()
+        self.guest().message()
     }
 
-    fn say(&self, said: Option<PauseOverride>) -> anyhow::Result<()> {
-        self.data.write_by_hand(said.as_ref())?;
-        *self.by_hand.lock() = said;
+    fn say(&self, message: Option<PauseOverride>) -> anyhow::Result<()> {
+        self.data.write_by_hand(message.as_ref())?;
+        *self.by_hand.lock() = message;
         self.follow();
         Ok(())
     }

@@ -34,7 +34,7 @@ pub(crate) async fn remember_peers(data: DataDir, mut mesh: MeshFile, node: Node
         let many = mesh.nodes.len();
         mesh.nodes.retain(|(peer, _)| !is_over(membership, *peer));
         let mut changed = mesh.nodes.len() < many;
-        let trusted = node.core.standing().trusted(PEERS_REMEMBERED);
+        let trusted = node.core.authorization().trusted(PEERS_REMEMBERED);
         if trusted != mesh.trusted {
             mesh.trusted = trusted;
             changed = true;

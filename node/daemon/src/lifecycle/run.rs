@@ -37,12 +37,12 @@ use starling_api::types::nodes::describe_device;
 use starling_api::wall_clock;
 use starling_bootstrap::identity::{Ed25519Verifier, Identity};
 use starling_bootstrap::ticket::{Ticket, parse_address};
+use starling_core::authorization::Invitation;
 use starling_core::client::{Client, ClientConfig};
 use starling_core::compute::{LocalCompute, TrainerOptions};
 use starling_core::consensus::{GroupConfig, UPGRADE_ROWS, upgrade};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
-use starling_core::standing::Invitation;
 use starling_core::transport::Transport;
 use starling_core::{CoreConfig, Dispatch, NodeCore, watch};
 use starling_gateway::{Gateway, GatewayConfig, agentjet};
@@ -263,10 +263,10 @@ async fn start(
 
 /// Says in the log every few seconds how far the store's upgrade is.
 fn tell_of_upgrade() -> impl FnMut(usize, usize) {
-    let (since, mut told) = (Instant::now(), Instant::now());
+    let (since, mut reported) = (Instant::now(), Instant::now());
     move |done, of| {
-        if told.elapsed() >= UPGRADE_TOLD_EVERY {
-            told = Instant::now();
+        if reported.elapsed() >= UPGRADE_TOLD_EVERY {
+            reported = Instant::now();
             let left = and_time_left(done as u64, of as u64, since.elapsed());
             tracing::info!("upgrading the store: {done} of {of} values{left}");
         }

@@ -171,7 +171,7 @@ impl Episodes {
 
 /// The times of an answer, noted when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct CompletionTimer {
     episodes: Arc<Episodes>,
     model: ModelName,
     asked: Instant,
@@ -179,7 +179,7 @@ pub(crate) struct Answer {
     tokens: u32,
 }
 
-impl Answer {
+impl CompletionTimer {
     pub(crate) fn new(episodes: Arc<Episodes>, model: ModelName) -> Self {
         Self { episodes, model, asked: Instant::now(), first: None, tokens: 0 }
     }
@@ -193,7 +193,7 @@ impl Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for CompletionTimer {
     fn drop(&mut self) {
         let Some(first) = self.first else { return };
         let model = [("gen_ai_request_model", self.model.to_string())];

@@ -10,7 +10,7 @@ mod requests;
 mod steps;
 mod store;
 
-pub(crate) use episodes::{Answer, Ended, Episodes};
+pub(crate) use episodes::{CompletionTimer, Ended, Episodes};
 pub(crate) use network::Counted as CountedTransport;
 pub(crate) use steps::follow as follow_steps;
 pub(crate) use store::Counted as CountedStore;

@@ -140,12 +140,12 @@ fn plain(text: &str) -> String {
     for line in text.lines() {
         let mut words = line.splitn(4, ' ');
         match (words.next(), words.next(), words.next(), words.next()) {
-            (Some("#"), Some("HELP"), Some(name), said) => help = Some((name, said.unwrap_or_default())),
+            (Some("#"), Some("HELP"), Some(name), message) => help = Some((name, message.unwrap_or_default())),
             (Some("#"), Some("TYPE"), Some(name), Some(kind)) => {
                 let suffix = if kind == "counter" { "_total" } else { "" };
                 let kind = if kind == "unknown" { "untyped" } else { kind };
-                if let Some((_, said)) = help.take().filter(|(of, _)| *of == name) {
-                    out.push_str(&format!("# HELP {name}{suffix} {said}\n"));
+                if let Some((_, message)) = help.take().filter(|(of, _)| *of == name) {
+                    out.push_str(&format!("# HELP {name}{suffix} {message}\n"));
                 }
                 out.push_str(&format!("# TYPE {name}{suffix} {kind}\n"));
             }

@@ -12,7 +12,7 @@ use starling_core::NodeCore;
 use starling_core::client::{Client, Generation, GenerationError};
 use starling_gateway::text::ChatFormat;
 use starling_gateway::{
-    AnswerEvent, Backend, BackendError, ClaimError, ClaimRequest, GenerateStream, ModelInfo, SealError,
+    Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
 };
 use starling_protocol::assignment::Assignment;
 use starling_protocol::rollout::Rollout;
@@ -94,20 +94,20 @@ impl<T> PerModel<T> {
 }
 
 /// An answer, and the handle by which the gateway stops it.
-struct Answer {
+struct CompletionStream {
     generation: Generation,
     stops: mpsc::Receiver<u32>,
-    times: metrics::Answer,
+    times: metrics::CompletionTimer,
 }
 
-impl Answer {
-    async fn next(&mut self) -> Option<Result<AnswerEvent, BackendError>> {
+impl CompletionStream {
+    async fn next(&mut self) -> Option<Result<CompletionEvent, BackendError>> {
         loop {
             tokio::select! {
                 biased;
                 Some(keep) = self.stops.recv() => self.generation.stop(keep),
                 event = self.generation.next() => {
-                    if let Some(Ok(AnswerEvent::Tokens(tokens))) = &event {
+                    if let Some(Ok(CompletionEvent::Tokens(tokens))) = &event {
                         self.times.tokens(tokens.len());
                     }
                     return event.map(|event| event.map_err(backend_error));
@@ -175,10 +175,10 @@ impl Backend for NodeBackend {
 
     async fn generate(&self, request: Generate) -> Result<GenerateStream, BackendError> {
         self.episodes.calls(request.episode, &request.model);
-        let times = metrics::Answer::new(self.episodes.clone(), request.model.clone());
+        let times = metrics::CompletionTimer::new(self.episodes.clone(), request.model.clone());
         let generation = self.client.generate(request).await.map_err(backend_error)?;
         let (stop, stops) = mpsc::channel(1);
-        let answer = Answer { generation, stops, times };
+        let answer = CompletionStream { generation, stops, times };
         let events = stream::unfold(answer, |mut a| async move { a.next().await.map(|e| (e, a)) });
         Ok(GenerateStream::new(events, move |keep| {
             let _ = stop.try_send(keep);

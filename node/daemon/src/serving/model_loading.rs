@@ -93,7 +93,7 @@ impl Arrivals {
         self.0.send_modify(|all| {
             if let Some(arrival) = all.get_mut(model) {
                 (arrival.stage, arrival.since) = (stage, Instant::now());
-                tracing::info!("{}", said(model, arrival));
+                tracing::info!("{}", message(model, arrival));
             }
         });
     }
@@ -121,7 +121,7 @@ impl Arrivals {
     pub fn loading(&self) -> Vec<Loading> {
         let of = |(model, arrival): (&ModelName, &Arrival)| {
             let read = if arrival.stage == Stage::Reading { arrival.read_bytes.load(Ordering::Relaxed) } else { 0 };
-            progress(said(model, arrival), read, arrival.len_bytes, arrival.since.elapsed())
+            progress(message(model, arrival), read, arrival.len_bytes, arrival.since.elapsed())
         };
         self.0.borrow().iter().map(of).collect()
     }
@@ -130,7 +130,7 @@ impl Arrivals {
     #[must_use]
     pub fn why_not_yet(&self, model: &ModelName) -> Option<String> {
         let all = self.0.borrow();
-        all.get(model).map(|arrival| format!("model {model} is not there yet: {}", said(model, arrival)))
+        all.get(model).map(|arrival| format!("model {model} is not there yet: {}", message(model, arrival)))
     }
 
     /// Waits until `model` is on the mesh; returns at once for a model that is not on its way.
@@ -160,7 +160,7 @@ impl Drop for Read {
     }
 }
 
-fn said(model: &ModelName, arrival: &Arrival) -> String {
+fn message(model: &ModelName, arrival: &Arrival) -> String {
     match arrival.stage {
         Stage::Queued => format!("{model} is read next: {arrival}"),
         Stage::Reading => format!("reading {model}: {arrival}"),
@@ -185,7 +185,7 @@ const LONG: Duration = Duration::from_secs(3);
 pub(crate) fn loading(core: &NodeCore) -> Vec<Loading> {
     let (served, fetched) = (core.hosting().list(), core.blobs().fetched());
     let serves = core.has(Role::Server) && core.paused().is_none();
-    let mut said = Vec::new();
+    let mut message = Vec::new();
     for model in core.models().list().into_iter().map(|known| known.model) {
         let Some(state) = core.groups().state(&model).map(|state| state.get()) else { continue };
         let is_mine = state.servers.is_empty() || state.servers.contains(&core.node());
@@ -195,16 +195,16 @@ pub(crate) fn loading(core: &NodeCore) -> Vec<Loading> {
             let Some(part) = part_of_model(&state, f.hash) else { continue };
             is_fetched |= part == Part::Weights;
             let text = format!("fetching {} of {model}: {}", part.name(), part_of(f.done_bytes, f.of_bytes, f.elapsed));
-            said.push(progress(text, f.done_bytes, f.of_bytes, f.elapsed));
+            message.push(progress(text, f.done_bytes, f.of_bytes, f.elapsed));
         }
         if let Some(weights) = state.weights.as_ref().filter(|_| waits && !is_fetched) {
-            said.push(Loading {
+            message.push(Loading {
                 text: format!("loading {model} into memory: {}", show_bytes(weights.len_bytes)),
                 left_ms: None,
             });
         }
     }
-    said
+    message
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -263,8 +263,8 @@ mod tests {
         assert_eq!(arrivals.loading()[1], Loading { text, left_ms: Some(24_000) });
         arrivals.read_bytes(&smol).fetch_add(2 << 10, Ordering::Relaxed);
 
-        let told = arrivals.wait_a_while(&smol).await.unwrap_err();
-        assert_eq!(told, "model smol is not there yet: reading smol: 3.0 KiB, for 42 s");
+        let reported = arrivals.wait_a_while(&smol).await.unwrap_err();
+        assert_eq!(reported, "model smol is not there yet: reading smol: 3.0 KiB, for 42 s");
         let later = arrivals.clone();
         let (waited, ()) = tokio::join!(arrivals.wait_a_while(&smol), async { later.end(&smol) });
         assert_eq!((waited, arrivals.why_not_yet(&smol)), (Ok(()), None));

@@ -23,13 +23,13 @@ pub(super) fn open(ordinal: usize) -> Result<Device, DeviceError> {
 
 pub(super) fn probe(device: &Device) -> Result<Probe, DeviceError> {
     let stream = device.as_cuda_device()?.cuda_stream();
-    let told = |e: DriverError| DeviceError::Driver { what: e.to_string() };
+    let reported = |e: DriverError| DeviceError::Driver { what: e.to_string() };
     let context = stream.context();
-    let (major, minor) = context.compute_capability().map_err(told)?;
+    let (major, minor) = context.compute_capability().map_err(reported)?;
     let version = |n| u16::try_from(n).unwrap_or_default();
-    let (free, total) = context.mem_get_info().map_err(told)?;
+    let (free, total) = context.mem_get_info().map_err(reported)?;
     let record = DeviceRecord {
-        name: format!("cuda:{} {}", context.ordinal(), context.name().map_err(told)?),
+        name: format!("cuda:{} {}", context.ordinal(), context.name().map_err(reported)?),
         memory_bytes: total as u64,
         compute_capability: Some((version(major), version(minor))),
         ..DeviceRecord::default()

@@ -14,7 +14,7 @@ use sysinfo::{CpuRefreshKind, RefreshKind, System};
 
 use crate::error::{DeviceError, GpuError};
 pub use crate::gpu::vulkan::MemoryBytes;
-use crate::gpu::vulkan::{Found, Kind, Vulkan, find, lack};
+use crate::gpu::vulkan::{GpuAdapter, Kind, Vulkan, find, lack};
 use crate::gpu::{Gpu as _, self_test};
 use crate::infer::WeightFormat;
 use crate::kernels::simd_level;
@@ -179,8 +179,10 @@ impl DeviceChoice {
     #[must_use]
     pub fn vulkan_memory(self) -> Option<MemoryBytes> {
         match self {
-            Self::Vulkan(ordinal) => find().get(ordinal).map(Found::memory),
-            Self::Auto if cuda::count() == 0 => find().iter().find(|gpu| gpu.kind == Kind::Discrete).map(Found::memory),
+            Self::Vulkan(ordinal) => find().get(ordinal).map(GpuAdapter::memory),
+            Self::Auto if cuda::count() == 0 => {
+                find().iter().find(|gpu| gpu.kind == Kind::Discrete).map(GpuAdapter::memory)
+            }
             Self::Auto | Self::Cpu | Self::Cuda(_) => None,
         }
     }
@@ -233,7 +235,7 @@ fn best_gpu() -> ComputeDevice {
     ComputeDevice { tensors: Device::Cpu, gpu: None, refused }
 }
 
-fn open_gpu(ordinal: usize, found: &Found, nice: i32) -> Result<OpenGpu, GpuError> {
+fn open_gpu(ordinal: usize, found: &GpuAdapter, nice: i32) -> Result<OpenGpu, GpuError> {
     let open = || {
         let vulkan = Vulkan::open(found)?;
         let fingerprint = self_test::run(&vulkan)?;

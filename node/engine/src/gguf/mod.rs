@@ -44,7 +44,7 @@ pub(crate) fn load(path: &Path, device: &Device, read: &AtomicU64) -> Result<Che
     let content = std::panic::catch_unwind(AssertUnwindSafe(|| Content::read(&mut reader)))
         .map_err(|_panic| broken("its header makes no sense".into()))?
         .map_err(|e| {
-            let reason = said(&e);
+            let reason = message(&e);
             match formats::unread(&reason) {
                 Some(got) => CheckpointError::GgufFormat { path: path.to_owned(), got },
                 None if reason.contains("unknown magic") => {
@@ -61,7 +61,7 @@ pub(crate) fn load(path: &Path, device: &Device, read: &AtomicU64) -> Result<Che
 }
 
 /// candle's message in one line: with `RUST_BACKTRACE` a backtrace follows it.
-fn said(e: &candle_core::Error) -> String {
+fn message(e: &candle_core::Error) -> String {
     e.to_string().lines().next().unwrap_or_default().to_owned()
 }
 
@@ -170,7 +170,7 @@ impl Source<'_> {
         }
         let broken = |e: candle_core::Error| CheckpointError::Gguf {
             path: self.path.to_owned(),
-            reason: format!("{name}: {}", said(&e)),
+            reason: format!("{name}: {}", message(&e)),
         };
         let values = info
             .read(&mut self.reader, self.content.tensor_data_offset, &Device::Cpu)

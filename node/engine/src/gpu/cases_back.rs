@@ -2,7 +2,7 @@
 
 use super::cases::{floats, numbers, weights};
 use super::ops::{Layout, Op, SQUARES_PER_SUM, Table};
-use super::paths::{Paths, Seen};
+use super::paths::{KeyVisibility, Paths};
 use super::reference::{self, HostMemory};
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
@@ -170,7 +170,7 @@ impl BackCase {
                     deltas: &m[8],
                     dqueries: &m[9],
                     dcache: &m[10],
-                    key_tiles: Seen::new(segments).tiles,
+                    key_tiles: KeyVisibility::new(segments).tiles,
                     count,
                     shape,
                     rows,
@@ -217,7 +217,12 @@ fn attend_operands(segments: &[Segment], shape: AttentionShape) -> Vec<Vec<u32>>
     let [queries, cache, paths, tiles, out, log_sums] = &m;
     let block = 1;
     reference::run(&Op::Attend { queries, cache, paths, block, tiles, count, longest, shape, rows, out, log_sums });
-    let rest =
-        [floats(6, len, 1.0), Seen::new(segments).words, vec![0; rows * shape.heads], vec![0; len], vec![0; pairs]];
+    let rest = [
+        floats(6, len, 1.0),
+        KeyVisibility::new(segments).words,
+        vec![0; rows * shape.heads],
+        vec![0; len],
+        vec![0; pairs],
+    ];
     m.into_iter().map(HostMemory::into_words).chain(rest).collect()
 }

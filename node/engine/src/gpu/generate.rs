@@ -11,7 +11,7 @@ use super::ops::{Layout, Memory as _, Op, Table};
 use super::paths::Paths;
 use crate::error::GpuError;
 use crate::infer::kv::{Blocks, KvCache, Room};
-use crate::infer::runner::{Found, Segment};
+use crate::infer::runner::{PassOutput, Segment};
 use crate::infer::slots::Slots;
 use crate::kernels::attention::BLOCK;
 use crate::sampling::{Draw, PlainDraw};
@@ -126,8 +126,8 @@ impl<G: Gpu> GpuRunner<G> {
     }
 
     /// Runs the segments, and draws from the logits of those that have a draw.
-    pub(crate) fn forward(&mut self, segments: &[Segment<'_>], found: &mut Found) -> Result<(), GpuError> {
-        let Found { drawn, logits } = found;
+    pub(crate) fn forward(&mut self, segments: &[Segment<'_>], found: &mut PassOutput) -> Result<(), GpuError> {
+        let PassOutput { drawn, logits } = found;
         logits.clear();
         self.pass(segments, |runner, part| {
             let (mut draws, mut drawn_rows, mut rows) = (Vec::new(), Vec::new(), Vec::new());

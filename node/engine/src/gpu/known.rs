@@ -16,9 +16,9 @@ use crate::tensors::with_f32;
 
 type Model = GpuModel<VulkanMemory>;
 
-static MODELS: Mutex<Vec<Known>> = Mutex::new(Vec::new());
+static MODELS: Mutex<Vec<ResidentModel>> = Mutex::new(Vec::new());
 
-struct Known {
+struct ResidentModel {
     /// [`Vulkan::shared`]: sampler and trainer are two users of one GPU.
     gpu: Weak<Mutex<Option<GpuError>>>,
     /// Of the configuration and all values.
@@ -27,7 +27,7 @@ struct Known {
 }
 
 /// Locks the list, without the models that are gone.
-fn models() -> MutexGuard<'static, Vec<Known>> {
+fn models() -> MutexGuard<'static, Vec<ResidentModel>> {
     let mut models = MODELS.lock();
     models.retain(|known| known.model.strong_count() > 0);
     models
@@ -65,7 +65,7 @@ pub(crate) fn find(gpu: &Vulkan, hash: &Hash) -> Option<Arc<Model>> {
 pub(crate) fn offer(gpu: &Vulkan, hash: Hash, model: &Arc<Model>) {
     let mut models = models();
     models.retain(|known| !is(known, model));
-    models.push(Known { gpu: gpu.shared(), hash, model: Arc::downgrade(model) });
+    models.push(ResidentModel { gpu: gpu.shared(), hash, model: Arc::downgrade(model) });
 }
 
 /// Sees to it that nobody begins to share a model, if nobody does: then `Arc::get_mut` gives it to its owner.
@@ -76,6 +76,6 @@ pub(crate) fn claim(model: &Arc<Model>) {
     }
 }
 
-fn is(known: &Known, model: &Arc<Model>) -> bool {
+fn is(known: &ResidentModel, model: &Arc<Model>) -> bool {
     std::ptr::eq(known.model.as_ptr(), Arc::as_ptr(model))
 }

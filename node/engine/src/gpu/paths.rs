@@ -52,7 +52,7 @@ impl Paths {
 /// For each sixteen keys of a packed batch the queries that see them, so that gradients of keys are summed by one
 /// workgroup, in one order.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct KeyVisibility {
     /// For each tile its first row, its number of rows, begin and end of its list; then the lists' entries: from which
     /// row to which row queries see keys from which row to which. A query sees no key behind its own.
     pub(crate) words: Vec<u32>,
@@ -60,7 +60,7 @@ pub(crate) struct Seen {
     pub(crate) tiles: usize,
 }
 
-impl Seen {
+impl KeyVisibility {
     /// The lists of a batch's segments.
     pub(crate) fn new(segments: &[Segment]) -> Self {
         let tiles: usize = segments.iter().map(|s| s.rows.len().div_ceil(KEYS)).sum();

@@ -17,7 +17,7 @@ use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
 use crate::error::GpuError;
 use crate::infer::kv::{KvLayout, Room};
-use crate::infer::runner::{Found, Segment};
+use crate::infer::runner::{PassOutput, Segment};
 use crate::kernels::attention::BLOCK;
 use crate::packing::PackedSequences;
 use crate::params::fuse;
@@ -129,7 +129,7 @@ fn generation_takes_what_is_planned_for_weights_a_pass_and_pages() {
     (0..12).for_each(|slot| assert_eq!(runner.slots.open(slot, &tokens), 0));
     for tokens in [&tokens[..100], &tokens[..20]] {
         let segment = |slot| Segment { slot, tokens, wanted: true, draw: None };
-        runner.forward(&(0..12).map(segment).collect::<Vec<_>>(), &mut Found::default()).unwrap();
+        runner.forward(&(0..12).map(segment).collect::<Vec<_>>(), &mut PassOutput::default()).unwrap();
     }
     // Twelve sequences of eight blocks, which is more than half of the room.
     let pages = 100 * usize::try_from(KvLayout::new(&cfg).block_bytes()).unwrap() / 4;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::Gpu;
 use super::layer::{fit, list};
 use super::ops::{Layout, Op, Table};
-use super::paths::Seen;
+use super::paths::KeyVisibility;
 use super::sink::Sink;
 use super::train::{GpuPass, word};
 use crate::error::GpuError;
@@ -124,7 +124,7 @@ impl<G: Gpu> GpuPass<'_, G> {
         ] {
             fit(gpu, memory, words)?;
         }
-        let seen = Seen::new(&batch.segments);
+        let seen = KeyVisibility::new(&batch.segments);
         b.key_tiles = seen.tiles;
         list(gpu, &mut b.seen, &seen.words)
     }

@@ -38,7 +38,7 @@ pub(crate) struct Segment<'a> {
 
 /// What a pass finds for its wanted segments, in their order.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct PassOutput {
     /// The tokens that the device drew; a runner that draws none leaves this empty.
     pub(crate) drawn: Vec<Option<Draw>>,
     /// The others' logits, `[segments, vocab]`.
@@ -248,7 +248,7 @@ impl Runner {
     }
 
     /// Runs the segments.
-    pub(crate) fn forward(&mut self, segments: &[Segment<'_>], found: &mut Found) -> Result<(), EngineError> {
+    pub(crate) fn forward(&mut self, segments: &[Segment<'_>], found: &mut PassOutput) -> Result<(), EngineError> {
         found.drawn.clear();
         let logits = &mut found.logits;
         match self {

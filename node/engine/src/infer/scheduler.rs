@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::masks::{Drawn, Grammar};
-use super::runner::{Found, Prepared, Runner, Segment};
+use super::runner::{PassOutput, Prepared, Runner, Segment};
 use super::{FinishReason, InferenceOptions, InferenceStats, SampledToken, TokenSink};
 use crate::error::EngineError;
 use crate::grammar::Constraint;
@@ -209,7 +209,7 @@ pub(crate) struct Scheduler {
     /// Blocks of keys and values that running sequences may have.
     blocks_max: usize,
     free_slots: Vec<usize>,
-    found: Found,
+    found: PassOutput,
 }
 
 /// A sequence's state after a step.
@@ -245,7 +245,7 @@ impl Scheduler {
             answers_are_next: false,
             blocks_max,
             free_slots,
-            found: Found::default(),
+            found: PassOutput::default(),
         })
     }
 

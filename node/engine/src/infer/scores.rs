@@ -41,7 +41,7 @@ pub trait ScoreSink: Send {
 
 /// A place in a sequence, with its token, if that is known, and its scores.
 #[derive(Debug, Default)]
-pub(super) struct Place {
+pub(super) struct TokenPosition {
     pub(super) token: Option<u32>,
     pub(super) logprob: f32,
     /// Number of most likely tokens to report.
@@ -54,7 +54,7 @@ pub(super) struct Place {
 pub(super) fn score(
     residual: &[f32],
     vocab: usize,
-    places: &mut [Place],
+    places: &mut [TokenPosition],
     mut logits_of: impl FnMut(&[f32], &mut Vec<f32>) -> Result<(), EngineError>,
 ) -> Result<bool, EngineError> {
     let Some(hidden) = residual.len().checked_div(places.len()) else { return Ok(true) };
@@ -74,7 +74,7 @@ pub(super) fn score(
     Ok(true)
 }
 
-impl Place {
+impl TokenPosition {
     /// Scores the place from its logits. The log-probability is NaN if a logit is not finite.
     fn fill(&mut self, logits: &[f32]) {
         let max = max_or_nan(logits);

@@ -185,7 +185,7 @@ fn compare_with_the_processor(cfg: &LlamaConfig, weights: &Weights, prepared: Pr
         let segments: Vec<_> =
             pass.iter().map(|&(slot, tokens)| runner::Segment { slot, tokens, wanted: true, draw: None }).collect();
         let [x, y] = [&mut device, &mut cpu].map(|r| {
-            let mut found = runner::Found::default();
+            let mut found = runner::PassOutput::default();
             r.forward(&segments, &mut found).unwrap();
             found.logits
         });

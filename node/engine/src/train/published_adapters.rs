@@ -37,10 +37,10 @@ pub(super) fn description(bytes: &[u8]) -> Result<Option<Description>, TrainErro
     let (_, header) = SafeTensors::read_metadata(bytes)?;
     let Some(text) = header.metadata().as_ref().and_then(|m| m.get(ADAPTERS)) else { return Ok(None) };
     let wrong = |e: String| refused(ADAPTERS, "a description of adapters", format!("{text:?}: {e}"));
-    let mut said: serde_json::Value = serde_json::from_str(text).map_err(|e| wrong(e.to_string()))?;
-    let lora: LoraSpec = serde_json::from_value(said["lora"].take()).map_err(|e| wrong(e.to_string()))?;
+    let mut message: serde_json::Value = serde_json::from_str(text).map_err(|e| wrong(e.to_string()))?;
+    let lora: LoraSpec = serde_json::from_value(message["lora"].take()).map_err(|e| wrong(e.to_string()))?;
     lora.validate().map_err(|e| wrong(e.to_string()))?;
-    let merged = serde_json::from_value(said["merged"].take()).map_err(|e| wrong(e.to_string()))?;
+    let merged = serde_json::from_value(message["merged"].take()).map_err(|e| wrong(e.to_string()))?;
     Ok(Some(Description { lora, merged }))
 }
 
@@ -97,8 +97,8 @@ impl Trainer {
             .map(|(name, shape, bytes)| Ok((name.as_str(), TensorView::new(kind, shape.clone(), bytes)?)))
             .collect::<Result<Vec<_>, safetensors::SafeTensorError>>()?;
         // With a single entry the map's order cannot vary.
-        let said = json!({ "lora": adapters.layout.spec, "merged": self.options.dtype }).to_string();
-        Ok(Some(safetensors::serialize(views, Some(HashMap::from([(ADAPTERS.to_owned(), said)])))?))
+        let message = json!({ "lora": adapters.layout.spec, "merged": self.options.dtype }).to_string();
+        Ok(Some(safetensors::serialize(views, Some(HashMap::from([(ADAPTERS.to_owned(), message)])))?))
     }
 
     /// Goes on from published adapters. What rounding took from them comes from the optimizer's state, if that was

@@ -1,7 +1,7 @@
 //! Checks that several APIs share. Each takes the field's name as its API spells it.
 
 use super::content::{TEXT_ONLY, no_text};
-use super::{ApiError, Unheeded};
+use super::{ApiError, IgnoredFields};
 use serde::de::{Deserialize, Deserializer, SeqAccess, Visitor};
 use serde_json::{Value, json};
 use starling_protocol::penalties::Penalties;
@@ -291,11 +291,11 @@ pub(crate) fn tool_result(
     path: &str,
     mut value: Value,
     text: &str,
-    unheeded: &mut Unheeded,
+    ignored_fields: &mut IgnoredFields,
 ) -> Result<String, ApiError> {
     for (i, part) in value.as_array_mut().into_iter().flatten().enumerate() {
         if let Some(kind) = part["type"].as_str().filter(|kind| *kind != text) {
-            unheeded.note(format!("{path}[{i}]"), TEXT_ONLY);
+            ignored_fields.note(format!("{path}[{i}]"), TEXT_ONLY);
             *part = json!({ "type": text, "text": no_text(kind) });
         }
     }

@@ -10,16 +10,16 @@ pub(crate) mod anthropic;
 pub(crate) mod content;
 pub(crate) mod error;
 pub(crate) mod fields;
+pub(crate) mod ignored_fields;
 pub(crate) mod openai_chat;
 pub(crate) mod openai_completions;
 pub(crate) mod openai_responses;
 pub(crate) mod openai_shared;
 pub(crate) mod sse;
 pub(crate) mod template_variables;
-pub(crate) mod unheeded;
 
 pub(crate) use error::ApiError;
-pub(crate) use unheeded::Unheeded;
+pub(crate) use ignored_fields::IgnoredFields;
 
 use crate::call::{Caller, refuse_closed};
 use crate::gateway::Gateway;
@@ -29,12 +29,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A call's permits among the calls that are answered at a time: those of its key, and those of all callers.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct CallPermit {
     _of_key: Option<OwnedSemaphorePermit>,
     _of_all: OwnedSemaphorePermit,
 }
 
-impl Place {
+impl CallPermit {
     /// The place of a call that the service itself makes.
     pub(crate) fn own(gateway: &Gateway) -> Result<Self, ApiError> {
         Ok(Self { _of_key: None, _of_all: place(gateway, &gateway.0.in_flight)? })
@@ -42,7 +42,7 @@ impl Place {
 }
 
 /// Finds the caller of a request, and a place for it. Refuses calls of episodes that are over.
-pub(crate) fn admit(gateway: &Gateway, headers: &HeaderMap) -> Result<(Caller, Place), ApiError> {
+pub(crate) fn admit(gateway: &Gateway, headers: &HeaderMap) -> Result<(Caller, CallPermit), ApiError> {
     let caller = gateway.caller(headers)?;
     if let Caller::Episode(episode, _) = &caller {
         refuse_closed(episode, &episode.state().stage)?;
@@ -53,7 +53,7 @@ pub(crate) fn admit(gateway: &Gateway, headers: &HeaderMap) -> Result<(Caller, P
         }
     }
     let of_key = gateway.key_use(headers).map(|key| key.call()).transpose()?;
-    Ok((caller, Place { _of_key: of_key, _of_all: place(gateway, &gateway.0.in_flight)? }))
+    Ok((caller, CallPermit { _of_key: of_key, _of_all: place(gateway, &gateway.0.in_flight)? }))
 }
 
 /// Takes one of the permits of `all`; each may keep a body of the usual length in memory.

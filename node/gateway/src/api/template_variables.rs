@@ -2,7 +2,7 @@
 //! send them, and efforts.
 
 use super::fields::LEAVE_IT_OUT;
-use super::{ApiError, Unheeded};
+use super::{ApiError, IgnoredFields};
 use crate::call::Calls;
 use crate::text::Thinking;
 use serde_json::{Map, Value};
@@ -41,14 +41,14 @@ pub(crate) fn read(kwargs: Option<Value>, effort: Option<&str>) -> Result<(Map<S
 }
 
 /// Notes the variables that the model's chat template does not read. `effort` is the API's field for an effort.
-pub(crate) fn note(variables: &Map<String, Value>, calls: &Calls, effort: &str, unheeded: &mut Unheeded) {
+pub(crate) fn note(variables: &Map<String, Value>, calls: &Calls, effort: &str, ignored_fields: &mut IgnoredFields) {
     let format = &calls.single().1.format;
     let thinks = format.thinking() != Thinking::Never;
     for (name, value) in variables.iter().filter(|(name, _)| !format.reads(name)) {
         if name == EFFORT {
-            unheeded.note(effort, "a model that thinks does so as long as it likes");
+            ignored_fields.note(effort, "a model that thinks does so as long as it likes");
         } else if !(thinks && *value == Value::Bool(true) && THINKING.contains(&name.as_str())) {
-            unheeded.note(format!("{FIELD}.{name}"), "the model's chat template does not read it");
+            ignored_fields.note(format!("{FIELD}.{name}"), "the model's chat template does not read it");
         }
     }
 }

@@ -8,7 +8,7 @@ use starling_protocol::ModelName;
 
 /// An answer with its request, for a judge.
 #[derive(Clone, Copy, Debug)]
-pub struct Answer<'a> {
+pub struct Candidate<'a> {
     /// The application's request, in the form of its API.
     pub request: &'a Value,
     /// The model's text, with tool calls as it wrote them.
@@ -35,7 +35,7 @@ pub trait Judge: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`JudgeError`]; then the answer has no reward.
-    async fn score(&self, gateway: &Gateway, answer: &Answer<'_>) -> Result<f64, JudgeError>;
+    async fn score(&self, gateway: &Gateway, answer: &Candidate<'_>) -> Result<f64, JudgeError>;
 }
 
 /// A model of the mesh, which is asked for a number.
@@ -50,7 +50,7 @@ const ANSWER_TOKENS_MAX: u32 = 16;
 
 #[async_trait]
 impl Judge for ModelJudge {
-    async fn score(&self, gateway: &Gateway, answer: &Answer<'_>) -> Result<f64, JudgeError> {
+    async fn score(&self, gateway: &Gateway, answer: &Candidate<'_>) -> Result<f64, JudgeError> {
         let shown = ["messages", "input", "prompt"].iter().find_map(|field| answer.request.get(field));
         let question =
             format!("Request:\n{}\n\nAnswer:\n{}\n\nYour number:", shown.unwrap_or(&Value::Null), answer.text);
@@ -58,10 +58,10 @@ impl Judge for ModelJudge {
             let asked = gateway.ask(&self.0, TASK, question, ANSWER_TOKENS_MAX).await;
             asked.map_err(|e| JudgeError::Failed(e.to_string()))
         };
-        let mut said = ask(&question).await?;
-        if number_in(&said).is_none() {
-            said = ask(&asked_again(&question, &said, EXPECTED)).await?;
+        let mut message = ask(&question).await?;
+        if number_in(&message).is_none() {
+            message = ask(&asked_again(&question, &message, EXPECTED)).await?;
         }
-        number_in(&said).map(|n| n / 10.0).ok_or(JudgeError::NoNumber(said))
+        number_in(&message).map(|n| n / 10.0).ok_or(JudgeError::NoNumber(message))
     }
 }

@@ -13,7 +13,7 @@
 mod judge;
 mod verdict;
 
-pub use judge::{Answer, Judge, JudgeError, ModelJudge};
+pub use judge::{Candidate, Judge, JudgeError, ModelJudge};
 pub use verdict::{asked_again, number_in, winner_in};
 
 use crate::api::{ApiError, anthropic};
@@ -232,7 +232,7 @@ impl Group {
         }
         let one = async |episode: &EpisodeHandle| {
             let text = self.gateway.last_answer(episode.assignment.episode).ok_or("a call was not recorded")?;
-            let answer = Answer { request, text: &text, task: &self.task };
+            let answer = Candidate { request, text: &text, task: &self.task };
             let reward = judge.score(&self.gateway, &answer).await.map_err(|e| e.to_string())?;
             if reward.is_finite() { Ok(reward) } else { Err(format!("expected a finite reward, got {reward}")) }
         };

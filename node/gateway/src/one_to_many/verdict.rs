@@ -25,17 +25,17 @@ struct Candidate {
 
 /// The score from 0 to 10 in `said`: its only number, the one that stands alone behind the last colon, or `N/10`.
 #[must_use]
-pub fn number_in(said: &str) -> Option<f64> {
-    let said = said.rsplit(THOUGHTS_END).next()?;
+pub fn number_in(message: &str) -> Option<f64> {
+    let message = message.rsplit(THOUGHTS_END).next()?;
     let (mut found, mut of_ten) = (Vec::new(), Vec::new());
-    for number in NUMBER.captures_iter(said) {
+    for number in NUMBER.captures_iter(message) {
         let (Some(whole), Some(digits)) = (number.get(0), number.get(1)) else { continue };
         let mut value: f64 = digits.as_str().replace(',', ".").parse().ok()?;
-        let mut before = said[..whole.start()].chars().rev();
+        let mut before = message[..whole.start()].chars().rev();
         // The hyphen of a range, 0-10, is no minus sign.
         let is_negative =
             matches!(before.next(), Some('-' | '\u{2212}')) && !before.next().is_some_and(char::is_alphanumeric);
-        if is_negative || said[whole.end()..].starts_with('%') {
+        if is_negative || message[whole.end()..].starts_with('%') {
             value = f64::NAN;
         }
         if number.get(2).is_some() {
@@ -44,32 +44,32 @@ pub fn number_in(said: &str) -> Option<f64> {
         found.push(Candidate { at: whole.range(), value });
     }
     let only_of_ten = || of_ten.first().copied().filter(|first| of_ten.iter().all(|n| n.total_cmp(first).is_eq()));
-    decided(said, &found).or_else(only_of_ten).filter(|score| (0.0..=10.0).contains(score))
+    decided(message, &found).or_else(only_of_ten).filter(|score| (0.0..=10.0).contains(score))
 }
 
 /// The winner by `said`: 1 for A, 0 for B, 0.5 for neither.
 #[must_use]
-pub fn winner_in(said: &str) -> Option<f64> {
-    let said = said.rsplit(THOUGHTS_END).next()?;
+pub fn winner_in(message: &str) -> Option<f64> {
+    let message = message.rsplit(THOUGHTS_END).next()?;
     let value = |letter: &str| if letter == "A" { 1.0 } else { 0.0 };
     let letters: Vec<Candidate> =
-        LETTER.find_iter(said).map(|l| Candidate { at: l.range(), value: value(l.as_str()) }).collect();
-    let answer = said.rsplit(':').next()?;
+        LETTER.find_iter(message).map(|l| Candidate { at: l.range(), value: value(l.as_str()) }).collect();
+    let answer = message.rsplit(':').next()?;
     let is_neither = answer.contains('=') && !answer.contains(char::is_alphanumeric);
-    if is_neither { Some(0.5) } else { decided(said, &letters) }
+    if is_neither { Some(0.5) } else { decided(message, &letters) }
 }
 
 /// The candidate that stands alone behind the last colon. Else the only one, if it ends the answer, or begins it and no
 /// word follows it directly, as in "2 errors" or "A good answer".
-fn decided(said: &str, found: &[Candidate]) -> Option<f64> {
+fn decided(message: &str, found: &[Candidate]) -> Option<f64> {
     let has_words = |text: &str| text.contains(char::is_alphanumeric);
-    let from = said.rfind(':').map_or(0, |colon| colon + 1);
-    let behind_colon = found.iter().find(|f| f.at.start >= from).filter(|f| !has_words(&said[from..f.at.start]));
-    if let Some(last) = behind_colon.filter(|f| !has_words(&said[f.at.end..])) {
+    let from = message.rfind(':').map_or(0, |colon| colon + 1);
+    let behind_colon = found.iter().find(|f| f.at.start >= from).filter(|f| !has_words(&message[from..f.at.start]));
+    if let Some(last) = behind_colon.filter(|f| !has_words(&message[f.at.end..])) {
         return Some(last.value);
     }
     let [only] = found else { return None };
-    let behind = &said[only.at.end..];
+    let behind = &message[only.at.end..];
     let goes_on = behind.trim_start_matches([' ', '*', '_', '`', '"']).starts_with(char::is_alphanumeric);
     let begins = behind_colon.is_some() && !goes_on;
     (begins || !has_words(behind)).then_some(only.value)
@@ -77,10 +77,10 @@ fn decided(said: &str, found: &[Candidate]) -> Option<f64> {
 
 /// The question for a second attempt, after the judge `said` something else than `expected`.
 #[must_use]
-pub fn asked_again(question: &str, said: &str, expected: &str) -> String {
-    let said = &said[..said.floor_char_boundary(200)];
+pub fn asked_again(question: &str, message: &str, expected: &str) -> String {
+    let message = &message[..message.floor_char_boundary(200)];
     format!(
-        "You were asked this and said {said:?}, which cannot be read. Say {expected}, and nothing else.\n\n{question}"
+        "You were asked this and said {message:?}, which cannot be read. Say {expected}, and nothing else.\n\n{question}"
     )
 }
 
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn a_score_is_read_right_or_not_at_all() {
-        for (said, score) in [
+        for (message, score) in [
             ("7", Some(7.0)),
             ("8/10.", Some(8.0)),
             ("**9**", Some(9.0)),
@@ -118,13 +118,13 @@ mod tests {
             ("I cannot judge this.", None),
             ("", None),
         ] {
-            assert_eq!(number_in(said), score, "{said}");
+            assert_eq!(number_in(message), score, "{message}");
         }
     }
 
     #[test]
     fn the_winner_is_the_letter_that_stands_alone() {
-        for (said, won) in [
+        for (message, won) in [
             ("A", Some(1.0)),
             ("**B**.", Some(0.0)),
             ("Answer: B", Some(0.0)),
@@ -137,7 +137,7 @@ mod tests {
             ("Both", None),
             ("", None),
         ] {
-            assert_eq!(winner_in(said), won, "{said}");
+            assert_eq!(winner_in(message), won, "{message}");
         }
     }
 }

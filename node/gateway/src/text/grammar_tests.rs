@@ -179,11 +179,11 @@ fn forced_calls_are_found_again_in_every_format() {
             assert!(answers.len() > 20, "{name}: {} of 60 came to an end", answers.len());
             for ids in answers {
                 let (calls, text, thoughts) = calls(&model.read(&ids, vec!["calc".into(), "now".into()]));
-                let said = String::from_utf8_lossy(
+                let message = String::from_utf8_lossy(
                     &ids.iter().flat_map(|id| model.format.token_bytes(*id).into_owned()).collect::<Vec<_>>(),
                 )
                 .into_owned();
-                assert!(!calls.is_empty() && !text && (!one_call || calls.len() == 1), "{name}: {said}: {calls:?}");
+                assert!(!calls.is_empty() && !text && (!one_call || calls.len() == 1), "{name}: {message}: {calls:?}");
                 several += usize::from(calls.len() > 1);
                 thought += usize::from(thoughts);
                 for (function, arguments) in calls {

@@ -1,6 +1,5 @@
 //! The text side of a model: chat template, tokenizer, stop tokens and tool calls.
 
-mod apart;
 mod begin;
 pub mod byte_model;
 mod detokenize;
@@ -10,26 +9,27 @@ mod python;
 mod stop;
 mod suffix;
 mod template;
+mod template_worker;
 mod tokenizer;
 mod tools;
 mod transcript;
 
-pub use apart::{RenderProgram, serve as serve_templates};
 pub use detokenize::Detokenizer;
 pub use grammar::{Form, Function, Output};
 pub use minijinja::Value as TemplateValue;
 pub use stop::StopScanner;
 pub use template::TemplateContext;
+pub use template_worker::{RenderProgram, serve as serve_templates};
 pub(crate) use tools::complete_part;
 pub use tools::{EmbeddedFormat, HermesFormat, JsonFormat, Piece, PlainText, Thoughts, ToolCallParser};
-pub use transcript::{Spoken, SpokenCall};
+pub use transcript::{TranscriptCall, TranscriptMessage};
 
-use apart::Apart;
 use detokenize::ByteTable;
 use serde_json::Value;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use template::{ChatTemplate, TemplateSource};
+use template_worker::Apart;
 use tokenizers::Tokenizer;
 
 /// A model's files, as bytes of its Hugging Face folder.

@@ -38,13 +38,13 @@ impl ChatFormat {
         // The known part is the answer's prompt and then the answer. A template may print an answer differently when no
         // message follows, so the answer is not compared with its print at the end.
         let Ok(prompt) = self.render_full(before, context, true) else { return Ok(None) };
-        let Some((said, frame)) = all.strip_prefix(&prompt).and_then(|rest| rest.split_once(MARK)) else {
+        let Some((output, frame)) = all.strip_prefix(&prompt).and_then(|rest| rest.split_once(MARK)) else {
             return Ok(None);
         };
         let dense = |text: &str| text.chars().filter(|c| !c.is_whitespace()).collect::<String>();
-        let (said, text, thoughts) =
-            (dense(said), dense(&field(answer, "content")), dense(&field(answer, "reasoning_content")));
-        if !said.ends_with(&text) || !said.contains(&thoughts) {
+        let (output, text, thoughts) =
+            (dense(output), dense(&field(answer, "content")), dense(&field(answer, "reasoning_content")));
+        if !output.ends_with(&text) || !output.contains(&thoughts) {
             return Ok(None);
         }
         let sampled_end = last.and_then(|id| self.special(id)).and_then(|end| frame.split_once(end));

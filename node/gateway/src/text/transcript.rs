@@ -21,7 +21,7 @@ const TEMPLATE: &str = "system";
 
 /// A message as the model saw or wrote it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Spoken {
+pub struct TranscriptMessage {
     /// `system`, `user`, `assistant` or `tool`.
     pub role: Cow<'static, str>,
     /// The turn in which the model sampled it; `None` for what it was given, answers of others' among them.
@@ -33,12 +33,12 @@ pub struct Spoken {
     pub reasoning: String,
     /// The functions that it called.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub tool_calls: Vec<SpokenCall>,
+    pub tool_calls: Vec<TranscriptCall>,
 }
 
 /// A tool call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct SpokenCall {
+pub struct TranscriptCall {
     /// The function.
     pub name: String,
     /// Its arguments, in the model's own spelling.
@@ -83,7 +83,7 @@ impl Opening {
 impl ChatFormat {
     /// The messages of each timeline of a rollout of this model.
     #[must_use]
-    pub fn transcript(&self, timelines: &[Timeline], turns: &[Turn]) -> Vec<Vec<Spoken>> {
+    pub fn transcript(&self, timelines: &[Timeline], turns: &[Turn]) -> Vec<Vec<TranscriptMessage>> {
         let openings = self.openings();
         let of = |(i, timeline): (usize, &Timeline)| {
             let mut messages = Vec::new();
@@ -91,12 +91,13 @@ impl ChatFormat {
             for (turn, span) in sampled(timelines, turns, i) {
                 self.given(&timeline.tokens[at..span.start], &openings, &mut messages);
                 // What opens an answer is nobody's message.
-                let opened = messages.pop_if(|m: &mut Spoken| m.turn.is_none() && m.role == "assistant" && m.is_bare());
+                let opened = messages
+                    .pop_if(|m: &mut TranscriptMessage| m.turn.is_none() && m.role == "assistant" && m.is_bare());
                 let is_thinking = opened.is_some_and(|m| m.content.trim() == THINK_OPEN);
                 at = span.end;
                 let finish = Some(turns[turn].finish);
-                let said = self.answer(&self.parts(&timeline.tokens[span]), is_thinking, finish);
-                messages.push(Spoken { turn: Some(turn), ..said });
+                let message = self.answer(&self.parts(&timeline.tokens[span]), is_thinking, finish);
+                messages.push(TranscriptMessage { turn: Some(turn), ..message });
             }
             self.given(&timeline.tokens[at..], &openings, &mut messages);
             if openings.is_empty() {
@@ -173,7 +174,7 @@ impl ChatFormat {
     }
 
     /// Adds the messages that the model was given in `ids`.
-    fn given(&self, ids: &[u32], openings: &[Opening], messages: &mut Vec<Spoken>) {
+    fn given(&self, ids: &[u32], openings: &[Opening], messages: &mut Vec<TranscriptMessage>) {
         let mut parts = self.parts(ids);
         let (mut opened, mut own, mut may_begin, mut at) = (None, Vec::new(), true, 0);
         while at < parts.len() {
@@ -199,7 +200,7 @@ impl ChatFormat {
         self.add_given(opened, own, messages);
     }
 
-    fn add_given(&self, opened: Option<&Opening>, parts: Vec<Part>, messages: &mut Vec<Spoken>) {
+    fn add_given(&self, opened: Option<&Opening>, parts: Vec<Part>, messages: &mut Vec<TranscriptMessage>) {
         let (role, close) = opened.map_or((TEMPLATE, ""), |opened| (opened.role, opened.close.as_str()));
         if role == "assistant" {
             messages.push(self.answer(&parts, false, None));
@@ -210,12 +211,12 @@ impl ChatFormat {
         let own = content.trim_end().strip_suffix(close).unwrap_or(&content);
         let content = own.trim_matches('\n').to_owned();
         if opened.is_some() || !content.trim().is_empty() {
-            messages.push(Spoken { role: role.into(), content, ..Spoken::default() });
+            messages.push(TranscriptMessage { role: role.into(), content, ..TranscriptMessage::default() });
         }
     }
 
     /// An answer with its thoughts and calls apart; `is_thinking` where the prompt opened its thoughts.
-    fn answer(&self, parts: &[Part], is_thinking: bool, finish: Option<FinishReason>) -> Spoken {
+    fn answer(&self, parts: &[Part], is_thinking: bool, finish: Option<FinishReason>) -> TranscriptMessage {
         let names = match self.tool_format() {
             // Only functions that were offered are calls there. An answer that ended as a call is one of those.
             ToolFormat::Llama3 | ToolFormat::Json => {
@@ -234,17 +235,17 @@ impl ChatFormat {
             }
         }
         parser.finish(&mut pieces);
-        let mut said = Spoken { role: "assistant".into(), ..Spoken::default() };
+        let mut message = TranscriptMessage { role: "assistant".into(), ..TranscriptMessage::default() };
         for piece in pieces {
-            match (piece, said.tool_calls.last_mut()) {
-                (Piece::Content(text), _) => said.content += &text,
-                (Piece::Reasoning(text), _) => said.reasoning += &text,
-                (Piece::Call(name), _) => said.tool_calls.push(SpokenCall { name, arguments: String::new() }),
+            match (piece, message.tool_calls.last_mut()) {
+                (Piece::Content(text), _) => message.content += &text,
+                (Piece::Reasoning(text), _) => message.reasoning += &text,
+                (Piece::Call(name), _) => message.tool_calls.push(TranscriptCall { name, arguments: String::new() }),
                 (Piece::Arguments(text), Some(call)) => call.arguments += &text,
                 (Piece::Arguments(_), None) | (Piece::CallEnd, _) => {}
             }
         }
-        said
+        message
     }
 }
 
@@ -263,7 +264,7 @@ impl Opening {
     }
 }
 
-impl Spoken {
+impl TranscriptMessage {
     /// Whether nothing is said but that thoughts begin, or are over.
     fn is_bare(&self) -> bool {
         let text = self.content.replace(THINK_OPEN, "").replace(THINK_CLOSE, "");

@@ -1,12 +1,16 @@
 //! Conversations are printed by a template, and found again in the tokens.
 
 use super::tests::{byte_format, calc, chatml_format, values};
-use super::{ChatFormat, Spoken, TemplateContext};
+use super::{ChatFormat, TemplateContext, TranscriptMessage};
 use serde_json::{Value, json};
 use starling_protocol::rollout::{FinishReason, Timeline, Turn};
 
 /// Timelines that are these conversations. The model answered with the messages at these places, one turn after another.
-fn sampled(format: &ChatFormat, context: &TemplateContext, conversations: &[(&Value, &[usize])]) -> Vec<Vec<Spoken>> {
+fn sampled(
+    format: &ChatFormat,
+    context: &TemplateContext,
+    conversations: &[(&Value, &[usize])],
+) -> Vec<Vec<TranscriptMessage>> {
     let (mut timelines, mut turns) = (Vec::new(), Vec::new());
     for (timeline, (messages, answers)) in conversations.iter().enumerate() {
         let messages = values((*messages).clone());
@@ -33,8 +37,8 @@ fn sampled(format: &ChatFormat, context: &TemplateContext, conversations: &[(&Va
     format.transcript(&timelines, &turns)
 }
 
-fn lines(messages: &[Spoken]) -> Vec<String> {
-    let line = |m: &Spoken| {
+fn lines(messages: &[TranscriptMessage]) -> Vec<String> {
+    let line = |m: &TranscriptMessage| {
         let calls = m.tool_calls.iter().map(|c| format!("{}{}", c.name, c.arguments)).collect::<String>();
         let turn = m.turn.map(|turn| format!(" in turn {turn}")).unwrap_or_default();
         format!("{}{turn}: {}{calls}", m.role, m.content)

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
 use starling_gateway::agentjet::{self, ConfigError, Configured, NoRound, Round, Training};
 use starling_protocol::assignment::Purpose;
-use starling_protocol::collection::{ClientStanding, CollectionStatus, EpisodeResult, TaskProgress};
+use starling_protocol::collection::{ClientBacklog, CollectionStatus, EpisodeResult, TaskProgress};
 use starling_protocol::job::{CollectionRule, Sampling};
 use starling_protocol::{EpisodeId, JobId, ModelName, PolicyVersion};
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl Training for Leader {
 
 fn status(rule: CollectionRule) -> CollectionStatus {
     let episode = |n, reward, client| EpisodeResult { episode: EpisodeId([n; 16]), reward, client };
-    let client = |name: &str| ClientStanding { name: name.into(), has_say: true, agrees: false };
+    let client = |name: &str| ClientBacklog { name: name.into(), is_authorized: true, agrees: false };
     CollectionStatus {
         job: JobId([1; 16]),
         version: PolicyVersion(1),
@@ -365,8 +365,11 @@ async fn the_engine_is_configured_started_and_stopped_in_that_order() {
 
     let (status, refused) = swarm.post("/sync_train_config", config("bad")).await;
     assert_eq!(status, 422);
-    let said = refused["detail"][0]["msg"].as_str().unwrap();
-    assert!(said.contains("ajet.rollout.num_repeat") && said.contains("2 to 256") && said.contains('1'), "{said}");
+    let message = refused["detail"][0]["msg"].as_str().unwrap();
+    assert!(
+        message.contains("ajet.rollout.num_repeat") && message.contains("2 to 256") && message.contains('1'),
+        "{message}"
+    );
     let (_, synced) = swarm.post("/sync_train_config", config("ajet: {}")).await;
     assert_eq!(synced, json!({ "success": true, "ignored": { "hydra": "why" }, "unknown": ["ajet.what"] }));
     let (_, started) = swarm.post("/start_engine", json!({})).await;
@@ -495,12 +498,15 @@ async fn a_wrong_field_is_refused_with_its_path_what_was_expected_and_what_came(
     ] {
         let (status, refused) = swarm.post(path, body.clone()).await;
         let detail = &refused["detail"][0];
-        let said = detail["msg"].as_str().unwrap_or_else(|| panic!("{path} {body}: {refused}"));
+        let message = detail["msg"].as_str().unwrap_or_else(|| panic!("{path} {body}: {refused}"));
         assert_eq!(status, 422, "{path} {body}: {refused}");
         if !expected.is_empty() {
             let place: Vec<&str> = detail["loc"].as_array().unwrap().iter().map(|l| l.as_str().unwrap()).collect();
             assert_eq!((place[0], place[1..].join(".").as_str()), ("body", loc), "{refused}");
-            assert!(said.contains(loc) && said.contains(expected) && said.contains(got), "{path} {body}: {said}");
+            assert!(
+                message.contains(loc) && message.contains(expected) && message.contains(got),
+                "{path} {body}: {message}"
+            );
         }
     }
     let (status, refused) = swarm.post("/claim_episode", self::claim(ALICE, "test")).await;

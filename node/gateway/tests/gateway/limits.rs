@@ -60,10 +60,10 @@ async fn a_key_that_asks_too_often_waits_and_others_do_not() {
     }
     let headers = [("authorization", format!("Bearer {}", busy.key))];
     let headers = headers.each_ref().map(|(name, value)| (*name, value.as_str()));
-    let (status, said, text) = world.post(CHAT, &headers, &request(json!([user("q")]), json!({}))).await;
+    let (status, output, text) = world.post(CHAT, &headers, &request(json!([user("q")]), json!({}))).await;
     assert_eq!(status, 429, "{text}");
     assert!(text.contains("\"rate_limited\"") && text.contains("3 requests a second"), "{text}");
-    assert_eq!(said["retry-after"], "1");
+    assert_eq!(output["retry-after"], "1");
     let (status, _, text) = world.post("/v1/messages", &headers, &json!({})).await;
     assert_eq!(status, 429, "{text}");
     assert!(text.starts_with(r#"{"type":"error","error":{"type":"rate_limit_error""#), "{text}");

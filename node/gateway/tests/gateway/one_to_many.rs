@@ -3,7 +3,7 @@
 use crate::support::{MODEL, Script, World, code, events, eventually, request, say, user};
 use async_trait::async_trait;
 use serde_json::{Value, json};
-use starling_gateway::{Answer, Gateway, Judge, JudgeError};
+use starling_gateway::{Candidate, Gateway, Judge, JudgeError};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ struct Length;
 
 #[async_trait]
 impl Judge for Length {
-    async fn score(&self, _: &Gateway, answer: &Answer<'_>) -> Result<f64, JudgeError> {
+    async fn score(&self, _: &Gateway, answer: &Candidate<'_>) -> Result<f64, JudgeError> {
         assert_eq!(answer.request["model"], MODEL);
         if answer.text == "bad" {
             return Err(JudgeError::Failed("it is bad".into()));
@@ -56,8 +56,9 @@ async fn a_stream_is_that_of_the_best_answer() {
     body["stream"] = true.into();
     let (status, headers, text) = world.post(CHAT, &[], &body).await;
     assert!(status == 200 && headers["content-type"] == "text/event-stream", "{text}");
-    let said: String = events(&text).iter().filter_map(|(_, e)| e["choices"][0]["delta"]["content"].as_str()).collect();
-    assert_eq!(said, "abc");
+    let message: String =
+        events(&text).iter().filter_map(|(_, e)| e["choices"][0]["delta"]["content"].as_str()).collect();
+    assert_eq!(message, "abc");
     assert!(text.ends_with("data: [DONE]\n\n"));
 }
 

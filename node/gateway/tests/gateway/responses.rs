@@ -333,8 +333,8 @@ async fn a_model_is_told_of_what_it_cannot_read_in_a_tools_result() {
         world.script([say("a")]);
         let (status, headers, text) = world.post(path, &[], &body).await;
         assert_eq!(status, 200, "{text}");
-        let told = format!("<|tool|>a.png:[{kind}: left out, since you can read text only]<|end|><|assistant|>");
-        assert!(world.last_request().prompt.ends_with(&bytes(&told)), "{}", text_of(&world.last_request().prompt));
+        let reported = format!("<|tool|>a.png:[{kind}: left out, since you can read text only]<|end|><|assistant|>");
+        assert!(world.last_request().prompt.ends_with(&bytes(&reported)), "{}", text_of(&world.last_request().prompt));
         let warning = headers["warning"].to_str().unwrap();
         assert!(warning.starts_with(&format!("299 starling \"{place}: ")), "{warning}");
     }

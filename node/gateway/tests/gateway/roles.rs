@@ -155,26 +155,26 @@ async fn each_model_is_called_by_role_or_name_and_ends_with_its_own_reward() {
     let w = World::new();
     let (episode, key) = w.begin().await;
     for model in [PLANNER, "planner", "solver", SOLVER, "solver", "judge"] {
-        let (status, said) = w.ask(&key, model).await;
-        assert_eq!(status, 200, "{model}: {said}");
+        let (status, message) = w.ask(&key, model).await;
+        assert_eq!(status, 200, "{model}: {message}");
     }
-    let (status, said) = w.ask(&key, "critic").await;
-    assert_eq!(status, 404, "{said}");
-    assert!(said.contains("role \\\"solver\\\"") && said.contains("got \\\"critic\\\""), "{said}");
-    let (_, said) = w.ask(&key, "opponent").await;
+    let (status, message) = w.ask(&key, "critic").await;
+    assert_eq!(status, 404, "{message}");
+    assert!(message.contains("role \\\"solver\\\"") && message.contains("got \\\"critic\\\""), "{message}");
+    let (_, message) = w.ask(&key, "opponent").await;
     assert!(
-        said.starts_with("rival /v1/chat/completions {") && said.contains(&format!("\"model\":{PLANNER:?}")),
-        "{said}"
+        message.starts_with("rival /v1/chat/completions {") && message.contains(&format!("\"model\":{PLANNER:?}")),
+        "{message}"
     );
 
     // The end is refused as a whole: all episodes stay open.
     let refused = json!({ "reward": { "planner": 1 } });
-    let (status, said) = w.send(&format!("/v1/episodes/{episode}/end"), &key, &refused).await;
-    assert_eq!(status, 400, "{said}");
-    assert!(said.contains("role \\\"solver\\\""), "{said}");
+    let (status, message) = w.send(&format!("/v1/episodes/{episode}/end"), &key, &refused).await;
+    assert_eq!(status, 400, "{message}");
+    assert!(message.contains("role \\\"solver\\\""), "{message}");
     let reward = json!({ "reward": { "planner": 1, "solver": 0.25 } });
-    let (status, said) = w.send(&format!("/v1/episodes/{episode}/end"), &key, &reward).await;
-    assert_eq!(status, 200, "{said}");
+    let (status, message) = w.send(&format!("/v1/episodes/{episode}/end"), &key, &reward).await;
+    assert_eq!(status, 200, "{message}");
     let sealed = w.pair.sealed.lock().clone();
     let [together] = &sealed[..] else { panic!("{} times", sealed.len()) };
     let [planner, solver] = &together[..] else { panic!("{} rollouts", together.len()) };
@@ -212,7 +212,7 @@ async fn an_episode_begins_with_all_of_its_models_and_is_given_up_with_all() {
     *w.pair.lost.lock() = Some(solver);
     assert_eq!(w.gateway.reap().await, [episode]);
     eventually("all is given back", || w.pair.aborted.lock().len() == 3).await;
-    let (status, said) = w.ask(&key, "solver").await;
-    assert_eq!(status, 409, "{said}");
+    let (status, message) = w.ask(&key, "solver").await;
+    assert_eq!(status, 409, "{message}");
     assert!(w.pair.sealed.lock().is_empty());
 }

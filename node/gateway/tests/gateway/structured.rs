@@ -244,8 +244,8 @@ async fn thoughts_are_counted_by_every_api_whole_or_streamed() {
         (RESPONSES, "/usage/output_tokens_details/reasoning_tokens"),
         (MESSAGES, "/usage/output_tokens_details/thinking_tokens"),
     ] {
-        for (said, expected) in [(THOUGHTFUL, thought), ("<think>\n\n</think>\n\nFour", 0), ("Four", 0)] {
-            world.script([say(said), say(said)]);
+        for (reply, expected) in [(THOUGHTFUL, thought), ("<think>\n\n</think>\n\nFour", 0), ("Four", 0)] {
+            world.script([say(reply), say(reply)]);
             let (_, _, text) = world.post(path, &[], &asked(path, json!({}))).await;
             let answer: Value = serde_json::from_str(&text).unwrap();
             assert_eq!(answer.pointer(place), Some(&json!(expected)), "{path}: {text}");

@@ -12,8 +12,8 @@ use starling_fixtures::TestKey;
 use starling_gateway::null::{NullBackend, byte_format};
 use starling_gateway::text::{ChatFormat, ModelFiles, byte_model};
 use starling_gateway::{
-    AnswerEvent, Backend, BackendError, ClaimError, ClaimRequest, Gateway, GatewayConfig, GenerateStream, ModelInfo,
-    SealError,
+    Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, Gateway, GatewayConfig, GenerateStream,
+    ModelInfo, SealError,
 };
 use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::job::Sampling;
@@ -67,7 +67,7 @@ pub(crate) struct Node {
     /// What its clock is ahead of the machine's.
     pub(crate) passed: Mutex<Duration>,
     /// Tokens of the newest scripted answer.
-    said: AtomicUsize,
+    message: AtomicUsize,
 }
 
 impl Node {
@@ -113,11 +113,11 @@ impl Backend for Node {
         let script = self.scripts.lock().pop_front().expect("a script for each generation");
         let frame = |id: &u32| {
             let token = TokenFrame { id: *id, logprob: -0.5, version: PolicyVersion(1), forced: false, top: vec![] };
-            Ok(AnswerEvent::Tokens(vec![token]))
+            Ok(CompletionEvent::Tokens(vec![token]))
         };
         match script {
             Script::Say(tokens) => {
-                self.said.store(tokens.len(), Ordering::SeqCst);
+                self.message.store(tokens.len(), Ordering::SeqCst);
                 self.answers.lock().push_back(tokens);
                 let bound = request.grammar.is_some();
                 let answer = self.null.generate(request).await?;
@@ -127,13 +127,13 @@ impl Backend for Node {
                 // Tokens with signs count as forced by the grammar.
                 let events = answer.map(|event| {
                     event.map(|event| match event {
-                        AnswerEvent::Tokens(mut tokens) => {
+                        CompletionEvent::Tokens(mut tokens) => {
                             tokens
                                 .iter_mut()
                                 .for_each(|t| t.forced = u8::try_from(t.id).is_ok_and(|b| !b.is_ascii_alphanumeric()));
-                            AnswerEvent::Tokens(tokens)
+                            CompletionEvent::Tokens(tokens)
                         }
-                        end @ AnswerEvent::End { .. } => end,
+                        end @ CompletionEvent::End { .. } => end,
                     })
                 });
                 Ok(GenerateStream::new(events, |_| {}))
@@ -173,11 +173,11 @@ impl Backend for Node {
                 let frames: Vec<_> = lost.iter().map(frame).collect();
                 let unreceipted_len = u32::try_from(lost.len()).unwrap();
                 let continued = continued.map(move |event| match event? {
-                    AnswerEvent::End { finish, receipt } => {
+                    CompletionEvent::End { finish, receipt } => {
                         let receipt = receipt.map(|r| TurnReceipt { unreceipted_len, ..r });
-                        Ok(AnswerEvent::End { finish, receipt })
+                        Ok(CompletionEvent::End { finish, receipt })
                     }
-                    tokens @ AnswerEvent::Tokens(_) => Ok(tokens),
+                    tokens @ CompletionEvent::Tokens(_) => Ok(tokens),
                 });
                 Ok(GenerateStream::new(futures::stream::iter(frames).chain(continued), |_| {}))
             }
@@ -293,7 +293,7 @@ impl World {
             wait: Mutex::default(),
             not_yet: Mutex::default(),
             passed: Mutex::default(),
-            said: AtomicUsize::new(0),
+            message: AtomicUsize::new(0),
         });
         let gateway = Gateway::new(Arc::clone(&node) as Arc<dyn Backend>, config);
         let router = gateway.router();
@@ -310,7 +310,7 @@ impl World {
 
     /// Number of tokens in the newest scripted answer, its end included.
     pub(crate) fn node_answer_len(&self) -> usize {
-        self.node.said.load(Ordering::SeqCst)
+        self.node.message.load(Ordering::SeqCst)
     }
 
     pub(crate) async fn send(&self, method: &str, path: &str, key: Option<&str>, body: &str) -> (StatusCode, Value) {

@@ -44,8 +44,8 @@ async fn thoughts_are_shown_to_whoever_asks_for_them_and_history_has_them_in_any
         assert_eq!(content[..shown.len()], shown);
         assert_eq!(content[shown.len()], json!({ "type": "text", "text": "Four" }));
         let result = json!({ "type": "tool_result", "tool_use_id": content[shown.len() + 1]["id"], "content": "4" });
-        let said = json!({ "role": "assistant", "content": content });
-        ask(json!([user("2+2?"), said, { "role": "user", "content": [result] }])).await;
+        let message = json!({ "role": "assistant", "content": content });
+        ask(json!([user("2+2?"), message, { "role": "user", "content": [result] }])).await;
         let exact = [before, bytes(&sampled), bytes("<|end|><|tool|>4<|end|><|assistant|>")].concat();
         assert_eq!(world.last_request().prompt, exact, "{wish}");
         assert_eq!(agent.done().await.rollout.timelines.len(), 1);

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tower::ServiceExt;
 
 /// The prompt that the engine got and the tokens that it sampled, for each call.
-type Seen = Arc<Mutex<Vec<(Vec<u32>, Vec<u32>)>>>;
+type EngineCalls = Arc<Mutex<Vec<(Vec<u32>, Vec<u32>)>>>;
 
 /// Texts of several scripts, with characters of one to four bytes and some that are several code points.
 const TEXTS: [&str; 6] = [
@@ -92,7 +92,7 @@ async fn episode(format: &Arc<ChatFormat>, end: u32, step: usize) -> (Rollout, V
     };
     let answers = [call("Zürich"), TEXTS[1].into(), TEXTS[3].into(), TEXTS[4].into(), call("東京"), TEXTS[5].into()];
     let answers: Mutex<VecDeque<String>> = Mutex::new(answers.into());
-    let seen = Seen::default();
+    let seen = EngineCalls::default();
     let model = ModelName::new("real").unwrap();
     let backend = {
         let (seen, format) = (Arc::clone(&seen), Arc::clone(format));
@@ -111,22 +111,22 @@ async fn episode(format: &Arc<ChatFormat>, end: u32, step: usize) -> (Rollout, V
     let begun = agent.post("/v1/episodes", json!({})).await;
     agent.key = begun["api_key"].as_str().unwrap().into();
 
-    let said = |role: &str, text: &str| json!({ "role": role, "content": text });
-    let mut messages = vec![said("system", TEXTS[0]), said("user", TEXTS[2])];
+    let message = |role: &str, text: &str| json!({ "role": role, "content": text });
+    let mut messages = vec![message("system", TEXTS[0]), message("user", TEXTS[2])];
     messages.push(agent.ask(&messages, 1).await);
     let id = messages[2]["tool_calls"][0]["id"].clone();
     messages.push(if id.is_null() {
-        said("user", "21 °C")
+        message("user", "21 °C")
     } else {
         json!({ "role": "tool", "tool_call_id": id, "content": "21 °C" })
     });
     messages.push(agent.ask(&messages, 2).await);
-    messages.push(said("user", TEXTS[5]));
+    messages.push(message("user", TEXTS[5]));
     messages.push(agent.ask(&messages, 1).await);
-    messages.push(said("user", "Und dort?"));
+    messages.push(message("user", "Und dort?"));
     agent.ask(&messages, 1).await;
     // An agent that cuts its history short.
-    messages[4] = said("assistant", "…");
+    messages[4] = message("assistant", "…");
     agent.ask(&messages[..6], 1).await;
     agent.post(&format!("/v1/episodes/{}/end", begun["episode"].as_str().unwrap()), json!({ "reward": 1 })).await;
     let rollout = read_rollout(&backend.sealed().pop().unwrap().bytes).unwrap();

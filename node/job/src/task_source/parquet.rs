@@ -140,8 +140,8 @@ fn unpack(page: &[u8], plain: usize) -> ParquetResult<Bytes> {
     let mut left = packed.len();
     while left > 0 || input.pos < packed.len() {
         let mut output = OutBuffer::around(&mut part[..]);
-        let said = context.decompress_stream(&mut output, &mut input);
-        left = said.map_err(|code| wrong(zstd_safe::get_error_name(code)))?;
+        let message = context.decompress_stream(&mut output, &mut input);
+        left = message.map_err(|code| wrong(zstd_safe::get_error_name(code)))?;
         if left > 0 && output.as_slice().is_empty() && input.pos == packed.len() {
             return Err(wrong("it is cut off"));
         }

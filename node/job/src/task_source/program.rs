@@ -29,7 +29,7 @@ pub(super) async fn output(command: &[String], base: &Path) -> anyhow::Result<Ve
     started.args(arguments).current_dir(base).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = started.kill_on_drop(true).spawn().with_context(|| format!("cannot start {program}"))?;
     let (stdout, stderr) = running.stdout.take().zip(running.stderr.take()).context("expected two pipes")?;
-    let mut said = Said::default();
+    let mut message = StderrTail::default();
     let ended = pin!(async {
         let mut written = Vec::new();
         stdout.take(LEN_BYTES_MAX + 1).read_to_end(&mut written).await?;
@@ -37,7 +37,7 @@ pub(super) async fn output(command: &[String], base: &Path) -> anyhow::Result<Ve
         ensure_len(written.len() as u64)?;
         Ok::<_, anyhow::Error>((written, running.wait().await?))
     });
-    let (written, status) = match select(ended, pin!(said.listen(stderr))).await {
+    let (written, status) = match select(ended, pin!(message.listen(stderr))).await {
         Either::Left((ended, listening)) => {
             drop(timeout(LAST_WORDS, listening).await);
             ended?
@@ -45,10 +45,10 @@ pub(super) async fn output(command: &[String], base: &Path) -> anyhow::Result<Ve
         Either::Right(((), ended)) => ended.await?,
     };
     if status.success() {
-        said.show();
+        message.show();
         return Ok(written);
     }
-    match quoted(&said.end) {
+    match quoted(&message.end) {
         quoted if quoted.is_empty() => bail!("the program ended with {status}"),
         quoted => bail!("the program ended with {status}:\n{quoted}"),
     }
@@ -56,12 +56,12 @@ pub(super) async fn output(command: &[String], base: &Path) -> anyhow::Result<Ve
 
 /// A program's standard error.
 #[derive(Debug, Default)]
-struct Said {
+struct StderrTail {
     end: Vec<u8>,
     is_shown: bool,
 }
 
-impl Said {
+impl StderrTail {
     async fn listen(&mut self, mut stderr: impl AsyncRead + Unpin) {
         let quiet_until = Instant::now() + QUIET;
         let mut chunk = [0; 1 << 12];
@@ -91,14 +91,14 @@ impl Said {
     }
 }
 
-fn print(said: &[u8]) {
+fn print(message: &[u8]) {
     // A caller that closed standard error does not want the output.
-    let _closed = std::io::stderr().write_all(said);
+    let _closed = std::io::stderr().write_all(message);
 }
 
 /// The last lines, without control characters for a terminal's cursor or colours.
-fn quoted(said: &[u8]) -> String {
-    let text = String::from_utf8_lossy(said);
+fn quoted(message: &[u8]) -> String {
+    let text = String::from_utf8_lossy(message);
     let plain = |line: &str| line.chars().filter(|c| !c.is_control()).take(QUOTED_LINE_LEN).collect::<String>();
     let lines: Vec<String> = text.split(['\n', '\r']).map(plain).filter(|line| !line.trim().is_empty()).collect();
     lines[lines.len().saturating_sub(QUOTED_LINES)..].join("\n")
@@ -132,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_said_late_is_shown_at_once_and_quoted_too() {
-        let mut said = Said::default();
+        let mut message = StderrTail::default();
         let (mut program, stderr) = tokio::io::duplex(64);
         tokio::time::pause();
         let speaking = async {
@@ -141,8 +141,8 @@ mod tests {
             tokio::io::AsyncWriteExt::write_all(&mut program, b"second\n").await.unwrap();
             drop(program);
         };
-        tokio::join!(said.listen(stderr), speaking);
-        assert!(said.is_shown);
-        assert_eq!(quoted(&said.end), "first\nsecond");
+        tokio::join!(message.listen(stderr), speaking);
+        assert!(message.is_shown);
+        assert_eq!(quoted(&message.end), "first\nsecond");
     }
 }

@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn what_is_no_task_set_is_refused_with_the_way_out() {
-        for (text, said) in [
+        for (text, message) in [
             ("id,question\n1,2\n", "line 1: expected a JSON object, got \"id,question\"; the name of a table's file"),
             ("\n{\"a\":\n{\"a\":1}\n", "line 2: expected a JSON object: EOF"),
             ("{\"a\": NaN, \"b\": 1}", "line 1: expected a JSON object: expected value at column 7, got \"NaN, "),
@@ -208,7 +208,7 @@ mod tests {
             ("[\n{\"id\":1},\n]", "line 3: expected a list of JSON objects: trailing comma at column 1, got \"]\""),
         ] {
             let error = tasks(text).unwrap_err();
-            assert!(error.contains(said), "{text}: {error}");
+            assert!(error.contains(message), "{text}: {error}");
         }
         tasks("{\"messages\":[{\"role\":\"user\",\"content\":\"hi\"}]}").unwrap();
     }

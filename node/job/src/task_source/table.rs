@@ -20,8 +20,8 @@ const FAILED: [&str; 7] = ["#NAME?", "#REF!", "#VALUE!", "#DIV/0!", "#N/A", "#NU
 pub(super) fn read(text: &str, tasks: &mut TaskLines) -> anyhow::Result<()> {
     // Excel declares the separator in this line. The line stays, as an empty one, so that the others keep their
     // numbers.
-    let said = text.strip_prefix("sep=").and_then(|rest| rest.split_once('\n'));
-    let (table, before, separator) = match said.map(|(separator, table)| (separator.as_bytes(), table)) {
+    let message = text.strip_prefix("sep=").and_then(|rest| rest.split_once('\n'));
+    let (table, before, separator) = match message.map(|(separator, table)| (separator.as_bytes(), table)) {
         Some(([separator], table)) => (table, 1, *separator),
         _ => (text, 0, separator_of(text)?),
     };
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn what_could_be_misread_is_refused_with_its_line() {
-        for (text, said) in [
+        for (text, message) in [
             ("id,answer\n\n1,2,5\n", "line 3: got \"5\" in column 3, which has no name"),
             ("Tasks of March,,\nid,question,answer\n", "line 2: got \"question\" in column 2, which has no name"),
             ("id,answer,answer\n", "line 1: expected a name for each column, got \"answer\" twice"),
@@ -325,7 +325,7 @@ mod tests {
             ),
         ] {
             let error = tasks(text).unwrap_err();
-            assert!(error.starts_with(said), "{text}: {error}");
+            assert!(error.starts_with(message), "{text}: {error}");
         }
     }
 

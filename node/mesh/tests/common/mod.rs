@@ -40,7 +40,7 @@ impl Over {
 
 /// Messages that a node got.
 #[derive(Default)]
-pub struct Seen {
+pub struct Inbox {
     pub gossip: Vec<(NodeId, Topic, Vec<u8>)>,
     pub connections: Vec<(NodeId, bool)>,
     /// The end of each generation stream: `Ok` in order.
@@ -51,7 +51,7 @@ pub struct Seen {
 }
 
 /// Counts a call that is dropped.
-struct GivenUp<'a>(&'a Mutex<Seen>);
+struct GivenUp<'a>(&'a Mutex<Inbox>);
 
 impl Drop for GivenUp<'_> {
     fn drop(&mut self) {
@@ -61,7 +61,7 @@ impl Drop for GivenUp<'_> {
 
 #[derive(Default)]
 pub struct Logic {
-    pub seen: Mutex<Seen>,
+    pub seen: Mutex<Inbox>,
 }
 
 #[async_trait]

@@ -250,16 +250,20 @@ mod tests {
         assert_eq!(only_running(&list(&one)).unwrap().to_string(), "b".repeat(32), "the other one waits for it");
         let refused = |jobs: &[JobEntry]| only_running(&list(jobs)).unwrap_err().to_string();
         let two = [job(0xaa, "sums", "m", 1, None), job(0xbb, "words", "other", 2, None)];
-        let said = refused(&two);
-        assert!(said.contains("\n  sums: 3 of 9 steps, trains m\n  words: "), "{said}");
-        let said = refused(&[job(0xaa, "sums", "m", 1, None), job(0xbb, "sums", "other", 2, None)]);
-        assert!(said.contains("  aaaaaaaa: ") && said.contains("  bbbbbbbb: "), "{said}");
-        let said = refused(&[job(0xaa, "old", "m", 1, over.clone()), job(0xbb, "sums", "m", 2, Some(JobEnd::Stopped))]);
-        assert!(said.contains("no job runs now. The newest, sums, stopped after 3 of 9 steps"), "{said}");
-        assert!(said.contains("`starling job watch sums`"), "{said}");
+        let message = refused(&two);
+        assert!(message.contains("\n  sums: 3 of 9 steps, trains m\n  words: "), "{message}");
+        let message = refused(&[job(0xaa, "sums", "m", 1, None), job(0xbb, "sums", "other", 2, None)]);
+        assert!(message.contains("  aaaaaaaa: ") && message.contains("  bbbbbbbb: "), "{message}");
+        let message =
+            refused(&[job(0xaa, "old", "m", 1, over.clone()), job(0xbb, "sums", "m", 2, Some(JobEnd::Stopped))]);
+        assert!(message.contains("no job runs now. The newest, sums, stopped after 3 of 9 steps"), "{message}");
+        assert!(message.contains("`starling job watch sums`"), "{message}");
         assert!(refused(&[]).contains("no job is known"));
-        let said = refused(&[job(0xaa, "my sums; ls", "m", 1, over.clone())]);
-        assert!(said.contains("The newest, my sums; ls, ") && said.contains("`starling job watch aaaaaaaa`"), "{said}");
+        let message = refused(&[job(0xaa, "my sums; ls", "m", 1, over.clone())]);
+        assert!(
+            message.contains("The newest, my sums; ls, ") && message.contains("`starling job watch aaaaaaaa`"),
+            "{message}"
+        );
         // A job as a client lists it for a model that trains nothing.
         assert!(refused(&[unavailable()]).contains("no job is known"));
     }

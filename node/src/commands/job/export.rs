@@ -104,10 +104,10 @@ pub async fn export(client: &AdminClient, args: &ExportArgs, json: bool) -> anyh
     let (name, steps) = (&job.name, written.times.len());
     let facts = json!({ "job": id, "name": name, "steps": steps, "out": export.path() });
     print(json, &facts, || {
-        let said = format!("{} has {} of job {}", export.path().display(), count(steps, "step"), plain(name));
+        let message = format!("{} has {} of job {}", export.path().display(), count(steps, "step"), plain(name));
         match args.format {
-            Format::Tensorboard => format!("{said}: `tensorboard --logdir {}` shows them", args.out.display()),
-            Format::Csv | Format::Jsonl => said,
+            Format::Tensorboard => format!("{message}: `tensorboard --logdir {}` shows them", args.out.display()),
+            Format::Csv | Format::Jsonl => message,
         }
     })
 }

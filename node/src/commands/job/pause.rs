@@ -23,11 +23,11 @@ pub(super) struct Pause {
     doing: String,
     /// Time of the last message, or of the last event.
     since: Instant,
-    failure: Option<Told>,
+    failure: Option<PrintedFailure>,
 }
 
 /// The failure that was printed last.
-struct Told {
+struct PrintedFailure {
     count: u64,
     cause: String,
     at: Instant,
@@ -52,9 +52,9 @@ impl Pause {
 
     /// Prints the news of a model's status; `behind` is the job that must end before the leader can start this one.
     pub(super) fn look(&mut self, model: &ModelDetails, behind: Option<String>) {
-        if let Some(said) = self.failing(model, Instant::now()) {
-            let said = self.out.paint(Colour::Look, &said);
-            self.say(&said);
+        if let Some(message) = self.failing(model, Instant::now()) {
+            let message = self.out.paint(Colour::Look, &message);
+            self.say(&message);
         }
         let doing = behind.unwrap_or_else(|| doing(model));
         if self.out.rewrites {
@@ -70,19 +70,19 @@ impl Pause {
     /// The newest failure of an agent, if it was not printed yet.
     fn failing(&mut self, model: &ModelDetails, now: Instant) -> Option<String> {
         let Failures { count, head, cause, full_cause } = Failures::read(model)?;
-        let is_same = self.failure.as_ref().is_some_and(|told| told.cause == cause);
-        if let Some(told) = &mut self.failure {
+        let is_same = self.failure.as_ref().is_some_and(|reported| reported.cause == cause);
+        if let Some(reported) = &mut self.failure {
             // The count fell: an episode was accepted meanwhile, or another leader counts from 0.
-            told.count = told.count.min(count);
-            let (waited, doubled) = (now.duration_since(told.at), count >= 2 * told.count);
+            reported.count = reported.count.min(count);
+            let (waited, doubled) = (now.duration_since(reported.at), count >= 2 * reported.count);
             if waited < if is_same { TELL_EVERY } else { NEXT_FAILURE } || (is_same && !doubled) {
                 return None;
             }
         }
-        let said =
+        let message =
             if is_same { format!("{head}, with the same error") } else { format!("{head}:\n{}", end_of(&full_cause)) };
-        self.failure = Some(Told { count, cause, at: now });
-        Some(said)
+        self.failure = Some(PrintedFailure { count, cause, at: now });
+        Some(message)
     }
 }
 
@@ -126,18 +126,18 @@ mod tests {
         };
         let mut at = |s: u64, model: &ModelDetails| pause.failing(model, start + Duration::from_secs(s));
         assert_eq!(at(0, &model(None)), None);
-        let said = at(0, &failures(4, "agent exited with 1\nTraceback\nKeyError: 'x'\x1b[2J")).unwrap();
+        let message = at(0, &failures(4, "agent exited with 1\nTraceback\nKeyError: 'x'\x1b[2J")).unwrap();
         let expected = "4 episodes in a row have failed; the newest, task t7 of sums on client 01234567:\n    agent exited with 1\n    \
                         Traceback\n    KeyError: 'x'\u{fffd}[2J";
-        assert_eq!(said, expected);
+        assert_eq!(message, expected);
         assert_eq!(at(1, &failures(5, "agent exited with 1\nTraceback\nKeyError: 'x'\x1b[2J")), None);
         assert_eq!(at(2, &failures(5, "another")), None, "not one after the other");
         assert!(at(31, &failures(5, "another")).is_some());
         assert_eq!(at(90, &failures(9, "another")), None);
-        let said = at(90, &failures(10, "another")).expect("they are twice as many");
+        let message = at(90, &failures(10, "another")).expect("they are twice as many");
         assert!(
-            said.starts_with("10 episodes in a row have failed") && said.ends_with(", with the same error"),
-            "{said}"
+            message.starts_with("10 episodes in a row have failed") && message.ends_with(", with the same error"),
+            "{message}"
         );
         assert_eq!(at(99, &failures(1, "another")), None, "another leader counts from 0");
         assert!(at(99, &failures(2, "another")).is_some());

@@ -3,7 +3,7 @@
 use super::choice::{meant, running_or_newest, whole_job};
 use super::leader::{Failures, details, doing};
 use crate::report;
-use crate::report::course::Course;
+use crate::report::history::JobHistory;
 use crate::report::{Note, Page, Tone, term_marks};
 use serde::Serialize;
 use starling_api::client::AdminClient;
@@ -52,20 +52,20 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
     let (name, model) = (job.name.as_str(), &job.model);
     let steps = client.call(routes::STEPS.at(model), &StepsQuery::default()).await?.steps;
     let status = details(client, model).await?;
-    let course = Course::read(&job, &steps);
+    let history = JobHistory::read(&job, &steps);
     let leader = status.ledger().filter(|_| job.end.is_none());
     let dir = out.unwrap_or_else(|| folder(name, id));
     let summary = Summary {
         job: id,
         name,
         model: model.clone(),
-        steps_committed: course.last(),
-        steps_wanted: course.of,
+        steps_committed: history.last(),
+        steps_wanted: history.of,
         end: job.end.as_ref(),
-        evaluations: &course.evaluations,
-        terms: course.terms().iter().map(|(term, ..)| term.0).collect(),
-        episodes: course.steps.iter().flat_map(|s| s.metrics.episodes.values()).sum(),
-        groups_uninformative: course.steps.iter().map(|s| s.metrics.groups_uninformative).sum(),
+        evaluations: &history.evaluations,
+        terms: history.terms().iter().map(|(term, ..)| term.0).collect(),
+        episodes: history.steps.iter().flat_map(|s| s.metrics.episodes.values()).sum(),
+        groups_uninformative: history.steps.iter().map(|s| s.metrics.groups_uninformative).sum(),
         leader,
         page: dir.join("index.html"),
     };
@@ -79,8 +79,8 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         title: name.to_owned(),
         about,
         notes: failures.map(note).into_iter().collect(),
-        course: &course,
-        marks: term_marks(&course),
+        history: &history,
+        marks: term_marks(&history),
         agents: agent_names(&status),
         facts: leader.map(facts).unwrap_or_default(),
     };

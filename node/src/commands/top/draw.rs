@@ -2,7 +2,7 @@
 
 use super::super::node::roles;
 use super::keys::{Page, View};
-use super::seen::Seen;
+use super::snapshot::Snapshot;
 use crate::report::series::{show, show_seconds, smoothed};
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -27,33 +27,33 @@ const PLAIN_WIDTH: u16 = 120;
 const PLAIN_HEIGHT: u16 = 60;
 
 /// Draws the page that the user looks at.
-pub(super) fn draw(frame: &mut Frame<'_>, seen: &Seen, view: &View) {
+pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, view: &View) {
     let rows = Layout::vertical([Constraint::Length(2), Constraint::Min(1), Constraint::Length(1)]);
     let [head, body, foot] = rows.areas(frame.area());
-    frame.render_widget(tabs(seen, view), head);
-    page(frame, body, seen, view);
-    frame.render_widget(help(seen, view), foot);
+    frame.render_widget(tabs(snapshot, view), head);
+    page(frame, body, snapshot, view);
+    frame.render_widget(help(snapshot, view), foot);
 }
 
-fn page(frame: &mut Frame<'_>, area: Rect, seen: &Seen, view: &View) {
+fn page(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, view: &View) {
     match view.page {
-        Page::Now => frame.render_widget(Paragraph::new(now(seen)).wrap(Wrap { trim: false }), area),
-        Page::Mesh => nodes(frame, area, seen, view),
+        Page::Now => frame.render_widget(Paragraph::new(now(snapshot)).wrap(Wrap { trim: false }), area),
+        Page::Mesh => nodes(frame, area, snapshot, view),
         Page::Jobs => {
             let [list, job] = Layout::vertical([Constraint::Min(4), Constraint::Length(JOB_HEIGHT)]).areas(area);
-            jobs(frame, list, seen, view);
-            course(frame, job, seen);
+            jobs(frame, list, snapshot, view);
+            history(frame, job, snapshot);
         }
     }
 }
 
 /// All pages one below the other, for a file or another program.
-pub(super) fn plain_picture(seen: &Seen) -> anyhow::Result<String> {
+pub(super) fn plain_picture(snapshot: &Snapshot) -> anyhow::Result<String> {
     let mut terminal = Terminal::new(TestBackend::new(PLAIN_WIDTH, PLAIN_HEIGHT))?;
     let mut parts = Vec::new();
     for at in Page::ALL {
         let view = View { page: at, row: usize::MAX, ..View::default() };
-        terminal.draw(|frame| page(frame, frame.area(), seen, &view))?;
+        terminal.draw(|frame| page(frame, frame.area(), snapshot, &view))?;
         // What would fill the screen is left out.
         let mut text = lines(terminal.backend());
         text.dedup_by(|line, before| line.is_empty() && before.is_empty());
@@ -69,8 +69,9 @@ fn lines(picture: &TestBackend) -> Vec<String> {
     rows.map(|row| row.iter().map(ratatui::buffer::Cell::symbol).collect::<String>().trim_end().to_owned()).collect()
 }
 
-fn tabs(seen: &Seen, view: &View) -> Line<'static> {
-    let mut parts = vec![Span::raw("Starling ").bold(), Span::raw(format!("{}   ", short(&seen.status.node))).dim()];
+fn tabs(snapshot: &Snapshot, view: &View) -> Line<'static> {
+    let mut parts =
+        vec![Span::raw("Starling ").bold(), Span::raw(format!("{}   ", short(&snapshot.status.node))).dim()];
     for page in Page::ALL {
         let title = if page == view.page { format!("[{}]", page.title()) } else { format!(" {} ", page.title()) };
         parts.push(if page == view.page { title.bold() } else { title.dim() });
@@ -78,8 +79,8 @@ fn tabs(seen: &Seen, view: &View) -> Line<'static> {
     parts.into()
 }
 
-fn help(seen: &Seen, view: &View) -> Line<'static> {
-    if let Some(why) = &seen.lost {
+fn help(snapshot: &Snapshot, view: &View) -> Line<'static> {
+    if let Some(why) = &snapshot.lost {
         return Line::from(format!("✕ {}; what you see is older", plain(why))).red();
     }
     if view.types {
@@ -98,13 +99,13 @@ fn sign(tone: Tone) -> Span<'static> {
     }
 }
 
-fn now(seen: &Seen) -> Vec<Line<'static>> {
-    let status = &seen.status;
-    let verdict = overview::verdict(status, &seen.jobs, &seen.steps, seen.at);
+fn now(snapshot: &Snapshot) -> Vec<Line<'static>> {
+    let status = &snapshot.status;
+    let verdict = overview::verdict(status, &snapshot.jobs, &snapshot.steps, snapshot.at);
     let mut out = vec![Line::from(vec![sign(verdict.tone), plain(&verdict.text).bold()]), Line::default()];
-    let waits = overview::waits(status, seen.at);
+    let waits = overview::waits(status, snapshot.at);
     for wait in &waits {
-        let age = format!("  for {}", show_seconds(seen.at.since(wait.since).as_secs_f64()));
+        let age = format!("  for {}", show_seconds(snapshot.at.since(wait.since).as_secs_f64()));
         let tone = if wait.title.is_some() { Tone::Look } else { Tone::Calm };
         for text in &wait.details {
             out.push(Line::from(vec![sign(tone), Span::raw(plain(text)), age.clone().dim()]));
@@ -113,13 +114,13 @@ fn now(seen: &Seen) -> Vec<Line<'static>> {
             out.push(Line::from(format!("  What helps: {}", plain(remedy))));
         }
     }
-    let told: Vec<&str> = waits.iter().flat_map(|wait| wait.details.iter().copied()).collect();
-    let doing = status.doing.iter().map(String::as_str).filter(|said| !told.contains(said));
-    out.extend(doing.map(|said| Line::from(format!("  {}", sentence(&plain(said))))));
+    let reported: Vec<&str> = waits.iter().flat_map(|wait| wait.details.iter().copied()).collect();
+    let doing = status.doing.iter().map(String::as_str).filter(|message| !reported.contains(message));
+    out.extend(doing.map(|message| Line::from(format!("  {}", sentence(&plain(message))))));
     out.push(Line::default());
-    for entry in seen.jobs.running() {
+    for entry in snapshot.jobs.running() {
         let steps = entry.known().map_or("its leader does not say how far it is".into(), |job| {
-            let left = overview::left(job, &seen.steps, seen.at);
+            let left = overview::left(job, &snapshot.steps, snapshot.at);
             let left = left.map(|left| format!(", about {} left", show_seconds(left.as_secs_f64())));
             format!("step {} of {}{}", job.steps, job.of, left.unwrap_or_default())
         });
@@ -144,8 +145,8 @@ fn list(frame: &mut Frame<'_>, area: Rect, table: Table<'_>, rows: usize, view: 
     frame.render_stateful_widget(marked, area, &mut TableState::new().with_selected(chosen));
 }
 
-fn nodes(frame: &mut Frame<'_>, area: Rect, seen: &Seen, view: &View) {
-    let all = seen.nodes(view);
+fn nodes(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, view: &View) {
+    let all = snapshot.nodes(view);
     let row = |node: &&NodeEntry| {
         let record = &node.record;
         let state = match node {
@@ -171,8 +172,8 @@ fn nodes(frame: &mut Frame<'_>, area: Rect, seen: &Seen, view: &View) {
     list(frame, area, table, all.len(), view);
 }
 
-fn jobs(frame: &mut Frame<'_>, area: Rect, seen: &Seen, view: &View) {
-    let all = seen.jobs(view);
+fn jobs(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, view: &View) {
+    let all = snapshot.jobs(view);
     if all.is_empty() {
         let why = if view.filter.is_empty() {
             "no jobs: `starling job submit FILE` starts one"
@@ -200,19 +201,19 @@ fn jobs(frame: &mut Frame<'_>, area: Rect, seen: &Seen, view: &View) {
 }
 
 /// The reward's curves of the chosen job.
-fn course(frame: &mut Frame<'_>, area: Rect, seen: &Seen) {
-    let course = seen.course();
+fn history(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot) {
+    let history = snapshot.history();
     let frame_of = Block::new().borders(Borders::TOP).title("reward");
-    if course.last() < 2 {
+    if history.last() < 2 {
         let why = "the curve begins with the second step";
         return frame.render_widget(Paragraph::new(why.dim()).block(frame_of), area);
     }
     let colours = [Color::Cyan, Color::Yellow, Color::Green, Color::Magenta, Color::Blue];
-    let curves: Vec<(String, Vec<(f64, f64)>)> = course
+    let curves: Vec<(String, Vec<(f64, f64)>)> = history
         .sets()
         .into_iter()
         .map(|set| {
-            let points = smoothed(&course.rewards(set), AROUND);
+            let points = smoothed(&history.rewards(set), AROUND);
             let points: Vec<(f64, f64)> = points.iter().map(|point| (point.step as f64, point.value)).collect();
             let ends = points.first().zip(points.last()).map(|(a, b)| format!(" {} → {}", show(a.1), show(b.1)));
             (format!("{}{}", plain(set), ends.unwrap_or_default()), points)
@@ -225,12 +226,12 @@ fn course(frame: &mut Frame<'_>, area: Rect, seen: &Seen) {
         let set = Dataset::default().name(name.clone()).data(points).graph_type(GraphType::Line);
         set.marker(markers[i % markers.len()]).style(colours[i % colours.len()])
     });
-    let last = course.last() as f64;
+    let last = history.last() as f64;
     // The names are there as long as they fit at all.
     let chart = Chart::new(sets.collect())
         .hidden_legend_constraints((Constraint::Percentage(90), Constraint::Percentage(90)))
         .block(frame_of)
-        .x_axis(Axis::default().bounds([1.0, last]).labels(["1".to_owned(), course.last().to_string()]).dim())
+        .x_axis(Axis::default().bounds([1.0, last]).labels(["1".to_owned(), history.last().to_string()]).dim())
         .y_axis(Axis::default().bounds([low, high]).labels([show(low), show(high)]).dim());
     frame.render_widget(chart, area);
 }
@@ -247,7 +248,7 @@ mod tests {
     use starling_protocol::record::{NodeRecord, Role};
     use starling_protocol::{NodeId, Timestamp};
 
-    fn seen() -> Seen {
+    fn snapshot() -> Snapshot {
         let node = |id: u8, live: bool| {
             let record = NodeRecord { node: NodeId([id; 32]), roles: vec![Role::Server], ..NodeRecord::default() };
             NodeEntry { live, is_self: live, record, ..NodeEntry::default() }
@@ -261,7 +262,7 @@ mod tests {
         let text = "no client asks for episodes".to_owned();
         let old = Job { steps: 9, end: Some(JobEnd::Finished), ..examples::job(1, "old") };
         let new = Job { steps: 20, of: 30, ..examples::job(2, "new") };
-        Seen {
+        Snapshot {
             status: Status {
                 doing: vec![text.clone(), "training version 20".into()],
                 waits: vec![Wait {
@@ -282,20 +283,20 @@ mod tests {
 
     fn picture(view: &View) -> String {
         let mut terminal = Terminal::new(TestBackend::new(100, 30)).unwrap();
-        terminal.draw(|frame| draw(frame, &seen(), view)).unwrap();
+        terminal.draw(|frame| draw(frame, &snapshot(), view)).unwrap();
         lines(terminal.backend()).join("\n")
     }
 
     #[test]
     fn each_page_answers_its_question() {
         let now = picture(&View::default());
-        let said = [
+        let message = [
             "! No client runs episodes.",
             "for 1 min 00 s",
             "What helps: `starling join` helps.",
             "Training version 20.",
         ];
-        assert!(said.iter().all(|said| now.contains(said)), "{now}");
+        assert!(message.iter().all(|message| now.contains(message)), "{now}");
         assert!(now.contains("new  step 20 of 30, about 10 s left, trains m"), "{now}");
         let mesh = picture(&View { page: Page::Mesh, ..View::default() });
         assert!(mesh.contains("aaaaaaaaaaaaaaaa  ✓ live") && mesh.contains("bbbbbbbbbbbbbbbb  ✕ gone"), "{mesh}");
@@ -308,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_pipe_gets_all_pages() {
-        let plain = plain_picture(&seen()).unwrap();
+        let plain = plain_picture(&snapshot()).unwrap();
         let places = ["Now\n", "\nMesh\n", "\nJobs\n"].map(|title| plain.find(title).unwrap());
         assert!(places.is_sorted() && plain.lines().all(|line| line.trim_end() == line), "{plain}");
     }
@@ -318,7 +319,7 @@ mod tests {
         for (width, height) in [(1, 1), (20, 3), (40, 8)] {
             for page in Page::ALL {
                 let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-                terminal.draw(|frame| draw(frame, &seen(), &View { page, ..View::default() })).unwrap();
+                terminal.draw(|frame| draw(frame, &snapshot(), &View { page, ..View::default() })).unwrap();
             }
         }
     }

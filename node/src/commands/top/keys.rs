@@ -1,6 +1,6 @@
 //! What is shown, and how keys change it.
 
-use super::seen::Seen;
+use super::snapshot::Snapshot;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 /// The pages.
@@ -50,7 +50,7 @@ pub(super) struct View {
 
 impl View {
     /// Obeys a key.
-    pub(super) fn press(&mut self, key: KeyEvent, seen: &Seen) -> Keys {
+    pub(super) fn press(&mut self, key: KeyEvent, snapshot: &Snapshot) -> Keys {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return Keys::End;
         }
@@ -65,7 +65,7 @@ impl View {
             self.row = 0;
             return Keys::GoOn;
         }
-        let last = seen.rows(self).saturating_sub(1);
+        let last = snapshot.rows(self).saturating_sub(1);
         match key.code {
             KeyCode::Char('q') => return Keys::End,
             KeyCode::Char('/') => self.types = true,
@@ -98,8 +98,8 @@ mod tests {
 
     fn press(view: &mut View, keys: &[KeyCode]) -> Keys {
         let jobs = JobList { jobs: [job(1, "quick"), job(2, "slow")].map(JobEntry::Known).into() };
-        let seen = Seen { jobs, ..Seen::default() };
-        keys.iter().fold(Keys::GoOn, |_, code| view.press(KeyEvent::from(*code), &seen))
+        let snapshot = Snapshot { jobs, ..Snapshot::default() };
+        keys.iter().fold(Keys::GoOn, |_, code| view.press(KeyEvent::from(*code), &snapshot))
     }
 
     #[test]
@@ -113,6 +113,6 @@ mod tests {
         assert_eq!(view.page, Page::Now);
         assert_eq!(press(&mut view, &[KeyCode::Char('q')]), Keys::End);
         let stop = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
-        assert_eq!(View { types: true, ..view }.press(stop, &Seen::default()), Keys::End);
+        assert_eq!(View { types: true, ..view }.press(stop, &Snapshot::default()), Keys::End);
     }
 }

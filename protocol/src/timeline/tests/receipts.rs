@@ -55,7 +55,7 @@ fn a_rollout_that_trains_on_tokens_without_a_receipt_is_refused() {
 fn tokens_that_a_grammar_forced_do_not_train_and_their_receipt_holds() {
     let mut world = World::default();
     let _plan = world.call(&[message("user", "q")], &message("assistant", "a"));
-    let Seen { prompt, completion, .. } = &world.calls[0];
+    let ObservedCall { prompt, completion, .. } = &world.calls[0];
     let (len, logprobs) = (prompt.len(), completion.logprobs.clone());
     world.tree.calls[0].forced = vec![0, 2];
     let sealed = world.rollout().seal(&Notary).unwrap();

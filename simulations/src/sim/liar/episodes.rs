@@ -29,7 +29,7 @@ const TOKENS: u32 = 8;
 const GROUPS: u64 = 64;
 
 /// An answer with its prompt and the receipt for it.
-struct Answer {
+struct Completion {
     prompt: Vec<u32>,
     tokens: Vec<TokenFrame>,
     receipt: Receipt,
@@ -127,7 +127,7 @@ impl Liar {
     }
 
     /// An answer that no model gave, signed by `signer`.
-    fn invent(&mut self, episode: &Assignment, signer: &SimKey) -> Answer {
+    fn invent(&mut self, episode: &Assignment, signer: &SimKey) -> Completion {
         let prompt: Vec<u32> = episode.task_line.bytes().map(u32::from).collect();
         let version = episode.policy_version;
         let ids: Vec<u32> = (0..TOKENS).map(|_| self.rng.random_range(0..256)).collect();
@@ -137,11 +137,11 @@ impl Liar {
             Sampled { model: &episode.model, prompt: &prompt, tokens: &ids, logprobs: &logprobs, versions: &versions };
         let receipt = Receipt::new(signer, episode.episode, draw, &sampled);
         let token = |id| TokenFrame { id, logprob: -0.1, version, forced: false, top: Vec::new() };
-        Answer { tokens: ids.into_iter().map(token).collect(), prompt, receipt }
+        Completion { tokens: ids.into_iter().map(token).collect(), prompt, receipt }
     }
 
     /// What `server` answers, if it does.
-    async fn ask(&self, server: NodeId, request: Generate) -> Option<Answer> {
+    async fn ask(&self, server: NodeId, request: Generate) -> Option<Completion> {
         let mut stream = self.core.transport().open_generate(server, LIMIT).await.ok()?;
         stream.send.send(encode(&request).into()).await.ok()?;
         let mut tokens = Vec::new();
@@ -149,7 +149,9 @@ impl Liar {
             let frame = timeout(LIMIT, stream.recv.recv()).await.ok()?.ok()??;
             match decode("generate frame", &frame, FRAME_LEN_BYTES_MAX).ok()? {
                 GenerateFrame::Tokens(more) => tokens.extend(more),
-                GenerateFrame::End { receipt, .. } => return Some(Answer { prompt: request.prompt, tokens, receipt }),
+                GenerateFrame::End { receipt, .. } => {
+                    return Some(Completion { prompt: request.prompt, tokens, receipt });
+                }
                 GenerateFrame::GrammarRefused(_) | GenerateFrame::Failed { .. } => return None,
             }
         }
@@ -192,8 +194,8 @@ fn request(episode: &Assignment) -> Generate {
 }
 
 /// The record of an episode with one answer, and the best of rewards.
-fn record(episode: &Assignment, gateway: NodeId, answer: Answer) -> Rollout {
-    let Answer { prompt, tokens, receipt } = answer;
+fn record(episode: &Assignment, gateway: NodeId, answer: Completion) -> Rollout {
+    let Completion { prompt, tokens, receipt } = answer;
     let (before, len) = (prompt.len(), prompt.len() + tokens.len());
     let of = |i: usize| i.checked_sub(before).and_then(|i| tokens.get(i));
     let timeline = Timeline {

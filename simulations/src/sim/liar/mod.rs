@@ -73,7 +73,7 @@ struct Liar {
     /// Episodes that it has leased and does not run.
     leases: Vec<Assignment>,
     /// How often it told its lie.
-    told: u32,
+    reported: u32,
 }
 
 /// Starts the liar's tasks in its node's scope, one for each lie; they end with the node.
@@ -96,7 +96,7 @@ pub(crate) fn start(
             recorder: recorder.clone(),
             rng: ChaCha8Rng::seed_from_u64(seed ^ (nth << 32)),
             leases: Vec::new(),
-            told: 0,
+            reported: 0,
         };
         drop(spawn(liar.run()));
     }
@@ -110,7 +110,7 @@ impl Liar {
             let draw = self.rng.random_range(0.0..1.0);
             let model = &models[self.rng.random_range(0..models.len())];
             if self.lies.tells(self.lie, draw) {
-                self.told += 1;
+                self.reported += 1;
                 self.tell(model).await;
             }
         }

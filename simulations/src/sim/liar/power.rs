@@ -5,7 +5,7 @@ use crate::scenario::Lie;
 use crate::sim::setup;
 use starling_protocol::codec::{Verbatim, encode};
 use starling_protocol::control::{ControlEntry, JobEnd};
-use starling_protocol::lineage::{Line, Lineage};
+use starling_protocol::lineage::{Branch, Lineage};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::roster::{Change, Decision, SignedDecision, Whom};
 use starling_protocol::wire::{Ask, Gossip, LeaderCall, LeaderReply, ModelAnnouncement, Service, Topic};
@@ -16,7 +16,7 @@ const SURVIVORS: usize = 200;
 
 impl Liar {
     /// Says of `model` what outranks every true announcement.
-    fn announce(&self, model: &ModelName, line: Line, dropped: bool) {
+    fn announce(&self, model: &ModelName, line: Branch, dropped: bool) {
         let (node, known) = (self.core.node(), self.core.models().get(model));
         let announcement = ModelAnnouncement {
             model: model.clone(),
@@ -34,7 +34,7 @@ impl Liar {
     }
 
     pub(super) fn announce_drop(&self, model: &ModelName) {
-        let line = Line { generation: u8::MAX, steps: u64::MAX, survivors: u8::MAX, opened_by: self.core.node() };
+        let line = Branch { generation: u8::MAX, steps: u64::MAX, survivors: u8::MAX, opened_by: self.core.node() };
         self.announce(model, line, true);
     }
 
@@ -46,7 +46,7 @@ impl Liar {
     }
 
     pub(super) async fn invent_model(&mut self) {
-        if let Ok(model) = ModelName::new(format!("invented-{}-{}", self.node.0, self.told)) {
+        if let Ok(model) = ModelName::new(format!("invented-{}-{}", self.node.0, self.reported)) {
             self.call_into(&model, &Lineage::default()).await;
         }
     }
@@ -71,7 +71,7 @@ impl Liar {
                 spec.deployers = vec![node];
                 Some(ControlEntry::JobSubmitted { job: spec.id(at.0), spec: Box::new(spec), at })
             }
-            Lie::ShutOut => self.core.standing().roster(model).and_then(|roster| {
+            Lie::ShutOut => self.core.authorization().roster(model).and_then(|roster| {
                 let victim = *roster.members.keys().next()?;
                 let change = Change::ShutOut { whom: Whom::Node(victim), given_by: victim, since: Some(Timestamp(0)) };
                 let decision = Decision { roster: roster.id, number: roster.decisions, at, change };

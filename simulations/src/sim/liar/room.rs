@@ -35,7 +35,8 @@ impl Liar {
     pub(super) async fn fill_disks(&mut self, model: &ModelName) {
         let Some(episode) = self.guess(model) else { return };
         let rollouts = (0..ROLLOUTS).filter_map(|i| {
-            let begun = Rollout::begin(&episode, self.core.node(), format!("{} {i}", self.told), Timestamp::default());
+            let begun =
+                Rollout::begin(&episode, self.core.node(), format!("{} {i}", self.reported), Timestamp::default());
             begun.seal(&self.key).ok().map(|sealed| ByteBuf::from(sealed.bytes))
         });
         let put = RolloutCall::Put(rollouts.collect());

@@ -63,15 +63,15 @@ async fn episode(client: &reqwest::Client, node: &NodeView) -> Result<(String, R
     let (id, key) = (text("episode"), text("api_key"));
     let expression = begun["task"]["expression"].as_str().unwrap_or_default();
     let body = json!({ "model": begun["model"], "messages": [{ "role": "user", "content": expression }] });
-    let said = match post(client, node, "/v1/chat/completions", &key, &body).await {
-        Ok(said) => said,
+    let message = match post(client, node, "/v1/chat/completions", &key, &body).await {
+        Ok(message) => message,
         Err(e) => {
             let body = json!({ "cause": "the model did not answer" });
             let _ = post(client, node, &format!("/v1/episodes/{id}/abort"), &key, &body).await;
             return Err(format!("call: {e}"));
         }
     };
-    let content = said["choices"][0]["message"]["content"].as_str().unwrap_or_default().trim().to_owned();
+    let content = message["choices"][0]["message"]["content"].as_str().unwrap_or_default().trim().to_owned();
     let reward = f64::from(u8::from(Some(content.as_str()) == begun["task"]["answer"].as_str()));
     let mut last = String::new();
     for _ in 0..ENDS {

@@ -3,10 +3,10 @@
 
 mod audit;
 mod chart;
+mod deadline;
 mod faults;
 mod ledger;
 mod log;
-mod patience;
 mod read;
 mod report;
 mod run;

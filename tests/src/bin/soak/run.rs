@@ -1,10 +1,10 @@
 //! The run: it starts a mesh with its watchers, and injects one fault after another.
 
 use crate::audit;
+use crate::deadline::Deadline;
 use crate::faults::{self, Fault, NODES, SERVERS, Scene, VOLUNTEERS, WITNESS};
 use crate::ledger::{self, Ledger};
 use crate::log::Log;
-use crate::patience::Patience;
 use crate::watch::{self, Board, NodeView};
 use anyhow::{Context, ensure};
 use rand::{RngExt, SeedableRng};
@@ -134,7 +134,7 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn told(patience: &Patience) -> String {
+fn reported(patience: &Deadline) -> String {
     format!("not within {:.0?}, of which {:.0?} count", patience.elapsed(), patience.counted())
 }
 
@@ -151,11 +151,11 @@ async fn keep_jobs(board: Board, log: Rc<Log>, client: reqwest::Client, folder: 
             }
             number += 1;
             let submitted = submit(&server, &folder, number, seed).await;
-            let told = match &submitted {
+            let reported = match &submitted {
                 Ok(job) => json!({ "number": number, "job": job }),
                 Err(e) => json!({ "number": number, "refused": format!("{e:#}") }),
             };
-            log.event("job", &told);
+            log.event("job", &reported);
             break;
         }
         tokio::time::sleep(JOBS_EVERY).await;
@@ -379,12 +379,12 @@ impl Soak {
         let begun = Instant::now();
         self.hide(i);
         let ended = self.mesh.stop(i).await;
-        let told = ended.as_ref().err().map(|e| format!("{e:#}"));
+        let reported = ended.as_ref().err().map(|e| format!("{e:#}"));
         self.log.event(
             "stopped",
-            &json!({ "node": self.name(i), "took_s": begun.elapsed().as_secs_f64(), "trouble": told }),
+            &json!({ "node": self.name(i), "took_s": begun.elapsed().as_secs_f64(), "trouble": reported }),
         );
-        if let Some(why) = told {
+        if let Some(why) = reported {
             self.violation("a graceful stop", &why);
         }
         Ok(())
@@ -397,13 +397,13 @@ impl Soak {
         if drained {
             let output = self.mesh[i].cli(&["node", "drain"]).await;
             safe = output.as_ref().is_ok_and(|o| o.code == Some(0));
-            let told = match output {
+            let reported = match output {
                 Ok(o) => json!({ "node": self.name(i), "code": o.code, "stderr": o.stderr }),
                 Err(e) => json!({ "node": self.name(i), "trouble": format!("{e:#}") }),
             };
-            self.log.event("drain", &told);
+            self.log.event("drain", &reported);
             if !safe {
-                self.violation("a drain", &told.to_string());
+                self.violation("a drain", &reported.to_string());
             }
         }
         if !safe {
@@ -469,10 +469,10 @@ impl Soak {
 
     /// Waits for a version after `before`.
     async fn progress(&mut self, what: &str, before: u64) -> bool {
-        let mut patience = Patience::new(STEP_LIMIT, &self.pids());
+        let mut patience = Deadline::new(STEP_LIMIT, &self.pids());
         while let Err(e) = self.mesh.reach(before + 1, Duration::ZERO).await {
             if patience.is_over(&self.pids()) {
-                self.violation(what, &format!("{}: {e:#}", told(&patience)));
+                self.violation(what, &format!("{}: {e:#}", reported(&patience)));
                 return false;
             }
             tokio::time::sleep(LOOK_EVERY).await;
@@ -483,13 +483,13 @@ impl Soak {
 
     /// Waits until every node that should run knows the others, and the servers have caught up.
     async fn whole(&mut self, round: u64) {
-        let mut patience = Patience::new(WHOLE_LIMIT, &self.pids());
+        let mut patience = Deadline::new(WHOLE_LIMIT, &self.pids());
         let target = self.mesh.version().await;
         while let Err(e) = self.mesh.whole(target, Duration::ZERO).await {
             if patience.is_over(&self.pids()) {
                 self.violation(
                     &format!("the mesh is whole after round {round}"),
-                    &format!("{}: {e:#}", told(&patience)),
+                    &format!("{}: {e:#}", reported(&patience)),
                 );
                 return;
             }

@@ -26,7 +26,7 @@ pub(crate) struct Silence {
     pub(crate) from_s: f64,
     pub(crate) to_s: f64,
     /// Messages of the nodes meanwhile, for inspection.
-    pub(crate) said: Vec<String>,
+    pub(crate) message: Vec<String>,
 }
 
 /// A time without a step (or without an episode), longer than [`STILL_S_MAX`].
@@ -106,8 +106,9 @@ fn stretches<V: PartialEq>(
     };
     let stretches = statuses.chunk_by(|a, b| goes_on(a, b));
     let long = stretches.filter(|s| silent(s[0]) && counted_s(s) > max_s);
-    let told = |s: &[&Status]| s.iter().map(|s| say(s)).collect();
-    long.map(|s| Silence { who: who.to_owned(), from_s: s[0].t, to_s: s[s.len() - 1].t, said: told(s) }).collect()
+    let reported = |s: &[&Status]| s.iter().map(|s| say(s)).collect();
+    long.map(|s| Silence { who: who.to_owned(), from_s: s[0].t, to_s: s[s.len() - 1].t, message: reported(s) })
+        .collect()
 }
 
 /// Time from the first of these statuses to the last, without the node's waits for a processor.
@@ -162,8 +163,8 @@ fn unexplained(run: &Run, time: &Still, what: &str) -> Option<Silence> {
         .flat_map(|seen| seen.split(|s| s.doing.iter().any(|d| names_a_reason(d))))
         .max_by(|a, b| span(a).total_cmp(&span(b)))?;
     let (from_s, to_s) = (longest.first()?.t, longest.last()?.t);
-    let said = || longest.iter().map(|s| say(s)).collect();
-    (to_s - from_s > EMPTY_S_MAX).then(|| Silence { who: what.to_owned(), from_s, to_s, said: said() })
+    let message = || longest.iter().map(|s| say(s)).collect();
+    (to_s - from_s > EMPTY_S_MAX).then(|| Silence { who: what.to_owned(), from_s, to_s, message: message() })
 }
 
 /// Whether the text names a reason: "following 1a2b3c4d" and "agents run 3 episodes" only name the node's work.
@@ -180,8 +181,11 @@ fn says_something(doing: &str) -> bool {
 }
 
 fn say(s: &Status) -> String {
-    let told: Vec<&str> = s.doing.iter().map(String::as_str).filter(|d| says_something(d)).collect();
-    let what = s.unanswered.clone().unwrap_or_else(|| if told.is_empty() { "nothing".into() } else { told.join("; ") });
+    let reported: Vec<&str> = s.doing.iter().map(String::as_str).filter(|d| says_something(d)).collect();
+    let what = s
+        .unanswered
+        .clone()
+        .unwrap_or_else(|| if reported.is_empty() { "nothing".into() } else { reported.join("; ") });
     format!("{:.1} s {}: {what}", s.t, s.node)
 }
 
@@ -248,8 +252,8 @@ mod tests {
 
     #[test]
     fn what_a_node_does_is_no_reason_for_a_mesh_that_stands_still() {
-        let said = ["following 1a2b3c4d", "cannot reach 5e6f7a8b at /ip4/10.77.0.8/tcp/4001: timeout"];
-        let silences = look(&run(|t| status(t, "server-1", 9, &said))).silences;
+        let message = ["following 1a2b3c4d", "cannot reach 5e6f7a8b at /ip4/10.77.0.8/tcp/4001: timeout"];
+        let silences = look(&run(|t| status(t, "server-1", 9, &message))).silences;
         assert_eq!(silences.len(), 1, "{silences:?}");
         assert_eq!(silences[0].who, "no step");
     }

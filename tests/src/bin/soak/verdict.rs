@@ -200,11 +200,11 @@ fn healed(run: &Run, violations: &[&Event]) -> Check {
         let worst = times.iter().copied().fold(0.0, f64::max);
         format!("{:.1} s in the median, {worst:.1} s at worst", median(&mut times).unwrap_or(0.0))
     };
-    let told = violations
+    let reported = violations
         .iter()
         .fold(String::new(), |all, v| format!("{all}\n            {:.0} s {}: {}", v.t, v.text("what"), v.text("why")));
     let found = format!(
-        "{} faults; a step after each {}, whole again {}{told}",
+        "{} faults; a step after each {}, whole again {}{reported}",
         run.named("fault").count(),
         after("step"),
         after("whole")
@@ -242,13 +242,13 @@ fn no_leak(lives: &[Life]) -> Check {
 fn lives(run: &Run) -> Vec<Life> {
     let mut by_life: BTreeMap<(&str, u32), Vec<&Sample>> = BTreeMap::new();
     run.samples.iter().for_each(|s| by_life.entry((&s.node, s.life)).or_default().push(s));
-    let mut said: BTreeMap<(&str, u32), Vec<&Status>> = BTreeMap::new();
-    run.statuses.iter().for_each(|s| said.entry((&s.node, s.life)).or_default().push(s));
-    let said = |life| said.get(life).map_or(&[][..], Vec::as_slice);
-    by_life.iter().map(|(life, samples)| judge(life.0, life.1, samples, said(life))).collect()
+    let mut message: BTreeMap<(&str, u32), Vec<&Status>> = BTreeMap::new();
+    run.statuses.iter().for_each(|s| message.entry((&s.node, s.life)).or_default().push(s));
+    let message = |life| message.get(life).map_or(&[][..], Vec::as_slice);
+    by_life.iter().map(|(life, samples)| judge(life.0, life.1, samples, message(life))).collect()
 }
 
-fn judge(node: &str, life: u32, samples: &[&Sample], said: &[&Status]) -> Life {
+fn judge(node: &str, life: u32, samples: &[&Sample], message: &[&Status]) -> Life {
     let begun = samples.first().map_or(0.0, |s| s.t);
     let length_s = samples.last().map_or(0.0, |s| s.t) - begun;
     let long = length_s >= WARM_UP_S + JUDGED_S_MIN;
@@ -257,7 +257,7 @@ fn judge(node: &str, life: u32, samples: &[&Sample], said: &[&Status]) -> Life {
     let (rss, anon) = (points(|s| s.rss_kib / 1024.0), points(|s| s.anon_kib / 1024.0));
     let files = points(|s| s.open_files);
     // Every fourth status is enough: a quarter of the points makes a sixteenth of the pairs.
-    let warm_said: Vec<_> = said.iter().filter(|s| s.t >= begun + WARM_UP_S).step_by(4).collect();
+    let warm_said: Vec<_> = message.iter().filter(|s| s.t >= begun + WARM_UP_S).step_by(4).collect();
     let said_points = |f: fn(&Process) -> Option<f64>| -> Vec<(f64, f64)> {
         warm_said.iter().filter_map(|s| Some((s.t, f(s.process.as_ref()?)?))).collect()
     };
@@ -267,7 +267,7 @@ fn judge(node: &str, life: u32, samples: &[&Sample], said: &[&Status]) -> Life {
     let half = begun + length_s / 2.0;
     let late: Vec<_> = rss.iter().copied().filter(|(t, _)| *t >= half).collect();
     let middle = |points: &[(f64, f64)]| median(&mut points.iter().map(|p| p.1).collect::<Vec<_>>()).unwrap_or(0.0);
-    let per_h = |points: &[(f64, f64)]| if long { theil_sen(&by_role(points, said)) } else { None };
+    let per_h = |points: &[(f64, f64)]| if long { theil_sen(&by_role(points, message)) } else { None };
     Life {
         node: node.to_owned(),
         life,
@@ -286,8 +286,8 @@ fn judge(node: &str, life: u32, samples: &[&Sample], said: &[&Status]) -> Life {
 
 /// Points (seconds, value) as (hours, value), in two groups: those while the node led, and the others. An optimizer
 /// leader has a trainer, with weights, gradients and moments.
-fn by_role(points: &[(f64, f64)], said: &[&Status]) -> [Vec<(f64, f64)>; 2] {
-    let known: Vec<(f64, bool)> = said.iter().filter_map(|s| Some((s.t, s.leads?))).collect();
+fn by_role(points: &[(f64, f64)], message: &[&Status]) -> [Vec<(f64, f64)>; 2] {
+    let known: Vec<(f64, bool)> = message.iter().filter_map(|s| Some((s.t, s.leads?))).collect();
     let mut groups = [Vec::new(), Vec::new()];
     for (t, value) in points {
         let before = known.partition_point(|(at, _)| at <= t);
@@ -299,12 +299,12 @@ fn by_role(points: &[(f64, f64)], said: &[&Status]) -> [Vec<(f64, f64)>; 2] {
 
 fn no_silent_wait(waits: &Waits) -> Check {
     let longest = |times: &[silence::Still]| times.iter().map(|t| t.to_s - t.from_s).fold(0.0, f64::max);
-    let told = waits.silences.iter().fold(String::new(), |all, s| {
-        let said: Vec<&str> = s.said.iter().take(4).map(String::as_str).collect();
-        format!("{all}\n            {:.0} s to {:.0} s: {}: {said:?}", s.from_s, s.to_s, s.who)
+    let reported = waits.silences.iter().fold(String::new(), |all, s| {
+        let message: Vec<&str> = s.message.iter().take(4).map(String::as_str).collect();
+        format!("{all}\n            {:.0} s to {:.0} s: {}: {message:?}", s.from_s, s.to_s, s.who)
     });
     let found = format!(
-        "{} of {} statuses came; {} times no step for over {:.0} s (longest {:.0} s), {} times no episode (longest {:.0} s), {} without a reason{told}",
+        "{} of {} statuses came; {} times no step for over {:.0} s (longest {:.0} s), {} times no episode (longest {:.0} s), {} without a reason{reported}",
         waits.answered,
         waits.asked,
         waits.without_step.len(),
@@ -376,7 +376,7 @@ fn figures(run: &Run, waits: &Waits, lives: &[Life], checks: &[Check]) -> Value 
     let silences: Vec<Value> = waits
         .silences
         .iter()
-        .map(|s| json!({ "who": s.who, "from_s": s.from_s, "to_s": s.to_s, "said": s.said }))
+        .map(|s| json!({ "who": s.who, "from_s": s.from_s, "to_s": s.to_s, "said": s.message }))
         .collect();
     let checks: Vec<Value> =
         checks.iter().map(|c| json!({ "promise": c.promise, "outcome": c.outcome.word(), "found": c.found })).collect();
@@ -451,11 +451,11 @@ mod tests {
             let text = format!(r#"{{"t":{t},"node":"server-1","life":1,"leads":{}}}"#, leads(t / 3600.0));
             serde_json::from_str(&text).unwrap()
         };
-        let said: Vec<Status> = (0..1440).map(status).collect();
+        let message: Vec<Status> = (0..1440).map(status).collect();
         let rss = |h: f64| 100.0 + teeth(h) + if leads(h) { 150.0 } else { 0.0 };
         let outcome = |leak: f64| {
             let run = life(|h| rss(h) + leak * h, |_| 50.0);
-            outcome(&Run { statuses: said.clone(), ..run }, "no leak")
+            outcome(&Run { statuses: message.clone(), ..run }, "no leak")
         };
         assert_eq!((outcome(0.0), outcome(20.0)), (Outcome::Held, Outcome::Broken));
     }

@@ -1,7 +1,7 @@
 //! Watches memory, open files and disk of every process, and every node's status.
 
+use crate::deadline::Meter;
 use crate::log::Log;
-use crate::patience::Meter;
 use serde_json::{Value, json};
 use starling_tests::Space;
 use std::cell::RefCell;

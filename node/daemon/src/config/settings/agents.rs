@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_wrong_option_is_named() {
-        for (bad, said) in [
+        for (bad, message) in [
             (["--agent-memory", "much"], "--agent-memory"),
             (["--agent-processes", "0"], "--agent-processes: expected at least 1, got 0"),
             (["--agent-env", "NO_SUCH_VARIABLE"], "--agent-env NO_SUCH_VARIABLE: expected NAME=VALUE"),
@@ -142,7 +142,7 @@ mod tests {
             (["--agent-dir", "/no/such/folder"], "--agent-dir /no/such/folder"),
         ] {
             let error = settings(&bad).unwrap_err().to_string();
-            assert!(error.starts_with(said), "{bad:?}: {error}");
+            assert!(error.starts_with(message), "{bad:?}: {error}");
         }
         assert!(settings(&["--agent-read", "/usr"]).unwrap_err().to_string().contains("--agent-sandbox"));
     }

@@ -1,6 +1,6 @@
 //! The judges of jobs: the leader asks them about whole groups ([`starling_core::leader::Judges`]).
 
-use super::patience::Patience;
+use super::backoff::JudgeBackoff;
 use super::program::ProgramJudge;
 use super::service::ServiceJudges;
 use crate::serving::backend::NodeBackend;
@@ -35,7 +35,7 @@ pub struct JudgeSet {
     backend: Arc<NodeBackend>,
     programs: BTreeMap<String, Arc<ProgramJudge>>,
     services: ServiceJudges,
-    patience: Patience,
+    backoff: JudgeBackoff,
 }
 
 /// Form of the answer that a model is to give.
@@ -60,7 +60,7 @@ impl JudgeSet {
     #[must_use]
     pub fn new(gateway: Gateway, backend: Arc<NodeBackend>, programs: BTreeMap<String, Arc<ProgramJudge>>) -> Self {
         let services = ServiceJudges::new(backend.clone());
-        Self { gateway, backend, programs, services, patience: Patience::default() }
+        Self { gateway, backend, programs, services, backoff: JudgeBackoff::default() }
     }
 
     async fn by_program(
@@ -141,20 +141,20 @@ impl JudgeSet {
 
     /// The parsed answer of `model`. An answer that cannot be parsed is asked for a second time.
     async fn verdict(&self, model: &JudgeModel, wanted: &Wanted, question: &str) -> Result<f64, JudgeFailure> {
-        let mut said = self.ask(model, wanted.instruction, question).await?;
-        if (wanted.read)(&said).is_none() {
-            let again = asked_again(question, &said, wanted.in_words);
-            said = self.ask(model, wanted.instruction, &again).await?;
+        let mut message = self.ask(model, wanted.instruction, question).await?;
+        if (wanted.read)(&message).is_none() {
+            let again = asked_again(question, &message, wanted.in_words);
+            message = self.ask(model, wanted.instruction, &again).await?;
         }
-        let unread = || JudgeFailure::Failed(format!("expected {}, got {said:?} twice", wanted.in_words));
-        (wanted.read)(&said).ok_or_else(unread)
+        let unread = || JudgeFailure::Failed(format!("expected {}, got {message:?} twice", wanted.in_words));
+        (wanted.read)(&message).ok_or_else(unread)
     }
 
     async fn ask(&self, model: &JudgeModel, instruction: &str, question: &str) -> Result<String, JudgeFailure> {
         match model {
             JudgeModel::Mesh(model) => {
-                let said = self.gateway.ask(model, instruction, question, ANSWER_TOKENS_MAX).await;
-                said.map_err(|e| match e {
+                let message = self.gateway.ask(model, instruction, question, ANSWER_TOKENS_MAX).await;
+                message.map_err(|e| match e {
                     AskError::NotNow(why) => JudgeFailure::NotNow(why),
                     AskError::Refused(why) => JudgeFailure::Failed(why),
                 })
@@ -177,7 +177,7 @@ impl Judges for JudgeSet {
             unjudged.rollouts.iter().map(|rollout| ShownEpisode { rollout, text: show(rollout) }).collect();
         let judges = &job.judging.judges;
         let mut order: Vec<usize> = (0..judges.len()).collect();
-        order.sort_by_key(|i| !self.patience.is_in_doubt(&judges[*i]));
+        order.sort_by_key(|i| !self.backoff.is_in_doubt(&judges[*i]));
         let mut by_judge = vec![Vec::new(); judges.len()];
         for i in order {
             let judge = &judges[i];
@@ -186,21 +186,21 @@ impl Judges for JudgeSet {
                 JudgeFailure::NotNow(why) => JudgeFailure::NotNow(name(why)),
                 JudgeFailure::Failed(why) => JudgeFailure::Failed(name(why)),
             };
-            self.patience.may_ask(judge, Instant::now()).map_err(named)?;
-            let said = match &judge.by {
+            self.backoff.may_ask(judge, Instant::now()).map_err(named)?;
+            let message = match &judge.by {
                 JudgedBy::Program(name) => self.by_program(name, job, &unjudged.task, &episodes).await,
                 JudgedBy::Rubric(model, rubric) => self.by_rubric(model, rubric, &unjudged.task, &episodes).await,
                 JudgedBy::Compare(model, question) => {
                     self.by_comparison(model, question, &unjudged.task, &episodes).await
                 }
             };
-            let said = said.and_then(|said| said.into_iter().map(finite).collect::<Result<Vec<f32>, _>>());
-            let failed = |failure| self.patience.on_failure(judge, unjudged.place, failure, Instant::now());
-            by_judge[i] = said.map_err(failed).map_err(named)?;
-            self.patience.on_scores(judge);
+            let message = message.and_then(|message| message.into_iter().map(finite).collect::<Result<Vec<f32>, _>>());
+            let failed = |failure| self.backoff.on_failure(judge, unjudged.place, failure, Instant::now());
+            by_judge[i] = message.map_err(failed).map_err(named)?;
+            self.backoff.on_scores(judge);
         }
         // The leader wants a row for each episode.
-        let of = |episode: usize| by_judge.iter().filter_map(|said| said.get(episode).copied()).collect();
+        let of = |episode: usize| by_judge.iter().filter_map(|message| message.get(episode).copied()).collect();
         Ok((0..episodes.len()).map(of).collect())
     }
 }

@@ -1,8 +1,8 @@
 //! Judges that score episodes besides their agents: programs that this node was given, models, services. Answers to
 //! applications ([`starling_gateway`]'s one-to-many) have one judge, jobs may have several ([`judge_set`]).
 
+mod backoff;
 pub mod judge_set;
-mod patience;
 pub mod program;
 mod service;
 

@@ -9,7 +9,7 @@ use starling_agents::{
     AbortCause, ClaimOutcome, EndRefused, EpisodeHost, EpisodePurpose, EpisodeReport, EpisodeStart, Runner,
     RunnerConfig,
 };
-use starling_gateway::{Answer, Gateway, Judge, JudgeError};
+use starling_gateway::{Candidate, Gateway, Judge, JudgeError};
 use starling_protocol::EpisodeId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ impl ProgramJudge {
     /// # Errors
     /// The program's failure, in words.
     pub async fn ask(&self, id: &str, model: &str, task: &Value) -> Result<f64, String> {
-        let (tell, told) = oneshot::channel();
+        let (tell, reported) = oneshot::channel();
         let episode = EpisodeId(rand::random());
         let start = EpisodeStart {
             episode,
@@ -84,7 +84,7 @@ impl ProgramJudge {
             open.waiting.push_back(start);
         }
         self.arrived.notify_one();
-        told.await.unwrap_or_else(|_gone| Err("the node is ending".into()))
+        reported.await.unwrap_or_else(|_gone| Err("the node is ending".into()))
     }
 
     fn open(&self) -> MutexGuard<'_, Pending> {
@@ -111,7 +111,7 @@ impl ProgramJudge {
 
 #[async_trait]
 impl Judge for ProgramJudge {
-    async fn score(&self, _: &Gateway, answer: &Answer<'_>) -> Result<f64, JudgeError> {
+    async fn score(&self, _: &Gateway, answer: &Candidate<'_>) -> Result<f64, JudgeError> {
         let task = json!({ "id": answer.task, "request": answer.request, "answer": answer.text });
         let model = answer.request["model"].as_str().unwrap_or_default();
         self.ask(answer.task, model, &task).await.map_err(JudgeError::Failed)

@@ -46,8 +46,8 @@ impl Manner {
     }
 
     /// The form to try after a refusal, if the refusal's text tells what to change.
-    fn after_refusal(mut self, said: &str) -> Option<Self> {
-        let is_about = |words: &[&str]| words.iter().any(|word| said.contains(word));
+    fn after_refusal(mut self, message: &str) -> Option<Self> {
+        let is_about = |words: &[&str]| words.iter().any(|word| message.contains(word));
         let too_many = ["too large", "context length", "maximum", "at most", "less than", "exceed"];
         if self.tokens_max > ANSWER_TOKENS_MAX && is_about(&too_many) {
             self.tokens_max = (self.tokens_max / 4).max(ANSWER_TOKENS_MAX);
@@ -110,9 +110,9 @@ impl ServiceJudges {
             let next = if status.is_success() {
                 let value: Value = serde_json::from_str(&body).unwrap_or_default();
                 let choice = &value["choices"][0];
-                let said = choice["message"]["content"].as_str().unwrap_or_default();
-                if !said.trim().is_empty() && choice["finish_reason"] != "length" {
-                    return Ok(said.to_owned());
+                let message = choice["message"]["content"].as_str().unwrap_or_default();
+                if !message.trim().is_empty() && choice["finish_reason"] != "length" {
+                    return Ok(message.to_owned());
                 }
                 manner.with_thoughts()
             } else {

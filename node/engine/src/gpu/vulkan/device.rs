@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::calls::{Call, PARTIAL_WORDS};
 use super::kernels::Kernel;
 use super::memory::{self, MemoryBytes};
-use super::{Found, ready};
+use super::{GpuAdapter, ready};
 use crate::error::GpuError;
 use crate::gpu::Gpu;
 use crate::gpu::ops::{Memory, Op};
@@ -40,7 +40,7 @@ pub(crate) struct Vulkan {
     /// The lack of room that this user met. It computes nothing here afterwards, and others go on.
     lack: Mutex<Option<Arc<GpuError>>>,
     /// The last lack of room that any user met.
-    last_lack: Arc<Mutex<Option<Lack>>>,
+    last_lack: Arc<Mutex<Option<MemoryShortage>>>,
     /// Room for the parts of attention, which all users share. It goes with the last one.
     partials: OnceLock<Arc<VulkanMemory>>,
     shared_partials: Arc<Mutex<Weak<VulkanMemory>>>,
@@ -48,7 +48,7 @@ pub(crate) struct Vulkan {
 
 /// A lack of room, which all have who could not compute for it.
 #[derive(Clone)]
-struct Lack {
+struct MemoryShortage {
     at: Instant,
     why: Arc<GpuError>,
 }
@@ -80,7 +80,7 @@ impl Memory for VulkanMemory {
 
 impl Vulkan {
     /// Opens a GPU with all that its driver allows.
-    pub(crate) fn open(found: &Found) -> Result<Self, GpuError> {
+    pub(crate) fn open(found: &GpuAdapter) -> Result<Self, GpuError> {
         let adapter = found.adapter.clone();
         let limits = adapter.limits();
         let descriptor = wgpu::DeviceDescriptor {
@@ -337,7 +337,7 @@ impl Gpu for Vulkan {
     fn give_up(&self, why: &GpuError) {
         if why.lacks_room() {
             let why = Arc::new(why.clone());
-            *self.last_lack.lock() = Some(Lack { at: Instant::now(), why: Arc::clone(&why) });
+            *self.last_lack.lock() = Some(MemoryShortage { at: Instant::now(), why: Arc::clone(&why) });
             self.lack.lock().get_or_insert(why);
         } else {
             self.fault.lock().get_or_insert_with(|| why.clone());

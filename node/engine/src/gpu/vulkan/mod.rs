@@ -15,7 +15,7 @@ pub use memory::MemoryBytes;
 
 /// A GPU that a driver offers.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct GpuAdapter {
     adapter: wgpu::Adapter,
     /// The driver's name for it.
     pub(crate) name: String,
@@ -24,7 +24,7 @@ pub(crate) struct Found {
     pub(crate) kind: Kind,
 }
 
-impl Found {
+impl GpuAdapter {
     pub(crate) fn memory(&self) -> MemoryBytes {
         memory::of(&self.adapter)
     }
@@ -44,7 +44,7 @@ pub(crate) enum Kind {
 }
 
 /// The GPUs of all Vulkan drivers, in the drivers' order.
-pub(crate) fn find() -> Vec<Found> {
+pub(crate) fn find() -> Vec<GpuAdapter> {
     let thresholds = wgpu::MemoryBudgetThresholds { for_resource_creation: Some(95), for_device_loss: None };
     let instance = wgpu::Instance::new(wgpu::InstanceDescriptor {
         backends: wgpu::Backends::VULKAN,
@@ -64,7 +64,7 @@ pub(crate) fn find() -> Vec<Found> {
                 wgpu::DeviceType::VirtualGpu | wgpu::DeviceType::Other => Kind::Virtual,
             };
             let driver = format!("{} {}", info.driver, info.driver_info).trim().to_owned();
-            Found { adapter, name: info.name, driver, kind }
+            GpuAdapter { adapter, name: info.name, driver, kind }
         })
         .collect()
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use super::{Running, Scheduler, Segment, Shared, blocks_for, in_words};
 use crate::error::EngineError;
 use crate::infer::kv::KnownScores;
-use crate::infer::scores::{Place, ScoreSink, TokenScores, score};
+use crate::infer::scores::{ScoreSink, TokenPosition, TokenScores, score};
 use crate::kernels::attention::BLOCK;
 
 /// Scores get one in this many of a pass's tokens.
@@ -57,19 +57,19 @@ impl Scoring {
     }
 
     /// The places that the coming pass scores: behind each of its tokens, and behind the remembered ones.
-    fn places(&self) -> impl Iterator<Item = Place> {
+    fn places(&self) -> impl Iterator<Item = TokenPosition> {
         let first = self.computed + usize::from(self.carried.is_none());
         (first..=self.computed + self.planned).map(|at| {
             let token = self.job.tokens.get(at).copied();
-            Place { token, wanted: self.job.per_token, ..Place::default() }
+            TokenPosition { token, wanted: self.job.per_token, ..TokenPosition::default() }
         })
     }
 
     /// Takes the results of a pass: the residual stream of its tokens, and the scored places.
-    fn take(&mut self, residual: &[f32], places: &mut impl Iterator<Item = Place>, remembers: bool) {
+    fn take(&mut self, residual: &[f32], places: &mut impl Iterator<Item = TokenPosition>, remembers: bool) {
         let hidden = residual.len() / self.planned.max(1);
-        let told = self.planned + usize::from(self.carried.take().is_some());
-        for place in places.take(told) {
+        let reported = self.planned + usize::from(self.carried.take().is_some());
+        for place in places.take(reported) {
             if place.token.is_some() {
                 self.known.logprobs.push(place.logprob);
                 self.known.top.extend(place.top);
@@ -205,7 +205,7 @@ impl Scheduler {
                 rows.extend_from_slice(s.carried.as_deref().unwrap_or_default());
                 rows.extend_from_slice(own);
             }
-            let mut places: Vec<Place> = planned().flat_map(Scoring::places).collect();
+            let mut places: Vec<TokenPosition> = planned().flat_map(Scoring::places).collect();
             if !score(&rows, *vocab, &mut places, |rows, logits| runner.logits(rows, logits))? {
                 return Ok(false);
             }

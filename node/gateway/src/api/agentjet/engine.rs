@@ -76,7 +76,7 @@ impl View {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct EngineView {
     asked: Option<Instant>,
     round: Option<Arc<Round>>,
     none: Option<NoRound>,
@@ -96,7 +96,7 @@ struct Seen {
 /// The node's view of the engine, which all clients share.
 #[derive(Debug, Default)]
 pub(super) struct Engine {
-    seen: Mutex<Seen>,
+    seen: Mutex<EngineView>,
     /// Held by the client that starts or stops the engine.
     switch: Mutex<()>,
 }
@@ -144,16 +144,16 @@ impl Engine {
     }
 }
 
-impl Seen {
+impl EngineView {
     async fn ask(&mut self, training: &dyn Training) {
         let version = self.round.as_ref().map_or(PolicyVersion::default(), |r| r.status.version);
-        let said = training.round(version, self.agreeing.iter().cloned().collect()).await;
-        self.take(said, Instant::now());
+        let message = training.round(version, self.agreeing.iter().cloned().collect()).await;
+        self.take(message, Instant::now());
     }
 
-    fn take(&mut self, said: Result<Round, NoRound>, now: Instant) {
+    fn take(&mut self, message: Result<Round, NoRound>, now: Instant) {
         self.asked = Some(now);
-        match said {
+        match message {
             Ok(round) => {
                 if self.round.as_ref().is_some_and(|before| before.status.job != round.status.job) {
                     *self = Self { asked: self.asked, ..Self::default() };

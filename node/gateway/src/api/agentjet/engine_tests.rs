@@ -1,5 +1,5 @@
 use super::*;
-use starling_protocol::collection::{ClientStanding, CollectionStatus};
+use starling_protocol::collection::{ClientBacklog, CollectionStatus};
 use starling_protocol::{JobId, ModelName};
 
 fn round(version: u64, training: bool, rule: CollectionRule) -> Round {
@@ -15,19 +15,19 @@ fn round(version: u64, training: bool, rule: CollectionRule) -> Round {
         episodes: 0,
         whole_groups: 0,
         informative_groups: 0,
-        clients: vec![ClientStanding { name: "x".into(), has_say: true, agrees: true }],
+        clients: vec![ClientBacklog { name: "x".into(), is_authorized: true, agrees: true }],
         tasks: vec![],
     };
     Round { model: ModelName::new("m").expect("a valid name"), status }
 }
 
 /// The states that a client sees when it asks at these times (milliseconds), each after this answer of the leader.
-fn seen(seen: &mut Seen, story: &[(u64, Result<Round, NoRound>)]) -> Vec<&'static str> {
+fn seen(seen: &mut EngineView, story: &[(u64, Result<Round, NoRound>)]) -> Vec<&'static str> {
     let start = Instant::now();
     let mut phases = Vec::new();
-    for (at, said) in story {
+    for (at, message) in story {
         let now = start + Duration::from_millis(*at);
-        seen.take(said.clone(), now);
+        seen.take(message.clone(), now);
         phases.push(seen.view(now).phase.name().trim_start_matches("ENGINE."));
     }
     phases
@@ -45,7 +45,7 @@ fn a_step_that_nobody_saw_is_shown_as_a_weight_sync() {
         (2500, Ok(round(5, false, rule))),
     ];
     let wanted = ["OFFLINE", "BOOTING", "ROLLING", "WEIGHT_SYNCING", "WEIGHT_SYNCING", "ROLLING"];
-    assert_eq!(seen(&mut Seen::default(), &story), wanted);
+    assert_eq!(seen(&mut EngineView::default(), &story), wanted);
 }
 
 #[test]
@@ -59,13 +59,13 @@ fn episodes_go_on_while_a_step_is_trained_unless_clients_decided_on_it() {
             (11_000, Ok(round(1, false, rule))),
         ];
         let wanted = ["ROLLING", meanwhile, "WEIGHT_SYNCING", meanwhile, "ROLLING"];
-        assert_eq!(seen(&mut Seen::default(), &story), wanted, "{rule:?}");
+        assert_eq!(seen(&mut EngineView::default(), &story), wanted, "{rule:?}");
     }
 }
 
 #[test]
 fn who_agreed_to_a_step_and_asks_every_five_seconds_sees_it() {
-    let mut state = Seen::default();
+    let mut state = EngineView::default();
     let rule = CollectionRule::AllClientsAgree;
     seen(&mut state, &[(0, Ok(round(0, false, rule)))]);
     state.agreeing.insert("x".into());
@@ -83,7 +83,7 @@ fn who_agreed_to_a_step_and_asks_every_five_seconds_sees_it() {
 fn a_leader_that_does_not_answer_sends_nobody_away() {
     let rule = CollectionRule::Groups;
     let gone = || Err(NoRound::Unreachable("no leader now".into()));
-    let mut state = Seen::default();
+    let mut state = EngineView::default();
     assert_eq!(seen(&mut state, &[(0, gone())]), ["BOOTING"], "a job may run, and nobody can say");
     assert_eq!(seen(&mut state, &[(0, Ok(round(0, false, rule))), (5000, gone())]), ["ROLLING", "ROLLING"]);
     assert_eq!(state.view(Instant::now()).detail.as_deref(), Some("no leader now"));

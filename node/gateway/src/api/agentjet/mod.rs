@@ -184,17 +184,17 @@ async fn unwrap_token(
 
 /// Paths of a request's fields that no code reads.
 #[derive(Clone, Default)]
-struct Unheeded(Arc<Mutex<Vec<String>>>);
+struct UnreadFields(Arc<Mutex<Vec<String>>>);
 
 /// Longest list of fields in a `warning` header.
 const WARNING_LEN_CHARS_MAX: usize = 1024;
 
 /// Accepts unknown fields, as AgentJet's server does, and names them in the answer.
 async fn name_unheeded(mut request: Request, next: Next) -> Response {
-    let unheeded = Unheeded::default();
-    request.extensions_mut().insert(unheeded.clone());
+    let ignored_fields = UnreadFields::default();
+    request.extensions_mut().insert(ignored_fields.clone());
     let mut response = next.run(request).await;
-    let fields = unheeded.0.lock().join(", ");
+    let fields = ignored_fields.0.lock().join(", ");
     let fields: String = fields.chars().take(WARNING_LEN_CHARS_MAX).flat_map(char::escape_default).collect();
     if !fields.is_empty()
         && let Ok(warning) = format!("299 starling \"fields without a meaning here: {fields}\"").parse()
@@ -211,10 +211,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Refusal;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Refusal> {
-        let unheeded = request.extensions().get::<Unheeded>().cloned().unwrap_or_default();
+        let ignored_fields = request.extensions().get::<UnreadFields>().cloned().unwrap_or_default();
         let body = Bytes::from_request(request, state).await.map_err(|e| Refusal::new(e.status(), e.body_text()))?;
         let mut json = serde_json::Deserializer::from_slice(&body);
-        let mut names = unheeded.0.lock();
+        let mut names = ignored_fields.0.lock();
         // serde writes a `?` into the path for each option.
         let mut note = |path: serde_ignored::Path<'_>| names.push(path.to_string().replace(".?", ""));
         let json = serde_ignored::Deserializer::new(&mut json, &mut note);

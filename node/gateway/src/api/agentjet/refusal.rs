@@ -41,16 +41,16 @@ impl Refusal {
 
     /// Status 422 from serde's error, which has the expected value and the one that came.
     pub(super) fn malformed(e: &serde_path_to_error::Error<serde_json::Error>) -> Self {
-        let said = e.inner().to_string();
+        let message = e.inner().to_string();
         let path = e.path().to_string();
         let path = path.trim_end_matches(['.', '?']);
         // serde names a missing field only in its message.
-        if let Some(name) = said.strip_prefix("missing field `").and_then(|rest| rest.split('`').next()) {
+        if let Some(name) = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next()) {
             let path = if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
             let msg = format!("`{path}`: expected a value, got nothing");
             return Self::at("missing", &path, msg, Value::Null);
         }
-        let msg = if path.is_empty() { said } else { format!("`{path}`: {said}") };
+        let msg = if path.is_empty() { message } else { format!("`{path}`: {message}") };
         Self::at("value_error", path, msg, Value::Null)
     }
 }

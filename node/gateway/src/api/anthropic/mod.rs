@@ -8,7 +8,7 @@ mod stream;
 mod thoughts;
 mod tools;
 
-use super::{ApiError, Unheeded, admit, new_id, sse};
+use super::{ApiError, IgnoredFields, admit, new_id, sse};
 use crate::call::{Calls, Target};
 use crate::gateway::Gateway;
 use axum::Json;
@@ -56,7 +56,7 @@ async fn answer(gateway: &Gateway, headers: &HeaderMap, body: Body, request_id: 
     check_version(headers)?;
     let (caller, permit) = admit(gateway, headers)?;
     let body = gateway.body(body).await?;
-    let request::Checked { request, stream, thoughts, unheeded } = MessageRequest::parse(&body)?.check()?;
+    let request::Checked { request, stream, thoughts, ignored_fields } = MessageRequest::parse(&body)?.check()?;
     let mut calls = Calls::one(Arc::clone(&gateway.0), caller, request, permit).await?;
     let id = new_id("msg_");
     let mut response = if stream {
@@ -66,7 +66,7 @@ async fn answer(gateway: &Gateway, headers: &HeaderMap, body: Body, request_id: 
         calls.finish().await?;
         Json(response::whole(&id, &calls, thoughts)).into_response()
     };
-    unheeded.write(response.headers_mut());
+    ignored_fields.write(response.headers_mut());
     Ok(response)
 }
 
@@ -74,11 +74,11 @@ async fn count(gateway: &Gateway, headers: &HeaderMap, body: Body) -> Result<Res
     check_version(headers)?;
     let (caller, _permit) = admit(gateway, headers)?;
     let body = gateway.body(body).await?;
-    let (model, chat, unheeded) = MessageRequest::parse(&body)?.check_count()?;
+    let (model, chat, ignored_fields) = MessageRequest::parse(&body)?.check_count()?;
     let target = Target::find(&gateway.0, caller, &model).await?;
     let input_tokens = target.count(&gateway.0, chat)?;
     let mut response = Json(json!({ "input_tokens": input_tokens })).into_response();
-    unheeded.write(response.headers_mut());
+    ignored_fields.write(response.headers_mut());
     Ok(response)
 }
 
@@ -98,10 +98,10 @@ fn finish(result: Result<Response, ApiError>, headers: &HeaderMap, id: &str) -> 
     if let Ok(id) = HeaderValue::from_str(id) {
         response.headers_mut().insert(REQUEST_ID, id);
     }
-    let mut unheeded = Unheeded::default();
+    let mut ignored_fields = IgnoredFields::default();
     for (name, why) in UNHEEDED.iter().filter(|(name, _)| headers.contains_key(*name)) {
-        unheeded.note(*name, format!("{why}; the header was not heeded"));
+        ignored_fields.note(*name, format!("{why}; the header was not heeded"));
     }
-    unheeded.write(response.headers_mut());
+    ignored_fields.write(response.headers_mut());
     response
 }

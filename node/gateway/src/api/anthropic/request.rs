@@ -4,7 +4,7 @@ use super::error::THREAD;
 use super::thoughts::{self, Thoughts};
 use super::tools::Tools;
 use crate::api::fields::{self, LEAVE_IT_OUT, Object, is_empty, never, objects, text_or_parts, tool_result};
-use crate::api::{ApiError, Unheeded};
+use crate::api::{ApiError, IgnoredFields};
 use crate::request::{Chat, Message, MessageCall, Prompt, Request, Role};
 use crate::settings::{Settings, ToolChoice};
 use crate::text::Output;
@@ -54,7 +54,7 @@ pub(super) struct Checked<'a> {
     pub(super) request: Request<'a>,
     pub(super) stream: bool,
     pub(super) thoughts: Thoughts,
-    pub(super) unheeded: Unheeded,
+    pub(super) ignored_fields: IgnoredFields,
 }
 
 impl<'a> MessageRequest<'a> {
@@ -69,9 +69,9 @@ impl<'a> MessageRequest<'a> {
         }
         let stream = self.stream.unwrap_or(false);
         let (tool_choice, parallel_tool_calls) = tool_choice(self.tool_choice.take())?;
-        let mut unheeded = Unheeded::default();
-        let (output_field, output) = self.output(&mut unheeded)?;
-        let (no_thoughts, thoughts) = thoughts::read(self.thinking.take(), &mut unheeded)?;
+        let mut ignored_fields = IgnoredFields::default();
+        let (output_field, output) = self.output(&mut ignored_fields)?;
+        let (no_thoughts, thoughts) = thoughts::read(self.thinking.take(), &mut ignored_fields)?;
         let mut settings = Settings {
             temperature: fields::temperature(self.temperature, 1)?,
             top_p: fields::top_p(self.top_p)?,
@@ -84,14 +84,14 @@ impl<'a> MessageRequest<'a> {
             output_field,
             ..Settings::default()
         };
-        let (model, chat) = self.chat(no_thoughts, &mut unheeded)?;
+        let (model, chat) = self.chat(no_thoughts, &mut ignored_fields)?;
         settings.check_tools(&chat.tools)?;
         let request = Request { model, prompt: Prompt::Chat(chat), settings };
-        Ok(Checked { request, stream, thoughts, unheeded })
+        Ok(Checked { request, stream, thoughts, ignored_fields })
     }
 
     /// Checks a request to count tokens: fields that concern only the answer are checked, but not required.
-    pub(super) fn check_count(mut self) -> Result<(Cow<'a, str>, Chat<'static>, Unheeded), ApiError> {
+    pub(super) fn check_count(mut self) -> Result<(Cow<'a, str>, Chat<'static>, IgnoredFields), ApiError> {
         self.refuse_unhonoured()?;
         for (name, given) in [
             ("max_tokens", self.max_tokens.is_some()),
@@ -106,23 +106,23 @@ impl<'a> MessageRequest<'a> {
                 return Err(ApiError::field("unknown_parameter", name, message));
             }
         }
-        let mut unheeded = Unheeded::default();
+        let mut ignored_fields = IgnoredFields::default();
         tool_choice(self.tool_choice.take())?;
-        self.output(&mut unheeded)?;
-        let (no_thoughts, _) = thoughts::read(self.thinking.take(), &mut unheeded)?;
-        let (model, chat) = self.chat(no_thoughts, &mut unheeded)?;
-        Ok((model, chat, unheeded))
+        self.output(&mut ignored_fields)?;
+        let (no_thoughts, _) = thoughts::read(self.thinking.take(), &mut ignored_fields)?;
+        let (model, chat) = self.chat(no_thoughts, &mut ignored_fields)?;
+        Ok((model, chat, ignored_fields))
     }
 
     /// The required form of the answer's text, with the field that asks for it.
-    fn output(&mut self, unheeded: &mut Unheeded) -> Result<(&'static str, Option<Output>), ApiError> {
+    fn output(&mut self, ignored_fields: &mut IgnoredFields) -> Result<(&'static str, Option<Output>), ApiError> {
         let mut field = "output_format";
         let mut format = self.output_format.take();
         if let Some(config) = self.output_config.take() {
             let mut config = Object::new("output_config", config)?;
             // The effort is advice, and `high` is the default.
             if config.text("effort")?.is_some_and(|effort| effort != "high") {
-                unheeded.note(config.at("effort"), "the model thinks as long as it likes");
+                ignored_fields.note(config.at("effort"), "the model thinks as long as it likes");
             }
             if let Some(newer) = config.take("format") {
                 (field, format) = ("output_config.format", Some(newer));
@@ -142,9 +142,13 @@ impl<'a> MessageRequest<'a> {
         Ok((field, Some(Output { schema, strict: true })))
     }
 
-    fn chat(self, no_thoughts: bool, unheeded: &mut Unheeded) -> Result<(Cow<'a, str>, Chat<'static>), ApiError> {
-        thoughts::read_edits(self.context_management, unheeded)?;
-        let mut tools = Tools::read(self.tools, unheeded)?;
+    fn chat(
+        self,
+        no_thoughts: bool,
+        ignored_fields: &mut IgnoredFields,
+    ) -> Result<(Cow<'a, str>, Chat<'static>), ApiError> {
+        thoughts::read_edits(self.context_management, ignored_fields)?;
+        let mut tools = Tools::read(self.tools, ignored_fields)?;
         let mut messages = Vec::new();
         if let Some(mut system) = self.system {
             drop_attribution(&mut system);
@@ -155,7 +159,7 @@ impl<'a> MessageRequest<'a> {
             return Err(ApiError::invalid("messages", "at least one message"));
         }
         for message in list {
-            read_message(message, &mut messages, &mut tools, unheeded)?;
+            read_message(message, &mut messages, &mut tools, ignored_fields)?;
         }
         if messages.last().is_some_and(|m| m.role == Role::Assistant) {
             let why = "the last message may not be the assistant's: an answer is not begun by the caller";
@@ -184,8 +188,8 @@ const ATTRIBUTION: &str = "x-anthropic-billing-header:";
 
 fn drop_attribution(system: &mut Value) {
     let drop = |text: &mut Value| {
-        if let Some(said) = text.as_str().filter(|said| said.starts_with(ATTRIBUTION)) {
-            *text = said.split_once('\n').map_or("", |(_, rest)| rest).into();
+        if let Some(reply) = text.as_str().filter(|reply| reply.starts_with(ATTRIBUTION)) {
+            *text = reply.split_once('\n').map_or("", |(_, rest)| rest).into();
         }
     };
     match system {
@@ -215,7 +219,7 @@ fn read_message(
     mut message: Object,
     messages: &mut Vec<Message<'static>>,
     tools: &mut Tools,
-    unheeded: &mut Unheeded,
+    ignored_fields: &mut IgnoredFields,
 ) -> Result<(), ApiError> {
     let role = match message.need_text("role")?.as_str() {
         "user" => Role::User,
@@ -269,7 +273,7 @@ fn read_message(
                 let mut result = match block.take("content") {
                     Some(mut content) => {
                         tools.resolve(&at, &mut content)?;
-                        tool_result(&at, content, "text", unheeded)?
+                        tool_result(&at, content, "text", ignored_fields)?
                     }
                     None => String::new(),
                 };
@@ -289,7 +293,7 @@ fn read_message(
                 }
             }
             ("tool_addition" | "tool_removal", Role::System) => {
-                let change = tools.change(kind == "tool_addition", &mut block, unheeded)?;
+                let change = tools.change(kind == "tool_addition", &mut block, ignored_fields)?;
                 text.get_or_insert_default().push_str(&change);
             }
             ("tool_use" | "tool_result" | "thinking", _) => {

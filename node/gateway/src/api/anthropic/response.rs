@@ -1,7 +1,7 @@
 //! The message object of a complete answer.
 
 use super::thoughts::Thoughts;
-use crate::answer::{Answer, Block};
+use crate::answer::{Block, CompletionReader};
 use crate::call::{Call, Calls};
 use crate::request::parse_arguments;
 use serde::Serialize;
@@ -123,7 +123,7 @@ pub(super) fn is_hidden(block: &Block, thoughts: Thoughts) -> bool {
 }
 
 /// Cause of the answer's end, with the stop sequence if there was one.
-pub(super) fn stop<'a>(call: &Call, answer: &'a Answer) -> (Option<&'static str>, Option<&'a str>) {
+pub(super) fn stop<'a>(call: &Call, answer: &'a CompletionReader) -> (Option<&'static str>, Option<&'a str>) {
     let stop_sequence = answer.stop_string();
     let reason = answer.finish().map(|finish| match finish {
         FinishReason::Stop if stop_sequence.is_some() => "stop_sequence",

@@ -1,7 +1,7 @@
 //! The caller's settings for thoughts, and for the history that has them.
 
 use crate::api::fields::{LEAVE_IT_OUT, Object, objects};
-use crate::api::{ApiError, Unheeded};
+use crate::api::{ApiError, IgnoredFields};
 use serde_json::Value;
 
 /// The part of the thoughts that is shown. The next call continues from all of them in any case.
@@ -16,14 +16,14 @@ pub(super) enum Thoughts {
 
 /// Whether the model is to answer without thinking, and the part of its thoughts that is shown. If its template has
 /// thoughts, it thinks as long as it likes: that is `adaptive`.
-pub(super) fn read(thinking: Option<Value>, unheeded: &mut Unheeded) -> Result<(bool, Thoughts), ApiError> {
+pub(super) fn read(thinking: Option<Value>, ignored_fields: &mut IgnoredFields) -> Result<(bool, Thoughts), ApiError> {
     let Some(thinking) = thinking else { return Ok((false, Thoughts::Hidden)) };
     let mut thinking = Object::new("thinking", thinking)?;
     let no_thoughts = match thinking.need_text("type")?.as_str() {
         "disabled" => true,
         "adaptive" | "enabled" => false,
         "between_tools" => {
-            unheeded.note(thinking.at("type"), "the model thinks before the first call too");
+            ignored_fields.note(thinking.at("type"), "the model thinks before the first call too");
             false
         }
         _ => return Err(ApiError::invalid(thinking.at("type"), "adaptive, enabled, between_tools or disabled")),
@@ -32,13 +32,13 @@ pub(super) fn read(thinking: Option<Value>, unheeded: &mut Unheeded) -> Result<(
         if !budget.is_u64() {
             return Err(ApiError::invalid(thinking.at("budget_tokens"), "a count"));
         }
-        unheeded.note(thinking.at("budget_tokens"), "the model thinks as long as it likes");
+        ignored_fields.note(thinking.at("budget_tokens"), "the model thinks as long as it likes");
     }
     let thoughts = match thinking.text("display")?.as_deref() {
         Some("omitted") => Thoughts::Omitted,
         None | Some("summarized") => Thoughts::Shown,
         Some(_) => {
-            unheeded.note(thinking.at("display"), "thoughts are shown as they are");
+            ignored_fields.note(thinking.at("display"), "thoughts are shown as they are");
             Thoughts::Shown
         }
     };
@@ -50,7 +50,7 @@ pub(super) fn read(thinking: Option<Value>, unheeded: &mut Unheeded) -> Result<(
 
 /// Reads the edits of an overlong history. None is made: the caller sees its whole conversation, or an error for its
 /// length.
-pub(super) fn read_edits(management: Option<Value>, unheeded: &mut Unheeded) -> Result<(), ApiError> {
+pub(super) fn read_edits(management: Option<Value>, ignored_fields: &mut IgnoredFields) -> Result<(), ApiError> {
     let Some(management) = management else { return Ok(()) };
     let mut management = Object::new("context_management", management)?;
     if let Some(edits) = management.take("edits") {
@@ -60,10 +60,10 @@ pub(super) fn read_edits(management: Option<Value>, unheeded: &mut Unheeded) -> 
             match kind.as_str() {
                 "clear_thinking_20251015" if keeps_all => {}
                 "clear_thinking_20251015" => {
-                    unheeded.note(edit.at("type"), "the chat template says which thoughts stay")
+                    ignored_fields.note(edit.at("type"), "the chat template says which thoughts stay")
                 }
                 "clear_tool_uses_20250919" | "compact_20260112" => {
-                    unheeded.note(edit.at("type"), "the conversation stays as it is");
+                    ignored_fields.note(edit.at("type"), "the conversation stays as it is");
                 }
                 _ => return Err(ApiError::unsupported(edit.at("type"), LEAVE_IT_OUT)),
             }

@@ -1,7 +1,7 @@
 //! The caller's tools: the prompt's list, and tools that a message introduces later.
 
 use crate::api::fields::{Object, objects};
-use crate::api::{ApiError, Unheeded};
+use crate::api::{ApiError, IgnoredFields};
 use crate::request::{INTRODUCED, function_tool};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ pub(super) struct Tools {
 }
 
 impl Tools {
-    pub(super) fn read(tools: Option<Value>, unheeded: &mut Unheeded) -> Result<Self, ApiError> {
+    pub(super) fn read(tools: Option<Value>, ignored_fields: &mut IgnoredFields) -> Result<Self, ApiError> {
         let mut all = Self::default();
         let Some(tools) = tools else { return Ok(all) };
         let is_search = |tool: &Value| tool["type"].as_str().is_some_and(|kind| kind.starts_with(HOSTED_SEARCH));
@@ -30,11 +30,11 @@ impl Tools {
         let at_once = searches.contains(&true);
         for (tool, is_search) in objects("tools", tools)?.into_iter().zip(searches) {
             if is_search {
-                unheeded
+                ignored_fields
                     .note(tool.at("type"), "there is no such search here, and the model is offered all tools at once");
                 continue;
             }
-            let (name, deferred) = all.define(tool, unheeded)?;
+            let (name, deferred) = all.define(tool, ignored_fields)?;
             if (at_once || !deferred)
                 && let Some(tool) = all.known.get(&name)
             {
@@ -45,7 +45,7 @@ impl Tools {
     }
 
     /// Reads a definition. Returns its name, and whether the tool is deferred until a message refers to it.
-    fn define(&mut self, mut tool: Object, unheeded: &mut Unheeded) -> Result<(String, bool), ApiError> {
+    fn define(&mut self, mut tool: Object, ignored_fields: &mut IgnoredFields) -> Result<(String, bool), ApiError> {
         if tool.text("type")?.is_some_and(|kind| kind != "custom") {
             return Err(ApiError::unsupported(tool.at("type"), "only \"custom\" is"));
         }
@@ -67,7 +67,7 @@ impl Tools {
         let by_the_model = |v: &Value| v.as_array().is_some_and(|callers| callers.contains(&json!("direct")));
         tool.refuse("allowed_callers", by_the_model, "only \"direct\" is")?;
         if tool.take("input_examples").is_some_and(|examples| examples != json!([])) {
-            unheeded.note(tool.at("input_examples"), "the model is shown the schema only");
+            ignored_fields.note(tool.at("input_examples"), "the model is shown the schema only");
         }
         tool.ignore(&["cache_control"]);
         tool.finish()?;
@@ -110,7 +110,7 @@ impl Tools {
         &mut self,
         added: bool,
         block: &mut Object,
-        unheeded: &mut Unheeded,
+        ignored_fields: &mut IgnoredFields,
     ) -> Result<String, ApiError> {
         let mut tool = Object::new(block.at("tool"), block.need("tool")?)?;
         let kind = tool.need_text("type")?;
@@ -118,7 +118,7 @@ impl Tools {
             "tool_reference" => tool.need_text("name")?,
             "tool_definition" if added => {
                 let definition = Object::new(tool.at("definition"), tool.need("definition")?)?;
-                self.define(definition, unheeded)?.0
+                self.define(definition, ignored_fields)?.0
             }
             _ => {
                 let why = format!("only references to `tools` and definitions are, and this is {kind:?}");

@@ -1,7 +1,7 @@
 //! A message of a chat request. Clients send answers back with all that they and other servers put into them.
 
 use crate::api::content::{Content, Part, TEXT_ONLY, join_parts, no_text};
-use crate::api::{ApiError, Unheeded};
+use crate::api::{ApiError, IgnoredFields};
 use crate::request::{Message as ChatMessage, MessageCall as ChatCall, Role, parse_arguments};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -66,7 +66,7 @@ struct CalledFunction {
 
 impl<'a> Message<'a> {
     /// Converts the message at place `i`.
-    pub(super) fn convert(self, i: usize, unheeded: &mut Unheeded) -> Result<ChatMessage<'a>, ApiError> {
+    pub(super) fn convert(self, i: usize, ignored_fields: &mut IgnoredFields) -> Result<ChatMessage<'a>, ApiError> {
         let at = |field: &str| format!("messages[{i}].{field}");
         let role = match &*self.role {
             "developer" | "system" => Role::System,
@@ -116,7 +116,7 @@ impl<'a> Message<'a> {
             }
             Some(Content::Parts(mut parts)) => {
                 for (j, part) in parts.iter_mut().enumerate().filter(|(_, p)| role == Role::Tool && p.kind != "text") {
-                    unheeded.note(at(&format!("content[{j}]")), TEXT_ONLY);
+                    ignored_fields.note(at(&format!("content[{j}]")), TEXT_ONLY);
                     *part = Part { text: Some(no_text(&part.kind)), kind: "text".to_owned() };
                 }
                 join_parts(parts, "text", &at("content"))?.into()

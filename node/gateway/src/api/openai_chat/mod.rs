@@ -5,7 +5,7 @@ mod request;
 mod response;
 mod stream;
 
-use super::{ApiError, Unheeded, admit, new_id, sse, template_variables};
+use super::{ApiError, IgnoredFields, admit, new_id, sse, template_variables};
 use crate::call::Calls;
 use crate::gateway::Gateway;
 use axum::Json;
@@ -26,16 +26,16 @@ pub(crate) async fn complete(
     let body = gateway.body(body).await?;
     let request = ChatRequest::parse(&body)?;
     let options = request.options()?;
-    let mut unheeded = Unheeded::default();
-    let request = request.into_request(&mut unheeded)?;
+    let mut ignored_fields = IgnoredFields::default();
+    let request = request.into_request(&mut ignored_fields)?;
     let variables = request.variables();
     let mut calls = Calls::one(Arc::clone(&gateway.0), caller, request, permit).await?;
-    template_variables::note(&variables, &calls, "reasoning_effort", &mut unheeded);
+    template_variables::note(&variables, &calls, "reasoning_effort", &mut ignored_fields);
     let id = new_id("chatcmpl-");
     if options.stream {
         let renderer = stream::ChatStream::new(id, options.include_usage);
-        return Ok(unheeded.with(sse::stream(calls, renderer, gateway.0.config.heartbeat)));
+        return Ok(ignored_fields.with(sse::stream(calls, renderer, gateway.0.config.heartbeat)));
     }
     calls.finish().await?;
-    Ok(unheeded.with(Json(response::whole(&id, &calls)).into_response()))
+    Ok(ignored_fields.with(Json(response::whole(&id, &calls)).into_response()))
 }

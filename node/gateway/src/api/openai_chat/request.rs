@@ -6,7 +6,7 @@ use crate::api::fields::{
     zero,
 };
 use crate::api::openai_shared::{AS_MUCH_AS_IT_LIKES, Nesting, ONE_TIER, output, tool_choice};
-use crate::api::{ApiError, Unheeded, template_variables};
+use crate::api::{ApiError, IgnoredFields, template_variables};
 use crate::request::{Chat, Prompt, Request};
 use crate::settings::{CHOICES_MAX, Settings};
 use serde::Deserialize;
@@ -113,16 +113,16 @@ impl<'a> ChatRequest<'a> {
     }
 
     /// Checks every field.
-    pub(super) fn into_request(mut self, unheeded: &mut Unheeded) -> Result<Request<'a>, ApiError> {
+    pub(super) fn into_request(mut self, ignored_fields: &mut IgnoredFields) -> Result<Request<'a>, ApiError> {
         self.refuse_unhonoured()?;
-        self.leave_out(unheeded);
+        self.leave_out(ignored_fields);
         let mut settings = self.settings()?;
         let effort = self.reasoning_effort.as_deref();
         let (variables, no_thoughts) = template_variables::read(self.chat_template_kwargs, effort)?;
         if self.messages.is_empty() {
             return Err(ApiError::invalid("messages", "at least one message"));
         }
-        let messages = self.messages.into_iter().enumerate().map(|(i, m)| m.convert(i, unheeded));
+        let messages = self.messages.into_iter().enumerate().map(|(i, m)| m.convert(i, ignored_fields));
         let messages = messages.collect::<Result<_, _>>()?;
         let mut tools = self.tools.unwrap_or_default();
         let strict = check_tools(&mut tools)?;
@@ -197,9 +197,9 @@ impl<'a> ChatRequest<'a> {
         ])
     }
 
-    fn leave_out(&self, unheeded: &mut Unheeded) {
+    fn leave_out(&self, ignored_fields: &mut IgnoredFields) {
         let apart = "thoughts are `reasoning_content`, apart from the answer";
-        unheeded.leave_out(&[
+        ignored_fields.leave_out(&[
             ("verbosity", &self.verbosity, |v| v == "medium", AS_MUCH_AS_IT_LIKES),
             ("service_tier", &self.service_tier, default_tier, ONE_TIER),
             ("prediction", &self.prediction, never, "it would only be a matter of speed"),

@@ -1,6 +1,6 @@
 //! The chat completion object, whole or in chunks.
 
-use crate::answer::{Answer, TokenLogprob, ToolCall};
+use crate::answer::{CompletionReader, TokenLogprob, ToolCall};
 use crate::call::Calls;
 use crate::settings::Settings;
 use serde::Serialize;
@@ -122,7 +122,7 @@ pub(super) fn whole<'a>(id: &'a str, calls: &'a Calls) -> Completion<'a> {
     }
 }
 
-fn choice<'a>(index: usize, answer: &'a Answer, settings: &Settings) -> Choice<'a> {
+fn choice<'a>(index: usize, answer: &'a CompletionReader, settings: &Settings) -> Choice<'a> {
     let text = answer.text();
     let tool_calls: Vec<_> = answer.calls().map(|call| Call::new(None, call, &call.arguments)).collect();
     Choice {

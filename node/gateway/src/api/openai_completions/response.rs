@@ -2,7 +2,7 @@
 
 use super::logprobs::Logprobs;
 use super::request::Options;
-use crate::answer::{Answer, TokenLogprob};
+use crate::answer::{CompletionReader, TokenLogprob};
 use crate::call::Calls;
 use serde::Serialize;
 use starling_protocol::rollout::FinishReason;
@@ -57,7 +57,7 @@ pub(super) fn finish_reason(finish: FinishReason) -> &'static str {
 
 /// Logprob of the token that ended an answer. After a prompt's logprobs it is listed too: programs that score prompts
 /// ask for one token more, and leave the last place out, whatever it is.
-pub(super) fn end_logprob(answer: &Answer) -> &[TokenLogprob] {
+pub(super) fn end_logprob(answer: &CompletionReader) -> &[TokenLogprob] {
     answer.end_logprob.as_slice()
 }
 

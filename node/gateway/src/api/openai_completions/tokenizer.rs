@@ -97,18 +97,18 @@ async fn agreed(
         Some(name) => vec![ModelName::new(name).map_err(|e| ApiError::invalid("model", e.expected))?],
         None => backend.models().into_iter().map(|m| m.name).collect(),
     };
-    let mut said = None;
+    let mut output = None;
     if models.len() <= MODELS_MAX {
         for model in &models {
             let format: Arc<ChatFormat> = backend.chat_format(model).await?;
             let says = say(&format)?;
-            if said.get_or_insert_with(|| says.clone()) != &says {
-                said = None;
+            if output.get_or_insert_with(|| says.clone()) != &says {
+                output = None;
                 break;
             }
         }
     }
-    said.ok_or_else(|| {
+    output.ok_or_else(|| {
         let names: Vec<_> = models.iter().take(MODELS_MAX).map(ModelName::as_str).collect();
         let message = match names[..] {
             [] => "the mesh has no model yet".into(),

@@ -3,14 +3,14 @@
 use super::store::Shelf;
 use super::tools::Names;
 use crate::api::fields::{LEAVE_IT_OUT, Object, is_false, objects, text_or_parts, tool_result};
-use crate::api::{ApiError, Unheeded};
+use crate::api::{ApiError, IgnoredFields};
 use crate::request::{Message, MessageCall, Role, parse_arguments};
 use axum::http::StatusCode;
 use serde_json::Value;
 use std::borrow::Cow;
 
 /// The thoughts in a reasoning item: its text, or else the summary.
-fn read_reasoning(item: &mut Object, unheeded: &mut Unheeded) -> Result<String, ApiError> {
+fn read_reasoning(item: &mut Object, ignored_fields: &mut IgnoredFields) -> Result<String, ApiError> {
     let mut text = String::new();
     for (field, kind) in [("content", "reasoning_text"), ("summary", "summary_text")] {
         if let Some(parts) = item.take(field)
@@ -21,7 +21,7 @@ fn read_reasoning(item: &mut Object, unheeded: &mut Unheeded) -> Result<String, 
     }
     // Only other providers send encrypted thoughts. A conversation that began there continues without them.
     if item.text("encrypted_content")?.is_some_and(|thoughts| !thoughts.is_empty()) {
-        unheeded.note(item.at("encrypted_content"), "only the provider that encrypted it can read it");
+        ignored_fields.note(item.at("encrypted_content"), "only the provider that encrypted it can read it");
     }
     Ok(text)
 }
@@ -53,7 +53,7 @@ pub(super) fn read(
     mut input: Value,
     names: &Names,
     shelf: &Shelf,
-    unheeded: &mut Unheeded,
+    ignored_fields: &mut IgnoredFields,
     messages: &mut Vec<Message<'static>>,
 ) -> Result<(), ApiError> {
     match &mut input {
@@ -120,14 +120,14 @@ pub(super) fn read(
                     }
                 }
             }
-            Some("reasoning") => thoughts = Some(read_reasoning(&mut item, unheeded)?),
+            Some("reasoning") => thoughts = Some(read_reasoning(&mut item, ignored_fields)?),
             Some("function_call_output") => {
                 item.refuse("caller", |v| v["type"] == "direct", LEAVE_IT_OUT)?;
                 // The call has the function's name already.
                 item.ignore(&["name", "namespace"]);
                 let id = item.need_text("call_id")?;
                 let output = item.need("output")?;
-                let text = tool_result(&item.at("output"), output, "input_text", unheeded)?;
+                let text = tool_result(&item.at("output"), output, "input_text", ignored_fields)?;
                 messages.push(Message { tool_call_id: Some(id.into()), ..Message::new(Role::Tool, text) });
             }
             Some(kind) => {

@@ -38,15 +38,15 @@ pub(crate) async fn create(
     let variables = checked.request.variables();
     let calls = Calls::one(Arc::clone(&gateway.0), caller, checked.request, permit);
     let mut calls = calls.await.map_err(|e| e.about("input"))?;
-    let mut unheeded = checked.unheeded;
-    template_variables::note(&variables, &calls, "reasoning.effort", &mut unheeded);
+    let mut ignored_fields = checked.ignored_fields;
+    template_variables::note(&variables, &calls, "reasoning.effort", &mut ignored_fields);
     let shape = response::Shape::new(new_id("resp_"), checked.echo, &calls);
     let after = store::After { shelf, conversation, id: shape.id.clone() };
     if checked.stream {
         let renderer = stream::ResponseStream::new(shape, after);
-        return Ok(unheeded.with(sse::stream(calls, renderer, gateway.0.config.heartbeat)));
+        return Ok(ignored_fields.with(sse::stream(calls, renderer, gateway.0.config.heartbeat)));
     }
     calls.finish().await?;
     after.keep(calls.single().1, &shape);
-    Ok(unheeded.with(Json(shape.complete(&calls)).into_response()))
+    Ok(ignored_fields.with(Json(shape.complete(&calls)).into_response()))
 }

@@ -5,7 +5,7 @@ use super::store::Shelf;
 use super::tools::{self, Names, Tools};
 use crate::api::fields::{self, LEAVE_IT_OUT, Object, cache_marks, default_tier, is_empty, is_false, never, zero};
 use crate::api::openai_shared::{AS_MUCH_AS_IT_LIKES, Nesting, ONE_TIER, output, tool_choice};
-use crate::api::{ApiError, Unheeded, template_variables};
+use crate::api::{ApiError, IgnoredFields, template_variables};
 use crate::request::{Chat, Message, Prompt, Request, Role};
 use crate::settings::Settings;
 use crate::text::Output;
@@ -97,7 +97,7 @@ pub(super) struct Checked<'a> {
     /// The messages that a later `previous_response_id` continues, without the answer. Instructions are not inherited.
     pub(super) conversation: Vec<Message<'static>>,
     pub(super) echo: Echo,
-    pub(super) unheeded: Unheeded,
+    pub(super) ignored_fields: IgnoredFields,
 }
 
 const METADATA_MAX: usize = 16;
@@ -118,11 +118,11 @@ impl<'a> ResponseRequest<'a> {
 
     pub(super) fn check(self, shelf: &Shelf) -> Result<Checked<'a>, ApiError> {
         self.refuse_unhonoured()?;
-        let mut unheeded = Unheeded::default();
-        self.leave_out(&mut unheeded);
+        let mut ignored_fields = IgnoredFields::default();
+        self.leave_out(&mut ignored_fields);
         let choice = self.tool_choice.clone().unwrap_or_else(|| "auto".into());
         let (tool_choice, one_call) = tool_choice(self.tool_choice, Nesting::Beside)?;
-        let effort = self.reasoning.map(|r| read_reasoning(r, &mut unheeded)).transpose()?.flatten();
+        let effort = self.reasoning.map(|r| read_reasoning(r, &mut ignored_fields)).transpose()?.flatten();
         let metadata = self.metadata.unwrap_or_default();
         if metadata.len() > METADATA_MAX || !metadata.values().all(Value::is_string) {
             return Err(ApiError::invalid("metadata", "at most 16 texts by name"));
@@ -140,9 +140,9 @@ impl<'a> ResponseRequest<'a> {
                 return Err(ApiError::unsupported("stream_options.include_obfuscation", "events are not padded"));
             }
         }
-        let (format, output) = read_text(self.text, &mut unheeded)?;
+        let (format, output) = read_text(self.text, &mut ignored_fields)?;
         let raw_tools = self.tools.unwrap_or_else(|| json!([]));
-        let Tools { list: tools, strict, names } = tools::read(raw_tools.clone(), &tool_choice, &mut unheeded)?;
+        let Tools { list: tools, strict, names } = tools::read(raw_tools.clone(), &tool_choice, &mut ignored_fields)?;
         let mut settings = Settings {
             temperature: fields::temperature(self.temperature, 2)?,
             top_p: fields::top_p(self.top_p)?,
@@ -165,7 +165,7 @@ impl<'a> ResponseRequest<'a> {
             })?;
             conversation.extend(previous.iter().cloned());
         }
-        input::read(self.input, &names, shelf, &mut unheeded, &mut conversation)?;
+        input::read(self.input, &names, shelf, &mut ignored_fields, &mut conversation)?;
         let mut messages = Vec::with_capacity(conversation.len() + 1);
         messages.extend(self.instructions.as_ref().map(|text| Message::new(Role::System, text.clone())));
         messages.extend(conversation.iter().cloned());
@@ -187,7 +187,7 @@ impl<'a> ResponseRequest<'a> {
         };
         let chat = Chat { messages, tools, strict, no_thoughts, variables };
         let request = Request { model: self.model, prompt: Prompt::Chat(chat), settings };
-        Ok(Checked { request, stream, stored, conversation, echo, unheeded })
+        Ok(Checked { request, stream, stored, conversation, echo, ignored_fields })
     }
 
     fn refuse_unhonoured(&self) -> Result<(), ApiError> {
@@ -214,9 +214,9 @@ impl<'a> ResponseRequest<'a> {
         ])
     }
 
-    fn leave_out(&self, unheeded: &mut Unheeded) {
+    fn leave_out(&self, ignored_fields: &mut IgnoredFields) {
         let uncut = "history is never cut: a prompt that is too long is refused";
-        unheeded.leave_out(&[
+        ignored_fields.leave_out(&[
             ("truncation", &self.truncation, |v| v == "disabled", uncut),
             ("context_management", &self.context_management, is_empty, uncut),
             ("max_tool_calls", &self.max_tool_calls, never, "it counts calls of built-in tools, and there are none"),
@@ -226,13 +226,13 @@ impl<'a> ResponseRequest<'a> {
 }
 
 /// The format of the text as the request has it, and the form that it requires.
-fn read_text(text: Option<Value>, unheeded: &mut Unheeded) -> Result<(Value, Option<Output>), ApiError> {
+fn read_text(text: Option<Value>, ignored_fields: &mut IgnoredFields) -> Result<(Value, Option<Output>), ApiError> {
     let plain = json!({ "type": "text" });
     let Some(text) = text else { return Ok((plain, None)) };
     let mut text = Object::new("text", text)?;
     let format = text.take("format").unwrap_or(plain);
     if text.text("verbosity")?.is_some_and(|verbosity| verbosity != "medium") {
-        unheeded.note("text.verbosity", AS_MUCH_AS_IT_LIKES);
+        ignored_fields.note("text.verbosity", AS_MUCH_AS_IT_LIKES);
     }
     text.finish()?;
     let output = output("text.format", format.clone(), Nesting::Beside)?;
@@ -240,16 +240,16 @@ fn read_text(text: Option<Value>, unheeded: &mut Unheeded) -> Result<(Value, Opt
 }
 
 /// Reads `reasoning` for its effort. Thoughts come whole, as an item of their own, so a summary adds nothing.
-fn read_reasoning(reasoning: Value, unheeded: &mut Unheeded) -> Result<Option<String>, ApiError> {
+fn read_reasoning(reasoning: Value, ignored_fields: &mut IgnoredFields) -> Result<Option<String>, ApiError> {
     let mut reasoning = Object::new("reasoning", reasoning)?;
     let effort = reasoning.text("effort")?;
     for field in ["summary", "generate_summary"] {
         if reasoning.text(field)?.is_some_and(|summary| summary != "auto") {
-            unheeded.note(reasoning.at(field), "thoughts are not summed up, they come whole");
+            ignored_fields.note(reasoning.at(field), "thoughts are not summed up, they come whole");
         }
     }
     if reasoning.text("context")?.is_some_and(|context| context != "auto") {
-        unheeded.note("reasoning.context", "the model's chat template says which thoughts it sees again");
+        ignored_fields.note("reasoning.context", "the model's chat template says which thoughts it sees again");
     }
     reasoning.refuse("mode", |v| v == "standard", LEAVE_IT_OUT)?;
     reasoning.refuse("experimental", is_empty, LEAVE_IT_OUT)?;

@@ -1,7 +1,7 @@
 //! The response object and its items.
 
 use super::request::Echo;
-use crate::answer::{Answer, Block, ToolCall};
+use crate::answer::{Block, CompletionReader, ToolCall};
 use crate::api::{ApiError, new_id};
 use crate::call::Calls;
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ pub(super) fn message_item(id: &str, text: Option<&str>, status: &str) -> Value 
 }
 
 /// `completed`, or `incomplete` for an answer that was cut or failed on the way.
-pub(super) fn status(answer: &Answer) -> &'static str {
+pub(super) fn status(answer: &CompletionReader) -> &'static str {
     match answer.finish() {
         Some(FinishReason::Stop | FinishReason::ToolCalls) => "completed",
         Some(FinishReason::Length) | None => "incomplete",
@@ -102,7 +102,7 @@ impl Shape {
     }
 
     /// The item of a closed block. If the answer was cut, its last item is incomplete.
-    pub(super) fn item(&self, answer: &Answer, index: usize) -> Value {
+    pub(super) fn item(&self, answer: &CompletionReader, index: usize) -> Value {
         let block = &answer.blocks[index];
         let last = index + 1 == answer.blocks.len();
         let status = if last && !block.is_complete() { status(answer) } else { "completed" };
@@ -116,7 +116,7 @@ impl Shape {
 
     /// The items of a complete answer; one empty message if it has none. If the answer was cut, its last item is
     /// incomplete.
-    pub(super) fn output(&self, answer: &Answer) -> Vec<Value> {
+    pub(super) fn output(&self, answer: &CompletionReader) -> Vec<Value> {
         if answer.blocks.is_empty() {
             return vec![message_item(&self.ids.get(0, "msg_"), Some(""), status(answer))];
         }

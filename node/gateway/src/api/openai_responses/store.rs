@@ -2,7 +2,7 @@
 //! their answers. They are kept in memory, bounded, for an episode or for a key.
 
 use super::response::Shape;
-use crate::answer::Answer;
+use crate::answer::CompletionReader;
 use crate::episode::Episode;
 use crate::gateway::Inner;
 use crate::request::{Message, MessageCall, Role, parse_arguments};
@@ -19,7 +19,7 @@ type Key = (Hash, String);
 /// The newest conversations, up to a number of bytes. The newest one is kept whatever its length.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseStore {
-    by_id: HashMap<Key, Kept>,
+    by_id: HashMap<Key, StoredResponses>,
     /// Items of the stored answers, in the form that callers got.
     items: HashMap<Key, Value>,
     oldest_first: VecDeque<Key>,
@@ -27,7 +27,7 @@ pub(crate) struct ResponseStore {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct StoredResponses {
     messages: Arc<Vec<Message<'static>>>,
     /// Ids of its answer's items.
     items: Vec<String>,
@@ -51,7 +51,7 @@ impl ResponseStore {
             self.items.insert((key.0, id.clone()), item);
             items.push(id);
         }
-        self.by_id.insert(key, Kept { messages: Arc::new(messages), items, len_bytes });
+        self.by_id.insert(key, StoredResponses { messages: Arc::new(messages), items, len_bytes });
         while self.by_id.len() > 1 && (self.len_bytes > len_bytes_max || self.by_id.len() > RESPONSES_MAX) {
             let Some(oldest) = self.oldest_first.pop_front() else { break };
             let Some(kept) = self.by_id.remove(&oldest) else { continue };
@@ -127,7 +127,7 @@ pub(super) struct After {
 
 impl After {
     /// Stores the conversation with its answer, and the answer's items in the form of `shape`.
-    pub(super) fn keep(self, answer: &Answer, shape: &Shape) {
+    pub(super) fn keep(self, answer: &CompletionReader, shape: &Shape) {
         let Some(mut messages) = self.conversation else { return };
         let calls = answer.calls().map(|call| MessageCall {
             id: Some(call.id.clone().into()),

@@ -2,7 +2,7 @@
 
 use super::response::{Shape, message_item, prefix, reasoning_item, reasoning_part, status, text_part};
 use super::store::After;
-use crate::answer::{Answer, Block};
+use crate::answer::{Block, CompletionReader};
 use crate::api::ApiError;
 use crate::api::sse::{Renderer, event};
 use crate::call::Calls;
@@ -71,7 +71,7 @@ impl ResponseStream {
     }
 
     /// Closes the open item, whose block is `block`.
-    fn close(&mut self, answer: &Answer, block: &Block, out: &mut Vec<u8>) {
+    fn close(&mut self, answer: &CompletionReader, block: &Block, out: &mut Vec<u8>) {
         let (index, id) = (self.closed, self.shape.ids.get(self.closed, prefix(block)));
         let of_item = json!({ "item_id": id, "output_index": index });
         let with = |more: Value| {

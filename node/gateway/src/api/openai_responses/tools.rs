@@ -2,7 +2,7 @@
 //! call back under its own names.
 
 use crate::api::fields::{LEAVE_IT_OUT, Object, is_false, objects};
-use crate::api::{ApiError, Unheeded};
+use crate::api::{ApiError, IgnoredFields};
 use crate::request::function_tool;
 use crate::settings::ToolChoice;
 use serde_json::Value;
@@ -58,15 +58,15 @@ fn is_hosted(kind: &str) -> bool {
 }
 
 /// Reads `tools`, and notes those that are left out.
-pub(super) fn read(tools: Value, choice: &ToolChoice, unheeded: &mut Unheeded) -> Result<Tools, ApiError> {
+pub(super) fn read(tools: Value, choice: &ToolChoice, ignored_fields: &mut IgnoredFields) -> Result<Tools, ApiError> {
     let mut functions = Vec::new();
     for mut tool in objects("tools", tools)? {
         match tool.need_text("type")?.as_str() {
-            "function" => functions.push(function(tool, None, unheeded)?),
+            "function" => functions.push(function(tool, None, ignored_fields)?),
             "namespace" => {
                 let name = name(&mut tool)?;
                 if tool.text("description")?.is_some() {
-                    unheeded.note(tool.at("description"), "the model is offered its functions without it");
+                    ignored_fields.note(tool.at("description"), "the model is offered its functions without it");
                 }
                 let inner = tool.need("tools")?;
                 for mut tool_in_it in objects(&tool.at("tools"), inner)? {
@@ -76,13 +76,14 @@ pub(super) fn read(tools: Value, choice: &ToolChoice, unheeded: &mut Unheeded) -
                             "only \"function\" is in a namespace",
                         ));
                     }
-                    functions.push(function(tool_in_it, Some(name.clone()), unheeded)?);
+                    functions.push(function(tool_in_it, Some(name.clone()), ignored_fields)?);
                 }
                 tool.finish()?;
             }
             // Where some tool must be called, leaving this one out would force another.
             kind if is_hosted(kind) && !matches!(choice, ToolChoice::Required(None)) => {
-                unheeded.note(tool.at("type"), format!("there is no {kind} here, and the model is not offered it"));
+                ignored_fields
+                    .note(tool.at("type"), format!("there is no {kind} here, and the model is not offered it"));
             }
             _ => return Err(ApiError::unsupported(tool.at("type"), "only functions and namespaces of them are")),
         }
@@ -95,7 +96,11 @@ fn name(tool: &mut Object) -> Result<String, ApiError> {
     if name.is_empty() { Err(ApiError::invalid(tool.at("name"), "a name")) } else { Ok(name) }
 }
 
-fn function(mut tool: Object, namespace: Option<String>, unheeded: &mut Unheeded) -> Result<Function, ApiError> {
+fn function(
+    mut tool: Object,
+    namespace: Option<String>,
+    ignored_fields: &mut IgnoredFields,
+) -> Result<Function, ApiError> {
     let name = name(&mut tool)?;
     let description = tool.text("description")?;
     let parameters = tool.take("parameters");
@@ -104,10 +109,10 @@ fn function(mut tool: Object, namespace: Option<String>, unheeded: &mut Unheeded
     }
     let strict = tool.bool("strict")? == Some(true);
     if tool.bool("defer_loading")? == Some(true) {
-        unheeded.note(tool.at("defer_loading"), "the model is offered the tool at once");
+        ignored_fields.note(tool.at("defer_loading"), "the model is offered the tool at once");
     }
     if tool.take("output_schema").is_some() {
-        unheeded.note(tool.at("output_schema"), "the model is not told what results look like");
+        ignored_fields.note(tool.at("output_schema"), "the model is not told what results look like");
     }
     let direct = |v: &Value| v.as_array().is_some_and(|callers| callers.iter().any(|c| c == "direct"));
     tool.refuse("allowed_callers", direct, "the model calls tools itself")?;

@@ -267,8 +267,8 @@ proptest! {
             prop_assert_eq!(&read(make(), &pieces), &at_once, "parser {}", i);
             if i < 3 && !at_once.iter().any(|p| matches!(p, Piece::Call(_))) {
                 let shown: String = at_once.iter().map(|p| if let Piece::Content(t) = p { t.as_str() } else { "" }).collect();
-                let said = hidden.iter().fold(answer.clone(), |said, special| said.replace(special, ""));
-                prop_assert_eq!(shown, said);
+                let message = hidden.iter().fold(answer.clone(), |message, special| message.replace(special, ""));
+                prop_assert_eq!(shown, message);
             }
         }
     }

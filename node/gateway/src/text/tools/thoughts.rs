@@ -23,7 +23,7 @@ enum State {
     },
     /// White space after the closing tag.
     Behind(Gap),
-    Answer,
+    CompletionReader,
 }
 
 pub(crate) const OPEN: &str = "<think>";
@@ -65,7 +65,7 @@ impl ToolCallParser for Thoughts {
                     self.text(&rest, out);
                 } else if !OPEN.starts_with(begun) {
                     let held = std::mem::take(held);
-                    self.state = State::Answer;
+                    self.state = State::CompletionReader;
                     self.answer.text(&held, out);
                 }
             }
@@ -84,11 +84,11 @@ impl ToolCallParser for Thoughts {
             }
             State::Behind(gap) => {
                 if let Some(text) = gap.push(text) {
-                    self.state = State::Answer;
+                    self.state = State::CompletionReader;
                     self.answer.text(text.trim_start(), out);
                 }
             }
-            State::Answer => self.answer.text(text, out),
+            State::CompletionReader => self.answer.text(text, out),
         }
     }
 
@@ -100,22 +100,22 @@ impl ToolCallParser for Thoughts {
             State::Inside { .. } => {}
             State::Before(held) => {
                 let held = std::mem::take(held);
-                self.state = State::Answer;
+                self.state = State::CompletionReader;
                 self.answer.text(&held, out);
                 self.answer.special(token, out);
             }
-            State::Behind(_) | State::Answer => {
-                self.state = State::Answer;
+            State::Behind(_) | State::CompletionReader => {
+                self.state = State::CompletionReader;
                 self.answer.special(token, out);
             }
         }
     }
 
     fn finish(&mut self, out: &mut Vec<Piece>) {
-        match std::mem::replace(&mut self.state, State::Answer) {
+        match std::mem::replace(&mut self.state, State::CompletionReader) {
             State::Before(held) => self.answer.text(&held, out),
             State::Inside { held, mut gap, mut begun } => reason(&held, &mut gap, &mut begun, out),
-            State::Behind(_) | State::Answer => {}
+            State::Behind(_) | State::CompletionReader => {}
         }
         self.answer.finish(out);
     }

@@ -63,12 +63,12 @@ impl Export {
             return Ok(());
         }
         let text = text_of(self.format, &mut self.table, points)?;
-        let said = || format!("cannot write {}", self.path.display());
+        let message = || format!("cannot write {}", self.path.display());
         if self.format == Format::Csv {
-            self.file = written_beside(&self.path, &text)?.persist(&self.path).with_context(said)?;
+            self.file = written_beside(&self.path, &text)?.persist(&self.path).with_context(message)?;
             return Ok(());
         }
-        self.file.write_all(&text).with_context(said)
+        self.file.write_all(&text).with_context(message)
     }
 }
 
@@ -83,10 +83,10 @@ fn written_beside(path: &Path, text: &[u8]) -> anyhow::Result<NamedTempFile> {
         use std::os::unix::fs::PermissionsExt;
         new.permissions(std::fs::Permissions::from_mode(0o666));
     }
-    let said = || format!("--out: cannot write into {}", folder.display());
-    let mut file = new.tempfile_in(folder).with_context(said)?;
-    file.write_all(text).with_context(said)?;
-    file.as_file().sync_all().with_context(said)?;
+    let message = || format!("--out: cannot write into {}", folder.display());
+    let mut file = new.tempfile_in(folder).with_context(message)?;
+    file.write_all(text).with_context(message)?;
+    file.as_file().sync_all().with_context(message)?;
     Ok(file)
 }
 

@@ -1,6 +1,6 @@
 //! A committed step as a line.
 
-use crate::report::course::{Course, Learned, Step};
+use crate::report::history::{JobHistory, Learned, Step};
 use crate::report::series::{Sample, Scale, bins, parts, show, show_seconds};
 use starling_api::terminal::{Colour, Terminal, plain};
 use starling_protocol::alarm::MismatchAlarm;
@@ -37,20 +37,20 @@ impl Part {
 
 impl Lines {
     /// The line of the next step: its reward, the reward's course so far, and anything out of the ordinary.
-    pub(super) fn add(&mut self, step: &Step, course: &Course, out: Terminal) -> String {
+    pub(super) fn add(&mut self, step: &Step, history: &JobHistory, out: Terminal) -> String {
         for (set, value) in &step.reward {
             let episodes = step.metrics.episodes.get(set).copied().unwrap_or(1);
             let so_far = self.rewards.entry(set.clone()).or_default();
             so_far.truncate(so_far.partition_point(|s| s.step < step.step));
             so_far.push(Sample { step: step.step, value: *value, episodes });
         }
-        let digits = course.of.to_string().len();
-        let head = format!("step {:>digits$}/{}  reward", step.step, course.of);
+        let digits = history.of.to_string().len();
+        let head = format!("step {:>digits$}/{}  reward", step.step, history.of);
         let mut parts = Vec::new();
         for (set, so_far) in &self.rewards {
             let now = step.reward.get(set).map_or("  –  ".into(), |r| show(*r));
-            let course = format!("{:<SPARK_WIDTH$}", spark(so_far, step.step));
-            parts.push(Part(vec![(None, format!("{} {now} ", plain(set))), (Some(Colour::Curve), course)]));
+            let history = format!("{:<SPARK_WIDTH$}", spark(so_far, step.step));
+            parts.push(Part(vec![(None, format!("{} {now} ", plain(set))), (Some(Colour::Curve), history)]));
         }
         let judges: Vec<String> = step
             .metrics
@@ -65,17 +65,17 @@ impl Lines {
         let seconds = |ms: u64| show_seconds(ms as f64 / 1000.0);
         let times = format!("collect {}  train {}", seconds(step.metrics.collect_ms), seconds(step.metrics.train_ms));
         parts.push(Part::new(times, Colour::Soft));
-        parts.extend(nothing(step, course).map(|said| Part::new(said, Colour::Look)));
-        parts.extend(alarm(step).map(|said| Part::new(said, Colour::Alarm)));
+        parts.extend(nothing(step, history).map(|message| Part::new(message, Colour::Look)));
+        parts.extend(alarm(step).map(|message| Part::new(message, Colour::Alarm)));
         laid_out(&head, &parts, out)
     }
 }
 
 /// Why a step trained nothing, if it did not train.
-fn nothing(step: &Step, course: &Course) -> Option<String> {
-    let why = match step.learned(course.group_size) {
+fn nothing(step: &Step, history: &JobHistory) -> Option<String> {
+    let why = match step.learned(history.group_size) {
         Learned::FromGroups => return None,
-        Learned::AllEqual => match step.groups(course.group_size) {
+        Learned::AllEqual => match step.groups(history.group_size) {
             Some(all) => format!("{all} of {all} groups had equal rewards"),
             None => "all groups had equal rewards".into(),
         },
@@ -127,13 +127,13 @@ fn laid_out(head: &str, parts: &[Part], out: Terminal) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::course::tests::step;
+    use crate::report::history::tests::step;
     use serde_json::{Value, json};
 
     fn lines(steps: &[Value], out: Terminal) -> Vec<String> {
-        let course = Course { of: 20, group_size: Some(8), ..Course::default() };
+        let history = JobHistory { of: 20, group_size: Some(8), ..JobHistory::default() };
         let mut lines = Lines::default();
-        (1..).zip(steps).map(|(i, metrics)| lines.add(&step(i, metrics), &course, out)).collect()
+        (1..).zip(steps).map(|(i, metrics)| lines.add(&step(i, metrics), &history, out)).collect()
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::choice::{behind, meant, running, typed, whole_job};
 use super::leader::details;
 use super::pause::Pause;
 use super::scores::brief;
-use crate::report::course::{Course, Step};
+use crate::report::history::{JobHistory, Step};
 use crate::report::series::show_seconds;
 use line::Lines;
 use starling_api::client::AdminClient;
@@ -30,83 +30,88 @@ pub async fn watch(client: &AdminClient, job: Option<&str>, json: bool) -> anyho
         Some(text) => meant(client, text).await?,
         None => running(client).await?,
     };
-    let mut told = Told {
+    let mut printer = Printer {
         json,
         out: Terminal::of_stdout(),
         pause: Pause::new(Terminal::of_stderr()),
-        course: Course::default(),
+        history: JobHistory::default(),
         lines: Lines::default(),
         newest: None,
     };
     let first = whole_job(client, id).await?;
     if !json {
         let (name, model) = (plain(&first.name), &first.model);
-        told.pause.say(&format!("job {name} ({}) trains {model}", id.short()));
+        printer.pause.say(&format!("job {name} ({}) trains {model}", id.short()));
     }
     let mut job = first;
     loop {
         // The list of a long job's steps is long, so it is fetched only if there are new steps.
-        let steps = if job.steps == told.course.last() { Vec::new() } else { newer(client, &job, told.newest).await? };
-        told.news(&job, &steps)?;
+        let steps =
+            if job.steps == printer.history.last() { Vec::new() } else { newer(client, &job, printer.newest).await? };
+        printer.news(&job, &steps)?;
         if job.end.is_some() {
-            let end = ended(&job, &told.course, told.out);
+            let end = ended(&job, &printer.history, printer.out);
             return if json { Ok(()) } else { print(false, &(), || end) };
         }
         let behind = behind(client, &job).await?;
-        told.pause.look(&details(client, &job.model).await?, behind);
+        printer.pause.look(&details(client, &job.model).await?, behind);
         tokio::time::sleep(LOOK_EVERY).await;
         job = whole_job(client, id).await?;
     }
 }
 
 /// The steps and evaluations printed so far.
-struct Told {
+struct Printer {
     json: bool,
     out: Terminal,
     pause: Pause,
-    course: Course,
+    history: JobHistory,
     lines: Lines,
     /// The version of the last step.
     newest: Option<PolicyVersion>,
 }
 
-impl Told {
+impl Printer {
     /// Prints new steps and, for people, each evaluation where it belongs between them.
     fn news(&mut self, job: &Job, steps: &[StepSummary]) -> anyhow::Result<()> {
-        let Course { of, group_size, evaluations, .. } = Course::read(job, &[]);
-        (self.course.of, self.course.group_size) = (of, group_size);
-        for told in steps {
+        let JobHistory { of, group_size, evaluations, .. } = JobHistory::read(job, &[]);
+        (self.history.of, self.history.group_size) = (of, group_size);
+        for printer in steps {
             self.evaluated(&evaluations, false)?;
-            let mut step = Step::read(0, told, job.submitted);
+            let mut step = Step::read(0, printer, job.submitted);
             // After a quorum was lost for good, training may continue from before the last printed steps.
-            self.course.steps.retain(|s| s.version < step.version);
-            step.step = self.course.last() + 1;
+            self.history.steps.retain(|s| s.version < step.version);
+            step.step = self.history.last() + 1;
             self.pause.interrupted();
-            let (json, course, out) = (self.json, &self.course, self.out);
+            let (json, history, out) = (self.json, &self.history, self.out);
             print(false, &(), || {
-                if json { serde_json::to_string(told).unwrap_or_default() } else { self.lines.add(&step, course, out) }
+                if json {
+                    serde_json::to_string(printer).unwrap_or_default()
+                } else {
+                    self.lines.add(&step, history, out)
+                }
             })?;
-            self.course.steps.push(step);
-            self.newest = Some(told.version);
+            self.history.steps.push(step);
+            self.newest = Some(printer.version);
         }
         self.evaluated(&evaluations, job.end.is_some())
     }
 
     /// Prints the new evaluations up to the last step.
     fn evaluated(&mut self, all: &[EvaluationCompleted], is_over: bool) -> anyhow::Result<()> {
-        for evaluation in &all[self.course.evaluations.len().min(all.len())..] {
+        for evaluation in &all[self.history.evaluations.len().min(all.len())..] {
             let is_due = match evaluation.phase {
                 EvalPhase::Start => true,
-                EvalPhase::Step(step) => step <= self.course.last(),
-                EvalPhase::End => self.course.last() >= self.course.of,
+                EvalPhase::Step(step) => step <= self.history.last(),
+                EvalPhase::End => self.history.last() >= self.history.of,
             };
             if !is_due && !is_over {
                 break;
             }
-            self.course.evaluations.push(evaluation.clone());
+            self.history.evaluations.push(evaluation.clone());
             if !self.json {
                 self.pause.interrupted();
-                print(false, &(), || brief(&self.course.evaluations))?;
+                print(false, &(), || brief(&self.history.evaluations))?;
             }
         }
         Ok(())
@@ -121,18 +126,18 @@ async fn newer(client: &AdminClient, job: &Job, newest: Option<PolicyVersion>) -
 }
 
 /// The last lines: the job's end, its curves, its scores, and the command for more.
-fn ended(job: &Job, course: &Course, out: Terminal) -> String {
-    let took = course.steps.last().map_or(String::new(), |s| format!(" in {}", show_seconds(s.at_s)));
+fn ended(job: &Job, history: &JobHistory, out: Terminal) -> String {
+    let took = history.steps.last().map_or(String::new(), |s| format!(" in {}", show_seconds(s.at_s)));
     let end = job.end.as_ref().map(ToString::to_string).unwrap_or_default();
-    let mut said = format!("{end}: {} of {} steps{took}", course.steps.len(), course.of);
-    let curves = plot::plot(course, out);
+    let mut message = format!("{end}: {} of {} steps{took}", history.steps.len(), history.of);
+    let curves = plot::plot(history, out);
     if !curves.is_empty() {
-        said += &format!("\n\n{curves}");
+        message += &format!("\n\n{curves}");
         let call = typed(job);
-        said += &format!(
+        message += &format!(
             "\n{}",
             out.paint(Colour::Soft, &format!("`starling job report {call}` writes a page with its curves"))
         );
     }
-    said
+    message
 }

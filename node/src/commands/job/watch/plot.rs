@@ -1,6 +1,6 @@
 //! The whole job as a curve of text.
 
-use crate::report::course::Course;
+use crate::report::history::JobHistory;
 use crate::report::series::{Scale, bins, parts, show};
 use starling_api::terminal::{Colour, Terminal, plain};
 
@@ -17,12 +17,12 @@ const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇'
 
 /// A curve for each task set, one below the other, so that they can be told apart without colours. Empty below three
 /// steps.
-pub(super) fn plot(course: &Course, out: Terminal) -> String {
-    let sets = course.sets();
-    if course.last() < 3 {
+pub(super) fn plot(history: &JobHistory, out: Terminal) -> String {
+    let sets = history.sets();
+    if history.last() < 3 {
         return String::new();
     }
-    let values = course.steps.iter().flat_map(|s| s.reward.values().copied());
+    let values = history.steps.iter().flat_map(|s| s.reward.values().copied());
     let scale = Scale::of(values.chain([0.0, 1.0]), 2);
     let ends = [scale.high, scale.low].map(|end| scale.show(end));
     let margin = ends.iter().map(|end| end.chars().count()).max().unwrap_or_default();
@@ -30,8 +30,8 @@ pub(super) fn plot(course: &Course, out: Terminal) -> String {
     let height = if sets.len() > 1 { HEIGHT_OF_MANY } else { HEIGHT };
     let mut lines = Vec::new();
     for set in sets {
-        let rewards = course.rewards(set);
-        let bins = bins(&rewards, &parts((1, course.last()), room));
+        let rewards = history.rewards(set);
+        let bins = bins(&rewards, &parts((1, history.last()), room));
         let wide = (room / bins.len().max(1)).clamp(1, STEP_WIDTH_MAX);
         let (Some(first), Some(last)) = (bins.iter().flatten().next(), bins.iter().flatten().last()) else { continue };
         lines.push(format!("{}  {} → {}", plain(set), show(first.mean), show(last.mean)));
@@ -50,7 +50,7 @@ pub(super) fn plot(course: &Course, out: Terminal) -> String {
             };
             lines.push(format!("{end:>margin$} │{}", out.paint(Colour::Curve, blocks.trim_end())));
         }
-        let (from, to) = ("1".to_owned(), format!("step {}", course.last()));
+        let (from, to) = ("1".to_owned(), format!("step {}", history.last()));
         let between = (bins.len() * wide).saturating_sub(from.len() + to.len()).max(1);
         lines.push(format!("{:margin$}  {from}{}{to}", "", " ".repeat(between)));
     }
@@ -69,29 +69,29 @@ fn eighth(share: f64, row: usize, height: usize) -> char {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::course::tests::step;
+    use crate::report::history::tests::step;
     use serde_json::json;
 
-    fn course(rewards: &[f64]) -> Course {
+    fn history(rewards: &[f64]) -> JobHistory {
         let step = |(i, reward): (u64, &f64)| step(i, &json!({ "reward": { "sums": reward } }));
-        Course { steps: (1..).zip(rewards).map(step).collect(), ..Course::default() }
+        JobHistory { steps: (1..).zip(rewards).map(step).collect(), ..JobHistory::default() }
     }
 
     #[test]
     fn a_course_is_a_curve_of_text() {
-        let got = plot(&course(&[0.0, 0.5, 1.0]), Terminal::default());
+        let got = plot(&history(&[0.0, 0.5, 1.0]), Terminal::default());
         let expected = "sums  0.000 → 1.000\n\
                         1.0 │        ████\n    │        ████\n    │    ▄▄▄▄████\n    │    ████████\n\
                         0.0 │▁▁▁▁████████\n     1     step 3";
         assert_eq!(got, expected, "\n{got}");
-        assert_eq!(plot(&course(&[0.0, 0.5]), Terminal::default()), "");
+        assert_eq!(plot(&history(&[0.0, 0.5]), Terminal::default()), "");
     }
 
     #[test]
     fn ten_thousand_steps_fit_a_narrow_terminal() {
         let rewards: Vec<f64> = (0..10_000).map(|i| f64::from(i) / 100.0 - 20.0).collect();
         let narrow = Terminal { width: Some(40), ..Terminal::default() };
-        let got = plot(&course(&rewards), narrow);
+        let got = plot(&history(&rewards), narrow);
         assert!(got.lines().all(|line| line.chars().count() <= 40) && got.contains("step 10000"), "\n{got}");
     }
 }

@@ -32,7 +32,7 @@ pub struct RenderProgram(pub Vec<OsString>);
 
 /// A conversation to render.
 #[derive(Serialize, Deserialize)]
-struct Asked {
+struct RenderRequest {
     messages: Vec<Value>,
     context: TemplateContext,
     gen_prompt: bool,
@@ -57,7 +57,7 @@ impl Apart {
         context: &TemplateContext,
         gen_prompt: bool,
     ) -> Result<String, FormatError> {
-        let asked = Asked { messages: messages.to_vec(), context: context.clone(), gen_prompt };
+        let asked = RenderRequest { messages: messages.to_vec(), context: context.clone(), gen_prompt };
         let idle = || self.idle.lock();
         let waiting = idle().pop();
         let was_waiting = waiting.is_some();
@@ -65,13 +65,13 @@ impl Apart {
             Some(process) => process,
             None => self.start()?,
         };
-        let mut said = process.render(&asked);
+        let mut message = process.render(&asked);
         // The process may have been ended while it was idle, for instance for want of memory.
-        if was_waiting && said.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::WouldBlock) {
+        if was_waiting && message.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::WouldBlock) {
             process = self.start()?;
-            said = process.render(&asked);
+            message = process.render(&asked);
         }
-        let text = said.map_err(|e| FormatError::Render(wrong(&e)))?;
+        let text = message.map_err(|e| FormatError::Render(wrong(&e)))?;
         let mut idle = idle();
         if idle.len() < IDLE_MAX {
             idle.push(process);
@@ -119,16 +119,16 @@ impl Process {
         Ok(process)
     }
 
-    fn render(&mut self, asked: &Asked) -> io::Result<Result<String, String>> {
+    fn render(&mut self, asked: &RenderRequest) -> io::Result<Result<String, String>> {
         send(self.stream.get_mut(), asked)?;
         let mut answer = Vec::new();
-        let mut said = self.read(&mut answer);
-        if said.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
+        let mut message = self.read(&mut answer);
+        if message.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
             self.stream.get_ref().set_read_timeout(Some(TIME_MAX))?;
-            said = aside(|| self.read(&mut answer));
+            message = aside(|| self.read(&mut answer));
             self.stream.get_ref().set_read_timeout(Some(SOON))?;
         }
-        said?;
+        message?;
         match answer.last() {
             None => Err(io::ErrorKind::UnexpectedEof.into()),
             Some(b'\n') => Ok(serde_json::from_slice(&answer)?),
@@ -184,16 +184,16 @@ pub fn serve() -> io::Result<()> {
         if input.read_line(&mut line)? == 0 {
             return Ok(());
         }
-        let asked: Asked = serde_json::from_str(&line)?;
+        let asked: RenderRequest = serde_json::from_str(&line)?;
         let text = match &template {
             Ok(template) => template.render(&asked.messages, &asked.context, asked.gen_prompt),
             Err(e) => Err(e.clone()),
         };
-        let said: Result<String, String> = text.map_err(|e| match e {
+        let message: Result<String, String> = text.map_err(|e| match e {
             FormatError::Render(why) => why,
             other => other.to_string(),
         });
-        send(&mut output, &said)?;
+        send(&mut output, &message)?;
         output.flush()?;
     }
 }

@@ -27,7 +27,7 @@ const WRITE_LIMIT: Duration = Duration::from_secs(1);
 
 /// Who may come in.
 #[derive(Debug)]
-pub(super) struct Door {
+pub(super) struct Auth {
     access: Mutex<Access>,
     /// Held by whoever writes the file.
     writing: Mutex<()>,
@@ -36,7 +36,7 @@ pub(super) struct Door {
     cookie: String,
 }
 
-impl Door {
+impl Auth {
     pub(super) fn new(data: &DataDir, node: &str) -> Self {
         let kept = std::fs::read(data.path().join(FILE)).ok();
         // Without the file, or with a damaged one, people ask for a new link.
@@ -53,9 +53,9 @@ impl Door {
     /// waits for long: a page is needed most where the disk is slow or full.
     async fn admit<T>(self: &Arc<Self>, change: impl FnOnce(&mut Access) -> T) -> T {
         let admitted = change(&mut *self.access.lock().await);
-        let door = self.clone();
+        let auth = self.clone();
         let kept = tokio::spawn(async move {
-            if let Err(error) = door.keep().await {
+            if let Err(error) = auth.keep().await {
                 tracing::warn!(%error, "links and pages of the dashboard end with this process");
             }
         });
@@ -102,12 +102,12 @@ pub(super) async fn link(page: Page, asked: LinkRequest) -> Result<LinkResponse,
     let LinkRequest { read_only, with_texts, revoke } = asked;
     let rights = if read_only { Rights::Reader { with_texts } } else { Rights::Owner };
     if revoke {
-        let (links, pages) = page.door.access.lock().await.revoke(wall_clock());
-        page.door.keep().await?;
+        let (links, pages) = page.auth.access.lock().await.revoke(wall_clock());
+        page.auth.keep().await?;
         return Ok(LinkResponse::Revoked { links, pages });
     }
-    let running = page.door.data.running().map_err(AdminError::failed)?;
-    let (code, ends) = page.door.admit(|access| access.link(rights, wall_clock())).await;
+    let running = page.auth.data.running().map_err(AdminError::failed)?;
+    let (code, ends) = page.auth.admit(|access| access.link(rights, wall_clock())).await;
     // Behind the `#` it is in no server's log, and no other page is told it.
     Ok(LinkResponse::Link { link: format!("{}/dashboard#code={code}", browsable(&running.http)), ends })
 }
@@ -132,7 +132,7 @@ pub(super) async fn enter(
         return Ok(refused("not_own", "only the page's own script opens a session"));
     }
     let now = wall_clock();
-    let (keys, session) = match page.door.admit(|access| access.open(&asked.code, now)).await {
+    let (keys, session) = match page.auth.admit(|access| access.open(&asked.code, now)).await {
         Ok(opened) => opened,
         Err(Closed::Unknown) => return Ok(refused("old_link", "this link is too old, or was revoked")),
         Err(Closed::UsedTwice) => {
@@ -143,7 +143,7 @@ pub(super) async fn enter(
     let secure = if headers.get("x-forwarded-proto").is_some_and(|by| by == "https") { "; Secure" } else { "" };
     let cookie = format!(
         "{}={}; Path=/dashboard; HttpOnly; SameSite=Strict; Max-Age={}{secure}",
-        page.door.cookie,
+        page.auth.cookie,
         keys.cookie,
         session.ends.since(now).as_secs()
     );
@@ -165,7 +165,7 @@ fn shown(page: &Page, session: Session) -> serde_json::Value {
 
 /// Lets requests of an open page through, with its session.
 pub(super) async fn check(State(page): State<Page>, mut request: Request, next: Next) -> Response {
-    match page.door.session(request.headers()).await {
+    match page.auth.session(request.headers()).await {
         Some(session) => {
             request.extensions_mut().insert(session);
             next.run(request).await
@@ -214,17 +214,17 @@ mod tests {
     async fn a_session_takes_both_halves_and_outlives_the_node() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(Some(dir.path())).unwrap();
-        let door = Arc::new(Door::new(&data, "0a1b2c3d"));
+        let auth = Arc::new(Auth::new(&data, "0a1b2c3d"));
         let now = wall_clock();
-        let code = door.admit(|access| access.link(Rights::Owner, now).0).await;
-        let (keys, session) = door.admit(|access| access.open(&code, now)).await.unwrap();
-        let door = Door::new(&data, "0a1b2c3d");
+        let code = auth.admit(|access| access.link(Rights::Owner, now).0).await;
+        let (keys, session) = auth.admit(|access| access.open(&code, now)).await.unwrap();
+        let auth = Auth::new(&data, "0a1b2c3d");
         // The first cookie is another program's.
         let cookie = format!("a=b; starling-0a1b2c3d=other; starling-0a1b2c3d={}", keys.cookie);
         let given = |key: &str| headers(&[("host", "localhost:1"), ("cookie", &cookie), (KEY, key)]);
-        assert_eq!(door.session(&given(&keys.key)).await, Some(session));
-        assert_eq!(door.session(&given(&keys.cookie)).await, None);
-        assert_eq!(door.session(&headers(&[("cookie", &cookie)])).await, None);
-        assert_eq!(door.session(&headers(&[(KEY, &keys.key)])).await, None);
+        assert_eq!(auth.session(&given(&keys.key)).await, Some(session));
+        assert_eq!(auth.session(&given(&keys.cookie)).await, None);
+        assert_eq!(auth.session(&headers(&[("cookie", &cookie)])).await, None);
+        assert_eq!(auth.session(&headers(&[(KEY, &keys.key)])).await, None);
     }
 }

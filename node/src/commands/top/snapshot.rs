@@ -2,7 +2,7 @@
 
 use super::super::node::roles;
 use super::keys::{Page, View};
-use crate::report::course::Course;
+use crate::report::history::JobHistory;
 use starling_api::client::AdminClient;
 use starling_api::routes;
 use starling_api::types::jobs::{JobEntry, JobList, StepsQuery};
@@ -14,7 +14,7 @@ use starling_protocol::step::StepSummary;
 
 /// The answers, and the steps of the chosen job.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Snapshot {
     pub(super) status: Status,
     pub(super) jobs: JobList,
     pub(super) nodes: NodeList,
@@ -26,20 +26,20 @@ pub(super) struct Seen {
     pub(super) at: Timestamp,
 }
 
-impl Seen {
+impl Snapshot {
     /// Asks for what `view` shows; of the steps, only for those that `before` lacks.
     pub(super) async fn look(client: &AdminClient, view: &View, before: &Self) -> anyhow::Result<Self> {
         let (status, jobs, nodes) =
             futures::try_join!(client.fetch(routes::STATUS), client.fetch(routes::JOBS), client.fetch(routes::NODES))?;
-        let mut seen = Self { status, jobs, nodes, at: wall_clock(), ..Self::default() };
+        let mut snapshot = Self { status, jobs, nodes, at: wall_clock(), ..Self::default() };
         let chosen = match view.page {
-            Page::Jobs => seen.jobs(view).get(view.row).copied(),
-            Page::Now | Page::Mesh => seen.jobs.running().first().copied(),
+            Page::Jobs => snapshot.jobs(view).get(view.row).copied(),
+            Page::Now | Page::Mesh => snapshot.jobs.running().first().copied(),
         };
         if let Some(job) = chosen {
-            seen.steps = steps(client, job, &before.steps).await;
+            snapshot.steps = steps(client, job, &before.steps).await;
         }
-        Ok(seen)
+        Ok(snapshot)
     }
 
     /// The jobs that fit the filter, the newest first.
@@ -68,10 +68,10 @@ impl Seen {
     }
 
     /// The course of the job whose steps these are.
-    pub(super) fn course(&self) -> Course {
+    pub(super) fn history(&self) -> JobHistory {
         let id = self.steps.first().map(|step| step.job);
         let job = self.jobs.known().find(|job| Some(job.job) == id);
-        job.map(|job| Course::read(job, &self.steps)).unwrap_or_default()
+        job.map(|job| JobHistory::read(job, &self.steps)).unwrap_or_default()
     }
 }
 

@@ -74,7 +74,7 @@ impl Step {
 
 /// A job's course.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Course {
+pub(crate) struct JobHistory {
     /// Committed steps, ascending.
     pub(crate) steps: Vec<Step>,
     /// Number of steps that the job is to have.
@@ -85,7 +85,7 @@ pub(crate) struct Course {
     pub(crate) evaluations: Vec<EvaluationCompleted>,
 }
 
-impl Course {
+impl JobHistory {
     /// The course from a job and the steps of its model, as a node lists them.
     pub(crate) fn read(job: &Job, steps: &[StepSummary]) -> Self {
         let of_job = steps.iter().filter(|step| step.job == job.job);
@@ -149,7 +149,7 @@ pub(crate) mod tests {
 
     /// A job of `steps` steps on `sets`, each with its reward at a share of the way; a reward that is not a number is
     /// left out.
-    pub(crate) fn course(steps: u64, sets: &[Set]) -> Course {
+    pub(crate) fn history(steps: u64, sets: &[Set]) -> JobHistory {
         let job = Job { of: steps, group_size: Some(8), submitted: Timestamp(1000), ..examples::job(1, "a") };
         let step = |i: u64| {
             let way = i as f64 / steps as f64;
@@ -167,7 +167,7 @@ pub(crate) mod tests {
                 ..examples::step(1, i)
             }
         };
-        Course::read(&job, &(1..=steps).map(step).collect::<Vec<_>>())
+        JobHistory::read(&job, &(1..=steps).map(step).collect::<Vec<_>>())
     }
 
     #[test]
@@ -196,7 +196,7 @@ pub(crate) mod tests {
                 ..examples::step(job, version)
             }
         };
-        let got = Course::read(&job, &[step(1, 1, 1), step(2, 2, 1), step(2, 3, 1), step(2, 4, 3)]);
+        let got = JobHistory::read(&job, &[step(1, 1, 1), step(2, 2, 1), step(2, 3, 1), step(2, 4, 3)]);
         assert_eq!(
             got.steps.iter().map(|s| (s.step, s.version, s.at_s)).collect::<Vec<_>>(),
             [(1, 2, 1.0), (2, 3, 1.5), (3, 4, 2.0)]

@@ -18,15 +18,15 @@ const NS_GET_USERNS: libc::Ioctl = 0xb701;
 
 /// Forwards connections until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Door(JoinHandle<()>);
+pub(crate) struct LoopbackProxy(JoinHandle<()>);
 
-impl Drop for Door {
+impl Drop for LoopbackProxy {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-impl Door {
+impl LoopbackProxy {
     /// Forwards connections from `inside`, a listener in the sandbox, to `service`.
     pub(crate) fn open(inside: StdListener, service: SocketAddr) -> io::Result<Self> {
         inside.set_nonblocking(true)?;
@@ -61,7 +61,8 @@ async fn pass(mut agent: TcpStream, service: SocketAddr) {
 pub(crate) fn first_process(mut info: PipeReader) -> io::Result<libc::pid_t> {
     let mut text = String::new();
     info.read_to_string(&mut text)?;
-    let pid = serde_json::from_str::<serde_json::Value>(&text).ok().and_then(|told| told.get("child-pid")?.as_i64());
+    let pid =
+        serde_json::from_str::<serde_json::Value>(&text).ok().and_then(|reported| reported.get("child-pid")?.as_i64());
     pid.and_then(|pid| libc::pid_t::try_from(pid).ok()).ok_or_else(|| io::Error::other("the sandbox was not made"))
 }
 

@@ -23,7 +23,7 @@ const JUDGES_MAX: usize = 64;
 
 /// The failures of each judge since its last score.
 #[derive(Debug, Default)]
-pub(super) struct Patience(Mutex<BTreeMap<String, Failures>>);
+pub(super) struct JudgeBackoff(Mutex<BTreeMap<String, Failures>>);
 
 #[derive(Debug)]
 struct Failures {
@@ -54,7 +54,7 @@ fn name(judge: &JudgeSpec) -> String {
     format!("{:?}", judge.by)
 }
 
-impl Patience {
+impl JudgeBackoff {
     /// Whether `judge` may be asked at `now`.
     ///
     /// # Errors
@@ -142,11 +142,10 @@ mod tests {
 
     #[test]
     fn a_judge_that_fails_every_group_is_waited_for_until_it_scores() {
-        let (patience, start) = (Patience::default(), Instant::now());
+        let (backoff, start) = (JudgeBackoff::default(), Instant::now());
         let (bad, good) = (judge("bad"), judge("good"));
         let at = |s: u64| start + Duration::from_secs(s);
-        let fail =
-            |group: u64, s| patience.on_failure(&bad, place(group), JudgeFailure::Failed("no key".into()), at(s));
+        let fail = |group: u64, s| backoff.on_failure(&bad, place(group), JudgeFailure::Failed("no key".into()), at(s));
         let is_waited_for =
             |failure: &JudgeFailure| matches!(failure, JudgeFailure::NotNow(why) if why.contains("no key"));
         // One group tells nothing about the judge, however often it fails.
@@ -154,24 +153,24 @@ mod tests {
             assert_eq!(fail(1, 0), JudgeFailure::Failed("no key".into()));
         }
         assert!(!is_waited_for(&fail(2, 0)) && is_waited_for(&fail(3, 0)) && is_waited_for(&fail(1, 0)));
-        let asked = (0..600).filter(|s| patience.may_ask(&bad, at(*s)).is_ok()).collect::<Vec<_>>();
+        let asked = (0..600).filter(|s| backoff.may_ask(&bad, at(*s)).is_ok()).collect::<Vec<_>>();
         assert_eq!(asked, [5, 10, 20, 40, 80, 160, 320], "ever more rarely");
-        patience.may_ask(&good, at(0)).unwrap();
-        assert!(patience.is_in_doubt(&bad) && !patience.is_in_doubt(&good));
-        patience.on_scores(&bad);
-        patience.may_ask(&bad, at(600)).unwrap();
+        backoff.may_ask(&good, at(0)).unwrap();
+        assert!(backoff.is_in_doubt(&bad) && !backoff.is_in_doubt(&good));
+        backoff.on_scores(&bad);
+        backoff.may_ask(&bad, at(600)).unwrap();
         assert!(!is_waited_for(&fail(4, 600)), "it begins anew");
     }
 
     #[test]
     fn a_judge_that_is_away_is_asked_by_one_group_at_a_time() {
-        let (patience, start, away) = (Patience::default(), Instant::now(), judge("away"));
+        let (backoff, start, away) = (JudgeBackoff::default(), Instant::now(), judge("away"));
         let not_now = JudgeFailure::NotNow("busy".into());
         for i in 0..8 {
-            assert_eq!(patience.on_failure(&away, place(i), not_now.clone(), start), not_now);
+            assert_eq!(backoff.on_failure(&away, place(i), not_now.clone(), start), not_now);
         }
-        assert_eq!(patience.may_ask(&away, start), Err(not_now));
-        let asked = (0..8).filter(|_| patience.may_ask(&away, start + PAUSE_AWAY).is_ok()).count();
+        assert_eq!(backoff.may_ask(&away, start), Err(not_now));
+        let asked = (0..8).filter(|_| backoff.may_ask(&away, start + PAUSE_AWAY).is_ok()).count();
         assert_eq!(asked, 1);
     }
 }

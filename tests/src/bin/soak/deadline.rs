@@ -32,14 +32,14 @@ impl Meter {
 }
 
 /// A deadline that counts only the time in which the processes could run.
-pub(crate) struct Patience {
+pub(crate) struct Deadline {
     limit: Duration,
     begun: Instant,
     counted: Duration,
     meter: Meter,
 }
 
-impl Patience {
+impl Deadline {
     /// A deadline for the processes `pids`; later calls may name others.
     pub(crate) fn new(limit: Duration, pids: &[u32]) -> Self {
         Self { limit, begun: Instant::now(), counted: Duration::ZERO, meter: Meter::new(pids) }
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn a_limit_ends() {
-        let mut patience = Patience::new(Duration::from_millis(1), &[]);
+        let mut patience = Deadline::new(Duration::from_millis(1), &[]);
         std::thread::sleep(Duration::from_millis(5));
         assert!(patience.is_over(&[]));
         assert!(patience.counted() >= Duration::from_millis(5) && patience.elapsed() >= patience.counted());

@@ -15,9 +15,9 @@ const TEXT_LEN_BYTES_MAX: usize = 300;
 /// Only for wishes whose omission leaves the answer right: a field that changes the meaning of an answer is honoured or
 /// refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Unheeded(Vec<(String, String)>);
+pub(crate) struct IgnoredFields(Vec<(String, String)>);
 
-impl Unheeded {
+impl IgnoredFields {
     /// Notes a field by its path, or a header by its name, with the reason why it changes nothing.
     pub(crate) fn note(&mut self, what: impl Into<String>, why: impl Into<String>) {
         self.0.push((what.into(), why.into()));
@@ -72,13 +72,13 @@ mod tests {
 
     #[test]
     fn every_text_fits_into_a_header_and_many_are_counted() {
-        let mut unheeded = Unheeded::default();
-        unheeded.note("tools[0].\"ü\n\"", "x".repeat(1000));
+        let mut ignored_fields = IgnoredFields::default();
+        ignored_fields.note("tools[0].\"ü\n\"", "x".repeat(1000));
         for i in 0..40 {
-            unheeded.note(format!("tools[{i}]"), "why");
+            ignored_fields.note(format!("tools[{i}]"), "why");
         }
         let mut headers = HeaderMap::new();
-        unheeded.write(&mut headers);
+        ignored_fields.write(&mut headers);
         let texts: Vec<&str> = headers.get_all(WARNING).iter().map(|v| v.to_str().unwrap()).collect();
         assert_eq!(texts.len(), WARNINGS_MAX);
         assert!(texts[0].starts_with("299 starling \"tools[0].'??': xxx") && texts[0].len() < 330, "{}", texts[0]);

@@ -11,12 +11,12 @@ const KEY_LEN_MIN: usize = 16;
 const FILES: [&str; 6] = ["identity.key", "admin.token", "mesh.json", "node.json", "listen.json", "config.json"];
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Blot {
+pub(super) struct Redactor {
     /// Names of users, hosts, models and jobs, the longest first.
     names: Vec<String>,
 }
 
-impl Blot {
+impl Redactor {
     /// Blots out `names`, too, wherever they stand as words.
     pub(super) fn new(names: impl IntoIterator<Item = String>) -> Self {
         let names: BTreeSet<String> = names.into_iter().filter(|name| !name.trim().is_empty()).collect();
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn addresses_keys_paths_and_names_are_gone_and_the_rest_stays() {
-        let blot = Blot::new(["ada", "ada-laptop", "my-model", ""].map(str::to_owned));
+        let redactor = Redactor::new(["ada", "ada-laptop", "my-model", ""].map(str::to_owned));
         for (text, shown) in [
             ("cannot listen on 10.0.0.7:4001: in use", "cannot listen on [address]: in use"),
             ("at /ip4/1.2.3.4/udp/1/quic-v1, [::1]:80 or fe80::1%eth0.", "at [address], [address] or [address]."),
@@ -119,7 +119,7 @@ mod tests {
             ("größer als 1/2?", "größer als [path]?"),
             ("23 GiB at 12 GB/s", "23 GiB at 12 GB/s"),
         ] {
-            assert_eq!(blot.text(text), shown);
+            assert_eq!(redactor.text(text), shown);
         }
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// The place that all checks look at.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct Target {
     pub data: DataDir,
     pub args: Arc<RunArgs>,
     pub settings: Arc<RunSettings>,
@@ -24,7 +24,7 @@ pub struct Place {
     pub task: Option<Task>,
 }
 
-impl Place {
+impl Target {
     /// A node that does not run yet, with the options that it will be started with. Those that would be refused are
     /// faults, and count as not given. Blocks.
     ///
@@ -110,27 +110,27 @@ pub(crate) mod tests {
     use super::*;
 
     /// A folder of its own, examined before a start with `options`.
-    pub(crate) fn place(options: &[&str]) -> (tempfile::TempDir, Place, Vec<Finding>) {
+    pub(crate) fn target(options: &[&str]) -> (tempfile::TempDir, Target, Vec<Finding>) {
         let folder = tempfile::tempdir().unwrap();
         let data = DataDir::open(Some(folder.path())).unwrap();
-        let (place, refused) = Place::before_start(data, RunArgs::parse(options).unwrap()).unwrap();
-        (folder, place, refused)
+        let (target, refused) = Target::before_start(data, RunArgs::parse(options).unwrap()).unwrap();
+        (folder, target, refused)
     }
 
     #[test]
     fn options_that_a_start_refuses_are_faults_and_the_others_count() {
-        let (_folder, place, refused) =
-            place(&["--http", "0.0.0.0:1", "--threads", "3", "--agent", "true", "--agent-dir", "/no/such/folder"]);
+        let (_folder, target, refused) =
+            target(&["--http", "0.0.0.0:1", "--threads", "3", "--agent", "true", "--agent-dir", "/no/such/folder"]);
         assert_eq!(refused.iter().map(|f| f.id.as_str()).collect::<Vec<_>>(), ["http-open", "option"]);
-        assert!(refused[1].said.as_ref().unwrap().starts_with("--agent-dir /no/such/folder"), "{refused:?}");
-        assert_eq!(place.settings.threads, 3);
-        assert!(place.settings.agent.is_none() && place.settings.http.listen.ip().is_loopback());
+        assert!(refused[1].quote.as_ref().unwrap().starts_with("--agent-dir /no/such/folder"), "{refused:?}");
+        assert_eq!(target.settings.threads, 3);
+        assert!(target.settings.agent.is_none() && target.settings.http.listen.ip().is_loopback());
     }
 
     #[test]
     fn an_agent_alone_is_a_client_s() {
-        let (_folder, place, refused) = place(&["--agent", "true"]);
+        let (_folder, target, refused) = target(&["--agent", "true"]);
         assert_eq!(refused, []);
-        assert!(place.settings.agent.is_some());
+        assert!(target.settings.agent.is_some());
     }
 }

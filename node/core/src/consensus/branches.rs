@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use starling_protocol::codec::encode;
-use starling_protocol::wire::{Ask, LeaderCall, LeaderReply, MemberStanding};
-use starling_protocol::{Line, ModelName, NodeId, PolicyVersion, Term};
+use starling_protocol::wire::{Ask, LeaderCall, LeaderReply, MemberState};
+use starling_protocol::{Branch, ModelName, NodeId, PolicyVersion, Term};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
@@ -40,7 +40,7 @@ impl Groups {
                 *group.decision.lock() = None;
                 continue;
             }
-            if !self.has_say(&group, self.node) {
+            if !self.is_authorized(&group, self.node) {
                 *group.decision.lock() = Some(NO_SAY.to_owned());
                 continue;
             }
@@ -70,13 +70,13 @@ impl Groups {
     }
 
     /// This node's line, log and leader in the group, as it tells them in a survey.
-    async fn standing(&self, group: &Group) -> MemberStanding {
+    async fn standing(&self, group: &Group) -> MemberState {
         // A member whose store cannot be read has no state that a new line could start from.
         let last = group.disk.run(|d| Ok(d.last_log_id()?.or(d.last_purged()?))).await.unwrap_or_default();
         let last = last.map(|id| (Term(id.committed_leader_id().term), id.index));
         let (state, view) = (group.state.get(), group.leadership.get());
         let left = self.config.generation_after.map(|after| after.saturating_sub(self.leaderless(group)));
-        MemberStanding {
+        MemberState {
             line: group.lineage.line,
             version: last.map_or(PolicyVersion(0), |_| state.version),
             last,
@@ -87,7 +87,7 @@ impl Groups {
     }
 
     /// Answers [`Ask::Survey`] of `from`; `None` when this node is not in the group.
-    pub async fn on_survey(&self, from: NodeId, model: &ModelName) -> Option<MemberStanding> {
+    pub async fn on_survey(&self, from: NodeId, model: &ModelName) -> Option<MemberState> {
         let group = self.group(model)?;
         // A leader that has lost its quorum goes on sending heartbeats. It would not ask if it could lead.
         if group.metrics().current_leader == Some(from) {
@@ -101,32 +101,37 @@ impl Groups {
         let m = group.metrics();
         let live: BTreeSet<_> = self.membership.live().into_iter().collect();
         let members = m.membership_config.membership().nodes().map(|(n, _)| *n);
-        let counts = |n: &NodeId| *n != self.node && live.contains(n) && self.has_say(group, *n);
+        let counts = |n: &NodeId| *n != self.node && live.contains(n) && self.is_authorized(group, *n);
         let others: Vec<NodeId> = members.filter(counts).collect();
         let body = Bytes::from(encode(&LeaderCall { model: group.model.clone(), ask: Ask::Survey }));
         let asked = others.into_iter().map(|node| {
             let body = body.clone();
             async move {
-                let said = match self.leader_call(node, body).await {
+                let message = match self.leader_call(node, body).await {
                     // A member that left the group, or lost its disk and kept its key, has no part in the survey.
-                    Ok(LeaderReply::MemberStanding(standing)) => Ok(standing?),
+                    Ok(LeaderReply::MemberState(standing)) => Ok(standing?),
                     Ok(other) => Err(format!("unexpected reply {other:?}")),
                     Err(why) => Err(why),
                 };
-                Some((node, said))
+                Some((node, message))
             }
         });
         let answers = futures::future::join_all(asked).await;
         let own = self.standing(group).await;
         // A member in a lesser line is about to join this one, and is no member of it yet.
-        let lesser = |s: &Result<MemberStanding, String>| s.as_ref().is_ok_and(|s| s.line < own.line);
+        let lesser = |s: &Result<MemberState, String>| s.as_ref().is_ok_and(|s| s.line < own.line);
         let others: BTreeMap<_, _> = answers.into_iter().flatten().filter(|(_, s)| !lesser(s)).collect();
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
-        let outcasts = voters.iter().copied().filter(|n| !self.has_say(group, *n)).collect();
+        let outcasts = voters.iter().copied().filter(|n| !self.is_authorized(group, *n)).collect();
         Survey { node: self.node, own, voters, outcasts, others }
     }
 
-    async fn open_line(self: &Arc<Self>, group: &Arc<Group>, survivors: usize, known: u8) -> Result<Line, GroupError> {
+    async fn open_line(
+        self: &Arc<Self>,
+        group: &Arc<Group>,
+        survivors: usize,
+        known: u8,
+    ) -> Result<Branch, GroupError> {
         let opener = (self.node, Seat { store: self.store_id });
         let lineage = self.change_line(group, move |disk| disk.open_line(opener, known, survivors)).await?;
         tracing::warn!(model = %group.model, line = %lineage.line, survivors, "this node opened a new generation");
@@ -137,13 +142,13 @@ impl Groups {
     ///
     /// # Errors
     /// [`ReopenError`]: also while a majority of the voters is alive, and on a node that has not the newest state.
-    pub async fn reopen_line(self: &Arc<Self>, model: &ModelName) -> Result<Line, ReopenError> {
+    pub async fn reopen_line(self: &Arc<Self>, model: &ModelName) -> Result<Branch, ReopenError> {
         let group = self.group(model).ok_or_else(|| ReopenError::NoGroup(model.clone()))?;
         let refused = |reason: String| ReopenError::Refused { model: model.clone(), reason };
         if let Some(leader) = group.leadership.get().leader {
             return Err(refused(format!("its leader is {}", leader.short())));
         }
-        if !self.has_say(&group, self.node) {
+        if !self.is_authorized(&group, self.node) {
             return Err(refused(NO_SAY.to_owned()));
         }
         match self.survey(&group).await.decision(true) {

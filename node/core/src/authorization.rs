@@ -45,16 +45,16 @@ pub struct Refusal {
 }
 
 /// See the module's documentation.
-pub struct Standing {
+pub struct Authorization {
     node: NodeId,
-    known: Mutex<Known>,
+    known: Mutex<AuthorizationState>,
     refusals: Mutex<Vec<Refusal>>,
     /// Grows with every change of who has a say.
     changed: watch::Sender<u64>,
 }
 
 #[derive(Default)]
-struct Known {
+struct AuthorizationState {
     trusted: Option<BTreeSet<NodeId>>,
     founder: Option<NodeId>,
     /// Nodes that were let in by each grant while no model was known.
@@ -70,7 +70,7 @@ struct Early {
     shut_out: BTreeSet<NodeId>,
 }
 
-impl Known {
+impl AuthorizationState {
     fn level_for(&self, model: &ModelName, roster: &Roster, node: NodeId) -> Level {
         let is_out = self.early.get(model).is_some_and(|e| e.shut_out.contains(&node));
         if is_out { Level::ShutOut } else { roster.level(node) }
@@ -92,16 +92,16 @@ pub fn no_say(node: NodeId, level: Level) -> String {
     }
 }
 
-impl std::fmt::Debug for Standing {
+impl std::fmt::Debug for Authorization {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Standing")
     }
 }
 
-impl Standing {
+impl Authorization {
     #[must_use]
     pub fn new(node: NodeId, trusted: Option<BTreeSet<NodeId>>) -> Arc<Self> {
-        let known = Known { trusted, ..Known::default() };
+        let known = AuthorizationState { trusted, ..AuthorizationState::default() };
         Arc::new(Self { node, known: Mutex::new(known), refusals: Mutex::default(), changed: watch::channel(0).0 })
     }
 
@@ -241,7 +241,7 @@ impl Standing {
     /// While no model is known, lets in whoever shows an invitation by a node that counts already.
     pub(crate) fn welcome(&self, records: &[NodeRecord], now: Timestamp, verifier: &dyn Verifier) {
         let mut known = self.known.lock();
-        let Known { trusted: Some(trusted), guests, rosters, .. } = &mut *known else { return };
+        let AuthorizationState { trusted: Some(trusted), guests, rosters, .. } = &mut *known else { return };
         if !rosters.is_empty() {
             return;
         }
@@ -362,7 +362,7 @@ mod tests {
 
     #[test]
     fn before_there_is_a_model_those_count_whom_the_ticket_names_and_whom_they_invited() {
-        let standing = Standing::new(id(1), Some(BTreeSet::from([id(2)])));
+        let standing = Authorization::new(id(1), Some(BTreeSet::from([id(2)])));
         let verifier = TestKey(id(1));
         assert!(standing.has(id(1)) && standing.has(id(2)) && !standing.has(id(3)));
         standing.welcome(&[guest(3, 2, 1), guest(4, 2, 1), guest(5, 9, 1)], Timestamp(100), &verifier);
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn in_the_folder_of_a_former_release_everybody_counts_until_a_roster_is_known() {
-        let standing = Standing::new(id(1), None);
+        let standing = Authorization::new(id(1), None);
         assert!(standing.has(id(7)));
         let model = ModelName::new("m").unwrap();
         let roster = Roster::founded(&model, Timestamp(1), BTreeSet::from([id(1)]), [id(2)]);
@@ -399,7 +399,7 @@ mod tests {
 
     #[test]
     fn a_roster_gives_way_to_newer_ones_of_its_own_and_to_this_nodes_log() {
-        let (standing, model) = (Standing::new(id(1), None), ModelName::new("m").unwrap());
+        let (standing, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
         let roster = |owner| Roster::founded(&model, Timestamp(1), BTreeSet::from([id(owner)]), [id(2)]);
         standing.hear(&model, &Roster { revision: 5, ..roster(1) });
         standing.hear(&model, &Roster { revision: 4, ..roster(1) });
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn an_owners_decision_counts_before_the_log_has_it_and_no_longer_once_another_came_first() {
-        let (standing, model) = (Standing::new(id(1), None), ModelName::new("m").unwrap());
+        let (standing, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
         let mut roster = Roster::founded(&model, Timestamp(1), BTreeSet::from([id(1)]), [id(2), id(3)]);
         standing.note(&model, &roster);
         let out = |node| Change::ShutOut { whom: Whom::Node(node), given_by: node, since: None };
@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn refused_attempts_are_counted_and_bounded() {
-        let standing = Standing::new(id(1), None);
+        let standing = Authorization::new(id(1), None);
         for n in 0..200_u8 {
             standing.refuse(id(n), "end a job", "a stranger", Timestamp(n.into()));
         }
