@@ -1,16 +1,17 @@
 # Everything a contributor types. `make demo` and `make test` are the two to begin with.
 SHELL := /bin/bash
 CARGO ?= cargo
-# One profile for demo, tests and benches: RocksDB and candle compile once.
+# One profile for demo, tests and benches: dependencies compile once.
 PROFILE := --release
-# Of `make conformance` and `make environments`: folders of tests/conformance, of examples/environments; all if empty.
+# Of `make conformance` and `make environments`: folders of tests/conformance, of examples/environments. Of `make acceptance`:
+# parts of scripts/acceptance.sh. All if empty.
 ONLY ?=
 # Of `make soak`.
 HOURS ?= 2
 SEED ?= 1
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build demo packages test conformance environments acceptance soak cuda-check bench verify audit fmt setup
+.PHONY: help build demo dist packages openapi test conformance environments acceptance soak cuda-check bench verify audit fmt setup
 
 help:
 	@echo "make build    compile everything"
@@ -19,11 +20,12 @@ help:
 	@echo "make test     all tests, with a Python environment of its own for the SDK test"
 	@echo "make conformance   usual SDKs, unmodified, against a mesh with a real model (ONLY=litellm: one of them)"
 	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (about 30 minutes)"
-	@echo "make acceptance    both of them, and the other proofs that take too long for every change (about two hours)"
+	@echo "make acceptance    both of them, and the other proofs that take too long for every change (ONLY=packages: one part)"
 	@echo "make soak     hours of churn, cuts and kills, judged (HOURS=2 SEED=1); root, for the cuts"
 	@echo "make cuda-check    compile for GPUs and test the engine on the first one, if there is one (brings a CUDA toolkit)"
 	@echo "make bench    measure this machine"
-	@echo "make verify   formatting, lints and types (Rust, Python, JavaScript), docs, purity of the protocol crate"
+	@echo "make verify   formatting, lints and types (Rust, Python, JavaScript), links, purity of the protocol crate"
+	@echo "make openapi  generate the control routes of docs/openapi.json from their types"
 	@echo "make audit    known vulnerabilities and licences of dependencies (needs cargo-deny)"
 
 setup:
@@ -35,7 +37,11 @@ build: setup
 demo: build
 	$(TARGET)/release/starling demo --report report
 
-packages: build
+# The program that packages ship: with the bundled RocksDB, so that it runs on other machines.
+dist: setup
+	ROCKSDB_COMPILE=1 $(CARGO) build --profile dist --locked -p starling-node --bin starling
+
+packages: dist
 	scripts/packages.sh
 
 test: build
@@ -47,10 +53,8 @@ conformance: build
 environments: build
 	scripts/environments.sh $(ONLY)
 
-acceptance: conformance environments
-	scripts/fetch_models.sh $(TARGET)/models SmolLM2-135M-Instruct
-	$(CARGO) test $(PROFILE) --locked -p starling-tests --test publish --test homes -- --ignored --nocapture --test-threads=1
-	$(TARGET)/release/starling sim --seeds 1..200
+acceptance: build
+	scripts/acceptance.sh $(ONLY)
 
 soak: build
 	STARLING_TEST_PATIENCE=$${STARLING_TEST_PATIENCE:-3} $(TARGET)/release/soak --hours $(HOURS) --seed $(SEED) --log soak/$(shell date +%Y%m%d-%H%M%S)
@@ -62,6 +66,9 @@ cuda-check: setup
 bench: build
 	$(CARGO) build $(PROFILE) --locked --manifest-path tests/peers/iroh-blobs/Cargo.toml --target-dir $(TARGET)/peers
 	STARLING_LOG=error $(TARGET)/release/starling bench all
+
+openapi: setup
+	UPDATE_OPENAPI=1 $(CARGO) test $(PROFILE) --locked -p starling-daemon --lib http::openapi::tests::the_document_has_the_control
 
 fmt:
 	$(CARGO) fmt --all

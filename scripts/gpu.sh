@@ -33,11 +33,11 @@ prepare() {
   target="$(dirname "$folder")"
   cargo build --release --locked -p starling-node
   # Where the tests lie is in cargo's messages, one a line.
-  cargo test --release --locked -p starling-engine --lib --test goldens --no-run --message-format=json > "$folder/built"
+  cargo test --release --locked -p starling-engine --lib --test integration --no-run --message-format=json > "$folder/built"
   rm -rf "$folder/tests" "$folder/release"
   # The program looks for its model beside its folder.
   mkdir -p "$folder/bin" "$folder/tests" "$folder/models"
-  for name in starling_engine goldens; do
+  for name in starling_engine integration; do
     path="$(grep -F "\"name\":\"$name\"" "$folder/built" | grep -o '"executable":"[^"]*"' | cut -d'"' -f4)"
     strip -o "$folder/tests/$name" "$path"
   done
@@ -95,7 +95,8 @@ run_tests() {
   export STARLING_TEST_SKIP=never
   for program in "$folder"/tests/*; do
     [ -x "$program" ] && [ ! -d "$program" ] || continue
-    for name in $("$program" --list 2> /dev/null | sed -n 's/: test$//p' | grep -E 'gpu|infer::tests|gradients|distribution'); do
+    for name in $("$program" --list 2> /dev/null | sed -n 's/: test$//p' | grep -E 'gpu|infer::tests|gradients|distribution' |
+      grep -vE '^(algorithms|architectures|learning|lora|smollm2)::'); do
       if timeout "${TEST_LIMIT:-60}" "$program" --exact "$name" >&2; then
         passed=$((passed + 1))
       else

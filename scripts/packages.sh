@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # packages.sh [PROGRAM [FOLDER]]: makes a Python wheel and, where Debian's tools are, a .deb of a ready program. Without
-# arguments it takes what `make build` made, and puts them into `packages` in the target directory.
+# arguments it takes the program of the `dist` profile, and puts them into `packages` in the target directory.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-program="${1:-$target/release/starling}"
+program="${1:-$target/dist/starling}"
 out="${2:-$target/packages}"
 fail() { echo "packages: $*" >&2; exit 1; }
 # Shows what a command says only if it fails.
 quietly() { local said; said="$("$@" 2>&1)" || fail "$1: $said"; }
-[ -x "$program" ] || fail "$program is missing: run \`make build\`"
+[ -x "$program" ] || fail "$program is missing: run \`make packages\`"
 
 . scripts/environment.sh
 environment "$target/venv-packages" packaging/requirements.txt
@@ -58,4 +58,5 @@ if command -v dh > /dev/null; then
 else
   echo "packages: no .deb, as debhelper is missing: apt install debhelper" >&2
 fi
+shopt -s nullglob
 ls -sh "$out"/*.whl "$out"/*.deb

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Finds what the build needs beside cargo: a C++ compiler and libclang, both for RocksDB. Installs them with
-# apt-get when it may, else prints the one line to run.
+# apt-get when it may, else prints the one line to run. It also installs a prebuilt RocksDB where it can.
 set -euo pipefail
+"$(dirname "$0")/rocksdb.sh"
 
 missing=()
 command -v cargo >/dev/null || { echo "setup: cargo is missing; install Rust 1.95 or newer with rustup" >&2; exit 1; }
@@ -14,8 +15,7 @@ has_libclang() {
 }
 has_libclang || missing+=(libclang-dev)
 if [ "${STARLING_TEST_SKIP:-}" = never ]; then
-  # For the tests of packages, completions and manual, which elsewhere are skipped without them.
-  command -v dh >/dev/null || missing+=(debhelper)
+  # For the tests of completions and manual, which elsewhere are skipped without them.
   for program in fish mandoc zsh; do command -v "$program" >/dev/null || missing+=("$program"); done
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0

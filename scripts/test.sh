@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# All tests. The SDK tests run in virtual environments that this script makes, once, one a package.
+# test.sh [--prepare]: all tests but those of scripts/acceptance.sh; with --prepare it only installs what they need.
+# The SDK tests run in virtual environments that this script makes, once, one a package.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
@@ -13,9 +14,6 @@ environment "$target/venv-tensorboard" tests/python/requirements-tensorboard.txt
 export STARLING_TEST_PYTHON="$target/venv/bin/python"
 export STARLING_TEST_PYTHON_TENSORBOARD="$target/venv-tensorboard/bin/python"
 export STARLING_TEST_PYTHON_ANTHROPIC="$target/venv-anthropic/bin/python"
-# Built here and now, and so what these sources say: what is edited while tests run changes nothing.
-cargo build --release --locked --workspace
-export STARLING_TEST_BIN="$target/release"
 # Deadlines of the mesh tests are there to end a run that hangs, not to measure this machine: three times the usual.
 export STARLING_TEST_PATIENCE="${STARLING_TEST_PATIENCE:-3}"
 # Real networks are cut inside network namespaces, where miniupnpd plays a home's router, and agents run in bubblewrap's
@@ -41,7 +39,26 @@ export STARLING_TEST_PROMTOOL="$promtool"
 # GPU code runs on a Vulkan driver that computes on the processor.
 . scripts/vulkan.sh
 vulkan "$target/vulkan"
-# One test binary at a time: several start whole meshes, and two cores are shared.
-cargo test --release --locked --workspace --no-fail-fast -- --test-threads=2
-# The simulator's checkers, against bugs planted on purpose: a build of its own, so that no other binary has the bugs.
-cargo test --release --locked -p starling-simulations --features planted-bugs --test planted
+[ "${1:-}" != --prepare ] || exit 0
+
+# Built here and now, and so what these sources say: what is edited while tests run changes nothing.
+cargo build --release --locked --workspace
+export STARLING_TEST_BIN="$target/release"
+failed=0
+all=(--release --locked --workspace)
+if cargo nextest --version >/dev/null 2>&1; then
+  # It prints the time of each test. `apart` has no harness, so nextest cannot list it.
+  cargo nextest run "${all[@]}" -E 'not binary(apart)' || failed=1
+  cargo test "${all[@]}" --test apart || failed=1
+  cargo test "${all[@]}" --doc || failed=1
+else
+  echo "test: without cargo-nextest the tests run one at a time, and their times are not printed"
+  cargo test "${all[@]}" --no-fail-fast -- --test-threads=1 || failed=1
+fi
+# The planted bugs compile six crates again, so they run only within a day of a change to the simulator or to their sites.
+day_before=$(($(git log -1 --format=%ct) - 86400))
+mapfile -t sites < <(git grep -l 'planted::' -- '*.rs')
+if [ -n "$(git log --since="@$day_before" --oneline -- simulations "${sites[@]}")$(git status --porcelain -- simulations "${sites[@]}")" ]; then
+  scripts/acceptance.sh planted || failed=1
+fi
+exit $failed

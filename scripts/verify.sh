@@ -7,8 +7,23 @@ echo "verify: formatting"
 cargo fmt --all --check
 echo "verify: lints"
 cargo clippy --release --locked --workspace --all-targets -- -D warnings
-echo "verify: docs"
-RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items
+echo "verify: links"
+scripts/links.py
+echo "verify: names"
+# Names that say nothing of what they hold, and private words for things that have a standard one.
+private='Answer|Asked|Blot|Course|Door|Found|Kept|Known|Lack|Patience|Place|Said|Seen|Standing|Told|Unheeded'
+if git grep -nE "\b(struct|enum|type|trait) ($private)\b" -- '*.rs'; then
+  echo "verify: name these types by their contents, in the words of docs/reference/glossary.md" >&2
+  exit 1
+fi
+echo "verify: every test file is compiled"
+for main in $(git ls-files '*/tests/main.rs'); do
+  for file in "$(dirname "$main")"/*.rs; do
+    name="$(basename "$file" .rs)"
+    grep -qx "mod $name;" "$main" || grep -q "tests/$name.rs" "$(dirname "$main")/../Cargo.toml" ||
+      { echo "verify: add \`mod $name;\` to $main" >&2; exit 1; }
+  done
+done
 echo "verify: Python and JavaScript"
 scripts/lint.sh
 echo "verify: purity of the protocol and membership crates"
@@ -19,7 +34,7 @@ for crate in starling-protocol starling-swim; do
     exit 1
   fi
 done
-echo "verify: only the mesh and its node know libp2p"
+echo "verify: the core, gateway, agents, engine and store know no libp2p"
 for crate in starling-core starling-gateway starling-agents starling-engine starling-storage; do
   if cargo tree -p "$crate" -e normal --prefix none | grep -qE '^libp2p '; then
     echo "verify: $crate must not depend on libp2p" >&2

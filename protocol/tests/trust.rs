@@ -1,5 +1,4 @@
 //! Which rollouts verify, and whose work trains a model.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
 use serde_bytes::Bytes;
 use starling_fixtures::TestKey;

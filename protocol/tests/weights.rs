@@ -1,5 +1,4 @@
 //! What a model's log says of its weights: whole ones or adapters, and copies of the optimizer's state.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
 use starling_fixtures::job;
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, ModelState, StepCommitted, StepMetrics};

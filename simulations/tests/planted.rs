@@ -2,7 +2,6 @@
 //! lies have no effect: each breaks a promise where everybody is trusted, and none elsewhere.
 //!
 //! `cargo test --release -p starling-simulations --features planted-bugs --test planted`
-#![cfg(feature = "planted-bugs")]
 
 use starling_protocol::planted::Bug;
 use starling_simulations::scenario::{Lie, library, parse};

@@ -15,21 +15,15 @@ const INSTALL_LIMIT: Duration = Duration::from_secs(60);
 /// A node starts, or ends with all that others need of it handed over, within this time.
 const SERVICE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The folder with both packages, made once; `None`, after a skip, if this program cannot be packed.
-fn packages() -> anyhow::Result<Option<PathBuf>> {
+/// The directory with both packages, made once.
+fn packages() -> anyhow::Result<PathBuf> {
     static MADE: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
         let program = starling_binary().map_err(|e| format!("{e:#}"))?;
         let mut script = Command::new(repository().join("scripts/packages.sh"));
         output(script.arg(program).arg(&folder)).map(|_files| folder).map_err(|e| format!("{e:#}"))
     });
-    match &*MADE {
-        Err(why) if why.contains("needs libraries that other machines lack") => {
-            starling_fixtures::skip(why);
-            Ok(None)
-        }
-        made => made.clone().map(Some).map_err(anyhow::Error::msg),
-    }
+    MADE.clone().map_err(anyhow::Error::msg)
 }
 
 /// The only file in `folder` that ends with `end`.
@@ -58,8 +52,9 @@ fn has(program: &str) -> bool {
 }
 
 #[test]
+#[ignore = "it needs a program with the bundled RocksDB: see `make acceptance`"]
 fn a_wheel_brings_the_command_the_module_and_the_demo_within_a_minute() -> anyhow::Result<()> {
-    let Some(packages) = packages()? else { return Ok(()) };
+    let packages = packages()?;
     let home = tempfile::tempdir()?;
     let venv = home.path().join("my venv");
     let begun = Instant::now();
@@ -86,8 +81,9 @@ fn a_wheel_brings_the_command_the_module_and_the_demo_within_a_minute() -> anyho
 }
 
 #[test]
+#[ignore = "it needs a program with the bundled RocksDB: see `make acceptance`"]
 fn the_deb_names_all_that_the_program_needs() -> anyhow::Result<()> {
-    let Some(packages) = packages()? else { return Ok(()) };
+    let packages = packages()?;
     if !(has("dpkg-deb") && has("dh") && has("bwrap")) {
         return Ok(());
     }

@@ -45,7 +45,7 @@ fn an_upgrade_that_is_killed_after_each_of_its_writes_loses_nothing_and_goes_on(
     // Each try goes on where the one before was killed, until the last has nothing left to do.
     let mut killed = 0;
     loop {
-        let run = ["an_upgrade_that_is_killed_after_its_first_write", "--exact", "--ignored"];
+        let run = ["upgrade::an_upgrade_that_is_killed_after_its_first_write", "--exact", "--ignored"];
         let ended = Command::new(std::env::current_exe()?).args(run).env("UPGRADED", folder.path()).output()?;
         ensure!(contents(folder.path())? == whole, "after {killed} kills");
         if ended.status.success() {

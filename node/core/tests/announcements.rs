@@ -1,11 +1,7 @@
 //! What nodes believe of the mesh's models, what they tell of them, and whom they keep away.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
-mod common;
-mod holders;
-
-use common::{TestKey, id, model};
-use holders::World;
+use crate::common::{TestKey, id, model};
+use crate::holders::World;
 use starling_core::authorization::Invitation;
 use starling_fixtures::OWNER;
 use starling_protocol::codec::{Verbatim, encode};

@@ -1,10 +1,6 @@
 //! Data that the collector deletes, the time of it, and above all data that must stay.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
-mod common;
-mod holders;
-
-use common::{TestKey, id, job_spec, model};
+use crate::common::{TestKey, id, job_spec, model};
 use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, ModelState, StepCommitted};
 use starling_protocol::job::JobSpec;
@@ -117,7 +113,7 @@ fn a_consumed_rollout_goes_after_its_time_and_an_unconsumed_one_never() {
 fn what_a_job_leaves_over_goes_after_its_time_once_the_job_has_ended() {
     let mut r = replica(2);
     // The rollout of an episode that ended at 2 ms.
-    let left = holders::seal(1, TestKey(id(1)));
+    let left = crate::holders::seal(1, TestKey(id(1)));
     put_rollouts(&*r.store, &[(left.id, &left.bytes, JOB)], Durability::Synced).unwrap();
     let mut collector = Collector::default();
     let much_later = FIRST + 10_000 * HOUR;
@@ -141,7 +137,7 @@ fn what_a_job_leaves_over_goes_after_its_time_once_the_job_has_ended() {
 #[test]
 fn an_episode_that_claims_to_end_in_a_thousand_years_goes_with_its_job() {
     let mut r = replica(2);
-    let mut rollout = read_rollout(&holders::seal(1, TestKey(id(1))).bytes).unwrap();
+    let mut rollout = read_rollout(&crate::holders::seal(1, TestKey(id(1))).bytes).unwrap();
     rollout.ended = Timestamp(u64::MAX);
     let left = rollout.seal(&TestKey(id(1))).unwrap();
     put_rollouts(&*r.store, &[(left.id, &left.bytes, JOB)], Durability::Synced).unwrap();

@@ -1,12 +1,8 @@
 //! State that a change of leader keeps, and the reasons for which leadership moves: optimizer moments, computed steps,
 //! drains, better devices.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
-mod common;
-mod holders;
-
-use common::{TestKey, id, job_spec, model};
-use holders::{JOB, World};
+use crate::common::{TestKey, id, job_spec, model};
+use crate::holders::{JOB, World};
 use starling_core::compute::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::runtime::spawn;

@@ -1,11 +1,7 @@
 //! Nothing acknowledged is lost while the mesh has time to heal between two losses, whatever fails.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
-mod common;
-mod holders;
-
-use common::{TestKey, id, model};
-use holders::{JOB, World, seal};
+use crate::common::{TestKey, id, model};
+use crate::holders::{JOB, World, seal};
 use starling_core::maintenance::DrainError;
 use starling_core::rollouts::ReplicateError;
 use starling_protocol::Hash;

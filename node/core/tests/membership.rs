@@ -1,15 +1,12 @@
 //! SWIM and node records over the memory network, in virtual time; and the memory network itself.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::{TestKey, record};
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::{TestKey, record};
 use starling_core::membership::{MemberEvent, Membership, MembershipConfig};
 use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;

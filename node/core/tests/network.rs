@@ -1,8 +1,4 @@
 //! The memory network: the effects of links on messages, the reach of gossip, and runs that follow from their seed.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
-
-mod common;
-mod mesh;
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -10,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use crate::mesh::{Mesh, id};
 use async_trait::async_trait;
 use bytes::Bytes;
-use mesh::{Mesh, id};
 use starling_core::memory_network::{
     Fate, LinkProfile, MemoryConfig, MemoryNetwork, MessageKind, NetworkObserver, NodeCounters,
 };

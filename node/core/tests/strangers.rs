@@ -1,16 +1,11 @@
 //! What strangers may do with copies, answers and episodes, and what they are refused by name.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
-#![allow(clippy::large_futures, reason = "a test runs one node a task; the stack is large enough")]
 
-mod common;
 #[allow(dead_code, reason = "each test uses a part")]
-#[path = "client/compute.rs"]
-mod compute;
-mod holders;
+use crate::client::compute;
 
-use common::{TestKey, id, job_spec, model};
+use crate::common::{TestKey, id, job_spec, model};
+use crate::holders::{JOB, World, seal};
 use compute::{Control, FakeCompute};
-use holders::{JOB, World, seal};
 use starling_core::client::{Claimed, Client, ClientConfig, CompletionEvent, GenerationError};
 use starling_core::compute::Compute;
 use starling_protocol::assignment::Assignment;

@@ -1,13 +1,9 @@
 //! Chunks from many peers: slow, dead and lying ones, breaks, and deltas.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
-mod common;
-mod holders;
-
+use crate::common::id;
+use crate::holders::World;
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::id;
-use holders::World;
 use starling_core::blobs::{BlobError, Blobs};
 use starling_core::memory_network::LinkProfile;
 use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};

@@ -3,14 +3,11 @@
 //!
 //! Tolerances as in `goldens.rs`, and for its reasons; a tensor's gradient is compared by its sums along `sin(1),
 //! sin(2), …` and `cos(1), cos(2), …`, which every element moves.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
-
-mod common;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
-use common::device;
+use crate::common::device;
 use serde_json::Value;
 use starling_engine::{
     Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig, Sample,

@@ -3,11 +3,8 @@
 //!
 //! Tolerances: both sides compute in f32. Log-probabilities of these two-layer models differ by some 1e-6, gradients by
 //! some 1e-6 of a tensor's norm; 2e-5 and 5e-5 leave a margin of ten, and a wrong bias, norm or angle is off by 1e-2.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
-mod common;
-
-use common::device;
+use crate::common::device;
 use serde_json::Value;
 use starling_engine::{Device, LlamaConfig, Sample, Trainer, TrainerConfig, Weights, sequence_logprobs};
 

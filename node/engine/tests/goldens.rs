@@ -4,13 +4,10 @@
 //! dot products of 16 to 24 terms, so errors of some 1e-6 are expected, and 2e-5 is a margin of ten; gradients are
 //! compared with 5e-5 of the parameter's largest one for the same reason. AdamW's first step divides a gradient by
 //! its own size: there the same relative error moves an update by that share of the learning rate.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
-
-mod common;
 
 use std::sync::mpsc;
 
-use common::device;
+use crate::common::device;
 use serde_json::Value;
 use starling_engine::{
     ComputeDevice, Device, DeviceChoice, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions,

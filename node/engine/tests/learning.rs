@@ -1,11 +1,8 @@
 //! The whole loop on problems that it solves within seconds: supervised copying, and a bandit by GRPO.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
-
-mod common;
 
 use std::sync::mpsc;
 
-use common::device;
+use crate::common::device;
 use starling_engine::{
     Architecture, Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig,
     Sample, SampledToken, SamplingParams, TokenSink, TrainError, Trainer, TrainerConfig, Weights, sequence_logprobs,

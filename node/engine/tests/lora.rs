@@ -1,12 +1,9 @@
 //! Low-rank adapters: gradients and log-probabilities against numpy in float64 (`tests/goldens/make_lora_goldens.py`),
 //! which never merges them; saving, resuming and refusals; and learning.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
-
-mod common;
 
 use std::collections::{BTreeMap, HashMap};
 
-use common::device;
+use crate::common::device;
 use safetensors::SafeTensors;
 use safetensors::tensor::{Dtype, TensorView};
 use serde_json::Value;

@@ -3,13 +3,10 @@
 //!
 //! The file comes from a package registry by `scripts/fetch_models.sh` and is not in the repository. Tolerance: the
 //! references are given with four digits, and f32 sums over 30 layers differ by some 1e-4 between implementations.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
-
-mod common;
 
 use std::sync::mpsc;
 
-use common::device;
+use crate::common::device;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use starling_engine::{

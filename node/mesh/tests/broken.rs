@@ -1,10 +1,7 @@
 //! Connections that break without a goodbye, and peers that come back.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
+use crate::common::{LIMIT, Node, Over, config, start, until};
 use bytes::Bytes;
-use common::{LIMIT, Node, Over, config, start, until};
 use libp2p::Multiaddr;
 use starling_core::transport::Transport;
 use starling_mesh::MeshConfig;

@@ -1,10 +1,7 @@
 //! More nodes than each of them may be connected to.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
+use crate::common::{LIMIT, Over, config, network, start, stop, until};
 use bytes::Bytes;
-use common::{LIMIT, Over, config, network, start, stop, until};
 use starling_bootstrap::Identity;
 use starling_bootstrap::identity::Ed25519Verifier;
 use starling_core::compute::{Compute, Engine, StepTrainer, TrainerStart, TrainingMemory};

@@ -1,10 +1,7 @@
 //! Nodes find each other, call each other, stream and gossip.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
+use crate::common::{ALL, LIMIT, Over, all_connected, config, star, start, start_with, stop, until};
 use bytes::Bytes;
-use common::{ALL, LIMIT, Over, all_connected, config, star, start, start_with, stop, until};
 use starling_core::transport::{CallError, Transport};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, FRAME_LEN_BYTES_MAX, Service, Topic};
@@ -124,7 +121,7 @@ async fn a_node_that_serves_nothing_yet_says_so() {
     let b = start(MeshConfig { bootstrap: vec![(a.local(), addresses)], ..config(2, Over::Both) }).await;
     let err = b.mesh.call(a.local(), Service::Swim, Bytes::new(), LIMIT).await.unwrap_err();
     assert!(err.to_string().contains("the node is starting"), "{err}");
-    let logic = Arc::new(common::Logic::default());
+    let logic = Arc::new(crate::common::Logic::default());
     assert!(a.serve(logic.clone()));
     assert!(!a.serve(logic.clone()), "only once");
     until("the logic learns of the connection made before", || !logic.seen.lock().connections.is_empty()).await;
@@ -163,7 +160,7 @@ async fn a_stream_dropped_midway_ends_for_the_other_side() {
     for over in ALL {
         let nodes = star(2, over).await;
         let (a, b) = (&nodes[0], &nodes[1]);
-        let ended = |n| move |seen: &common::Node| seen.logic.seen.lock().streams.len() == n;
+        let ended = |n| move |seen: &crate::common::Node| seen.logic.seen.lock().streams.len() == n;
         // Both halves.
         let mut stream = b.mesh.open_generate(a.id(), LIMIT).await.unwrap();
         stream.send.send(Bytes::from_static(b"x")).await.unwrap();
@@ -255,7 +252,7 @@ async fn garbage_gossip_is_not_passed_on_and_gets_its_sender_banned() {
     }
     all_connected(&nodes).await;
     let (bad, good) = (&nodes[2], &nodes[..2]);
-    let refused = |n: &common::Node| n.logic.seen.lock().refused_gossip;
+    let refused = |n: &crate::common::Node| n.logic.seen.lock().refused_gossip;
     let end = Instant::now() + LIMIT;
     while good.iter().any(|n| refused(n) == 0) {
         assert!(Instant::now() < end);

@@ -1,10 +1,7 @@
 //! Members that nobody can dial, and the member that relays for them.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
+use crate::common::{LIMIT, Node, Over, config, start, stop, until};
 use bytes::Bytes;
-use common::{LIMIT, Node, Over, config, start, stop, until};
 use futures::StreamExt;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::SwarmEvent;

@@ -1,10 +1,7 @@
 //! The limit of what a node sends, counted outside of it.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
+use crate::common::{Over, config, start, stop, until};
 use bytes::Bytes;
-use common::{Over, config, start, stop, until};
 use starling_core::transport::Transport;
 use starling_mesh::MeshConfig;
 use starling_protocol::wire::Service;

@@ -1,6 +1,6 @@
 //! Leases and groups that a leader takes over from the one before it, and from lines that lost.
 
-use crate::support::{ALICE, BOB, claim, ledger, next_ledger, renew, rollout, rollout_by, spec};
+use super::support::{ALICE, BOB, claim, ledger, next_ledger, renew, rollout, rollout_by, spec};
 use starling_protocol::assignment::{Assignment, EvalPhase, Purpose};
 use starling_protocol::control::JobState;
 use starling_protocol::job::EvaluateSpec;

@@ -1,6 +1,6 @@
 //! From a claim to a batch: leases, the quota, whole groups, evaluations.
 
-use crate::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec};
+use super::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec};
 use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::credit::Credit;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec};

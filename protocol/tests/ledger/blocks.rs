@@ -1,6 +1,6 @@
 //! Blocks: episodes that clients have leased ahead.
 
-use crate::support::{ALICE, BOB, claim, ledger, ledger_of_long_tasks, next_ledger, renew, rollout, spec};
+use super::support::{ALICE, BOB, claim, ledger, ledger_of_long_tasks, next_ledger, renew, rollout, spec};
 use starling_protocol::assignment::Assignment;
 use starling_protocol::codec::encode;
 use starling_protocol::job::{EvaluateSpec, JobSpec};

@@ -1,6 +1,6 @@
 //! Episodes that fail, as the leader tells of them.
 
-use crate::support::{ALICE, BOB, claim, ledger, rollout, spec};
+use super::support::{ALICE, BOB, claim, ledger, rollout, spec};
 use starling_protocol::assignment::Assignment;
 use starling_protocol::job::{EvaluateSpec, JobSpec};
 use starling_protocol::ledger::{Admission, Ledger};

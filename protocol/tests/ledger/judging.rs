@@ -1,6 +1,6 @@
 //! Groups wait for their judges' scores before they train.
 
-use crate::support::{ALICE, claim, ledger, rollout, spec};
+use super::support::{ALICE, claim, ledger, rollout, spec};
 use starling_protocol::Hash;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec};
 use starling_protocol::judge::{JudgeSpec, JudgedBy, Judging};

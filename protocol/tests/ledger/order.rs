@@ -1,6 +1,6 @@
 //! Each pass over a set takes every task once, in the job's order, whoever leads and whatever is lost on the way.
 
-use crate::support::{ALICE, BOB, claim, renew, rollout, spec};
+use super::support::{ALICE, BOB, claim, renew, rollout, spec};
 use starling_protocol::assignment::{Assignment, HeldLease};
 use starling_protocol::control::JobState;
 use starling_protocol::job::JobSpec;

@@ -1,6 +1,6 @@
 //! Task sets: their shares, their own settings, and tasks that nobody can do.
 
-use crate::support::{ALICE, claim, ledger, rollout, spec};
+use super::support::{ALICE, claim, ledger, rollout, spec};
 use starling_protocol::advantage::AdvantageRule;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::control::JobState;

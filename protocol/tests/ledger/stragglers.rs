@@ -1,6 +1,6 @@
 //! Late episodes and their second runs.
 
-use crate::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec};
+use super::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec};
 use starling_protocol::Timestamp;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::job::{EvaluateSpec, JobSpec};

@@ -1,6 +1,6 @@
 //! How many episodes a stranger gets, and for how long.
 
-use crate::support::{ALICE, BOB, claim, ledger, rollout, rollout_by, spec};
+use super::support::{ALICE, BOB, claim, ledger, rollout, rollout_by, spec};
 use starling_fixtures::TestKey;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::job::{EvaluateSpec, JobSpec};

@@ -1,6 +1,6 @@
 //! Faults of what a node starts with: its key, its store, its certificate and its ticket.
 
-use crate::{FREE, doctor, lacks, named};
+use super::{FREE, doctor, lacks, named};
 use anyhow::{Context, ensure};
 use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::Ticket;

@@ -1,6 +1,6 @@
 //! Lines that are too slow for a model, or too late for its heartbeats.
 
-use crate::finds;
+use super::finds;
 use anyhow::Context;
 use starling_bootstrap::ticket::Ticket;
 use starling_engine::{Checkpoint, Device, SaveDtype, Weights};

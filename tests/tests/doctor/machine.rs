@@ -1,7 +1,7 @@
 //! Machines and peers that other programs play: an old processor, a slow disk, a container, a node of
 //! the first release.
 
-use crate::{FREE, RUN_LIMIT, finds, lacks};
+use super::{FREE, RUN_LIMIT, finds, lacks};
 use anyhow::{Context, ensure};
 use libp2p::futures::StreamExt;
 use libp2p::swarm::SwarmEvent;

@@ -1,8 +1,8 @@
 //! Deployed agents: the choice of the one that begins an episode, and an agent that fails when its leader changes.
 
+use super::leases::submit_of;
+use super::world::{CLIENT, World};
 use crate::common::{TestKey, id, model};
-use crate::leases::submit_of;
-use crate::world::{CLIENT, World};
 use starling_core::client::{Claimed, Client, ClientConfig};
 use starling_core::models::LeaderError;
 use starling_protocol::control::{ControlEntry, ModelState};

@@ -1,8 +1,8 @@
 //! Servers that die, are cut off or fall silent in the middle of an answer.
 
+use super::compute::{STEP, sampled};
+use super::world::{CLIENT, SERVERS, World, request};
 use crate::common::{id, model};
-use crate::compute::{STEP, sampled};
-use crate::world::{CLIENT, SERVERS, World, request};
 use starling_core::client::GenerationError;
 use starling_protocol::record::Pause;
 use starling_protocol::rollout::FinishReason;

@@ -1,7 +1,7 @@
 //! Leases: renewed by their own length, and taken over by the next leader.
 
+use super::world::{CLIENT, SERVERS, World, request};
 use crate::common::{id, job_spec, model};
-use crate::world::{CLIENT, SERVERS, World, request};
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::job::JobSpec;
 use starling_protocol::wire::{Ask, JobAsk, LeaderReply};

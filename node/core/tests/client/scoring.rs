@@ -1,7 +1,7 @@
 //! Scores from any server that answers, some of which may be of an older release.
 
+use super::world::{CLIENT, SERVERS, World};
 use crate::common::{id, model};
-use crate::world::{CLIENT, SERVERS, World};
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_core::Dispatch;

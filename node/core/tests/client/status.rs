@@ -1,8 +1,8 @@
 //! The status that a model's leader gives, asked for at any node.
 
+use super::leases::submit_of;
+use super::world::{SERVERS, World};
 use crate::common::model;
-use crate::leases::submit_of;
-use crate::world::{SERVERS, World};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -1,8 +1,8 @@
 //! Answers that their reader cuts short.
 
+use super::compute::STEP;
+use super::world::{CLIENT, World, request};
 use crate::common::id;
-use crate::compute::STEP;
-use crate::world::{CLIENT, World, request};
 use starling_protocol::rollout::FinishReason;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -74,7 +74,7 @@ async fn a_stop_that_the_server_cannot_hear_ends_without_a_receipt_in_two_second
 #[tokio::test(start_paused = true)]
 async fn a_stop_token_ends_a_continued_answer() {
     let world = World::start().await;
-    let stop = crate::compute::sampled(&request(6, 1).prompt, 6, 0, 12)[11];
+    let stop = super::compute::sampled(&request(6, 1).prompt, 6, 0, 12)[11];
     let mut request = request(6, 40);
     request.stop_token_ids = vec![stop];
     let mut answer = world.generate(request).await;

@@ -1,7 +1,7 @@
 //! Three servers of one model and a client.
 
+use super::compute::{Control, FakeCompute};
 use crate::common::{TestKey, id, invitation, model, record};
-use crate::compute::{Control, FakeCompute};
 use starling_core::client::{Client, ClientConfig, CompletionEvent, Generation};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;

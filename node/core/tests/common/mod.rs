@@ -1,5 +1,4 @@
 //! Helpers of several test files.
-#![allow(dead_code, unused_imports, reason = "each test file uses a part")]
 
 pub(crate) use starling_fixtures::{TestKey, record};
 

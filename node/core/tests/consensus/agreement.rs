@@ -10,7 +10,7 @@ use starling_protocol::record::Role;
 use starling_protocol::{PolicyVersion, Term};
 use tokio::time::sleep;
 
-use crate::support::*;
+use super::support::*;
 
 #[tokio::test(start_paused = true)]
 async fn one_leader_is_elected_and_all_learn_the_first_entry() {

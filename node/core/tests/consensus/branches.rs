@@ -11,7 +11,7 @@ use starling_protocol::{NodeId, PolicyVersion, Term};
 use starling_storage::{SharedStore, blobs, consumed, given_up, steps};
 use tokio::time::sleep;
 
-use crate::support::*;
+use super::support::*;
 
 const AFTER: Duration = Duration::from_secs(30);
 /// Time for the wait, an election, and the beats between.

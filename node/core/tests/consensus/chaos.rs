@@ -9,7 +9,7 @@ use starling_protocol::record::Role;
 use starling_protocol::{NodeId, Term};
 use tokio::time::sleep;
 
-use crate::support::*;
+use super::support::*;
 
 /// One leader per term (I1), whatever is cut and crashed; and the same seed gives the same run (I12).
 async fn chaos(seed: u64) -> Vec<String> {

@@ -7,7 +7,7 @@ use starling_protocol::control::Applied;
 use starling_storage::{Durability, blobs};
 use tokio::time::sleep;
 
-use crate::support::*;
+use super::support::*;
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_is_full_hands_over_and_stands_again_later() {

@@ -13,7 +13,7 @@ use starling_protocol::wire::{ModelAnnouncement, Service};
 use starling_protocol::{Branch, Lineage, ModelName, NodeId, PolicyVersion, StoreId};
 use tokio::time::sleep;
 
-use crate::support::*;
+use super::support::*;
 
 #[tokio::test(start_paused = true)]
 async fn servers_that_join_become_voters_one_by_one() {

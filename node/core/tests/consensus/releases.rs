@@ -12,7 +12,7 @@ use starling_protocol::record::Role;
 use starling_protocol::{NodeId, PolicyVersion};
 use starling_storage::{Batch, Durability, Family, MemoryStore, SharedStore, Store};
 
-use crate::support::*;
+use super::support::*;
 
 const LIMIT: Duration = Duration::from_secs(60);
 

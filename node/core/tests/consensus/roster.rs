@@ -16,8 +16,8 @@ use starling_protocol::wire::{LeaderReply, Service};
 use starling_protocol::{JobId, Lineage, ModelName, NodeId, PolicyVersion, Timestamp};
 use tokio::time::{sleep, timeout};
 
-use crate::members::ballot;
-use crate::support::*;
+use super::members::ballot;
+use super::support::*;
 
 const STRANGER: u8 = 9;
 

@@ -1,6 +1,4 @@
 //! A mesh of whole nodes over the memory network and memory stores, in virtual time.
-#![allow(dead_code, reason = "each test file uses a part")]
-#![allow(clippy::large_futures, reason = "a test runs one node a task; the stack is large enough")]
 
 use crate::common::{TestKey, id, invitation, model, record};
 use starling_core::authorization::Invitation;

@@ -1,5 +1,4 @@
 //! Nodes that only take part in membership, over the memory network.
-#![allow(dead_code, reason = "each test uses a part")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,15 +88,5 @@ impl Mesh {
             self.network.detach(node);
             scope.crash();
         }
-    }
-
-    pub(crate) fn members(&self) -> impl Iterator<Item = &Arc<Membership>> {
-        self.nodes.values().map(|(_, m)| m)
-    }
-
-    /// Messages and bytes that all running nodes sent so far.
-    pub(crate) fn traffic(&self) -> (u64, u64) {
-        let counters = self.nodes.keys().map(|n| self.network.counters(*n));
-        counters.fold((0, 0), |(m, b), c| (m + c.messages_sent, b + c.bytes_sent))
     }
 }

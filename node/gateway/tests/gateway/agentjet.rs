@@ -1,6 +1,6 @@
 //! AgentJet's swarm API, route by route, with a scripted leader.
 
-use crate::support::{MODEL, World, request, say, user};
+use super::support::{MODEL, World, request, say, user};
 use async_trait::async_trait;
 use axum::body::{Body, Bytes};
 use axum::http::Request;

@@ -1,6 +1,6 @@
 //! Fields of a chat request, and their effect on the answer.
 
-use crate::support::{END, Script, World, bytes, calc, code, request, say, user};
+use super::support::{END, Script, World, bytes, calc, code, request, say, user};
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
 use starling_protocol::assignment::{EvalPhase, Purpose};
@@ -170,7 +170,7 @@ async fn answers_are_taken_back_with_all_that_clients_put_into_them() {
         world.script([say("done")]);
         agent.ask(json!([user("q"), back, result]), json!({ "tools": calc() })).await;
         let prompt = world.last_request().prompt;
-        assert!(prompt.starts_with(&before), "{arguments}: {}", crate::support::text_of(&prompt));
+        assert!(prompt.starts_with(&before), "{arguments}: {}", super::support::text_of(&prompt));
         assert!(prompt.ends_with(&bytes("<|call|>calc{}<|end|><|tool|><|end|><|assistant|>")), "{arguments}");
     }
 }

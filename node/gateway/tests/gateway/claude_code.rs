@@ -1,7 +1,7 @@
 //! `/v1/messages` as Claude Code calls it: the fields of its default setup are accepted, and its turns are one
 //! timeline.
 
-use crate::support::{MODEL, World, bytes, say, text_of, user};
+use super::support::{MODEL, World, bytes, say, text_of, user};
 use serde_json::{Value, json};
 
 const PATH: &str = "/v1/messages";

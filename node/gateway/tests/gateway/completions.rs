@@ -1,6 +1,6 @@
 //! `/v1/completions`: prompts without a chat template.
 
-use crate::support::{END, Script, World, bytes, code, eventually, say};
+use super::support::{END, Script, World, bytes, code, eventually, say};
 use serde_json::{Value, json};
 use starling_gateway::text::{ChatFormat, ModelFiles, byte_model};
 use starling_gateway::{BackendError, GatewayConfig};
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 const PATH: &str = "/v1/completions";
 
 fn request(prompt: Value, more: Value) -> Value {
-    let mut body = json!({ "model": crate::support::MODEL, "prompt": prompt });
+    let mut body = json!({ "model": super::support::MODEL, "prompt": prompt });
     body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     body
 }

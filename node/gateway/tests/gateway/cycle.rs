@@ -1,6 +1,6 @@
 //! Begin, calls, end: the life of an episode.
 
-use crate::support::{Script, World, calc, code, eventually, request, say, user};
+use super::support::{Script, World, calc, code, eventually, request, say, user};
 use axum::body::Body;
 use axum::http::Request;
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ async fn an_episode_with_a_tool_reuses_exact_tokens_and_seals_a_rollout_that_ver
     exact.extend(&sampled);
     let next = world.last_request().prompt;
     assert_eq!(next[..exact.len()], exact);
-    assert_eq!(next[exact.len()..], crate::support::bytes("<|tool|>408<|end|><|assistant|>"));
+    assert_eq!(next[exact.len()..], super::support::bytes("<|tool|>408<|end|><|assistant|>"));
 
     // An answer whose white space the client trimmed is still the same answer.
     messages.push(json!({ "role": "assistant", "content": "408" }));

@@ -1,6 +1,6 @@
 //! Limits of one key, and bodies that are too long, too slow or without an end.
 
-use crate::support::{END, KEY, MODEL, Script, World, code, eventually, request, say, user};
+use super::support::{END, KEY, MODEL, Script, World, code, eventually, request, say, user};
 use axum::body::{Body, Bytes};
 use axum::http::{Request, StatusCode};
 use futures::StreamExt;

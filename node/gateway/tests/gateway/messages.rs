@@ -1,6 +1,6 @@
 //! `/v1/messages` and `/v1/messages/count_tokens`: Anthropic's blocks, events and errors.
 
-use crate::support::{MODEL, Script, World, bytes, events, eventually, say, user};
+use super::support::{MODEL, Script, World, bytes, events, eventually, say, user};
 use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt;

@@ -1,6 +1,6 @@
 //! One request is answered in several episodes, and the best answer comes back.
 
-use crate::support::{MODEL, Script, World, code, events, eventually, request, say, user};
+use super::support::{MODEL, Script, World, code, events, eventually, request, say, user};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use starling_gateway::{Candidate, Gateway, Judge, JudgeError};

@@ -1,6 +1,6 @@
 //! Every field is honoured or refused by name.
 
-use crate::support::{Script, World, calc, code, request, say, user};
+use super::support::{Script, World, calc, code, request, say, user};
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
 use starling_protocol::assignment::Purpose;

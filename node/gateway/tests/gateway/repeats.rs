@@ -1,6 +1,6 @@
 //! Calls that are sent again with their `Idempotency-Key`.
 
-use crate::support::{Script, World, bytes, code, eventually, request, say, user};
+use super::support::{Script, World, bytes, code, eventually, request, say, user};
 use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;

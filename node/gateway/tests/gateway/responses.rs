@@ -1,6 +1,6 @@
 //! `/v1/responses`: items in, items and numbered events out.
 
-use crate::support::{MODEL, Script, World, bytes, code, eventually, say, text_of};
+use super::support::{MODEL, Script, World, bytes, code, eventually, say, text_of};
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
 use starling_protocol::assignment::Purpose;
@@ -452,12 +452,12 @@ async fn a_silent_stream_gets_signs_of_life() {
         (PATH, request(json!("q"), json!({ "stream": true })), ": waiting"),
         (
             "/v1/chat/completions",
-            crate::support::request(json!([crate::support::user("q")]), json!({ "stream": true })),
+            super::support::request(json!([super::support::user("q")]), json!({ "stream": true })),
             ": waiting",
         ),
         (
             "/v1/messages",
-            json!({ "model": MODEL, "max_tokens": 5, "messages": [crate::support::user("q")], "stream": true }),
+            json!({ "model": MODEL, "max_tokens": 5, "messages": [super::support::user("q")], "stream": true }),
             "event: ping",
         ),
     ] {

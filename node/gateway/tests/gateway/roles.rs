@@ -1,6 +1,6 @@
 //! Episodes of several models: which of them answers, which learns, and their common end.
 
-use crate::support::{KEY, eventually, user};
+use super::support::{KEY, eventually, user};
 use async_trait::async_trait;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};

@@ -1,6 +1,6 @@
 //! Streams over a real socket: tokens come as they are sampled, and a caller that goes away costs nothing.
 
-use crate::support::{Script, World, calc, code, eventually, request, say, user};
+use super::support::{Script, World, calc, code, eventually, request, say, user};
 use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;

@@ -1,6 +1,6 @@
 //! Required forms of answers in all three APIs: JSON, calls, thoughts.
 
-use crate::support::{MODEL, Script, World, bytes, calc, code, say, text_of, user};
+use super::support::{MODEL, Script, World, bytes, calc, code, say, text_of, user};
 use serde_json::{Value, json};
 use starling_protocol::penalties::Penalties;
 

@@ -1,6 +1,6 @@
 //! Thoughts as callers of `/v1/messages` see them. The tokens of the conversation are the same in any case.
 
-use crate::support::{MODEL, Script, World, bytes, events, say, user};
+use super::support::{MODEL, Script, World, bytes, events, say, user};
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -1,7 +1,4 @@
 //! Nodes on 127.0.0.1 that record the messages they get.
-#![allow(dead_code, reason = "each test file uses a part")]
-#![allow(clippy::unwrap_used, reason = "tests")]
-#![allow(unreachable_pub, reason = "shared by several test binaries, each of which is a crate of its own")]
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -15,20 +12,20 @@ use starling_protocol::{Hash, NodeId};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub const LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const LIMIT: Duration = Duration::from_secs(10);
 
 /// The transports of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Over {
+pub(crate) enum Over {
     Both,
     Quic,
     Tcp,
 }
 
-pub const ALL: [Over; 3] = [Over::Both, Over::Quic, Over::Tcp];
+pub(crate) const ALL: [Over; 3] = [Over::Both, Over::Quic, Over::Tcp];
 
 impl Over {
-    pub fn listen(self) -> Vec<Multiaddr> {
+    pub(crate) fn listen(self) -> Vec<Multiaddr> {
         let (quic, tcp) = ("/ip4/127.0.0.1/udp/0/quic-v1".parse().unwrap(), "/ip4/127.0.0.1/tcp/0".parse().unwrap());
         match self {
             Self::Both => vec![quic, tcp],
@@ -40,7 +37,7 @@ impl Over {
 
 /// Messages that a node got.
 #[derive(Default)]
-pub struct Inbox {
+pub(crate) struct Inbox {
     pub gossip: Vec<(NodeId, Topic, Vec<u8>)>,
     pub connections: Vec<(NodeId, bool)>,
     /// The end of each generation stream: `Ok` in order.
@@ -60,7 +57,7 @@ impl Drop for GivenUp<'_> {
 }
 
 #[derive(Default)]
-pub struct Logic {
+pub(crate) struct Logic {
     pub seen: Mutex<Inbox>,
 }
 
@@ -123,29 +120,29 @@ impl Inbound for Logic {
     }
 }
 
-pub struct Node {
+pub(crate) struct Node {
     pub mesh: Arc<Mesh>,
     pub logic: Arc<Logic>,
 }
 
 impl Node {
-    pub fn id(&self) -> NodeId {
+    pub(crate) fn id(&self) -> NodeId {
         self.mesh.local()
     }
-    pub fn has_gossip(&self, body: &[u8]) -> bool {
+    pub(crate) fn has_gossip(&self, body: &[u8]) -> bool {
         self.logic.seen.lock().gossip.iter().any(|(_, _, b)| b == body)
     }
 }
 
-pub fn network() -> Hash {
+pub(crate) fn network() -> Hash {
     Hash::of(b"test")
 }
 
-pub fn config(seed: u8, over: Over) -> MeshConfig {
+pub(crate) fn config(seed: u8, over: Over) -> MeshConfig {
     MeshConfig { listen: over.listen(), ..MeshConfig::new(Identity::from_seed([seed; 32]), network()) }
 }
 
-pub async fn start(config: MeshConfig) -> Node {
+pub(crate) async fn start(config: MeshConfig) -> Node {
     let mesh = Mesh::start(config).await.unwrap();
     let logic = Arc::new(Logic::default());
     assert!(mesh.serve(logic.clone()));
@@ -153,13 +150,13 @@ pub async fn start(config: MeshConfig) -> Node {
 }
 
 /// A node that knows the address of another.
-pub async fn start_with(seed: u8, over: Over, known: &Node) -> Node {
+pub(crate) async fn start_with(seed: u8, over: Over, known: &Node) -> Node {
     let addresses = known.mesh.addresses().iter().map(|a| a.parse().unwrap()).collect();
     start(MeshConfig { bootstrap: vec![(known.id(), addresses)], ..config(seed, over) }).await
 }
 
 /// `n` nodes, of which all but the first know only the first.
-pub async fn star(n: u8, over: Over) -> Vec<Node> {
+pub(crate) async fn star(n: u8, over: Over) -> Vec<Node> {
     let mut nodes = vec![start(config(1, over)).await];
     for seed in 2..=n {
         let node = start_with(seed, over, &nodes[0]).await;
@@ -169,7 +166,7 @@ pub async fn star(n: u8, over: Over) -> Vec<Node> {
 }
 
 /// Waits until `done`; fails with `what` after [`LIMIT`].
-pub async fn until(what: &str, mut done: impl FnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
     let end = Instant::now() + LIMIT;
     while !done() {
         assert!(Instant::now() < end, "not within {LIMIT:?}: {what}");
@@ -177,13 +174,13 @@ pub async fn until(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-pub async fn all_connected(nodes: &[Node]) {
+pub(crate) async fn all_connected(nodes: &[Node]) {
     for node in nodes {
         until(&format!("{:?} is connected to all", node.mesh), || node.mesh.connected().len() == nodes.len() - 1).await;
     }
 }
 
-pub async fn stop(nodes: Vec<Node>) {
+pub(crate) async fn stop(nodes: Vec<Node>) {
     for node in nodes {
         node.mesh.shutdown().await;
     }

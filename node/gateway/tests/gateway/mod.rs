@@ -1,5 +1,4 @@
 //! The HTTP service with a scripted node.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod agentjet;
 mod chat;

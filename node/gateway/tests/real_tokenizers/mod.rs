@@ -2,7 +2,6 @@
 //! their files, SmolLM2 from its GGUF.
 //!
 //! The files come from the package registries by `scripts/fetch_models.sh` and are not in the repository.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
 mod episodes;
 

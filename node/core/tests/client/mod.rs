@@ -1,0 +1,10 @@
+//! Whole nodes over the memory network, in virtual time: servers and leaders as a client sees them.
+
+mod agents;
+pub(crate) mod compute;
+mod failover;
+mod leases;
+mod scoring;
+mod status;
+mod stop;
+mod world;

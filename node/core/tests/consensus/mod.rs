@@ -1,0 +1,10 @@
+//! Groups over the memory network and memory stores, in virtual time.
+
+mod agreement;
+mod branches;
+mod chaos;
+mod disk;
+mod members;
+mod releases;
+mod roster;
+mod support;

@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# acceptance.sh [PART...]: the proofs that take too long for every change, all of them by default. Each part takes less
+# than 45 minutes on two cores, after `make build`.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+target="${CARGO_TARGET_DIR:-target}"
+target="$(cd "$target" && pwd)"
+all=(conformance environments publish homes simulation planted packages rustdoc)
+
+# The end-to-end tests of a module that `make test` leaves out.
+ignored() {
+  cargo test --release --locked -p starling-tests --test integration -- --ignored --nocapture --test-threads=1 "$1::"
+}
+
+conformance() { scripts/conformance.sh; }
+environments() { scripts/environments.sh; }
+publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
+homes() { ignored homes; }
+simulation() { "$target/release/starling" sim --seeds 1..200; }
+# A build of its own, so that no other program has the bugs.
+planted() { cargo test --release --locked -p starling-simulations --features planted-bugs --test planted; }
+packages() { make dist && STARLING_TEST_BIN="$target/dist" ignored packages; }
+rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
+
+[ $# -gt 0 ] || set -- "${all[@]}"
+for part in "$@"; do
+  [[ " ${all[*]} " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]}, got $part" >&2; exit 2; }
+done
+failed=()
+for part in "$@"; do
+  SECONDS=0
+  "$part" || failed+=("$part")
+  echo "acceptance: $part took $((SECONDS / 60)) min $((SECONDS % 60)) s"
+done
+[ ${#failed[@]} -eq 0 ] || { echo "acceptance: failed: ${failed[*]}" >&2; exit 1; }

@@ -1,0 +1,5 @@
+//! Scenarios of the simulator.
+
+mod leadership;
+mod library;
+mod strangers;

@@ -1,0 +1,32 @@
+//! End to end: real processes, real SDKs, kills and network partitions.
+
+mod agentjet;
+mod bad_input;
+mod coding_agents;
+mod dashboard;
+mod doctor;
+mod failing_agents;
+mod gpu;
+mod helpers;
+mod homes;
+mod hot_swap;
+mod judges;
+mod kill_anything;
+mod liar;
+mod life;
+mod machines;
+mod members;
+mod models;
+mod one_to_many;
+mod openai_sdk;
+mod openapi;
+mod packages;
+mod partition;
+mod pause;
+mod publish;
+mod real_model;
+mod released;
+mod releases;
+mod two_models;
+mod upgrade;
+mod watching;
