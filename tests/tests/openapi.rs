@@ -162,6 +162,7 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         (&get, "/rollouts", vec![("job", job.as_str()), ("limit", "5")], json!({})),
         (&get, "/rollouts/{id}", vec![("id", rollout.as_str())], json!({})),
         (&post, "/jobs/{job}/stop", vec![("job", job.as_str())], json!({})),
+        (&post, "/dashboard", vec![], json!({ "read_only": true })),
         (&get, "/pause", vec![], json!({})),
         (&post, "/pause", vec![], json!({ "for_ms": 1000 })),
         (&post, "/resume", vec![], json!({})),

@@ -80,11 +80,50 @@ fn every_command_and_flag_is_taken() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A part of `document` in one spelling, whether it was written by hand or generated: references to generated schemas are
+/// resolved, alternatives are merged, and `type` and `const` are lists.
+fn flattened(part: &Value, document: &Value) -> Value {
+    let Value::Object(fields) = part else {
+        return part.as_array().map_or(part.clone(), |all| all.iter().map(|item| flattened(item, document)).collect());
+    };
+    let mut flat = json!({});
+    for (key, value) in fields {
+        let one = match (key.as_str(), value) {
+            ("$ref", Value::String(path)) if path.contains("/control.") => {
+                flattened(document.pointer(&path[1..]).unwrap_or(&Value::Null), document)
+            }
+            ("anyOf" | "oneOf", Value::Array(alternatives)) => {
+                let mut merged = json!({});
+                alternatives.iter().for_each(|alternative| merge(&mut merged, flattened(alternative, document)));
+                merged
+            }
+            ("type", Value::String(_)) => json!({ "type": [value] }),
+            ("const", _) => json!({ "enum": [value] }),
+            _ => json!({ key: flattened(value, document) }),
+        };
+        merge(&mut flat, one);
+    }
+    flat
+}
+
+fn merge(into: &mut Value, more: Value) {
+    match (into, more) {
+        (Value::Object(into), Value::Object(more)) => {
+            more.into_iter().for_each(|(key, value)| merge(into.entry(key).or_insert(Value::Null), value));
+        }
+        (Value::Array(into), Value::Array(more)) => into.extend(more),
+        (into, more) => *into = more,
+    }
+}
+
 #[test]
 fn every_route_and_field_is_there() -> anyhow::Result<()> {
     let now = read_json(&repository().join("docs/openapi.json"))?;
-    let gone = lacks(&read_json(&release().join("openapi.json"))?, &now, "");
-    ensure!(gone.is_empty(), "{}", gone.join("\n"));
+    for commit in ["794d224", "951351b"] {
+        let then = read_json(&release().with_file_name(commit).join("openapi.json"))?;
+        let gone = lacks(&flattened(&then, &then), &flattened(&now, &now), commit);
+        ensure!(gone.is_empty(), "{}", gone.join("\n"));
+    }
     Ok(())
 }
 
