@@ -11,28 +11,28 @@ use starling_daemon::config::args::RunArgs;
 use starling_protocol::ModelName;
 use std::path::PathBuf;
 
-/// Trains LLM agents by reinforcement learning on a peer-to-peer mesh.
+/// Trains LLM agents with reinforcement learning on a peer-to-peer mesh.
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, propagate_version = true, max_term_width = 100)]
 pub struct Cli {
-    /// The node's folder: identity, store, admin token [default: ~/.starling].
+    /// The node's data directory, which holds its identity, store and admin token [default: ~/.starling].
     #[arg(long, global = true, env = "STARLING_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Print facts as JSON on standard output.
+    /// Print the output as JSON on stdout.
     #[arg(long, global = true)]
     pub json: bool,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The command to run.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make the node's folder with its identity.
+    /// Create the node's data directory and identity.
     #[command(after_help = "Example:\n  starling init --data ~/.starling")]
     Init,
-    /// Print a ticket, with which others join.
+    /// Print a ticket with which other nodes can join the mesh.
     #[command(
         after_help = "Examples:\n  starling ticket > ticket.txt\n  starling ticket --for 7d --uses 100 > class.txt\n  starling ticket --strangers"
     )]
@@ -42,84 +42,84 @@ pub enum Command {
         after_help = "Examples:\n  starling join ticket.txt --role server\n  ssh first-node starling ticket | starling join - --role client --agent ./my_agent.py --slots 16"
     )]
     Join(Box<JoinArgs>),
-    /// Shut out a node, or whoever else has a ticket that leaked.
+    /// Ban a node, or revoke a leaked ticket.
     #[command(
         after_help = "Examples:\n  starling revoke ticket.txt\n  starling revoke ticket.txt --since yesterday\n  starling revoke 3f9a01c2"
     )]
     Revoke {
-        /// A ticket, a file with one, - for standard input, an invitation's id, or a node's id or its beginning.
+        /// A ticket, a file that contains one, - for stdin, an invitation id, or a node id or a prefix of it.
         what: String,
-        /// Also shut out those who came since then by the ticket, or by the node's invitations: 2h (ago), 18:30,
-        /// yesterday, 2026-06-01 or "2026-06-01 18:30".
+        /// Also ban the nodes that joined since this time with the ticket, or with the node's invitations: 2h (ago),
+        /// 18:30, yesterday, 2026-06-01 or "2026-06-01 18:30".
         #[arg(long, value_name = "TIME")]
         since: Option<String>,
-        /// Only for this model; left out, for all.
+        /// Apply to this model only. Default: all models.
         #[arg(long)]
         model: Option<ModelName>,
     },
-    /// Who may do what: list it, invite a node by its id.
+    /// List the members and their permissions, or invite a node by its id.
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Owners of the mesh's models, and their spare keys.
+    /// List the owners of the mesh's models, and export or import a spare owner key.
     #[command(subcommand)]
     Owner(OwnerCommand),
     /// Run a node, or list the nodes of the mesh.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// What this node does, what it knows, and what it waits for.
+    /// Show this node's activity, its view of the mesh, and what it is waiting for.
     #[command(after_help = "Example:\n  starling status --json")]
     Status,
-    /// Check this machine, the running node or a job file, and say what mends each fault.
+    /// Check this machine, the running node or a job file, and suggest a fix for each problem.
     #[command(
         after_help = "Examples:\n  starling doctor\n  starling doctor job.toml\n  starling doctor --report report.zip"
     )]
     Doctor(DoctorArgs),
-    /// Print a link to this node's page of the mesh, and open it.
+    /// Print a link to this node's dashboard, and open it.
     #[command(after_help = "Example:\n  starling dashboard")]
     Dashboard(DashboardArgs),
-    /// The mesh and its jobs, live in the terminal.
+    /// Monitor the mesh and its jobs live in the terminal.
     Top,
     /// Submit, list and stop training jobs.
     #[command(subcommand)]
     Job(JobCommand),
-    /// Deploy agents to the clients of a model, and see how they do.
+    /// Deploy agents to the clients of a model, and monitor them.
     #[command(subcommand)]
     Agent(AgentCommand),
-    /// Help a model's group that has lost its quorum for good.
+    /// Recover a model's Raft group after a permanent loss of quorum.
     #[command(subcommand)]
     Group(GroupCommand),
-    /// List models, move them to certain servers, give them up.
+    /// List models, move them to specific servers, or drop them.
     #[command(subcommand)]
     Model(ModelCommand),
     /// List and show rollouts in this node's store.
     #[command(subcommand)]
     Rollout(RolloutCommand),
-    /// What is in this node's store, whether it is intact, and deleting what is of no use.
+    /// Inspect, check, upgrade or garbage-collect this node's store.
     #[command(subcommand)]
     Store(StoreCommand),
-    /// Save a model's committed weights as a Hugging Face folder.
+    /// Save a model's committed weights as a Hugging Face checkpoint.
     #[command(subcommand)]
     Checkpoint(CheckpointCommand),
-    /// Train the embedded byte-level model by supervision.
+    /// Pretrain the embedded byte-level model with supervised learning.
     #[command(after_help = "Example:\n  starling pretrain --out node/embedded --seed 1")]
     Pretrain(PretrainArgs),
-    /// Measure, and print a table or JSON.
+    /// Run benchmarks, and print the results as a table or JSON.
     #[command(after_help = "Examples:\n  starling bench episodes --json\n  starling bench failover --runs 20")]
     Bench(BenchArgs),
-    /// Simulate a mesh under faults in virtual time, and check every promise after every event.
+    /// Simulate a mesh with injected faults in virtual time, and check every invariant after every event.
     #[command(
         after_help = "Examples:\n  starling sim --list\n  starling sim split --seeds 7 --report report\n  starling sim --seeds 1..200\n  starling sim my_scenario.toml --seeds 1..20 --json"
     )]
     Sim(SimArgs),
-    /// A mesh of five processes trains the embedded model, loses its leader and heals.
+    /// Run a demo in which five processes train the embedded model and recover from the loss of their leader.
     #[command(after_help = "Example:\n  starling demo --steps 70 --seed 1 --report report")]
     Demo(DemoArgs),
-    /// Print a shell's completions.
+    /// Print a shell completion script.
     #[command(
         after_help = "Example:\n  starling completions bash > ~/.local/share/bash-completion/completions/starling"
     )]
     Completions(CompletionsArgs),
-    /// Write the manual's pages for `man`.
+    /// Write the man pages.
     #[command(after_help = "Example:\n  starling man --out ~/.local/share/man/man1")]
     Man(ManArgs),
 }
@@ -127,13 +127,14 @@ pub enum Command {
 /// `ticket`.
 #[derive(Debug, Args)]
 pub struct TicketArgs {
-    /// For posting in public: who joins with it has no vote, and gives work where a job takes strangers'.
+    /// Print a ticket that can be posted in public. Nodes that join with it are untrusted: they have no vote, and
+    /// contribute only to jobs that accept work from untrusted nodes.
     #[arg(long, conflicts_with_all = ["length", "uses"])]
     pub strangers: bool,
-    /// How long it lets nodes in [default: 1d].
+    /// How long the ticket is valid [default: 1d].
     #[arg(long = "for", value_name = "TIME")]
     pub length: Option<String>,
-    /// How many nodes it lets in [default: 10].
+    /// How many nodes can join with the ticket [default: 10].
     #[arg(long, value_name = "NUMBER")]
     pub uses: Option<u32>,
 }
@@ -141,19 +142,19 @@ pub struct TicketArgs {
 /// `member`.
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
-    /// Owners, invited nodes with who brought them, strangers, and who was shut out.
+    /// List the owners, the invited nodes and who invited them, the untrusted nodes and the banned nodes.
     #[command(after_help = "Example:\n  starling member list --json")]
     List {
-        /// Only for this model.
+        /// List the members of this model only.
         #[arg(long)]
         model: Option<ModelName>,
     },
-    /// Give a node a vote, also one that was shut out. Only owners may.
+    /// Authorize a node to vote, even if it was banned. Only owners can do this.
     #[command(after_help = "Example:\n  starling member invite 3f9a01c2")]
     Invite {
-        /// Its id, or the beginning of it.
+        /// The node's id, or a prefix of it.
         node: String,
-        /// Only for this model; left out, for all.
+        /// Apply to this model only. Default: all models.
         #[arg(long)]
         model: Option<ModelName>,
     },
@@ -162,16 +163,16 @@ pub enum MemberCommand {
 /// `owner`.
 #[derive(Debug, Subcommand)]
 pub enum OwnerCommand {
-    /// The owners of each model.
+    /// List the owners of each model.
     #[command(after_help = "Example:\n  starling owner list")]
     List,
-    /// Write a spare key, which is an owner too, for the day when this machine is lost.
+    /// Write a spare owner key, with which you can recover ownership if this machine is lost.
     #[command(after_help = "Example:\n  starling owner export /media/stick/starling.key")]
     Export {
-        /// A new file, which only you can read.
+        /// The file to create. Only you will be able to read it.
         file: PathBuf,
     },
-    /// Make this node an owner by a spare key.
+    /// Make this node an owner by importing a spare key.
     #[command(after_help = "Example:\n  starling owner import /media/stick/starling.key")]
     Import {
         /// The file that `starling owner export` wrote.
@@ -182,8 +183,8 @@ pub enum OwnerCommand {
 /// `join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// A file with an invite ticket, as `starling ticket` prints it, or - for standard input. The ticket itself will
-    /// do, too, but all users of this machine see it in the list of processes, and it lets nodes in.
+    /// A file that contains a ticket from `starling ticket`, or - for stdin. You can also pass the ticket itself, but
+    /// then every user of this machine can see it in the process list and use it to join.
     pub ticket: String,
     /// How to run.
     #[command(flatten)]
@@ -193,28 +194,30 @@ pub struct JoinArgs {
 /// `node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Run the first node of a new mesh, or a known node again.
+    /// Start the first node of a new mesh, or restart an existing node.
     #[command(after_help = "Example:\n  starling node run --role server")]
     Run(Box<RunArgs>),
-    /// The nodes that the running node knows.
+    /// List the nodes that the running node knows.
     #[command(after_help = "Example:\n  starling node list --json")]
     List,
-    /// Hand what the running node holds to others; returns when it may be stopped.
+    /// Hand the running node's data over to other nodes, and return when it is safe to stop the node.
     ///
-    /// It takes no new claims, generations, rollouts or weights from then on, commits the step that it trains, and
-    /// gives its leadership and its votes to others. Refused when no other node can take over.
+    /// The node stops accepting new claims, inference requests, rollouts and weights, commits the step that it is
+    /// training, and transfers its leadership and its votes to other nodes. The command is refused if no other node can
+    /// take over.
     #[command(after_help = "Example:\n  starling node drain --data ~/.starling")]
     Drain,
-    /// Take the machine back: agents, answers and training end here within seconds, and other nodes take them over.
+    /// Pause this node: its agents, inference and training stop within seconds, and other nodes take them over.
     ///
-    /// The node stays a member, and keeps and serves its copies. Lasts over restarts, until `starling node resume`.
+    /// The node remains a member, and still stores and serves its replicas. The pause persists across restarts, until
+    /// `starling node resume`.
     #[command(after_help = "Examples:\n  starling node pause\n  starling node pause --for 2h")]
     Pause {
-        /// Go on by itself after this time.
+        /// Resume automatically after this time.
         #[arg(long = "for", value_name = "TIME")]
         length: Option<String>,
     },
-    /// End a pause. Outside of --hours, compute is given until they end next.
+    /// Resume a paused node. Outside of --hours, the node then runs until those hours next end.
     #[command(after_help = "Example:\n  starling node resume")]
     Resume,
 }
@@ -222,26 +225,25 @@ pub enum NodeCommand {
 /// `store`.
 #[derive(Debug, Subcommand)]
 pub enum StoreCommand {
-    /// Counts and sizes; of a running node too.
+    /// Show the store's counts and sizes. This also works while the node is running.
     #[command(after_help = "Example:\n  starling store stat --json")]
     Stat,
-    /// Read and check everything in a stopped node's store; set aside what is corrupt.
+    /// Verify all data in a stopped node's store, and quarantine corrupt values.
     ///
-    /// Exit code 1 when something is missing or broken that the store alone cannot mend.
+    /// The exit code is 1 if data is missing or corrupt and cannot be repaired from this store alone.
     #[command(after_help = "Example:\n  starling store fsck --data ~/.starling")]
     Fsck,
-    /// Bring a stopped node's store to this release's format, which its next start does otherwise.
+    /// Upgrade a stopped node's store to this release's format. Otherwise the node does so at its next start.
     #[command(after_help = "Example:\n  starling store upgrade --data ~/.starling")]
     Upgrade,
-    /// Delete from a stopped node's store what is of no use, and give the space back.
+    /// Delete unused data from a stopped node's store, and free the disk space.
     #[command(after_help = "Example:\n  starling store gc --rollouts-kept 1h")]
     Gc {
-        /// Delete rollouts that a step consumed longer ago than this, and what jobs that are over have left of that
-        /// age.
+        /// Delete rollouts that a step consumed longer ago than this, and equally old data left by finished jobs.
         #[arg(long, default_value = "1d", value_name = "TIME")]
         rollouts_kept: String,
-        /// Also delete chunks that no model in this store names. Not while a step may be under way: its weights lie
-        /// here before it is in the log.
+        /// Also delete chunks that no model in this store references. Do not use this while a step may be in progress,
+        /// because its weights are stored before the step is in the log.
         #[arg(long)]
         orphans: bool,
     },
@@ -256,40 +258,41 @@ pub enum JobCommand {
         /// The job file.
         file: PathBuf,
     },
-    /// Score a model on tasks without training it, and print mean reward and pass@k. Waits for jobs that run on the
-    /// model.
+    /// Evaluate a model on tasks without training it, and print the mean reward and pass@k. The evaluation waits for
+    /// jobs that are running on the model.
     #[command(
         after_help = "Example:\n  starling job evaluate tasks/sums/heldout.jsonl --model demo --samples 1024 --greedy 256"
     )]
     Evaluate(Evaluation),
-    /// Jobs of all models that this node hosts, with their evaluations.
+    /// List the jobs of all models that this node hosts, with their evaluations.
     #[command(after_help = "Example:\n  starling job list --json")]
     List,
-    /// Print the reward of each step as it is committed, what the model's leader does meanwhile, and a curve at the
-    /// end.
+    /// Print the reward of each step as it is committed, the leader's progress between steps, and the reward curve at
+    /// the end.
     #[command(after_help = "Examples:\n  starling job watch\n  starling job watch sums\n  starling job watch 0123abcd")]
     Watch {
-        /// Its name, its id, or the beginning of that. Of several of one name: the one that runs, else the newest. Left
-        /// out: the only job that runs.
+        /// The job's name, id or id prefix. If several jobs share the name, the running one is used, otherwise the
+        /// newest. Default: the only running job.
         job: Option<String>,
     },
-    /// Write a page with the curves of a job that runs or is over: rewards, held-out scores, time, what was learned
-    /// from.
+    /// Write an HTML report of a running or finished job, with charts of rewards, held-out scores, step times and the
+    /// groups that were trained on.
     #[command(after_help = "Examples:\n  starling job report\n  starling job report sums --out sums")]
     Report {
-        /// Its name, its id, or the beginning of that. Left out: the only job that runs, else the newest.
+        /// The job's name, id or id prefix. Default: the only running job, otherwise the newest.
         job: Option<String>,
-        /// The folder for the page and its figures [default: ./report-NAME-ID].
+        /// The output directory for the report and its data [default: ./report-NAME-ID].
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
     },
-    /// Write a job's figures for TensorBoard, as CSV or as JSON lines.
+    /// Export a job's metrics for TensorBoard, as CSV or as JSON lines.
     #[command(after_help = "Example:\n  starling job export sums --format tensorboard --out runs/sums")]
     Export(ExportArgs),
     /// Stop a job.
     #[command(after_help = "Example:\n  starling job stop sums")]
     Stop {
-        /// Its name, its id, or the beginning of that. Of several of one name: the one that runs, else the newest.
+        /// The job's name, id or id prefix. If several jobs share the name, the running one is used, otherwise the
+        /// newest.
         job: String,
     },
 }
@@ -297,59 +300,60 @@ pub enum JobCommand {
 /// `agent`.
 #[derive(Debug, Subcommand)]
 pub enum AgentCommand {
-    /// Give clients that run with `--agent deployed` a new agent: a folder or archive with an `agent.toml`.
+    /// Deploy a new agent, a directory or archive with an `agent.toml`, to the clients that run with `--agent
+    /// deployed`.
     ///
-    /// New episodes run it at once, those that run end as they began. It goes back by itself when episodes fail more
-    /// often than with the one before. Only nodes that the job names in `deployers` may; by default the one that
-    /// submitted it.
+    /// New episodes use the new agent immediately, and running episodes finish with the old one. The deployment is
+    /// rolled back automatically if episodes fail more often than with the previous agent. Only the nodes in the job's
+    /// `deployers` can deploy, which by default is the node that submitted the job.
     #[command(
         after_help = "Examples:\n  starling agent deploy ./my_agent\n  starling agent deploy ./my_agent --canary 10\n  starling agent deploy --watch ./my_agent"
     )]
     Deploy {
-        /// The folder, a .tar or a .tar.gz.
+        /// The agent's directory, or a .tar or .tar.gz archive.
         path: PathBuf,
-        /// Of 100 groups of episodes, this many run it first; all of them once it has done 20 episodes well.
+        /// Run the agent on this percentage of groups first, and on all groups after 20 successful episodes.
         #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=99))]
         canary: Option<u8>,
-        /// Deploy again whenever something is saved, and show failures as they happen, until interrupted.
+        /// Redeploy whenever a file changes, and print failures as they happen, until interrupted.
         #[arg(long)]
         watch: bool,
-        /// The model; left out, the one that trains.
+        /// The model. Default: the model that is being trained.
         #[arg(long)]
         model: Option<ModelName>,
     },
-    /// The last agents that were deployed, newest first.
+    /// List the recently deployed agents, newest first.
     #[command(after_help = "Example:\n  starling agent list --json")]
     List {
-        /// The model; left out, the one that trains.
+        /// The model. Default: the model that is being trained.
         #[arg(long)]
         model: Option<ModelName>,
     },
-    /// What new episodes run, how it does, and its newest failure in full.
+    /// Show the agent that new episodes use, its results, and its latest failure in full.
     #[command(after_help = "Example:\n  starling agent status")]
     Status {
-        /// The model; left out, the one that trains.
+        /// The model. Default: the model that is being trained.
         #[arg(long)]
         model: Option<ModelName>,
     },
-    /// Go back to the agent before, or to a certain one; a canary goes first.
+    /// Roll back to the previous agent, or to a specific one. If there is a canary, it is withdrawn first.
     #[command(after_help = "Examples:\n  starling agent rollback\n  starling agent rollback 0a1b2c3d")]
     Rollback {
-        /// The first digits of its id.
+        /// A prefix of the bundle's id.
         bundle: Option<String>,
-        /// The model; left out, the one that trains.
+        /// The model. Default: the model that is being trained.
         #[arg(long)]
         model: Option<ModelName>,
     },
-    /// Keep the current agent, or a certain one, whatever fails and whoever deploys.
+    /// Pin the current agent, or a specific one, so that neither failures nor deployments replace it.
     #[command(after_help = "Examples:\n  starling agent pin\n  starling agent pin --release")]
     Pin {
-        /// The first digits of its id.
+        /// A prefix of the bundle's id.
         bundle: Option<String>,
-        /// Let it go again.
+        /// Unpin the agent.
         #[arg(long, conflicts_with = "bundle")]
         release: bool,
-        /// The model; left out, the one that trains.
+        /// The model. Default: the model that is being trained.
         #[arg(long)]
         model: Option<ModelName>,
     },
@@ -358,25 +362,25 @@ pub enum AgentCommand {
 /// `model`.
 #[derive(Debug, Subcommand)]
 pub enum ModelCommand {
-    /// Models of the mesh, and who serves them.
+    /// List the mesh's models and the servers that serve them.
     #[command(after_help = "Example:\n  starling model list --json")]
     List,
-    /// Have a model served and trained by certain servers only; without any, by all again.
+    /// Restrict a model's inference and training to specific servers, or to all servers again if none is given.
     ///
-    /// The others free its memory. While none of the chosen ones lives, all serve it.
+    /// The other servers unload the model. While none of the chosen servers is alive, all servers serve it.
     #[command(
         after_help = "Examples:\n  starling model move planner-7b 3f9a01c2 77be0d41\n  starling model move planner-7b"
     )]
     Move {
         /// The model's name.
         model: ModelName,
-        /// Their ids, or as much of each as no other begins with: `starling node list`.
+        /// The servers' ids or unique prefixes of them, as shown by `starling node list`.
         servers: Vec<String>,
     },
-    /// Give a model up: its jobs stop, and its weights are deleted everywhere. Save them first: `starling checkpoint
+    /// Drop a model: its jobs stop, and its weights are deleted on all nodes. Save them first with `starling checkpoint
     /// export`.
     ///
-    /// Its name stays taken, so that a node that was away cannot bring it back.
+    /// The model's name remains reserved, so that a node that was offline cannot bring the model back.
     #[command(after_help = "Example:\n  starling model drop planner-7b")]
     Drop {
         /// The model's name.
@@ -387,11 +391,12 @@ pub enum ModelCommand {
 /// `group`.
 #[derive(Debug, Subcommand)]
 pub enum GroupCommand {
-    /// Go on without the lost majority now: open a new generation of the model from its last committed step.
+    /// Continue now without the lost majority, by opening a new generation of the model from its last committed step.
     ///
-    /// The running node opens it and takes the other survivors in. Refused while a majority of the voters is alive, and
-    /// when another survivor has newer steps: it is named, and is to do it. What the lost nodes committed and no
-    /// survivor has is given up; if they come back, they join the new generation.
+    /// The running node opens the generation and adds the other surviving nodes. The command is refused while a
+    /// majority of the voters is alive. It is also refused if another survivor has newer steps; the error names that
+    /// node, and you run the command there. Steps that only the lost nodes have are discarded. If those nodes return,
+    /// they join the new generation.
     #[command(after_help = "Example:\n  starling group reopen starling-byte --data ~/.starling")]
     Reopen {
         /// The model's name.
@@ -402,19 +407,19 @@ pub enum GroupCommand {
 /// `rollout`.
 #[derive(Debug, Subcommand)]
 pub enum RolloutCommand {
-    /// Rollouts of a job in this node's store.
+    /// List a job's rollouts in this node's store.
     #[command(after_help = "Example:\n  starling rollout list sums")]
     List {
-        /// The job's name, its id, or the beginning of that.
+        /// The job's name, id or id prefix.
         job: String,
-        /// At most this many.
+        /// The maximum number of rollouts to list.
         #[arg(long, default_value_t = 50)]
         limit: u32,
     },
-    /// One rollout: task, reward, turns, and who said what.
+    /// Show one rollout with its task, reward, turns and messages.
     #[command(after_help = "Example:\n  starling rollout show 0a1b2c3d")]
     Show {
-        /// The rollout's id, or the beginning of it.
+        /// The rollout's id, or a prefix of it.
         id: String,
     },
 }
@@ -422,23 +427,23 @@ pub enum RolloutCommand {
 /// `checkpoint`.
 #[derive(Debug, Subcommand)]
 pub enum CheckpointCommand {
-    /// Write the newest committed version into a folder that `transformers` loads.
+    /// Write the newest committed version to a directory that `transformers` can load.
     #[command(after_help = "Example:\n  starling checkpoint export starling-byte --out ./trained")]
     Export {
         /// The model's name.
         model: String,
-        /// The folder, which must not exist or be empty.
+        /// The output directory, which must be empty or not exist yet.
         #[arg(long)]
         out: PathBuf,
-        /// Write the adapters of a job with `[trainer.lora]` instead, as PEFT loads them: `adapter_config.json` and
-        /// `adapter_model.safetensors`. They belong on the weights that the job started from, which --base writes.
+        /// Write the LoRA adapters of a job with `[trainer.lora]` instead, in PEFT format: `adapter_config.json` and
+        /// `adapter_model.safetensors`. They apply to the weights that the job started from, which --base writes.
         #[arg(long)]
         adapter: bool,
-        /// Write the weights that the newest job started from, if its adapters or its KL need them.
+        /// Write the base weights that the newest job started from, if its adapters or its KL penalty need them.
         #[arg(long, conflicts_with = "adapter")]
         base: bool,
     },
-    /// Committed versions of the models that this node hosts.
+    /// List the committed versions of the models that this node hosts.
     #[command(after_help = "Example:\n  starling checkpoint list")]
     List,
 }
@@ -446,30 +451,31 @@ pub enum CheckpointCommand {
 /// `sim`.
 #[derive(Debug, Args)]
 pub struct SimArgs {
-    /// A scenario file, or the name of a scenario of the library. Default: the whole library, seeds dealt in turn.
+    /// A scenario file, or the name of a scenario in the library. Default: the whole library, with the seeds
+    /// distributed round-robin.
     pub scenario: Option<String>,
-    /// Seeds, as A..B with both ends, or one.
+    /// One seed, or an inclusive range A..B.
     #[arg(long, default_value = "1", value_name = "A..B")]
     pub seeds: String,
-    /// Run every seed on every scenario rather than dealing them.
+    /// Run every seed on every scenario instead of distributing the seeds.
     #[arg(long)]
     pub every: bool,
-    /// Write a page to step through the run; needs one scenario and one seed.
+    /// Write an HTML report for stepping through the run. Requires one scenario and one seed.
     #[arg(long, value_name = "DIR")]
     pub report: Option<PathBuf>,
-    /// Run each seed again, and compare the traces.
+    /// Run each seed twice, and compare the traces.
     #[arg(long)]
     pub twice: bool,
-    /// Go on after a violation.
+    /// Continue after an invariant is violated.
     #[arg(long)]
     pub keep_going: bool,
-    /// Runs at a time. Default: the number of cores.
+    /// The number of parallel runs. Default: the number of CPU cores.
     #[arg(long)]
     pub threads: Option<usize>,
-    /// List the library.
+    /// List the scenarios in the library.
     #[arg(long, conflicts_with_all = ["scenario", "report"])]
     pub list: bool,
-    /// Print a scenario of the library: a start for one of your own.
+    /// Print a scenario from the library, as a template for your own.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["scenario", "report"])]
     pub show: Option<String>,
 }
@@ -477,17 +483,17 @@ pub struct SimArgs {
 /// `demo`.
 #[derive(Debug, Args)]
 pub struct DemoArgs {
-    /// What the servers compute on, as `starling node run --device`. On a slow GPU the demo trains less, and says how long
-    /// it takes.
+    /// The servers' device, as in `starling node run --device`. On a slow GPU the demo trains less, and prints how long
+    /// it will take.
     #[arg(long, value_name = "DEVICE")]
     pub device: Option<String>,
-    /// Optimizer steps.
+    /// The number of optimizer steps.
     #[arg(long)]
     pub steps: Option<u64>,
-    /// Seed of tasks and sampling.
+    /// The random seed for tasks and sampling.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Where the report goes.
+    /// The output directory for the report.
     #[arg(long, default_value = "report")]
     pub report: PathBuf,
 }

@@ -14,13 +14,13 @@ use std::process::{Command, Stdio};
 /// `dashboard`.
 #[derive(Debug, Args)]
 pub struct DashboardArgs {
-    /// A link for others: it only shows, ends after a day, and hides texts of episodes and addresses.
+    /// Print a read-only link to share. It expires after a day, and hides episode texts and addresses.
     #[arg(long)]
     pub read_only: bool,
-    /// With --read-only: show texts and addresses, too.
+    /// With --read-only: also show episode texts and addresses.
     #[arg(long, requires = "read_only")]
     pub with_texts: bool,
-    /// End every link given so far, and close the pages that they opened.
+    /// Revoke all links issued so far, and close their dashboard sessions.
     #[arg(long, conflicts_with_all = ["read_only", "with_texts"])]
     pub revoke: bool,
 }

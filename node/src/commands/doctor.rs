@@ -60,15 +60,15 @@ const SHOWN: [&str; 13] = [
 #[derive(Debug, Args)]
 #[command(mut_args(shown))]
 pub struct DoctorArgs {
-    /// A job file to check, too.
+    /// A job file to check as well.
     pub job: Option<PathBuf>,
-    /// Also say what is as it should be.
+    /// Also print the checks that passed.
     #[arg(long, short)]
     pub verbose: bool,
-    /// Write an archive for a bug report, without keys, addresses, names, and what tasks and agents say.
+    /// Write an archive for a bug report. It contains no keys, addresses, names, or text from tasks and agents.
     #[arg(long, value_name = "FILE.zip")]
     pub report: Option<PathBuf>,
-    /// Before joining: try the addresses of this ticket, or of the file that has it.
+    /// Before joining, test the addresses in this ticket or ticket file.
     #[arg(long, value_name = "TICKET")]
     pub ticket: Option<String>,
     /// How the node is to be started: any option of `starling node run`. A running node has its own.

@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 /// `completions`.
 #[derive(Debug, Args)]
 pub struct CompletionsArgs {
-    /// The shell.
+    /// The shell to print completions for.
     pub shell: clap_complete::Shell,
 }
 
 /// `man`.
 #[derive(Debug, Args)]
 pub struct ManArgs {
-    /// The folder.
+    /// The output directory.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
 }

@@ -23,19 +23,19 @@ use std::time::Instant;
 /// `pretrain`.
 #[derive(Debug, clap::Args)]
 pub struct PretrainArgs {
-    /// Where the Hugging Face folder goes.
+    /// The output directory for the Hugging Face checkpoint.
     #[arg(long)]
     pub out: std::path::PathBuf,
-    /// Seed of weights and data order.
+    /// The random seed for the weights and the data order.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Optimizer steps.
+    /// The number of optimizer steps.
     #[arg(long)]
     pub steps: Option<u64>,
-    /// Folder with the task sets.
+    /// The directory that contains the task sets.
     #[arg(long, default_value = "tasks")]
     pub tasks: std::path::PathBuf,
-    /// Threads. The result is the same bits for the same number of threads.
+    /// The number of threads. Results are bit-identical for the same number of threads.
     #[arg(long, default_value_t = 2)]
     pub threads: usize,
     /// Also print the reward on the held-out tasks, greedy and sampled.

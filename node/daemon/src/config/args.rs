@@ -8,77 +8,77 @@ use std::path::PathBuf;
 /// How a node runs.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// What the node does; several with commas: server, client, witness.
+    /// The node's roles, separated by commas: server, client, witness.
     #[arg(long, value_delimiter = ',', default_value = "server")]
     pub role: Vec<String>,
-    /// Where it listens for peers, as a multiaddr; may be given several times. Default: all addresses if it joins another
-    /// machine or has --external, else TCP on loopback.
+    /// The multiaddr on which to listen for peers. Can be repeated. Default: all addresses if the node joins another
+    /// machine or has --external, otherwise TCP on loopback.
     #[arg(long, value_name = "MULTIADDR")]
     pub listen: Vec<String>,
-    /// Where others reach it, if that is no address of this machine: behind a router that forwards a port, or in a cloud.
-    /// HOST:PORT such as home.example.org:4001, or a multiaddr; may be given several times. Without --listen the node
-    /// listens on the first one's port.
+    /// The node's public address, if that is not an address of this machine, as with port forwarding or in a cloud.
+    /// Either HOST:PORT, such as home.example.org:4001, or a multiaddr. Can be repeated. Without --listen, the node
+    /// listens on the port of the first address.
     #[arg(long, value_name = "HOST:PORT|MULTIADDR")]
     pub external: Vec<String>,
-    /// Most Mbit/s to pass on for members that others cannot reach, once this node can be reached from outside; or off.
-    /// Default: a quarter of the fastest that it has sent so far, at least 4.
+    /// Bandwidth limit in Mbit/s for relaying traffic to unreachable members, or off. The node relays only once it is
+    /// publicly reachable. Default: a quarter of its highest upload rate so far, and at least 4.
     #[arg(long, value_name = "MBIT|off")]
     pub relay: Option<String>,
-    /// Do not ask the router to forward a port to this node (PCP, NAT-PMP, UPnP), as it does without --external.
+    /// Do not ask the router for port forwarding (PCP, NAT-PMP, UPnP), which the node otherwise does unless --external
+    /// is given.
     #[arg(long)]
     pub no_port_mapping: bool,
     /// The client role's agents.
     #[command(flatten)]
     pub agents: AgentArgs,
-    /// Client role: only tasks of these models; default: every model with a running job.
+    /// Client role: run tasks of these models only. Default: every model with a running job.
     #[arg(long, value_delimiter = ',')]
     pub models: Vec<String>,
-    /// Server role: a model to bring to the mesh unless it has it: a Hugging Face folder or a .gguf file, its name
-    /// before a `=`, else the folder's or file's. May be given several times.
+    /// Server role: a model to add to the mesh if it is not there yet, as a Hugging Face model directory or a .gguf
+    /// file. The name before `=` defaults to the name of the directory or file. Can be repeated.
     #[arg(long, value_name = "[NAME=]PATH")]
     pub model: Vec<String>,
-    /// How generation holds weights: f32 as they are trained, or bf16 or q8_0, which take a half or a quarter of the
-    /// memory and of the time to read it, and sample from slightly other weights than those that are trained.
+    /// The weight format for inference: f32 as in training, or bf16 or q8_0. These need a half or a quarter of the
+    /// memory and memory bandwidth, but sample from weights that differ slightly from the trained ones.
     #[arg(long, default_value = "f32", value_name = "FORMAT")]
     pub weight_format: String,
-    /// What computes: cpu, vulkan, vulkan:1 for the second GPU, cuda where this program was built with CUDA, or auto: a
-    /// GPU that computes rightly, else the processor.
+    /// The device for inference and training: cpu, vulkan, vulkan:1 for the second GPU, cuda if this program was built
+    /// with CUDA, or auto. auto selects a GPU that passes the self-test, otherwise the CPU.
     #[arg(long, default_value = "auto")]
     pub device: String,
-    /// Threads of generation and training. Default: the number of cores.
+    /// The number of threads for inference and training. Default: the number of CPU cores.
     #[arg(long)]
     pub threads: Option<usize>,
-    /// Most memory for keys and values of the answers that a model's server is giving, e.g. 4GiB; beyond it they wait
-    /// for each other. An eighth as much, 256 MiB at least, may keep prompts that others begin with. Default: a quarter
-    /// of what was free at the start.
+    /// Size limit of each model's KV cache, e.g. 4GiB. When it is full, requests are queued. Prefix caching may use an
+    /// eighth as much, and at least 256 MiB. Default: a quarter of the memory that was free at startup.
     #[arg(long, value_name = "SIZE")]
     pub cache_memory: Option<String>,
-    /// Most bytes that the store may take up, e.g. 20GiB. Then the node takes nothing more to hold, and serves what it
-    /// has. Default: what the disk has, less 128 MiB.
+    /// Size limit of the store, e.g. 20GiB. At the limit, the node accepts no new replicas but still serves its data.
+    /// Default: the available disk space minus 128 MiB.
     #[arg(long, value_name = "SIZE")]
     pub store_quota: Option<String>,
-    /// Most memory for the store's write buffers and cache, e.g. 8MiB on a small machine; more where it lists many
-    /// rollouts.
+    /// Memory limit of the store's write buffers and cache, e.g. 8MiB on a small machine. Use more on a node that lists
+    /// many rollouts.
     #[arg(long, default_value = "40MiB", value_name = "SIZE")]
     pub store_memory: String,
-    /// How long rollouts are kept after a step consumed them, e.g. 36h. What no step consumed, as in evaluations, goes
-    /// as long after its episode, once its job is over.
+    /// How long rollouts are kept after a step consumed them, e.g. 36h. Unconsumed rollouts, such as those of
+    /// evaluations, are deleted this long after their episode, once their job has ended.
     #[arg(long, default_value = "1d", value_name = "TIME")]
     pub rollouts_kept: String,
-    /// How often an optimizer leader shows that it is there. A message between two servers must be answered in three
-    /// quarters of it. Must be equal on all nodes.
+    /// The optimizer leader's heartbeat interval. A round trip between two servers must take at most three quarters of
+    /// it. Must be the same on all nodes.
     #[arg(long, default_value = "250ms", value_name = "TIME")]
     pub heartbeat: String,
-    /// How long a leader may be silent before another may be elected; at least four heartbeats. Must be equal on all
-    /// nodes.
+    /// How long a leader may be silent before a new one can be elected. Must be at least four heartbeats, and the same
+    /// on all nodes.
     #[arg(long, default_value = "2s", value_name = "TIME")]
     pub election_timeout: String,
-    /// How long the majority of a model's voters must be gone before this node agrees to go on without it in a new
-    /// generation, e.g. 30m; or never. Longer than any partition that is to heal by itself: a part that opened a
-    /// generation wins over a part that trained on.
+    /// How long a majority of a model's voters must be unreachable before this node agrees to continue without them in
+    /// a new generation, e.g. 30m, or never. Set it longer than any network partition that should heal by itself,
+    /// because the side that opened a new generation overrides the side that kept training.
     #[arg(long, default_value = "15m", value_name = "TIME|never")]
     pub generation_after: String,
-    /// Look for peers on the local network by mDNS.
+    /// Discover peers on the local network with mDNS.
     #[arg(long)]
     pub mdns: bool,
     /// What the mesh may have of this machine.
@@ -105,14 +105,14 @@ impl RunArgs {
 
 /// What a volunteer gives.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "What this machine gives")]
+#[command(next_help_heading = "Resource limits")]
 pub struct GivesArgs {
-    /// Give compute only in these hours of the local day, e.g. 22-7, or several as 8:30-12,22-7. Outside of them the
-    /// node is paused, as by `starling node pause`.
+    /// Contribute compute only during these hours in local time, e.g. 22-7, or several ranges such as 8:30-12,22-7.
+    /// Outside of them the node is paused, as with `starling node pause`.
     #[arg(long, value_name = "HOURS")]
     pub hours: Option<String>,
-    /// Most megabits a second that the node sends, e.g. 20; at least 1. Weights of new steps go before other copies,
-    /// and the few messages that keep the mesh alive never wait. Default: no limit.
+    /// Upload bandwidth limit in Mbit/s, e.g. 20, and at least 1. The weights of new steps take priority over other
+    /// replication, and the few messages that keep the mesh alive are never delayed. Default: no limit.
     #[arg(long, value_name = "MBIT")]
     pub upload: Option<String>,
 }
@@ -121,64 +121,67 @@ pub struct GivesArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Agents")]
 pub struct AgentArgs {
-    /// Client role: the agent's program, with arguments, e.g. "python3 agent.py", quoted as in a shell; or `deployed`:
-    /// what deployers give to the clients of a model (`starling agent deploy`), in a sandbox.
+    /// Client role: the agent's command with its arguments, quoted as in a shell, e.g. "python3 agent.py". The value
+    /// `deployed` runs the agent from `starling agent deploy` in a sandbox.
     #[arg(long, value_name = "COMMAND")]
     pub agent: Option<String>,
-    /// One process an episode, or long-lived workers.
+    /// Whether to start one process per episode or to use long-lived workers.
     #[arg(long, value_enum, default_value_t = AgentModeArg::PerEpisode)]
     pub agent_mode: AgentModeArg,
-    /// Episodes at once; auto: more for as long as that ends more of them and the machine has room.
+    /// The number of concurrent episodes. auto raises it as long as throughput improves and the machine has spare
+    /// capacity.
     #[arg(long, default_value = "auto", value_name = "NUMBER")]
     pub slots: String,
-    /// Seconds that one episode may take.
+    /// The timeout of one episode, in seconds.
     #[arg(long, default_value_t = 120)]
     pub time_limit: u64,
-    /// Where agents run, and from where relative paths in the command count. Default: where the node is started.
+    /// The agents' working directory, against which relative paths in the command are resolved. Default: the directory
+    /// in which the node is started.
     #[arg(long, value_name = "DIR")]
     pub agent_dir: Option<PathBuf>,
-    /// Keep agents from the rest of the machine: they read the system's programs, their own folder (--agent-dir) and
-    /// what --agent-read names, write to a scratch folder, and reach what --agent-network says. Needs bubblewrap.
+    /// Run agents in a sandbox. They can read the system's programs, their own directory (--agent-dir) and the paths in
+    /// --agent-read, write to a scratch directory, and use the network as --agent-network allows. Requires bubblewrap.
     #[arg(long)]
     pub agent_sandbox: bool,
-    /// With --agent deployed: run other people's programs with all the rights that this node has.
+    /// With --agent deployed: run other people's programs without a sandbox, with all the permissions of this node.
     #[arg(long, conflicts_with = "agent_sandbox")]
     pub agent_unsandboxed: bool,
-    /// With --agent deployed: run only what this node deployed, whomever jobs trust. May be given several times.
+    /// With --agent deployed: run only agents that the given node deployed, regardless of which deployers a job trusts.
+    /// Can be repeated.
     #[arg(long, value_name = "NODE")]
     pub agent_from: Vec<String>,
-    /// With --agent-sandbox: what agents reach.
+    /// With --agent-sandbox: the agents' network access.
     #[arg(long, value_enum, default_value_t = AgentNetworkArg::Model, value_name = "WHAT", requires = "agent_sandbox")]
     pub agent_network: AgentNetworkArg,
-    /// With --agent-sandbox: one more file or folder that agents may read. May be given several times.
+    /// With --agent-sandbox: an additional file or directory that agents can read. Can be repeated.
     #[arg(long, value_name = "PATH", requires = "agent_sandbox")]
     pub agent_read: Vec<PathBuf>,
-    /// A variable of the agents' environment: NAME=VALUE, or NAME for the node's own value. May be given several times.
+    /// An environment variable for agents: NAME=VALUE, or NAME to pass on the node's own value. Can be repeated.
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub agent_env: Vec<String>,
-    /// An OpenAI-compatible service outside the mesh that may take a role in episodes, by the name that jobs use. May
-    /// be given several times.
+    /// An external OpenAI-compatible service that can take a role in episodes, under the name that jobs use for it. Can
+    /// be repeated.
     #[arg(long, value_name = "NAME=URL")]
     pub service: Vec<String>,
-    /// The file with a service's key, which agents never see. May be given several times.
+    /// The file that contains a service's API key, which agents never see. Can be repeated.
     #[arg(long, value_name = "NAME=FILE")]
     pub service_key: Vec<String>,
-    /// A file that agents find as $STARLING_SECRETS/NAME. May be given several times.
+    /// A secret file that agents can read at $STARLING_SECRETS/NAME. Can be repeated.
     #[arg(long, value_name = "NAME=FILE")]
     pub agent_secret: Vec<String>,
-    /// Most memory of an episode's processes together, e.g. 2GiB. Default: no limit.
+    /// Memory limit for all processes of an episode together, e.g. 2GiB. Default: no limit.
     #[arg(long, value_name = "SIZE")]
     pub agent_memory: Option<String>,
-    /// Most processes of an episode.
+    /// The maximum number of processes per episode.
     #[arg(long, value_name = "NUMBER", default_value_t = 256)]
     pub agent_processes: u64,
-    /// Most processor time of an episode's processes together, e.g. 5m. Default: no limit.
+    /// CPU time limit for all processes of an episode together, e.g. 5m. Default: no limit.
     #[arg(long, value_name = "TIME")]
     pub agent_cpu: Option<String>,
-    /// Most bytes in an episode's scratch folder.
+    /// Size limit of an episode's scratch directory.
     #[arg(long, value_name = "SIZE", default_value = "4GiB")]
     pub agent_disk: String,
-    /// Most open files of an agent's process.
+    /// The maximum number of open files per agent process.
     #[arg(long, value_name = "NUMBER", default_value_t = 1024)]
     pub agent_open_files: u64,
 }
@@ -186,19 +189,19 @@ pub struct AgentArgs {
 /// What a program in a sandbox reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum AgentNetworkArg {
-    /// The model's API only, on a loopback device of its own.
+    /// Only the model's API, on a private loopback device.
     Model,
-    /// Nothing.
+    /// No network access.
     Off,
-    /// All that the node reaches.
+    /// The same network access as the node.
     Open,
 }
 
 /// How agents are run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum AgentModeArg {
-    /// A process per episode.
+    /// One process per episode.
     PerEpisode,
-    /// Long-lived workers, one episode at a time.
+    /// Long-lived workers that each run one episode at a time.
     Worker,
 }

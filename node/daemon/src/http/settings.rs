@@ -24,28 +24,28 @@ const KEY_LEN_BYTES_MIN: usize = 32;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
 pub struct HttpArgs {
-    /// Where agents and this command line reach it. Beyond loopback it is refused unless --http-token is given.
+    /// The address of the HTTP API, which agents and this command line use. An address other than loopback requires
+    /// --http-token.
     #[arg(long, default_value = "127.0.0.1:10086", value_name = "ADDR:PORT")]
     pub http: String,
-    /// Name by which agents call the port, besides `localhost`: `host.docker.internal` in containers, for one. May be
-    /// given several times. Only for a port without --http-token; one with it answers to every name.
+    /// A host name that the HTTP API accepts besides `localhost`, such as `host.docker.internal` for agents in
+    /// containers. Can be repeated. Only needed without --http-token; with a token, every host name is accepted.
     #[arg(long, value_name = "NAME")]
     pub http_host: Vec<String>,
-    /// Bearer token that every HTTP caller must bring who has neither an episode's key nor one of --http-keys.
+    /// The bearer token that HTTP callers must send, unless they have an episode's key or a key from --http-keys.
     #[arg(long, env = "STARLING_HTTP_TOKEN", hide_env_values = true)]
     pub http_token: Option<String>,
-    /// TOML file with further keys and with the limits of each key: docs/reference/http.md.
+    /// A TOML file with additional API keys and the limits of each key; see docs/reference/http.md.
     #[arg(long, value_name = "FILE")]
     pub http_keys: Option<PathBuf>,
-    /// Speak TLS with this certificate (PEM, with those that vouch for it). This machine's own agents and command line
-    /// get a port without TLS on loopback.
+    /// Serve TLS with this certificate chain (PEM). Local agents and the command line get a separate loopback port
+    /// without TLS.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     pub tls_cert: Option<PathBuf>,
-    /// The certificate's private key, PEM.
+    /// The certificate's private key (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
-    /// Pages of this origin may call from a browser, e.g. `https://shop.example`; may be given several times. Default:
-    /// none.
+    /// Allow browser requests from this origin (CORS), e.g. `https://shop.example`. Can be repeated. Default: none.
     #[arg(long, value_name = "ORIGIN")]
     pub cors: Vec<String>,
 }

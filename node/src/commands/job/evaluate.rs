@@ -20,18 +20,18 @@ use std::path::{Path, PathBuf};
 /// What `job evaluate` is to find out.
 #[derive(Debug, clap::Args)]
 pub struct Evaluation {
-    /// Tasks: a file of JSON lines, CSV or Parquet, or the folder of a Hugging Face dataset.
+    /// The tasks: a JSON lines, CSV or Parquet file, or the directory of a Hugging Face dataset.
     tasks: PathBuf,
-    /// The model.
+    /// The model to evaluate.
     #[arg(long)]
     model: ModelName,
-    /// Episodes with sampling, shared out among the tasks in turn [default: 256, without --greedy].
+    /// The number of sampled episodes, distributed round-robin over the tasks [default: 256, without --greedy].
     #[arg(long)]
     samples: Option<u32>,
-    /// Episodes at temperature 0 [default: none].
+    /// The number of greedy episodes, at temperature 0 [default: none].
     #[arg(long)]
     greedy: Option<u32>,
-    /// Rewards from this one on pass, for pass@k.
+    /// The minimum reward that counts as a pass for pass@k.
     #[arg(long, default_value_t = 1.0)]
     pass_reward: f32,
 }

@@ -24,15 +24,15 @@ use std::path::PathBuf;
 /// `job export`.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// Its name, its id, or the beginning of that. Left out: the only job that runs, else the newest.
+    /// The job's name, id or id prefix. Default: the only running job, otherwise the newest.
     pub job: Option<String>,
-    /// What to write.
+    /// The output format.
     #[arg(long, value_enum, default_value_t = Format::Tensorboard)]
     pub format: Format,
-    /// A new folder for TensorBoard, else a new file. Nothing is overwritten.
+    /// A new directory for TensorBoard, or a new file for the other formats. Nothing is overwritten.
     #[arg(long, value_name = "DIR|FILE")]
     pub out: PathBuf,
-    /// Add each further step until the job is over.
+    /// Keep appending new steps until the job ends.
     #[arg(long)]
     pub follow: bool,
 }

@@ -30,12 +30,12 @@ const TIME_LIMIT: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Judges")]
 pub struct JudgeArgs {
-    /// A program that scores, an agent in worker mode, e.g. "python3 judge.py". With a name, tests="python3 tests.py",
-    /// it is for jobs whose judges name it; without one for answers to requests below /one-to-many. May be given
-    /// several times.
+    /// A judge program, which runs like an agent in worker mode, e.g. "python3 judge.py". With a name, as in
+    /// tests="python3 tests.py", it serves the jobs whose judges use that name. Without a name, it scores the
+    /// completions of requests under /one-to-many. Can be repeated.
     #[arg(long, value_name = "[NAME=]COMMAND")]
     pub judge: Vec<String>,
-    /// Answers to requests below /one-to-many are scored by this model of the mesh.
+    /// The model of the mesh that scores the completions of requests under /one-to-many.
     #[arg(long, value_name = "MODEL")]
     pub judge_model: Option<String>,
 }

@@ -15,11 +15,11 @@ use tempfile::NamedTempFile;
 /// What a job's figures are written as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// A folder for TensorBoard, which Weights & Biases reads too.
+    /// A TensorBoard log directory, which Weights & Biases can also read.
     Tensorboard,
     /// A table with a row for each step.
     Csv,
-    /// A JSON object in each line: one for each step, and one for each evaluation.
+    /// One JSON object per line, for each step and each evaluation.
     Jsonl,
 }
 
