@@ -100,7 +100,7 @@ pub enum TicketError {
     #[error("ticket: trusted: expected at most {TICKET_NODES_MAX}, got {got}")]
     Trusted { got: usize },
     /// Somebody made the invitation up, or changed it.
-    #[error("ticket: its invitation is not signed by {by}, who is said to give it: ask for a new `starling ticket`")]
+    #[error("ticket: its invitation is not signed by {by}, its stated issuer: ask for a new `starling ticket`")]
     Forged { by: NodeId },
     /// The id is no ed25519 public key, so no node has it.
     #[error("ticket: nodes: expected an ed25519 public key, got {node}")]

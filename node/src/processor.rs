@@ -11,8 +11,8 @@ extern "C" fn check() {
     if !is_for_these || is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq") {
         return;
     }
-    let message = "starling: this program needs a processor with SSE4.2 and PCLMULQDQ, as made since 2010; for an older one \
-                compile it as docs/getting-started/installing.md says\n";
+    let message = "starling: this program needs a CPU with SSE4.2 and PCLMULQDQ, as made since 2010; for an older one \
+        compile it as docs/getting-started/installing.md describes\n";
     // SAFETY: the text lives until `write` returns, and `_exit` runs nothing of a program that has not begun.
     unsafe {
         libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len());

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 pub enum StoreError {
     /// Another process, or another handle in this one, has the store open. Nothing changed. Retryable once
     /// the other is gone; the operator's fault.
-    #[error("store {path} is open elsewhere: does a node run on its folder already?")]
+    #[error("store {path} is open elsewhere: does a node run on its directory already?")]
     Locked {
         /// The store's directory.
         path: PathBuf,

@@ -100,7 +100,7 @@ async fn a_node_leaves_its_gpu_to_another_program_and_comes_back() -> anyhow::Re
     let status = node.reach("the model is served", serves).await?;
     ensure!(status["gpu_unused"].is_null() && status["paused"].is_null(), "{status}");
     let log = std::fs::read_to_string(&node.log)?;
-    ensure!(log.contains("the GPU has room for sequences of 512 tokens"), "{log}");
+    ensure!(log.contains("the GPU has capacity for sequences of 512 tokens"), "{log}");
 
     say(2000, 6000)?;
     let begun = Instant::now();

@@ -63,7 +63,7 @@ async fn a_leaked_ticket_takes_one_command_and_a_private_mesh_none() -> anyhow::
     .await?;
     let (message, _) = run(&mesh[0], &["revoke", &leaked, "--since", "1h"]).await?;
     ensure!(
-        message.contains("nobody comes in by invitation") && message.contains(&mesh[thief].id()[..16]),
+        message.contains("is revoked, and these nodes are banned") && message.contains(&mesh[thief].id()[..16]),
         "{message}"
     );
     until_voters(&mesh[0], &[&mesh[0], &mesh[1]]).await?;
@@ -75,13 +75,13 @@ async fn a_leaked_ticket_takes_one_command_and_a_private_mesh_none() -> anyhow::
 
     // Whoever comes by it now is told what became of it, and has no say.
     let late = mesh.add_with_ticket("late", Role::Server, Some(leaked)).await?;
-    until_doing(&mesh[late], &["this node has no say", "was revoked", "`starling ticket`"]).await?;
+    until_doing(&mesh[late], &["this node is not authorized", "was revoked", "`starling ticket`"]).await?;
     let stop = mesh[late].cli(&["job", "stop", &job]).await?;
     ensure!(stop.code == Some(1) && stop.stderr.contains("only invited nodes"), "{stop:?}");
     let (listed, _) = run(&mesh[0], &["member", "list"]).await?;
     let line = |i: usize| listed.lines().find(|l| l.starts_with(&mesh[i].id()[..16])).unwrap_or_default();
     ensure!(line(1).contains("owner") || line(1).contains("invited since"), "{listed}");
-    ensure!(line(thief).contains("shut out since") && line(late).contains("stranger"), "{listed}");
+    ensure!(line(thief).contains("banned since") && line(late).contains("stranger"), "{listed}");
     ensure!(listed.contains("invitation by") && listed.contains("revoked"), "{listed}");
 
     let version = mesh.version().await;
@@ -122,18 +122,18 @@ async fn a_lost_owner_is_replaced_by_the_spare_key() -> anyhow::Result<()> {
     let (message, _) = run(&mesh[1], &["owner", "import", &file]).await?;
     ensure!(message.contains(&format!("an owner of {MODEL}")), "{message}");
     let (message, _) = run(&mesh[1], &["revoke", &lost[..8]]).await?;
-    ensure!(message.contains("shut out") && message.contains(&lost[..16]), "{message}");
+    ensure!(message.contains("banned") && message.contains(&lost[..16]), "{message}");
     let owners = mesh[1].cli_json(&["owner", "list"]).await?;
     let owners = owners["models"][0]["owners"].as_array().context("owners")?.clone();
     ensure!(owners.len() == 2 && owners.contains(&mesh[1].id().into()), "{owners:?}");
 
     // The new owner gives a vote to a node that came as a stranger.
     let (public, message) = run(&mesh[1], &["ticket", "--strangers"]).await?;
-    ensure!(message.contains("who have no vote"), "{message}");
+    ensure!(message.contains("which have no vote"), "{message}");
     let guest = mesh.add_with_ticket("guest", Role::Server, Some(public)).await?;
     until_doing(&mesh[guest], &["came without an invitation"]).await?;
     let (_, message) = run(&mesh[guest], &["ticket"]).await?;
-    ensure!(message.contains("this node has no say here, so it cannot invite"), "{message}");
+    ensure!(message.contains("this node is not authorized, so it cannot invite"), "{message}");
     run(&mesh[1], &["member", "invite", &mesh[guest].id()[..8]]).await?;
     until_voters(&mesh[1], &[&mesh[1], &mesh[2], &mesh[guest]]).await?;
     mesh.passed();

@@ -63,7 +63,7 @@ pub enum BundleError {
         max: String,
     },
     /// Not a tar archive.
-    #[error("expected a folder, a .tar or a .tar.gz: {0}")]
+    #[error("expected a directory, a .tar or a .tar.gz: {0}")]
     NoArchive(io::Error),
 }
 
@@ -109,7 +109,7 @@ impl Reading {
             let about = fs::metadata(&path).map_err(failed(&path))?;
             let inside = format!("{inside}{name}");
             if about.is_dir() && entry.file_type().map_err(failed(&path))?.is_symlink() {
-                let reason = "a link to a folder; put the folder itself there".into();
+                let reason = "a link to a directory; put the directory itself there".into();
                 return Err(BundleError::Entry { path: path.display().to_string(), reason });
             } else if about.is_dir() {
                 self.add_folder(&path, &format!("{inside}/"))?;
@@ -117,7 +117,7 @@ impl Reading {
                 let file = fs::File::open(&path).map_err(failed(&path))?;
                 self.add(inside, file, about.permissions().mode() & 0o111 != 0)?;
             } else {
-                let reason = "neither a file nor a folder".into();
+                let reason = "neither a file nor a directory".into();
                 return Err(BundleError::Entry { path: path.display().to_string(), reason });
             }
         }
@@ -167,7 +167,7 @@ pub fn read_archive(bytes: &[u8]) -> Result<Files, BundleError> {
         match entry.header().entry_type() {
             tar::EntryType::Directory | tar::EntryType::XGlobalHeader => continue,
             tar::EntryType::Regular | tar::EntryType::Continuous => {}
-            _ => return refused("a bundle has files and folders only"),
+            _ => return refused("a bundle has files and directories only"),
         }
         if names.is_empty() || names.iter().any(|name| is_left_out(name)) {
             continue;
@@ -282,9 +282,9 @@ mod tests {
         let error = read_archive(&archive.into_inner().unwrap()).unwrap_err().to_string();
         assert!(error.starts_with("../x: it leads out"), "{error}");
         let error = read_archive(&[7; 2000]).unwrap_err().to_string();
-        assert!(error.starts_with("expected a folder, a .tar or a .tar.gz"), "{error}");
+        assert!(error.starts_with("expected a directory, a .tar or a .tar.gz"), "{error}");
         let with_link = folder(&[("a", "1")]);
         std::os::unix::fs::symlink("/", with_link.path().join("root")).unwrap();
-        assert!(read_folder(with_link.path()).unwrap_err().to_string().contains("a link to a folder"));
+        assert!(read_folder(with_link.path()).unwrap_err().to_string().contains("a link to a directory"));
     }
 }

@@ -143,7 +143,7 @@ impl RunnerConfig {
         }
         for (name, dir) in [("working_dir", &self.working_dir), ("scratch_dir", &self.scratch_dir)] {
             if !dir.is_dir() {
-                return field(name, "an existing folder", dir.display().to_string());
+                return field(name, "an existing directory", dir.display().to_string());
             }
         }
         let limits = &self.limits;
@@ -151,7 +151,7 @@ impl RunnerConfig {
         if watched && !Path::new("/proc/self/stat").exists() {
             return field(
                 "limits",
-                "none on memory, processes and processor time, where there is no /proc",
+                "none on memory, processes and CPU time, where there is no /proc",
                 format!("{limits:?}"),
             );
         }
@@ -165,7 +165,7 @@ impl RunnerConfig {
         }
         if let Some(sandbox) = &self.sandbox {
             if let Some(missing) = sandbox.read.iter().find(|path| !path.exists()) {
-                return field("sandbox.read", "existing files and folders", missing.display().to_string());
+                return field("sandbox.read", "existing files and directories", missing.display().to_string());
             }
             if sandbox.network == Network::Model && sandbox.model.is_none() {
                 return field("sandbox.model", "the address of the model's API", "nothing".into());

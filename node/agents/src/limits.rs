@@ -94,9 +94,11 @@ impl fmt::Display for Excess {
         match what {
             Resource::Memory => write!(f, "{} MiB of memory, at most {} are allowed", mib(got), mib(max)),
             Resource::Processes => write!(f, "{got} processes, at most {max} are allowed"),
-            Resource::CpuTime => write!(f, "{got} ms of processor time, at most {max} are allowed"),
-            Resource::Scratch => write!(f, "{} MiB in its scratch folder, at most {} are allowed", mib(got), mib(max)),
-            Resource::ScratchFiles => write!(f, "more than {max} files in its scratch folder"),
+            Resource::CpuTime => write!(f, "{got} ms of CPU time, at most {max} are allowed"),
+            Resource::Scratch => {
+                write!(f, "{} MiB in its scratch directory, at most {} are allowed", mib(got), mib(max))
+            }
+            Resource::ScratchFiles => write!(f, "more than {max} files in its scratch directory"),
         }
     }
 }
@@ -239,7 +241,7 @@ mod tests {
         assert_eq!(message(Usage { memory_len_bytes: 11 << 20, ..used }), "11 MiB of memory, at most 10 are allowed");
         assert_eq!(message(Usage { processes: 257, ..used }), "257 processes, at most 256 are allowed");
         let long = Duration::from_millis(1001);
-        assert_eq!(message(Usage { cpu_time: long, ..used }), "1001 ms of processor time, at most 1000 are allowed");
+        assert_eq!(message(Usage { cpu_time: long, ..used }), "1001 ms of CPU time, at most 1000 are allowed");
     }
 
     #[test]

@@ -256,7 +256,7 @@ impl Process {
         drop(group);
         let removal = tokio::task::spawn_blocking(move || {
             if let Err(err) = scratch::remove(scratch.path()) {
-                tracing::warn!(%err, "scratch folder of an agent could not be removed");
+                tracing::warn!(%err, "scratch directory of an agent could not be removed");
             }
         });
         // It fails only when the runtime stops, and then dropping the closure removes the folder.

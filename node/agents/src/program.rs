@@ -37,7 +37,7 @@ impl Program {
         };
         let example = || format!("add, for example, `command = \"{}\"`", example_command(files));
         let Some(text) = files.get(AGENT_FILE) else {
-            return wrong("command", "there is no such file, so nothing says what runs an episode".into(), example());
+            return wrong("command", "there is no such file, so no command is defined for episodes".into(), example());
         };
         let no_toml = |reason: String| BundleError::Toml { file: file.clone(), reason };
         let text = text_file::read(text.bytes.clone()).map_err(|e| no_toml(e.to_string()))?;
@@ -49,7 +49,7 @@ impl Program {
             return wrong(key, "there is no such key".into(), format!("the keys are {KEYS}"));
         }
         let command: Option<Vec<String>> = match table.get("command") {
-            None => return wrong("command", "missing, so nothing says what runs an episode".into(), example()),
+            None => return wrong("command", "missing, so no command is defined for episodes".into(), example()),
             Some(Value::String(line)) => Some(command_words(line)),
             Some(Value::Array(words)) => words.iter().map(|w| w.as_str().map(str::to_owned)).collect(),
             Some(_) => None,
@@ -184,7 +184,8 @@ mod tests {
         for (text, message) in [
             (
                 "",
-                "key `command`: missing, so nothing says what runs an episode; add, for example, `command = \"python3 solve.py\"`",
+                "key `command`: missing, so no command is defined for episodes; add, for example, `command = \
+                 \"python3 solve.py\"`",
             ),
             ("command = 3", "key `command`: expected a text or a list of texts"),
             ("command = \"\"", "key `command`: expected a text or a list of texts"),

@@ -89,7 +89,7 @@ impl Sandbox {
         if working_dir.parent().is_none() || home.as_deref() == Some(working_dir) {
             return Err(ConfigError {
                 field: "working_dir",
-                expected: "the agent's own folder, because all of it is visible in the sandbox",
+                expected: "the agent's own directory, because all of it is visible in the sandbox",
                 got: working_dir.display().to_string(),
             });
         }

@@ -61,7 +61,7 @@ pub fn remove_leftovers(within: &Path) {
     let removal = move || {
         for folder in leftovers {
             if let Err(err) = remove(&folder) {
-                tracing::warn!(%err, folder = %folder.display(), "an agent's scratch folder could not be removed");
+                tracing::warn!(%err, folder = %folder.display(), "an agent's scratch directory could not be removed");
             }
         }
     };

@@ -102,7 +102,7 @@ impl AdminClient {
     async fn send<O: DeserializeOwned>(&self, request: Request) -> anyhow::Result<O> {
         let response = self.http.execute(request).await.map_err(|e| {
             let why = match e.is_timeout() && !e.is_connect() {
-                true => format!("the node at {} has not answered in time; what it does goes on", self.base),
+                true => format!("the node at {} has not responded in time; the operation continues there", self.base),
                 false => format!("cannot reach the node at {}: is it still running?", self.base),
             };
             anyhow::Error::new(e).context(why)
@@ -111,7 +111,7 @@ impl AdminClient {
         let body = response.bytes().await?;
         if !status.is_success() {
             let message = serde_json::from_slice(&body).map(|response: ErrorResponse| response.error.message);
-            let error = anyhow!(message.unwrap_or_else(|_no_json| format!("the node answered {status}")));
+            let error = anyhow!(message.unwrap_or_else(|_no_json| format!("the node returned {status}")));
             // An error that the node finds in the request is the caller's to mend, as if the command had found it.
             return Err(if status == StatusCode::BAD_REQUEST { BadInput::wrap(error) } else { error });
         }

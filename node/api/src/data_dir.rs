@@ -92,7 +92,7 @@ impl DataDir {
             Some(p) => p.to_owned(),
             None => match std::env::var_os("HOME") {
                 Some(home) => PathBuf::from(home).join(".starling"),
-                None => bail!("--data: expected a folder, and HOME is not set to find a default"),
+                None => bail!("--data: expected a directory, and HOME is not set to find a default"),
             },
         };
         std::fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
@@ -137,7 +137,11 @@ impl DataDir {
     pub fn running(&self) -> anyhow::Result<Running> {
         let path = self.0.join("node.json");
         let text = std::fs::read_to_string(&path).with_context(|| {
-            format!("no node runs on {} (start one with `starling node run` or `starling join`; `--data` names another folder)", self.0.display())
+            format!(
+                "no node runs on {} (start one with `starling node run` or `starling join`; `--data` names \
+                another directory)",
+                self.0.display()
+            )
         })?;
         serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))
     }

@@ -11,23 +11,23 @@ use std::time::Duration;
 
 /// Waits that need a look, the most urgent first, each in a few words. All others are as they should be.
 const URGENT: [(Reason, &str); 17] = [
-    (Reason::DiskFailing, "The disk refuses writes."),
+    (Reason::DiskFailing, "Writes to the disk fail."),
     (Reason::DiskFull, "The disk is full."),
     (Reason::IdentityDoubled, "Two processes run as this node."),
     (Reason::ClockWrong, "The clocks of nodes are hours apart."),
     (Reason::PeersUnreachable, "No other node can be reached."),
-    (Reason::NoInvitation, "Nobody has let this node in."),
+    (Reason::NoInvitation, "This node is not authorized."),
     (Reason::NoLeader, "A model has no leader."),
     (Reason::AgentsFail, "Agents fail their episodes."),
-    (Reason::NoServer, "No server answers for a model."),
+    (Reason::NoServer, "No server runs inference for a model."),
     (Reason::NoClient, "No client runs episodes."),
     (Reason::NoAgent, "No agent is deployed to the clients."),
-    (Reason::NoHolder, "Too few nodes take the episodes that end."),
+    (Reason::NoHolder, "Too few nodes can store finished episodes."),
     (Reason::Trainer, "The leader cannot train the job."),
     (Reason::NoRelay, "Others cannot reach this node."),
     (Reason::PeerMissed, "A node cannot be reached."),
-    (Reason::FewCopies, "Some data has too few copies."),
-    (Reason::Other, "Something holds this node up."),
+    (Reason::FewCopies, "Some data has too few replicas."),
+    (Reason::Other, "This node is blocked."),
 ];
 /// Waits that need a look only once they last: a job begins with them.
 const BEGINNINGS: [Reason; 4] = [Reason::NoAgent, Reason::NoClient, Reason::NoServer, Reason::Trainer];
@@ -113,7 +113,7 @@ pub fn verdict(status: &Status, jobs: &JobList, steps: &[StepSummary], at: Times
             let need = if others.len() == 1 { "needs" } else { "need" };
             (Tone::Look, format!("{first} {} more {need} a look.", others.len()))
         }
-        _ if status.paused.is_some() => (Tone::Calm, "This machine is paused: it gives no compute.".into()),
+        _ if status.paused.is_some() => (Tone::Calm, "This machine is paused: it contributes no compute.".into()),
         (_, [one]) => (Tone::Good, format!("All is well: {} is under way.", name(one))),
         (_, [_, ..]) => (Tone::Good, format!("All is well: {} are under way.", count(running.len(), "job"))),
         _ if jobs.jobs.is_empty() => (Tone::Calm, "Nothing to do: no job was submitted yet.".into()),

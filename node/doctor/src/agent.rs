@@ -26,7 +26,7 @@ pub async fn look(target: &Target) -> Vec<Outcome> {
     }
 }
 
-const NO_AGENT: &str = "this node is to run none";
+const NO_AGENT: &str = "this node is not configured to run an agent";
 
 fn judge_trial(trial: &Trial, has_own_task: bool) -> Outcome {
     let called = match trial.called {
@@ -55,7 +55,8 @@ fn judge_stats(stats: &RunnerStats) -> Outcome {
         // One in three is more than bad luck.
         Some(message) if aborted * 2 >= stats.ended.max(1) => {
             let what = format!("{aborted} of {} episodes of this node's agent were lost", aborted + stats.ended);
-            let remedy = "Mend the agent and start the node again, or deploy it again: `starling status` has the failure in full.";
+            let remedy =
+                "Fix the agent and restart the node, or deploy it again: `starling status` shows the failure in full.";
             let effect = "their tasks are run again, here or elsewhere";
             Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(message))
         }

@@ -33,7 +33,7 @@ pub struct Running {
 pub fn check_name(file: &Path) -> anyhow::Result<()> {
     let shown = file.display();
     ensure!(file.extension().is_some_and(|end| end == "zip"), "--report {shown}: expected a name that ends with .zip");
-    ensure!(!file.exists(), "--report {shown}: the file is there already, and stays as it is");
+    ensure!(!file.exists(), "--report {shown}: the file already exists and is not overwritten");
     Ok(())
 }
 
@@ -54,7 +54,7 @@ pub async fn write(
     ];
     if let Some(running) = running {
         if let Some(all) = &running.status {
-            files.push(("status.json", "numbers and states of the running node", pretty(&status(all, &redactor))?));
+            files.push(("status.json", "metrics and state of the running node", pretty(&status(all, &redactor))?));
         }
         let lines = log::excerpts(&log::tail(running.pid).await);
         if !lines.is_empty() {
@@ -209,7 +209,7 @@ mod tests {
         check_name(&file).unwrap();
         assert!(check_name(&folder.path().join("report.tar")).unwrap_err().to_string().contains("ends with .zip"));
         std::fs::write(&file, "mine").unwrap();
-        assert!(check_name(&file).unwrap_err().to_string().contains("stays as it is"));
+        assert!(check_name(&file).unwrap_err().to_string().contains("is not overwritten"));
         let written = futures::executor::block_on(write(&file, &Report::default(), None, Vec::new()));
         assert!(written.is_err() && std::fs::read(&file).unwrap() == b"mine");
     }

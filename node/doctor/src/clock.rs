@@ -48,8 +48,8 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     sorted.sort_unstable();
     let Some(median) = sorted.get(sorted.len() / 2).copied() else {
         return vec![match facts.has_peers {
-            true => Outcome::NotMeasured("no other member tells its time: older releases do not".into()),
-            false => Outcome::Fine("there is no other member's to compare it with".into()),
+            true => Outcome::NotMeasured("no other member reports its time: older releases do not".into()),
+            false => Outcome::Fine("there is no other member's clock to compare with".into()),
         }];
     };
     let by = Duration::from_millis(median.unsigned_abs());

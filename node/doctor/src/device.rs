@@ -39,7 +39,7 @@ pub(super) async fn look(target: &Target) -> Vec<Outcome> {
     if found.is_empty() {
         return trial.await;
     }
-    found.push(Outcome::NotMeasured("the GPU did not end its self-test in time".into()));
+    found.push(Outcome::NotMeasured("the GPU did not finish its self-test in time".into()));
     timeout_at(deadline, trial).await.unwrap_or(found)
 }
 
@@ -60,7 +60,7 @@ fn try_out(target: &Target) -> Vec<Outcome> {
             Ok((node.core.device(), None))
         }
         None if !target.settings.roles.contains(&Role::Server) => {
-            return vec![Outcome::Fine("only servers compute".into())];
+            return vec![Outcome::Fine("only servers run models".into())];
         }
         None => match device::open(&target.settings) {
             Ok(Opened { device, probe, .. }) => {
@@ -114,9 +114,9 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     if let Some(why) = &facts.left {
         return vec![Outcome::Fault(Finding::new(
             Fault::GpuBusy,
-            format!("the GPU is left to others: {why}"),
-            "this node gives no compute",
-            "End the other program, or wait.",
+            format!("the GPU is released to other programs: {why}"),
+            "this node contributes no compute",
+            "Stop the other program, or wait.",
         ))];
     }
     let is_cpu = device.is_cpu();
@@ -124,7 +124,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         Some(UnusedGpu { why, lacks_room }) => {
             let remedy = match lacks_room {
                 true => {
-                    "End other programs that use it, or take less of it: --weight-format bf16 or q8_0, --cache-memory."
+                    "Stop other programs that use it, or use less VRAM: --weight-format bf16 or q8_0, --cache-memory."
                 }
                 false => "Update the GPU's driver.",
             };
@@ -134,7 +134,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             let (why, remedy) = match update.filter(|_| facts.has_cuda) {
                 Some(update) => ("its driver is too old", update),
                 None => (
-                    "no Vulkan driver finds it, or it is slower than the processor",
+                    "no Vulkan driver finds it, or it is slower than the CPU",
                     "See `nvidia-smi`. The Vulkan library has to be there (Debian: libvulkan1), and a container needs \
                      `--gpus all -e NVIDIA_DRIVER_CAPABILITIES=all`."
                         .into(),
@@ -148,7 +148,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         return vec![Outcome::Fault(Finding::new(
             Fault::GpuUnused,
             what,
-            "models run on the processor, many times slower",
+            "models run on the CPU, many times slower",
             remedy,
         ))];
     }
@@ -163,8 +163,8 @@ fn busy(free_bytes: u64, total_bytes: u64) -> Option<Outcome> {
         Outcome::Fault(Finding::new(
             Fault::GpuBusy,
             format!("other programs hold the GPU's memory: {free} of {total} are free"),
-            "fewer answers run at once, and trainers may not fit",
-            "`nvidia-smi` names them: end those that you can.",
+            "fewer completions run concurrently, and trainers may not fit",
+            "`nvidia-smi` lists them: stop those that you can.",
         ))
     })
 }
@@ -217,7 +217,7 @@ mod tests {
         };
         let (wrong, full) = (judge(&refused(false)), judge(&refused(true)));
         assert!(format!("{wrong:?}").contains("stays unused: vulkan:0 X: wrong"));
-        assert!(format!("{full:?}").contains("End other programs"), "a new driver would not help");
+        assert!(format!("{full:?}").contains("Stop other programs"), "a new driver would not help");
         let chosen = Facts { asked: DeviceChoice::Cpu, ..facts("cpu AMD", 9, Some("580.1"), true) };
         assert_eq!(ids(&judge(&chosen)), [""; 0], "the user wants the processor");
     }

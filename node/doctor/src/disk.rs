@@ -168,7 +168,7 @@ fn file_system(mounts: &str, folder: &Path) -> Option<String> {
 fn judge(facts: &Facts) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     let folder = &facts.folder;
-    let other_folder = "Choose a --data folder on another disk.";
+    let other_folder = "Choose a --data directory on another disk.";
     match &facts.room {
         Some(Err(WriteError::Full(why))) => {
             outcomes.push(Outcome::Fault(full(folder, why, facts)));
@@ -177,13 +177,13 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             Fault::DiskFails,
             format!("nothing can be stored in {folder}: {why}"),
             "the node cannot run",
-            "Give this user the right to write there, or choose another --data folder.",
+            "Give this user write permission there, or choose another --data directory.",
         ))),
         Some(Ok(room)) if *room < facts.needed_bytes.max(ROLLOUTS_LEN_BYTES) => {
-            let has = format!("the store has room for {}", show_bytes(*room));
+            let has = format!("the store has capacity for {}", show_bytes(*room));
             outcomes.push(Outcome::Fault(full(folder, &has, facts)));
         }
-        Some(Ok(room)) => outcomes.push(Outcome::Fine(format!("room for {}", show_bytes(*room)))),
+        Some(Ok(room)) => outcomes.push(Outcome::Fine(format!("capacity for {}", show_bytes(*room)))),
         None => {}
     }
     match facts.sync {
@@ -199,8 +199,8 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     if let Some(kind) = facts.kind.as_ref().filter(|kind| REMOTE.contains(&kind.as_str())) {
         outcomes.push(Outcome::Fault(Finding::new(
             Fault::DiskRemote,
-            format!("{folder} lies on another machine ({kind})"),
-            "a cut network stops the store, and some such disks lose what they said was written",
+            format!("{folder} is on a network file system ({kind})"),
+            "a network outage stops the store, and some network file systems lose acknowledged writes",
             other_folder,
         )));
     }
@@ -213,7 +213,7 @@ fn full(folder: &str, has: &str, facts: &Facts) -> Finding {
         Fault::DiskFull,
         format!("{folder} is too small: {has}, and {needed} are needed"),
         "a full node takes no rollouts or weights, and leads no training",
-        "Make room, raise --store-quota, or choose a --data folder on a larger disk.",
+        "Free disk space, raise --store-quota, or choose a --data directory on a larger disk.",
     )
 }
 
@@ -241,7 +241,7 @@ mod tests {
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
         let (_folder, small, _) = super::super::target::tests::target(&["--store-quota", "256MiB"]);
         let text = format!("{:?}", look(&small));
-        assert!(text.contains("room for") || text.contains("disk-full"), "{text}");
+        assert!(text.contains("capacity for") || text.contains("disk-full"), "{text}");
     }
 
     #[test]

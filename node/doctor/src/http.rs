@@ -69,7 +69,12 @@ fn judge(file: &Path, validity: &Validity) -> Outcome {
         Validity::Unusable(why) => format!("the certificate {} cannot be used: {why}", file.display()),
     };
     let remedy = "Renew it, as with `certbot renew`: the node reads the new file by itself.";
-    Outcome::Fault(Finding::new(Fault::Certificate, what, "callers refuse to talk to this node from then on", remedy))
+    Outcome::Fault(Finding::new(
+        Fault::Certificate,
+        what,
+        "callers refuse to connect to this node from then on",
+        remedy,
+    ))
 }
 
 #[cfg(test)]

@@ -67,13 +67,13 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             Fault::KeyBroken,
             format!("{} cannot be used: {why}", key.display()),
             "the node will not start",
-            "Put back a copy of it, or start with another --data folder.",
+            "Restore it from a backup, or start with another --data directory.",
         )),
         None if facts.has_mesh => found.push(Finding::new(
             Fault::KeyLost,
-            format!("{} is gone, and the folder belongs to a mesh", key.display()),
-            "the node would come back as a stranger, and its votes and copies count for nobody",
-            "Put back a copy of it, or join again with an empty --data folder.",
+            format!("{} is gone, and the directory belongs to a mesh", key.display()),
+            "the node would come back as an untrusted node, and its votes and replicas would no longer count",
+            "Restore it from a backup, or join again with an empty --data directory.",
         )),
         None => {}
     }
@@ -81,8 +81,8 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         Finding::new(
             Fault::KeyTwice,
             twin,
-            "they cut each other off, and votes may be given twice",
-            "Two nodes must never run from copies of one folder.",
+            "they disconnect each other, and votes may be cast twice",
+            "Two nodes must never run from copies of one data directory.",
         )
     }));
     if !found.is_empty() {

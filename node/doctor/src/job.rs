@@ -85,7 +85,7 @@ fn judge_of(name: &str, by: &JudgedBy, offered: &Offered) -> Option<Outcome> {
         JudgedBy::Rubric(JudgeModel::Mesh(model), _) | JudgedBy::Compare(JudgeModel::Mesh(model), _)
             if !is_known(model.as_str()) =>
         {
-            ("a model", model.as_str(), format!("Bring it: `starling node run --role server --model {model}=PATH`."))
+            ("a model", model.as_str(), format!("Add it: `starling node run --role server --model {model}=PATH`."))
         }
         JudgedBy::Rubric(JudgeModel::Service { service, .. }, _)
         | JudgedBy::Compare(JudgeModel::Service { service, .. }, _)

@@ -81,7 +81,7 @@ pub async fn check(target: &Target) -> Report {
         ("HTTP", aside(target, http::look)),
     ];
     let in_time = checks.map(|(name, check)| async move {
-        let late = |_elapsed| vec![Outcome::NotMeasured(format!("no answer within {CHECK_LIMIT:?}"))];
+        let late = |_elapsed| vec![Outcome::NotMeasured(format!("no result within {CHECK_LIMIT:?}"))];
         (name, timeout(CHECK_LIMIT, check).await.unwrap_or_else(late))
     });
     let mut report = Report::default();

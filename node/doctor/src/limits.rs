@@ -33,7 +33,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         Ok(allowed) if *allowed < wanted => Outcome::Fault(Finding::new(
             Fault::OpenFiles,
             format!("{allowed} files may be open here, connections included, and this node needs {wanted}"),
-            "callers and peers are turned away when they are used up",
+            "callers and peers are refused when the limit is reached",
             "Raise the hard limit: `ulimit -Hn`, `LimitNOFILE=` of a service, `docker run --ulimit nofile=`.",
         )),
         Ok(allowed) => Outcome::Fine(format!("{allowed} files may be open")),

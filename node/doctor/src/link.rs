@@ -100,22 +100,24 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     let slowest = facts.lines.iter().filter_map(|line| Some((line.rate?, format!("to {}", line.peer))));
     let limited = facts.upload.map(|rate| (rate as f64, "that --upload leaves".to_owned()));
     if let Some((rate, which)) = slowest.chain(limited).min_by(|a, b| a.0.total_cmp(&b.0)) {
-        outcomes.push(Outcome::Fine(format!("{:.0} Mbit/s on the line {which}", rate / 125_000.0)));
+        outcomes.push(Outcome::Fine(format!("{:.0} Mbit/s on the link {which}", rate / 125_000.0)));
         let takes = step_bytes.and_then(|bytes| Duration::try_from_secs_f64(bytes as f64 / rate).ok());
         outcomes.extend(takes.filter(|takes| *takes > STEP_MAX).map(|takes| {
-            let what = format!("the weights of {model} take {} a step on the line {which}", in_words(takes));
-            let remedy = "Train adapters (`[trainer.lora]`), or move the model to servers with faster lines: `starling model move`.";
+            let what = format!("the weights of {model} take {} a step on the link {which}", in_words(takes));
+            let remedy = "Train adapters (`[trainer.lora]`), or move the model to servers with faster links: `starling \
+                model move`.";
             Outcome::Fault(Finding::new(Fault::LinkSlow, what, "all servers wait for them after each step", remedy))
         }));
     }
     // See `--heartbeat`.
     let most = *heartbeat * 3 / 4;
     for line in &facts.lines {
-        let message = format!("{} answers after {} ms", line.peer, line.delay.as_millis());
+        let message = format!("{} responds after {} ms", line.peer, line.delay.as_millis());
         outcomes.push(match line.delay > most {
             true => {
                 let effect = format!(
-                    "heartbeats every {heartbeat:?} need less than {most:?}, so the model's leader changes without need"
+                    "heartbeats every {heartbeat:?} need less than {most:?}, so the model's leader changes \
+                     unnecessarily"
                 );
                 let remedy = "Give all nodes a longer --heartbeat and --election-timeout.";
                 Outcome::Fault(Finding::new(Fault::LinkLate, message, effect, remedy))
@@ -154,14 +156,14 @@ mod tests {
         assert_eq!(ids(&judge(&facts(12e6, 30))), [""; 0]);
         let slow = judge(&facts(450_000.0, 30));
         assert_eq!(ids(&slow), ["link-slow"]);
-        assert!(format!("{slow:?}").contains("take 11 min a step on the line to ab12"), "{slow:?}");
+        assert!(format!("{slow:?}").contains("take 11 min a step on the link to ab12"), "{slow:?}");
         assert_eq!(
             ids(&judge(&Facts { step_bytes: None, ..facts(450_000.0, 30) })),
             [""; 0],
             "nothing was trained yet"
         );
         let limited = judge(&Facts { upload: Some(125_000), ..facts(12e6, 30) });
-        assert!(format!("{limited:?}").contains("40 min a step on the line that --upload leaves"), "{limited:?}");
+        assert!(format!("{limited:?}").contains("40 min a step on the link that --upload leaves"), "{limited:?}");
     }
 
     #[test]

@@ -96,14 +96,14 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     for (model, needed) in &facts.too_large {
         let needs = needed.map(|bytes| format!(" takes {} and", show_bytes(bytes))).unwrap_or_default();
         let what = format!("training {model}{needs} does not fit: {} are free{limit}", show_bytes(free_bytes));
-        let effect = "this node votes and may answer, and never trains it";
-        let remedy = "Train adapters (`[trainer.lora]`), end other programs, or raise the limit.";
+        let effect = "this node votes and may run inference, but never trains the model";
+        let remedy = "Train adapters (`[trainer.lora]`), stop other programs, or raise the limit.";
         outcomes.push(Outcome::Fault(Finding::new(Fault::MemoryShort, what, effect, remedy)));
     }
     if facts.swapped_bytes > SWAPPED_MAX {
         let what = format!("{} of this node's memory are swapped to the disk", show_bytes(facts.swapped_bytes));
-        let effect = "heartbeats come late, and leaders are replaced without need";
-        let remedy = "End other programs, or give the node less: --cache-memory, --slots.";
+        let effect = "heartbeats come late, and leaders are replaced unnecessarily";
+        let remedy = "Stop other programs, or reduce the node's memory use: --cache-memory, --slots.";
         outcomes.push(Outcome::Fault(Finding::new(Fault::MemorySwapped, what, effect, remedy)));
     }
     if outcomes.is_empty() {

@@ -30,7 +30,7 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
     if facts.lacks_relay {
-        let (what, remedy) = (reach::NO_RELAY, format!("To mend it, {}.", reach::WHAT_HELPS));
+        let (what, remedy) = (reach::NO_RELAY, format!("To fix it, {}.", reach::WHAT_HELPS));
         let effect = "only nodes in the same network, and those that this one dials, are connected to it";
         return vec![Outcome::Fault(Finding::new(Fault::Hidden, what, effect, remedy))];
     }
@@ -43,11 +43,11 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             "no direct connection comes through the router: {} reached through relays, as behind a symmetric NAT",
             count(closed as u64, "member")
         );
-        let effect = "they share a relay's line, which is slow for weights";
+        let effect = "they share a relay's bandwidth, which is slow for weights";
         return vec![Outcome::Fault(Finding::new(Fault::NoDirectWay, what, effect, FORWARD))];
     }
     vec![match (facts.reach, facts.has_relay) {
-        (Reach::Machine, _) => Outcome::Fine("the node is for this machine alone".into()),
+        (Reach::Machine, _) => Outcome::Fine("the node listens on this machine only".into()),
         (_, true) => Outcome::Fine("others reach this node through a relay".into()),
         (Reach::Outside, false) => Outcome::Fine("others reach this node from everywhere".into()),
         (Reach::Network, false) => Outcome::Fine("members in the same network reach this node".into()),
@@ -68,7 +68,7 @@ mod tests {
     fn who_lacks_a_relay_hears_what_helps() {
         let found = judge(&Facts { lacks_relay: true, ..facts() });
         assert_eq!(ids(&found), ["hidden"]);
-        assert!(format!("{found:?}").contains("To mend it, forward a port on the router"), "{found:?}");
+        assert!(format!("{found:?}").contains("To fix it, forward a port on the router"), "{found:?}");
         assert_eq!(ids(&judge(&facts())), [""; 0]);
         assert_eq!(ids(&judge(&Facts { has_relay: true, reach: Reach::Network, ..facts() })), [""; 0]);
     }

@@ -97,7 +97,7 @@ fn judge_ports(refused: &[Refused]) -> Vec<Outcome> {
         let (fault, remedy) = match is_in_use {
             true => (
                 Fault::PortTaken,
-                format!("End the program that has it (`ss -tulpn` names it), or start with another {option}."),
+                format!("Stop the program that uses it (`ss -tulpn` shows it), or start with another {option}."),
             ),
             false => (Fault::PortRefused, format!("Start with another {option}.")),
         };
@@ -108,7 +108,7 @@ fn judge_ports(refused: &[Refused]) -> Vec<Outcome> {
         Outcome::Fault(Finding::new(fault, format!("this node cannot listen on {address}: {why}"), effect, remedy))
     };
     match refused {
-        [] => vec![Outcome::Fine("all that the node listens on is free".into())],
+        [] => vec![Outcome::Fine("all of the node's ports are free".into())],
         _ => refused.iter().map(fault).collect(),
     }
 }
@@ -165,7 +165,7 @@ fn judge_udp(udp: Udp) -> Vec<Outcome> {
     vec![Outcome::Fault(Finding::new(
         Fault::UdpDropped,
         what,
-        "homes find no direct way to this node, and lost packets hold up everything",
+        "nodes behind home routers cannot connect directly, and packet loss stalls all traffic",
         "Let the node's UDP port through the firewalls, here and there: `sudo ufw allow 4001/udp`.",
     ))]
 }

@@ -58,10 +58,10 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         Some(missing) => {
             let what = match is_virtual {
                 true => format!("this virtual machine has no {missing}"),
-                false => format!("this processor has no {missing}"),
+                false => format!("this CPU has no {missing}"),
             };
             let remedy = match is_virtual {
-                true => "Let it see the host's processor: `-cpu host`, in libvirt `<cpu mode='host-passthrough'/>`.",
+                true => "Pass the host's CPU through: `-cpu host`, in libvirt `<cpu mode='host-passthrough'/>`.",
                 false => "Such a machine is better used as a client or witness.",
             };
             Outcome::Fault(Finding::new(Fault::ProcessorSlow, what, "models run much slower than they could", remedy))
@@ -72,7 +72,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         Some(threads) => Outcome::Fault(Finding::new(
             Fault::Threads,
             format!("--threads {threads}, and this process may use {} of the machine's cores", facts.cores),
-            "threads wait for each other, and heartbeats for them",
+            "threads wait for each other, and heartbeats are delayed",
             format!("Start with --threads {}, or give the container or service more cores.", facts.cores),
         )),
         None => Outcome::Fine(format!("{} cores", facts.cores)),

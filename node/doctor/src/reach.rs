@@ -55,13 +55,13 @@ fn parsed(node: NodeId, addresses: &[String]) -> Vec<Multiaddr> {
 fn judge_ticket(ticket: &Ticket, own: Option<Hash>, now_ms: u64) -> Option<Finding> {
     let invited_until = ticket.invite.as_ref().map(|invite| invite.grant.grant.expires.0);
     let what = if let Some(own) = own.filter(|own| *own != ticket.network) {
-        format!("the ticket is for mesh {}, and this folder belongs to mesh {}", ticket.network.short(), own.short())
+        format!("the ticket is for mesh {}, and this directory belongs to mesh {}", ticket.network.short(), own.short())
     } else if ticket.is_expired(now_ms) || own.is_none() && invited_until.is_some_and(|until| until < now_ms) {
         "the ticket is no longer valid".into()
     } else {
         return None;
     };
-    let remedy = "Ask for a new `starling ticket`, or join with another --data folder.";
+    let remedy = "Ask for a new `starling ticket`, or join with another --data directory.";
     Some(Finding::new(Fault::Ticket, what, "the node will not start with it", remedy))
 }
 
@@ -69,17 +69,17 @@ fn judge_ticket(ticket: &Ticket, own: Option<Hash>, now_ms: u64) -> Option<Findi
 fn judge_known(dialled: &[Dialled]) -> Outcome {
     let reached = dialled.iter().filter(|d| d.is_reached).count();
     if reached > 0 {
-        return Outcome::Fine(format!("known nodes that answer: {reached} of {}", dialled.len()));
+        return Outcome::Fine(format!("known nodes that respond: {reached} of {}", dialled.len()));
     }
     let failures = dialled.iter().flat_map(|d| &d.failures).map(cause);
     let mut failures: Vec<String> = failures.collect();
     failures.dedup();
     if failures.is_empty() {
-        failures.push("nothing answered".into());
+        failures.push("nothing responded".into());
     }
     Outcome::Fault(Finding::new(
         Fault::Unreachable,
-        format!("no known node of the mesh answers: {}", failures.join("; ")),
+        format!("no known node of the mesh responds: {}", failures.join("; ")),
         "this node would wait alone",
         remedy(dialled.iter().flat_map(|d| &d.failures)),
     ))
@@ -99,7 +99,7 @@ fn remedy<'a>(failures: impl Iterator<Item = &'a Unreached>) -> &'static str {
     } else if kinds.contains(&DialFailure::OtherVersion) {
         "Update the older node."
     } else {
-        "See whether that machine is on, and whether firewalls let its port through."
+        "Check that the machine is on and that firewalls allow its port."
     }
 }
 
@@ -119,13 +119,13 @@ fn judge_missed(missed: &BTreeMap<String, Vec<Unreached>>, live: usize) -> Vec<O
         Outcome::Fault(Finding::new(
             Fault::Unreachable,
             what,
-            "what it alone holds has to wait",
+            "data that only that node stores is unavailable",
             remedy(failures.iter()),
         ))
     };
     match (missed.is_empty(), live) {
         (true, 0 | 1) => vec![Outcome::Fine("this is the mesh's only node".into())],
-        (true, live) => vec![Outcome::Fine(format!("{} of the mesh, and none is missed", count(live as u64, "node")))],
+        (true, live) => vec![Outcome::Fine(format!("{} of the mesh, and none is missing", count(live as u64, "node")))],
         (false, _) => missed.iter().map(fault).collect(),
     }
 }

@@ -16,11 +16,11 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
 
 fn look_into(store: &dyn Store) -> Result<Vec<Outcome>, StoreError> {
     let mut outcomes = vec![match quarantine::quarantined(store)?.len() {
-        0 => Outcome::Fine("no corrupt value was met".into()),
+        0 => Outcome::Fine("no corrupt value was found".into()),
         values => Outcome::Fault(Finding::new(
             Fault::StoreCorrupt,
-            format!("{} found corrupt and set aside", count(values as u64, "value")),
-            "good copies are fetched from other nodes, but the disk or memory may be failing",
+            format!("{} found corrupt and quarantined", count(values as u64, "value")),
+            "intact replicas are fetched from other nodes, but the disk or memory may be failing",
             "Stop the node and run `starling store fsck`, which checks all; `starling store gc` then empties the quarantine.",
         )),
     }];
@@ -28,7 +28,7 @@ fn look_into(store: &dyn Store) -> Result<Vec<Outcome>, StoreError> {
         outcomes.push(Outcome::Fault(Finding::new(
             Fault::StoreUnchecked,
             "the last check of the store did not reach its end",
-            "corrupt values that it did not read still count as copies",
+            "corrupt values that it did not read still count as replicas",
             "Stop the node and run `starling store fsck` again.",
         )));
     }
@@ -39,9 +39,9 @@ fn judge_error(error: &StoreError) -> Outcome {
     let remedy = match error {
         StoreError::Missing { .. } => return Outcome::Fine("the first start makes one".into()),
         StoreError::Format { .. } | StoreError::UnknownFamily { .. } => {
-            "Start the program that wrote it, or this one with another --data folder."
+            "Start the program that wrote it, or this one with another --data directory."
         }
-        _ => "Move the folder `store` away and start the node: it fetches what others have.",
+        _ => "Move the directory `store` away and start the node: it fetches the data from other nodes.",
     };
     let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
     Outcome::Fault(Finding::new(Fault::StoreFails, format!("{error}{cause}"), "the node will not start", remedy))

@@ -97,7 +97,7 @@ fn refusal(error: &str, options: Option<Refused>) -> Finding {
         return Finding::new(Fault::Certificate, error, stays_down, "Name a certificate with its key, both PEM files.");
     }
     if options == Some(Refused::Sandbox) {
-        let remedy = "Do what it says, or run agents that you trust as yourself without a sandbox.";
+        let remedy = "Follow that advice, or run agents that you fully trust without a sandbox.";
         return Finding::new(Fault::Sandbox, error, stays_down, remedy);
     }
     // It repeats what was typed.

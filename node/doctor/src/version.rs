@@ -47,7 +47,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
                 count(newer.len() as u64, "node"),
                 facts.own
             ),
-            "what is new in it can be used only once all voters have it",
+            "its new features can be used only once all voters run it",
             "Stop this node, replace the program, and start it again.",
         )));
     }
@@ -55,7 +55,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         let fine = if facts.others.is_empty() {
             format!("release {}", facts.own)
         } else {
-            format!("nobody has a newer one than {}", facts.own)
+            format!("no member has a newer release than {}", facts.own)
         };
         found.push(Outcome::Fine(fine));
     }

@@ -113,7 +113,7 @@ pub enum DeviceError {
     #[error("the GPU is not used: {0}")]
     Gpu(#[from] GpuError),
     /// The driver does not describe the device.
-    #[error("the CUDA driver does not answer: {what}")]
+    #[error("the CUDA driver does not respond: {what}")]
     Driver { what: String },
     /// Threads could not be started.
     #[error("worker threads could not be started: {what}")]
@@ -193,7 +193,7 @@ pub enum EngineError {
     },
     /// The sequence is within the model's context, and longer than this GPU's memory holds. Retry elsewhere.
     #[error(
-        "this server's GPU has room for sequences of {limit} tokens; longer ones need a larger GPU or --device cpu"
+        "this server's GPU has capacity for sequences of {limit} tokens; longer ones need a larger GPU or --device cpu"
     )]
     NoRoom { limit: usize },
     /// A sampling or engine option is out of range. The caller's fault.

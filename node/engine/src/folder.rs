@@ -114,7 +114,7 @@ pub(crate) fn without(dir: &Path, wanted: &str) -> CheckpointError {
     }
     let models = models_below(dir);
     if !models.is_empty() {
-        return unfit(dir, expected, format!("folders with models; name one of them: {}", listed(&models)));
+        return unfit(dir, expected, format!("directories with models; name one of them: {}", listed(&models)));
     }
     let pickles = ending(&[".bin", ".pt", ".pth"]);
     if !pickles.is_empty() {

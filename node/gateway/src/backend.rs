@@ -123,7 +123,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Log-probabilities of `tokens`, each given those before it, and the `top` most likely ones at each place, at
     /// least one. Samples nothing.
     async fn score(&self, _model: &ModelName, _tokens: &[u32], _top: u8) -> Result<Scores, BackendError> {
-        Err(BackendError::Unavailable("this node cannot tell how likely a prompt is".into()))
+        Err(BackendError::Unavailable("this node cannot compute the logprobs of a prompt".into()))
     }
     /// Seals the records of one episode: its own first, then those of other models that learn from it. Returns their
     /// ids in order, once as many nodes as the assignment asks hold them durably, each node all or none. The gateway
@@ -147,6 +147,6 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Passes a request of OpenAI's or Anthropic's API to a service, and its answer back as it comes.
     async fn call_service(&self, name: &str, _path: &str, _body: String) -> Result<Response, BackendError> {
-        Err(BackendError::Unavailable(format!("this node was not told of a service {name:?}")))
+        Err(BackendError::Unavailable(format!("this node is not configured with a service {name:?}")))
     }
 }

@@ -73,8 +73,8 @@ impl Recording {
         let room = EPISODE_TOKENS_MAX.saturating_sub(tokens) / n;
         if turns > TURNS_MAX || leaves > TIMELINES_MAX || room == 0 {
             let message = format!(
-                "the episode would have {turns} answers (at most {TURNS_MAX}), {leaves} timelines (at most {TIMELINES_MAX}) \
-                 and {tokens} tokens (at most {EPISODE_TOKENS_MAX}): its rollout could not be stored"
+                "the episode would have {turns} completions (at most {TURNS_MAX}), {leaves} timelines (at most \
+                 {TIMELINES_MAX}) and {tokens} tokens (at most {EPISODE_TOKENS_MAX}): its rollout could not be stored"
             );
             return Err(ApiError::new(StatusCode::BAD_REQUEST, "episode_too_long", message));
         }
@@ -407,7 +407,7 @@ impl Call {
         let context = format.context_len().min(self.request.tokens_max());
         let room = context.saturating_sub(self.prompt_len);
         if self.prompt_len == 0 {
-            let message = "the prompt has no tokens; an answer needs one to follow";
+            let message = "the prompt has no tokens; a completion needs at least one";
             return Err(ApiError::field("context_length_exceeded", "messages", message));
         }
         if room == 0 {
@@ -500,7 +500,7 @@ impl Call {
         };
         self.heard = tokio::time::Instant::now();
         let answer = &mut self.answers[index];
-        let cut = BackendError::Unavailable("the engine ended the answer without an end frame".into());
+        let cut = BackendError::Unavailable("the engine ended the completion without an end frame".into());
         match frame.unwrap_or(Err(cut)).map_err(|e| self.settings.engine_error(e))? {
             CompletionEvent::Tokens(tokens) => answer.tokens(tokens)?,
             CompletionEvent::End { finish, receipt } => answer.end(finish, receipt),

@@ -72,7 +72,8 @@ impl Gateway {
                     Ok(RoleTarget::Service { name: name.clone(), model: model.clone() })
                 }
                 RoleSpec::Service { name, .. } => {
-                    Err(ClaimError::Wait(format!("this node was not told of a service {name:?}: --service")).into())
+                    Err(ClaimError::Wait(format!("this node is not configured with a service {name:?}: --service"))
+                        .into())
                 }
             };
             match target {

@@ -127,7 +127,7 @@ impl JudgeTable {
     fn spec(self, i: usize) -> anyhow::Result<JudgeSpec> {
         let at = |field: &str| format!("judges[{i}].{field}");
         let model = |model: Option<String>, service| {
-            let model = model.with_context(|| format!("{}: expected who judges, got nothing", at("model")))?;
+            let model = model.with_context(|| format!("{}: expected a judge, got nothing", at("model")))?;
             Ok::<_, anyhow::Error>(match service {
                 Some(service) => JudgeModel::Service { service, model },
                 None => JudgeModel::Mesh(ModelName::new(&model).with_context(|| at("model"))?),
@@ -639,11 +639,14 @@ impl JobFile {
         if let Some(path) = &mut model.path {
             ensure!(
                 model.from.is_none(),
-                "model.from: expected nothing, as `model.path` says where the model comes from"
+                "model.from: expected nothing, as `model.path` specifies where the model comes from"
             );
             *path = base.join(&*path).canonicalize().with_context(|| format!("model.path {}", path.display()))?;
             if !path.is_file() && !path.join("config.json").is_file() {
-                bail!("model.path {}: expected a Hugging Face folder with config.json, or a GGUF file", path.display());
+                bail!(
+                    "model.path {}: expected a Hugging Face directory with config.json, or a GGUF file",
+                    path.display()
+                );
             }
         }
         let only_existing = model.from == Some(ModelOrigin::Mesh);

@@ -134,7 +134,7 @@ impl std::fmt::Display for TaskSource {
 
 fn read_path(path: &Path, subset: Option<&str>, split: Option<&str>, usual: &[&str]) -> anyhow::Result<String> {
     if !path.is_dir() {
-        ensure!(subset.is_none(), "expected a dataset's folder, as `subset` says, got a file");
+        ensure!(subset.is_none(), "expected a dataset's directory, as `subset` is set, got a file");
         return rows::read(bytes_of(path)?, Kind::of_name(&path.to_string_lossy()));
     }
     let mut tasks = TaskLines::default();

@@ -62,11 +62,11 @@ impl CallStream {
         let window = link.window(self.connection, message);
         self.io.write_in_turn(upload, window.as_deref(), message, &call_header(body.len(), kind), body).await?;
         if !self.inbox.fill(&self.io, HEADER_LEN).await? {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer ended the stream without an answer"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer ended the stream without a response"));
         }
         let (len, status) = (self.inbox.peek_len(), self.inbox.peek_kind());
         if len > CALL_LEN_BYTES_MAX {
-            let text = format!("the answer has {len} bytes, at most {CALL_LEN_BYTES_MAX} are allowed");
+            let text = format!("the response has {len} bytes, at most {CALL_LEN_BYTES_MAX} are allowed");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         self.inbox.fill(&self.io, HEADER_LEN + len).await?;
@@ -128,7 +128,7 @@ fn outcome(peer: NodeId, status: u8, answer: Bytes) -> Result<Bytes, CallError> 
         OK => Ok(answer),
         MALFORMED | UNAVAILABLE => Err(CallError::Failed { peer, reason: text(&answer) }),
         UNKNOWN => Err(CallError::Unknown { peer, reason: text(&answer) }),
-        other => Err(CallError::Failed { peer, reason: format!("the answer has the unknown status {other}") }),
+        other => Err(CallError::Failed { peer, reason: format!("the response has the unknown status {other}") }),
     }
 }
 
@@ -209,7 +209,7 @@ async fn serve_all(shared: &Shared, peer: NodeId, connection: ConnectionId, io: 
             }
             Ok(body) => {
                 let why =
-                    format!("the answer would have {} bytes, at most {CALL_LEN_BYTES_MAX} are allowed", body.len());
+                    format!("the response would have {} bytes, at most {CALL_LEN_BYTES_MAX} are allowed", body.len());
                 tracing::error!(peer = %peer.short(), ?service, "{why}");
                 reply_reason(io, UNAVAILABLE, &why).await?;
             }

@@ -56,7 +56,7 @@ impl Driver {
             }
         }
         for victim in victims {
-            self.disconnect(victim, "room for another peer");
+            self.disconnect(victim, "making capacity for another peer");
         }
     }
 }

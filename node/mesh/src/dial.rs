@@ -206,7 +206,7 @@ impl Dials {
     pub(crate) fn overdue(&self, now: Instant) -> Vec<(NodeId, &'static str)> {
         let cause = |a: &Attempt| match a.stage {
             Stage::Identifying(since) if now - since > IDENTIFY_LIMIT => {
-                Some("connected, and the peer did not say who it is")
+                Some("connected, and the peer did not identify itself")
             }
             _ if now - a.started > ATTEMPT_LIMIT => Some("gave up after 25 s"),
             _ => None,
@@ -292,6 +292,6 @@ mod tests {
         dials.begin(NODE, None, now);
         assert!(dials.overdue(now + IDENTIFY_LIMIT * 2).is_empty());
         dials.get_mut(NODE).unwrap().stage = Stage::Identifying(now);
-        assert!(dials.overdue(now + IDENTIFY_LIMIT * 2)[0].1.contains("did not say"));
+        assert!(dials.overdue(now + IDENTIFY_LIMIT * 2)[0].1.contains("did not identify itself"));
     }
 }

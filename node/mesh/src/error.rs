@@ -63,7 +63,7 @@ pub(crate) fn plain_io(error: &io::Error) -> Failure {
     let text = deepest.to_string();
     let lower = text.to_lowercase();
     if lower.contains("timeout") || lower.contains("timed out") {
-        Failure::new(DialFailure::Timeout, "timeout: nothing answered")
+        Failure::new(DialFailure::Timeout, "timeout: nothing responded")
     } else if lower.contains("connection refused") {
         Failure::new(DialFailure::Refused, "connection refused: nothing listens there")
     } else if lower == "oneshot canceled" {

@@ -215,7 +215,7 @@ impl Mesh {
             tried.push(format!("{}: {}", report.address, report.error));
         }
         let pending = known.into_iter().filter(|a| !tried.iter().any(|t| t.starts_with(&format!("{a}: "))));
-        tried.extend(pending.map(|a| format!("{a}: no answer yet")).collect::<Vec<_>>());
+        tried.extend(pending.map(|a| format!("{a}: no response yet")).collect::<Vec<_>>());
         let what = if tried.is_empty() { "looking for an address".into() } else { tried.join("; ") };
         CallError::NotConnected { peer, reason: format!("no connection within {limit:?}: {what}") }
     }

@@ -123,7 +123,7 @@ impl Driver {
                 let who = node_id_of(&obtained).map_or_else(|| obtained.to_string(), |n| n.to_string());
                 vec![(
                     Some(address),
-                    Failure::new(DialFailure::OtherNode, format!("wrong peer id: node {who} answers there")),
+                    Failure::new(DialFailure::OtherNode, format!("wrong peer id: node {who} responds there")),
                 )]
             }
             DialError::LocalPeerId { address } => {
@@ -317,7 +317,7 @@ impl Driver {
             self.dials.rest(node, Instant::now());
         }
         if self.dials.is_dialling(node) {
-            let why = format!("the connection closed before the peer said who it is: {cause}");
+            let why = format!("the connection closed before the peer identified itself: {cause}");
             self.note_failure(node, remote, Failure::other(why));
             self.fail(node);
             self.dials.hurry(node, Instant::now());
@@ -372,7 +372,8 @@ impl Driver {
     fn close_former_lives(&mut self, node: NodeId, connection: ConnectionId, agent: &str) {
         let run: String = agent.chars().take(AGENT_CHARS_MAX).collect();
         if self.shared.lives().speaks(node, &run, Instant::now()) {
-            tracing::warn!(peer = %node.short(), "two processes run with the identity of this peer and cut each other off");
+            tracing::warn!(peer = %node.short(), "two processes run with the identity of this peer and \
+                disconnect each other");
         }
         let former = |(c, (n, r)): &(&ConnectionId, &(NodeId, String))| *n == node && **c < connection && *r != run;
         let former: Vec<ConnectionId> = self.runs.iter().filter(former).map(|(c, _)| *c).collect();
@@ -441,7 +442,7 @@ impl Driver {
                 let failures = self.ping_failures.entry(event.connection).or_default();
                 *failures += 1;
                 if *failures >= PING_FAILURES_MAX {
-                    tracing::debug!(peer = %event.peer, "no answer to pings; the connection is closed");
+                    tracing::debug!(peer = %event.peer, "no response to pings; the connection is closed");
                     node_id_of(&event.peer).inspect(|node| self.shared.connection_closed(*node, event.connection));
                     self.swarm.close_connection(event.connection);
                 }

@@ -112,7 +112,7 @@ impl Driver {
         let wanted = self.shared.shut_out().clone();
         let blocked = &mut self.swarm.behaviour_mut().blocked;
         for node in wanted.difference(&self.shut_out) {
-            tracing::info!(peer = %node, "an owner shut this peer out");
+            tracing::info!(peer = %node, "an owner banned this peer");
             blocked.block_peer(peer_id_of_known(*node));
         }
         for node in self.shut_out.difference(&wanted).filter(|n| !self.scores.is_banned(**n)) {
@@ -124,7 +124,7 @@ impl Driver {
     /// Why there is to be no connection with `node`, if so.
     pub(crate) fn refusal(&self, node: NodeId) -> Option<&'static str> {
         if self.shut_out.contains(&node) {
-            return Some("an owner shut the peer out");
+            return Some("an owner banned the peer");
         }
         self.scores.is_banned(node).then_some("this node has banned the peer for its misbehaviour")
     }

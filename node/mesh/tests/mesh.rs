@@ -287,7 +287,7 @@ async fn a_peer_that_was_shut_out_connects_to_nobody_until_it_is_taken_back() {
     until("it is cut off", || out.mesh.connected().is_empty()).await;
     for node in others {
         let err = node.mesh.call(out.id(), Service::Swim, Bytes::new(), LIMIT).await.unwrap_err();
-        assert!(err.to_string().contains("an owner shut the peer out"), "{err}");
+        assert!(err.to_string().contains("an owner banned the peer"), "{err}");
         let err = out.mesh.call(node.id(), Service::Swim, Bytes::new(), Duration::from_secs(1)).await.unwrap_err();
         assert!(matches!(err, CallError::NotConnected { .. }), "{err}");
     }

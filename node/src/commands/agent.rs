@@ -198,6 +198,6 @@ async fn find(
     match found[..] {
         [one] => Ok(Some(one)),
         [] => Err(BadInput::wrap(anyhow!("bundle {digits}: not among those of `starling agent list`"))),
-        _ => Err(BadInput::wrap(anyhow!("bundle {digits}: {} ids begin so, give more digits", found.len()))),
+        _ => Err(BadInput::wrap(anyhow!("bundle {digits}: {} ids have this prefix, give more digits", found.len()))),
     }
 }

@@ -44,9 +44,9 @@ pub async fn dashboard(client: &AdminClient, args: &DashboardArgs, json: bool) -
     }
     let until = show_time(ends);
     if read_only {
-        eprintln!("shows, and changes nothing, until {until}; `starling dashboard --revoke` ends it earlier");
+        eprintln!("read-only link, valid until {until}; `starling dashboard --revoke` revokes it earlier");
     } else {
-        eprintln!("opens one page, until {until}");
+        eprintln!("single-use link, valid until {until}");
     }
     if std::env::var_os("SSH_CONNECTION").is_some() {
         let port = link.split('/').nth(2).and_then(|host| host.rsplit_once(':')).map_or("10086", |(_, port)| port);

@@ -152,7 +152,7 @@ async fn apart(asked: Examination) -> anyhow::Result<(Report, Vec<String>)> {
     };
     let (tell, reported) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("doctor".into()).spawn(move || tell.send(work()))?;
-    reported.await.context("the checks ended without an answer")?
+    reported.await.context("the checks ended without a result")?
 }
 
 /// What a node or a machine has told.
@@ -238,11 +238,11 @@ impl Examination {
 
     /// The error for a node that does not answer. Its log may tell why, so a report is written all the same.
     async fn silent(&self, running: &Running) -> anyhow::Error {
-        let why = anyhow!("the node at {} does not answer within {ANSWER_LIMIT:?}", running.http);
+        let why = anyhow!("the node at {} does not respond within {ANSWER_LIMIT:?}", running.http);
         let Some(file) = &self.report else { return why };
         let known = bundle::Running { pid: running.pid, status: None };
         match bundle::write(file, &Report::default(), Some(&known), Vec::new()).await {
-            Ok(_) => why.context(format!("{} has what is known without it", file.display())),
+            Ok(_) => why.context(format!("{} contains the findings that need no running node", file.display())),
             Err(e) => e,
         }
     }
@@ -258,7 +258,8 @@ fn first_task(job: &Option<Result<Result<Submission, String>, Elapsed>>) -> Opti
 /// What the mesh has for jobs.
 async fn offered(client: &AdminClient, examined: &Diagnosis) -> anyhow::Result<job::Offered> {
     let asked = async { tokio::try_join!(client.fetch(routes::NODES), client.fetch(routes::MODELS)) };
-    let (nodes, models) = timeout(MESH_LIMIT, asked).await.context("the node does not say what the mesh has")??;
+    let (nodes, models) =
+        timeout(MESH_LIMIT, asked).await.context("the node does not report the state of the mesh")??;
     Ok(job::Offered::new(&nodes, &models, examined))
 }
 

@@ -13,5 +13,5 @@ pub async fn reopen(client: &AdminClient, model: &str, json: bool) -> anyhow::Re
     let model: ModelName = model.parse().map_err(BadInput::wrap)?;
     let reopened = client.fetch(routes::REOPEN.at(&model)).await?;
     let line = reopened.line;
-    print(json, &reopened, || format!("{model} goes on from step {} in generation {}", line.steps, line.generation))
+    print(json, &reopened, || format!("{model} continues from step {} in generation {}", line.steps, line.generation))
 }

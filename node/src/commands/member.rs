@@ -36,15 +36,15 @@ pub async fn revoke(
     };
     let out = shut_out(&done);
     print(json, &done, || match revoked {
-        Whom::Grant(grant) if out.is_empty() => format!("nobody comes in by invitation {grant} any more"),
+        Whom::Grant(grant) if out.is_empty() => format!("invitation {grant} is revoked"),
         Whom::Grant(grant) => {
-            format!("nobody comes in by invitation {grant} any more, and shut out: {}", out.join(", "))
+            format!("invitation {grant} is revoked, and these nodes are banned: {}", out.join(", "))
         }
-        Whom::Node(node) if out.is_empty() => format!("{} was shut out before", short(node)),
-        _ => format!("shut out: {}", out.join(", ")),
+        Whom::Node(node) if out.is_empty() => format!("{} was already banned", short(node)),
+        _ => format!("banned: {}", out.join(", ")),
     })?;
     if matches!(revoked, Whom::Grant(_)) && since.is_none() {
-        eprintln!("who came by it before stays: `--since TIME` shuts them out, too");
+        eprintln!("nodes that already joined with it remain: `--since TIME` bans them too");
     }
     for_all(&done)
 }
@@ -63,7 +63,8 @@ fn meant(what: &str) -> anyhow::Result<(String, Option<NodeId>)> {
     })?;
     let Some(invite) = ticket.invite else {
         return Err(BadInput::wrap(anyhow!(
-            "ticket: it lets in strangers, who have no say, and cannot be revoked: `starling revoke NODE` shuts one out"
+            "ticket: it admits untrusted nodes, which are not authorized, and cannot be revoked: `starling revoke \
+             NODE` bans one"
         )));
     };
     Ok((invite.grant.grant.id().to_string(), Some(invite.grant.by())))
@@ -115,7 +116,7 @@ pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) ->
         if rosters.is_empty() {
             let trusted = list.trusted.iter().flatten().map(|n| format!("{}  invited", short(n)));
             let lines = trusted.chain(strangers).collect::<Vec<_>>().join("\n");
-            return format!("no model is known yet; the first one begins with these people\n{lines}");
+            return format!("no model is known yet; the first one begins with these members\n{lines}");
         }
         // Models of one mesh mostly have the same people.
         let mut parts: Vec<(Vec<&str>, String)> = Vec::new();
@@ -143,14 +144,13 @@ fn people(roster: &Roster) -> String {
         let (since, inviter) = (show_time(member.since), short(&member.by));
         lines.push(format!("{}  invited since {since} by {inviter}{by}", short(node)));
     }
-    lines
-        .extend(roster.shut_out.iter().map(|(node, at)| format!("{}  shut out since {}", short(node), show_time(*at))));
+    lines.extend(roster.shut_out.iter().map(|(node, at)| format!("{}  banned since {}", short(node), show_time(*at))));
     for (grant, used) in &roster.grants {
         let end = match used.ended {
             true => "revoked".into(),
             false => format!("ends {}", show_time(used.expires)),
         };
-        lines.push(format!("{grant}  invitation by {}, {} came, {end}", short(&used.by), count(used.uses, "node")));
+        lines.push(format!("{grant}  invitation by {}, {} joined, {end}", short(&used.by), count(used.uses, "node")));
     }
     lines.join("\n")
 }
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(meant("0A1b").unwrap(), ("0a1b".into(), None));
         let strangers = Ticket { invite: None, ..ticket }.encode().unwrap();
         for (what, expected) in [
-            (strangers.as_str(), "lets in strangers"),
+            (strangers.as_str(), "admits untrusted nodes"),
             ("bob", "the beginning of a node's, got \"bob\""),
             ("", "expected a ticket"),
             ("none.txt", "none.txt: there is no such file"),

@@ -61,8 +61,8 @@ fn worth(ticket: &TicketResponse) -> String {
             invitation.grant
         );
     }
-    let cannot = if ticket.may_invite { "" } else { "this node has no say here, so it cannot invite. " };
-    format!("{cannot}This ticket lets in strangers, who have no vote: you may post it in public")
+    let cannot = if ticket.may_invite { "" } else { "this node is not authorized, so it cannot invite. " };
+    format!("{cannot}This ticket admits untrusted nodes, which have no vote: you may post it in public")
 }
 
 /// The ticket of `join`: `given` itself, the file of that name, or with `-` standard input.
@@ -176,7 +176,7 @@ pub async fn pause(client: &AdminClient, length: Option<Duration>, json: bool) -
 /// When no node runs, or it cannot write that down.
 pub async fn resume(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     let status = client.fetch(routes::RESUME).await?;
-    print(json, &status, || "this machine gives compute again".into())
+    print(json, &status, || "this machine contributes compute again".into())
 }
 
 #[cfg(test)]
@@ -203,8 +203,8 @@ mod tests {
             "{message}"
         );
         let public = worth(&ticket(None, true));
-        assert!(public.starts_with("This ticket lets in strangers"), "{public}");
-        assert!(worth(&ticket(None, false)).starts_with("this node has no say here"));
+        assert!(public.starts_with("This ticket admits untrusted nodes"), "{public}");
+        assert!(worth(&ticket(None, false)).starts_with("this node is not authorized"));
     }
 
     #[test]

@@ -89,8 +89,8 @@ pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
         }
         out.push_str(match (report.findings.is_empty(), report.is_broken()) {
             (true, _) => "everything is as it was written",
-            (false, false) => "all mended",
-            (false, true) => "what is missing is fetched from other holders when the node runs",
+            (false, false) => "all repaired",
+            (false, true) => "missing data is fetched from other replicas when the node runs",
         });
         out
     })?;
@@ -136,7 +136,7 @@ pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) ->
     }
     let set_aside = quarantine::quarantined(&*store)?.len();
     quarantine::empty(&*store)?;
-    store.reclaim().context("cannot give the space back")?;
+    store.reclaim().context("cannot free the disk space")?;
     let after = store.size_bytes()?;
     let v = json!({
         "rollouts": sum.rollouts, "blobs": sum.blobs, "blob_bytes": sum.blob_bytes, "quarantined": set_aside,

@@ -53,7 +53,7 @@ async fn watch(
     loop {
         screen.terminal.draw(|frame| draw(frame, &snapshot, view))?;
         tokio::select! {
-            event = screen.events.recv() => match event.context("the terminal gives no more keys")? {
+            event = screen.events.recv() => match event.context("the terminal's input has ended")? {
                 Event::Key(key) if key.kind != KeyEventKind::Release && view.press(key, &snapshot) == Keys::End => {
                     return Ok(());
                 }

@@ -116,7 +116,7 @@ async fn a_ticket_that_leads_nowhere_comes_with_its_cause() -> anyhow::Result<()
     let closed = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     for (ticket, id, cause) in [
         (at(closed), "unreachable", "connection refused"),
-        (at(silent.local_addr()?.port()), "unreachable", "whether firewalls let its port through"),
+        (at(silent.local_addr()?.port()), "unreachable", "that firewalls allow its port"),
         (Ticket { network: Hash::of(b"other"), ..good.clone() }, "unreachable", "other mesh"),
         (Ticket { expires_ms: Some(1), ..good.clone() }, "ticket", "no longer valid"),
     ] {

@@ -61,7 +61,7 @@ fn a_container_and_a_disk_that_are_too_small_for_the_model_are_named() -> anyhow
                      echo 0::/ > cgroup && mount --bind cgroup /proc/$$/cgroup && \
                      echo \"1 0 0:1 / $DATA rw - cgroup2 cgroup2 rw\" > mounts && mount --bind mounts /proc/$$/mountinfo";
     found_apart(container, &options, "memory-short", "allows 1.0 GiB of the machine's")?;
-    found_apart("mount -t tmpfs -o size=1g starling-test \"$DATA\"", &options, "disk-full", "has room for")
+    found_apart("mount -t tmpfs -o size=1g starling-test \"$DATA\"", &options, "disk-full", "has capacity for")
 }
 
 #[test]

@@ -328,7 +328,7 @@ async fn a_running_node_tells_what_its_peers_show_it() -> anyhow::Result<()> {
     let ticket = mesh[0].cli(&["ticket", "--strangers"]).await?.stdout;
     let newcomer = tempfile::tempdir()?;
     let (found, output) = doctor(newcomer.path(), &[&["--ticket", ticket.trim()], &FREE[..]].concat()).await?;
-    ensure!(found.is_empty() && output.stdout.contains("known nodes that answer: 1 of 1"), "{}", output.stdout);
+    ensure!(found.is_empty() && output.stdout.contains("known nodes that respond: 1 of 1"), "{}", output.stdout);
     // By then a node dials former peers again.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (found, output) = doctor(mesh[0].data(), &[]).await?;
@@ -450,7 +450,7 @@ async fn a_report_has_no_secret_and_replaces_no_file() -> anyhow::Result<()> {
     ensure!(!has(&root.display().to_string()), "the folder's path is in the archive");
 
     let again = mesh[node].cli(&["doctor", "--report", &shown]).await?;
-    again.ensure_refused(&["--report", "stays as it is"])?;
+    again.ensure_refused(&["--report", "is not overwritten"])?;
     ensure!(fs::read(&file)? == archive, "it is another file now");
     mesh.passed();
     Ok(())
@@ -469,7 +469,7 @@ async fn a_node_that_does_not_answer_cannot_be_checked() -> anyhow::Result<()> {
     let report = mesh.root().join("report.zip");
     let output = mesh[node].cli(&["doctor", "--report", &report.display().to_string()]).await;
     signal(libc::SIGCONT);
-    output?.ensure_refused(&["could not check", "does not answer"])?;
+    output?.ensure_refused(&["could not check", "does not respond"])?;
     ensure!(fs::read(&report)?.windows(7).any(|part| part == b"log.txt"), "its log may tell why");
     mesh.kill(node)?;
     // Its entry is still there, and the doctor looks at the machine instead.

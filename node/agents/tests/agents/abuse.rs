@@ -45,14 +45,14 @@ async fn bombs_are_killed_at_their_limit() {
     for (abuse, message) in [
         (FORK_BOMB, "processes, at most 40 are allowed"),
         (MEMORY_BOMB, "of memory, at most 64 are allowed"),
-        (DISK_FILLER, "in its scratch folder, at most 8 are allowed"),
-        ("while :; do :; done", "ms of processor time, at most 1000 are allowed"),
+        (DISK_FILLER, "in its scratch directory, at most 8 are allowed"),
+        ("while :; do :; done", "ms of CPU time, at most 1000 are allowed"),
     ] {
         let limits = |config: &mut RunnerConfig| {
             config.limits.processes = Some(40);
             config.limits.memory_len_bytes = Some(64 << 20);
             config.limits.scratch_len_bytes = Some(8 << 20);
-            config.limits.cpu_time = message.contains("processor").then_some(Duration::from_secs(1));
+            config.limits.cpu_time = message.contains("CPU").then_some(Duration::from_secs(1));
         };
         let cause = costs_its_own_episode(abuse, limits).await;
         assert!(cause.starts_with("agent used ") && cause.contains(message), "{abuse}: {cause}");
@@ -169,5 +169,5 @@ fn a_home_folder_is_no_agents_folder() {
     config.sandbox = Some(Sandbox { network: Network::Off, ..Sandbox::default() });
     config.working_dir = "/".into();
     let message = config.try_out().unwrap_err().to_string();
-    assert!(message.contains("`working_dir`: expected the agent's own folder"), "{message}");
+    assert!(message.contains("`working_dir`: expected the agent's own directory"), "{message}");
 }

@@ -75,29 +75,37 @@ impl Reason {
             Self::Paused => "`starling node resume` ends the pause.",
             Self::NoModel | Self::NoJob => "`starling job submit FILE` starts a job.",
             Self::NoLeader => {
-                "Start the model's other servers again; if they are gone for good, `starling group reopen MODEL` goes on without them."
+                "Start the model's other servers again; if they are gone for good, `starling group reopen MODEL` \
+                 continues without them."
             }
             Self::Trainer => {
-                "If it lasts, `starling status` says what the leader does, and the node's log why its trainer fails."
+                "If this persists, `starling status` shows what the leader is doing, and its log shows why the \
+                 trainer fails."
             }
-            Self::NoClient => "`starling join TICKET --role client --agent COMMAND` on any machine runs episodes.",
-            Self::NoServer => "`starling join TICKET --role server` on a machine with enough memory answers for it.",
+            Self::NoClient => {
+                "Run `starling join TICKET --role client --agent COMMAND` on any machine to add a client."
+            }
+            Self::NoServer => {
+                "Run `starling join TICKET --role server` on a machine with enough memory to serve the model."
+            }
             Self::NoHolder | Self::FewCopies => "`starling node list` shows which servers are gone: start one of them.",
             Self::AgentsFail => "`starling agent status` and `starling status` show the newest failure in full.",
-            Self::NoAgent => "`starling agent deploy FOLDER` gives clients an agent.",
+            Self::NoAgent => "`starling agent deploy DIR` deploys an agent to the clients.",
             Self::NoInvitation => {
                 "Ask an invited node for a `starling ticket`, and start this one with `starling join TICKET`."
             }
-            Self::PeersUnreachable => "`starling doctor` checks each address and names what is in the way.",
+            Self::PeersUnreachable => "`starling doctor` checks each address and reports what blocks it.",
             Self::PeerMissed => {
-                "See whether that machine is on, and whether firewalls let its port through. Other nodes take its work over meanwhile."
+                "Check that the machine is on and that firewalls allow its port. Other nodes take over its \
+                 work meanwhile."
             }
             Self::NoRelay => {
-                "`starling doctor` checks the way in; `--external HOST:PORT` names a port that the router forwards."
+                "`starling doctor` checks inbound connections; `--external HOST:PORT` names a port that the \
+                 router forwards."
             }
             Self::DiskFull => "Free space on the disk, or start the node with a larger `--store-quota`.",
-            Self::DiskFailing => "Look at the disk and the system's log; the node goes on once writes succeed.",
-            Self::IdentityDoubled => "End one of the two processes, and give it a `--data` folder of its own.",
+            Self::DiskFailing => "Check the disk and the system log; the node continues once writes succeed.",
+            Self::IdentityDoubled => "Stop one of the two processes, and give it its own `--data` directory.",
             Self::ClockWrong => "Set the clock: `timedatectl set-ntp true`.",
             Self::Draining | Self::QuotaFull | Self::Other => return None,
         })

@@ -89,7 +89,7 @@ fn which(core: &NodeCore, asked: Option<ModelName>) -> Result<ModelName, AdminEr
 /// An error that lists the models, as the request has to name one of several.
 fn which_of(models: &[ModelName]) -> String {
     let options: Vec<_> = models.iter().take(OFFERED_MAX).map(|model| format!("--model {model}")).collect();
-    format!("several models are on the mesh: say {}", options.join(", or "))
+    format!("several models are on the mesh: specify {}", options.join(", or "))
 }
 
 /// Puts the archive where clients look for it, before the log names it.
@@ -111,13 +111,13 @@ async fn report(core: &NodeCore, model: &ModelName) -> Result<DeploymentsReport,
     for _ in 0..LEADER_TRIES {
         match core.ask_leader(model, Ask::Status).await {
             Ok(LeaderReply::Status(status)) if status.is_leader => return Ok(status.agents),
-            Ok(LeaderReply::Status(_)) => "who was asked does not lead any more".clone_into(&mut message),
-            Ok(other) => message = format!("unexpected answer {other:?}"),
+            Ok(LeaderReply::Status(_)) => "the node that was asked is no longer the leader".clone_into(&mut message),
+            Ok(other) => message = format!("unexpected response {other:?}"),
             Err(e) => message = e.to_string(),
         }
         tokio::time::sleep(LEADER_PAUSE).await;
     }
-    Err(AdminError::failed(format!("the leader of {model} does not say what is deployed: {message}")))
+    Err(AdminError::failed(format!("the leader of {model} does not report what is deployed: {message}")))
 }
 
 #[cfg(test)]
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn who_has_to_choose_a_model_is_told_what_to_type() {
         let models: Vec<_> = (0..20).map(|i| ModelName::new(format!("model-{i}")).unwrap()).collect();
-        let message = "several models are on the mesh: say --model model-0, or --model model-1";
+        let message = "several models are on the mesh: specify --model model-0, or --model model-1";
         assert_eq!(which_of(&models[..2]), message);
         assert_eq!(which_of(&models).matches("--model").count(), OFFERED_MAX);
     }

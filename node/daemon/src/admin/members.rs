@@ -51,7 +51,7 @@ pub(super) fn ticket(node: &Node, asked: &TicketQuery) -> Result<TicketResponse,
     let believed = core.authorization().trusted(usize::MAX);
     let may_invite = believed.as_ref().is_none_or(|believed| believed.contains(&core.node()));
     if !may_invite && (asked.for_ms.is_some() || asked.uses.is_some()) {
-        let why = "this node has no say here, so it cannot invite: ask an invited node for a `starling ticket`";
+        let why = "this node is not authorized, so it cannot invite: ask an invited node for a `starling ticket`";
         return Err(AdminError::conflict(why));
     }
     let invite = (may_invite && !asked.strangers).then(|| invite(node, asked)).transpose()?;
@@ -109,7 +109,7 @@ pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersC
     let (core, standing) = (&node.core, node.core.authorization());
     let mut models = models(node, asked.model)?;
     if models.is_empty() {
-        let why = "no model is known here yet, and who may do what stands in the models' logs: submit a job first";
+        let why = "no model is known here yet, and permissions are recorded in the models' logs: submit a job first";
         return Err(AdminError::conflict(why));
     }
     let (mut signer, mut spare): (&dyn Signer, _) = (&**core.signer(), None);
@@ -201,7 +201,7 @@ pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
     let should_vote = core.has(Role::Server) || core.has(Role::Witness);
     for model in core.models().list().into_iter().map(|a| a.model) {
         if let Some(why) = core.why_unauthorized(&model) {
-            let message = format!("this node has no say for {model}: {why}");
+            let message = format!("this node is not authorized for {model}: {why}");
             if should_vote { lacks.push(message) } else { facts.push(message) }
         }
         if let Some(state) = core.groups().state(&model) {
@@ -219,7 +219,8 @@ fn new_owners(model: &ModelName, state: &ModelState) -> Option<String> {
     let owners: Vec<String> = roster.owners.iter().map(NodeId::short).collect();
     (is_old && roster.decisions == 0 && !owners.is_empty()).then(|| {
         format!(
-            "{model} had no owner, and has {} now: `starling member list` says who may do what, and `starling owner export FILE` keeps a spare key",
+            "{model} had no owner, and has {} now: `starling member list` shows the permissions, and `starling owner \
+             export FILE` keeps a spare key",
             owners.join(", ")
         )
     })
@@ -229,9 +230,12 @@ fn taken_from_strangers(state: &ModelState) -> Option<String> {
     let job = state.running_job()?;
     let name = &job.spec.name;
     match job.spec.strangers {
-        Strangers::Trusted => Some(format!("job {name} trains on strangers' work, which cannot be proven yet")),
+        Strangers::Trusted => {
+            Some(format!("job {name} trains on work from untrusted nodes, which cannot be verified yet"))
+        }
         Strangers::Unsaid => Some(format!(
-            "job {name} is of a release that knew no strangers, and trains on everybody's work: submit it again to keep them out"
+            "job {name} is from a release without untrusted nodes, and trains on work from all nodes: submit it again \
+             to exclude untrusted ones"
         )),
         Strangers::Off | Strangers::Newer => None,
     }

@@ -156,8 +156,8 @@ fn missing(model: &ModelName, known: &[ModelName]) -> String {
         }
     };
     format!(
-        "model.name: no model \"{model}\" is on the mesh{there} A server brings it from a Hugging Face folder or a GGUF file: \
-         `starling node run --role server --model {model}=PATH`"
+        "model.name: no model \"{model}\" is on the mesh{there} A server brings it from a Hugging Face directory or a \
+         GGUF file: `starling node run --role server --model {model}=PATH`"
     )
 }
 

@@ -145,14 +145,15 @@ pub(crate) async fn watch(node: Node, shutdown: CancellationToken) {
 fn found(node: &Node) -> Vec<DetectedWait> {
     let core = &node.core;
     let twin =
-        "another process runs with this node's identity: end one of them, and give each a --data folder of its own";
+        "another process runs with this node's identity: stop one of them, and give each its own --data directory";
     let twin = core.membership().has_twin().then(|| DetectedWait::new(Reason::IdentityDoubled, "", twin));
     let clocks = core.membership().clocks_apart().map(|text| DetectedWait::new(Reason::ClockWrong, "", text));
     let apart = twin.into_iter().chain(clocks);
     let doubled = node.mesh.doubled().into_iter().map(|peer| {
         let peer = peer.short();
-        let message =
-            format!("two processes run with the identity of {peer} and cut each other off: a copied --data folder?");
+        let message = format!(
+            "two processes run with the identity of {peer} and disconnect each other: was a --data directory copied?"
+        );
         DetectedWait::new(Reason::IdentityDoubled, peer, message)
     });
     let hidden = reach::lack(&node.mesh).map(|message| DetectedWait::new(Reason::NoRelay, "", message));
@@ -289,7 +290,7 @@ fn holding(node: &Node) -> Vec<DetectedWait> {
     let mut found = match maintenance.intake() {
         Intake::Open | Intake::Newer => Vec::new(),
         Intake::Full => {
-            let message = "the store is full: this node serves what it has and takes nothing more to hold";
+            let message = "the store is full: this node serves its data but accepts no new replicas";
             vec![DetectedWait::new(Reason::DiskFull, "", message)]
         }
         Intake::Draining => {
@@ -298,7 +299,7 @@ fn holding(node: &Node) -> Vec<DetectedWait> {
         }
     };
     let trouble = maintenance.status().trouble;
-    found.extend(trouble.map(|t| DetectedWait::new(Reason::FewCopies, "", format!("keeping enough copies: {t}"))));
+    found.extend(trouble.map(|t| DetectedWait::new(Reason::FewCopies, "", format!("keeping enough replicas: {t}"))));
     found
 }
 
@@ -337,7 +338,7 @@ fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Dete
         Blocker::Clients => "no client asks for the job's episodes",
         Blocker::Newer => "the job waits for something that this release does not know",
     };
-    let message = format!("{message}, says {}, which leads {}", leader.short(), announced.model);
+    let message = format!("{message}, reports {}, which leads {}", leader.short(), announced.model);
     Some(DetectedWait { is_heard: true, ..DetectedWait::new(lack.into(), &announced.model, message) })
 }
 

@@ -54,7 +54,7 @@ pub fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
         if Path::new(NVIDIA_DRIVER).exists() {
             tracing::warn!("this machine has an NVIDIA GPU, which stays unused: {why}");
         } else {
-            tracing::info!("the processor computes, as there is no GPU: {why}");
+            tracing::info!("the CPU is used, as there is no GPU: {why}");
         }
     }
     let (mut opened, mut probe) = measured(opened, settings.threads)?;
@@ -62,7 +62,7 @@ pub fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
         // The GPU in a processor may be slower than its cores.
         let processor = measured(Device::Cpu.into(), settings.threads)?;
         if processor.1.record.flops_per_s > probe.record.flops_per_s {
-            tracing::info!("the processor is used, as it computes faster than {}", describe_device(&probe.record));
+            tracing::info!("the CPU is used, as it computes faster than {}", describe_device(&probe.record));
             (opened, probe) = processor;
         }
     }

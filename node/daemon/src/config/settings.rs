@@ -217,8 +217,8 @@ pub(crate) fn model_source(text: &str) -> anyhow::Result<(ModelName, PathBuf)> {
     };
     if !path.exists() {
         bail!(
-            "--model {text}: expected a folder or a GGUF file on this machine, got nothing at {}; a model of a hub has to be \
-             downloaded first",
+            "--model {text}: expected a directory or a GGUF file on this machine, got nothing at {}; a model of a hub \
+             has to be downloaded first",
             path.display()
         );
     }

@@ -58,7 +58,7 @@ pub(super) async fn file(Path(name): Path<String>) -> Response {
 
 fn answer(name: &str) -> Response {
     let Some((_, kind, content)) = FILES.iter().find(|(known, ..)| *known == name) else {
-        return (StatusCode::NOT_FOUND, "there is no such file; the page is at /dashboard\n").into_response();
+        return (StatusCode::NOT_FOUND, "there is no such file; the dashboard is at /dashboard\n").into_response();
     };
     ([(header::CONTENT_TYPE, *kind), (header::CONTENT_SECURITY_POLICY, POLICY)], *content).into_response()
 }

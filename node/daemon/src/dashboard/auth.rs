@@ -56,7 +56,7 @@ impl Auth {
         let auth = self.clone();
         let kept = tokio::spawn(async move {
             if let Err(error) = auth.keep().await {
-                tracing::warn!(%error, "links and pages of the dashboard end with this process");
+                tracing::warn!(%error, "links and sessions of the dashboard end with this process");
             }
         });
         let _late = tokio::time::timeout(WRITE_LIMIT, kept).await;
@@ -129,14 +129,15 @@ pub(super) async fn enter(
     JsonBody(asked): JsonBody<EnterRequest>,
 ) -> Result<Response, AdminError> {
     if !is_own(&headers) {
-        return Ok(refused("not_own", "only the page's own script opens a session"));
+        return Ok(refused("not_own", "only the dashboard's own script opens a session"));
     }
     let now = wall_clock();
     let (keys, session) = match page.auth.admit(|access| access.open(&asked.code, now)).await {
         Ok(opened) => opened,
         Err(Closed::Unknown) => return Ok(refused("old_link", "this link is too old, or was revoked")),
         Err(Closed::UsedTwice) => {
-            let why = "this link was used before; as somebody else may have seen it, the page that it opened is closed";
+            let why =
+                "this link was used before; as somebody else may have seen it, the session that it opened is closed";
             return Ok(refused("used_link", why));
         }
     };
@@ -170,7 +171,7 @@ pub(super) async fn check(State(page): State<Page>, mut request: Request, next: 
             request.extensions_mut().insert(session);
             next.run(request).await
         }
-        None => refused("no_session", "this page is not open any more: `starling dashboard` prints a new link"),
+        None => refused("no_session", "this dashboard session has ended: `starling dashboard` prints a new link"),
     }
 }
 

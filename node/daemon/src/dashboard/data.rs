@@ -45,7 +45,7 @@ impl Page {
             "status" => to_json(&admin::status::status(&self.node, quotes)),
             // `leader` has the details of one model.
             _ if path == "models" || PASSED_ON.contains(&what) => self.ask(Method::GET, path, Body::empty()).await,
-            _ => Err(AdminError::missing(format!("pages do not read {path:?}"))),
+            _ => Err(AdminError::missing(format!("the dashboard cannot read {path:?}"))),
         };
         match quotes {
             Quotes::Shown => data,
@@ -90,7 +90,7 @@ impl Page {
         let (job, model): (JobId, ModelName) =
             (job.parse().map_err(AdminError::bad)?, model.parse().map_err(AdminError::bad)?);
         let spec = self.node.core.job(&model, job).await;
-        to_json(&spec.ok_or_else(|| AdminError::missing(format!("no member of {model}'s group tells of job {job}")))?)
+        to_json(&spec.ok_or_else(|| AdminError::missing(format!("no member of {model}'s group reports job {job}")))?)
     }
 
     async fn ask(&self, method: Method, path: &str, body: Body) -> Result<Value, AdminError> {
@@ -137,11 +137,11 @@ pub(super) async fn act(
     if !session.rights.may_act() {
         return Err(AdminError::new(
             StatusCode::FORBIDDEN,
-            "this link only reads: `starling dashboard` prints one that acts",
+            "this link is read-only: `starling dashboard` prints one with full access",
         ));
     }
     if !is_action(&path, &body) {
-        return Err(AdminError::missing(format!("pages have no action {path:?} with this body")));
+        return Err(AdminError::missing(format!("the dashboard has no action {path:?} with this body")));
     }
     let asked: Value = serde_json::from_slice(&body).unwrap_or_default();
     tracing::info!(action = %path, %asked, "asked for on the dashboard");

@@ -65,7 +65,7 @@ impl Page {
         }
         let own = acknowledged::promise(&**store, id).map_err(AdminError::failed)?;
         let missing =
-            || AdminError::missing(format!("rollout {id} is not in this node's store, and no holder gives it"));
+            || AdminError::missing(format!("rollout {id} is not in this node's store, and no replica is available"));
         let found = self.fetch(own.into_iter().collect()).await;
         Ok(found.into_iter().next().ok_or_else(missing)?.1)
     }

@@ -54,7 +54,8 @@ pub(super) async fn watch(
         return Err(AdminError::bad(format!("field `paths`: expected at most {PATHS_MAX}, got {}", asked.paths.len())));
     }
     let place = page.watchers.clone().try_acquire_owned();
-    let place = place.map_err(|_full| AdminError::failed(format!("{WATCHERS_MAX} pages watch this node already")))?;
+    let place =
+        place.map_err(|_full| AdminError::failed(format!("{WATCHERS_MAX} dashboards watch this node already")))?;
     let reported = asked.paths.into_iter().map(|path| (path, Value::Null)).collect();
     let watcher = Watcher { page, headers, session, reported, next: Duration::ZERO, _place: place };
     let lines = stream::unfold(watcher, async |mut watcher| {

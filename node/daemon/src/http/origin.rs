@@ -36,7 +36,7 @@ impl Origins {
             && !host.is_empty()
             && !is_own_name(&host, hosts)
         {
-            let why = "a node without --http-token answers to IP addresses, localhost and the names of --http-host";
+            let why = "a node without --http-token accepts only IP addresses, localhost and the names of --http-host";
             return Some(("host_refused", format!("`host`: {why}, got {host:?}")));
         }
         // Programs send no origin; browsers send it with every request that could change something.

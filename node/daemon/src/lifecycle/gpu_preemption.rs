@@ -81,7 +81,7 @@ impl Guest {
             self.others_min = Some(others_min);
             // The node's own passes take from what is free, too.
             if free < FREE_MIN && others >= others_min + OTHERS_GROW {
-                tracing::warn!(?memory, "another program needs the GPU's memory: this node leaves it");
+                tracing::warn!(?memory, "another program needs the GPU's memory: this node releases it");
                 self.away = Some(Away { since: now, held, room_since: None });
             }
             return;
@@ -90,7 +90,7 @@ impl Guest {
         if free + held < FREE_MIN + away.held / 2 {
             away.room_since = None;
         } else if now.since(*away.room_since.get_or_insert(now)) >= ROOM_FOR {
-            tracing::info!(?memory, "the GPU has room again");
+            tracing::info!(?memory, "the GPU has free memory again");
             self.stay(others);
         }
     }
@@ -110,8 +110,8 @@ impl Guest {
     pub(crate) fn message(&self) -> Option<String> {
         let since = show_time(self.away?.since);
         Some(format!(
-            "another program needs its memory since {since}. This node is paused until there is room for {} s, or until \
-             `starling node resume`",
+            "another program needs its memory since {since}. This node is paused until enough memory has been free for \
+             {} s, or until `starling node resume`",
             ROOM_FOR.as_secs()
         ))
     }

@@ -38,7 +38,9 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, now: Timestamp)
     }
     if let Some(known) = known.as_ref().filter(|known| known.network != ticket.network) {
         let (theirs, ours) = (ticket.network.short(), known.network.short());
-        return Err(anyhow!("ticket: it is for mesh {theirs}, this folder belongs to mesh {ours}: use another --data"));
+        return Err(anyhow!(
+            "ticket: it is for mesh {theirs}, this directory belongs to mesh {ours}: use another --data"
+        ));
     }
     let expires = ticket.invite.as_ref().map(|invite| invite.grant.grant.expires);
     if let Some(expired) = expires.filter(|expires| known.is_none() && *expires < now) {
@@ -81,7 +83,7 @@ pub(crate) async fn tell_standing(node: Node, shutdown: CancellationToken) {
         for model in node.core.models().list().into_iter().map(|a| a.model) {
             let lack = node.core.why_unauthorized(&model);
             if let Some(why) = lack.as_ref().filter(|_| reported.get(&model) != Some(&lack)) {
-                tracing::warn!(%model, why, "this node has no say");
+                tracing::warn!(%model, why, "this node is not authorized");
             }
             reported.insert(model, lack);
         }

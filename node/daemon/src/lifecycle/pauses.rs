@@ -129,7 +129,7 @@ impl Pauses {
         }
         let running = runner.map_or(0, |runner| runner.stats().running);
         let agents = (running > 0).then(|| format!("agents give {} back", count(running, "episode")));
-        let models = self.core.computes().then(|| "models leave the memory".to_owned());
+        let models = self.core.computes().then(|| "models are unloaded from memory".to_owned());
         agents.into_iter().chain(models).collect()
     }
 }

@@ -195,7 +195,7 @@ async fn start(
     }
     let deployed = agent.as_ref().is_some_and(|agent| agent.deployed);
     let bundles = deployed.then(|| Bundles::new(core.clone(), data.path().join("agents"))).transpose();
-    let bundles = bundles.context("cannot make the folder for deployed agents")?.map(Arc::new);
+    let bundles = bundles.context("cannot make the directory for deployed agents")?.map(Arc::new);
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {
         core: core.clone(),

@@ -66,7 +66,7 @@ impl Parts {
         self.shutdown.cancel();
         tokio::join!(
             within("agents", AGENTS_LIMIT, OptionFuture::from(self.agents)),
-            within("answers over HTTP", ANSWERS_LIMIT, self.served),
+            within("HTTP responses", ANSWERS_LIMIT, self.served),
             within("goodbyes", GOODBYES_LIMIT, self.core.membership().left()),
         );
         within("groups", GROUPS_LIMIT, self.core.groups().stop()).await;

@@ -150,14 +150,14 @@ impl Episodes {
         page.add("episodes", "Episodes that ended at this node", self.ended.clone());
         page.add("episode_duration_seconds", "Time from an episode's begin to its end", self.lengths.clone());
         page.add("agent_start_seconds", "Time from an agent's start to its first call of a model", self.starts.clone());
-        page.add("forks", "Calls that did not go on from an earlier one", self.forks.clone());
+        page.add("forks", "Calls that did not continue an earlier one", self.forks.clone());
     }
 
     /// Adds the times of answers to a page.
     pub(super) fn show_answers(&self, page: &mut Part<'_>) {
         page.add(
             "request_duration_seconds",
-            "Time from a call of a model to the end of its answer",
+            "Time from a call of a model to the end of its completion",
             self.answers.clone(),
         );
         page.add(
@@ -165,7 +165,7 @@ impl Episodes {
             "Time from a call of a model to its first token",
             self.first_tokens.clone(),
         );
-        page.add("time_per_output_token_seconds", "Time for each further token of an answer", self.tokens.clone());
+        page.add("time_per_output_token_seconds", "Time for each further token of a completion", self.tokens.clone());
     }
 }
 

@@ -85,7 +85,7 @@ pub(super) fn show(page: &mut Part<'_>, node: &Node) {
     page.gauges("policy_version", "Newest committed version", each(|(_, state, _)| state.version.steps() as f64));
     let runs = |state: &ModelState| state.running_job().is_some_and(|job| job.spec.steps > 0);
     let running = views.iter().map(|(_, state, model)| (labels(model), f64::from(u8::from(runs(state)))));
-    page.gauges("job_running", "Whether a job trains the model, as this node's copy of its log says", running);
+    page.gauges("job_running", "Whether a job trains the model, according to this node's replica of its log", running);
     let changes = views.iter().map(|(.., model)| (labels(model), groups.leader_changes(model)));
     page.counters("leader_changes", "Times that another node took the lead", changes);
 

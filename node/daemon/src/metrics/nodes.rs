@@ -81,7 +81,7 @@ pub(super) fn show(page: &mut Page, node: &Node) {
     let of = |value: fn(&starling_core::client::ClientCounts) -> u64| {
         clients.iter().map(move |(model, counts)| (one("model", model), value(counts)))
     };
-    ours.counters("failovers", "Answers that went on at another server", of(|counts| counts.servers_lost));
+    ours.counters("failovers", "Completions that continued on another server", of(|counts| counts.servers_lost));
     ours.counters("hedges", "Requests that a second server got, as the first was silent", of(|counts| counts.hedges));
     metrics.requests.show(&mut ours);
     show_engines(page, node);
@@ -95,9 +95,9 @@ fn show_engines(page: &mut Page, node: &Node) {
     let of = |value: fn(&starling_engine::InferenceStats) -> f64| {
         stats.iter().map(move |(model, stats)| (one("model", model), value(stats)))
     };
-    ours.gauges("answers_running", "Answers that this node's engine samples", of(|s| s.running as f64));
-    ours.gauges("answers_waiting", "Answers that wait for room in the engine", of(|s| s.waiting as f64));
-    let help = "Share of the memory for keys and values that running answers have";
+    ours.gauges("answers_running", "Completions that this node's engine is generating", of(|s| s.running as f64));
+    ours.gauges("answers_waiting", "Completions that are queued for capacity in the engine", of(|s| s.waiting as f64));
+    let help = "Share of the KV cache that running completions use";
     ours.gauges("cache_used_ratio", help, of(|s| s.cache_used as f64 / 1000.0));
     let drawn = stats.iter().map(|(model, s)| (one("model", model), s.generated_tokens));
     ours.counters("generated_tokens", "Tokens that this node's engine sampled", drawn);
@@ -114,13 +114,13 @@ fn show_store(page: &mut Page, node: &Node) {
     let sizes = sizes.map(|(family, bytes)| (one("family", family.name()), bytes as f64));
     ours.gauges("store_bytes", "Bytes of the store's files", sizes);
     if let Some(bytes) = core.maintenance().headroom_bytes() {
-        ours.gauge("store_headroom_bytes", "Bytes that the store still takes", bytes as f64);
+        ours.gauge("store_headroom_bytes", "Remaining capacity of the store in bytes", bytes as f64);
     }
     ours.add("store_sync_seconds", "Time of writes that waited for the disk", writes.syncs.clone());
     let short = core.maintenance().status().rollouts_short;
     ours.gauge("rollouts_underreplicated", "Rollouts that the last check found on too few nodes", short as f64);
     let corrupt = ConstCounter::new(writes.corrupt());
-    ours.add("corrupt_values", "Values that were found corrupt and set aside", corrupt);
+    ours.add("corrupt_values", "Values that were found corrupt and quarantined", corrupt);
 }
 
 fn label(failure: DialFailure) -> &'static str {

@@ -30,7 +30,7 @@ impl Default for Requests {
 impl Requests {
     pub(super) fn show(&self, page: &mut Part<'_>) {
         page.add("http_requests", "HTTP requests", self.count.clone());
-        let help = "Time until an HTTP answer began; a stream goes on";
+        let help = "Time until an HTTP response began, excluding the rest of a stream";
         page.add("http_request_duration_seconds", help, self.times.clone());
     }
 }

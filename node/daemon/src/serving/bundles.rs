@@ -89,7 +89,7 @@ impl Bundles {
         {
             let (_, old) = unpacked.remove(at);
             if let Ok(Err(e)) = blocking(move || fs::remove_dir_all(&old.folder)).await {
-                tracing::warn!(error = %e, "an old agent's folder stays");
+                tracing::warn!(error = %e, "an old agent's directory could not be removed");
             }
         }
         Ok(program)

@@ -129,7 +129,7 @@ async fn status(core: &NodeCore, model: &ModelName) -> Result<ModelStatus, Strin
     }
     match core.ask_leader(model, Ask::Status).await.map_err(|e| e.to_string())? {
         LeaderReply::Status(status) => Ok(*status),
-        other => Err(format!("unexpected answer {other:?}")),
+        other => Err(format!("unexpected response {other:?}")),
     }
 }
 

@@ -65,7 +65,8 @@ impl Services {
     /// # Errors
     /// The service's name, and the reason for which it did not answer.
     pub(crate) async fn call(&self, name: &str, path: &str, body: String) -> Result<Response, String> {
-        let service = self.known.get(name).ok_or_else(|| format!("this node was not told of a service {name:?}"))?;
+        let service =
+            self.known.get(name).ok_or_else(|| format!("this node is not configured with a service {name:?}"))?;
         let mut request =
             service.client.post(format!("{}{path}", service.base)).header(CONTENT_TYPE, "application/json");
         if let Some(key) = &service.key {

@@ -131,7 +131,7 @@ impl ComputeDevice {
         let unused =
             |fault: GpuError, what| UnusedGpu { why: format!("{name}: {what}{fault}"), lacks_room: fault.lacks_room() };
         let failed = vulkan.fault().map(|fault| unused(fault, ""));
-        failed.or_else(|| vulkan.lacks().map(|lack| unused(lack, "a model computes on the processor, as ")))
+        failed.or_else(|| vulkan.lacks().map(|lack| unused(lack, "a model computes on the CPU, as ")))
     }
 
     /// The memory of the GPU now; `None` without one in use.
@@ -347,7 +347,7 @@ mod tests {
         assert!(again.is_cpu(), "the large one's next attempt");
         drop(large);
         let UnusedGpu { why, lacks_room } = device.unused_gpu().unwrap();
-        assert!(why.contains("a model computes on the processor, as the GPU's memory is full: 1 MiB"), "{why}");
+        assert!(why.contains("a model computes on the CPU, as the GPU's memory is full: 1 MiB"), "{why}");
         assert!(lacks_room);
         let class = |device| numeric_class(device, WeightFormat::F32);
         assert!(class(&device).starts_with("vulkan-f32-") && class(&again).starts_with("cpu-f32-"));

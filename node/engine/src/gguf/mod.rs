@@ -48,7 +48,7 @@ pub(crate) fn load(path: &Path, device: &Device, read: &AtomicU64) -> Result<Che
             match formats::unread(&reason) {
                 Some(got) => CheckpointError::GgufFormat { path: path.to_owned(), got },
                 None if reason.contains("unknown magic") => {
-                    broken("it does not begin with \"GGUF\"; a model in safetensors is given by its folder".into())
+                    broken("it does not begin with \"GGUF\"; a model in safetensors is given by its directory".into())
                 }
                 None => broken(reason),
             }

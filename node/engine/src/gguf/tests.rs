@@ -275,7 +275,7 @@ fn other_formats_and_files_are_told_by_their_name() {
     assert!(matches!(scratch.load(&bytes), Err(CheckpointError::Gguf { .. })));
     let weights = varied_weights(&tiny_config(), 4).to_safetensors().unwrap();
     let e = scratch.load(&weights).unwrap_err().to_string();
-    assert!(e.contains("a model in safetensors is given by its folder"), "{e}");
+    assert!(e.contains("a model in safetensors is given by its directory"), "{e}");
     // The second part of a split model has tensors and these keys.
     let metadata = BTreeMap::from([("split.count".into(), Value::U16(3)), ("split.no".into(), Value::U16(1))]);
     let e = scratch.load(&Parts { metadata, ..sample() }.bytes()).unwrap_err().to_string();

@@ -183,6 +183,6 @@ impl std::fmt::Display for GpuPlan {
             None => "but not for training",
         };
         let (longest, all) = (self.sequence_tokens, self.room.running * BLOCK);
-        write!(f, "the GPU has room for sequences of {longest} tokens, {all} tokens at once, {trains}")
+        write!(f, "the GPU has capacity for sequences of {longest} tokens, {all} tokens at once, {trains}")
     }
 }

@@ -380,7 +380,7 @@ pub(super) fn longest(micro: &[MicroBatch]) -> usize {
 
 /// Says why the processor computes a pass again.
 pub(super) fn tell(why: &GpuError) {
-    tracing::warn!(%why, "the GPU does not train this batch, the processor does");
+    tracing::warn!(%why, "the GPU does not train this batch, the CPU does");
 }
 
 /// Zeros in memory that is mapped. `vec!` only promises its zeros: where a sum is first read, each page is mapped

@@ -135,7 +135,7 @@ impl Trainer {
         if self.resident.is_none() {
             match self.pool.install(|| self.copy_to(&gpu)) {
                 Ok(resident) => self.resident = Some(resident),
-                Err(why) => tracing::info!(%why, "AdamW runs on the processor"),
+                Err(why) => tracing::info!(%why, "AdamW runs on the CPU"),
             }
         }
         self.resident.take()

@@ -39,7 +39,7 @@ impl IgnoredFields {
         let (shown, rest) = self.0.split_at(shown);
         let mut texts: Vec<String> = shown.iter().map(|(what, why)| format!("{what}: {why}")).collect();
         if !rest.is_empty() {
-            texts.push(format!("{} more fields were not heeded", rest.len()));
+            texts.push(format!("{} more fields were ignored", rest.len()));
         }
         for text in texts {
             if let Ok(value) = HeaderValue::from_str(&format!("299 starling \"{}\"", quotable(&text))) {
@@ -82,6 +82,6 @@ mod tests {
         let texts: Vec<&str> = headers.get_all(WARNING).iter().map(|v| v.to_str().unwrap()).collect();
         assert_eq!(texts.len(), WARNINGS_MAX);
         assert!(texts[0].starts_with("299 starling \"tools[0].'??': xxx") && texts[0].len() < 330, "{}", texts[0]);
-        assert_eq!(texts[WARNINGS_MAX - 1], "299 starling \"26 more fields were not heeded\"");
+        assert_eq!(texts[WARNINGS_MAX - 1], "299 starling \"26 more fields were ignored\"");
     }
 }

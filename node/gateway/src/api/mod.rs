@@ -66,11 +66,7 @@ pub(crate) fn places(gateway: &Gateway, all: &Arc<Semaphore>, n: usize) -> Resul
     let n = u32::try_from(n).unwrap_or(u32::MAX);
     Arc::clone(all).try_acquire_many_owned(n).map_err(|_full| {
         let max = gateway.0.config.in_flight_max;
-        ApiError::new(
-            StatusCode::TOO_MANY_REQUESTS,
-            "too_many_calls",
-            format!("{max} calls are being answered already"),
-        )
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_calls", format!("{max} calls are in progress already"))
     })
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 /// Reason why a verbosity changes nothing.
 pub(crate) const AS_MUCH_AS_IT_LIKES: &str = "a model writes as much as it likes";
 /// Reason why a tier or a priority changes nothing.
-pub(crate) const ONE_TIER: &str = "all calls are answered alike";
+pub(crate) const ONE_TIER: &str = "all calls are served alike";
 
 /// The place of an object's details: a field of its own (chat completions), or beside its type (responses).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -73,7 +73,7 @@ impl KeyUse {
 
     fn place(&self, places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ApiError> {
         Arc::clone(places).try_acquire_owned().map_err(|_full| {
-            let message = format!("{} calls of this key are being answered already", self.limits.calls_at_once);
+            let message = format!("{} calls of this key are in progress already", self.limits.calls_at_once);
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_calls", message)
         })
     }

@@ -273,7 +273,7 @@ async fn kept(keep: Keep, response: Response) -> Response {
     }
     // The body is in memory already.
     let Ok(whole) = axum::body::to_bytes(body, usize::MAX).await else {
-        let why = "the answer could not be written";
+        let why = "the response could not be written";
         return ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "answer_lost", why).into_response();
     };
     let reply = Reply { body: whole.clone(), ..reply };

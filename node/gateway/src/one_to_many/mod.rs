@@ -92,7 +92,7 @@ impl OneToMany {
     async fn answer(self, request: Request) -> Result<Response, ApiError> {
         let (mut parts, body) = request.into_parts();
         let Some(judge) = self.gateway.0.judge.get().cloned() else {
-            let message = "this node scores no answers: start it with --judge or --judge-model";
+            let message = "this node scores no completions: start it with --judge or --judge-model";
             return Err(ApiError::new(StatusCode::NOT_FOUND, "no_judge", message));
         };
         if let Caller::Episode(..) = self.gateway.caller(&parts.headers)? {
@@ -107,7 +107,7 @@ impl OneToMany {
             return Ok(self.forward(parts, body).await);
         };
         if body.get("n").is_some_and(|n| !n.is_null() && *n != 1) {
-            return Err(ApiError::unsupported("n", "one answer comes back, the best of several"));
+            return Err(ApiError::unsupported("n", "one completion is returned, the best of several"));
         }
         let streams = body["stream"] == true;
         let ask = Ask { parts, body, streams };
@@ -205,7 +205,8 @@ impl Group {
         let rewards = match scored {
             Ok(rewards) => rewards,
             Err(why) => {
-                tracing::warn!(task = %self.task, %why, "answers are given back without a reward, and not trained on");
+                tracing::warn!(task = %self.task, %why, "completions are returned without a reward, and \
+                    not trained on");
                 // The first successful answer, or a refusal if there is none.
                 let first = answers.iter().position(|a| a.parts.status.is_success()).unwrap_or(0);
                 return answers.swap_remove(first);
@@ -264,13 +265,13 @@ async fn end(gateway: Gateway, episode: EpisodeId, reward: f64, task: String) {
         match gateway.end_task(episode, reward.into(), BTreeMap::new(), Some(&task)).await {
             Ok(_) => return,
             Err(EndError::Seal(crate::SealError::Storage(why))) => {
-                tracing::debug!(%episode, %why, "the end of an answer is tried again");
+                tracing::debug!(%episode, %why, "the end of a completion is tried again");
                 tokio::time::sleep(END_AGAIN).await;
             }
-            Err(why) => return tracing::warn!(%episode, %why, "an answer is not trained on"),
+            Err(why) => return tracing::warn!(%episode, %why, "a completion is not trained on"),
         }
     }
-    tracing::warn!(%episode, "an answer is not trained on: too few nodes hold it");
+    tracing::warn!(%episode, "a completion is not trained on: too few nodes hold it");
 }
 
 impl IntoResponse for Answered {

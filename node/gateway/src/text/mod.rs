@@ -61,8 +61,8 @@ pub enum FormatError {
     Render(String),
     /// The model has no chat template. The caller's fault.
     #[error(
-        "the model has no chat template, so it takes texts (`/v1/completions`) and no conversations; \
-         with a `chat_template.jinja` in its folder it would take both"
+        "the model has no chat template, so it takes texts (`/v1/completions`) and no conversations; with a \
+         `chat_template.jinja` in its directory it would take both"
     )]
     NoTemplate,
     /// The tokenizer failed.
@@ -261,7 +261,7 @@ impl ChatFormat {
         format.stop_ids.sort_unstable();
         format.stop_ids.dedup();
         if format.stop_ids.is_empty() {
-            let reason = "eos_token_id: expected a token that ends an answer".into();
+            let reason = "eos_token_id: expected a token that ends a completion".into();
             return Err(FormatError::File { file: "config.json", reason });
         }
         Ok(format)

@@ -114,7 +114,7 @@ fn a_judge_is_a_program_or_a_model_with_a_text() {
     for (wrong, wanted) in [
         ("", "expected one of `program`, `rubric`, `compare`"),
         ("program = 'p'\nrubric = 'r'", "expected one of `program`"),
-        ("rubric = 'r'", "judges[0].model: expected who judges"),
+        ("rubric = 'r'", "judges[0].model: expected a judge"),
         ("program = 'p'\nmodel = 'm'", "judges[0].program: expected no model"),
         ("program = 'p'\nweight = 0", "judges[0].weight`: expected a finite number other than 0"),
         ("programme = 'p'", "programme"),

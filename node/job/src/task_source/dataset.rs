@@ -164,8 +164,8 @@ pub(super) fn files(
     let subsets: BTreeSet<String> = found.iter().map(|f| f.subset(&split)).collect();
     if subsets.len() > 1 {
         let first = subsets.iter().find(|s| !s.is_empty()).map_or("", String::as_str);
-        let beside = if subsets.contains("") { "; \"\" is what lies in no folder" } else { "" };
-        bail!("it has the subsets {subsets:?}: name one, {{ path = …, subset = {first:?} }}, or its folder{beside}");
+        let beside = if subsets.contains("") { "; \"\" selects the files outside any subdirectory" } else { "" };
+        bail!("it has the subsets {subsets:?}: name one, {{ path = …, subset = {first:?} }}, or its directory{beside}");
     }
     Ok(found.into_iter().map(|f| f.path.clone()).collect())
 }
@@ -250,7 +250,10 @@ mod tests {
         let error = chosen(&["README.md", "train.txt"], None, None, TRAIN).unwrap_err();
         assert!(error.contains("got [\"README.md\", \"train.txt\"]"), "{error}");
         let error = chosen(&["train.jsonl", "more/train.jsonl"], None, None, TRAIN).unwrap_err();
-        assert!(error.contains("subset = \"more\"") && error.contains("\"\" is what lies in no folder"), "{error}");
+        assert!(
+            error.contains("subset = \"more\"") && error.contains("\"\" selects the files outside any subdirectory"),
+            "{error}"
+        );
         assert_eq!(chosen(&["train.jsonl", "more/train.jsonl"], Some(""), None, TRAIN), Ok("train.jsonl".into()));
     }
 }

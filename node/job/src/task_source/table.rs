@@ -140,8 +140,8 @@ fn separator_of(text: &str) -> anyhow::Result<u8> {
     }
     let [(separator, _)] = fitting[..] else {
         bail!(
-            "line 1: expected one of commas, semicolons and tabs between the columns' names, got several; say which by a line \
-             `sep=;` above"
+            "line 1: expected one of commas, semicolons and tabs between the columns' names, got several; specify \
+             which with a line `sep=;` above"
         )
     };
     Ok(separator)

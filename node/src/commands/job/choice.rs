@@ -159,7 +159,7 @@ fn only_running(jobs: &JobList) -> anyhow::Result<JobId> {
     };
     ensure!(
         running.is_empty(),
-        "several jobs run; name one of them behind the command:{}",
+        "several jobs run; name one of them after the command:{}",
         running.iter().map(|job| shown(job)).collect::<String>()
     );
     let newest = newest_ended(jobs).context("no job is known to this node")?;

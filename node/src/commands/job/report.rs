@@ -106,7 +106,7 @@ fn agent_names(status: &ModelDetails) -> BTreeMap<String, String> {
 fn facts(leader: &LedgerStatus) -> Vec<(&'static str, String)> {
     let counts = [
         ("Episodes given up since the newest change of leader", leader.aborted),
-        ("Leases that ran out since then", leader.leases_expired),
+        ("Leases that expired since then", leader.leases_expired),
         ("Rollouts too old to train on since then", leader.stale_dropped),
         ("Rollouts that were refused since then", leader.rollouts_invalid),
     ];

@@ -81,7 +81,7 @@ fn tabs(snapshot: &Snapshot, view: &View) -> Line<'static> {
 
 fn help(snapshot: &Snapshot, view: &View) -> Line<'static> {
     if let Some(why) = &snapshot.lost {
-        return Line::from(format!("✕ {}; what you see is older", plain(why))).red();
+        return Line::from(format!("✕ {}; this view is out of date", plain(why))).red();
     }
     if view.types {
         return Line::from(format!("/{}▏  Enter keeps it, Esc clears it", plain(&view.filter)));
@@ -119,7 +119,7 @@ fn now(snapshot: &Snapshot) -> Vec<Line<'static>> {
     out.extend(doing.map(|message| Line::from(format!("  {}", sentence(&plain(message))))));
     out.push(Line::default());
     for entry in snapshot.jobs.running() {
-        let steps = entry.known().map_or("its leader does not say how far it is".into(), |job| {
+        let steps = entry.known().map_or("its leader does not report its progress".into(), |job| {
             let left = overview::left(job, &snapshot.steps, snapshot.at);
             let left = left.map(|left| format!(", about {} left", show_seconds(left.as_secs_f64())));
             format!("step {} of {}{}", job.steps, job.of, left.unwrap_or_default())

@@ -32,7 +32,7 @@ pub(super) fn runner(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow:
         );
     }
     if deployed && args.agent_dir.is_some() {
-        bail!("--agent-dir: a deployed agent has its own folder");
+        bail!("--agent-dir: a deployed agent has its own directory");
     }
     let Some(command) = &args.agent else { return Ok(None) };
     let mode = match args.agent_mode {
@@ -73,10 +73,16 @@ pub(super) fn runner(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow:
         config.sandbox = Some(sandbox(args, data, http)?);
     }
     config.validate().context("--agent")?;
-    config.try_out().context(match deployed {
-        true => "--agent deployed runs other people's programs in a sandbox, unless --agent-unsandboxed says that you trust them as yourself",
-        false => "--agent-sandbox",
-    }).map_err(|e| Refused::Sandbox.mark(e))?;
+    config
+        .try_out()
+        .context(match deployed {
+            true => {
+                "--agent deployed runs other people's programs in a sandbox, unless --agent-unsandboxed declares that \
+                 you fully trust them"
+            }
+            false => "--agent-sandbox",
+        })
+        .map_err(|e| Refused::Sandbox.mark(e))?;
     Ok(Some(config))
 }
 

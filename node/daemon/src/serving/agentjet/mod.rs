@@ -79,7 +79,7 @@ impl NodeTraining {
 
     /// The model that a configuration names: one of the mesh, or a folder or file on this machine.
     fn find_model(&self, path: &str) -> Result<ModelSource, ConfigError> {
-        let expected = "a model of the mesh, or a Hugging Face folder or GGUF file on the node's machine";
+        let expected = "a model of the mesh, or a Hugging Face directory or GGUF file on the node's machine";
         let wrong = || ConfigError { key: config::MODEL_PATH.into(), expected: expected.into(), got: path.into() };
         let known = |name: &ModelName| {
             self.node.core.models().get(name).is_some() || name.as_str() == starling_api::EMBEDDED_MODEL

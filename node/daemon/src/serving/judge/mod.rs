@@ -71,7 +71,8 @@ impl JudgeSettings {
             let Some(name) = name else {
                 ensure!(
                     settings.answers.is_none(),
-                    "--judge {text}: expected one judge of applications' answers, got two; one for jobs has a name: NAME=COMMAND"
+                    "--judge {text}: expected one judge of applications' completions, got two; one for jobs has a \
+                     name: NAME=COMMAND"
                 );
                 settings.answers = Some(AnswersBy::Program(Box::new(config)));
                 continue;

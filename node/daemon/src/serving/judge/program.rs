@@ -127,7 +127,7 @@ impl EpisodeHost for ProgramJudge {
             let _ = tokio::time::timeout(CLAIM_WAIT, self.arrived.notified()).await;
             episodes = self.take(want);
         }
-        let wait = (episodes.len() < want).then(|| "no answer is to be scored".to_owned());
+        let wait = (episodes.len() < want).then(|| "there is no completion to score".to_owned());
         ClaimOutcome { episodes, revoked: Vec::new(), wait, renewed: true }
     }
 

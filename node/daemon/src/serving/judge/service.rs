@@ -120,7 +120,7 @@ impl ServiceJudges {
             };
             let Some(next) = next.filter(|_| changes < CHANGES_MAX) else {
                 let start: String = body.chars().take(200).collect();
-                let why = format!("service {service:?} answered {status}: {start}");
+                let why = format!("service {service:?} returned {status}: {start}");
                 return Err(if for_good { JudgeFailure::Failed(why) } else { JudgeFailure::NotNow(why) });
             };
             (manner, changes) = (next, changes + 1);

@@ -277,7 +277,7 @@ impl AgentJet {
         let Some(steps) = self.oldest_version(claim.episode).map(behind).filter(|steps| *steps > allowed) else {
             return Ok(());
         };
-        let why = format!("{steps} steps were committed since its first answer, at most {allowed} may be");
+        let why = format!("{steps} steps were committed since its first completion, at most {allowed} may be");
         let _ = self.gateway.abort(claim.episode, why.clone()).await;
         Err(Refusal::bad(format!("the episode is of no use after ENGINE.WEIGHT_SYNCING: {why}")))
     }

@@ -100,7 +100,7 @@ fn finish(result: Result<Response, ApiError>, headers: &HeaderMap, id: &str) -> 
     }
     let mut ignored_fields = IgnoredFields::default();
     for (name, why) in UNHEEDED.iter().filter(|(name, _)| headers.contains_key(*name)) {
-        ignored_fields.note(*name, format!("{why}; the header was not heeded"));
+        ignored_fields.note(*name, format!("{why}; the header was ignored"));
     }
     ignored_fields.write(response.headers_mut());
     response

@@ -162,7 +162,7 @@ impl<'a> MessageRequest<'a> {
             read_message(message, &mut messages, &mut tools, ignored_fields)?;
         }
         if messages.last().is_some_and(|m| m.role == Role::Assistant) {
-            let why = "the last message may not be the assistant's: an answer is not begun by the caller";
+            let why = "the last message may not be the assistant's: prefilling a completion is not supported";
             return Err(ApiError::unsupported("messages", why));
         }
         let Tools { callable, strict, .. } = tools;

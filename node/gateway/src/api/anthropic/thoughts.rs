@@ -38,7 +38,7 @@ pub(super) fn read(thinking: Option<Value>, ignored_fields: &mut IgnoredFields) 
         Some("omitted") => Thoughts::Omitted,
         None | Some("summarized") => Thoughts::Shown,
         Some(_) => {
-            ignored_fields.note(thinking.at("display"), "thoughts are shown as they are");
+            ignored_fields.note(thinking.at("display"), "reasoning is returned unchanged");
             Thoughts::Shown
         }
     };
@@ -60,7 +60,7 @@ pub(super) fn read_edits(management: Option<Value>, ignored_fields: &mut Ignored
             match kind.as_str() {
                 "clear_thinking_20251015" if keeps_all => {}
                 "clear_thinking_20251015" => {
-                    ignored_fields.note(edit.at("type"), "the chat template says which thoughts stay")
+                    ignored_fields.note(edit.at("type"), "the chat template decides which reasoning is kept")
                 }
                 "clear_tool_uses_20250919" | "compact_20260112" => {
                     ignored_fields.note(edit.at("type"), "the conversation stays as it is");

@@ -91,7 +91,7 @@ impl<'a> Message<'a> {
         let thoughts = [("reasoning_content", self.reasoning_content), ("reasoning", self.reasoning)];
         let thoughts = thoughts.into_iter().find_map(|(field, text)| Some((field, text?)));
         if let Some((field, _)) = thoughts.as_ref().filter(|_| role != Role::Assistant) {
-            return Err(ApiError::invalid(at(field), "thoughts in an assistant's message only"));
+            return Err(ApiError::invalid(at(field), "reasoning in an assistant's message only"));
         }
         let calls = self.tool_calls.unwrap_or_default();
         if !calls.is_empty() && role != Role::Assistant {

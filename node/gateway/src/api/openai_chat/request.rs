@@ -183,9 +183,9 @@ impl<'a> ChatRequest<'a> {
             ("function_call", &self.function_call, never, "use `tools`"),
             ("prompt_cache_options", &self.prompt_cache_options, cache_marks, "only `mode` and `ttl` are"),
             ("moderation", &self.moderation, never, LEAVE_IT_OUT),
-            ("add_generation_prompt", &self.add_generation_prompt, is_true, "each request begins an answer"),
+            ("add_generation_prompt", &self.add_generation_prompt, is_true, "each request begins a new completion"),
             ("add_special_tokens", &self.add_special_tokens, is_false, "the chat template has them"),
-            ("continue_final_message", &self.continue_final_message, is_false, "each request begins an answer"),
+            ("continue_final_message", &self.continue_final_message, is_false, "each request begins a new completion"),
             ("echo", &self.echo, is_false, LEAVE_IT_OUT),
             ("ignore_eos", &self.ignore_eos, is_false, LEAVE_IT_OUT),
             ("include_stop_str_in_output", &self.include_stop_str_in_output, is_false, LEAVE_IT_OUT),
@@ -198,7 +198,7 @@ impl<'a> ChatRequest<'a> {
     }
 
     fn leave_out(&self, ignored_fields: &mut IgnoredFields) {
-        let apart = "thoughts are `reasoning_content`, apart from the answer";
+        let apart = "reasoning is returned separately, in `reasoning_content`";
         ignored_fields.leave_out(&[
             ("verbosity", &self.verbosity, |v| v == "medium", AS_MUCH_AS_IT_LIKES),
             ("service_tier", &self.service_tier, default_tier, ONE_TIER),

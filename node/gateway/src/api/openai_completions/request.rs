@@ -140,7 +140,7 @@ impl<'a> CompletionRequest<'a> {
     pub(super) fn check(self) -> Result<Checked<'a>, ApiError> {
         let one = |v: &Value| v.as_f64() == Some(1.0);
         let sampled = "each token is drawn by itself";
-        let ends = "an answer ends where the model or a stop string ends it";
+        let ends = "a completion ends where the model or a stop string ends it";
         fields::refuse(&[
             ("suffix", &self.suffix, |v| v == "", "text is gone on with, never filled in"),
             ("num_beams", &self.num_beams, one, sampled),
@@ -158,10 +158,10 @@ impl<'a> CompletionRequest<'a> {
         let choices = self.n.unwrap_or(1);
         in_range("n", choices, (1..=CHOICES_MAX).contains(&choices), "1 to 16")?;
         let answers = prompts.len() * choices as usize;
-        let expected = format!("at most {ANSWERS_MAX} answers, and these are {answers}");
+        let expected = format!("at most {ANSWERS_MAX} completions, and these are {answers}");
         in_range("n", (), answers <= ANSWERS_MAX, &expected)?;
         if self.best_of.is_some_and(|n| n != choices) {
-            return Err(ApiError::unsupported("best_of", "every answer is returned; ask for more with `n`"));
+            return Err(ApiError::unsupported("best_of", "every completion is returned; ask for more with `n`"));
         }
         let logprobs = self.logprobs;
         in_range("logprobs", (), logprobs.is_none_or(|n| n <= 5), "0 to 5")?;

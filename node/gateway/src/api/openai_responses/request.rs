@@ -215,7 +215,7 @@ impl<'a> ResponseRequest<'a> {
     }
 
     fn leave_out(&self, ignored_fields: &mut IgnoredFields) {
-        let uncut = "history is never cut: a prompt that is too long is refused";
+        let uncut = "history is never truncated: a prompt that is too long is refused";
         ignored_fields.leave_out(&[
             ("truncation", &self.truncation, |v| v == "disabled", uncut),
             ("context_management", &self.context_management, is_empty, uncut),
@@ -245,11 +245,11 @@ fn read_reasoning(reasoning: Value, ignored_fields: &mut IgnoredFields) -> Resul
     let effort = reasoning.text("effort")?;
     for field in ["summary", "generate_summary"] {
         if reasoning.text(field)?.is_some_and(|summary| summary != "auto") {
-            ignored_fields.note(reasoning.at(field), "thoughts are not summed up, they come whole");
+            ignored_fields.note(reasoning.at(field), "reasoning is returned in full, not summarized");
         }
     }
     if reasoning.text("context")?.is_some_and(|context| context != "auto") {
-        ignored_fields.note("reasoning.context", "the model's chat template says which thoughts it sees again");
+        ignored_fields.note("reasoning.context", "the model's chat template decides which reasoning it sees again");
     }
     reasoning.refuse("mode", |v| v == "standard", LEAVE_IT_OUT)?;
     reasoning.refuse("experimental", is_empty, LEAVE_IT_OUT)?;

@@ -110,13 +110,13 @@ fn new_events_file(out: &Path, job: JobId, points: &[Point]) -> anyhow::Result<P
     match std::fs::read_dir(out) {
         Ok(mut entries) => ensure!(
             entries.next().is_none(),
-            "--out {}: expected a new or an empty folder, got one with files",
+            "--out {}: expected a new or an empty directory, got one with files",
             out.display()
         ),
         Err(e) if e.kind() == ErrorKind::NotFound => {
             std::fs::create_dir_all(out).with_context(|| format!("--out {}", out.display()))?;
         }
-        Err(e) => bail!("--out {}: expected a folder: {e}", out.display()),
+        Err(e) => bail!("--out {}: expected a directory: {e}", out.display()),
     }
     let begun = points.first().map_or(0.0, |point| point.time);
     // The name that TensorBoard's own writer gives: time, machine.
@@ -177,7 +177,7 @@ mod tests {
         let refused = Export::create(Format::Tensorboard, dir.path(), job(), &[]).unwrap_err().to_string();
         assert!(refused.contains("got one with files"), "{refused}");
         let refused = Export::create(Format::Tensorboard, &path, job(), &[]).unwrap_err().to_string();
-        assert!(refused.contains("expected a folder"), "{refused}");
+        assert!(refused.contains("expected a directory"), "{refused}");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
 }

@@ -136,7 +136,7 @@ fn ended(job: &Job, history: &JobHistory, out: Terminal) -> String {
         let call = typed(job);
         message += &format!(
             "\n{}",
-            out.paint(Colour::Soft, &format!("`starling job report {call}` writes a page with its curves"))
+            out.paint(Colour::Soft, &format!("`starling job report {call}` writes an HTML report with its curves"))
         );
     }
     message
