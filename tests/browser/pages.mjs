@@ -97,7 +97,7 @@ await run({
     await other.page.getByText(/^[1-9]\d* of them$/).waitFor();
     await picture(other.page, "client-machine");
     await show(other.page, "mesh");
-    await other.page.getByText(/nodes told it just now/).waitFor();
+    await other.page.getByText(/nodes reported just now/).waitFor();
     ensure(!other.faults.length, other.faults);
     await other.context.close();
   },
@@ -146,7 +146,7 @@ await run({
     await other.page.getByText("starling dashboard", { exact: true }).first().waitFor();
     await picture(other.page, "used-link");
     ensure(!other.faults.length, other.faults);
-    await page.getByText("This page needs a link").waitFor();
+    await page.getByText("The dashboard needs a link").waitFor();
   },
 });
 await chromium.close();

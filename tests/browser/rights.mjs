@@ -136,12 +136,12 @@ await run({
   },
   async "shut a member out"() {
     await show(page, "mesh");
-    await act(page, /^Revoke node/, "Shut it out", "is shut out");
+    await act(page, /^Revoke node/, "Ban it", "is banned");
     await until(
-      "it is shut out",
+      "it is banned",
       async () => Object.keys((await admin("members")).models[0].roster.shut_out).length === 1,
     );
-    await page.getByText("shut out").first().waitFor();
+    await page.getByText("banned").first().waitFor();
   },
   async "a refusal is shown in the node's words"() {
     await show(page, "machine");

@@ -215,7 +215,7 @@ async fn an_open_page_names_what_is_lost_and_forgets_it_after() -> anyhow::Resul
     must("it is back", &format!("!{lost}")).await?;
     must("no wait is left", "!What needs a look").await?;
     mesh.kill(own)?;
-    must("the page's own node is killed", "the node does not answer").await?;
+    must("the page's own node is killed", "the node does not respond").await?;
     drop(events);
     page.wait().await?;
     mesh.passed();

@@ -51,7 +51,7 @@ pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
     if left_out > 0 {
         notes.push(look(
             format!("{left_out} of {} trained nothing: the trainer could not take the batch.", steps(all)),
-            "The log of the model's leader says why.",
+            "The log of the model's leader shows why.",
         ));
     }
     let alarms: Vec<&Step> = history.steps.iter().filter(|s| s.metrics.mismatch_alarm.is_some()).collect();

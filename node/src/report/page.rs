@@ -23,8 +23,8 @@ const SETS_TOGETHER_MAX: usize = 6;
 const TIME: [Part<'static>; 4] = [
     Part { class: "wait", name: "waiting for episodes", of: &|s, _| s.metrics.collect_ms as f64 / 1000.0 },
     Part { class: "train", name: "training", of: &|s, _| s.metrics.train_ms as f64 / 1000.0 },
-    Part { class: "place", name: "placing the weights", of: &|s, _| s.metrics.replicate_ms as f64 / 1000.0 },
-    Part { class: "other", name: "else: evaluations, a change of leader", of: &between },
+    Part { class: "place", name: "replicating the weights", of: &|s, _| s.metrics.replicate_ms as f64 / 1000.0 },
+    Part { class: "other", name: "other: evaluations, a change of leader", of: &between },
 ];
 
 /// Time between two steps that was not work on the later one.
@@ -109,7 +109,12 @@ impl Page<'_> {
             section(&mut out, "Deployed agents", &table, "");
         }
         if let Some(table) = tables::terms(self.history) {
-            section(&mut out, "Leaders", &table, "Each term has one leader. A new one goes on where the last ended.");
+            section(
+                &mut out,
+                "Leaders",
+                &table,
+                "Each term has one leader. A new leader continues where the previous one stopped.",
+            );
         }
         if !self.facts.is_empty() {
             let rows: Vec<Vec<String>> =
@@ -123,8 +128,8 @@ impl Page<'_> {
                 tables::steps(self.history)
             );
         }
-        out + "<p class=\"soft\" style=\"margin-top:14px\">The figures: <a href=\"summary.json\">summary.json</a>, \
-               <a href=\"steps.json\">steps.json</a>, <a href=\"curve.svg\">curve.svg</a>.</p>\n</main>\n</body>\n</html>\n"
+        out + "<p class=\"soft\" style=\"margin-top:14px\">The data: <a href=\"summary.json\">summary.json</a>, <a \
+            href=\"steps.json\">steps.json</a>, <a href=\"curve.svg\">curve.svg</a>.</p>\n</main>\n</body>\n</html>\n"
     }
 
     fn curves(&self, out: &mut String) {
@@ -181,7 +186,7 @@ impl Page<'_> {
         let message = format!(
             "A group is the episodes of one task. What trained was sampled {mean:.2} versions before the newest on average, {stalest} at most."
         );
-        section(out, "What was learned from", &bars.with_legend(self.history), &message);
+        section(out, "Groups that were trained on", &bars.with_legend(self.history), &message);
     }
 }
 

@@ -96,7 +96,7 @@ fn change(before: &EvalScore, after: &EvalScore) -> String {
     };
     let shown = show(by.abs());
     if by.abs() <= chance || by == 0.0 {
-        "<span class=\"soft\">none that is sure</span>".into()
+        "<span class=\"soft\">not significant</span>".into()
     } else if by > 0.0 {
         format!("<span class=\"up\">▲ {shown}</span>")
     } else {
@@ -180,7 +180,7 @@ pub(super) fn totals(history: &JobHistory) -> Vec<(&'static str, String)> {
     let mut all = vec![
         ("steps committed", format!("{} of {}", steps.len(), history.of)),
         ("until the newest step", show_seconds(steps.last().map_or(0.0, |s| s.at_s))),
-        ("episodes used up", episodes.to_string()),
+        ("episodes consumed", episodes.to_string()),
     ];
     match groups {
         Some(groups) if groups > 0 => all.push(("groups with equal rewards", format!("{equal} of {groups}"))),

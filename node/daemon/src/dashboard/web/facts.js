@@ -16,7 +16,7 @@ export function sentence(text) {
 /** The job's progress in words. @param {any} job @param {number | null | undefined} left milliseconds until its end */
 export function progress(job, left) {
   if (job.end) return `${job.end} after ${count(job.steps, "step")}`;
-  if (job.of === undefined || job.of === null) return "its leader does not say how far it is";
+  if (job.of === undefined || job.of === null) return "its leader does not report its progress";
   const rest = typeof left === "number" ? `, about ${span(left)} left` : "";
   return `step ${job.steps} of ${job.of}${rest}`;
 }
@@ -36,7 +36,7 @@ export function learns(set, job, steps) {
   }
   const rewards = steps.map((step) => step.metrics?.reward?.[set]).filter((reward) => typeof reward === "number");
   if (rewards.length < 10) {
-    return { tone: "calm", text: `${set}: too early to say`, why: `${count(rewards.length, "step")} of at least 10` };
+    return { tone: "calm", text: `${set}: too few steps`, why: `${count(rewards.length, "step")} of at least 10` };
   }
   const part = Math.max(5, Math.floor(rewards.length / 5));
   const [first, last] = [mean(rewards.slice(0, part)), mean(rewards.slice(-part))];
@@ -47,8 +47,8 @@ export function learns(set, job, steps) {
 function compare(set, what, from, to, half) {
   const change = to - from;
   const why = `${what} ${from.toFixed(2)} → ${to.toFixed(2)}, give or take ${half.toFixed(2)}`;
-  if (change > half) return { tone: "good", text: `${set}: it learns`, why };
-  if (change < -half) return { tone: "look", text: `${set}: it gets worse`, why };
+  if (change > half) return { tone: "good", text: `${set}: the reward is rising`, why };
+  if (change < -half) return { tone: "look", text: `${set}: the reward is falling`, why };
   return { tone: "calm", text: `${set}: no clear change yet`, why };
 }
 
@@ -69,7 +69,7 @@ export function phases(steps) {
   const help = {
     collect: `Collecting episodes takes ${share(times.collect)} of a step: more clients or slots make it shorter.`,
     train: `Training takes ${share(times.train)} of a step: a faster server makes it shorter.`,
-    replicate: `Copying weights takes ${share(times.replicate)} of a step: a faster line between servers makes it shorter.`,
+    replicate: `Replicating weights takes ${share(times.replicate)} of a step: a faster link between servers shortens it.`,
   };
   const longest = /** @type {"collect" | "train" | "replicate"} */ (
     Object.entries(times).sort((a, b) => b[1] - a[1])[0][0]

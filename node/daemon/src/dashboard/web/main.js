@@ -115,7 +115,7 @@ function lost(seen) {
   return h(
     "p",
     { class: "lost", role: "alert", key: "lost" },
-    `✕ ${sentence(seen.lost ?? "")} What you see was so ${ago} ago. This page tries again every second.`,
+    `✕ ${sentence(seen.lost ?? "")} This data is from ${ago} ago. The dashboard retries every second.`,
   );
 }
 
@@ -157,7 +157,7 @@ function closed(error) {
       "main",
       { class: "door", id: "content" },
       h("img", { src: "/dashboard/icon.svg", alt: "", width: 48, height: 48 }),
-      h("h1", null, "This page needs a link"),
+      h("h1", null, "The dashboard needs a link"),
       why && h("p", null, why),
       h("p", null, prose("On the node's machine, `starling dashboard` prints a new one, and opens it.")),
       h(

@@ -10,7 +10,7 @@ const KEY = "starling-page";
 export class Refused extends Error {
   /** @param {number} status @param {any} body */
   constructor(status, body) {
-    super(body?.error?.message ?? `the node answered ${status}`);
+    super(body?.error?.message ?? `the node returned ${status}`);
     this.status = status;
     /** @type {string | undefined} */
     this.code = body?.error?.code;

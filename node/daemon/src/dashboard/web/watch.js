@@ -59,7 +59,7 @@ export async function follow(paths, signal, changed) {
     } catch (error) {
       if (signal.aborted || stream.signal.aborted) continue;
       if (error instanceof Refused && error.status === 401) throw error;
-      seen.lost = error instanceof Refused ? error.message : "the node does not answer";
+      seen.lost = error instanceof Refused ? error.message : "the node does not respond";
       changed(seen);
     } finally {
       stream.abort();

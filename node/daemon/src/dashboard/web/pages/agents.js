@@ -46,7 +46,7 @@ function view(view) {
         ? list(view, chosen, told)
         : empty(
             "None is deployed: clients run the programs that they were started with.",
-            "`starling agent deploy FOLDER` gives one to all clients that take it.",
+            "`starling agent deploy DIR` deploys one to all clients that accept deployed agents.",
           ),
     ),
     bundles
@@ -115,7 +115,7 @@ function order(b, isPinned) {
   return {
     label: "Pin",
     title: `Pin ${b.name}?`,
-    effect: "All new episodes run it until it is released, whatever fails and whoever deploys.",
+    effect: "All new episodes run it until it is released, regardless of failures and new deployments.",
     button: "Pin it",
     change: { pin: { bundle: b.bundle } },
     done: `${b.name} is pinned.`,
@@ -125,7 +125,7 @@ function order(b, isPinned) {
 /** @param {import("../parts.js").View} view @param {string} model @param {any} told */
 function list(view, model, told) {
   const actions = (/** @type {any} */ b) => {
-    if (!view.session.may_act) return "this link only reads";
+    if (!view.session.may_act) return "this link is read-only";
     const { label, change, ...words } = order(b, told.pinned);
     const onclick = () => confirm({ ...words, path: "agents", body: { model, change } });
     // By its key, a button that is being pressed goes away instead of becoming another one.

@@ -87,7 +87,7 @@ function about({ id, rollout: r, judged }) {
         : "none scored it",
     ],
     [
-      "Figures",
+      "Metrics",
       Object.entries(r.metrics ?? {})
         .map(([name, value]) => `${name} ${figure(/** @type {number} */ (value))}`)
         .join(", ") || "the agent reported none",
@@ -261,7 +261,7 @@ function tokens(view, id, timeline, turns, moved) {
             h(
               "tr",
               null,
-              ["Place", "Token", "", "Log-probability", "Version"].map((name) => h("th", { scope: "col" }, name)),
+              ["Position", "Token", "", "Log-probability", "Version"].map((name) => h("th", { scope: "col" }, name)),
             ),
           ),
           h("tbody", null, page.list.map(table)),

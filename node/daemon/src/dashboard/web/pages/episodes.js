@@ -49,7 +49,7 @@ function view(view) {
   if (!rollouts)
     return [headline({ tone: failed ? "look" : "calm", text: title, why: failed ?? "Reading them …" }), chosen];
   if (!rollouts.length) {
-    const text = "This node ran none so far, and holds none of others.";
+    const text = "This node has not run any episodes yet, and stores none from other nodes.";
     return [headline({ tone: "calm", text: title }), chosen, empty(text)];
   }
   const groups = grouped(rollouts);

@@ -61,7 +61,7 @@ function view(view) {
         "p",
         { key: "unled", class: "bad" },
         sign("look"),
-        ` ${sentence(view.error(`leader/${model}`) ?? "Its leader does not answer")}`,
+        ` ${sentence(view.error(`leader/${model}`) ?? "Its leader does not respond")}`,
       ),
     h("p", { key: "episodes" }, h("a", { href: `#/episodes/${job.job}` }, "Its episodes")),
     !job.end && view.session.may_act && stop(job),
@@ -85,7 +85,7 @@ function view(view) {
       scores(job, sets),
     ),
     section(
-      "What holds it up?",
+      "What is the bottleneck?",
       own.length ? times(own) : empty("Known after the first step."),
       isCurrent && led?.ledger && ledger(led.ledger),
     ),
@@ -104,7 +104,7 @@ function stop(job) {
     confirm({
       title: `Stop ${job.name}?`,
       effect:
-        "It takes no further step, and cannot go on. The steps so far stay, and so does the model. The next job of this model begins.",
+        "It takes no further step, and cannot be resumed. The steps so far stay, and so does the model. The next job of this model begins.",
       button: "Stop the job",
       path: `jobs/${job.job}/stop`,
       body: {},
@@ -120,7 +120,7 @@ function times(own) {
   const parts = [
     ["Collect", times.collect, "a"],
     ["Train", times.train, "b"],
-    ["Copy", times.replicate, "c"],
+    ["Replicate", times.replicate, "c"],
   ];
   let at = 0;
   const rect = (/** @type {[string, number, string]} */ [name, time, kind]) => {
@@ -170,7 +170,7 @@ function ledger(ledger) {
     ["Episodes that run", ledger.running - ledger.leased_ahead],
     ["Ended, not trained on yet", ledger.accepted],
     ["Given back by clients", ledger.aborted],
-    ["Leases that ran out", ledger.leases_expired],
+    ["Leases that expired", ledger.leases_expired],
     ["Refused as not genuine", ledger.rollouts_invalid],
   ]);
 }
@@ -179,10 +179,10 @@ function ledger(ledger) {
 const HEALTH = [
   ["mismatch_kl", "Mismatch KL", "Should stay near 0: the trained model against the one that sampled."],
   ["entropy", "Entropy", "Falls as the model grows sure; at 0 it tries nothing new."],
-  ["grad_norm", "Gradient norm", "Peaks mean steps that change much."],
-  ["clip_fraction", "Clipped tokens", "A share that grows asks for a lower learning rate."],
+  ["grad_norm", "Gradient norm", "Spikes indicate steps with large updates."],
+  ["clip_fraction", "Clipped tokens", "If this share grows, lower the learning rate."],
   ["staleness_mean", "Staleness", "Versions between sampling and training."],
-  ["loss", "Loss", "Says little by itself in reinforcement learning."],
+  ["loss", "Loss", "Not very informative by itself in reinforcement learning."],
 ];
 
 /** @param {any[]} own */

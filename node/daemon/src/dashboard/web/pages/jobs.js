@@ -16,7 +16,7 @@ function view(view) {
   if (!listed.length) {
     return [
       headline({ tone: "calm", text: "No job was submitted yet." }),
-      empty("A job says what a model learns from which tasks.", "`starling job submit job.toml` submits one."),
+      empty("A job specifies which model is trained on which tasks.", "`starling job submit job.toml` submits one."),
     ];
   }
   const open = listed.filter((/** @type {any} */ j) => !j.end).length;
@@ -42,13 +42,13 @@ function view(view) {
           title: "Steps",
           cell: (j) =>
             typeof j.of !== "number"
-              ? "not told"
+              ? "not reported"
               : [bar(j.steps, j.of, `${j.steps} of ${j.of}`), ` ${j.steps} of ${j.of}`],
           by: (j) => (j.steps ?? 0) / (j.of || 1),
         },
         {
           title: "Submitted",
-          cell: (j) => (j.submitted ? clock(j.submitted) : "not told"),
+          cell: (j) => (j.submitted ? clock(j.submitted) : "not reported"),
           by: (j) => j.submitted ?? 0,
         },
       ],

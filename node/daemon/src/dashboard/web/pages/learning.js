@@ -94,7 +94,7 @@ export function compare(view, job) {
       h(
         "table",
         { key: "differences", class: "narrow" },
-        h("caption", null, found.length ? "In what their files differ" : "Their files say the same."),
+        h("caption", null, found.length ? "Differences between the job files" : "The job files are the same."),
         found.length > 0 &&
           h(
             "thead",

@@ -12,13 +12,13 @@ export const machine = { title: "My machine", paths: () => ["status", "pause", "
 /** @param {import("../parts.js").View} view */
 function view(view) {
   const status = view.told("status");
-  if (!status) return [empty("The node does not say how it is.")];
+  if (!status) return [empty("The node does not report its status.")];
   const { paused, ending } = view.told("pause") ?? {};
   const drain = view.told("drain") ?? {};
   const text = drain.done
     ? "This node may be stopped: nothing depends on it any more."
     : drain.draining
-      ? "This node hands on what it holds, to leave."
+      ? "This node is handing its data over to other nodes before it leaves."
       : paused
         ? `This machine is paused${paused.until ? ` until ${clock(paused.until)}` : ""}.`
         : "This machine works for the mesh.";
@@ -38,7 +38,7 @@ function view(view) {
       ),
     view.session.may_act && actions(paused, drain),
     section(
-      "What it gives",
+      "What it contributes",
       facts([
         ["Device", device.name],
         ["Memory", bytes(device.memory_bytes)],
@@ -69,10 +69,10 @@ function counted(view, { agents, client }) {
   const { work, failed } = own;
   if (!work) return [["Work", failed ?? "Asking …"]];
   const of = work.is_sample ? `${work.episodes} looked at` : count(work.episodes, "episode");
-  const trained = work.trained === null ? "not known: no member of their groups answers" : `${work.trained} of them`;
+  const trained = work.trained === null ? "not known: no member of their groups responds" : `${work.trained} of them`;
   const hasRun = agents || work.episodes > 0;
   return [
-    ["Episodes that the mesh holds", hasRun && of],
+    ["Episodes stored on the mesh", hasRun && of],
     ["Trained on", hasRun && trained],
     [
       "Under way",
@@ -81,7 +81,7 @@ function counted(view, { agents, client }) {
         : "no episodes: this node runs no agents",
     ],
     ["Tokens sampled for others", work.tokens ? count(work.tokens, "token") : "none since it started"],
-    ["Answers asked for here", client.generations],
+    ["Completions requested here", client.generations],
   ];
 }
 
@@ -91,7 +91,7 @@ function actions(paused, drain) {
     confirm({
       title: "Pause this machine?",
       effect:
-        "Agents, answers and training end here within seconds, and other nodes take them over. The node keeps its copies and stays a member, also over a restart.",
+        "Agents, inference and training stop here within seconds, and other nodes take them over. The node keeps its replicas and remains a member, even across a restart.",
       button: "Pause",
       path: "pause",
       body: (/** @type {any} */ chosen) => (chosen.length === "0" ? {} : { for_ms: Number(chosen.length) }),
@@ -122,7 +122,7 @@ function actions(paused, drain) {
     confirm({
       title: "Drain this node?",
       effect:
-        "It takes nothing new, and hands its copies, its votes and its leadership to others. When it is done, this page says that it may be stopped. Only a restart ends a drain.",
+        "It accepts no new work, and hands its replicas, its votes and its leadership to other nodes. The dashboard shows when it is safe to stop. Only a restart ends a drain.",
       button: "Drain",
       path: "drain",
       body: {},

@@ -17,7 +17,7 @@ const GONE_MS = 600_000;
 /** @param {import("../parts.js").View} view */
 function view(view) {
   const all = view.told("nodes")?.nodes;
-  if (!all) return [empty(`The node does not say who is here: ${view.error("nodes") ?? "no answer"}.`)];
+  if (!all) return [empty(`The node does not report the mesh's members: ${view.error("nodes") ?? "no response"}.`)];
   const gone = lately(all, view);
   const nodes = all.filter((/** @type {any} */ n) => n.live || gone.has(n.record.node));
   const live = all.filter((/** @type {any} */ n) => n.live);
@@ -62,7 +62,7 @@ function verdict(live, lost, missed) {
   if (missed.length) return { tone: "look", text: `${here}, but some cannot reach each other directly.` };
   return live === 1
     ? { tone: "calm", text: "This node is alone." }
-    : { tone: "good", text: `${here}, and none is missed.` };
+    : { tone: "good", text: `${here}, and none is missing.` };
 }
 
 /** @param {any[]} live @param {string} newest */
@@ -75,8 +75,8 @@ function behind(live, newest) {
 /** Whom others do not reach, and whose word that is. @param {import("../parts.js").View} view @param {any[]} views @param {Apart[]} missed */
 function reached(view, views, missed) {
   const said = views.filter((one) => !one.error).length;
-  const asked = `${count(said, "node")} told it just now${said < views.length ? `, ${views.length - said} did not` : ""}.`;
-  const fine = said > 1 ? "Everybody reaches whom they need." : "This node reaches whom it needs.";
+  const asked = `${count(said, "node")} reported just now${said < views.length ? `, ${views.length - said} did not` : ""}.`;
+  const fine = said > 1 ? "All nodes reach the peers they need." : "This node reaches the peers it needs.";
   const names = (/** @type {string[]} */ ids) =>
     ids.length > 4
       ? `${ids.slice(0, 3).map(short).join(", ")} and ${ids.length - 3} others`
@@ -131,9 +131,9 @@ function line(n) {
 function load(n) {
   const queue = n.record.models.reduce((/** @type {number} */ sum, /** @type {any} */ m) => sum + m.queue, 0);
   const parts = [];
-  if (n.record.models.length) parts.push(queue ? `${count(queue, "answer")}` : "idle");
+  if (n.record.models.length) parts.push(queue ? `${count(queue, "request")}` : "idle");
   if (n.record.agent_slots) parts.push(count(n.record.agent_slots, "slot"));
-  return parts.join(", ") || "none told";
+  return parts.join(", ") || "not reported";
 }
 
 /** @param {import("../parts.js").View} view @param {Map<string, string>} standing @param {string} newest */
@@ -163,10 +163,10 @@ function columns(view, standing, newest) {
       cell: (/** @type {any} */ n) => `${n.record.device?.name || "not measured"}`,
       by: (/** @type {any} */ n) => n.record.device?.name ?? "",
     },
-    { title: "Line", cell: line, by: line },
+    { title: "Link", cell: line, by: line },
     { title: "Load", cell: load },
     {
-      title: "Room",
+      title: "Free disk",
       cell: (/** @type {any} */ n) => bytes(n.record.storage_free_bytes),
       by: (/** @type {any} */ n) => n.record.storage_free_bytes,
       right: true,
@@ -177,12 +177,12 @@ function columns(view, standing, newest) {
       by: (/** @type {any} */ n) => n.record.version,
     },
     {
-      title: "Heard",
+      title: "Last seen",
       cell: (/** @type {any} */ n) => `${span(view.now - n.record.sequence)} ago`,
       by: (/** @type {any} */ n) => -n.record.sequence,
       right: true,
     },
-    { title: "May", cell: (/** @type {any} */ n) => may(view, n, standing.get(n.record.node)) },
+    { title: "Access", cell: (/** @type {any} */ n) => may(view, n, standing.get(n.record.node)) },
   ];
 }
 
@@ -193,19 +193,19 @@ function host(n) {
 
 /** @param {import("../parts.js").View} view @param {any} n @param {string | undefined} level */
 function may(view, n, level) {
-  const word = level ?? "stranger";
+  const word = level ?? "untrusted";
   const decides = view.session.may_act && owns(view);
-  if (!decides || n.self || level === "shut out") return word;
+  if (!decides || n.self || level === "banned") return word;
   const node = n.record.node;
   const revoke = () =>
     confirm({
-      title: `Shut out node ${short(node)}?`,
+      title: `Ban node ${short(node)}?`,
       effect:
-        "It loses its vote and may do nothing for this mesh's models any more. What it gave so far stays. `starling member invite` lets it in again.",
-      button: "Shut it out",
+        "It loses its vote and is no longer authorized for this mesh's models. Its past contributions remain. `starling member invite` lifts the ban.",
+      button: "Ban it",
       path: "members",
       body: { change: { revoke: { whom: node } } },
-      done: `Node ${short(node)} is shut out.`,
+      done: `Node ${short(node)} is banned.`,
     });
   return [
     word,
@@ -230,7 +230,7 @@ function standings(members) {
   // Before there is a model, a ticket says it.
   for (const id of members?.trusted ?? []) found.set(id, "invited");
   for (const { roster } of members?.models ?? []) {
-    for (const id of Object.keys(roster?.shut_out ?? {})) found.set(id, "shut out");
+    for (const id of Object.keys(roster?.shut_out ?? {})) found.set(id, "banned");
     for (const id of Object.keys(roster?.members ?? {})) found.set(id, "invited");
   }
   for (const { roster } of members?.models ?? []) for (const id of roster?.owners ?? []) found.set(id, "owner");

@@ -72,7 +72,7 @@ function one(view, name) {
   const past = terms(history);
   const leads = led?.leader ?? here?.leader;
   const since = past[0] && past[0].term === led?.term ? `, and committed its first step at ${clock(past[0].from)}` : "";
-  const text = led ? `Node ${short(leads)} leads ${name}${since}.` : `${name} has no leader that answers.`;
+  const text = led ? `Node ${short(leads)} leads ${name}${since}.` : `${name} has no leader that responds.`;
   return [
     headline({ tone: led ? "good" : "look", text, why: led ? undefined : view.error(`leader/${name}`) }),
     section(
@@ -117,7 +117,7 @@ function one(view, name) {
         h(
           "p",
           { class: "soft" },
-          "Terms without a step are left out. A term ends when its leader is lost, paused or slower than another; the leaders' logs say which.",
+          "Terms without a step are left out. A term ends when its leader is lost, paused or slower than another; the leaders' logs show which.",
         ),
     ),
   ];

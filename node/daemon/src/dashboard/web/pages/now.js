@@ -10,7 +10,7 @@ export const now = { title: "Now", paths: () => ["now"], view };
 /** @param {import("../parts.js").View} view */
 function view(view) {
   const told = view.told("now");
-  if (!told) return empty(`The node does not say how it is: ${view.error("now") ?? "no answer"}.`);
+  if (!told) return empty(`The node does not report its status: ${view.error("now") ?? "no response"}.`);
   const { status, running } = told;
   /** @type {import("../facts.js").Wait[]} */
   const waits = told.waits;
