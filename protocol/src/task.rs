@@ -62,7 +62,10 @@ pub enum TaskSetError {
 ///
 /// # Errors
 /// [`TaskSetError`] for the first line that is wrong.
-pub fn read_task_set(bytes: &[u8], id_of: impl Fn(&str) -> Result<String, String>) -> Result<Vec<Task>, TaskSetError> {
+pub fn read_task_set<E: std::fmt::Display>(
+    bytes: &[u8],
+    id_of: impl Fn(&str) -> Result<String, E>,
+) -> Result<Vec<Task>, TaskSetError> {
     let mut tasks = Vec::new();
     let mut seen = std::collections::BTreeMap::new();
     for (i, raw) in bytes.split(|b| *b == b'\n').enumerate() {
@@ -74,7 +77,7 @@ pub fn read_task_set(bytes: &[u8], id_of: impl Fn(&str) -> Result<String, String
         if text.len() > TASK_LINE_LEN_BYTES_MAX {
             return Err(TaskSetError::TooLong { line, got: text.len() });
         }
-        let id = id_of(text).map_err(|reason| TaskSetError::BadLine { line, reason })?;
+        let id = id_of(text).map_err(|e| TaskSetError::BadLine { line, reason: e.to_string() })?;
         if id.is_empty() || id.len() > NAME_LEN_BYTES_MAX {
             return Err(TaskSetError::BadLine {
                 line,

@@ -77,18 +77,28 @@ impl AuthorizationState {
     }
 }
 
-/// Why a node without a say is refused what only invited nodes may do, and what helps it.
-#[must_use]
-pub fn no_say(node: NodeId, level: Level) -> String {
-    match level {
-        Level::ShutOut => format!(
-            "{} was shut out by an owner, who alone can take it back: `starling member invite {node}`",
-            node.short()
-        ),
-        Level::Stranger | Level::Invited | Level::Owner => format!(
-            "only invited nodes may, and {} is a stranger here: `starling join` it with a `starling ticket` of an invited node",
-            node.short()
-        ),
+/// A node may not do what only invited nodes may. The text names the rule and what helps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unauthorized {
+    /// An owner shut the node out.
+    #[error("{} was shut out by an owner, who alone can take it back: `starling member invite {node}`", .node.short())]
+    ShutOut { node: NodeId },
+    /// The node is not invited, as far as this node knows.
+    #[error(
+        "only invited nodes may, and {} is a stranger here: `starling join` it with a `starling ticket` of an invited node",
+        .node.short()
+    )]
+    Stranger { node: NodeId },
+}
+
+impl Unauthorized {
+    /// The refusal of `node`, whose `level` is too low.
+    #[must_use]
+    pub fn new(node: NodeId, level: Level) -> Self {
+        match level {
+            Level::ShutOut => Self::ShutOut { node },
+            Level::Stranger | Level::Invited | Level::Owner => Self::Stranger { node },
+        }
     }
 }
 

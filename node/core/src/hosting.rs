@@ -4,7 +4,7 @@ mod scoring;
 mod strangers;
 
 use crate::blobs::{BlobError, Blobs};
-use crate::compute::{Compute, DevicePermit, Engine, measure};
+use crate::compute::{Compute, ComputeError, DevicePermit, Engine, measure};
 use crate::constraints::Constraints;
 use crate::pause::PAUSED;
 use crate::runtime::{Stopped, blocking, spawn};
@@ -52,7 +52,7 @@ pub enum HostError {
     Blob(#[from] BlobError),
     /// The engine refused the weights or the configuration.
     #[error("engine: {0}")]
-    Engine(String),
+    Engine(ComputeError),
     /// The node ends.
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -453,7 +453,7 @@ impl Hosting {
                         match event {
                             Some(Event::Token(t)) => frame.push(turn.push(t)),
                             Some(Event::Finished(f)) => finished = Some(f),
-                            None => finished = Some(Err("the engine stopped".into())),
+                            None => finished = Some(Err(Box::new(ComputeError::EngineStopped))),
                         }
                         match (&finished, sampled.try_recv()) {
                             (None, Ok(next)) => event = Some(next),
@@ -470,9 +470,9 @@ impl Hosting {
                             let _ = send.send(encode(&end).into()).await;
                             break;
                         }
-                        Some(Err(reason)) => {
+                        Some(Err(error)) => {
                             self.replace_failed();
-                            return Err(refuse(true, reason));
+                            return Err(refuse(true, error.to_string()));
                         }
                     }
                 }
@@ -511,7 +511,8 @@ fn trainer_of(state: &ModelState) -> TrainerSpec {
 
 enum Event {
     Token(SampledToken),
-    Finished(Result<FinishReason, String>),
+    /// The error is boxed because every queued token would otherwise take its size.
+    Finished(Result<FinishReason, Box<ComputeError>>),
 }
 
 struct Sink {
@@ -525,7 +526,7 @@ impl TokenSink for Sink {
         self.tokens.try_send(Event::Token(t)).is_ok()
     }
     fn finish(self: Box<Self>, r: Result<EngineFinish, EngineError>) {
-        let r = r.map_err(|e| e.to_string()).map(|f| match f {
+        let r = r.map_err(|e| Box::new(e.into())).map(|f| match f {
             EngineFinish::Stop => FinishReason::Stop,
             EngineFinish::Length => FinishReason::Length,
         });

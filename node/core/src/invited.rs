@@ -119,14 +119,6 @@ impl Invited {
         new.entry(node).or_insert_with(Instant::now).elapsed() < NEW_FOR
     }
 
-    /// Lets `from` do `what` if it has a say.
-    ///
-    /// # Errors
-    /// Else the rule with what helps, for `from` to read.
-    pub(crate) fn demand(&self, from: NodeId, what: &str) -> Result<(), String> {
-        if self.has(from) { Ok(()) } else { Err(self.refuse(from, what, "only invited nodes may")) }
-    }
-
     /// Notes for the status that `from`, who has no say, may not do `what` by `rule`. Returns that with what helps.
     pub(crate) fn refuse(&self, from: NodeId, what: &str, rule: &str) -> String {
         if self.is_new(from) {

@@ -27,10 +27,14 @@ mod questions;
 pub mod rollouts;
 pub mod runtime;
 mod services;
+mod transfer_error;
 pub mod transport;
 pub mod watch;
 
+pub use model_status::StatusError;
 pub use node::{CoreConfig, Dispatch, NodeCore};
+pub use questions::QuestionError;
+pub use transfer_error::{FailedTransfers, TransferError};
 
 /// The error in a line of JSON, its place, and the text there: a Python program writes `NaN`, for example.
 #[must_use]
@@ -42,18 +46,35 @@ pub fn json_error(line: &str, error: &serde_json::Error) -> String {
     if error.is_eof() { what.to_owned() } else { format!("{what} at column {}, got {got:?}", error.column()) }
 }
 
+/// A line of a task set has no usable `id`.
+#[derive(Debug, thiserror::Error)]
+pub enum TaskIdError {
+    /// The line is not JSON.
+    #[error("expected a JSON object: {}", json_error(.line, .cause))]
+    Json { line: String, cause: serde_json::Error },
+    /// The line is another JSON value than an object.
+    #[error("expected a JSON object")]
+    NotAnObject,
+    /// The object has no `id`.
+    #[error("field `id`: missing")]
+    Missing,
+    /// The `id` has another type.
+    #[error("field `id`: expected a string or a number, got {0}")]
+    WrongType(serde_json::Value),
+}
+
 /// The `id` of a task line, for [`starling_protocol::task::read_task_set`].
 ///
 /// # Errors
-/// In words: what was expected, what came.
-pub fn task_id(line: &str) -> Result<String, String> {
+/// [`TaskIdError`]
+pub fn task_id(line: &str) -> Result<String, TaskIdError> {
     let value: serde_json::Value =
-        serde_json::from_str(line).map_err(|e| format!("expected a JSON object: {}", json_error(line, &e)))?;
+        serde_json::from_str(line).map_err(|cause| TaskIdError::Json { line: line.to_owned(), cause })?;
     match value.get("id") {
         Some(serde_json::Value::String(id)) => Ok(id.clone()),
         Some(serde_json::Value::Number(n)) => Ok(n.to_string()),
-        Some(other) => Err(format!("field `id`: expected a string or a number, got {other}")),
-        None if value.is_object() => Err("field `id`: missing".into()),
-        None => Err("expected a JSON object".into()),
+        Some(other) => Err(TaskIdError::WrongType(other.clone())),
+        None if value.is_object() => Err(TaskIdError::Missing),
+        None => Err(TaskIdError::NotAnObject),
     }
 }

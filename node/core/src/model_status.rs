@@ -1,6 +1,7 @@
 //! The status of a model: version, term, jobs, and the leader's progress with the next step.
 
 use crate::NodeCore;
+use crate::models::LeaderError;
 use starling_protocol::ModelName;
 use starling_protocol::status::{Blocker, JobStatus, LedgerStatus, ModelStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
@@ -9,6 +10,26 @@ use tokio::time::timeout;
 
 /// Longest wait for the leader's answer: a person who asks for the status wants to see it now.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
+
+/// A model's leader or group gives no status now. Retryable.
+#[derive(Debug, thiserror::Error)]
+pub enum StatusError {
+    /// This node knows no leader; `wait` is what its part of the group waits for.
+    #[error("model {model} has no leader now: {}", .wait.as_deref().unwrap_or("no leader is known"))]
+    NoLeader { model: ModelName, wait: Option<String> },
+    /// Another member replied in the leader's place.
+    #[error("the leader of {0} cannot be reached now")]
+    Unreachable(ModelName),
+    /// The reply is not a status.
+    #[error("the leader of {0} answers another question")]
+    UnexpectedReply(ModelName),
+    /// No reply came in time.
+    #[error("the leader of {0} has not answered for {LEADER_WAIT:?}")]
+    Timeout(ModelName),
+    /// The call failed or was refused.
+    #[error(transparent)]
+    Leader(#[from] LeaderError),
+}
 
 impl NodeCore {
     /// A model's status, as this node sees it.
@@ -57,29 +78,28 @@ impl NodeCore {
     ///
     /// # Errors
     /// The reason why the leader gives no status now.
-    pub async fn status_at_leader(&self, model: &ModelName) -> Result<ModelStatus, String> {
+    pub async fn status_at_leader(&self, model: &ModelName) -> Result<ModelStatus, StatusError> {
         let here = self.model_status(model);
         if here.is_leader {
             return Ok(here);
         }
         if here.leader.is_none() {
-            let why = here.wait.as_deref().unwrap_or("no leader is known");
-            return Err(format!("model {model} has no leader now: {why}"));
+            return Err(StatusError::NoLeader { model: model.clone(), wait: here.wait });
         }
         let message = self.status_at_group(model).await?;
-        if message.is_leader { Ok(message) } else { Err(format!("the leader of {model} cannot be reached now")) }
+        if message.is_leader { Ok(message) } else { Err(StatusError::Unreachable(model.clone())) }
     }
 
     /// The status as the model's leader gives it, or another member when the leader cannot.
     ///
     /// # Errors
     /// The reason why none gives it now.
-    pub async fn status_at_group(&self, model: &ModelName) -> Result<ModelStatus, String> {
+    pub async fn status_at_group(&self, model: &ModelName) -> Result<ModelStatus, StatusError> {
         match timeout(LEADER_WAIT, self.ask_leader(model, Ask::Status)).await {
             Ok(Ok(LeaderReply::Status(message))) => Ok(*message),
-            Ok(Ok(_)) => Err(format!("the leader of {model} answers another question")),
-            Ok(Err(e)) => Err(e.to_string()),
-            Err(_elapsed) => Err(format!("the leader of {model} has not answered for {LEADER_WAIT:?}")),
+            Ok(Ok(_)) => Err(StatusError::UnexpectedReply(model.clone())),
+            Ok(Err(e)) => Err(e.into()),
+            Err(_elapsed) => Err(StatusError::Timeout(model.clone())),
         }
     }
 }

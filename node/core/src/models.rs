@@ -1,6 +1,6 @@
 //! The directory of the mesh's models, also for a node without a group: leader, voters and servers of each.
 
-use crate::authorization::{Authorization, MODELS_MAX, no_say};
+use crate::authorization::{Authorization, MODELS_MAX, Unauthorized};
 use crate::membership::Membership;
 use crate::runtime::spawn;
 use crate::transport::{SharedTransport, Verdict};
@@ -128,7 +128,7 @@ impl Models {
     /// Notes an announcement of a node without a say. Whoever has just come knows too little to call others strangers.
     fn refuse(&self, from: NodeId) {
         if !self.standing.knows_no_model() {
-            let why = no_say(from, self.standing.level(from));
+            let why = Unauthorized::new(from, self.standing.level(from));
             self.standing.refuse(from, "announce models", why, self.membership.now());
         }
     }

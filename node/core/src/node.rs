@@ -1,9 +1,10 @@
 //! The composition of a node: its services, and the dispatch of incoming messages to them.
 
-use crate::authorization::{Authorization, Invitation, no_say};
-use crate::blobs::Blobs;
+use crate::FailedTransfers;
+use crate::authorization::{Authorization, Invitation, Unauthorized};
+use crate::blobs::{BlobError, Blobs};
 use crate::compute::Compute;
-use crate::consensus::{GroupConfig, Groups};
+use crate::consensus::{CreateError, GroupConfig, Groups};
 use crate::disk_health::WatchedStore;
 use crate::hosting::Hosting;
 use crate::invited::Invited;
@@ -48,6 +49,37 @@ const CROWD_PAUSE: Duration = Duration::from_millis(250);
 const LAST_WORDS: Duration = Duration::from_secs(2);
 /// Most voters of a group.
 const VOTERS_MAX: usize = 5;
+
+/// A model was not created, or not completely. Trying again is safe.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateModelError {
+    /// Only servers create models.
+    #[error("this node is not a server: create the model on one that is")]
+    NotAServer,
+    /// Only invited nodes create models.
+    #[error(transparent)]
+    Unauthorized(#[from] Unauthorized),
+    /// The name belongs to a model that was dropped; permanent.
+    #[error("model {0} was dropped, and its name stays taken: use another one")]
+    Dropped(ModelName),
+    /// The name belongs to a model that exists.
+    #[error("model {0} exists already")]
+    Exists(ModelName),
+    /// The weights or files were not stored here.
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    /// No other node took the weights and files.
+    #[error(transparent)]
+    NoSecondHolder(#[from] NoSecondHolder),
+    /// The model's group was not created.
+    #[error(transparent)]
+    Group(#[from] CreateError),
+}
+
+/// Other holders are alive, and none took a copy. Retryable.
+#[derive(Debug, thiserror::Error)]
+#[error("no second holder: {0}")]
+pub struct NoSecondHolder(pub FailedTransfers);
 
 /// Parts and settings of a node.
 pub struct CoreConfig {
@@ -308,31 +340,31 @@ impl NodeCore {
     /// then the group, then its first entry. Creating a model that exists is refused.
     ///
     /// # Errors
-    /// In words, with the cause.
+    /// [`CreateModelError`]
     pub async fn create_model(
         self: &Arc<Self>,
         model: &ModelName,
         weights: Vec<u8>,
         files: BTreeMap<String, Vec<u8>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), CreateModelError> {
         if !self.has(Role::Server) {
-            return Err("this node is not a server: create the model on one that is".into());
+            return Err(CreateModelError::NotAServer);
         }
         self.welcome();
         let level = self.services.standing.level(self.node());
         if level < Level::Invited {
-            return Err(no_say(self.node(), level));
+            return Err(Unauthorized::new(self.node(), level).into());
         }
         if self.services.models.is_dropped(model) {
-            return Err(format!("model {model} was dropped, and its name stays taken: use another one"));
+            return Err(CreateModelError::Dropped(model.clone()));
         }
         if self.services.models.get(model).is_some() || self.services.groups.state(model).is_some() {
-            return Err(format!("model {model} exists already"));
+            return Err(CreateModelError::Exists(model.clone()));
         }
-        let weights = self.services.blobs.put(weights).await.map_err(|e| e.to_string())?;
+        let weights = self.services.blobs.put(weights).await?;
         let mut manifests: ModelFiles = BTreeMap::new();
         for (name, bytes) in files {
-            manifests.insert(name, self.services.blobs.put(bytes).await.map_err(|e| e.to_string())?);
+            manifests.insert(name, self.services.blobs.put(bytes).await?);
         }
         self.place_on_second(weights.hash, std::iter::once(&weights).chain(manifests.values()).cloned().collect())
             .await?;
@@ -344,7 +376,7 @@ impl NodeCore {
         });
         let voters = self.voters(&roster);
         let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files: manifests, roster };
-        Box::pin(self.services.groups.create(model, &voters, entry)).await.map_err(|e| e.to_string())?;
+        Box::pin(self.services.groups.create(model, &voters, entry)).await?;
         self.adopt_group(model);
         Ok(())
     }
@@ -373,17 +405,17 @@ impl NodeCore {
         &self,
         key: starling_protocol::Hash,
         manifests: Vec<Manifest>,
-    ) -> Result<Vec<NodeId>, String> {
+    ) -> Result<Vec<NodeId>, NoSecondHolder> {
         let others = self.services.invited.takers().into_iter().filter(|n| *n != self.node());
         let order = starling_protocol::placement::holders(key, others, usize::MAX);
-        let mut tried = String::new();
+        let mut tried = FailedTransfers::default();
         for peer in &order {
             match self.services.blobs.place(*peer, manifests.clone(), None).await {
                 Ok(()) => return Ok(vec![self.node(), *peer]),
-                Err(why) => tried.push_str(&format!("[{}: {why}] ", peer.short())),
+                Err(why) => tried.0.push((*peer, why)),
             }
         }
-        if order.is_empty() { Ok(vec![self.node()]) } else { Err(format!("no second holder: {tried}")) }
+        if order.is_empty() { Ok(vec![self.node()]) } else { Err(NoSecondHolder(tried)) }
     }
 
     /// Starts a member's part in `model`'s group: the leader, and serving on a server.

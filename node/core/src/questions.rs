@@ -2,11 +2,11 @@
 //! every node, and what one does not hold it asks of another.
 
 use crate::NodeCore;
-use crate::authorization::no_say;
-use crate::runtime::blocking;
-use crate::transport::InboundError;
+use crate::authorization::Unauthorized;
+use crate::runtime::{Stopped, blocking};
+use crate::transport::{CallError, InboundError};
 use bytes::Bytes;
-use starling_protocol::codec::{decode, encode};
+use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::job::JobSpec;
 use starling_protocol::roster::Level;
 use starling_protocol::step::StepSummary;
@@ -24,13 +24,43 @@ const STEPS_LEN_BYTES: usize = 1 << 20;
 /// Answers that make up a model's steps: 64 MiB.
 const ANSWERS_MAX: usize = 64;
 
+/// A question was answered neither from this node's store nor by another node. Nothing was changed; retryable.
+#[derive(Debug, thiserror::Error)]
+pub enum QuestionError {
+    /// The call got no reply, or was refused.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The reply cannot be decoded.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The reply does not fit the question, which is the member's fault.
+    #[error("{} answers another question", .member.short())]
+    UnexpectedReply { member: NodeId },
+    /// No member reported the steps; `failed` has the errors of those that were asked.
+    #[error("nobody tells the steps of {model}: {}", bracketed(.failed))]
+    StepsUnknown { model: ModelName, failed: Vec<Self> },
+    /// No member reported which steps trained on the rollouts; `failed` has the errors of those that were asked.
+    #[error("nobody says what trained {model}: {}", bracketed(.failed))]
+    TrainedUnknown { model: ModelName, failed: Vec<Self> },
+    /// This node's store cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// This node is shutting down.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+fn bracketed(errors: &[QuestionError]) -> String {
+    errors.iter().map(|error| format!("[{error}]")).collect::<Vec<_>>().join(" ")
+}
+
 impl NodeCore {
     /// The steps of `model` from the version `from` on, ascending. A node that is not in the model's group, or came to it
     /// later, asks members for them.
     ///
     /// # Errors
-    /// In words, when neither this node nor a member that answers has them.
-    pub async fn steps(&self, model: &ModelName, from: PolicyVersion) -> Result<Vec<StepSummary>, String> {
+    /// When neither this node nor a member that answers has them.
+    pub async fn steps(&self, model: &ModelName, from: PolicyVersion) -> Result<Vec<StepSummary>, QuestionError> {
         // No step made version 0.
         let from = from.max(PolicyVersion(1));
         let (mut best, _) = self.own_steps(model, from, usize::MAX).await?;
@@ -40,17 +70,17 @@ impl NodeCore {
         if is_whole(&best) && (applied.is_some() || !best.is_empty()) {
             return Ok(best);
         }
-        let mut failed = String::new();
+        let mut failed = Vec::new();
         for member in self.models().group_of(model).into_iter().filter(|n| *n != self.node()).take(MEMBERS_ASKED) {
             match self.steps_of(member, model, from).await {
                 Ok(steps) if is_whole(&steps) => return Ok(steps),
                 Ok(steps) if steps.len() > best.len() => best = steps,
                 Ok(_fewer) => {}
-                Err(error) => failed += &format!("[{error}] "),
+                Err(error) => failed.push(error),
             }
         }
         if best.is_empty() && !failed.is_empty() {
-            return Err(format!("nobody tells the steps of {model}: {}", failed.trim_end()));
+            return Err(QuestionError::StepsUnknown { model: model.clone(), failed });
         }
         Ok(best)
     }
@@ -60,7 +90,7 @@ impl NodeCore {
         member: NodeId,
         model: &ModelName,
         mut from: PolicyVersion,
-    ) -> Result<Vec<StepSummary>, String> {
+    ) -> Result<Vec<StepSummary>, QuestionError> {
         let mut all: Vec<StepSummary> = Vec::new();
         for _ in 0..ANSWERS_MAX {
             let answer = self.question(member, &ModelsCall::Steps { model: model.clone(), from }).await?;
@@ -95,32 +125,32 @@ impl NodeCore {
     /// The version whose step trained on each of `rollouts`, of `model`, as this node or a member of its group knows.
     ///
     /// # Errors
-    /// In words, when neither can say it.
+    /// When neither can say it.
     pub async fn trained(
         &self,
         model: &ModelName,
         rollouts: Vec<RolloutId>,
-    ) -> Result<Vec<Option<PolicyVersion>>, String> {
+    ) -> Result<Vec<Option<PolicyVersion>>, QuestionError> {
         if self.groups().state(model).is_some() {
             return self.consumed_here(rollouts).await;
         }
-        let (asked, mut failed) = (rollouts.len(), String::new());
+        let (asked, mut failed) = (rollouts.len(), Vec::new());
         let question = ModelsCall::Trained(rollouts);
         for member in self.models().group_of(model).into_iter().take(MEMBERS_ASKED) {
             match self.question(member, &question).await {
                 Ok(answer) if answer.trained.len() == asked => return Ok(answer.trained),
-                Ok(_) => failed += &format!("[{} answers another question] ", member.short()),
-                Err(error) => failed += &format!("[{error}] "),
+                Ok(_) => failed.push(QuestionError::UnexpectedReply { member }),
+                Err(error) => failed.push(error),
             }
         }
-        Err(format!("nobody says what trained {model}: {}", failed.trim_end()))
+        Err(QuestionError::TrainedUnknown { model: model.clone(), failed })
     }
 
     /// The addresses at which `peer` does not reach others, with times by this node's clock.
     ///
     /// # Errors
-    /// In words, when it does not say.
-    pub async fn unreached_by(&self, peer: NodeId) -> Result<Vec<Unreached>, String> {
+    /// When it does not say.
+    pub async fn unreached_by(&self, peer: NodeId) -> Result<Vec<Unreached>, QuestionError> {
         let answer = self.question(peer, &ModelsCall::Unreached).await?;
         let now = (self.clock())();
         let here = |there: Timestamp| now - answer.now.since(there);
@@ -137,15 +167,14 @@ impl NodeCore {
         (there != Timestamp::default()).then(|| here.0.wrapping_sub(there.0).cast_signed())
     }
 
-    async fn question(&self, peer: NodeId, question: &ModelsCall) -> Result<ModelsReply, String> {
-        let answer = self.transport().call(peer, Service::Models, encode(question).into(), ASK_LIMIT).await;
-        let answer = answer.map_err(|e| e.to_string())?;
-        decode("models reply", &answer, CALL_LEN_BYTES_MAX).map_err(|e| e.to_string())
+    async fn question(&self, peer: NodeId, question: &ModelsCall) -> Result<ModelsReply, QuestionError> {
+        let answer = self.transport().call(peer, Service::Models, encode(question).into(), ASK_LIMIT).await?;
+        Ok(decode("models reply", &answer, CALL_LEN_BYTES_MAX)?)
     }
 
     /// Serves a [`Service::Models`] call.
     pub(crate) async fn on_question(&self, from: NodeId, body: &[u8]) -> Result<Bytes, InboundError> {
-        let failed = InboundError::Unavailable;
+        let failed = |e: QuestionError| InboundError::Unavailable(e.to_string());
         let mut reply = ModelsReply { now: (self.clock())(), ..ModelsReply::default() };
         match decode("models call", body, CALL_LEN_BYTES_MAX)? {
             ModelsCall::List => reply.models = self.models().reported(),
@@ -179,7 +208,7 @@ impl NodeCore {
         model: &ModelName,
         mut version: PolicyVersion,
         len_bytes: usize,
-    ) -> Result<(Vec<StepSummary>, bool), String> {
+    ) -> Result<(Vec<StepSummary>, bool), QuestionError> {
         let (store, model) = (self.store().clone(), model.clone());
         let read = move || -> Result<_, StoreError> {
             let (mut found, mut len) = (Vec::new(), 0);
@@ -194,18 +223,22 @@ impl NodeCore {
             }
             Ok((found, false))
         };
-        blocking(read).await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+        Ok(blocking(read).await??)
     }
 
-    async fn consumed_here(&self, rollouts: Vec<RolloutId>) -> Result<Vec<Option<PolicyVersion>>, String> {
+    async fn consumed_here(&self, rollouts: Vec<RolloutId>) -> Result<Vec<Option<PolicyVersion>>, QuestionError> {
         let store = self.store().clone();
         let read = move || rollouts.into_iter().map(|id| consumed::is_consumed(&*store, id)).collect();
-        let found: Result<_, StoreError> = blocking(read).await.map_err(|e| e.to_string())?;
-        found.map_err(|e| e.to_string())
+        let found: Result<_, StoreError> = blocking(read).await?;
+        Ok(found?)
     }
 }
 
 /// Refuses what only invited nodes are told.
 fn invited(from: NodeId, level: Level) -> Result<(), InboundError> {
-    if level >= Level::Invited { Ok(()) } else { Err(InboundError::Unavailable(no_say(from, level))) }
+    if level >= Level::Invited {
+        Ok(())
+    } else {
+        Err(InboundError::Unavailable(Unauthorized::new(from, level).to_string()))
+    }
 }

@@ -125,7 +125,7 @@ async fn a_stranger_cannot_make_a_model_either() {
     let stranger = world.core(id(STRANGER));
     let other = ModelName::new("other").unwrap();
     let refused = world.as_node(id(STRANGER), stranger.create_model(&other, vec![1], BTreeMap::new())).await;
-    assert!(refused.unwrap_err().contains("`starling ticket`"));
+    assert!(refused.unwrap_err().to_string().contains("`starling ticket`"));
     let end = Verbatim::new(ControlEntry::ModelDropped);
     let refused = world.as_node(id(STRANGER), stranger.models().propose(&model(), end.into_inner())).await;
     assert!(refused.unwrap_err().to_string().contains("only invited nodes may"));
@@ -180,9 +180,9 @@ async fn whoever_was_invited_reads_the_steps_that_a_group_keeps() {
     }
     let stranger = world.core(id(STRANGER));
     let refused = world.as_node(id(STRANGER), stranger.steps(&model(), PolicyVersion(0))).await.unwrap_err();
-    assert!(refused.contains("only invited nodes may"), "{refused}");
+    assert!(refused.to_string().contains("only invited nodes may"), "{refused}");
     let refused = world.as_node(id(STRANGER), stranger.unreached_by(id(1))).await.unwrap_err();
-    assert!(refused.contains("only invited nodes may"), "{refused}");
+    assert!(refused.to_string().contains("only invited nodes may"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,9 @@
 
 use crate::common::{TestKey, id, job_spec, model};
 use crate::holders::{JOB, World};
-use starling_core::compute::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
+use starling_core::compute::{
+    Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::runtime::spawn;
 use starling_engine::{
@@ -66,7 +68,7 @@ impl Engine for Mute {
     fn generate(&self, _: GenerateRequest, _: Box<dyn TokenSink>) -> Result<(), EngineError> {
         Err(EngineError::Stopped)
     }
-    fn swap_weights(&self, _: &[u8], _: PolicyVersion) -> Result<(), String> {
+    fn swap_weights(&self, _: &[u8], _: PolicyVersion) -> Result<(), ComputeError> {
         Ok(())
     }
     fn queue(&self) -> usize {
@@ -75,7 +77,7 @@ impl Engine for Mute {
 }
 
 impl Compute for TestCompute {
-    fn start_engine(&self, _: &[u8], _: &[u8], _: PolicyVersion) -> Result<Arc<dyn Engine>, String> {
+    fn start_engine(&self, _: &[u8], _: &[u8], _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
         Ok(Arc::new(Mute))
     }
     fn start_trainer(
@@ -83,16 +85,17 @@ impl Compute for TestCompute {
         config: &[u8],
         start: TrainerStart,
         spec: &TrainerSpec,
-    ) -> Result<Box<dyn StepTrainer>, String> {
+    ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         if !self.real {
             let (node, takes, failures) = (self.node, self.takes, self.failures.clone());
             return Ok(Box::new(FakeTrainer { node, takes, failures, weights: Arc::new(Mutex::new(start.weights)) }));
         }
-        let config = LlamaConfig::from_json(config).map_err(|e| e.to_string())?;
+        let config = LlamaConfig::from_json(config).map_err(|e| ComputeError::External(e.into()))?;
         // Adapters lie on the job's first weights.
         let first = start.reference.filter(|_| spec.lora.is_some());
         let bytes = first.as_ref().unwrap_or(&start.weights);
-        let weights = Weights::from_safetensors(&config, bytes, &Device::Cpu).map_err(|e| e.to_string())?;
+        let weights =
+            Weights::from_safetensors(&config, bytes, &Device::Cpu).map_err(|e| ComputeError::External(e.into()))?;
         let (lora, seed, betas) = (spec.lora.clone(), start.seed, spec.betas);
         let options = TrainerConfig {
             learning_rate: 0.01,
@@ -103,16 +106,17 @@ impl Compute for TestCompute {
             seed,
             ..TrainerConfig::default()
         };
-        let mut trainer = Trainer::new(config, &weights, options, Device::Cpu).map_err(|e| e.to_string())?;
+        let mut trainer =
+            Trainer::new(config, &weights, options, Device::Cpu).map_err(|e| ComputeError::External(e.into()))?;
         if let Some(state) = start.optimizer_state {
-            trainer.load_optimizer_state(&state).map_err(|e| e.to_string())?;
+            trainer.load_optimizer_state(&state).map_err(|e| ComputeError::External(e.into()))?;
         }
         if let Some(adapters) = start.adapters {
-            trainer.load_adapters(&adapters).map_err(|e| e.to_string())?;
+            trainer.load_adapters(&adapters).map_err(|e| ComputeError::External(e.into()))?;
         }
         Ok(Box::new(RealTrainer(Mutex::new(trainer))))
     }
-    fn training_memory(&self, _: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, String> {
+    fn training_memory(&self, _: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
         // Adapters fit anywhere.
         Ok(if spec.lora.is_some() { ROOMY } else { self.memory })
     }
@@ -121,7 +125,7 @@ impl Compute for TestCompute {
 struct RealTrainer(Mutex<Trainer>);
 
 impl StepTrainer for RealTrainer {
-    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, String>> {
+    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
         let mut trainer = self.0.lock();
         let report = trainer.step(&input.samples).unwrap();
@@ -141,7 +145,7 @@ struct FakeTrainer {
 }
 
 impl StepTrainer for FakeTrainer {
-    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, String>> {
+    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
         let (node, takes, weights) = (self.node, self.takes, self.weights.clone());
         let fewer = |left: u32| left.checked_sub(u32::from(!input.samples.is_empty()));
@@ -149,7 +153,7 @@ impl StepTrainer for FakeTrainer {
         drop(spawn(async move {
             sleep(takes).await;
             if !input.samples.is_empty() && fails {
-                let _gone = answer.send(Err("step: it is broken".into()));
+                let _gone = answer.send(Err(ComputeError::External("step: it is broken".into())));
                 return;
             }
             let mut weights = weights.lock();

@@ -112,7 +112,7 @@ async fn a_full_holder_refuses_another_takes_it_and_without_one_nothing_is_ackno
     let again = seal(80, TestKey(id(99)));
     let refused = world.as_node(id(99), gateway.rollouts().replicate(&model(), JOB, sealed, 2)).await;
     let Err(ReplicateError::TooFewHolders { need: 2, got: 1, tried, .. }) = refused else { panic!("{refused:?}") };
-    assert!(tried.matches("disk full").count() == 2, "{tried}");
+    assert!(tried.to_string().matches("disk full").count() == 2, "{tried}");
     // Reads go on, and with room again, so do writes.
     let fetched = world.as_node(id(99), gateway.rollouts().fetch(&[announced(&world, kept[0])])).await;
     assert_eq!(fetched.len(), 1);

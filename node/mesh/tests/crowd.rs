@@ -4,7 +4,7 @@ use crate::common::{LIMIT, Over, config, network, start, stop, until};
 use bytes::Bytes;
 use starling_bootstrap::Identity;
 use starling_bootstrap::identity::Ed25519Verifier;
-use starling_core::compute::{Compute, Engine, StepTrainer, TrainerStart, TrainingMemory};
+use starling_core::compute::{Compute, ComputeError, Engine, StepTrainer, TrainerStart, TrainingMemory};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::{MemberEvent, MembershipConfig};
@@ -67,14 +67,14 @@ const CROWD: u8 = 60;
 struct NoCompute;
 
 impl Compute for NoCompute {
-    fn start_engine(&self, _: &[u8], _: &[u8], _: PolicyVersion) -> Result<Arc<dyn Engine>, String> {
-        Err("no device in this test".into())
+    fn start_engine(&self, _: &[u8], _: &[u8], _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
+        Err(ComputeError::External("no device in this test".into()))
     }
-    fn start_trainer(&self, _: &[u8], _: TrainerStart, _: &TrainerSpec) -> Result<Box<dyn StepTrainer>, String> {
-        Err("no device in this test".into())
+    fn start_trainer(&self, _: &[u8], _: TrainerStart, _: &TrainerSpec) -> Result<Box<dyn StepTrainer>, ComputeError> {
+        Err(ComputeError::External("no device in this test".into()))
     }
-    fn training_memory(&self, _: &[u8], _: &TrainerSpec) -> Result<TrainingMemory, String> {
-        Err("no device in this test".into())
+    fn training_memory(&self, _: &[u8], _: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        Err(ComputeError::External("no device in this test".into()))
     }
 }
 

@@ -7,7 +7,9 @@ use super::recorder::Recorder;
 use crate::event::{Event, NodeIx};
 use crate::scenario::Device;
 use parking_lot::Mutex;
-use starling_core::compute::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
+use starling_core::compute::{
+    Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+};
 use starling_core::runtime::spawn;
 use starling_engine::{EngineError, FinishReason, GenerateRequest, SampledToken, StepReport, TokenSink};
 use starling_protocol::job::TrainerSpec;
@@ -61,17 +63,22 @@ pub(crate) fn config_of(model: &ModelName) -> Vec<u8> {
     serde_json::json!({ "simulated": model }).to_string().into_bytes()
 }
 
-fn model_of(config: &[u8]) -> Result<ModelName, String> {
+fn model_of(config: &[u8]) -> Result<ModelName, Box<dyn std::error::Error + Send + Sync>> {
     let value: serde_json::Value = serde_json::from_slice(config).map_err(|e| format!("config.json: {e}"))?;
     let name = value["simulated"].as_str().ok_or("config.json: field `simulated`: missing")?;
-    ModelName::new(name).map_err(|e| e.to_string())
+    Ok(ModelName::new(name)?)
 }
 
 impl Compute for SimCompute {
-    fn start_engine(&self, config: &[u8], weights: &[u8], version: PolicyVersion) -> Result<Arc<dyn Engine>, String> {
+    fn start_engine(
+        &self,
+        config: &[u8],
+        weights: &[u8],
+        version: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
         let engine = SimEngine {
             compute: self.clone(),
-            model: model_of(config)?,
+            model: model_of(config).map_err(ComputeError::External)?,
             weights: Mutex::new((Hash::of(weights), version)),
             queue: Arc::default(),
         };
@@ -84,20 +91,20 @@ impl Compute for SimCompute {
         config: &[u8],
         start: TrainerStart,
         _spec: &TrainerSpec,
-    ) -> Result<Box<dyn StepTrainer>, String> {
-        model_of(config)?;
+    ) -> Result<Box<dyn StepTrainer>, ComputeError> {
+        model_of(config).map_err(ComputeError::External)?;
         let TrainerStart { weights, optimizer_state, .. } = start;
         let steps = match optimizer_state.as_deref().map(<[u8; 8]>::try_from) {
             None => 0,
             Some(Ok(bytes)) => u64::from_le_bytes(bytes),
-            Some(Err(_)) => return Err("optimizer state: expected 8 bytes".into()),
+            Some(Err(_)) => return Err(ComputeError::External("optimizer state: expected 8 bytes".into())),
         };
         let inner = Arc::new(Mutex::new(TrainerState { weights, steps }));
         Ok(Box::new(SimTrainer { compute: self.clone(), inner }))
     }
 
-    fn training_memory(&self, config: &[u8], _spec: &TrainerSpec) -> Result<TrainingMemory, String> {
-        model_of(config)?;
+    fn training_memory(&self, config: &[u8], _spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        model_of(config).map_err(ComputeError::External)?;
         let gib = |n: u64| n << 30;
         Ok(TrainingMemory { needed_bytes: gib(TRAINER_GIB), free_bytes: Some(gib(self.device.memory_gib)) })
     }
@@ -165,7 +172,7 @@ impl Engine for SimEngine {
         Ok(())
     }
 
-    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), String> {
+    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), ComputeError> {
         *self.weights.lock() = (Hash::of(weights), version);
         self.tell();
         Ok(())
@@ -222,7 +229,7 @@ struct SimTrainer {
 }
 
 impl StepTrainer for SimTrainer {
-    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, String>> {
+    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
         let (compute, inner) = (self.compute.clone(), self.inner.clone());
         drop(spawn(async move {

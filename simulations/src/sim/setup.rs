@@ -37,7 +37,7 @@ pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>,
     let files = BTreeMap::from([("config.json".to_owned(), config_of(&model))]);
     while core.models().get(&model).is_none_or(|a| a.leader.is_none()) {
         if let Err(why) = core.create_model(&model, weights.clone(), files.clone()).await {
-            tracing::debug!(%model, why, "the model is not created yet");
+            tracing::debug!(%model, why = why.to_string(), "the model is not created yet");
         }
         sleep(RETRY).await;
     }
@@ -49,7 +49,7 @@ pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>,
         };
         match core.place_on_second(manifest.hash, vec![manifest.clone()]).await {
             Ok(_) => break manifest,
-            Err(why) => tracing::debug!(why, "tasks are not placed yet"),
+            Err(why) => tracing::debug!(why = why.to_string(), "tasks are not placed yet"),
         }
         sleep(RETRY).await;
     };

@@ -14,6 +14,7 @@ mod uplink;
 
 pub use fetching::Fetched;
 
+use crate::TransferError;
 use crate::runtime::{Stopped, blocking};
 use crate::transport::{CallError, SharedTransport};
 use fetching::Fetches;
@@ -149,25 +150,24 @@ impl Blobs {
     /// one and the peer has its base.
     ///
     /// # Errors
-    /// The peer's refusal or the call's failure, in words.
+    /// The peer's refusal or the call's failure.
     pub async fn place(
         &self,
         peer: NodeId,
         manifests: Vec<Manifest>,
         delta: Option<DeltaManifest>,
-    ) -> Result<(), String> {
+    ) -> Result<(), TransferError> {
         let (given, since) = (self.uplink.given_bytes(), Instant::now());
         let limit = HOLD_LIMIT.saturating_add(self.uplink.limit(manifests.iter().map(|m| m.len_bytes).sum()));
         let first = manifests.first().cloned();
         let call = BlobCall::Hold { manifests, from: self.transport.local(), delta };
-        match self.ask(peer, &call, limit).await {
-            Ok(BlobReply::Held) => {
+        match self.ask(peer, &call, limit).await? {
+            BlobReply::Held => {
                 first.iter().for_each(|m| self.uplink.note_copied(m, given, since.elapsed()));
                 Ok(())
             }
-            Ok(BlobReply::Refused(why)) => Err(why),
-            Ok(_) => Err("an answer to another question".into()),
-            Err(e) => Err(e.to_string()),
+            BlobReply::Refused(peer_text) => Err(TransferError::Refused { peer_text }),
+            _ => Err(TransferError::UnexpectedReply),
         }
     }
 
@@ -195,13 +195,12 @@ impl Blobs {
     /// The chunks among `chunks` that `peer` does not have.
     ///
     /// # Errors
-    /// The peer's refusal or the call's failure, in words.
-    pub async fn lacks(&self, peer: NodeId, chunks: Vec<Hash>) -> Result<Vec<Hash>, String> {
-        match self.ask(peer, &BlobCall::Have(chunks), HAVE_LIMIT).await {
-            Ok(BlobReply::Lacks(chunks)) => Ok(chunks),
-            Ok(BlobReply::Refused(why)) => Err(why),
-            Ok(_) => Err("an answer to another question".into()),
-            Err(e) => Err(e.to_string()),
+    /// The peer's refusal or the call's failure.
+    pub async fn lacks(&self, peer: NodeId, chunks: Vec<Hash>) -> Result<Vec<Hash>, TransferError> {
+        match self.ask(peer, &BlobCall::Have(chunks), HAVE_LIMIT).await? {
+            BlobReply::Lacks(chunks) => Ok(chunks),
+            BlobReply::Refused(peer_text) => Err(TransferError::Refused { peer_text }),
+            _ => Err(TransferError::UnexpectedReply),
         }
     }
 

@@ -25,7 +25,8 @@ impl Blobs {
         let reply = match call {
             BlobCall::Get(hash) => self.give(hash).await,
             BlobCall::Hold { manifests, from: source, delta } => {
-                if let Err(why) = invited.demand(from, "have others hold weights and files") {
+                if !invited.has(from) {
+                    let why = invited.refuse(from, "have others hold weights and files", "only invited nodes may");
                     return Ok(encode(&BlobReply::Refused(why)).into());
                 }
                 let mut delta = delta;

@@ -6,6 +6,19 @@ use starling_protocol::signed::Verifier;
 use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
 
+/// This node runs no deployed agent of a model. Other nodes may, and the leader's next offer may change it.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum AgentError {
+    #[error("{0}: its leader has not said yet what to run")]
+    NoOffer(ModelName),
+    #[error("{0}: no agent is deployed")]
+    NotDeployed(ModelName),
+    #[error("{model}: its leader offers an agent that {} did not deploy", .by.short())]
+    Forged { model: ModelName, by: NodeId },
+    #[error("{model}: its agent is deployed by {}, from whom this node takes none", .by.short())]
+    UntrustedDeployer { model: ModelName, by: NodeId },
+}
+
 /// The newest offer of each model's leader.
 #[derive(Debug, Default)]
 pub(super) struct Agents {
@@ -16,7 +29,7 @@ pub(super) struct Agents {
 struct Heard {
     offer: Option<Offer>,
     /// The reason why this node does not run the offered agent.
-    refused: Option<String>,
+    refused: Option<AgentError>,
 }
 
 impl Agents {
@@ -29,9 +42,9 @@ impl Agents {
         let refused = |order: &SignedOrder| {
             let by = order.by();
             if order.order.model != *model || !order.is_authentic(verifier) {
-                Some(format!("{model}: its leader offers an agent that {} did not deploy", by.short()))
+                Some(AgentError::Forged { model: model.clone(), by })
             } else if !from.is_empty() && !from.contains(&by) {
-                Some(format!("{model}: its agent is deployed by {}, from whom this node takes none", by.short()))
+                Some(AgentError::UntrustedDeployer { model: model.clone(), by })
             } else {
                 None
             }
@@ -44,21 +57,21 @@ impl Agents {
 
     /// The reason why this node runs no offered agent of `model`. Such an offer is looked at again, and no episodes are
     /// claimed for it.
-    pub(super) fn refused(&self, model: &ModelName) -> Option<&str> {
-        self.heard.get(model)?.refused.as_deref()
+    pub(super) fn refused(&self, model: &ModelName) -> Option<&AgentError> {
+        self.heard.get(model)?.refused.as_ref()
     }
 
     /// The agent that runs `episode`.
     ///
     /// # Errors
-    /// Why there is none, in words.
-    pub(super) fn choose(&self, episode: &Assignment) -> Result<Bundle, String> {
+    /// When this node has none that it runs.
+    pub(super) fn choose(&self, episode: &Assignment) -> Result<Bundle, AgentError> {
         let model = &episode.model;
-        let heard = self.heard.get(model).ok_or_else(|| format!("{model}: its leader has not said yet what to run"))?;
+        let heard = self.heard.get(model).ok_or_else(|| AgentError::NoOffer(model.clone()))?;
         match (&heard.refused, heard.offer.as_ref().and_then(|o| o.choose(episode))) {
             (Some(why), _) => Err(why.clone()),
             (None, Some(bundle)) => Ok(bundle.clone()),
-            (None, None) => Err(format!("{model}: no agent is deployed")),
+            (None, None) => Err(AgentError::NotDeployed(model.clone())),
         }
     }
 }

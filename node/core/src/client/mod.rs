@@ -208,8 +208,8 @@ impl Client {
                 }
                 // Other nodes may be able to run the agent.
                 Err(why) => {
-                    self.abort(&a, why.clone()).await;
-                    out.wait = Some(why);
+                    self.abort(&a, why.to_string()).await;
+                    out.wait = Some(why.to_string());
                 }
             }
         }
@@ -273,7 +273,7 @@ impl Client {
         for (model, running) in by_model {
             // For models that were not asked for, only leases held here are renewed.
             let want = if models.is_empty() || models.contains(&model) { want } else { 0 };
-            let refused = inner.agents.lock().refused(&model).filter(|_| deployed).map(str::to_owned);
+            let refused = inner.agents.lock().refused(&model).filter(|_| deployed).map(ToString::to_string);
             let left = if refused.is_some() { 0 } else { want.saturating_sub(out.assignments.len()) };
             let left = u32::try_from(left).unwrap_or(u32::MAX);
             if left == 0 && running.is_empty() && refused.is_none() {

@@ -1,7 +1,7 @@
 //! The node's own device, through `starling-engine`. Optimizer steps run on a thread of their own, never on the async
 //! runtime.
 
-use super::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
+use super::{Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
 use starling_engine::device::UnusedGpu;
 use starling_engine::{
     ComputeDevice, Device, EngineError, GenerateRequest, InferenceEngine, InferenceOptions, InferenceStats,
@@ -61,10 +61,16 @@ impl TrainerOptions {
 }
 
 impl Compute for LocalCompute {
-    fn start_engine(&self, config: &[u8], weights: &[u8], version: PolicyVersion) -> Result<Arc<dyn Engine>, String> {
-        let config = LlamaConfig::from_json(config).map_err(|e| format!("config.json: {e}"))?;
+    fn start_engine(
+        &self,
+        config: &[u8],
+        weights: &[u8],
+        version: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
+        let config = LlamaConfig::from_json(config).map_err(ComputeError::checkpoint("config.json"))?;
         let device = self.device.tensors();
-        let weights = Weights::from_safetensors(&config, weights, device).map_err(|e| format!("weights: {e}"))?;
+        let weights =
+            Weights::from_safetensors(&config, weights, device).map_err(ComputeError::checkpoint("weights"))?;
         let spawn = |config, weights, device| {
             InferenceEngine::spawn(config, weights, version.0, self.inference.clone(), device)
         };
@@ -75,7 +81,7 @@ impl Compute for LocalCompute {
             }
             other => other,
         };
-        Ok(Arc::new(LocalEngine { engine: engine.map_err(|e| e.to_string())?, device: device.clone() }))
+        Ok(Arc::new(LocalEngine { engine: engine?, device: device.clone() }))
     }
 
     fn start_trainer(
@@ -83,14 +89,14 @@ impl Compute for LocalCompute {
         config: &[u8],
         start: TrainerStart,
         spec: &TrainerSpec,
-    ) -> Result<Box<dyn StepTrainer>, String> {
-        let config = LlamaConfig::from_json(config).map_err(|e| format!("config.json: {e}"))?;
+    ) -> Result<Box<dyn StepTrainer>, ComputeError> {
+        let config = LlamaConfig::from_json(config).map_err(ComputeError::checkpoint("config.json"))?;
         let thread = TrainerThread::spawn(config, start, self.trainer.with(spec), self.device.clone())?;
         Ok(Box::new(thread))
     }
 
-    fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, String> {
-        let config = LlamaConfig::from_json(config).map_err(|e| format!("config.json: {e}"))?;
+    fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        let config = LlamaConfig::from_json(config).map_err(ComputeError::checkpoint("config.json"))?;
         let served_bytes = 4 * config.parameter_count();
         let needed_bytes = self.trainer.with(spec).memory_bytes(&config, self.device.tensors()) + served_bytes;
         Ok(TrainingMemory { needed_bytes, free_bytes: self.memory_free_bytes })
@@ -113,9 +119,9 @@ impl Engine for LocalEngine {
     fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
         self.engine.score(request, sink)
     }
-    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), String> {
+    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), ComputeError> {
         let weights = Weights::from_safetensors(self.engine.config(), weights, &self.device);
-        self.engine.swap_weights(weights.map_err(|e| format!("weights: {e}"))?, version.0).map_err(|e| e.to_string())
+        Ok(self.engine.swap_weights(weights.map_err(ComputeError::checkpoint("weights"))?, version.0)?)
     }
     fn has_failed(&self) -> bool {
         self.engine.has_failed()
@@ -134,7 +140,7 @@ impl Engine for LocalEngine {
 
 struct Work {
     input: StepInput,
-    answer: oneshot::Sender<Result<Stepped, String>>,
+    answer: oneshot::Sender<Result<Stepped, ComputeError>>,
 }
 
 /// Handle of the thread, which ends when the handle drops.
@@ -156,7 +162,7 @@ impl TrainerThread {
         mut start: TrainerStart,
         tc: TrainerConfig,
         device: ComputeDevice,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ComputeError> {
         let tc = TrainerConfig { seed: start.seed, ..tc };
         let stop = Arc::<AtomicBool>::default();
         let stops = stop.clone();
@@ -166,7 +172,7 @@ impl TrainerThread {
             .spawn(move || {
                 // Declared first, so dropped last: the place is free only when the trainer's memory is.
                 let _place = start.place.take();
-                let mut trainer = build(&config, &start, tc, device);
+                let mut trainer = build(&config, &start, tc, device).map_err(Arc::new);
                 if let Ok(trainer) = &mut trainer {
                     trainer.stop_when(stops);
                 }
@@ -174,22 +180,22 @@ impl TrainerThread {
                 while let Ok(w) = queue.recv() {
                     let out = match &mut trainer {
                         Ok(t) => step(t, &w.input),
-                        Err(e) => Err(e.clone()),
+                        Err(e) => Err(ComputeError::NotBuilt(e.clone())),
                     };
                     let _ = w.answer.send(out);
                 }
             })
-            .map_err(|e| format!("cannot start the trainer's thread: {e}"))?;
+            .map_err(ComputeError::Thread)?;
         Ok(Self { work, stop })
     }
 }
 
 impl StepTrainer for TrainerThread {
-    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, String>> {
+    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
         if let Err(e) = self.work.try_send(Work { input, answer }) {
             let (std_mpsc::TrySendError::Full(w) | std_mpsc::TrySendError::Disconnected(w)) = e;
-            let _ = w.answer.send(Err("the trainer's thread is busy or gone".into()));
+            let _ = w.answer.send(Err(ComputeError::TrainerBusy));
         }
         done
     }
@@ -200,46 +206,46 @@ fn build(
     start: &TrainerStart,
     tc: TrainerConfig,
     device: ComputeDevice,
-) -> Result<Trainer, String> {
-    let weights = |what: &str, bytes: &[u8]| {
-        Weights::from_safetensors(config, bytes, device.tensors()).map_err(|e| format!("{what}: {e}"))
+) -> Result<Trainer, ComputeError> {
+    let weights = |part: &'static str, bytes: &[u8]| {
+        Weights::from_safetensors(config, bytes, device.tensors()).map_err(ComputeError::checkpoint(part))
     };
     let has_adapters = tc.lora.is_some();
     let needs_reference = tc.algorithm.needs_reference();
     let first = if has_adapters { start.reference.as_ref() } else { None };
     let current = weights("weights", first.unwrap_or(&start.weights))?;
-    let mut trainer = Trainer::new(config.clone(), &current, tc, &device).map_err(|e| format!("trainer: {e}"))?;
+    let mut trainer = Trainer::new(config.clone(), &current, tc, &device).map_err(ComputeError::train("trainer"))?;
     drop(current);
     match &start.optimizer_state {
         Some(state) if !has_adapters && lora::has_adapters(state) => {
             tracing::info!("optimizer starts without moments: those at hand belong to a former job's adapters");
         }
-        Some(state) => trainer.load_optimizer_state(state).map_err(|e| format!("optimizer state: {e}"))?,
+        Some(state) => trainer.load_optimizer_state(state).map_err(ComputeError::train("optimizer state"))?,
         None => {}
     }
     if let Some(adapters) = &start.adapters {
-        trainer.load_adapters(adapters).map_err(|e| format!("adapters: {e}"))?;
+        trainer.load_adapters(adapters).map_err(ComputeError::train("adapters"))?;
     }
     if let Some(bytes) = start.reference.as_ref().filter(|_| needs_reference) {
         let reference = weights("reference weights", bytes)?;
-        trainer.set_reference(&reference).map_err(|e| format!("reference weights: {e}"))?;
+        trainer.set_reference(&reference).map_err(ComputeError::train("reference weights"))?;
     }
-    trainer.measure_peak().map_err(|e| format!("trainer: {e}"))?;
+    trainer.measure_peak().map_err(ComputeError::train("trainer"))?;
     Ok(trainer)
 }
 
-fn step(trainer: &mut Trainer, input: &StepInput) -> Result<Stepped, String> {
+fn step(trainer: &mut Trainer, input: &StepInput) -> Result<Stepped, ComputeError> {
     trainer.set_learning_rate(input.learning_rate);
     // A batch whose groups all have equal rewards has no gradient: it is consumed, and the weights stay as they are.
     let report = if input.samples.is_empty() {
         StepReport::default()
     } else {
-        trainer.step(&input.samples).map_err(|e| format!("step: {e}"))?
+        trainer.step(&input.samples).map_err(ComputeError::train("step"))?
     };
-    let weights = trainer.published().map_err(|e| format!("weights: {e}"))?;
-    let adapters = trainer.published_adapters().map_err(|e| format!("adapters: {e}"))?;
+    let weights = trainer.published().map_err(ComputeError::train("weights"))?;
+    let adapters = trainer.published_adapters().map_err(ComputeError::train("adapters"))?;
     let optimizer_state = if input.with_optimizer_state {
-        Some(trainer.optimizer_state().map_err(|e| format!("optimizer state: {e}"))?)
+        Some(trainer.optimizer_state().map_err(ComputeError::train("optimizer state"))?)
     } else {
         None
     };
@@ -274,7 +280,7 @@ mod tests {
         let samples = (0..20_000).map(sample).collect();
         let done = trainer.step(StepInput { samples, learning_rate: 1e-3, with_optimizer_state: false });
         drop(trainer);
-        assert_eq!(done.blocking_recv().unwrap().unwrap_err(), "step: the step was stopped");
+        assert_eq!(done.blocking_recv().unwrap().unwrap_err().to_string(), "step: the step was stopped");
         while Arc::strong_count(&place) > 1 {
             std::thread::yield_now();
         }

@@ -1,7 +1,7 @@
 //! The training speed of a device: one short step over a batch that is the same on every node, so that the numbers
 //! compare.
 
-use super::{Compute, DevicePermit, StepInput, TrainerStart, TrainingMemory};
+use super::{Compute, ComputeError, DevicePermit, StepInput, TrainerStart, TrainingMemory};
 use starling_engine::Sample;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::Fitness;
@@ -51,7 +51,7 @@ pub(crate) async fn measure(
         (Ok(true), Ok(true)) => usual,
         (Ok(true), _) => least,
         (Err(reason), _) => {
-            tracing::warn!(reason, "what a trainer takes is not known");
+            tracing::warn!(reason = reason.to_string(), "what a trainer takes is not known");
             return Fitness::Unknown;
         }
     };
@@ -64,7 +64,7 @@ pub(crate) async fn measure(
             Fitness::Trains { tokens_per_s }
         }
         Ok(Err(reason)) => {
-            tracing::warn!(reason, "the device's speed in training could not be measured");
+            tracing::warn!(reason = reason.to_string(), "the device's speed in training could not be measured");
             Fitness::Unknown
         }
         Err(_elapsed) => {
@@ -79,12 +79,11 @@ async fn time_step(
     config: &[u8],
     start: TrainerStart,
     spec: &TrainerSpec,
-) -> Result<Duration, String> {
+) -> Result<Duration, ComputeError> {
     let trainer = compute.start_trainer(config, start, spec)?;
     let input = || StepInput { samples: batch(), learning_rate: spec.learning_rate, with_optimizer_state: false };
-    let gone = "the trainer ended";
-    trainer.step(input()).await.map_err(|_dropped| gone)??;
+    trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;
     let begun = Instant::now();
-    trainer.step(input()).await.map_err(|_dropped| gone)??;
+    trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;
     Ok(begun.elapsed())
 }

@@ -3,6 +3,7 @@
 //! [`LocalCompute`] implements them with `starling-engine`; the simulator brings a modelled device whose work takes
 //! virtual time.
 
+mod error;
 mod local;
 mod measure;
 
@@ -16,6 +17,7 @@ use std::any::Any;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
+pub use error::ComputeError;
 pub use local::{LocalCompute, TrainerOptions};
 pub(crate) use measure::measure;
 
@@ -25,26 +27,31 @@ pub trait Compute: Send + Sync + 'static {
     /// through [`crate::runtime::blocking`].
     ///
     /// # Errors
-    /// In words: what does not fit.
-    fn start_engine(&self, config: &[u8], weights: &[u8], version: PolicyVersion) -> Result<Arc<dyn Engine>, String>;
+    /// When the configuration or the weights do not fit, or the device fails.
+    fn start_engine(
+        &self,
+        config: &[u8],
+        weights: &[u8],
+        version: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError>;
 
     /// Starts a trainer. Returns at once; an error in the weights may come with the first step.
     ///
     /// # Errors
-    /// In words: what does not fit.
+    /// When the configuration or the weights do not fit, or the device fails.
     fn start_trainer(
         &self,
         config: &[u8],
         start: TrainerStart,
         spec: &TrainerSpec,
-    ) -> Result<Box<dyn StepTrainer>, String>;
+    ) -> Result<Box<dyn StepTrainer>, ComputeError>;
 
     /// The memory that a trainer for `spec` would take of the device beside the engine, and the memory that was free
     /// when the node started. Cheap.
     ///
     /// # Errors
-    /// In words: what is wrong with the configuration.
-    fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, String>;
+    /// When the configuration is wrong.
+    fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError>;
 
     /// The GPU of this machine that is not used, if there is one.
     fn unused_gpu(&self) -> Option<UnusedGpu> {
@@ -124,8 +131,8 @@ pub trait Engine: Send + Sync {
     /// Replaces the weights (safetensors) between two steps. Computes for a while.
     ///
     /// # Errors
-    /// In words; nothing changes then.
-    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), String>;
+    /// When the weights do not fit; nothing changes then.
+    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), ComputeError>;
     /// Whether its device is gone: then it answers nothing any more, and a new engine computes on what is left.
     fn has_failed(&self) -> bool {
         false
@@ -145,7 +152,7 @@ pub trait Engine: Send + Sync {
 /// Takes one optimizer step at a time. It ends when the handle drops, a step under way within a micro-batch.
 pub trait StepTrainer: Send + Sync {
     /// Begins a step.
-    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, String>>;
+    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>>;
 }
 
 /// Output of one step.

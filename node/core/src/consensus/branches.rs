@@ -15,7 +15,7 @@ use starling_protocol::{Branch, ModelName, NodeId, PolicyVersion, Term};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
-use super::errors::{GroupError, ReopenError};
+use super::errors::{GroupError, MemberError, ReopenError};
 use super::group::Group;
 use super::groups::Groups;
 use super::supervise::{NO_SAY, PROBE_EVERY};
@@ -110,7 +110,7 @@ impl Groups {
                 let message = match self.leader_call(node, body).await {
                     // A member that left the group, or lost its disk and kept its key, has no part in the survey.
                     Ok(LeaderReply::MemberState(standing)) => Ok(standing?),
-                    Ok(other) => Err(format!("unexpected reply {other:?}")),
+                    Ok(other) => Err(MemberError::UnexpectedReply(Box::new(other))),
                     Err(why) => Err(why),
                 };
                 Some((node, message))
@@ -119,7 +119,7 @@ impl Groups {
         let answers = futures::future::join_all(asked).await;
         let own = self.standing(group).await;
         // A member in a lesser line is about to join this one, and is no member of it yet.
-        let lesser = |s: &Result<MemberState, String>| s.as_ref().is_ok_and(|s| s.line < own.line);
+        let lesser = |s: &Result<MemberState, MemberError>| s.as_ref().is_ok_and(|s| s.line < own.line);
         let others: BTreeMap<_, _> = answers.into_iter().flatten().filter(|(_, s)| !lesser(s)).collect();
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
         let outcasts = voters.iter().copied().filter(|n| !self.is_authorized(group, *n)).collect();

@@ -3,8 +3,17 @@
 use std::io;
 use std::time::Duration;
 
+use openraft::errors::{ClientWriteError, RaftError};
+use starling_protocol::codec::DecodeError;
+use starling_protocol::job::JobError;
+use starling_protocol::roster::RosterError;
+use starling_protocol::wire::LeaderReply;
 use starling_protocol::{Branch, ModelName, NodeId};
 use starling_storage::StoreError;
+
+use super::type_config::TypeConfig;
+use crate::authorization::Unauthorized;
+use crate::transport::CallError;
 
 /// A group could not be opened. Nothing was started.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +52,7 @@ pub enum JoinError {
     NoSay {
         model: ModelName,
         /// The rule, and what helps.
-        why: String,
+        why: Unauthorized,
     },
     /// This node is in a greater line, which the inviter's is going to join.
     #[error("{model} is in {ours} here; {from} speaks for {theirs}")]
@@ -96,6 +105,51 @@ fn short(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::short).collect::<Vec<_>>().join(", ")
 }
 
+/// The leader does not log an entry that a node proposed. Nothing was logged.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ProposalRefusal {
+    #[error("only the model's leader itself logs steps, evaluations and newcomers")]
+    LeaderOnly,
+    #[error("only the `deployers` of the model's job, or its leader's own operator, move or drop it")]
+    DeployersOnly,
+    #[error(transparent)]
+    Unauthorized(#[from] Unauthorized),
+    #[error(transparent)]
+    Job(#[from] JobError),
+    #[error(transparent)]
+    Roster(#[from] RosterError),
+    #[error("then no server of {0} would have a say: let an invited server join first")]
+    NoServerLeft(ModelName),
+}
+
+/// A node did not join a group, or did not report its state in one.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum MemberError {
+    /// The call got no reply. Retryable.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The reply cannot be decoded.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The node refused.
+    #[error("{peer_text}")]
+    Refused { peer_text: String },
+    /// The reply belongs to another kind of call, which is the node's fault.
+    #[error("unexpected reply {0:?}")]
+    UnexpectedReply(Box<LeaderReply>),
+}
+
+/// A group's membership was not changed, or not completely. The autopilot plans again in its next round.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ChangeError {
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error(transparent)]
+    Raft(Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>),
+    #[error("not within {0:?}")]
+    Timeout(Duration),
+}
+
 /// A barrier was not reached. Nothing was changed; retryable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
@@ -142,7 +196,7 @@ pub enum CreateError {
     Voter {
         node: NodeId,
         /// The voter's refusal, or the network's error.
-        reason: String,
+        reason: MemberError,
     },
     /// openraft refused the first membership.
     #[error("initialize the group of {model}: {reason}")]

@@ -169,7 +169,8 @@ impl Groups {
                 RaftRequest::Vote(_) | RaftRequest::PreVote(_) => "be elected leader of",
                 RaftRequest::Append(_) | RaftRequest::Snapshot(_) | RaftRequest::Transfer(_) => "lead",
             };
-            return Err(InboundError::Unavailable(self.refuse(from, level, format!("{what} {}", group.model))));
+            let why = self.refuse(from, level, format!("{what} {}", group.model));
+            return Err(InboundError::Unavailable(why.to_string()));
         }
         if belongs {
             return Ok(());

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::GroupConfig;
 use super::disk::Disk;
-use super::errors::{CreateError, GroupError, ProposeError};
+use super::errors::{CreateError, GroupError, MemberError, ProposeError};
 use super::group::{Group, Raft};
 use super::log_store::LogStore;
 use super::network::{Incoming, Network, RaftFrame};
@@ -346,14 +346,19 @@ impl Groups {
     }
 
     /// Calls `node` into the group, and says what its seat is.
-    pub(super) async fn ask_to_join(&self, group: &Group, node: NodeId, deadline: Instant) -> Result<Seat, String> {
+    pub(super) async fn ask_to_join(
+        &self,
+        group: &Group,
+        node: NodeId,
+        deadline: Instant,
+    ) -> Result<Seat, MemberError> {
         let (model, lineage) = (group.model.clone(), group.lineage.clone());
         let body = Bytes::from(encode(&LeaderCall { model, ask: Ask::Join { lineage } }));
         loop {
             let reason = match self.leader_call(node, body.clone()).await {
                 Ok(LeaderReply::Joined { store }) => return Ok(Seat { store }),
-                Ok(LeaderReply::Refused(reason)) => return Err(reason),
-                Ok(other) => return Err(format!("unexpected reply {other:?}")),
+                Ok(LeaderReply::Refused(peer_text)) => return Err(MemberError::Refused { peer_text }),
+                Ok(other) => return Err(MemberError::UnexpectedReply(Box::new(other))),
                 Err(reason) => reason,
             };
             if Instant::now() >= deadline {
@@ -363,10 +368,10 @@ impl Groups {
         }
     }
 
-    pub(super) async fn leader_call(&self, node: NodeId, body: Bytes) -> Result<LeaderReply, String> {
+    pub(super) async fn leader_call(&self, node: NodeId, body: Bytes) -> Result<LeaderReply, MemberError> {
         let limit = self.config.propose_timeout;
-        let reply = self.transport.call(node, Service::Leader, body, limit).await.map_err(|e| e.to_string())?;
-        decode("leader reply", &reply, CALL_LEN_BYTES_MAX).map_err(|e| e.to_string())
+        let reply = self.transport.call(node, Service::Leader, body, limit).await?;
+        Ok(decode("leader reply", &reply, CALL_LEN_BYTES_MAX)?)
     }
 
     /// Logs a model's first entry through whoever leads.

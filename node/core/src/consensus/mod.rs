@@ -35,7 +35,7 @@ mod view;
 
 pub use config::GroupConfig;
 pub use disk::stored_states;
-pub use errors::{CreateError, GroupError, JoinError, ProposeError, ReadError, ReopenError};
+pub use errors::{CreateError, GroupError, JoinError, MemberError, ProposeError, ReadError, ReopenError};
 pub use groups::Groups;
 pub use type_config::{LogPayload, Seat, TypeConfig};
 pub use upgrade::{UPGRADE_ROWS, upgrade};

@@ -10,6 +10,7 @@ use starling_protocol::{ModelName, NodeId, StoreId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::autopilot::{Change, LAG_ENTRIES_MAX, Sightings, Situation, plan};
+use super::errors::ChangeError;
 use super::group::Group;
 use super::groups::Groups;
 
@@ -28,6 +29,7 @@ impl Groups {
             }
             self.tend_roster(&group).await;
             if let Err(reason) = finish_change(&group, self.config.create_timeout).await {
+                let reason = reason.to_string();
                 tracing::warn!(model = %group.model, reason, "a change that a former leader began is not finished");
                 continue;
             }
@@ -41,7 +43,9 @@ impl Groups {
             };
             match done {
                 Ok(Ok(())) => tracing::info!(model = %group.model, ?change, "membership changed"),
-                Ok(Err(reason)) => tracing::warn!(model = %group.model, ?change, reason, "membership not changed"),
+                Ok(Err(e)) => {
+                    tracing::warn!(model = %group.model, ?change, reason = e.to_string(), "membership not changed");
+                }
                 Err(_elapsed) => tracing::warn!(model = %group.model, ?change, "membership change takes long"),
             }
         }
@@ -148,12 +152,12 @@ impl Groups {
         (alive < needed).then_some(short)
     }
 
-    async fn carry_out(&self, group: &Group, change: Change) -> Result<(), String> {
+    async fn carry_out(&self, group: &Group, change: Change) -> Result<(), ChangeError> {
         let (members, retain) = match change {
             Change::AddLearner(node) => {
                 let seat = self.ask_to_join(group, node, Instant::now()).await?;
                 let added = group.raft.add_learner(node, seat, false).await;
-                return added.map(drop).map_err(|e| e.to_string());
+                return added.map(drop).map_err(|e| ChangeError::Raft(Box::new(e)));
             }
             Change::Promote(node) => (ChangeMembers::AddVoterIds(BTreeSet::from([node])), true),
             Change::Demote(node) => (ChangeMembers::RemoveVoters(BTreeSet::from([node])), true),
@@ -162,13 +166,13 @@ impl Groups {
             }
             Change::Remove(node) => (ChangeMembers::RemoveNodes(BTreeSet::from([node])), false),
         };
-        group.raft.change_membership(members, retain).await.map(drop).map_err(|e| e.to_string())
+        group.raft.change_membership(members, retain).await.map(drop).map_err(|e| ChangeError::Raft(Box::new(e)))
     }
 }
 
 /// Completes a change of voters, which has two steps: a leader that was lost or timed out between them left the second
 /// one undone.
-async fn finish_change(group: &Group, limit: Duration) -> Result<(), String> {
+async fn finish_change(group: &Group, limit: Duration) -> Result<(), ChangeError> {
     let m = group.metrics();
     let [_, goal] = m.membership_config.membership().get_joint_config().as_slice() else { return Ok(()) };
     if m.membership_config != m.committed_membership_config {
@@ -179,8 +183,8 @@ async fn finish_change(group: &Group, limit: Duration) -> Result<(), String> {
         biased;
         () = group.closed.cancelled() => Ok(()),
         done = timeout(limit, second) => match done {
-            Ok(changed) => changed.map(drop).map_err(|e| e.to_string()),
-            Err(_elapsed) => Err(format!("not within {limit:?}")),
+            Ok(changed) => changed.map(drop).map_err(|e| ChangeError::Raft(Box::new(e))),
+            Err(_elapsed) => Err(ChangeError::Timeout(limit)),
         },
     }
 }

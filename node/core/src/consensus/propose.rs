@@ -11,7 +11,7 @@ use starling_protocol::wire::{self, LeaderReply};
 use starling_protocol::{ModelName, NodeId, Term};
 use tokio::time::{Instant, timeout};
 
-use super::errors::{ProposeError, ReadError};
+use super::errors::{ProposalRefusal, ProposeError, ReadError};
 use super::group::Group;
 use super::groups::Groups;
 use super::type_config::LogPayload;
@@ -57,7 +57,7 @@ impl Groups {
             return LeaderReply::NotLeader(leader); // who knows best who has a say
         }
         if let Err(why) = self.check_proposer(from, &group, &entry) {
-            return LeaderReply::Refused(why);
+            return LeaderReply::Refused(why.to_string());
         }
         match self.write(&group, entry).await {
             Ok(Applied::Yes | Applied::Already) => LeaderReply::Done,
@@ -71,7 +71,7 @@ impl Groups {
     ///
     /// # Errors
     /// The rule, and what helps.
-    fn check_proposer(&self, from: NodeId, group: &Group, entry: &ControlEntry) -> Result<(), String> {
+    fn check_proposer(&self, from: NodeId, group: &Group, entry: &ControlEntry) -> Result<(), ProposalRefusal> {
         let (model, state) = (&group.model, group.state.get());
         let what = match entry {
             ControlEntry::ModelCreated { .. } => "create",
@@ -94,48 +94,48 @@ impl Groups {
                 if planted::has(Bug::SkipFencing) {
                     return Ok(());
                 }
-                let why = "only the model's leader itself logs steps, evaluations and newcomers";
-                self.standing.refuse(from, format!("speak for the leader of {model}"), why, self.membership.now());
-                return Err(why.into());
+                let why = ProposalRefusal::LeaderOnly;
+                self.standing.refuse(from, format!("speak for the leader of {model}"), &why, self.membership.now());
+                return Err(why);
             }
         };
         // I13: whoever submits a job names who deploys programs to all clients.
         let level = self.level_for(model, from);
         if level < Level::Invited {
-            return Err(self.refuse(from, level, format!("{what} {model}")));
+            return Err(self.refuse(from, level, format!("{what} {model}")).into());
         }
         match entry {
             // The sender may not have checked the job; an invalid one would stay in the log, and every leader would fail
             // on it.
-            ControlEntry::JobSubmitted { spec, .. } => spec.validate().map_err(|why| why.to_string()),
+            ControlEntry::JobSubmitted { spec, .. } => Ok(spec.validate()?),
             // These cannot be undone.
             ControlEntry::ModelMoved { .. } | ControlEntry::ModelDropped => {
                 if from == self.node || state.may_deploy(from) || planted::has(Bug::TrustEverybody) {
                     return Ok(());
                 }
-                let why = "only the `deployers` of the model's job, or its leader's own operator, move or drop it";
-                self.standing.refuse(from, format!("{what} {model}"), why, self.membership.now());
-                Err(why.into())
+                let why = ProposalRefusal::DeployersOnly;
+                self.standing.refuse(from, format!("{what} {model}"), &why, self.membership.now());
+                Err(why)
             }
             _ => Ok(()),
         }
     }
 
     /// Whether the group can carry out an owner's decision and go on.
-    fn check_decision(&self, from: NodeId, group: &Group, decision: &SignedDecision) -> Result<(), String> {
+    fn check_decision(&self, from: NodeId, group: &Group, decision: &SignedDecision) -> Result<(), ProposalRefusal> {
         let mut roster = group.state.get().roster.clone();
         if let Err(why) = roster.decide(decision) {
             // Two owners may decide at the same time.
             if !matches!(why, RosterError::Outdated { .. }) {
                 self.standing.refuse(from, format!("decide about {}", group.model), &why, self.membership.now());
             }
-            return Err(why.to_string());
+            return Err(why.into());
         }
         let metrics = group.metrics();
         if metrics.membership_config.membership().nodes().any(|(node, _)| roster.has(*node)) {
             return Ok(());
         }
-        Err(format!("then no server of {} would have a say: let an invited server join first", group.model))
+        Err(ProposalRefusal::NoServerLeft(group.model.clone()))
     }
 
     /// As [`Groups::propose`], but only while this node is the leader of `term`: the check and the append are one

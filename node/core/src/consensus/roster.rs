@@ -11,7 +11,7 @@ use starling_protocol::{ModelName, NodeId, Term};
 use super::errors::ProposeError;
 use super::group::Group;
 use super::groups::Groups;
-use crate::authorization::no_say;
+use crate::authorization::Unauthorized;
 
 impl Groups {
     /// What `node` may do for the model of `state`. An invitation counts as soon as it is shown: the log takes it in
@@ -76,9 +76,9 @@ impl Groups {
     }
 
     /// Notes that `from`, who has no say, was refused to do `what`. Returns the reason, with what helps.
-    pub(super) fn refuse(&self, from: NodeId, level: Level, what: String) -> String {
-        let why = no_say(from, level);
-        self.standing.refuse(from, what, &why, self.membership.now());
+    pub(super) fn refuse(&self, from: NodeId, level: Level, what: String) -> Unauthorized {
+        let why = Unauthorized::new(from, level);
+        self.standing.refuse(from, what, why, self.membership.now());
         why
     }
 

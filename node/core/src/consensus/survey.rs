@@ -10,6 +10,8 @@ use std::time::Duration;
 use starling_protocol::NodeId;
 use starling_protocol::wire::MemberState;
 
+use super::errors::MemberError;
+
 /// The state of a group without a leader, as one member found it.
 #[derive(Clone, Debug)]
 pub(super) struct Survey {
@@ -19,7 +21,7 @@ pub(super) struct Survey {
     /// Voters that have no say any more.
     pub(super) outcasts: BTreeSet<NodeId>,
     /// Live members with a say that are not in another line, each with its state or the error of its call.
-    pub(super) others: BTreeMap<NodeId, Result<MemberState, String>>,
+    pub(super) others: BTreeMap<NodeId, Result<MemberState, MemberError>>,
 }
 
 /// The next step for a group without a quorum.
@@ -100,6 +102,7 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::CallError;
     use starling_protocol::{Branch, PolicyVersion, Term};
 
     fn id(n: u8) -> NodeId {
@@ -168,7 +171,8 @@ mod tests {
         let s = survey(soon, &[(2, never)]);
         assert!(why(&s).contains("held back by 02020202, whose generation-after is never"), "{}", why(&s));
         let mut silent = survey(standing(7, 20), &[]);
-        silent.others.insert(id(2), Err("no answer within 5s".into()));
+        let timeout = CallError::Timeout { peer: id(2), after: Duration::from_secs(5) };
+        silent.others.insert(id(2), Err(timeout.into()));
         assert!(why(&silent).contains("held back by 02020202, which does not answer"), "{}", why(&silent));
         assert!(matches!(silent.decision(true), Decision::Wait(_)));
     }

@@ -14,6 +14,7 @@
 mod agents;
 mod batch;
 mod claims;
+mod errors;
 mod intake;
 mod judging;
 mod optimizer_state;
@@ -26,6 +27,7 @@ mod words;
 pub use judging::{JudgeFailure, Judges};
 
 use claims::Claim;
+use errors::TermError;
 
 use crate::compute::{Compute, DevicePermit};
 use crate::runtime::spawn;
@@ -306,10 +308,10 @@ impl Leader {
     ///
     /// # Errors
     /// When another node was asked to lead: this term is over then.
-    pub(crate) async fn hand_on(&self, after_step: bool) -> Result<(), String> {
+    async fn hand_on(&self, after_step: bool) -> Result<(), TermError> {
         match self.context.services.groups.hand_on(&self.model, after_step).await {
             None => Ok(()),
-            Some(to) => Err(format!("{} was asked to lead instead", to.short())),
+            Some(to) => Err(TermError::HandedOn { to }),
         }
     }
 

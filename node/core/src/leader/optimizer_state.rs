@@ -5,7 +5,9 @@
 //! copy is behind by the steps between two copies and by those that were made meanwhile, [`BEHIND_MAX`] at most.
 
 use super::Leader;
+use super::errors::TermError;
 use super::placing::place_on_second;
+use crate::TransferError;
 use crate::runtime::spawn;
 use starling_protocol::control::{Applied, ControlEntry, ModelState};
 use starling_protocol::words::count;
@@ -84,19 +86,19 @@ impl Leader {
     }
 }
 
-async fn copy(leader: &Leader, term: Term, version: PolicyVersion, state: Vec<u8>) -> Result<(), String> {
+async fn copy(leader: &Leader, term: Term, version: PolicyVersion, state: Vec<u8>) -> Result<(), TermError> {
     let services = &leader.context.services;
-    let state = services.blobs.put(state).await.map_err(|e| e.to_string())?;
+    let state = services.blobs.put(state).await?;
     services.blobs.defer(&state);
-    let refused = |peer: NodeId, why: String| {
+    let refused = |peer: NodeId, why: TransferError| {
         tracing::info!(peer = %peer.short(), %why, "a holder did not take the optimizer's state");
     };
     let leads = || services.groups.leadership(&leader.model).is_some_and(|view| view.get().term == term);
     let holders = place_on_second(services, (vec![state.clone()], None), &[], leads, refused).await?;
     let entry = ControlEntry::OptimizerStateKept { version, state, holders };
-    match services.groups.propose_as(&leader.model, term, entry).await.map_err(|e| e.to_string())? {
+    match services.groups.propose_as(&leader.model, term, entry).await? {
         Applied::Yes | Applied::Already => Ok(()),
-        Applied::Refused(why) => Err(format!("the log refused it: {why}")),
+        Applied::Refused(why) => Err(TermError::Refused(why)),
     }
 }
 

@@ -1,5 +1,7 @@
 //! A second holder for what a step made, found without waiting for one that is gone and not missed yet.
 
+use super::errors::TermError;
+use crate::TransferError;
 use crate::blobs::Blobs;
 use crate::services::Services;
 use futures::StreamExt;
@@ -30,10 +32,10 @@ pub(super) async fn place_on_second(
     (manifests, delta): (Vec<Manifest>, Option<DeltaManifest>),
     preferred: &[NodeId],
     goes_on: impl Fn() -> bool,
-    refused: impl Fn(NodeId, String),
-) -> Result<Vec<NodeId>, String> {
+    refused: impl Fn(NodeId, TransferError),
+) -> Result<Vec<NodeId>, TermError> {
     let local = services.node();
-    let key = manifests.first().ok_or("nothing to place")?.hash;
+    let key = manifests.first().ok_or(TermError::NothingToPlace)?.hash;
     while goes_on() {
         let others = services.invited.takers().into_iter().filter(|n| *n != local);
         let mut order = starling_protocol::placement::holders(key, others, usize::MAX);
@@ -51,10 +53,10 @@ pub(super) async fn place_on_second(
         sleep(RETRY).await;
         for manifest in &manifests {
             let here = services.blobs.hold(manifest, &[]).await;
-            here.map_err(|e| format!("it waited too long for a second holder: {e}"))?;
+            here.map_err(TermError::Collected)?;
         }
     }
-    Err("another term began".into())
+    Err(TermError::Superseded)
 }
 
 /// Has one node of `order` store `manifests` and returns that node. The next one is asked when one refuses or stops
@@ -64,7 +66,7 @@ async fn place_on_one(
     order: Vec<NodeId>,
     manifests: &[Manifest],
     delta: Option<&DeltaManifest>,
-    refused: impl Fn(NodeId, String),
+    refused: impl Fn(NodeId, TransferError),
 ) -> Option<NodeId> {
     let mut asked = FuturesUnordered::new();
     for peer in order {
@@ -83,7 +85,7 @@ async fn place_on_one(
                     }
                 },
                 () = &mut gone => {
-                    refused(peer, "it gives no sign of life".into());
+                    refused(peer, TransferError::Silent);
                     break;
                 }
             }

@@ -1,14 +1,16 @@
 //! One term of leadership, from the barrier at its start to the loss of the quorum.
 
 use super::batch::{Idle, judged_means, metrics_of, samples_of};
+use super::errors::TermError;
 use super::intake::{Came, Intake};
 use super::judging::PendingScores;
 use super::placing::place_on_second;
 use super::publish::Published;
 use super::{BEAT, Leader, OpenJob, partners, words};
-use crate::compute::{DevicePermit, StepInput, StepTrainer, Stepped, TrainerStart};
+use crate::TransferError;
+use crate::compute::{ComputeError, DevicePermit, StepInput, StepTrainer, Stepped, TrainerStart};
 use crate::consensus::ProposeError;
-use crate::runtime::NodeScope;
+use crate::runtime::{NodeScope, Stopped};
 use crate::watch;
 use futures::FutureExt;
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
@@ -64,9 +66,10 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
         let view = leadership.borrow_and_update().clone();
         if view.is_self && pauses.borrow_and_update().is_some() {
             let asked = leader.hand_on(false).await;
-            leader.doing(asked.err().unwrap_or_else(|| {
-                "this node is paused, and no other server can lead: nothing is trained meanwhile".into()
-            }));
+            leader.doing(match asked {
+                Ok(()) => "this node is paused, and no other server can lead: nothing is trained meanwhile".into(),
+                Err(handed_on) => handed_on.to_string(),
+            });
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
@@ -99,8 +102,8 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
             let ended = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
-                () = paused => Err("this node is paused".to_owned()),
-                () = lost => Err("another term began".to_owned()),
+                () = paused => Err(TermError::Paused),
+                () = lost => Err(TermError::Superseded),
                 r = run => r,
             };
             *leader.open.lock() = None;
@@ -129,11 +132,11 @@ async fn run_term(
     leader: &Arc<Leader>,
     term: Term,
     intake: &mut mpsc::Receiver<RolloutAnnouncement>,
-) -> Result<(), String> {
+) -> Result<(), TermError> {
     leader.doing("catching up with the log");
-    leader.context.services.groups.linearizable_barrier(&leader.model).await.map_err(|e| e.to_string())?;
-    leader.context.services.groups.found_roster(&leader.model, term).await.map_err(|e| e.to_string())?;
-    let mut states = leader.context.services.groups.state(&leader.model).ok_or("the group is closed")?;
+    leader.context.services.groups.linearizable_barrier(&leader.model).await?;
+    leader.context.services.groups.found_roster(&leader.model, term).await?;
+    let mut states = leader.context.services.groups.state(&leader.model).ok_or(TermError::GroupClosed)?;
     loop {
         let state = states.borrow_and_update().clone();
         let wait = match state.running_job() {
@@ -148,7 +151,7 @@ async fn run_term(
         };
         leader.doing(wait);
         match timeout(BEAT, states.changed()).await {
-            Ok(changed) => changed.map_err(|_closed| "the group is closed")?,
+            Ok(changed) => changed.map_err(|_closed| TermError::GroupClosed)?,
             Err(_elapsed) => leader.hand_on(false).await?,
         }
     }
@@ -156,7 +159,7 @@ async fn run_term(
 
 /// The reason why this node's device cannot train the job, if it cannot. The node leads all the same where no other
 /// device can.
-async fn lacking_room(leader: &Leader, state: &ModelState, job: &JobSpec) -> Result<Option<String>, String> {
+async fn lacking_room(leader: &Leader, state: &ModelState, job: &JobSpec) -> Result<Option<String>, TermError> {
     let config = load_config(leader, state).await?;
     // Errors of the configuration are reported by the trainer.
     let Ok(memory) = leader.context.compute.training_memory(&config, &job.trainer) else { return Ok(None) };
@@ -217,7 +220,7 @@ struct Training {
     batch: TrainingBatch,
     attempt: Attempt,
     with_optimizer_state: bool,
-    done: oneshot::Receiver<Result<Stepped, String>>,
+    done: oneshot::Receiver<Result<Stepped, ComputeError>>,
     collect_ms: u64,
     since: Instant,
 }
@@ -228,7 +231,7 @@ impl<'a> JobRun<'a> {
         term: Term,
         state: &Arc<ModelState>,
         job: JobState,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, TermError> {
         let context = &leader.context;
         let loading = format!("loading job {}", job.spec.name);
         leader.doing(&loading);
@@ -243,9 +246,9 @@ impl<'a> JobRun<'a> {
                 };
                 tasks.push(LoadedTasks { train, heldout });
             }
-            Ok::<_, String>(tasks)
+            Ok::<_, TermError>(tasks)
         };
-        let manifest = state.weights.as_ref().ok_or("the model has no weights")?;
+        let manifest = state.weights.as_ref().ok_or(TermError::NoWeights)?;
         // A holder need not serve the model, so the log knows more than the mesh says.
         let with_holders = |holders: &[NodeId]| -> Vec<NodeId> {
             let live = holders.iter().filter(|n| context.services.membership.is_live(**n));
@@ -261,7 +264,7 @@ impl<'a> JobRun<'a> {
                     Ok(found) => found,
                     // Steps of former releases have whole weights, and a delta that may be lost.
                     Err(_) if state.made_by_adapters().is_none() => None,
-                    Err(e) => return Err(format!("the job's adapters of version {}: {e}", state.version)),
+                    Err(cause) => return Err(TermError::Adapters { version: state.version, cause }),
                 }
             }
             _ => None,
@@ -272,8 +275,8 @@ impl<'a> JobRun<'a> {
             }
             let (blobs, delta) = (&context.services.blobs, state.weights_delta.as_ref());
             // The job's steps lead on from these weights, so they are stored even if another job's adapters made them.
-            blobs.hold_either_way(manifest, delta, &holders).await.map_err(|e| e.to_string())?;
-            blobs.fetch(manifest, &holders).await.map_err(|e| e.to_string())
+            blobs.hold_either_way(manifest, delta, &holders).await?;
+            blobs.fetch(manifest, &holders).await.map_err(TermError::Blob)
         };
         let before_job = state.version.steps().saturating_sub(job.steps);
         let optimizer_state = async {
@@ -284,8 +287,8 @@ impl<'a> JobRun<'a> {
             Ok(match context.services.blobs.fetch(m, &with_holders(&state.optimizer_holders)).await {
                 Ok(bytes) => Some(bytes),
                 // Steps of former releases have their adapters there alone.
-                Err(e) if has_adapters && adapters.is_none() => {
-                    return Err(format!("the job's adapters of version {version}: {e}"));
+                Err(cause) if has_adapters && adapters.is_none() => {
+                    return Err(TermError::Adapters { version: *version, cause });
                 }
                 Err(e) => {
                     tracing::warn!(model = %leader.model, %version, error = %e, "optimizer starts without its moments");
@@ -300,9 +303,7 @@ impl<'a> JobRun<'a> {
             match first {
                 Some(r) if job.spec.trainer.needs_first_weights() => {
                     let found = context.services.blobs.fetch(&r.weights, &with_holders(&r.holders)).await;
-                    found
-                        .map(Some)
-                        .map_err(|e| format!("the job's first weights, which its KL or its adapters need: {e}"))
+                    found.map(Some).map_err(TermError::ReferenceWeights)
                 }
                 _ => Ok(None),
             }
@@ -321,7 +322,8 @@ impl<'a> JobRun<'a> {
             seed: job.spec.seed,
             place: Some(place.clone()),
         };
-        let trainer = context.compute.start_trainer(&config, start, &job.spec.trainer)?;
+        let trainer =
+            context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;
         // This node may have led the same term before: numbers from the clock do not repeat its episodes' ids (I9). No
         // start leases a million episodes in a millisecond.
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
@@ -389,11 +391,11 @@ impl<'a> JobRun<'a> {
         }
     }
 
-    async fn run(mut self, announcements: &mut mpsc::Receiver<RolloutAnnouncement>) -> Result<(), String> {
+    async fn run(mut self, announcements: &mut mpsc::Receiver<RolloutAnnouncement>) -> Result<(), TermError> {
         let mut beat = tokio::time::interval(BEAT);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut announced = Vec::with_capacity(INTAKE_BATCH);
-        let mut states = self.leader.context.services.groups.state(&self.leader.model).ok_or("the group is closed")?;
+        let mut states = self.leader.context.services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?;
         let job = self.job.job;
         let mut partners = pin!(partners::watch(self.leader, self.job.clone()));
         loop {
@@ -402,24 +404,24 @@ impl<'a> JobRun<'a> {
             }
             let trained = async {
                 match &mut self.training {
-                    Some(t) => (&mut t.done).await.map_err(|_gone| "the trainer's thread ended".to_owned()),
+                    Some(t) => (&mut t.done).await.map_err(|_gone| TermError::TrainerEnded),
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 biased;
                 stepped = trained => {
-                    let training = self.training.take().ok_or("no step was running")?;
+                    let training = self.training.take().ok_or(TermError::NoStep)?;
                     match stepped? {
                         Ok(stepped) => {
                             self.commit(training, stepped).await?;
                             self.leader.hand_on(true).await?;
                         }
-                        Err(why) => self.on_failed(training, &why)?,
+                        Err(why) => self.on_failed(training, why)?,
                     }
                 }
                 n = announcements.recv_many(&mut announced, INTAKE_BATCH), if self.intake.has_room() => {
-                    if n == 0 { return Err("the node is shutting down".into()); }
+                    if n == 0 { return Err(Stopped.into()); }
                     self.heard = Instant::now();
                     self.on_came(Came::Listed(std::mem::take(&mut announced)));
                 }
@@ -433,15 +435,15 @@ impl<'a> JobRun<'a> {
         }
     }
 
-    async fn on_beat(&mut self) -> Result<(), String> {
+    async fn on_beat(&mut self) -> Result<(), TermError> {
         let now = self.leader.now();
         self.leader.with_ledger(|l| l.handle_timeout(now));
-        let state = self.leader.context.services.groups.state(&self.leader.model).ok_or("the group is closed")?;
+        let state = self.leader.context.services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?;
         let (logged, ours) = (state.borrow().version, self.leader.with_ledger(|l| l.version()));
         // I2: another leader has committed a step meanwhile. A step trained here would be a second successor to the old
         // version.
         if Some(logged) != ours {
-            return Err(format!("the log stands at version {logged}, which this node did not train"));
+            return Err(TermError::Overtaken { logged });
         }
         if self.training.is_none() && self.heard.elapsed() > QUIET {
             self.heard = Instant::now();
@@ -451,8 +453,8 @@ impl<'a> JobRun<'a> {
     }
 
     /// Begins all that can begin: a step, the end of an evaluation, the end of the job.
-    async fn advance(&mut self) -> Result<ControlFlow<()>, String> {
-        let state = self.leader.context.services.groups.state(&self.leader.model).ok_or("the group is closed")?;
+    async fn advance(&mut self) -> Result<ControlFlow<()>, TermError> {
+        let state = self.leader.context.services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?;
         if state.borrow().running_job().map(|j| j.job) != Some(self.job.job) {
             *self.leader.open.lock() = None;
             tracing::info!(model = %self.leader.model, job = %self.job.job.short(), "somebody ended the job");
@@ -512,7 +514,7 @@ impl<'a> JobRun<'a> {
 
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer
     /// cannot work, and the term pauses.
-    fn on_failed(&mut self, t: Training, why: &str) -> Result<(), String> {
+    fn on_failed(&mut self, t: Training, why: ComputeError) -> Result<(), TermError> {
         let then = if t.attempt == Attempt::First { ", it is tried again" } else { "" };
         tracing::warn!(model = %self.leader.model, version = %t.batch.next, %why, "the step failed{then}");
         let attempt = match t.attempt {
@@ -521,7 +523,7 @@ impl<'a> JobRun<'a> {
                 self.alarm = Some(format!("the batch of version {} trained nothing: {why}", t.batch.next));
                 Attempt::Skip
             }
-            Attempt::Second | Attempt::Skip => return Err(format!("the trainer fails: {why}")),
+            Attempt::Second | Attempt::Skip => return Err(TermError::TrainerFails(why)),
         };
         self.train(t.batch, attempt, t.collect_ms);
         Ok(())
@@ -554,7 +556,7 @@ impl<'a> JobRun<'a> {
     }
 
     /// Stores the new weights, has a second node hold them, and only then proposes the step.
-    async fn commit(&mut self, t: Training, stepped: Stepped) -> Result<(), String> {
+    async fn commit(&mut self, t: Training, stepped: Stepped) -> Result<(), TermError> {
         let context = &self.leader.context;
         let train_ms = millis(t.since);
         let replicating = Instant::now();
@@ -566,8 +568,7 @@ impl<'a> JobRun<'a> {
                 None => Published::whole(blobs, stepped.weights, &self.weights).await,
             }
         };
-        let Published { weights, delta: weights_delta, mut needed, shortcut } =
-            published.await.map_err(|e| e.to_string())?;
+        let Published { weights, delta: weights_delta, mut needed, shortcut } = published.await?;
         needed.extend(self.base_is_new.then(|| self.base.clone()));
         blobs.prefer(needed.iter().chain(shortcut.as_ref().map(|d| &d.patch)));
         // I7: if the log named weights that lie on this disk alone, the death of this node would leave a version that
@@ -653,8 +654,8 @@ impl<'a> JobRun<'a> {
     }
 
     /// Has a second node hold new weights. Waits, and reports it, while a live holder exists but none takes them.
-    async fn place(&self, manifests: Vec<Manifest>, delta: Option<DeltaManifest>) -> Result<Vec<NodeId>, String> {
-        let refused = |peer: NodeId, why: String| {
+    async fn place(&self, manifests: Vec<Manifest>, delta: Option<DeltaManifest>) -> Result<Vec<NodeId>, TermError> {
+        let refused = |peer: NodeId, why: TransferError| {
             self.leader.doing(format!("placing new weights: {} does not take them: {why}", peer.short()));
             tracing::warn!(peer = %peer.short(), %why, "a holder did not take the new weights");
         };
@@ -662,19 +663,12 @@ impl<'a> JobRun<'a> {
         // Whoever serves the model has its former weights, and needs the new ones anyway.
         let servers = services.models.servers_of(&self.leader.model);
         let placed = place_on_second(services, (manifests, delta), &servers, || true, refused).await;
-        placed.map_err(|e| format!("the step is lost with its weights: {e}"))
+        placed.map_err(|e| TermError::StepLost(Box::new(e)))
     }
 
-    async fn propose(&self, entry: ControlEntry) -> Result<(), String> {
+    async fn propose(&self, entry: ControlEntry) -> Result<(), TermError> {
         if planted::has(Bug::SkipFencing) {
-            return self
-                .leader
-                .context
-                .services
-                .models
-                .propose(&self.leader.model, entry)
-                .await
-                .map_err(|e| e.to_string());
+            return Ok(self.leader.context.services.models.propose(&self.leader.model, entry).await?);
         }
         let mut proposed = pin!(self.leader.context.services.groups.propose_as(&self.leader.model, self.term, entry));
         let outcome = loop {
@@ -688,9 +682,9 @@ impl<'a> JobRun<'a> {
         };
         match outcome {
             Ok(Applied::Yes | Applied::Already) => Ok(()),
-            Ok(Applied::Refused(why)) => Err(format!("the log refused it: {why}")),
-            Err(e @ ProposeError::Unknown { .. }) => Err(format!("outcome unknown, reading the log again: {e}")),
-            Err(e) => Err(e.to_string()),
+            Ok(Applied::Refused(why)) => Err(TermError::Refused(why)),
+            Err(e @ ProposeError::Unknown { .. }) => Err(TermError::OutcomeUnknown(e)),
+            Err(e) => Err(e.into()),
         }
     }
 }
@@ -708,14 +702,14 @@ fn millis(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-async fn load_tasks(leader: &Leader, manifest: &Manifest) -> Result<Vec<Task>, String> {
+async fn load_tasks(leader: &Leader, manifest: &Manifest) -> Result<Vec<Task>, TermError> {
     let sources = leader.context.services.models.sources_of(&leader.model);
-    let bytes = leader.context.services.blobs.fetch(manifest, &sources).await.map_err(|e| e.to_string())?;
-    read_task_set(&bytes, crate::task_id).map_err(|e| e.to_string())
+    let bytes = leader.context.services.blobs.fetch(manifest, &sources).await?;
+    Ok(read_task_set(&bytes, crate::task_id)?)
 }
 
-async fn load_config(leader: &Leader, state: &ModelState) -> Result<Vec<u8>, String> {
+async fn load_config(leader: &Leader, state: &ModelState) -> Result<Vec<u8>, TermError> {
     let sources = leader.context.services.models.sources_of(&leader.model);
-    let m = state.files.get("config.json").ok_or("the model has no config.json")?;
-    leader.context.services.blobs.fetch(m, &sources).await.map_err(|e| e.to_string())
+    let m = state.files.get("config.json").ok_or(TermError::NoConfig)?;
+    Ok(leader.context.services.blobs.fetch(m, &sources).await?)
 }

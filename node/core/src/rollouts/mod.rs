@@ -15,8 +15,9 @@ mod strangers;
 use crate::invited::Invited;
 use crate::membership::Membership;
 use crate::models::Models;
-use crate::runtime::spawn;
+use crate::runtime::{Stopped, spawn};
 use crate::transport::SharedTransport;
+use crate::{FailedTransfers, TransferError};
 use ack_record::{ACK_RECORD_QUEUE, AckRecord, write_ack_records};
 use announce::{ANNOUNCE_QUEUE, announce_batches};
 use parking_lot::Mutex;
@@ -49,7 +50,7 @@ pub enum ReplicateError {
         need: usize,
         got: usize,
         /// Answer of each holder that was asked.
-        tried: String,
+        tried: FailedTransfers,
     },
     /// No node whose copies count is known.
     #[error("no live node that is invited holds rollouts: is a server connected?")]
@@ -163,7 +164,7 @@ impl Rollouts {
         let (reported, sealed): (Vec<_>, Vec<_>) =
             rollouts.into_iter().map(|r| ((r.model, r.job, r.sealed.id), Arc::new(r.sealed))).unzip();
         let mut held = Vec::with_capacity(need);
-        let mut tried = String::new();
+        let mut tried = FailedTransfers::default();
         let mut next = order.into_iter();
         // I4: only holders that confirmed a synced write count. For each one that refuses the next in order is asked;
         // with fewer than `need` the episode's end is not acknowledged.
@@ -179,7 +180,7 @@ impl Rollouts {
             for (holder, message) in futures::future::join_all(puts).await {
                 match message {
                     Ok(()) => held.push(holder),
-                    Err(why) => tried.push_str(&format!("[{}: {why}] ", holder.short())),
+                    Err(why) => tried.0.push((holder, why)),
                 }
             }
         }
@@ -216,12 +217,12 @@ impl Rollouts {
     }
 
     /// Has one holder store `sealed`, all or none of them; returns once it said that they lie durably there.
-    pub(crate) async fn put(&self, holder: NodeId, sealed: Vec<Arc<SealedRollout>>) -> Result<(), String> {
+    pub(crate) async fn put(&self, holder: NodeId, sealed: Vec<Arc<SealedRollout>>) -> Result<(), TransferError> {
         // The queue lives until the answer, and with it the task that sends: volunteers come and go for ever.
         let queue = self.queue_of(holder);
         let (answer, stored) = oneshot::channel();
-        queue.send(Put { sealed, answer }).await.map_err(|_closed| "the node is shutting down".to_owned())?;
-        stored.await.map_err(|_closed| "the node is shutting down".to_owned())?
+        queue.send(Put { sealed, answer }).await.map_err(|_closed| Stopped)?;
+        stored.await.map_err(|_closed| Stopped)?
     }
 
     fn queue_of(&self, holder: NodeId) -> mpsc::Sender<Put> {
@@ -251,29 +252,28 @@ impl Rollouts {
         order
     }
 
-    async fn ask(&self, holder: NodeId, call: &RolloutCall) -> Result<RolloutReply, String> {
+    async fn ask(&self, holder: NodeId, call: &RolloutCall) -> Result<RolloutReply, TransferError> {
         ask(&self.transport, holder, call).await
     }
 
     /// The rollouts of `ids` that `holder` has, and those that it knows to be consumed.
     ///
     /// # Errors
-    /// The call's failure, in words.
+    /// The holder's refusal or the call's failure.
     pub(crate) async fn have(
         &self,
         holder: NodeId,
         ids: Vec<RolloutId>,
-    ) -> Result<(Vec<RolloutId>, Vec<RolloutId>), String> {
+    ) -> Result<(Vec<RolloutId>, Vec<RolloutId>), TransferError> {
         match self.ask(holder, &RolloutCall::Have(ids)).await? {
             RolloutReply::Have { held, consumed } => Ok((held, consumed)),
-            RolloutReply::Refused(why) => Err(why),
-            _ => Err("an answer to another question".into()),
+            RolloutReply::Refused(peer_text) => Err(TransferError::Refused { peer_text }),
+            _ => Err(TransferError::UnexpectedReply),
         }
     }
 }
 
-async fn ask(transport: &SharedTransport, holder: NodeId, call: &RolloutCall) -> Result<RolloutReply, String> {
-    let body =
-        transport.call(holder, Service::Rollouts, encode(call).into(), CALL_LIMIT).await.map_err(|e| e.to_string())?;
-    decode("rollout reply", &body, CALL_LEN_BYTES_MAX).map_err(|e| e.to_string())
+async fn ask(transport: &SharedTransport, holder: NodeId, call: &RolloutCall) -> Result<RolloutReply, TransferError> {
+    let body = transport.call(holder, Service::Rollouts, encode(call).into(), CALL_LIMIT).await?;
+    Ok(decode("rollout reply", &body, CALL_LEN_BYTES_MAX)?)
 }

@@ -1,6 +1,7 @@
 //! Envelopes that wait to be stored on another holder: one queue a holder, sent in batches.
 
 use super::ask;
+use crate::TransferError;
 use crate::runtime::spawn;
 use crate::transport::SharedTransport;
 use serde_bytes::ByteBuf;
@@ -22,7 +23,7 @@ const PUTS_IN_FLIGHT: usize = 2;
 /// Envelopes that are stored together or not at all, and the channel to the task that waits.
 pub(super) struct Put {
     pub(super) sealed: Vec<Arc<SealedRollout>>,
-    pub(super) answer: oneshot::Sender<Result<(), String>>,
+    pub(super) answer: oneshot::Sender<Result<(), TransferError>>,
 }
 
 /// Sends the waiting envelopes of one holder in batches, so that many episodes share one fsync.
@@ -68,13 +69,14 @@ pub(super) async fn put_batches(
                         // I4: the holder counts only if it stored every envelope of the put. One that refused a part
                         // would otherwise be acknowledged as a holder of all.
                         let ok = p.sealed.iter().all(|s| stored.contains(&s.id));
-                        let _ = p.answer.send(if ok { Ok(()) } else { Err("it did not verify there".into()) });
+                        let _ = p.answer.send(if ok { Ok(()) } else { Err(TransferError::NotStored) });
                     }
                 }
                 other => {
                     let why = match other {
-                        Ok(RolloutReply::Refused(why)) | Err(why) => why,
-                        Ok(_) => "an answer to another question".into(),
+                        Ok(RolloutReply::Refused(peer_text)) => TransferError::Refused { peer_text },
+                        Ok(_) => TransferError::UnexpectedReply,
+                        Err(error) => error,
                     };
                     for p in batch {
                         let _ = p.answer.send(Err(why.clone()));

@@ -5,12 +5,27 @@ use crate::invited::Invited;
 use crate::runtime::{Stopped, blocking};
 use serde_bytes::ByteBuf;
 use starling_protocol::NodeId;
-use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, open_rollouts, read_rollout};
+use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError, open_rollouts, read_rollout};
 use starling_protocol::signed::Verifier;
 use starling_protocol::wire::{RolloutCall, RolloutReply};
 use starling_storage::strangers::put_within;
 use starling_storage::{Durability, SharedStore};
 use std::sync::Arc;
+
+/// The rule by which a stranger's rollout is not stored.
+#[derive(Debug, thiserror::Error)]
+enum PutRefusal {
+    #[error(transparent)]
+    Invalid(RolloutError),
+    #[error("a stranger stores its own episodes alone")]
+    NotOwn,
+    #[error("a stranger stores episodes alone that a leader leased to it")]
+    NotLeased,
+    #[error("{}, who leased the episode, has no say", .leader.short())]
+    UnauthorizedLeader { leader: NodeId },
+    #[error("each of its episodes has 4 MiB here in all")]
+    ShareFull,
+}
 
 impl Rollouts {
     /// Answers a node without a say.
@@ -56,7 +71,7 @@ fn store_own(
     let mut refused = None;
     let mut own = Vec::with_capacity(bodies.len());
     for (body, opened) in bodies.iter().zip(open_rollouts(bodies, verifier)) {
-        match opened.map_err(|e| e.to_string()).and_then(|r| check_own(&r, from, verifier, invited).map(|()| r)) {
+        match opened.map_err(PutRefusal::Invalid).and_then(|r| check_own(&r, from, verifier, invited).map(|()| r)) {
             Ok(r) => own.push((body.as_slice(), r.job, r.episode)),
             Err(rule) => refused = Some(rule),
         }
@@ -66,9 +81,9 @@ fn store_own(
         Err(e) => return RolloutReply::Refused(e.to_string()),
     };
     if stored.len() < own.len() {
-        refused = Some("each of its episodes has 4 MiB here in all".into());
+        refused = Some(PutRefusal::ShareFull);
     }
-    match refused.map(|rule| invited.refuse(from, "store this rollout", &rule)) {
+    match refused.map(|rule| invited.refuse(from, "store this rollout", &rule.to_string())) {
         // Those that are stored count; the others are put again, and then alone.
         Some(why) if stored.is_empty() => RolloutReply::Refused(why),
         _ => RolloutReply::Stored(stored),
@@ -76,13 +91,13 @@ fn store_own(
 }
 
 /// Whether `from` sealed the rollout itself, of an episode that a node with a say leased to it.
-fn check_own(r: &Rollout, from: NodeId, verifier: &dyn Verifier, invited: &Invited) -> Result<(), String> {
+fn check_own(r: &Rollout, from: NodeId, verifier: &dyn Verifier, invited: &Invited) -> Result<(), PutRefusal> {
     if r.gateway != from {
-        return Err("a stranger stores its own episodes alone".into());
+        return Err(PutRefusal::NotOwn);
     }
     match r.leased_by(verifier) {
         Some(leader) if invited.has(leader) => Ok(()),
-        Some(leader) => Err(format!("{}, who leased the episode, has no say", leader.short())),
-        None => Err("a stranger stores episodes alone that a leader leased to it".into()),
+        Some(leader) => Err(PutRefusal::UnauthorizedLeader { leader }),
+        None => Err(PutRefusal::NotLeased),
     }
 }

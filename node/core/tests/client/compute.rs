@@ -1,7 +1,9 @@
 //! Devices that sample at a steady pace, with tokens that follow from the request, and that fail as the test asks.
 
 use parking_lot::Mutex;
-use starling_core::compute::{Compute, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory};
+use starling_core::compute::{
+    Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+};
 use starling_core::runtime::spawn;
 use starling_engine::{
     Constraint, EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, ScoreRequest, ScoreSink,
@@ -68,16 +70,16 @@ fn bound(mut constraint: Constraint, seed: u64, drawn: u32, stops: &[u32]) -> Ve
 pub(crate) struct FakeCompute(pub(crate) Arc<Control>);
 
 impl Compute for FakeCompute {
-    fn start_engine(&self, _: &[u8], _: &[u8], version: PolicyVersion) -> Result<Arc<dyn Engine>, String> {
+    fn start_engine(&self, _: &[u8], _: &[u8], version: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
         self.0.engines.fetch_add(1, Ordering::Relaxed);
         let (control, version) = (self.0.clone(), AtomicU64::new(version.0));
         Ok(Arc::new(FakeEngine { control, version, failed: Arc::default() }))
     }
-    fn start_trainer(&self, _: &[u8], _: TrainerStart, _: &TrainerSpec) -> Result<Box<dyn StepTrainer>, String> {
+    fn start_trainer(&self, _: &[u8], _: TrainerStart, _: &TrainerSpec) -> Result<Box<dyn StepTrainer>, ComputeError> {
         Ok(Box::new(NoTrainer(Mutex::default())))
     }
-    fn training_memory(&self, _: &[u8], _: &TrainerSpec) -> Result<TrainingMemory, String> {
-        Err("no device in this test".into())
+    fn training_memory(&self, _: &[u8], _: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        Err(ComputeError::External("no device in this test".into()))
     }
 }
 
@@ -155,7 +157,7 @@ impl Engine for FakeEngine {
         });
         Ok(())
     }
-    fn swap_weights(&self, _: &[u8], version: PolicyVersion) -> Result<(), String> {
+    fn swap_weights(&self, _: &[u8], version: PolicyVersion) -> Result<(), ComputeError> {
         self.version.store(version.0, Ordering::Relaxed);
         Ok(())
     }
@@ -168,10 +170,10 @@ impl Engine for FakeEngine {
 }
 
 /// Takes steps and never ends them.
-struct NoTrainer(Mutex<Vec<oneshot::Sender<Result<Stepped, String>>>>);
+struct NoTrainer(Mutex<Vec<oneshot::Sender<Result<Stepped, ComputeError>>>>);
 
 impl StepTrainer for NoTrainer {
-    fn step(&self, _: StepInput) -> oneshot::Receiver<Result<Stepped, String>> {
+    fn step(&self, _: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
         self.0.lock().push(answer);
         done

@@ -111,7 +111,10 @@ async fn a_voter_that_was_shut_out_gives_its_seat_away() {
         world.until("the others are the group", Duration::from_secs(20), |w| go_on(w, &rest)).await;
         assert_eq!(world.leader().await, (leader, term), "seed {seed}: nobody was elected for that");
         let refused = world.groups(leader).on_join(victim, &model(), &Lineage::default()).await;
-        assert!(matches!(&refused, Err(JoinError::NoSay { why, .. }) if why.contains("shut out")), "{refused:?}");
+        assert!(
+            matches!(&refused, Err(JoinError::NoSay { why, .. }) if why.to_string().contains("shut out")),
+            "{refused:?}"
+        );
     }
 }
 
@@ -163,7 +166,7 @@ async fn strangers_neither_vote_nor_call_others_into_groups() {
     for (model, lineage) in &attempts {
         let refused = world.groups(follower).on_join(stranger, model, lineage).await;
         assert!(
-            matches!(&refused, Err(JoinError::NoSay { why, .. }) if why.contains("`starling ticket`")),
+            matches!(&refused, Err(JoinError::NoSay { why, .. }) if why.to_string().contains("`starling ticket`")),
             "{refused:?}"
         );
     }

@@ -21,7 +21,7 @@ impl Page {
         let own = json!({ "by": core.node(), "unreached": core.missed(), "error": null });
         let others = asked.iter().zip(message).map(|(by, message)| match message {
             Ok(unreached) => json!({ "by": by, "unreached": unreached, "error": null }),
-            Err(why) => json!({ "by": by, "unreached": [], "error": why }),
+            Err(why) => json!({ "by": by, "unreached": [], "error": why.to_string() }),
         });
         let views: Vec<Value> = std::iter::once(own).chain(others).collect();
         json!({ "views": views })

@@ -81,7 +81,7 @@ pub async fn create(
     })
     .await
     .map_err(|e| e.to_string())??;
-    core.create_model(model, weights, files).await
+    core.create_model(model, weights, files).await.map_err(|e| e.to_string())
 }
 
 /// The newest weights of a model, as safetensors, from wherever the mesh has them.

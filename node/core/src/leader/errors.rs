@@ -1,0 +1,74 @@
+//! The reasons why a leader's term is interrupted.
+//!
+//! Their texts go into the leader's status, so they include their causes, which are therefore not also a `source`.
+
+use crate::blobs::BlobError;
+use crate::compute::ComputeError;
+use crate::consensus::{ProposeError, ReadError};
+use crate::models::LeaderError;
+use crate::runtime::Stopped;
+use starling_protocol::control::Refusal;
+use starling_protocol::task::TaskSetError;
+use starling_protocol::{NodeId, PolicyVersion};
+
+/// The leader cannot go on with its work. If it still leads, it starts the term again from the log and the stores.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TermError {
+    #[error("this node is paused")]
+    Paused,
+    #[error("another term began")]
+    Superseded,
+    #[error("{} was asked to lead instead", .to.short())]
+    HandedOn { to: NodeId },
+    #[error("the group is closed")]
+    GroupClosed,
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+
+    #[error("the model has no weights")]
+    NoWeights,
+    #[error("the model has no config.json")]
+    NoConfig,
+    #[error("the job's adapters of version {version}: {cause}")]
+    Adapters { version: PolicyVersion, cause: BlobError },
+    #[error("the job's first weights, which its KL or its adapters need: {0}")]
+    ReferenceWeights(BlobError),
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    #[error(transparent)]
+    Tasks(#[from] TaskSetError),
+
+    #[error(transparent)]
+    TrainerStart(ComputeError),
+    #[error("the trainer fails: {0}")]
+    TrainerFails(ComputeError),
+    #[error("the trainer's thread ended")]
+    TrainerEnded,
+    #[error("no step was running")]
+    NoStep,
+
+    #[error("nothing to place")]
+    NothingToPlace,
+    /// The collector deleted chunks that no state names yet.
+    #[error("it waited too long for a second holder: {0}")]
+    Collected(BlobError),
+    /// A step's weights found no second holder.
+    #[error("the step is lost with its weights: {0}")]
+    StepLost(Box<Self>),
+
+    /// Another leader committed a step meanwhile.
+    #[error("the log stands at version {logged}, which this node did not train")]
+    Overtaken { logged: PolicyVersion },
+    #[error("the log refused it: {0}")]
+    Refused(Refusal),
+    /// The entry may be committed all the same.
+    #[error("outcome unknown, reading the log again: {0}")]
+    OutcomeUnknown(ProposeError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error(transparent)]
+    Barrier(#[from] ReadError),
+    /// Only the planted bug that skips fencing proposes through another leader.
+    #[error(transparent)]
+    Leader(#[from] LeaderError),
+}
