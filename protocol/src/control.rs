@@ -168,13 +168,13 @@ impl ControlEntry {
         }
     }
 
-    /// The entry as a new line, opened at `fork`, takes it over from the log of the line before. Steps beyond the fork
-    /// get the new line's numbers, since another part of the group may have logged others under the old ones.
+    /// The entry as a new branch, opened at `fork`, takes it over from the log of the branch before. Steps beyond the
+    /// fork get the new branch's numbers, since another part of the group may have logged others under the old ones.
     #[must_use]
-    pub fn taken_over(self, fork: PolicyVersion, before: &Branch, line: &Branch) -> Self {
+    pub fn taken_over(self, fork: PolicyVersion, before: &Branch, branch: &Branch) -> Self {
         let renumber = |v: PolicyVersion| {
             let beyond = v > fork && v.mark() == u64::from(before.mark());
-            if beyond { line.version(v.steps()) } else { v }
+            if beyond { branch.version(v.steps()) } else { v }
         };
         match self {
             Self::StepCommitted(mut step) => {
@@ -309,9 +309,9 @@ pub struct Reference {
 /// The state that a model's log adds up to, equal on every replica after the same entry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ModelState {
-    /// The group's line, and the lines that it came out of.
+    /// The group's branch, and the branches that it came out of.
     pub lineage: Lineage,
-    /// Members of the earlier lines when those were left: only they may lead a node from this line into another.
+    /// Members of the earlier branches when those were left: only they may lead a node from this branch into another.
     pub kin: BTreeSet<NodeId>,
     /// The model's name; `None` before the log's first entry.
     pub model: Option<ModelName>,
@@ -418,7 +418,7 @@ impl ModelState {
         tasks.flat_map(|t| std::iter::once(&t.train).chain(&t.heldout))
     }
 
-    /// Goes back to the step `to`, as a new line does when the weights of the steps after it, `given_up`, are lost.
+    /// Goes back to the step `to`, as a new branch does when the weights of the steps after it, `given_up`, are lost.
     /// `optimizer` is the newest step up to `to` that names the optimizer's state, as steps of former releases do.
     pub fn go_back(&mut self, to: &StepCommitted, given_up: &[StepCommitted], optimizer: Option<&StepCommitted>) {
         self.version = to.version;
@@ -547,7 +547,7 @@ impl ModelState {
             }
             ControlEntry::OptimizerStateKept { version, state, holders } => {
                 let kept = self.optimizer_state.as_ref().map(|(version, _)| *version);
-                // A line that went back behind the step, or one that was left, has no use for its state.
+                // A branch that went back behind the step, or one that was left, has no use for its state.
                 if !self.lineage.contains(*version) || *version > self.version || kept >= Some(*version) {
                     return Ok(Applied::Already);
                 }
@@ -579,7 +579,8 @@ impl ModelState {
         if step.term != log_term && !planted::has(Bug::SkipFencing) {
             return Err(Refusal::StaleTerm { log: log_term, got: step.term });
         }
-        // I2: a proposal repeated after a lost answer, or one of a line that was left, does not name the next version.
+        // I2: a proposal repeated after a lost answer, or one of a branch that was left, does not name the next
+        // version.
         let next = self.lineage.next(self.version);
         if step.version != next {
             return Err(Refusal::NotNext { expected: next, got: step.version });
@@ -666,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_follows_the_current_version_in_its_line() {
+    fn a_step_follows_the_current_version_in_its_branch() {
         let weights = Some(Manifest::of(b"0"));
         let mut state = ModelState { version: PolicyVersion(4), weights, ..ModelState::default() };
         let (at, fork) = (PolicyVersion, PolicyVersion(4));
@@ -676,15 +677,18 @@ mod tests {
         };
         let why = refused(&mut state, &step(at(3), at(5), 1));
         assert_eq!(why, Refusal::WrongParent { expected: at(4), got: at(3) });
-        // In a new line the same state requires that line's numbers.
-        let before = state.lineage.line;
+        // In a new branch the same state requires that branch's numbers.
+        let before = state.lineage.branch;
         state.lineage = state.lineage.opened(fork, 0, 1, NodeId([9; 32])).unwrap();
-        let (line, next) = (state.lineage.line, state.lineage.next(fork));
+        let (branch, next) = (state.lineage.branch, state.lineage.next(fork));
         assert_eq!(refused(&mut state, &step(at(4), at(5), 1)), Refusal::NotNext { expected: next, got: at(5) });
-        let taken = step(at(4), at(5), 1).taken_over(fork, &before, &line);
-        assert_eq!(taken, step(at(4), line.version(5), 1));
-        assert_eq!(step(at(5), at(6), 1).taken_over(fork, &before, &line), step(line.version(5), line.version(6), 1));
-        assert_eq!(step(at(3), at(4), 1).taken_over(fork, &before, &line), step(at(3), at(4), 1), "before the fork");
+        let taken = step(at(4), at(5), 1).taken_over(fork, &before, &branch);
+        assert_eq!(taken, step(at(4), branch.version(5), 1));
+        assert_eq!(
+            step(at(5), at(6), 1).taken_over(fork, &before, &branch),
+            step(branch.version(5), branch.version(6), 1)
+        );
+        assert_eq!(step(at(3), at(4), 1).taken_over(fork, &before, &branch), step(at(3), at(4), 1), "before the fork");
         assert!(matches!(refused(&mut state, &taken), Refusal::NoSuchJob(_)), "all else is as ever");
     }
 }

@@ -149,13 +149,13 @@ impl Hash {
     }
 }
 
-/// Leadership number of a model's Raft group; also the fencing token. Like a version, it carries its line's mark, so no
-/// two lines of a model share one.
+/// Leadership number of a model's Raft group; also the fencing token. Like a version, it carries its branch's mark, so
+/// no two branches of a model share one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct Term(pub u64);
 
-/// Committed weights of a model: how many steps made them, and above that the mark of the line whose leader committed
+/// Committed weights of a model: how many steps made them, and above that the mark of the branch whose leader committed
 /// them ([`crate::lineage::Branch::mark`], 0 in generation 0). Version 0 is what training started from. Below 2^53.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
@@ -167,12 +167,12 @@ impl PolicyVersion {
     pub fn steps(self) -> u64 {
         lineage::count_of(self.0)
     }
-    /// Generation of the line that committed it.
+    /// Generation of the branch that committed it.
     #[must_use]
     pub fn generation(self) -> u64 {
         lineage::generation_of(self.0)
     }
-    /// Mark of the line that committed it: versions of different lines never meet.
+    /// Mark of the branch that committed it: versions of different branches never meet.
     #[must_use]
     pub fn mark(self) -> u64 {
         lineage::mark_of(self.0)
@@ -180,12 +180,12 @@ impl PolicyVersion {
 }
 
 impl Term {
-    /// Mark of the line in which it was won: terms of different lines never meet.
+    /// Mark of the branch in which it was won: terms of different branches never meet.
     #[must_use]
     pub fn mark(self) -> u64 {
         lineage::mark_of(self.0)
     }
-    /// Generation of the line in which it was won.
+    /// Generation of the branch in which it was won.
     #[must_use]
     pub fn generation(self) -> u64 {
         lineage::generation_of(self.0)

@@ -264,15 +264,15 @@ impl Ledger {
         self
     }
 
-    /// Sets the line whose versions the ledger compares; by default that of the model's creation.
+    /// Sets the branch whose versions the ledger compares; by default that of the model's creation.
     #[must_use]
-    pub fn of_line(mut self, lineage: Lineage) -> Self {
+    pub fn of_branch(mut self, lineage: Lineage) -> Self {
         self.lineage = lineage;
         self
     }
 
     /// Whether the leader that opened the group is gone: another node, this one before it started over, or the leader
-    /// of a line that this one won against.
+    /// of a branch that this one won against.
     fn is_adopted(&self, id: &GroupId) -> bool {
         id.term.mark() != self.term.mark() || *id < GroupId { term: self.term, seq: self.first_seq }
     }

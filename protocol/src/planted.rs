@@ -26,7 +26,7 @@ pub enum Bug {
     SkipReceipts,
     /// A claim that is repeated in a later term gets an episode that another client has leased.
     ReissueEpisode,
-    /// A node that joins a greater line keeps the marks of what only its own line consumed.
+    /// A node that joins a greater branch keeps the marks of what only its own branch consumed.
     KeepOldMarks,
     /// The rollouts of an episode of several models are stored one after the other.
     EndOneByOne,

@@ -25,7 +25,7 @@ pub struct ModelStatus {
     pub leader: Option<NodeId>,
     /// Whether the node itself leads.
     pub is_leader: bool,
-    /// The line of the group that the node is in, with those before it.
+    /// The branch of the group that the node is in, with those before it.
     pub lineage: Lineage,
     /// Value of the node's device for training the model.
     pub fitness: Fitness,

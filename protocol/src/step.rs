@@ -110,7 +110,7 @@ pub struct StepCommitted {
     pub term: Term,
     /// The version that was trained; must be the current one.
     pub parent: PolicyVersion,
-    /// The new version; must follow the current one in the group's line.
+    /// The new version; must follow the current one in the group's branch.
     pub version: PolicyVersion,
     /// The new weights, a safetensors file.
     pub weights: Manifest,

@@ -105,7 +105,7 @@ fn copies_of_the_optimizers_state_follow_their_steps_in_any_order() {
     }
     assert_eq!(state.optimizer_state, Some((PolicyVersion(2), named("state 2"))));
     assert!(needs(&state, "state 2"));
-    // A line that goes back behind it has no state, and takes one again.
+    // A branch that goes back behind it has no state, and takes one again.
     state.go_back(&steps[0], &steps[1..], None);
     assert_eq!(state.optimizer_state, None);
     apply(&mut state, &[kept(1)]);

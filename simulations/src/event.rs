@@ -86,11 +86,11 @@ pub enum Event {
         #[serde(skip)]
         sets: Vec<SetProgress>,
     },
-    /// A node's disk has the node in this line of a model.
+    /// A node's disk has the node in this branch of a model.
     Entered {
         node: NodeIx,
         model: ModelName,
-        /// The line, with those that it came out of.
+        /// The branch, with those that it came out of.
         lineage: Lineage,
     },
     /// A rollout was written to a node's disk.

@@ -66,7 +66,7 @@ pub struct Oracle {
     pub served: BTreeMap<(NodeIx, ModelName), PolicyVersion>,
     /// Newest version applied, by node and model.
     pub applied: BTreeMap<(NodeIx, ModelName), PolicyVersion>,
-    /// The lines of the nodes, by node and model.
+    /// The branches of the nodes, by node and model.
     pub lineages: BTreeMap<(NodeIx, ModelName), Lineage>,
     /// Marks of consumed rollouts on the nodes' disks. After a power failure a node's marks are unknown until it writes
     /// them again.
@@ -108,18 +108,18 @@ impl Oracle {
     pub fn begin(&mut self, at: Duration, model: ModelName) {
         self.waits.begin(at, model, &self.up);
     }
-    /// The line of `model` that a node is in; the model's first line as long as it is in none.
+    /// The branch of `model` that a node is in; the model's first branch as long as it is in none.
     #[must_use]
     pub fn lineage_of(&self, node: NodeIx, model: &ModelName) -> Lineage {
         self.lineages.get(&(node, model.clone())).cloned().unwrap_or_default()
     }
-    /// The greatest line of `model` among the nodes that are up: all nodes must join it once they meet.
+    /// The greatest branch of `model` among the nodes that are up: all nodes must join it once they meet.
     #[must_use]
     pub fn lineage(&self, model: &ModelName) -> Lineage {
-        let lines = self.up.iter().map(|node| self.lineage_of(*node, model));
-        lines.max_by_key(|l| l.line).unwrap_or_default()
+        let branches = self.up.iter().map(|node| self.lineage_of(*node, model));
+        branches.max_by_key(|l| l.branch).unwrap_or_default()
     }
-    /// The newest version of `model` committed in that line.
+    /// The newest version of `model` committed in that branch.
     #[must_use]
     pub fn newest(&self, model: &ModelName) -> PolicyVersion {
         let lineage = self.lineage(model);
@@ -137,7 +137,7 @@ impl Oracle {
         }
         at.mark() == early.mark() && at >= early
     }
-    /// Whether `steps` steps of `model` were committed in any of its lines.
+    /// Whether `steps` steps of `model` were committed in any of its branches.
     #[must_use]
     pub fn has_made(&self, model: &ModelName, steps: u64) -> bool {
         let all = (model.clone(), PolicyVersion(0))..=(model.clone(), PolicyVersion(u64::MAX));

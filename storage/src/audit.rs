@@ -54,12 +54,12 @@ pub struct AuditReport {
     pub held: usize,
     /// Rollouts consumed by some step.
     pub consumed: usize,
-    /// Rollouts in the consumed list of more than one step of a line, or twice in one, with the models and versions.
-    /// Must be empty (I3). Two lines that went apart may each consume a rollout: one of them was given up.
+    /// Rollouts in the consumed list of more than one step of a branch, or twice in one, with the models and versions.
+    /// Must be empty (I3). Two branches that went apart may each consume a rollout: one of them was given up.
     pub consumed_twice: Vec<(RolloutId, Vec<(ModelName, PolicyVersion)>)>,
     /// Steps, each model and version once.
     pub steps: usize,
-    /// Versions with more than one step. Must be empty (I2): lines that went apart share no number.
+    /// Versions with more than one step. Must be empty (I2): branches that went apart share no number.
     pub forked_versions: Vec<ModelVersion>,
     /// Steps in a log entry of another term than their own: a deposed leader's. Must be empty (I6).
     pub deposed: Vec<ModelVersion>,
@@ -132,9 +132,9 @@ pub fn audit(
         if held.contains(&id) || held_by_any(stores, id)? {
             continue;
         }
-        // I4: a rollout without a copy is not lost if a step consumed it, a step of a given-up line did, or its holder
-        // deleted it after its job. The consumed set does not count here: it is derived from the steps, and a faulty
-        // one would hide a loss.
+        // I4: a rollout without a copy is not lost if a step consumed it, a step of a given-up branch did, or its
+        // holder deleted it after its job. The consumed set does not count here: it is derived from the steps, and a
+        // faulty one would hide a loss.
         if consumed.contains(&id) || given_up.contains(&id) {
             report.consumed_and_deleted += 1;
         } else {
@@ -207,7 +207,7 @@ fn descends(
         if at.1.steps() <= early.steps() {
             return false;
         }
-        // No store may have the step any more: the version before it is likely of the same line.
+        // No store may have the step any more: the version before it is likely of the same branch.
         let parent = steps.get(&at).and_then(|variants| variants.first()).map(|s| s.parent);
         at.1 = parent.unwrap_or(PolicyVersion(at.1.0 - 1));
     }

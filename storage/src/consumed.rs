@@ -17,7 +17,7 @@ pub fn mark_consumed(batch: &mut Batch, ids: impl IntoIterator<Item = RolloutId>
     }
 }
 
-/// Adds to `batch` that `ids` are free again: their steps belong to a line that was left, and I3 holds within a
+/// Adds to `batch` that `ids` are free again: their steps belong to a branch that was left, and I3 holds within a
 /// lineage.
 pub fn unmark_consumed(batch: &mut Batch, ids: impl IntoIterator<Item = RolloutId>) {
     for id in ids {

@@ -1,4 +1,4 @@
-//! Rollouts that may have been deleted though no step that counts consumed them: those that steps of given-up lines
+//! Rollouts that may have been deleted though no step that counts consumed them: those that steps of given-up branches
 //! consumed are free again, and those of jobs that are over are of no use. The audit looks here before it calls one
 //! lost.
 
@@ -16,7 +16,7 @@ const END: &[u8] = b"given_up0";
 const ROW_LEN_BYTES_MAX: usize = 16 << 20;
 const PAGE: usize = 256;
 
-/// Adds to `batch` that `step` of `model` belongs to a line that was given up.
+/// Adds to `batch` that `step` of `model` belongs to a branch that was given up.
 pub fn note_given_up(batch: &mut Batch, model: &ModelName, step: &StepCommitted) {
     let key = [PREFIX, model.as_str().as_bytes(), b"@", hex(&step.version.0.to_be_bytes()).as_bytes()].concat();
     batch.put(Family::Meta, key, encode(&step.consumed));

@@ -18,7 +18,7 @@ pub enum RaftMeta {
     AppliedState,
     /// The newest snapshot.
     Snapshot,
-    /// The line of the group that this node is in, with those before it; absent in generation 0.
+    /// The branch of the group that this node is in, with those before it; absent in generation 0.
     Lineage,
     /// An earlier applied state that lacked nothing, if the present one does.
     Complete,
@@ -182,7 +182,7 @@ impl RaftLog {
         self.store.write(batch, durability)
     }
 
-    /// Adds the deletion of log and metadata to a batch that puts those of another line in their place.
+    /// Adds the deletion of log and metadata to a batch that puts those of another branch in their place.
     pub fn delete_all_in(&self, batch: &mut Batch) {
         self.delete_log_in(batch);
         batch.delete_range(Family::RaftMeta, model_prefix(&self.group), self.end());

@@ -7,8 +7,8 @@ use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId};
 
 /// Version of the layout on disk: 3 since a step's row names its entry's term and the version that it was trained from,
-/// and a group its line, 5 since jobs say how histories are compared, steps why calls forked, and the log has agents, 6
-/// since jobs name the format of their weights, 7 since values can grow, see `starling_protocol::codec`.
+/// and a group its branch, 5 since jobs say how histories are compared, steps why calls forked, and the log has agents,
+/// 6 since jobs name the format of their weights, 7 since values can grow, see `starling_protocol::codec`.
 pub const FORMAT_VERSION: u32 = 7;
 /// The oldest layout that is read. A node rewrites its values when it starts.
 pub const FORMAT_VERSION_MIN: u32 = 6;

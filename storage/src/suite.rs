@@ -73,7 +73,7 @@ pub const CHECKS: &[Check] = &[
     ("audit_finds_each_planted_fault", audit_finds_each_planted_fault),
     ("audit_finds_episodes_that_ended_for_one_model_only", audit_finds_episodes_that_ended_for_one_model_only),
     ("audit_of_a_healthy_store_is_clean", audit_of_a_healthy_store_is_clean),
-    ("lines_that_went_apart_may_each_consume_a_rollout", lines_that_went_apart_may_each_consume_a_rollout),
+    ("branches_that_went_apart_may_each_consume_a_rollout", branches_that_went_apart_may_each_consume_a_rollout),
 ];
 
 fn put(store: &dyn Store, family: Family, key: &[u8], value: &[u8]) {
@@ -634,18 +634,18 @@ fn audit_finds_each_planted_fault(store: SharedStore) {
     assert!(!report.is_clean());
 }
 
-fn lines_that_went_apart_may_each_consume_a_rollout(store: SharedStore) {
+fn branches_that_went_apart_may_each_consume_a_rollout(store: SharedStore) {
     let m = name("m");
     let ids: Vec<RolloutId> = (0..3).map(|n| Hash([n; 32])).collect();
-    let line = |n: u8| Lineage::default().opened(PolicyVersion(1), 0, 1, NodeId([n; 32])).unwrap();
-    let step = |line: &Lineage, parent: PolicyVersion, consumed: &[RolloutId]| {
-        let version = line.next(parent);
+    let branch = |n: u8| Lineage::default().opened(PolicyVersion(1), 0, 1, NodeId([n; 32])).unwrap();
+    let step = |lineage: &Lineage, parent: PolicyVersion, consumed: &[RolloutId]| {
+        let version = lineage.next(parent);
         StepCommitted { parent, version, ..example_step(version.0, consumed.to_vec()) }
     };
-    let (a, b) = (line(1), line(2));
+    let (a, b) = (branch(1), branch(2));
     let mut batch = Batch::new();
     put_step(&mut batch, &m, &example_step(1, vec![ids[0]]), Term(1));
-    // Consumed beyond the fork, and in two lines from it.
+    // Consumed beyond the fork, and in two branches from it.
     put_step(&mut batch, &m, &example_step(2, vec![ids[1]]), Term(1));
     put_step(&mut batch, &m, &step(&a, PolicyVersion(1), &[ids[1]]), Term(1));
     put_step(&mut batch, &m, &step(&b, PolicyVersion(1), &[ids[1], ids[2]]), Term(1));
@@ -653,7 +653,7 @@ fn lines_that_went_apart_may_each_consume_a_rollout(store: SharedStore) {
     let report = audit(from_ref(&store), []).unwrap();
     assert!(report.is_clean(), "{report:?}");
     assert_eq!((report.steps, report.consumed), (4, 3));
-    // Rollouts that only a step of a given-up line consumed may have been deleted, and are not lost.
+    // Rollouts that only a step of a given-up branch consumed may have been deleted, and are not lost.
     let given_up = step(&a, PolicyVersion(1), &[Hash([9; 32])]);
     assert_eq!(audit(from_ref(&store), given_up.consumed.clone()).unwrap().lost, given_up.consumed);
     let mut batch = Batch::new();
@@ -661,7 +661,7 @@ fn lines_that_went_apart_may_each_consume_a_rollout(store: SharedStore) {
     store.write(batch, Synced).unwrap();
     assert!(audit(from_ref(&store), given_up.consumed).unwrap().is_clean());
     // Consumed twice in one history: before the fork and after it.
-    let again = step(&b, b.line.version(2), &[ids[0]]);
+    let again = step(&b, b.branch.version(2), &[ids[0]]);
     let mut batch = Batch::new();
     put_step(&mut batch, &m, &again, Term(1));
     store.write(batch, Synced).unwrap();

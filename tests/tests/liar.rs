@@ -234,9 +234,9 @@ impl Liar {
     async fn bury(&self, server: NodeId) -> anyhow::Result<()> {
         let known: ModelsReply = self.call(server, Service::Models, &ModelsCall::List).await?;
         let mut announced = known.models.into_iter().find(|a| a.model == self.model).context("the model is known")?;
-        announced.line = Branch { generation: u8::MAX, steps: 1, survivors: 9, opened_by: self.id() };
-        announced.leader = Some((self.id(), announced.line.first_term()));
-        (announced.voters, announced.version) = (vec![self.id()], announced.line.version(9));
+        announced.branch = Branch { generation: u8::MAX, steps: 1, survivors: 9, opened_by: self.id() };
+        announced.leader = Some((self.id(), announced.branch.first_term()));
+        (announced.voters, announced.version) = (vec![self.id()], announced.branch.version(9));
         (announced.dropped, announced.roster) = (true, u64::MAX);
         self.mesh.publish(Topic::Models, encode(&Gossip::Model(announced)));
         Ok(())
@@ -323,9 +323,9 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
             if assignments.is_empty() => {}
         other => bail!("leases: {other:?}"),
     }
-    let line = Branch { generation: 200, steps: 9, survivors: 9, opened_by: liar.id() };
+    let branch = Branch { generation: 200, steps: 9, survivors: 9, opened_by: liar.id() };
     for server in &servers {
-        let lineage = Lineage { line, forks: vec![PolicyVersion(0)] };
+        let lineage = Lineage { branch, forks: vec![PolicyVersion(0)] };
         let joined = liar.ask(&[*server], Ask::Join { lineage }).await?;
         ensure!(!matches!(joined, Some(LeaderReply::Joined { .. })), "it leads nobody away");
         let answer = liar.generate(*server).await?;

@@ -183,7 +183,7 @@ impl Authorization {
                 known.early.remove(model);
             }
         }
-        self.tell();
+        self.report_change();
     }
 
     /// Takes a decision that an owner tells this node itself, whose signature was checked: a leader that is shut out
@@ -204,7 +204,7 @@ impl Authorization {
             let shut_out: BTreeSet<_> = next.shut_out.keys().copied().filter(is_new).collect();
             known.early.insert(model.clone(), Early { decision: decision.clone(), shut_out });
         }
-        self.tell();
+        self.report_change();
         Ok(true)
     }
 
@@ -216,7 +216,7 @@ impl Authorization {
     /// Forgets a decision that the log refused.
     pub(crate) fn forget_early(&self, model: &ModelName) {
         if self.known.lock().early.remove(model).is_some() {
-            self.tell();
+            self.report_change();
         }
     }
 
@@ -271,7 +271,7 @@ impl Authorization {
         }
         drop(known);
         if came > 0 {
-            self.tell();
+            self.report_change();
         }
     }
 
@@ -345,7 +345,7 @@ impl Authorization {
         self.changed.receiver()
     }
 
-    fn tell(&self) {
+    fn report_change(&self) {
         self.changed.modify(|n| {
             *n += 1;
             true
@@ -372,34 +372,34 @@ mod tests {
 
     #[test]
     fn before_there_is_a_model_those_count_whom_the_ticket_names_and_whom_they_invited() {
-        let standing = Authorization::new(id(1), Some(BTreeSet::from([id(2)])));
+        let authorization = Authorization::new(id(1), Some(BTreeSet::from([id(2)])));
         let verifier = TestKey(id(1));
-        assert!(standing.has(id(1)) && standing.has(id(2)) && !standing.has(id(3)));
-        standing.welcome(&[guest(3, 2, 1), guest(4, 2, 1), guest(5, 9, 1)], Timestamp(100), &verifier);
-        assert_eq!([3, 4, 5].map(|n| standing.has(id(n))), [true, false, false], "one use; 9 counts for nothing");
-        standing.welcome(&[guest(6, 3, 1)], Timestamp(101), &verifier);
-        assert!(!standing.has(id(6)), "too late");
-        standing.welcome(&[guest(6, 3, 1)], Timestamp(50), &verifier);
-        assert!(standing.has(id(6)));
+        assert!(authorization.has(id(1)) && authorization.has(id(2)) && !authorization.has(id(3)));
+        authorization.welcome(&[guest(3, 2, 1), guest(4, 2, 1), guest(5, 9, 1)], Timestamp(100), &verifier);
+        assert_eq!([3, 4, 5].map(|n| authorization.has(id(n))), [true, false, false], "one use; 9 counts for nothing");
+        authorization.welcome(&[guest(6, 3, 1)], Timestamp(101), &verifier);
+        assert!(!authorization.has(id(6)), "too late");
+        authorization.welcome(&[guest(6, 3, 1)], Timestamp(50), &verifier);
+        assert!(authorization.has(id(6)));
         // From the first model on, its log alone says it.
         let model = ModelName::new("m").unwrap();
-        let roster = standing.found(&model, Timestamp(1), &[]);
+        let roster = authorization.found(&model, Timestamp(1), &[]);
         assert_eq!(roster.owners, BTreeSet::from([id(1)]));
         assert_eq!(roster.members.keys().copied().collect::<Vec<_>>(), [id(2), id(3), id(6)]);
-        standing.note(&model, &Roster { members: BTreeMap::new(), ..roster });
-        assert_eq!(standing.level_for(&model, id(2)), Level::Stranger);
-        assert_eq!(standing.level(id(1)), Level::Owner);
+        authorization.note(&model, &Roster { members: BTreeMap::new(), ..roster });
+        assert_eq!(authorization.level_for(&model, id(2)), Level::Stranger);
+        assert_eq!(authorization.level(id(1)), Level::Owner);
     }
 
     #[test]
     fn in_the_folder_of_a_former_release_everybody_counts_until_a_roster_is_known() {
-        let standing = Authorization::new(id(1), None);
-        assert!(standing.has(id(7)));
+        let authorization = Authorization::new(id(1), None);
+        assert!(authorization.has(id(7)));
         let model = ModelName::new("m").unwrap();
         let roster = Roster::founded(&model, Timestamp(1), BTreeSet::from([id(1)]), [id(2)]);
-        standing.note(&model, &roster);
-        assert!(standing.has(id(2)) && !standing.has(id(7)));
-        assert_eq!(standing.trusted(8), Some(BTreeSet::from([id(1), id(2)])));
+        authorization.note(&model, &roster);
+        assert!(authorization.has(id(2)) && !authorization.has(id(7)));
+        assert_eq!(authorization.trusted(8), Some(BTreeSet::from([id(1), id(2)])));
     }
 
     fn decision(roster: &Roster, change: Change, by: NodeId) -> SignedDecision {
@@ -409,46 +409,49 @@ mod tests {
 
     #[test]
     fn a_roster_gives_way_to_newer_ones_of_its_own_and_to_this_nodes_log() {
-        let (standing, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
+        let (authorization, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
         let roster = |owner| Roster::founded(&model, Timestamp(1), BTreeSet::from([id(owner)]), [id(2)]);
-        standing.hear(&model, &Roster { revision: 5, ..roster(1) });
-        standing.hear(&model, &Roster { revision: 4, ..roster(1) });
-        standing.hear(&model, &Roster { revision: 9, ..roster(7) });
-        let known = standing.roster(&model).unwrap();
+        authorization.hear(&model, &Roster { revision: 5, ..roster(1) });
+        authorization.hear(&model, &Roster { revision: 4, ..roster(1) });
+        authorization.hear(&model, &Roster { revision: 9, ..roster(7) });
+        let known = authorization.roster(&model).unwrap();
         assert_eq!((known.revision, known.owners.first()), (5, Some(&id(1))), "an older one, and one of others");
-        standing.note(&model, &Roster { revision: 4, ..roster(1) });
-        assert_eq!(standing.roster(&model).unwrap().revision, 5, "the log lags");
-        standing.note(&model, &roster(7));
-        assert_eq!(standing.level(id(7)), Level::Owner, "the log is in another line");
+        authorization.note(&model, &Roster { revision: 4, ..roster(1) });
+        assert_eq!(authorization.roster(&model).unwrap().revision, 5, "the log lags");
+        authorization.note(&model, &roster(7));
+        assert_eq!(authorization.level(id(7)), Level::Owner, "the log is in another branch");
     }
 
     #[test]
     fn an_owners_decision_counts_before_the_log_has_it_and_no_longer_once_another_came_first() {
-        let (standing, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
+        let (authorization, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
         let mut roster = Roster::founded(&model, Timestamp(1), BTreeSet::from([id(1)]), [id(2), id(3)]);
-        standing.note(&model, &roster);
+        authorization.note(&model, &roster);
         let out = |node| Change::ShutOut { whom: Whom::Node(node), given_by: node, since: None };
-        let refused = standing.heed(&model, &decision(&roster, out(id(2)), id(3)));
+        let refused = authorization.heed(&model, &decision(&roster, out(id(2)), id(3)));
         assert!(matches!(refused, Err(RosterError::NotOwner { .. })), "{refused:?}");
-        assert_eq!(standing.heed(&model, &decision(&roster, out(id(2)), id(1))), Ok(true));
-        assert_eq!((standing.level_for(&model, id(2)), standing.level(id(2))), (Level::ShutOut, Level::ShutOut));
-        assert_eq!(standing.shut_out(), BTreeSet::from([id(2)]));
-        assert!(standing.early(&model).is_some());
+        assert_eq!(authorization.heed(&model, &decision(&roster, out(id(2)), id(1))), Ok(true));
+        assert_eq!(
+            (authorization.level_for(&model, id(2)), authorization.level(id(2))),
+            (Level::ShutOut, Level::ShutOut)
+        );
+        assert_eq!(authorization.shut_out(), BTreeSet::from([id(2)]));
+        assert!(authorization.early(&model).is_some());
         let invite = Change::Invite { node: id(4) };
         roster.decide(&decision(&roster, invite, id(1))).unwrap();
-        standing.note(&model, &roster);
-        assert_eq!(standing.level(id(2)), Level::Invited);
-        assert!(standing.early(&model).is_none() && standing.shut_out().is_empty());
+        authorization.note(&model, &roster);
+        assert_eq!(authorization.level(id(2)), Level::Invited);
+        assert!(authorization.early(&model).is_none() && authorization.shut_out().is_empty());
     }
 
     #[test]
     fn refused_attempts_are_counted_and_bounded() {
-        let standing = Authorization::new(id(1), None);
+        let authorization = Authorization::new(id(1), None);
         for n in 0..200_u8 {
-            standing.refuse(id(n), "end a job", "a stranger", Timestamp(n.into()));
+            authorization.refuse(id(n), "end a job", "a stranger", Timestamp(n.into()));
         }
-        standing.refuse(id(199), "end a job", "a stranger", Timestamp(500));
-        let refusals = standing.refusals();
+        authorization.refuse(id(199), "end a job", "a stranger", Timestamp(500));
+        let refusals = authorization.refusals();
         assert_eq!(refusals.len(), REFUSALS_MAX);
         assert_eq!((refusals.last().unwrap().times, refusals.last().unwrap().at), (2, Timestamp(500)));
     }

@@ -26,7 +26,7 @@ const NEW_MAX: usize = 1024;
 #[derive(Clone)]
 pub struct Invited {
     membership: Arc<Membership>,
-    standing: Arc<Authorization>,
+    authorization: Arc<Authorization>,
     /// Whether the invitation that each node shows is authentic.
     verified: Arc<Mutex<BTreeMap<NodeId, (Credential, bool)>>>,
     /// When nodes without a record were first refused something.
@@ -42,15 +42,15 @@ impl std::fmt::Debug for Invited {
 
 impl Invited {
     #[must_use]
-    pub fn new(membership: Arc<Membership>, standing: Arc<Authorization>) -> Self {
-        Self { membership, standing, verified: Arc::default(), new: Arc::default(), started: Instant::now() }
+    pub fn new(membership: Arc<Membership>, authorization: Arc<Authorization>) -> Self {
+        Self { membership, authorization, verified: Arc::default(), new: Arc::default(), started: Instant::now() }
     }
 
     /// The most that `node` may do for any model. An invitation counts as soon as it is shown: rosters follow within
     /// seconds, and a mesh of two nodes needs the second one at once.
     #[must_use]
     pub fn level(&self, node: NodeId) -> Level {
-        let level = self.standing.level(node);
+        let level = self.authorization.level(node);
         if level == Level::Stranger && self.shows_invitation(node) { Level::Invited } else { level }
     }
 
@@ -63,9 +63,9 @@ impl Invited {
     fn shows_invitation(&self, node: NodeId) -> bool {
         let Some(Some(credential)) = self.membership.of_record(node, |r| r.credential.clone()) else { return false };
         let (grant, by, now) = (&credential.grant.grant, credential.grant.by(), self.membership.now());
-        let rosters = self.standing.rosters();
+        let rosters = self.authorization.rosters();
         let is_let_in = match rosters.is_empty() {
-            true => self.standing.has(by) && now <= grant.expires,
+            true => self.authorization.has(by) && now <= grant.expires,
             false => rosters.values().any(|roster| roster.admits(node, grant, by, now).is_ok()),
         };
         is_let_in && self.is_authentic(node, credential)
@@ -106,7 +106,7 @@ impl Invited {
 
     /// Whether `node` may have an invitation that has not come here yet.
     pub(crate) fn is_new(&self, node: NodeId) -> bool {
-        if self.standing.knows_no_model() && self.started.elapsed() < NEW_FOR {
+        if self.authorization.knows_no_model() && self.started.elapsed() < NEW_FOR {
             return true;
         }
         if self.membership.of_record(node, |_| ()).is_some() {
@@ -134,6 +134,6 @@ impl Invited {
 
     /// Notes for the status that `from`, whoever it is, was refused to do `what`.
     pub(crate) fn note(&self, from: NodeId, what: &str, why: &str) {
-        self.standing.refuse(from, what, why, self.membership.now());
+        self.authorization.refuse(from, what, why, self.membership.now());
     }
 }

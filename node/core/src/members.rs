@@ -39,10 +39,10 @@ impl NodeCore {
     /// # Errors
     /// [`DecideError`]; nothing has changed, unless the model's leader fell silent.
     pub async fn decide(&self, model: &ModelName, change: Change, signer: &dyn Signer) -> Result<bool, DecideError> {
-        let standing = self.authorization();
+        let authorization = self.authorization();
         let mut tries = 0;
         loop {
-            let roster = heard(standing, model, None).await.ok_or_else(|| DecideError::NotHeard(model.clone()))?;
+            let roster = heard(authorization, model, None).await.ok_or_else(|| DecideError::NotHeard(model.clone()))?;
             let at = (self.clock())();
             let decision = Decision { roster: roster.id, number: roster.decisions, at, change: change.clone() };
             let signed = SignedDecision::seal(decision, signer);
@@ -54,7 +54,7 @@ impl NodeCore {
             if let Err(error @ (LeaderError::UnknownModel(_) | LeaderError::NoLeader { .. })) = proposed {
                 return Err(error.into());
             }
-            let is_newer = heard(standing, model, Some(&roster)).await.is_some();
+            let is_newer = heard(authorization, model, Some(&roster)).await.is_some();
             tries += 1;
             match proposed {
                 Ok(()) => return Ok(true),
@@ -94,12 +94,12 @@ pub(crate) fn note_invitations(roster: &mut Roster, shown: impl Fn(NodeId) -> Op
 }
 
 /// The roster of `model`, or one with further decisions than `than`; waits until this node hears of it.
-async fn heard(standing: &Authorization, model: &ModelName, than: Option<&Roster>) -> Option<Arc<Roster>> {
-    let mut changes = standing.watch();
+async fn heard(authorization: &Authorization, model: &ModelName, than: Option<&Roster>) -> Option<Arc<Roster>> {
+    let mut changes = authorization.watch();
     let heard = async {
         loop {
             drop(changes.borrow_and_update());
-            let known = standing.roster(model);
+            let known = authorization.roster(model);
             if let Some(roster) = known.filter(|known| than.is_none_or(|than| known.decisions != than.decisions)) {
                 return Some(roster);
             }

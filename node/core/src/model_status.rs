@@ -68,10 +68,10 @@ impl NodeCore {
 
     /// What the running job of `model` lacks, if this node leads it.
     #[must_use]
-    pub fn lack(&self, model: &ModelName) -> Option<Blocker> {
+    pub fn blocker(&self, model: &ModelName) -> Option<Blocker> {
         let leads = self.groups().leadership(model)?.get().is_self && self.paused().is_none();
         let runs = self.groups().state(model)?.borrow().running_job().is_some();
-        self.leader(model).filter(|_| leads && runs)?.lacks()
+        self.leader(model).filter(|_| leads && runs)?.blocker()
     }
 
     /// The status as the model's leader gives it, wherever the leader is.

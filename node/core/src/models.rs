@@ -60,7 +60,7 @@ pub struct Models {
     asked: AtomicUsize,
     /// A question is under way.
     asking: AtomicBool,
-    standing: Arc<Authorization>,
+    authorization: Arc<Authorization>,
     /// Rosters that are asked for.
     wanted: Mutex<Wanted>,
 }
@@ -94,25 +94,29 @@ impl std::fmt::Debug for Models {
 impl Models {
     /// A directory without models.
     #[must_use]
-    pub fn new(transport: SharedTransport, membership: Arc<Membership>, standing: Arc<Authorization>) -> Arc<Self> {
+    pub fn new(
+        transport: SharedTransport,
+        membership: Arc<Membership>,
+        authorization: Arc<Authorization>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             transport,
             membership,
             known: Mutex::default(),
             asked: AtomicUsize::new(0),
             asking: AtomicBool::new(false),
-            standing,
+            authorization,
             wanted: Mutex::default(),
         })
     }
 
-    /// Takes an announcement of `from`, or one that `from` told when asked, if `from` has a say. That of a lesser line does
-    /// not replace a greater one's, nor an older term's leader a newer one's.
+    /// Takes an announcement of `from`, or one that `from` told when asked, if `from` has a say. That of a lesser
+    /// branch does not replace a greater one's, nor an older term's leader a newer one's.
     pub fn on_announcement(self: &Arc<Self>, from: NodeId, a: ModelAnnouncement) -> Verdict {
-        let counts = self.standing.level_for(&a.model, from) >= Level::Invited;
+        let counts = self.authorization.level_for(&a.model, from) >= Level::Invited;
         if from != self.transport.local() {
             let is_known = self.lock().contains_key(&a.model);
-            let has_newer = a.roster > self.standing.roster(&a.model).map_or(0, |roster| roster.revision);
+            let has_newer = a.roster > self.authorization.roster(&a.model).map_or(0, |roster| roster.revision);
             if has_newer && (counts || is_known) {
                 self.ask_for_roster(&a.model, from, counts);
             } else if !counts {
@@ -127,9 +131,9 @@ impl Models {
 
     /// Notes an announcement of a node without a say. Whoever has just come knows too little to call others strangers.
     fn refuse(&self, from: NodeId) {
-        if !self.standing.knows_no_model() {
-            let why = Unauthorized::new(from, self.standing.level(from));
-            self.standing.refuse(from, "announce models", why, self.membership.now());
+        if !self.authorization.knows_no_model() {
+            let why = Unauthorized::new(from, self.authorization.level(from));
+            self.authorization.refuse(from, "announce models", why, self.membership.now());
         }
     }
 
@@ -141,14 +145,14 @@ impl Models {
         match known.get_mut(&a.model) {
             Some(old) => {
                 old.heard = heard;
-                let rank = |a: &ModelAnnouncement| (a.line, term(a), a.version);
+                let rank = |a: &ModelAnnouncement| (a.branch, term(a), a.version);
                 let older = rank(&old.announced) > rank(&a);
                 if older {
                     return Verdict::Ignore;
                 }
                 // Of that only the leader knows.
                 if a.leader.is_none_or(|(leader, _)| leader != from) {
-                    a.lack = old.announced.lack;
+                    a.blocker = old.announced.blocker;
                 }
                 old.announced = a;
             }
@@ -198,7 +202,7 @@ impl Models {
     /// Live servers and witnesses, besides this node, whose word counts; whoever has a say if there are none.
     fn believed(&self) -> Vec<NodeId> {
         let local = self.transport.local();
-        let counts = |n: &NodeId| *n != local && self.standing.has(*n);
+        let counts = |n: &NodeId| *n != local && self.authorization.has(*n);
         let holders: Vec<_> = self.membership.live_holders().into_iter().filter(counts).collect();
         if holders.is_empty() { self.membership.live().into_iter().filter(counts).collect() } else { holders }
     }
@@ -231,15 +235,15 @@ impl Models {
             let Some((model, WantedRoster { holder, doubted })) = next else { return };
             let others = self.believed();
             let other = others.get(self.asked.fetch_add(1, Ordering::Relaxed) % others.len().max(1));
-            let before = self.standing.roster(&model);
+            let before = self.authorization.roster(&model);
             if let Some(peer) = holder.or(other.copied())
                 && let Some(reply) = self.ask(peer, &ModelsCall::Roster(model.clone())).await
             {
-                reply.roster.iter().for_each(|roster| self.standing.hear(&model, roster));
-                let is_stranger = |n: &NodeId| self.standing.level_for(&model, *n) < Level::Invited;
+                reply.roster.iter().for_each(|roster| self.authorization.hear(&model, roster));
+                let is_stranger = |n: &NodeId| self.authorization.level_for(&model, *n) < Level::Invited;
                 doubted.filter(is_stranger).into_iter().for_each(|node| self.refuse(node));
             }
-            if self.standing.roster(&model) == before {
+            if self.authorization.roster(&model) == before {
                 sleep(IN_VAIN).await;
             }
         }
@@ -372,7 +376,7 @@ impl Models {
         let is_decision = matches!(entry, ControlEntry::Decided(_));
         let ask = Ask::Propose { entry: Box::new(Verbatim::new(entry)) };
         if is_decision {
-            self.tell_voters(model, ask.clone());
+            self.forward_to_voters(model, ask.clone());
         }
         match self.ask_leader(model, ask).await? {
             LeaderReply::Done => Ok(()),
@@ -381,14 +385,14 @@ impl Models {
     }
 
     /// Tells the other voters of an owner's decision a little later: a leader that it shuts out may keep it back.
-    fn tell_voters(&self, model: &ModelName, ask: Ask) {
+    fn forward_to_voters(&self, model: &ModelName, ask: Ask) {
         let Some(ModelAnnouncement { mut voters, leader, .. }) = self.get(model) else { return };
         voters.retain(|voter| leader.is_none_or(|(leader, _)| leader != *voter));
         let (transport, body) = (self.transport.clone(), encode(&LeaderCall { model: model.clone(), ask }));
         drop(spawn(async move {
             sleep(TELL_AFTER).await;
-            let tell = |voter| transport.call(voter, Service::Leader, body.clone().into(), LEADER_LIMIT);
-            let _answers = futures::future::join_all(voters.into_iter().map(tell)).await;
+            let forward = |voter| transport.call(voter, Service::Leader, body.clone().into(), LEADER_LIMIT);
+            let _answers = futures::future::join_all(voters.into_iter().map(forward)).await;
         }));
     }
 }

@@ -156,11 +156,11 @@ impl NodeCore {
             shutdown.clone(),
         );
         let Invitation { trusted, credential, founder } = config.invitation;
-        let standing = Authorization::new(transport.local(), trusted);
-        standing.set_founder(founder);
-        let models = Models::new(transport.clone(), membership.clone(), standing.clone());
+        let authorization = Authorization::new(transport.local(), trusted);
+        authorization.set_founder(founder);
+        let models = Models::new(transport.clone(), membership.clone(), authorization.clone());
         let blobs = Blobs::new(store.clone(), transport.clone());
-        let invited = Invited::new(membership.clone(), standing.clone());
+        let invited = Invited::new(membership.clone(), authorization.clone());
         let rollouts = Rollouts::start(
             store.clone(),
             transport.clone(),
@@ -169,14 +169,25 @@ impl NodeCore {
             verifier.clone(),
             shutdown.clone(),
         );
-        let members = (membership.clone(), standing.clone());
+        let members = (membership.clone(), authorization.clone());
         let groups = Groups::start(transport.clone(), watched, members, config.groups, config.seed, shutdown.clone());
         let trainers = Arc::default();
         let hosting = Hosting::new(blobs.clone(), signer.clone(), config.compute.clone(), Arc::clone(&trainers));
         let clock = config.clock;
         let pause = watch::channel(None).0;
-        let services =
-            Services { transport, store, membership, groups, standing, invited, models, rollouts, blobs, clock, pause };
+        let services = Services {
+            transport,
+            store,
+            membership,
+            groups,
+            authorization,
+            invited,
+            models,
+            rollouts,
+            blobs,
+            clock,
+            pause,
+        };
         let maintenance = Maintenance::start(services.clone(), config.maintenance, shutdown.clone());
         let context = LeaderContext {
             services: services.clone(),
@@ -257,7 +268,7 @@ impl NodeCore {
     /// Who has a say, and what was refused to others.
     #[must_use]
     pub fn authorization(&self) -> &Arc<Authorization> {
-        &self.services.standing
+        &self.services.authorization
     }
     /// Who counts as a holder.
     #[must_use]
@@ -351,7 +362,7 @@ impl NodeCore {
             return Err(CreateModelError::NotAServer);
         }
         self.welcome();
-        let level = self.services.standing.level(self.node());
+        let level = self.services.authorization.level(self.node());
         if level < Level::Invited {
             return Err(Unauthorized::new(self.node(), level).into());
         }
@@ -369,7 +380,7 @@ impl NodeCore {
         self.place_on_second(weights.hash, std::iter::once(&weights).chain(manifests.values()).cloned().collect())
             .await?;
         let live = self.services.membership.live();
-        let mut roster = self.services.standing.found(model, (self.services.clock)(), &live);
+        let mut roster = self.services.authorization.found(model, (self.services.clock)(), &live);
         note_invitations(&mut roster, |node| {
             let shown = self.services.membership.of_record(node, |r| r.credential.clone()).flatten();
             shown.filter(|credential| credential.is_authentic(node, &*self.verifier))
@@ -464,9 +475,9 @@ impl NodeCore {
 
     /// Before there is a model, whose log says it: lets in whoever shows an invitation.
     fn welcome(&self) {
-        if self.services.standing.knows_no_model() {
+        if self.services.authorization.knows_no_model() {
             let (records, now) = (self.services.membership.live_records(), (self.services.clock)());
-            self.services.standing.welcome(&records, now, &*self.verifier);
+            self.services.authorization.welcome(&records, now, &*self.verifier);
         }
     }
 
@@ -481,10 +492,10 @@ impl NodeCore {
 
     /// Keeps nodes that were shut out away from this one. A voter keeps its connections until another has its seat.
     async fn keep_out(self: Arc<Self>) {
-        let mut changes = self.services.standing.watch();
+        let mut changes = self.services.authorization.watch();
         let mut reported = BTreeSet::new();
         loop {
-            let mut out = self.services.standing.shut_out();
+            let mut out = self.services.authorization.shut_out();
             let is_any = !out.is_empty();
             if is_any {
                 let groups = &self.services.groups;
@@ -538,7 +549,7 @@ impl NodeCore {
         }
         Some(ModelAnnouncement {
             model: model.clone(),
-            line: self.services.groups.lineage(model)?.line,
+            branch: self.services.groups.lineage(model)?.branch,
             voters,
             leader: view.leader.map(|n| (n, view.term)),
             version: state.version,
@@ -546,13 +557,13 @@ impl NodeCore {
             dropped: state.dropped,
             roster: state.roster.revision,
             trusts_strangers: state.running_job().is_some_and(|j| j.spec.strangers.are_trusted()),
-            lack: self.lack(model),
+            blocker: self.blocker(model),
         })
     }
 
     /// Announces a model if that is this node's to do: it has a say, and leads, or nobody does.
     fn publish_model(&self, a: ModelAnnouncement) {
-        let is_authorized = self.services.standing.level_for(&a.model, self.node()) >= Level::Invited;
+        let is_authorized = self.services.authorization.level_for(&a.model, self.node()) >= Level::Invited;
         let publishes = is_authorized && a.leader.is_none_or(|(leader, _)| leader == self.node());
         let gossip = publishes.then(|| encode(&Gossip::Model(a.clone())));
         self.services.models.on_announcement(self.node(), a);
@@ -572,7 +583,7 @@ impl NodeCore {
         };
         let mut reported = (Instant::now(), None);
         loop {
-            self.services.standing.note(&model, &state.get().roster);
+            self.services.authorization.note(&model, &state.get().roster);
             let now = self.announcement(&model);
             let news = now.clone().map(|a| ModelAnnouncement { version: PolicyVersion::default(), ..a });
             if news != reported.1 || reported.0.elapsed() >= ANNOUNCE_BEAT {

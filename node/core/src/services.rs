@@ -23,7 +23,7 @@ pub(crate) struct Services {
     /// Raft groups, one for each model.
     pub(crate) groups: Arc<Groups>,
     /// Who has a say.
-    pub(crate) standing: Arc<Authorization>,
+    pub(crate) authorization: Arc<Authorization>,
     /// The same with newcomers, for copies and calls.
     pub(crate) invited: Invited,
     /// The directory of models.

@@ -44,7 +44,7 @@ fn nodes() -> impl Iterator<Item = NodeId> {
 fn announcement(name: &str) -> ModelAnnouncement {
     ModelAnnouncement {
         model: ModelName::new(name).unwrap(),
-        line: Branch { generation: 255, steps: u64::MAX, survivors: 255, opened_by: id(STRANGER) },
+        branch: Branch { generation: 255, steps: u64::MAX, survivors: 255, opened_by: id(STRANGER) },
         voters: vec![id(STRANGER)],
         leader: Some((id(STRANGER), Term(u64::MAX))),
         version: PolicyVersion(u64::MAX),
@@ -52,7 +52,7 @@ fn announcement(name: &str) -> ModelAnnouncement {
         dropped: true,
         roster: u64::MAX,
         trusts_strangers: true,
-        lack: None,
+        blocker: None,
     }
 }
 
@@ -71,7 +71,7 @@ async fn what_a_stranger_says_about_models_changes_nothing() {
     for node in nodes().filter(|n| *n != id(STRANGER)) {
         let models = world.core(node).models().clone();
         assert_eq!(models.list().len(), 1, "{node}");
-        assert_eq!(models.get(&model()).unwrap().line, Branch::default(), "{node}");
+        assert_eq!(models.get(&model()).unwrap().branch, Branch::default(), "{node}");
         assert_eq!(world.core(node).authorization().level_for(&model(), id(STRANGER)), Level::Stranger, "{node}");
         let refusals = world.core(node).authorization().refusals();
         assert_eq!(

@@ -72,7 +72,7 @@ async fn measure(node: &Node, peer: NodeId, chunk: Option<Hash>) -> Option<LinkS
     let mut delay = None;
     for _ in 0..QUESTIONS {
         let begun = Instant::now();
-        node.core.blobs().lacks(peer, Vec::new()).await.ok()?;
+        node.core.blobs().missing_at(peer, Vec::new()).await.ok()?;
         delay = Some(delay.map_or(begun.elapsed(), |least: Duration| least.min(begun.elapsed())));
     }
     let (delay, begun) = (delay?, Instant::now());

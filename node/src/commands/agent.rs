@@ -65,7 +65,7 @@ pub(super) fn deployed(report: &AgentsReport, id: BundleId) -> String {
         return format!("{} was deployed to {model}, and replaced meanwhile", id.short());
     };
     let name = format!("{} ({})", bundle.name, id.short());
-    match &bundle.standing {
+    match &bundle.status {
         BundleStatus::Canary { percent } => format!("{name} runs {percent} of 100 new groups of {model}"),
         BundleStatus::Current => format!("{name} runs the new episodes of {model}"),
         BundleStatus::Former => format!("{name} was deployed to {model}, and replaced meanwhile"),
@@ -91,7 +91,7 @@ pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) ->
 }
 
 fn line(b: &BundleReport) -> String {
-    let standing = match &b.standing {
+    let standing = match &b.status {
         BundleStatus::Current => "current".to_owned(),
         BundleStatus::Canary { percent } => format!("canary {percent} %"),
         BundleStatus::Former => "former".into(),
@@ -121,14 +121,14 @@ pub async fn status(client: &AdminClient, model: Option<ModelName>, json: bool) 
     print(json, &report, || {
         let d = &report.deployments;
         let mut out = format!("model     {}{}\n", report.model, if d.pinned { ", its agent is pinned" } else { "" });
-        let runs = |b: &&BundleReport| matches!(b.standing, BundleStatus::Current | BundleStatus::Canary { .. });
+        let runs = |b: &&BundleReport| matches!(b.status, BundleStatus::Current | BundleStatus::Canary { .. });
         for b in d.bundles.iter().filter(runs) {
             out.push_str(&format!("agent     {}\n          {}, by {}\n", line(b), show_bytes(b.len_bytes), b.by));
         }
         if d.current().is_none() {
             out.push_str("agent     none: clients that run deployed agents wait\n");
         }
-        let withdrawn = d.bundles.first().and_then(|b| match &b.standing {
+        let withdrawn = d.bundles.first().and_then(|b| match &b.status {
             BundleStatus::Withdrawn(w) => Some((b, w)),
             _ => None,
         });

@@ -86,7 +86,7 @@ impl Reported {
             let text = format!("it works: {} episodes ended, with a mean reward of {reward:.3}", b.ended);
             say(json, json!({ "bundle": id, "ended": b.ended, "reward": reward }), &text)?;
         }
-        if let BundleStatus::Withdrawn(w) = &b.standing
+        if let BundleStatus::Withdrawn(w) = &b.status
             && !self.withdrawn
         {
             self.withdrawn = true;

@@ -68,7 +68,7 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     let mut rows = vec![("model", format!("{}, version {version}, term {term}{leads}", view.model))];
     rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
     let mut bundles = view.replica.iter().flat_map(|replica| &replica.agents.bundles);
-    let current = bundles.find(|bundle| bundle.standing == BundleStatus::Current);
+    let current = bundles.find(|bundle| bundle.status == BundleStatus::Current);
     rows.extend(current.map(|b| ("agent", format!("{}, {} ended, {} failed", b.name, b.ended, b.failed))));
     rows
 }

@@ -37,7 +37,8 @@ pub struct BundleReport {
     /// Time of the order, on the deployer's clock.
     pub at: Timestamp,
     /// Its part in new episodes.
-    pub standing: BundleStatus,
+    #[serde(rename = "standing")]
+    pub status: BundleStatus,
     /// Consumed episodes since it was first deployed.
     pub trained: Trained,
     /// Episodes that ended with a reward in this leader's term.
@@ -67,7 +68,7 @@ impl DeploymentsReport {
     /// Replaces the causes of withdrawals, which quote the agents that failed.
     pub fn redact(&mut self) {
         for bundle in &mut self.bundles {
-            if let BundleStatus::Withdrawn(withdrawal) = &mut bundle.standing {
+            if let BundleStatus::Withdrawn(withdrawal) = &mut bundle.status {
                 withdrawal.why = "(hidden)".into();
             }
         }
@@ -76,7 +77,7 @@ impl DeploymentsReport {
     /// The report of `state`, with the tallies of the leader's term.
     #[must_use]
     pub fn new(state: &Deployments, deployers: &[NodeId], trials: &Trials) -> Self {
-        let standing = |id: BundleId, withdrawn: &Option<Withdrawal>| match (state.canary, withdrawn) {
+        let status = |id: BundleId, withdrawn: &Option<Withdrawal>| match (state.canary, withdrawn) {
             _ if state.current == Some(id) => BundleStatus::Current,
             (Some(c), _) if c.bundle == id => BundleStatus::Canary { percent: c.percent },
             (_, Some(w)) => BundleStatus::Withdrawn(w.clone()),
@@ -91,7 +92,7 @@ impl DeploymentsReport {
                 len_bytes: bundle.archive.len_bytes,
                 by: d.order.by(),
                 at: d.order.order.at,
-                standing: standing(d.id, &d.withdrawn),
+                status: status(d.id, &d.withdrawn),
                 trained: d.trained,
                 ended: tally.ended,
                 failed: tally.failed,
@@ -106,6 +107,6 @@ impl DeploymentsReport {
     /// The bundle that new episodes run.
     #[must_use]
     pub fn current(&self) -> Option<&BundleReport> {
-        self.bundles.iter().find(|b| b.standing == BundleStatus::Current)
+        self.bundles.iter().find(|b| b.status == BundleStatus::Current)
     }
 }

@@ -278,7 +278,7 @@ fn a_bundle_that_has_proved_itself_is_not_withdrawn_for_what_breaks_later() {
     assert_eq!(leader.trials.verdict(&leader.state), None);
     let report = DeploymentsReport::new(&leader.state, &[ALICE], &leader.trials);
     let now = report.current().unwrap();
-    assert_eq!((now.failed, now.trained.episodes, &report.bundles[1].standing), (100, PROVED, &BundleStatus::Former));
+    assert_eq!((now.failed, now.trained.episodes, &report.bundles[1].status), (100, PROVED, &BundleStatus::Former));
 }
 
 const PROVED: u64 = trials::PROVED_AFTER;

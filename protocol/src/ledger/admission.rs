@@ -80,7 +80,7 @@ impl Ledger {
         {
             return Admission::Invalid(format!("sampled by version {newest}, the newest is {}", self.version));
         }
-        // I5: tokens of a line that went another way have no staleness.
+        // I5: tokens of a branch that went another way have no staleness.
         let mut trained = r.timelines.iter().flat_map(|t| t.loss_mask.iter().zip(&t.policy_versions));
         let orphaned = trained.any(|(trains, v)| *trains && !self.lineage.contains(*v));
         let holder = self.leases.get(&r.episode).map(|lease| lease.holder);

@@ -141,7 +141,7 @@ impl Ledger {
 
     /// Whether clients agree that the next step begins.
     pub(super) fn is_agreed(&self) -> bool {
-        let clients = self.standings();
+        let clients = self.votes();
         let waited_for: Vec<&str> = clients
             .iter()
             .filter(|(_, c)| c.is_authorized && self.now.since(c.heard) < SILENT_AFTER)
@@ -156,7 +156,7 @@ impl Ledger {
     }
 
     /// The part of each client in the agreement, for clients with episodes that no step has consumed.
-    fn standings(&self) -> BTreeMap<&str, ClientVote> {
+    fn votes(&self) -> BTreeMap<&str, ClientVote> {
         let mut clients: BTreeMap<&str, ClientVote> = BTreeMap::new();
         for r in self.waiting().flat_map(|(_, g)| g.rollouts.values()) {
             let client = clients.entry(&r.rollout.agent).or_default();
@@ -186,7 +186,7 @@ impl Ledger {
         if version != self.version || clients.is_empty() {
             return;
         }
-        let known = self.standings();
+        let known = self.votes();
         let agreeing: Vec<String> = clients.iter().filter(|c| known.contains_key(c.as_str())).cloned().collect();
         self.callers.agree.extend(agreeing);
     }
@@ -195,8 +195,8 @@ impl Ledger {
     #[must_use]
     pub fn collection(&self) -> CollectionStatus {
         let spec = &self.job.spec;
-        let standings = self.standings();
-        let place: BTreeMap<&str, u32> = standings.keys().copied().zip(0..).collect();
+        let votes = self.votes();
+        let place: BTreeMap<&str, u32> = votes.keys().copied().zip(0..).collect();
         let mut reported = 0;
         let mut tasks = Vec::new();
         for (_, g) in self.waiting() {
@@ -213,7 +213,7 @@ impl Ledger {
             }
         }
         let whole = || self.waiting().filter(|(_, g)| self.is_whole(g));
-        let standing = |(name, c): (&str, ClientVote)| ClientBacklog {
+        let backlog = |(name, c): (&str, ClientVote)| ClientBacklog {
             name: name.to_owned(),
             is_authorized: c.is_authorized,
             agrees: self.callers.agree.contains(name),
@@ -230,7 +230,7 @@ impl Ledger {
             episodes: self.waiting().map(|(_, g)| g.rollouts.len() as u64).sum(),
             whole_groups: whole().count() as u64,
             informative_groups: whole().filter(|(_, g)| teaches(&g.records())).count() as u64,
-            clients: standings.into_iter().take(EPISODES_TOLD_MAX).map(standing).collect(),
+            clients: votes.into_iter().take(EPISODES_TOLD_MAX).map(backlog).collect(),
             tasks,
         }
     }

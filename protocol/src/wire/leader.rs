@@ -45,9 +45,9 @@ pub enum Ask {
         /// The proposed entry; every replica checks its signature, if it has one.
         entry: Box<Verbatim<ControlEntry>>,
     },
-    /// Take part in this line of the model's group; a node in a lesser line leaves that.
+    /// Take part in this branch of the model's group; a node in a lesser branch leaves that.
     Join {
-        /// The sender's line with its history.
+        /// The sender's branch with its history.
         lineage: Lineage,
     },
     /// What do you know of the group, which has lost its quorum? See [`MemberState`].
@@ -147,15 +147,16 @@ pub enum WaitReason {
 /// State of one member of a group that may have lost its quorum for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberState {
-    /// The member's line.
-    pub line: Branch,
+    /// The member's branch.
+    #[serde(rename = "line")]
+    pub branch: Branch,
     /// The newest version that the member applied.
     pub version: PolicyVersion,
     /// Term and index of the last entry in its log; nothing before the first.
     pub last: Option<(Term, u64)>,
     /// The leader whose heartbeats the member gets.
     pub leader: Option<NodeId>,
-    /// Whether the member could lead a line that it opens: a server whose disk takes writes.
+    /// Whether the member could lead a branch that it opens: a server whose disk takes writes.
     pub able: bool,
     /// Milliseconds until the member agrees to a new generation; `None` if it never does.
     pub willing_in_ms: Option<u64>,

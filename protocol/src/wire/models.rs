@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 pub struct ModelAnnouncement {
     /// The model's name.
     pub model: ModelName,
-    /// The line of the group that the sender is in.
-    pub line: Branch,
+    /// The branch of the group that the sender is in.
+    #[serde(rename = "line")]
+    pub branch: Branch,
     /// Voters of the group, as the sender knows them.
     pub voters: Vec<NodeId>,
     /// The group's leader as the sender knows it, with its term.
@@ -31,7 +32,8 @@ pub struct ModelAnnouncement {
     /// Whether the running job trusts strangers, so that their servers may answer too.
     pub trusts_strangers: bool,
     /// What the running job lacks, if the sender leads it.
-    pub lack: Option<Blocker>,
+    #[serde(rename = "lack")]
+    pub blocker: Option<Blocker>,
 }
 
 /// A question to any node about the mesh and its models.

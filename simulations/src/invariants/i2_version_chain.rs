@@ -8,7 +8,7 @@ use std::time::Duration;
 pub(super) const NAME: &str = "I2 committed versions form one chain";
 
 /// I2: the committed versions of a lineage form one chain. The promise is broken if two nodes apply different steps as
-/// the same version, if a version does not follow a committed one by one step, in the same line or into a later
+/// the same version, if a version does not follow a committed one by one step, in the same branch or into a later
 /// generation, or if the term falls along the chain.
 #[derive(Debug)]
 pub(super) struct VersionChain;
@@ -38,7 +38,7 @@ impl Invariant for VersionChain {
         if version.steps() != parent.steps() + 1 || !continues {
             return Err(format!("{model}: version {version} follows version {parent}"));
         }
-        // A new line takes over the entries that were logged in the line before, even if they were never committed
+        // A new branch takes over the entries that were logged in the branch before, even if they were never committed
         // there.
         if term.mark() != version.mark() && term.generation() >= version.generation() {
             return Err(format!("{model}: version {version} was committed in term {term} of another line"));

@@ -9,8 +9,8 @@ use std::time::Duration;
 pub(super) const NAME: &str = "I3 no rollout is consumed twice";
 
 /// I3: no rollout is consumed twice in a lineage. The promise is broken if two steps of one history consume a rollout,
-/// if a disk marks a rollout as consumed that no committed step consumed, or if a node that joined a line keeps the
-/// mark of a step that only another line has.
+/// if a disk marks a rollout as consumed that no committed step consumed, or if a node that joined a branch keeps the
+/// mark of a step that only another branch has.
 #[derive(Debug, Default)]
 pub(super) struct ConsumedOnce {
     by: BTreeMap<RolloutId, Vec<(ModelName, PolicyVersion)>>,

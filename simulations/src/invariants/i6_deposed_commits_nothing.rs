@@ -10,11 +10,11 @@ pub(super) const NAME: &str = "I6 a deposed leader commits nothing";
 
 /// I6: a deposed leader commits nothing. The promise is broken if a step stands in a log entry of another term, if it
 /// was not made by its term's leader (which is one of the holders that it names), or if a step of an older term is
-/// committed after one of a newer term in the same line.
+/// committed after one of a newer term in the same branch.
 #[derive(Debug, Default)]
 pub(super) struct DeposedCommitsNothing {
     leaders: BTreeMap<(ModelName, Term), NodeIx>,
-    /// The newest version and its term, by model and line.
+    /// The newest version and its term, by model and branch.
     newest: BTreeMap<(ModelName, u64), (PolicyVersion, Term)>,
 }
 

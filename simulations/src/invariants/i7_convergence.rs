@@ -4,8 +4,8 @@ use crate::oracle::Oracle;
 use std::time::Duration;
 
 /// I7: live servers converge on the newest committed version. The promise is broken if, within the scenario's bound
-/// after a heal, a live server is not in the greatest line or does not serve its newest version, or no further step is
-/// committed.
+/// after a heal, a live server is not in the greatest branch or does not serve its newest version, or no further step
+/// is committed.
 #[derive(Debug)]
 pub(super) struct Convergence;
 
@@ -29,8 +29,8 @@ impl Invariant for Convergence {
             for node in end.servers {
                 let served = oracle.served.get(&(*node, model.clone()));
                 if served != Some(&newest) {
-                    let (line, served) = (oracle.lineage_of(*node, model).line, served.map(ToString::to_string));
-                    why.push(format!("node {} in {line} serves {model} {served:?} of {newest}", node.0));
+                    let (branch, served) = (oracle.lineage_of(*node, model).branch, served.map(ToString::to_string));
+                    why.push(format!("node {} in {branch} serves {model} {served:?} of {newest}", node.0));
                 }
             }
         }

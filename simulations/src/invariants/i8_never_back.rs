@@ -5,15 +5,15 @@ use starling_protocol::{Branch, ModelName, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// I8: a node's line, term and version of a model never fall, not even by a restart. The promise is broken if one of
-/// them falls although the node's disk was not lost: terms and versions are compared within a line, and by their
+/// I8: a node's branch, term and version of a model never fall, not even by a restart. The promise is broken if one of
+/// them falls although the node's disk was not lost: terms and versions are compared within a branch, and by their
 /// generation. A node whose disk takes no writes is excused for its terms: it may have seen one that it could not
 /// store, and it has answered no other node in it.
 #[derive(Debug, Default)]
 pub(super) struct NeverBack {
     /// Nodes whose disks have failed in this run.
     frail: BTreeSet<NodeIx>,
-    lines: BTreeMap<(NodeIx, ModelName), Branch>,
+    branches: BTreeMap<(NodeIx, ModelName), Branch>,
     terms: LastValues,
     applied: LastValues,
     served: LastValues,
@@ -29,7 +29,7 @@ fn rises(
     now: PolicyVersion,
     what: &str,
 ) -> Result<(), Conflict> {
-    // Of two lines of the same generation either may have the greater numbers.
+    // Of two branches of the same generation either may have the greater numbers.
     let falls =
         |before: PolicyVersion| before > now && (before.mark() == now.mark() || before.generation() > now.generation());
     match seen.insert((node, model.clone()), now) {
@@ -48,7 +48,7 @@ impl Invariant for NeverBack {
                 // An engine's weights are gone with its process.
                 self.served.retain(|(n, _), _| n != node);
                 if *disk_lost {
-                    self.lines.retain(|(n, _), _| n != node);
+                    self.branches.retain(|(n, _), _| n != node);
                     self.terms.retain(|(n, _), _| n != node);
                     self.applied.retain(|(n, _), _| n != node);
                 }
@@ -66,23 +66,23 @@ impl Invariant for NeverBack {
                         seen.remove(&key);
                     }
                 }
-                match self.lines.insert(key, lineage.line) {
-                    Some(before) if before > lineage.line => {
-                        Err(format!("node {} left {before} of {model} for {}, which is less", node.0, lineage.line))
+                match self.branches.insert(key, lineage.branch) {
+                    Some(before) if before > lineage.branch => {
+                        Err(format!("node {} left {before} of {model} for {}, which is less", node.0, lineage.branch))
                     }
                     _ => Ok(()),
                 }
             }
             Event::Leads { node, .. } if self.frail.contains(node) => Ok(()),
             Event::Leads { node, model, term, .. } => {
-                // A node that just joined a line knows no term of it before it hears of the leader.
-                let line = self.lines.get(&(*node, model.clone())).copied().unwrap_or_default();
-                if term.mark() != u64::from(line.mark()) {
+                // A node that just joined a branch knows no term of it before it hears of the leader.
+                let branch = self.branches.get(&(*node, model.clone())).copied().unwrap_or_default();
+                if term.mark() != u64::from(branch.mark()) {
                     return Ok(());
                 }
                 rises(&mut self.terms, *node, model, PolicyVersion(term.0), "the term")
             }
-            // The node may finish loading or applying a version of the line that it left meanwhile.
+            // The node may finish loading or applying a version of the branch that it left meanwhile.
             Event::Applied { node, model, version, .. } | Event::Served { node, model, version, .. }
                 if !oracle.lineage_of(*node, model).contains(*version) =>
             {

@@ -98,8 +98,8 @@ pub struct NodeGroup {
     #[serde(default)]
     pub absent: bool,
     /// Whether they have a say.
-    #[serde(default)]
-    pub standing: Admission,
+    #[serde(default, rename = "standing")]
+    pub admission: Admission,
 }
 
 /// How the nodes of a group came.
@@ -351,13 +351,13 @@ impl Scenario {
     /// Nodes without a say.
     #[must_use]
     pub fn strangers(&self) -> BTreeSet<NodeIx> {
-        let is_stranger = |group: &usize| self.nodes[*group].standing == Admission::Stranger;
+        let is_stranger = |group: &usize| self.nodes[*group].admission == Admission::Stranger;
         (0..).zip(self.node_names()).filter(|(_, (_, group))| is_stranger(group)).map(|(ix, _)| NodeIx(ix)).collect()
     }
     /// Whether the node `name` of this group does the jobs' work: it does not lie, and they take what it does.
     #[must_use]
     pub fn helps(&self, name: &str, group: &NodeGroup) -> bool {
-        let counts = group.standing == Admission::Invited || self.job.strangers == StrangersWork::Trusted;
+        let counts = group.admission == Admission::Invited || self.job.strangers == StrangersWork::Trusted;
         counts && !self.liars.iter().any(|liar| liar.nodes.contains(name))
     }
     /// The device class of a group.

@@ -81,7 +81,7 @@ fn drawn(scenario: &Scenario, rng: &mut ChaCha8Rng) -> Vec<Fault> {
 fn lost_quorum(scenario: &Scenario, rng: &mut ChaCha8Rng, end: f64) -> Option<Fault> {
     let names = scenario.node_names();
     let votes =
-        |group: &usize| scenario.nodes[*group].role.serves() && scenario.nodes[*group].standing == Admission::Invited;
+        |group: &usize| scenario.nodes[*group].role.serves() && scenario.nodes[*group].admission == Admission::Invited;
     let serves = |(name, group): &(String, usize)| votes(group).then(|| name.clone());
     let mut servers: Vec<String> = names.iter().filter_map(serves).collect();
     if servers.len() < 2 {

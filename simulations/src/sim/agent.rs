@@ -290,7 +290,7 @@ impl Agent {
         };
         for (id, rollout) in sealed.iter().zip(&rollouts) {
             let others = sealed.iter().filter(|other| *other != id);
-            self.tell_sealed(*id, rollout, false, others.copied().collect());
+            self.record_sealed(*id, rollout, false, others.copied().collect());
         }
         let replication = self.parts.iter().map(|part| usize::from(part.assignment.replication)).max().unwrap_or(1);
         let mut pause = CLAIM_PAUSE.0;
@@ -337,7 +337,7 @@ impl Agent {
         rollout
     }
 
-    fn tell_sealed(&self, id: RolloutId, rollout: &Rollout, forged: bool, ended_with: Vec<RolloutId>) {
+    fn record_sealed(&self, id: RolloutId, rollout: &Rollout, forged: bool, ended_with: Vec<RolloutId>) {
         let (node, model, oldest) = (self.node, rollout.model.clone(), oldest_version(rollout));
         let task = rollout.task.index;
         self.recorder.record(Event::Sealed { node, rollout: id, model, oldest, forged, ended_with, task });
@@ -365,7 +365,7 @@ impl Agent {
             }
         }
         if let Ok(sealed) = rollout.seal(&SimKey(self.client.core().node())) {
-            self.tell_sealed(sealed.id, &rollout, true, Vec::new());
+            self.record_sealed(sealed.id, &rollout, true, Vec::new());
         }
         // Holders store it like any other, as they check the envelope only. The leader must refuse it.
         match self.client.seal(rollout).await {

@@ -82,7 +82,7 @@ impl Compute for SimCompute {
             weights: Mutex::new((Hash::of(weights), version)),
             queue: Arc::default(),
         };
-        engine.tell();
+        engine.record_served();
         Ok(Arc::new(engine))
     }
 
@@ -121,7 +121,7 @@ impl SimEngine {
     fn weights(&self) -> (Hash, PolicyVersion) {
         *self.weights.lock()
     }
-    fn tell(&self) {
+    fn record_served(&self) {
         let (weights, version) = self.weights();
         let (node, model) = (self.compute.node, self.model.clone());
         self.compute.recorder.record(Event::Served { node, model, version, weights });
@@ -174,7 +174,7 @@ impl Engine for SimEngine {
 
     fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), ComputeError> {
         *self.weights.lock() = (Hash::of(weights), version);
-        self.tell();
+        self.record_served();
         Ok(())
     }
 

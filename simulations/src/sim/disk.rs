@@ -10,7 +10,7 @@ use starling_storage::{Batch, Durability, Family, MemoryStore, Op, Store, StoreE
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Longest lineage: a line has at most 255 lines before it, with a version each.
+/// Longest lineage: a branch has at most 255 branches before it, with a version each.
 const LINEAGE_LEN_BYTES_MAX: usize = 4 << 10;
 
 /// A node's disk, which outlives the node's processes.
@@ -66,12 +66,12 @@ impl SimDisk {
             let _always_fits = self.inner.write(batch, Durability::Synced);
         }
     }
-    fn tell(&self, ops: &[Op]) {
+    fn record_writes(&self, ops: &[Op]) {
         // Steps come first: their batch marks the rollouts that they consumed, and a checker needs the step before the
         // mark.
         for op in ops {
             if let Op::Put(Family::Models, key, value) = op {
-                self.tell_step(key, value);
+                self.record_step(key, value);
             }
         }
         for op in ops {
@@ -86,19 +86,19 @@ impl SimDisk {
                         self.recorder.record(Event::Deleted { node: self.node, rollout });
                     }
                 }
-                Op::Put(Family::Consumed, key, value) => self.tell_consumed(key, value),
+                Op::Put(Family::Consumed, key, value) => self.record_consumed(key, value),
                 Op::Delete(Family::Consumed, key) => {
                     if let Some(rollout) = hash_at_end(key) {
                         self.recorder.record(Event::Unmarked { node: self.node, rollout });
                     }
                 }
-                Op::Put(Family::RaftMeta, key, value) => self.tell_line(key, value),
+                Op::Put(Family::RaftMeta, key, value) => self.record_branch(key, value),
                 _ => {}
             }
         }
     }
 
-    fn tell_step(&self, key: &[u8], value: &[u8]) {
+    fn record_step(&self, key: &[u8], value: &[u8]) {
         let (Some((model, _)), Ok(row)) = (split_numbered_key(key), StoredStep::from_row(value)) else { return };
         let StoredStep { step, logged } = row;
         self.recorder.record(Event::Applied {
@@ -115,14 +115,14 @@ impl SimDisk {
         });
     }
 
-    fn tell_line(&self, key: &[u8], value: &[u8]) {
+    fn record_branch(&self, key: &[u8], value: &[u8]) {
         let Some((model, "lineage")) = split_raft_meta_key(key) else { return };
         if let Ok(lineage) = decode::<Lineage>("lineage", value, LINEAGE_LEN_BYTES_MAX) {
             self.recorder.record(Event::Entered { node: self.node, model, lineage });
         }
     }
 
-    fn tell_consumed(&self, key: &[u8], value: &[u8]) {
+    fn record_consumed(&self, key: &[u8], value: &[u8]) {
         let rollout: Option<RolloutId> = hash_at_end(key);
         let version = value.try_into().map(u64::from_be_bytes).map(PolicyVersion);
         if let (Some(rollout), Ok(version)) = (rollout, version) {
@@ -153,7 +153,7 @@ impl Store for SimDisk {
         };
         let ops: Vec<Op> = batch.ops().iter().filter(is_news).cloned().collect();
         self.inner.write(batch, durability)?;
-        self.tell(&ops);
+        self.record_writes(&ops);
         if durability == Durability::Synced {
             self.recorder.record(Event::Synced { node: self.node });
         }

@@ -20,11 +20,11 @@ impl SimKey {
 
 /// What `node` brings: the names of the mesh's owner and of `trusted` nodes, and if it is invited, the owner's
 /// invitation, which lasts for the run.
-pub(crate) fn invitation(node: NodeId, standing: Admission, trusted: &[NodeId]) -> Invitation {
+pub(crate) fn invitation(node: NodeId, admission: Admission, trusted: &[NodeId]) -> Invitation {
     let (owner, key) = (SimKey::named("owner"), SimKey::named("invitation"));
     let grant = Grant { key: key.0, uses: u32::MAX, expires: Timestamp(u64::MAX) };
     let credential = Credential::new(SignedGrant::seal(grant, &owner), &key, node);
-    let credential = (standing == Admission::Invited).then_some(credential);
+    let credential = (admission == Admission::Invited).then_some(credential);
     let trusted = trusted.iter().copied().chain([owner.0]).collect();
     Invitation { trusted: Some(trusted), credential, founder: None }
 }

@@ -84,7 +84,7 @@ pub(crate) struct Around<'a> {
 impl SimNode {
     /// Whether the mesh's owner invited it.
     pub(crate) fn is_invited(&self) -> bool {
-        self.group.standing == Admission::Invited
+        self.group.admission == Admission::Invited
     }
 
     pub(crate) fn new(
@@ -232,7 +232,7 @@ impl SimNode {
                 storage_free_bytes: 1 << 40,
                 ..NodeRecord::default()
             },
-            invitation: invitation(self.id, self.group.standing, &around.trusted),
+            invitation: invitation(self.id, self.group.admission, &around.trusted),
             membership: MembershipConfig {
                 seeds: around.seeds.clone(),
                 shared_records: Some(around.records.clone()),

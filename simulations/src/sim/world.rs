@@ -286,7 +286,7 @@ impl World {
     }
 
     async fn set_up(&mut self) {
-        let founds = |n: &&SimNode| n.group.role.serves() && n.is_up() && n.group.standing == Admission::Invited;
+        let founds = |n: &&SimNode| n.group.role.serves() && n.is_up() && n.group.admission == Admission::Invited;
         let server = self.nodes.iter().find(founds).map(|n| n.ix);
         if self.scenario.mode == Mode::Membership {
             let deadline = Instant::now() + SETUP_MAX;
@@ -413,7 +413,7 @@ impl World {
     }
 
     /// Records the beginning of a fault.
-    fn tell(&mut self, i: usize, groups: Vec<Vec<NodeIx>>) {
+    fn record_fault(&mut self, i: usize, groups: Vec<Vec<NodeIx>>) {
         self.hit.insert(i, groups.clone());
         self.recorder.record(Event::Fault { kind: self.faults[i].kind.name(), begins: true, groups });
     }
@@ -423,7 +423,7 @@ impl World {
     }
 
     fn cut(&mut self, i: usize, set: CutSet, groups: Vec<Vec<NodeIx>>) {
-        self.tell(i, groups);
+        self.record_fault(i, groups);
         let cut = self.cuts.cut(&set, &self.nodes, &self.network);
         self.effects.insert(i, Effect::Cut(set, Some(cut)));
     }
@@ -451,7 +451,7 @@ impl World {
             FaultKind::Flapping { sides, .. } => {
                 let sides = faults::sides(sides, None, &self.nodes, &self.models[0], &mut self.rng);
                 let set = CutSet::Between(sides.clone());
-                self.tell(i, sides);
+                self.record_fault(i, sides);
                 self.effects.insert(i, Effect::Cut(set, None));
                 self.flap(i, true);
             }
@@ -461,7 +461,7 @@ impl World {
             }
             FaultKind::Crash { nodes, power_loss, disk_lost, key_kept, away } => {
                 let nodes = self.nodes_of(nodes);
-                self.tell(i, vec![nodes.clone()]);
+                self.record_fault(i, vec![nodes.clone()]);
                 let lost = match (disk_lost, key_kept) {
                     (false, _) => Lost::Nothing,
                     (true, true) => Lost::Disk,
@@ -476,7 +476,7 @@ impl World {
             }
             FaultKind::Release { nodes, next } => {
                 let nodes = self.nodes_of(nodes);
-                self.tell(i, vec![nodes.clone()]);
+                self.record_fault(i, vec![nodes.clone()]);
                 self.crash(&nodes, false, Lost::Nothing);
                 nodes.iter().for_each(|node| self.nodes[node.0 as usize].plays_next_release = *next);
                 self.bring_back(&nodes, Some(UPDATE));
@@ -484,20 +484,20 @@ impl World {
             FaultKind::MassLeave { nodes, share, away } => {
                 let nodes = self.nodes_of(nodes).into_iter().filter(|n| self.nodes[n.0 as usize].is_up()).collect();
                 let nodes = faults::share_of(nodes, *share, &mut self.rng);
-                self.tell(i, vec![nodes.clone()]);
+                self.record_fault(i, vec![nodes.clone()]);
                 self.crash(&nodes, false, Lost::Nothing);
                 self.bring_back(&nodes, *away);
             }
             FaultKind::Join { nodes } => {
                 let nodes = self.nodes_of(nodes);
-                self.tell(i, vec![nodes.clone()]);
+                self.record_fault(i, vec![nodes.clone()]);
                 for node in nodes {
                     self.start(node).await;
                 }
             }
             FaultKind::Churn { nodes, session, mean, .. } => {
                 let nodes = self.nodes_of(nodes);
-                self.tell(i, vec![nodes.clone()]);
+                self.record_fault(i, vec![nodes.clone()]);
                 for node in &nodes {
                     let stays = faults::session(*session, *mean, &mut self.rng);
                     self.after(stays, Action::Churn { fault: i, node: *node, leaves: true });
@@ -514,7 +514,7 @@ impl World {
             | FaultKind::SlowDevice { nodes, .. }
             | FaultKind::Pause { nodes } => {
                 let nodes = self.nodes_of(nodes);
-                self.tell(i, vec![nodes.clone()]);
+                self.record_fault(i, vec![nodes.clone()]);
                 for node in &nodes {
                     self.ail(&fault.kind, *node, true);
                 }
@@ -674,7 +674,7 @@ impl World {
     fn end(mut self, steps_at_heal: u64, converged: bool, healed_in: Option<Duration>) -> Ended {
         let virtual_time = self.recorder.now();
         let servers = self.live_servers();
-        let message: Vec<(NodeIx, String)> = if converged { Vec::new() } else { self.what_they_say() };
+        let message: Vec<(NodeIx, String)> = if converged { Vec::new() } else { self.node_statuses() };
         let models: &[ModelName] = if self.scenario.mode == Mode::Membership { &[] } else { &self.models };
         let end = End {
             servers: &servers,
@@ -699,7 +699,7 @@ impl World {
         Ended { recorded, names, traffic, audit, virtual_time, healed_in, detected_in, steady }
     }
 
-    fn what_they_say(&self) -> Vec<(NodeIx, String)> {
+    fn node_statuses(&self) -> Vec<(NodeIx, String)> {
         let mut message = Vec::new();
         if self.scenario.mode == Mode::Membership {
             let up = self.nodes.iter().filter(|n| n.is_up()).count();

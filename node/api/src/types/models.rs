@@ -101,7 +101,7 @@ impl ModelView {
     pub fn new(model: ModelName, status: ModelStatus) -> Self {
         let ModelStatus { member, version, term, leader, .. } = status;
         let replica = member.then_some(Replica {
-            line: status.lineage.line,
+            line: status.lineage.branch,
             forks: status.lineage.forks,
             is_leader: status.is_leader,
             fitness: status.fitness,

@@ -184,8 +184,8 @@ impl Blobs {
         }
         // The base is looked up before anything is fetched.
         let (store, base) = (self.store.clone(), delta.base.clone());
-        let lacks = blocking(move || missing_chunks(&*store, &base)).await.map_err(BlobError::from)??;
-        if !lacks.is_empty() {
+        let missing = blocking(move || missing_chunks(&*store, &base)).await.map_err(BlobError::from)??;
+        if !missing.is_empty() {
             return Err(ShortcutError::NoBase(delta.base.hash));
         }
         let patch = self.fetch(&delta.patch, peers).await?;

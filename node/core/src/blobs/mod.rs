@@ -196,7 +196,7 @@ impl Blobs {
     ///
     /// # Errors
     /// The peer's refusal or the call's failure.
-    pub async fn lacks(&self, peer: NodeId, chunks: Vec<Hash>) -> Result<Vec<Hash>, TransferError> {
+    pub async fn missing_at(&self, peer: NodeId, chunks: Vec<Hash>) -> Result<Vec<Hash>, TransferError> {
         match self.ask(peer, &BlobCall::Have(chunks), HAVE_LIMIT).await? {
             BlobReply::Lacks(chunks) => Ok(chunks),
             BlobReply::Refused(peer_text) => Err(TransferError::Refused { peer_text }),

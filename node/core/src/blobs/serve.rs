@@ -50,17 +50,17 @@ impl Blobs {
             }
             BlobCall::Have(chunks) => {
                 let store = self.store.clone();
-                let lacks = move || {
-                    let mut lacks = Vec::new();
+                let missing = move || {
+                    let mut missing = Vec::new();
                     for chunk in chunks {
                         if !blobs::has_blob(&*store, chunk)? {
-                            lacks.push(chunk);
+                            missing.push(chunk);
                         }
                     }
-                    Ok::<_, StoreError>(lacks)
+                    Ok::<_, StoreError>(missing)
                 };
-                match blocking(lacks).await {
-                    Ok(Ok(lacks)) => BlobReply::Lacks(lacks),
+                match blocking(missing).await {
+                    Ok(Ok(missing)) => BlobReply::Lacks(missing),
                     Ok(Err(e)) => BlobReply::Refused(e.to_string()),
                     Err(e) => BlobReply::Refused(e.to_string()),
                 }

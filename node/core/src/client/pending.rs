@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Shorter waits are not shown.
-const TOLD_AFTER: Duration = Duration::from_secs(1);
+const REPORTED_AFTER: Duration = Duration::from_secs(1);
 
 /// Whom a request or an answer waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +33,7 @@ impl Requests {
         let mut longest: BTreeMap<(AwaitedPeer, &str), Duration> = BTreeMap::new();
         for (asked, what, since) in self.open.values() {
             let waited = since.elapsed();
-            if waited >= TOLD_AFTER {
+            if waited >= REPORTED_AFTER {
                 let longest = longest.entry((*asked, what.as_str())).or_default();
                 *longest = waited.max(*longest);
             }

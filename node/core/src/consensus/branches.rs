@@ -1,7 +1,7 @@
-//! A group whose quorum is lost for good goes on in a new line; a node whose line met a greater one joins that.
+//! A group whose quorum is lost for good goes on in a new branch; a node whose branch met a greater one joins that.
 //!
 //! Both end the run of the group on this node, change what the store says in one synced batch, and start it again: a
-//! crash leaves the one line or the other. See "Quorum loss for good" in `docs/internals/consensus.md`.
+//! crash leaves the one branch or the other. See "Quorum loss for good" in `docs/internals/consensus.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,9 +27,9 @@ use super::view::LeaderView;
 pub(super) const SURVEY_EVERY: Duration = Duration::from_secs(2);
 
 impl Groups {
-    /// Looks after a group that has no leader: decides whether it waits or goes on in a new line, and opens that line
-    /// if it is due and this node's to open.
-    pub(super) async fn tend_line(self: Arc<Self>, group: Arc<Group>) {
+    /// Looks after a group that has no leader: decides whether it waits or goes on in a new branch, and opens that
+    /// branch if it is due and this node's to open.
+    pub(super) async fn tend_branch(self: Arc<Self>, group: Arc<Group>) {
         loop {
             tokio::select! {
                 biased;
@@ -51,7 +51,7 @@ impl Groups {
             };
             match survey.decision(false) {
                 Decision::Wait(why) => *group.decision.lock() = Some(why),
-                Decision::Open { survivors, known } => match self.open_line(&group, survivors, known).await {
+                Decision::Open { survivors, known } => match self.open_branch(&group, survivors, known).await {
                     Ok(_) => return,
                     Err(error) => {
                         tracing::warn!(model = %group.model, %error, "no new generation was opened");
@@ -69,15 +69,15 @@ impl Groups {
         group.leaderless_since.lock().elapsed()
     }
 
-    /// This node's line, log and leader in the group, as it tells them in a survey.
-    async fn standing(&self, group: &Group) -> MemberState {
-        // A member whose store cannot be read has no state that a new line could start from.
+    /// This node's branch, log and leader in the group, as it tells them in a survey.
+    async fn member_state(&self, group: &Group) -> MemberState {
+        // A member whose store cannot be read has no state that a new branch could start from.
         let last = group.disk.run(|d| Ok(d.last_log_id()?.or(d.last_purged()?))).await.unwrap_or_default();
         let last = last.map(|id| (Term(id.committed_leader_id().term), id.index));
         let (state, view) = (group.state.get(), group.leadership.get());
         let left = self.config.generation_after.map(|after| after.saturating_sub(self.leaderless(group)));
         MemberState {
-            line: group.lineage.line,
+            branch: group.lineage.branch,
             version: last.map_or(PolicyVersion(0), |_| state.version),
             last,
             leader: view.leader,
@@ -93,7 +93,7 @@ impl Groups {
         if group.metrics().current_leader == Some(from) {
             *group.powerless.lock() = Some((from, Instant::now()));
         }
-        Some(self.standing(&group).await)
+        Some(self.member_state(&group).await)
     }
 
     /// Asks every live member that has a say for its state.
@@ -109,7 +109,7 @@ impl Groups {
             async move {
                 let message = match self.leader_call(node, body).await {
                     // A member that left the group, or lost its disk and kept its key, has no part in the survey.
-                    Ok(LeaderReply::MemberState(standing)) => Ok(standing?),
+                    Ok(LeaderReply::MemberState(state)) => Ok(state?),
                     Ok(other) => Err(MemberError::UnexpectedReply(Box::new(other))),
                     Err(why) => Err(why),
                 };
@@ -117,32 +117,32 @@ impl Groups {
             }
         });
         let answers = futures::future::join_all(asked).await;
-        let own = self.standing(group).await;
-        // A member in a lesser line is about to join this one, and is no member of it yet.
-        let lesser = |s: &Result<MemberState, MemberError>| s.as_ref().is_ok_and(|s| s.line < own.line);
+        let own = self.member_state(group).await;
+        // A member in a lesser branch is about to join this one, and is no member of it yet.
+        let lesser = |s: &Result<MemberState, MemberError>| s.as_ref().is_ok_and(|s| s.branch < own.branch);
         let others: BTreeMap<_, _> = answers.into_iter().flatten().filter(|(_, s)| !lesser(s)).collect();
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
         let outcasts = voters.iter().copied().filter(|n| !self.is_authorized(group, *n)).collect();
         Survey { node: self.node, own, voters, outcasts, others }
     }
 
-    async fn open_line(
+    async fn open_branch(
         self: &Arc<Self>,
         group: &Arc<Group>,
         survivors: usize,
         known: u8,
     ) -> Result<Branch, GroupError> {
         let opener = (self.node, Seat { store: self.store_id });
-        let lineage = self.change_line(group, move |disk| disk.open_line(opener, known, survivors)).await?;
-        tracing::warn!(model = %group.model, line = %lineage.line, survivors, "this node opened a new generation");
-        Ok(lineage.line)
+        let lineage = self.change_branch(group, move |disk| disk.open_branch(opener, known, survivors)).await?;
+        tracing::warn!(model = %group.model, line = %lineage.branch, survivors, "this node opened a new generation");
+        Ok(lineage.branch)
     }
 
-    /// Opens a new line now, as an operator asks: without the wait, and though a member may be set never to do it.
+    /// Opens a new branch now, as an operator asks: without the wait, and though a member may be set never to do it.
     ///
     /// # Errors
     /// [`ReopenError`]: also while a majority of the voters is alive, and on a node that has not the newest state.
-    pub async fn reopen_line(self: &Arc<Self>, model: &ModelName) -> Result<Branch, ReopenError> {
+    pub async fn reopen_branch(self: &Arc<Self>, model: &ModelName) -> Result<Branch, ReopenError> {
         let group = self.group(model).ok_or_else(|| ReopenError::NoGroup(model.clone()))?;
         let refused = |reason: String| ReopenError::Refused { model: model.clone(), reason };
         if let Some(leader) = group.leadership.get().leader {
@@ -153,23 +153,23 @@ impl Groups {
         }
         match self.survey(&group).await.decision(true) {
             Decision::Wait(why) => Err(refused(why)),
-            Decision::Open { survivors, known } => Ok(self.open_line(&group, survivors, known).await?),
+            Decision::Open { survivors, known } => Ok(self.open_branch(&group, survivors, known).await?),
         }
     }
 
-    /// Ends this run of the group, changes its line by `change` in the store, and starts the next run in the line that
-    /// the store then has: the new one if the change succeeded, else the old one. Cancel-safe: a change that has begun
-    /// is completed.
-    pub(super) async fn change_line<T: Send + 'static>(
+    /// Ends this run of the group, changes its branch by `change` in the store, and starts the next run in the branch
+    /// that the store then has: the new one if the change succeeded, else the old one. Cancel-safe: a change that has
+    /// begun is completed.
+    pub(super) async fn change_branch<T: Send + 'static>(
         self: &Arc<Self>,
         group: &Arc<Group>,
         change: impl FnOnce(&Disk) -> io::Result<T> + Send + 'static,
     ) -> Result<T, GroupError> {
-        let changed = self.scope.spawn(self.clone().change_line_now(group.clone(), change));
+        let changed = self.scope.spawn(self.clone().change_branch_now(group.clone(), change));
         changed.await.unwrap_or_else(|_the_node_ends| Err(GroupError::Changed { model: group.model.clone() }))
     }
 
-    async fn change_line_now<T: Send + 'static>(
+    async fn change_branch_now<T: Send + 'static>(
         self: Arc<Self>,
         group: Arc<Group>,
         change: impl FnOnce(&Disk) -> io::Result<T> + Send + 'static,

@@ -165,8 +165,8 @@ impl Disk {
         bytes.map_or(Ok(None), |b| read("inviter", &b))
     }
 
-    /// Takes a seat in a group that this node is not in yet, and stores its inviter and its line. Synced with the first
-    /// vote or entry at the latest, which is the first thing that the line must not forget.
+    /// Takes a seat in a group that this node is not in yet, and stores its inviter and its branch. Synced with the
+    /// first vote or entry at the latest, which is the first thing that the branch must not forget.
     pub(super) fn seat(&self, inviter: Option<NodeId>, lineage: &Lineage) -> io::Result<()> {
         if self.log.store().get(Family::RaftMeta, &self.inviter_key()).map_err(failed)?.is_some() {
             return Ok(());
@@ -181,9 +181,9 @@ impl Disk {
         raft_meta_key(self.group(), "inviter")
     }
 
-    // --- lines ---
+    // --- branches ---
 
-    /// The line that this node is in.
+    /// The branch that this node is in.
     pub(super) fn lineage(&self) -> io::Result<Lineage> {
         self.meta(RaftMeta::Lineage).map(Option::unwrap_or_default)
     }
@@ -192,13 +192,19 @@ impl Disk {
         self.log.put_meta_in(batch, RaftMeta::Lineage, &encode(lineage));
     }
 
-    /// Opens a new line from the applied state and the log behind it, with `opener` as its only member, in one write.
+    /// Opens a new branch from the applied state and the log behind it, with `opener` as its only member, in one write.
     /// `known` is the greatest generation that the opener heard of. Log ids go on growing, so that whoever joins gets a
     /// snapshot.
     ///
     /// Entries that were not applied may have been committed: only the lost majority knew. They are taken over, under
-    /// the new line's numbers. Steps whose weights were lost with the majority are given up, if older weights lie here.
-    pub(super) fn open_line(&self, (opener, seat): (NodeId, Seat), known: u8, survivors: usize) -> io::Result<Lineage> {
+    /// the new branch's numbers. Steps whose weights were lost with the majority are given up, if older weights lie
+    /// here.
+    pub(super) fn open_branch(
+        &self,
+        (opener, seat): (NodeId, Seat),
+        known: u8,
+        survivors: usize,
+    ) -> io::Result<Lineage> {
         let mut applied = self.applied()?;
         let from = applied.last_applied.map_or(0, |id| id.index + 1);
         let tail = self.entries(from, u64::MAX, usize::MAX)?;
@@ -215,7 +221,7 @@ impl Disk {
                 EntryPayload::Membership(m) => applied.state.kin.extend(m.nodes().map(|(n, _)| *n)),
                 EntryPayload::Normal(payload) => {
                     let entry_term = Term(entry.log_id.committed_leader_id().term);
-                    let taken = payload.0.into_inner().taken_over(fork, &before.line, &lineage.line);
+                    let taken = payload.0.into_inner().taken_over(fork, &before.branch, &lineage.branch);
                     let answer = applied.state.apply(entry_term, &taken);
                     if let (Applied::Yes, ControlEntry::StepCommitted(step)) = (answer, taken) {
                         taken_over.push(*step);
@@ -240,11 +246,11 @@ impl Disk {
             steps::put_step(&mut batch, self.group(), step, step.term);
             self.put_consumed(&mut batch, step.version, &step.consumed);
         }
-        // Others may have a roster of the line before with more changes: this one is the newer.
+        // Others may have a roster of the branch before with more changes: this one is the newer.
         let roster = &mut applied.state.roster;
-        roster.revision = u64::from(lineage.line.generation) << 32 | roster.revision & u64::from(u32::MAX);
-        lineage.line.steps = applied.state.version.steps();
-        let term = lineage.line.first_term().0 + 1;
+        roster.revision = u64::from(lineage.branch.generation) << 32 | roster.revision & u64::from(u32::MAX);
+        lineage.branch.steps = applied.state.version.steps();
+        let term = lineage.branch.first_term().0 + 1;
         let nodes = BTreeMap::from([(opener, seat)]);
         let members = openraft::Membership::new(vec![BTreeSet::from([opener])], nodes);
         applied.membership = StoredMembership::new(Some(last), members.map_err(io::Error::other)?);
@@ -302,7 +308,7 @@ impl Disk {
         Ok(given_up)
     }
 
-    /// Removes a step of a line that was given up: the rollouts that it had consumed are free again, and noted for
+    /// Removes a step of a branch that was given up: the rollouts that it had consumed are free again, and noted for
     /// the audit.
     fn delete_given_up(&self, batch: &mut Batch, step: &StepCommitted) {
         steps::delete_step(batch, self.group(), step.version);
@@ -313,9 +319,9 @@ impl Disk {
         given_up::note_given_up(batch, self.group(), step);
     }
 
-    /// Leaves the line for `lineage`, whose leader brings the state, in one write. Log, vote and state are deleted, and
-    /// those steps and consumed rollouts that the new line does not have.
-    pub(super) fn join_line(&self, lineage: &Lineage, inviter: NodeId) -> io::Result<()> {
+    /// Leaves the branch for `lineage`, whose leader brings the state, in one write. Log, vote and state are deleted,
+    /// and those steps and consumed rollouts that the new branch does not have.
+    pub(super) fn join_branch(&self, lineage: &Lineage, inviter: NodeId) -> io::Result<()> {
         let mut batch = Batch::new();
         self.log.delete_all_in(&mut batch);
         if !planted::has(Bug::KeepOldMarks) {

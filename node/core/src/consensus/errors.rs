@@ -27,7 +27,7 @@ pub enum GroupError {
     /// There are as many groups on this node as there may be.
     #[error("group of {model}: this node is in {max} groups already")]
     TooMany { model: ModelName, max: usize },
-    /// The group's run changed while its line was to be changed. Retryable.
+    /// The group's run changed while its branch was to be changed. Retryable.
     #[error("group of {model}: it was started over meanwhile")]
     Changed { model: ModelName },
     /// openraft refused: the settings or the log make no sense to it.
@@ -54,9 +54,9 @@ pub enum JoinError {
         /// The rule, and what helps.
         why: Unauthorized,
     },
-    /// This node is in a greater line, which the inviter's is going to join.
+    /// This node is in a greater branch, which the inviter's is going to join.
     #[error("{model} is in {ours} here; {from} speaks for {theirs}")]
-    LesserLine { from: NodeId, model: ModelName, theirs: Branch, ours: Branch },
+    LesserBranch { from: NodeId, model: ModelName, theirs: Branch, ours: Branch },
     /// The inviter called this node into as many groups as it may.
     #[error("{from} called this node into {max} groups already")]
     TooMany { from: NodeId, max: usize },

@@ -33,15 +33,15 @@ impl Groups {
         if announced.len() >= ANNOUNCED_MAX && !announced.contains_key(&a.model) {
             return;
         }
-        if announced.get(&a.model).is_some_and(|(line, _)| *line > a.line) {
+        if announced.get(&a.model).is_some_and(|(branch, _)| *branch > a.branch) {
             return;
         }
         let voters = a.voters.iter().copied().chain(a.leader.map(|(n, _)| n)).take(16).collect();
-        announced.insert(a.model.clone(), (a.line, voters));
+        announced.insert(a.model.clone(), (a.branch, voters));
     }
 
-    /// Takes part in this line of `model`'s group from now on, as `from` asks. This node does not vote of its own
-    /// accord: the line's leader brings the log. A node in a lesser line leaves that for good.
+    /// Takes part in this branch of `model`'s group from now on, as `from` asks. This node does not vote of its own
+    /// accord: the branch's leader brings the log. A node in a lesser branch leaves that for good.
     ///
     /// # Errors
     /// [`JoinError`]; then nothing has changed.
@@ -60,9 +60,9 @@ impl Groups {
         }
         let stranger = || JoinError::NotAMember { from, model: model.clone() };
         if let Some(group) = self.group(model) {
-            let (theirs, ours) = (lineage.line, group.lineage.line);
+            let (theirs, ours) = (lineage.branch, group.lineage.branch);
             if theirs < ours {
-                return Err(JoinError::LesserLine { from, model: model.clone(), theirs, ours });
+                return Err(JoinError::LesserBranch { from, model: model.clone(), theirs, ours });
             }
             if theirs > ours {
                 if !self.may_lead_away(&group, from, lineage) {
@@ -70,7 +70,7 @@ impl Groups {
                 }
                 tracing::warn!(%model, from = %from.short(), %ours, %theirs, "this node leaves its line for a greater one");
                 let lineage = lineage.clone();
-                self.change_line(&group, move |disk| disk.join_line(&lineage, from)).await?;
+                self.change_branch(&group, move |disk| disk.join_branch(&lineage, from)).await?;
                 return Ok(());
             }
             let known = self.may_speak(&group, from) || (group.is_empty() && self.may_invite(model, from));
@@ -100,7 +100,8 @@ impl Groups {
         }
         // A newcomer hears of the rosters one after the other, and until then knows few of those who have a say.
         let is_announced = self.announced.lock().contains_key(model);
-        let may_be_new = self.standing.knows_no_model() || is_announced && self.standing.roster(model).is_none();
+        let may_be_new =
+            self.authorization.knows_no_model() || is_announced && self.authorization.roster(model).is_none();
         if may_be_new {
             return Some(JoinError::NotKnown { from, model: model.clone() });
         }
@@ -114,15 +115,15 @@ impl Groups {
         self.announced.lock().get(model).is_none_or(|(_, voters)| voters.contains(&from))
     }
 
-    /// Whether `from` may lead this node from its line into a greater one. A group with a leader gives its members up
-    /// only to a member, to a node of the lines that it came out of, or to a line that one of those opened. A group
-    /// without a leader gives them up to any server that has a say.
+    /// Whether `from` may lead this node from its branch into a greater one. A group with a leader gives its members up
+    /// only to a member, to a node of the branches that it came out of, or to a branch that one of those opened. A
+    /// group without a leader gives them up to any server that has a say.
     fn may_lead_away(&self, group: &Group, from: NodeId, lineage: &Lineage) -> bool {
         let metrics = group.metrics();
         let member = |node: NodeId| metrics.membership_config.membership().nodes().any(|(n, _)| *n == node);
         let works = group.leaderless_since.lock().elapsed() < self.config.patience();
         let kin = &group.state.get().kin;
-        !works || [from, lineage.line.opened_by].iter().any(|n| member(*n) || kin.contains(n))
+        !works || [from, lineage.branch.opened_by].iter().any(|n| member(*n) || kin.contains(n))
     }
 
     /// Whether `from`, if it has a say, belongs to the group.
@@ -138,7 +139,7 @@ impl Groups {
         let lonely = !heard && !group.leadership.get().is_self;
         let announced = || {
             let announced = self.announced.lock();
-            announced.get(&group.model).is_some_and(|(l, voters)| *l == group.lineage.line && voters.contains(&from))
+            announced.get(&group.model).is_some_and(|(l, voters)| *l == group.lineage.branch && voters.contains(&from))
         };
         (newcomer || lonely) && (*group.inviter.lock() == Some(from) || announced())
     }

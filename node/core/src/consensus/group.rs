@@ -21,12 +21,12 @@ use crate::watch::Sender;
 
 pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// One run of a group on this node. A group that stopped because of its disk, or that changed its line, is followed by
-/// another run, with the same feeds.
+/// One run of a group on this node. A group that stopped because of its disk, or that changed its branch, is followed
+/// by another run, with the same feeds.
 pub(super) struct Group {
     pub(super) raft: Raft,
     pub(super) disk: Disk,
-    /// The line that this run is in.
+    /// The branch that this run is in.
     pub(super) lineage: Lineage,
     pub(super) incoming: Incoming,
     /// Time at which a leader was last heard.
@@ -40,7 +40,7 @@ pub(super) struct Group {
     /// The node that last called this one into the group.
     pub(super) inviter: Mutex<Option<NodeId>>,
     /// Whether the state lacks something that only newer releases know, see `complete.rs`.
-    pub(super) lacks: Arc<AtomicBool>,
+    pub(super) incomplete: Arc<AtomicBool>,
     /// The reason why this node must not lead, if there is one.
     pub(super) unfit: Mutex<Option<String>>,
     /// Whether openraft was told that this node stands for election.
@@ -73,7 +73,7 @@ impl Group {
 
     pub(super) fn publish(&self, view: LeaderView) {
         self.leadership.modify(|old| {
-            let changed = !view.says_the_same_as(old);
+            let changed = !view.eq_ignoring_time(old);
             match (&old.wait, &view.wait) {
                 (None, Some(wait)) => tracing::warn!(model = %self.model, %wait, "the group waits"),
                 (Some(_), None) => tracing::info!(model = %self.model, leader = ?view.leader, "the group goes on"),

@@ -56,11 +56,11 @@ pub struct Groups {
     pub(super) transport: SharedTransport,
     pub(super) store: WatchedStore,
     pub(super) membership: Arc<Membership>,
-    pub(super) standing: Arc<Authorization>,
+    pub(super) authorization: Arc<Authorization>,
     pub(super) config: GroupConfig,
     pub(super) scope: NodeScope,
     pub(super) groups: Mutex<BTreeMap<ModelName, Arc<Group>>>,
-    /// Voters of each model in its greatest line, as the mesh announces them.
+    /// Voters of each model in its greatest branch, as the mesh announces them.
     pub(super) announced: Mutex<BTreeMap<ModelName, (Branch, Vec<NodeId>)>>,
     /// The fitness of this node's device for training each model.
     pub(super) fitness: Mutex<BTreeMap<ModelName, Fitness>>,
@@ -86,7 +86,7 @@ impl Groups {
     pub fn start(
         transport: SharedTransport,
         store: WatchedStore,
-        (membership, standing): (Arc<Membership>, Arc<Authorization>),
+        (membership, authorization): (Arc<Membership>, Arc<Authorization>),
         config: GroupConfig,
         seed: u64,
         shutdown: CancellationToken,
@@ -98,7 +98,7 @@ impl Groups {
             transport,
             store,
             membership,
-            standing,
+            authorization,
             config,
             scope: NodeScope::current().unwrap_or_else(|| NodeScope::new(seed)),
             groups: Mutex::new(BTreeMap::new()),
@@ -130,7 +130,7 @@ impl Groups {
         Ok(models)
     }
 
-    /// Opens the group, in the line that the store has it in, or in `lineage` if this node was not in it yet.
+    /// Opens the group, in the branch that the store has it in, or in `lineage` if this node was not in it yet.
     pub(super) async fn open(
         self: &Arc<Self>,
         model: &ModelName,
@@ -160,7 +160,7 @@ impl Groups {
         Box::pin(async move {
             let _one_at_a_time = self.opening.lock().await;
             if ended.closed.is_cancelled() {
-                return Ok(()); // it changed its line meanwhile, and runs
+                return Ok(()); // it changed its branch meanwhile, and runs
             }
             ended.disk.retire().await;
             self.run(&ended.model, ended.leadership.clone(), ended.state.clone()).await?;
@@ -181,7 +181,7 @@ impl Groups {
             self.groups.lock().insert(model.clone(), group.clone());
             drop(self.scope.spawn(self.clone().watch_over(group.clone())));
             drop(self.scope.spawn(self.clone().pilot(group.clone())));
-            drop(self.scope.spawn(self.clone().tend_line(group.clone())));
+            drop(self.scope.spawn(self.clone().tend_branch(group.clone())));
             Ok(group)
         })
     }
@@ -199,17 +199,17 @@ impl Groups {
         let (lineage, inviter) = disk.run(|d| Ok((d.lineage()?, d.inviter()?))).await.map_err(store_failed)?;
         let machine = StateMachine::open(disk.clone(), state.clone(), self.membership.clone());
         let machine = machine.await.map_err(store_failed)?;
-        let lacks = machine.lacks();
+        let incomplete = machine.incomplete();
         let network = Network {
             transport: self.transport.clone(),
             model: model.clone(),
-            line: lineage.line,
+            branch: lineage.branch,
             store: self.store_id,
         };
         let raft = Raft::new(self.node, config, network, LogStore::new(disk.clone()), machine)
             .await
             .map_err(|e| refused(&e))?;
-        tracing::info!(%model, version = %state.get().version, line = %lineage.line, "group opened");
+        tracing::info!(%model, version = %state.get().version, line = %lineage.branch, "group opened");
         Ok(Arc::new(Group {
             raft,
             disk,
@@ -220,7 +220,7 @@ impl Groups {
             heard: Mutex::new(None),
             powerless: Mutex::new(None),
             inviter: Mutex::new(inviter),
-            lacks,
+            incomplete,
             unfit: Mutex::new(self.config.witness.then(|| WITNESS.to_owned())),
             stands: AtomicBool::new(!self.config.witness),
             reigns: Mutex::default(),
@@ -251,7 +251,7 @@ impl Groups {
     pub fn leadership(&self, model: &ModelName) -> Option<Receiver<LeaderView>> {
         self.group(model).map(|g| g.leadership.receiver())
     }
-    /// The line that this node is in, with those before it.
+    /// The branch that this node is in, with those before it.
     #[must_use]
     pub fn lineage(&self, model: &ModelName) -> Option<Lineage> {
         self.group(model).map(|g| g.lineage.clone())
@@ -297,9 +297,9 @@ impl Groups {
         let group = self
             .group(&frame.model)
             .ok_or_else(|| InboundError::Unavailable(format!("this node is not in the group of {}", frame.model)))?;
-        // I2: a leader of another line has another history; its entries would mix two chains of versions in one log.
-        if frame.line != group.lineage.line {
-            let (theirs, ours) = (frame.line, group.lineage.line);
+        // I2: a leader of another branch has another history; its entries would mix two chains of versions in one log.
+        if frame.branch != group.lineage.branch {
+            let (theirs, ours) = (frame.branch, group.lineage.branch);
             return Err(InboundError::Unavailable(format!("{} is in {ours} here, not in {theirs}", frame.model)));
         }
         // I1: the seat belongs to a store that this node lost, with the votes that it gave. An answer from the new

@@ -91,7 +91,7 @@ impl Groups {
     /// room for the trainer.
     /// Where no device has room, any server may lead: it reports the lack, and the job can be ended.
     pub(super) fn may_lead(&self, node: NodeId, group: &Group) -> bool {
-        self.is_able_server(node, group) && !self.lacks_room(node, group)
+        self.is_able_server(node, group) && !self.is_too_small(node, group)
     }
 
     fn is_able_server(&self, node: NodeId, group: &Group) -> bool {
@@ -104,7 +104,7 @@ impl Groups {
     }
 
     /// Whether `node`'s device is too small for the trainer, and that of another voter is not.
-    pub(super) fn lacks_room(&self, node: NodeId, group: &Group) -> bool {
+    pub(super) fn is_too_small(&self, node: NodeId, group: &Group) -> bool {
         let too_small = |n: NodeId| self.fitness_at(n, &group.model) == Fitness::TooSmall;
         let metrics = group.metrics();
         let mut voters = metrics.membership_config.voter_ids();
@@ -171,7 +171,7 @@ impl Groups {
 
     /// The voters that could lead, in the order in which they stand when the leader has fallen silent: the best device
     /// first, those that just proved unsteady last, equals by id. Nodes agree on it as far as their records do.
-    pub(super) fn standing_order(&self, group: &Group) -> Vec<NodeId> {
+    pub(super) fn candidate_order(&self, group: &Group) -> Vec<NodeId> {
         let m = group.metrics();
         let (since, reigns) = (self.started.elapsed(), group.reigns.lock());
         let (answering, _) = self.answering(group);

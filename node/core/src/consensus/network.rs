@@ -39,8 +39,9 @@ const PART_LEN_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RaftFrame {
     pub(super) model: ModelName,
-    /// The sender's line: a message from another line is refused.
-    pub(super) line: Branch,
+    /// The sender's branch: a message from another branch is refused.
+    #[serde(rename = "line")]
+    pub(super) branch: Branch,
     /// The sender's store.
     pub(super) from: StoreId,
     /// The store whose seat the message is for.
@@ -104,7 +105,7 @@ impl RaftRequest {
 pub(super) struct Network {
     pub(super) transport: SharedTransport,
     pub(super) model: ModelName,
-    pub(super) line: Branch,
+    pub(super) branch: Branch,
     /// The id of this node's store.
     pub(super) store: StoreId,
 }
@@ -113,8 +114,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, seat: &Seat) -> Connection {
-        let Self { transport, model, line, store } = self.clone();
-        Connection { transport, model, line, from: store, target, to: seat.store, stretch: 1 }
+        let Self { transport, model, branch, store } = self.clone();
+        Connection { transport, model, branch, from: store, target, to: seat.store, stretch: 1 }
     }
 }
 
@@ -122,7 +123,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(super) struct Connection {
     transport: SharedTransport,
     model: ModelName,
-    line: Branch,
+    branch: Branch,
     from: StoreId,
     target: NodeId,
     to: StoreId,
@@ -136,7 +137,7 @@ impl Connection {
     /// Waits for the answer for `wait`, and as long as the request takes on a thin line.
     async fn call(&self, request: RaftRequest, wait: Duration) -> RpcResult<RaftReply> {
         let kind = request.kind();
-        let frame = RaftFrame { model: self.model.clone(), line: self.line, from: self.from, to: self.to, request };
+        let frame = RaftFrame { model: self.model.clone(), branch: self.branch, from: self.from, to: self.to, request };
         let body = Bytes::from(encode(&frame));
         let limit = wait + BYTE_TIME * u32::try_from(body.len()).unwrap_or(u32::MAX);
         let reply = match self.transport.call(self.target, Service::Raft, body, limit).await {

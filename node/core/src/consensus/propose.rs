@@ -42,12 +42,12 @@ impl Groups {
         // it, and whoever leads next logs it.
         if let ControlEntry::Decided(decision) = &*entry {
             if let Err(why) = entry.check_signature(self.membership.verifier()) {
-                self.standing.refuse(from, format!("decide about {model}"), &why, self.membership.now());
+                self.authorization.refuse(from, format!("decide about {model}"), &why, self.membership.now());
                 return LeaderReply::Refused(why.to_string());
             }
             if !group.leadership.get().is_self {
-                self.standing.note(model, &group.state.get().roster);
-                if let Err(why) = self.standing.heed(model, decision) {
+                self.authorization.note(model, &group.state.get().roster);
+                if let Err(why) = self.authorization.heed(model, decision) {
                     return LeaderReply::Refused(why.to_string());
                 }
             }
@@ -95,7 +95,12 @@ impl Groups {
                     return Ok(());
                 }
                 let why = ProposalRefusal::LeaderOnly;
-                self.standing.refuse(from, format!("speak for the leader of {model}"), &why, self.membership.now());
+                self.authorization.refuse(
+                    from,
+                    format!("speak for the leader of {model}"),
+                    &why,
+                    self.membership.now(),
+                );
                 return Err(why);
             }
         };
@@ -114,7 +119,7 @@ impl Groups {
                     return Ok(());
                 }
                 let why = ProposalRefusal::DeployersOnly;
-                self.standing.refuse(from, format!("{what} {model}"), &why, self.membership.now());
+                self.authorization.refuse(from, format!("{what} {model}"), &why, self.membership.now());
                 Err(why)
             }
             _ => Ok(()),
@@ -127,7 +132,7 @@ impl Groups {
         if let Err(why) = roster.decide(decision) {
             // Two owners may decide at the same time.
             if !matches!(why, RosterError::Outdated { .. }) {
-                self.standing.refuse(from, format!("decide about {}", group.model), &why, self.membership.now());
+                self.authorization.refuse(from, format!("decide about {}", group.model), &why, self.membership.now());
             }
             return Err(why.into());
         }

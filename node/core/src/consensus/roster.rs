@@ -26,13 +26,13 @@ impl Groups {
     #[must_use]
     pub(crate) fn level_for(&self, model: &ModelName, node: NodeId) -> Level {
         if let Some(group) = self.group(model) {
-            self.standing.note(model, &group.state.get().roster);
+            self.authorization.note(model, &group.state.get().roster);
             // In a model of a former release, the members count until its first leader has named somebody.
-            if self.standing.roster(model).is_none() && group.has_member(node) {
+            if self.authorization.roster(model).is_none() && group.has_member(node) {
                 return Level::Invited;
             }
         }
-        match self.standing.level_for(model, node) {
+        match self.authorization.level_for(model, node) {
             Level::Stranger if self.shows_invitation(model, node) => Level::Invited,
             level => level,
         }
@@ -56,14 +56,14 @@ impl Groups {
     }
 
     fn shows_invitation(&self, model: &ModelName, node: NodeId) -> bool {
-        if self.standing.knows_no_model() {
+        if self.authorization.knows_no_model() {
             let (record, now) = (self.membership.record(node), self.membership.now());
-            self.standing.welcome(record.as_slice(), now, self.membership.verifier());
-            return self.standing.has(node);
+            self.authorization.welcome(record.as_slice(), now, self.membership.verifier());
+            return self.authorization.has(node);
         }
-        match self.standing.roster(model) {
+        match self.authorization.roster(model) {
             Some(roster) => self.is_invited(&roster, node),
-            None => self.standing.rosters().values().any(|roster| self.is_invited(roster, node)),
+            None => self.authorization.rosters().values().any(|roster| self.is_invited(roster, node)),
         }
     }
 
@@ -78,7 +78,7 @@ impl Groups {
     /// Notes that `from`, who has no say, was refused to do `what`. Returns the reason, with what helps.
     pub(super) fn refuse(&self, from: NodeId, level: Level, what: String) -> Unauthorized {
         let why = Unauthorized::new(from, level);
-        self.standing.refuse(from, what, why, self.membership.now());
+        self.authorization.refuse(from, what, why, self.membership.now());
         why
     }
 
@@ -88,7 +88,7 @@ impl Groups {
         if state.roster.is_empty() || state.dropped {
             return;
         }
-        if let Some(decision) = self.standing.early(&group.model) {
+        if let Some(decision) = self.authorization.early(&group.model) {
             match self.write(group, Verbatim::new(ControlEntry::Decided(Box::new(decision)))).await {
                 Ok(Applied::Yes | Applied::Already) => {}
                 Ok(Applied::Refused(why)) => {
@@ -96,8 +96,8 @@ impl Groups {
                 }
                 Err(_not_now) => return,
             }
-            self.standing.note(&group.model, &group.state.get().roster);
-            self.standing.forget_early(&group.model);
+            self.authorization.note(&group.model, &group.state.get().roster);
+            self.authorization.forget_early(&group.model);
         }
         let at = self.membership.now();
         for node in self.membership.newcomers() {

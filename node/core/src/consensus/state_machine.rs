@@ -34,21 +34,21 @@ pub(super) struct StateMachine {
     feed: Sender<Arc<ModelState>>,
     snapshot: Arc<Mutex<Option<Snapshot>>>,
     /// Whether the state lacks something that only newer releases know, see `complete.rs`.
-    lacks: Arc<AtomicBool>,
+    incomplete: Arc<AtomicBool>,
 }
 
 impl StateMachine {
     /// The state machine as the store has it; `feed` gets the state, now and after each batch of entries.
     pub(super) async fn open(disk: Disk, feed: Sender<Arc<ModelState>>, mesh: Arc<Membership>) -> io::Result<Self> {
         let verifier = mesh.clone();
-        let (lacks, applied) = disk
+        let (incomplete, applied) = disk
             .run(move |d| {
                 d.create()?;
                 Ok((d.read_again(verifier.verifier())?, d.applied()?))
             })
             .await?;
         let state = Arc::new(applied.state);
-        // A node that changed its line has no state before the snapshot comes: readers keep the old one so long.
+        // A node that changed its branch has no state before the snapshot comes: readers keep the old one so long.
         if applied.last_applied.is_some() || feed.get().model.is_none() {
             feed.replace(state.clone());
         }
@@ -61,13 +61,13 @@ impl StateMachine {
             state,
             feed,
             snapshot: Arc::default(),
-            lacks: Arc::new(lacks.into()),
+            incomplete: Arc::new(incomplete.into()),
         })
     }
 
     /// Whether the state lacks something that only newer releases know, as it changes.
-    pub(super) fn lacks(&self) -> Arc<AtomicBool> {
-        self.lacks.clone()
+    pub(super) fn incomplete(&self) -> Arc<AtomicBool> {
+        self.incomplete.clone()
     }
 
     fn applied(&self) -> AppliedState {
@@ -115,12 +115,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     Applied::Yes
                 }
                 EntryPayload::Normal(payload) => {
-                    if !payload.0.is_known() && !self.lacks.load(Ordering::Relaxed) {
+                    if !payload.0.is_known() && !self.incomplete.load(Ordering::Relaxed) {
                         self.finish(&mut answers, &mut steps).await?;
                         unsaved = 0;
                         let before = self.applied();
                         self.disk.run(move |d| d.keep_complete(before)).await?;
-                        self.lacks.store(true, Ordering::Relaxed);
+                        self.incomplete.store(true, Ordering::Relaxed);
                         tracing::warn!(entry = %payload, "the log has something that only newer releases know: update this node");
                     }
                     let term = Term(entry.log_id.committed_leader_id().term);
@@ -167,7 +167,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             state: state.clone(),
         };
         self.disk.run(move |d| d.install(applied, complete.as_ref())).await?;
-        self.lacks.store(!knows_all, Ordering::Relaxed);
+        self.incomplete.store(!knows_all, Ordering::Relaxed);
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.state = Arc::new(state);

@@ -126,9 +126,9 @@ impl Groups {
             Some(WITNESS.to_owned())
         } else if !group.is_empty() && !self.is_authorized(group, self.node) {
             Some(NO_SAY.to_owned())
-        } else if group.lacks.load(Ordering::Relaxed) {
+        } else if group.incomplete.load(Ordering::Relaxed) {
             Some(OUTDATED.to_owned())
-        } else if self.lacks_room(self.node, group) {
+        } else if self.is_too_small(self.node, group) {
             Some(TOO_SMALL.to_owned())
         } else {
             self.store.failing().map(|why| format!("its disk does not take writes: {why}"))
@@ -160,7 +160,7 @@ impl Groups {
         if m.state != ServerState::Follower || m.current_term != led.0 || !group.stands.load(Ordering::Relaxed) {
             return None;
         }
-        let order = self.standing_order(group);
+        let order = self.candidate_order(group);
         let turn = u32::try_from(order.iter().position(|n| *n == self.node)?).ok()?;
         let turns = u32::try_from(order.len()).ok()?;
         // The last heartbeat did not reach all at the same time.

@@ -1,7 +1,7 @@
-//! Whether a group without a quorum may go on in a new line, and who is to open it. Sans-IO.
+//! Whether a group without a quorum may go on in a new branch, and who is to open it. Sans-IO.
 //!
-//! Safety does not depend on this: whoever opens a line leaves the old one, and of several lines one stays. It keeps
-//! survivors who see each other from opening several, and a line that still has a majority from being left.
+//! Safety does not depend on this: whoever opens a branch leaves the old one, and of several branches one stays. It
+//! keeps survivors who see each other from opening several, and a branch that still has a majority from being left.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,14 +20,14 @@ pub(super) struct Survey {
     pub(super) voters: BTreeSet<NodeId>,
     /// Voters that have no say any more.
     pub(super) outcasts: BTreeSet<NodeId>,
-    /// Live members with a say that are not in another line, each with its state or the error of its call.
+    /// Live members with a say that are not in another branch, each with its state or the error of its call.
     pub(super) others: BTreeMap<NodeId, Result<MemberState, MemberError>>,
 }
 
 /// The next step for a group without a quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// This node opens a new line now; so many members are alive, and `known` is the greatest generation among them.
+    /// This node opens a new branch now; so many members are alive, and `known` is the greatest generation among them.
     Open { survivors: usize, known: u8 },
     /// The group waits, or another node acts; the text says for what.
     Wait(String),
@@ -38,23 +38,23 @@ fn wait(why: impl Into<String>) -> Decision {
 }
 
 impl Survey {
-    /// Members of the same line that answered.
+    /// Members of the same branch that answered.
     fn same(&self) -> impl Iterator<Item = (NodeId, &MemberState)> {
         let others = self.others.iter().filter_map(|(n, s)| Some((*n, s.as_ref().ok()?)));
-        others.filter(|(_, s)| s.line == self.own.line)
+        others.filter(|(_, s)| s.branch == self.own.branch)
     }
 
-    /// The next step; `asked` is true when an operator wants the new line now.
+    /// The next step; `asked` is true when an operator wants the new branch now.
     pub(super) fn decision(&self, asked: bool) -> Decision {
         if self.own.last.is_none() {
             return wait("nothing is here that a new generation could go on from");
         }
         let answered = || self.others.iter().filter_map(|(n, s)| Some((n, s.as_ref().ok()?)));
-        // A member that joined a line and never got its state, because that died with its leader, gives no reason to
+        // A member that joined a branch and never got its state, because that died with its leader, gives no reason to
         // wait.
-        let goes_on = |s: &MemberState| s.line > self.own.line && (s.leader.is_some() || s.last.is_some());
+        let goes_on = |s: &MemberState| s.branch > self.own.branch && (s.leader.is_some() || s.last.is_some());
         if let Some((node, s)) = answered().find(|(_, s)| goes_on(s)) {
-            return wait(format!("{} is in {}, whose leader is to take this node in", node.short(), s.line));
+            return wait(format!("{} is in {}, whose leader is to take this node in", node.short(), s.branch));
         }
         if let Some((node, leader)) = self.same().find_map(|(n, s)| Some((n, s.leader?))) {
             return wait(format!("{} hears a leader, {}", node.short(), leader.short()));
@@ -69,7 +69,7 @@ impl Survey {
         }
         let everyone = || self.same().chain([(self.node, &self.own)]);
         let best = everyone().filter(|(_, s)| s.able && s.last.is_some());
-        let Some((best, standing)) = best.max_by_key(|(n, s)| (s.last, Reverse(*n))) else {
+        let Some((best, state)) = best.max_by_key(|(n, s)| (s.last, Reverse(*n))) else {
             return wait("none of its live members could lead a new generation");
         };
         // The wait is for voters that may come back. Where an owner shut a majority out, nobody can.
@@ -88,13 +88,13 @@ impl Survey {
             }
         }
         if best != self.node {
-            let version = standing.version;
+            let version = state.version;
             return wait(format!(
                 "a new generation is to be opened by {}, which has the newest log, at version {version}",
                 best.short()
             ));
         }
-        let known = answered().map(|(_, s)| s.line.generation).max().unwrap_or_default();
+        let known = answered().map(|(_, s)| s.branch.generation).max().unwrap_or_default();
         Decision::Open { survivors: everyone().count(), known }
     }
 }
@@ -109,9 +109,9 @@ mod tests {
         NodeId([n; 32])
     }
 
-    fn standing(version: u64, index: u64) -> MemberState {
+    fn member(version: u64, index: u64) -> MemberState {
         MemberState {
-            line: Branch::default(),
+            branch: Branch::default(),
             version: PolicyVersion(version),
             last: Some((Term(3), index)),
             leader: None,
@@ -135,42 +135,42 @@ mod tests {
 
     #[test]
     fn the_survivor_with_the_newest_state_opens_and_the_others_wait_for_it() {
-        let s = survey(standing(7, 20), &[(2, standing(7, 20))]);
+        let s = survey(member(7, 20), &[(2, member(7, 20))]);
         assert_eq!(s.decision(false), Decision::Open { survivors: 2, known: 0 }, "ties go to the lower id");
-        for ahead in [MemberState { last: Some((Term(4), 10)), ..standing(7, 20) }, standing(7, 21)] {
-            let s = survey(standing(7, 20), &[(2, ahead)]);
+        for ahead in [MemberState { last: Some((Term(4), 10)), ..member(7, 20) }, member(7, 21)] {
+            let s = survey(member(7, 20), &[(2, ahead)]);
             assert!(why(&s).contains("opened by 02020202"), "{}", why(&s));
             assert!(matches!(s.decision(true), Decision::Wait(_)), "not even if asked");
         }
-        let unable = MemberState { able: false, ..standing(9, 30) };
-        assert_eq!(survey(standing(7, 20), &[(2, unable)]).decision(false), Decision::Open { survivors: 2, known: 0 });
+        let unable = MemberState { able: false, ..member(9, 30) };
+        assert_eq!(survey(member(7, 20), &[(2, unable)]).decision(false), Decision::Open { survivors: 2, known: 0 });
     }
 
     #[test]
-    fn a_majority_or_a_leader_or_a_greater_line_keeps_the_line_as_it_is() {
-        let s = survey(standing(7, 20), &[(2, standing(7, 20)), (3, standing(6, 19))]);
+    fn a_majority_or_a_leader_or_a_greater_branch_keeps_the_branch_as_it_is() {
+        let s = survey(member(7, 20), &[(2, member(7, 20)), (3, member(6, 19))]);
         assert!(why(&s).contains("majority") && matches!(s.decision(true), Decision::Wait(_)));
-        let s = survey(standing(7, 20), &[(2, MemberState { leader: Some(id(4)), ..standing(7, 20) })]);
+        let s = survey(member(7, 20), &[(2, MemberState { leader: Some(id(4)), ..member(7, 20) })]);
         assert!(why(&s).contains("02020202 hears a leader, 04040404"), "{}", why(&s));
-        let line = Branch { generation: 1, steps: 7, survivors: 1, opened_by: id(9) };
-        let s = survey(standing(7, 20), &[(2, MemberState { line, ..standing(7, 20) })]);
+        let branch = Branch { generation: 1, steps: 7, survivors: 1, opened_by: id(9) };
+        let s = survey(member(7, 20), &[(2, MemberState { branch, ..member(7, 20) })]);
         assert!(why(&s).contains("generation 1, opened by 09090909"), "{}", why(&s));
-        // Nodes that are no voters count neither for the majority here nor for a place in the new line.
-        let s = survey(standing(7, 20), &[(8, standing(7, 20)), (9, standing(7, 20))]);
+        // Nodes that are no voters count neither for the majority here nor for a place in the new branch.
+        let s = survey(member(7, 20), &[(8, member(7, 20)), (9, member(7, 20))]);
         assert_eq!(s.decision(false), Decision::Open { survivors: 3, known: 0 });
     }
 
     #[test]
     fn a_wait_says_when_it_ends_and_who_holds_it_back() {
-        let soon = MemberState { willing_in_ms: Some(30_001), ..standing(7, 20) };
+        let soon = MemberState { willing_in_ms: Some(30_001), ..member(7, 20) };
         assert_eq!(why(&survey(soon.clone(), &[])), "a new generation will be opened by this node in 31s");
-        let s = survey(standing(7, 20), &[(2, soon.clone())]);
+        let s = survey(member(7, 20), &[(2, soon.clone())]);
         assert!(why(&s).ends_with("in 31s, held back by 02020202"), "{}", why(&s));
         assert_eq!(s.decision(true), Decision::Open { survivors: 2, known: 0 }, "an operator need not wait");
-        let never = MemberState { willing_in_ms: None, ..standing(7, 20) };
+        let never = MemberState { willing_in_ms: None, ..member(7, 20) };
         let s = survey(soon, &[(2, never)]);
         assert!(why(&s).contains("held back by 02020202, whose generation-after is never"), "{}", why(&s));
-        let mut silent = survey(standing(7, 20), &[]);
+        let mut silent = survey(member(7, 20), &[]);
         let timeout = CallError::Timeout { peer: id(2), after: Duration::from_secs(5) };
         silent.others.insert(id(2), Err(timeout.into()));
         assert!(why(&silent).contains("held back by 02020202, which does not answer"), "{}", why(&silent));
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_a_majority_that_was_shut_out() {
-        let soon = MemberState { willing_in_ms: Some(30_001), ..standing(7, 20) };
+        let soon = MemberState { willing_in_ms: Some(30_001), ..member(7, 20) };
         let mut s = survey(soon.clone(), &[(2, soon)]);
         s.outcasts = BTreeSet::from([id(4), id(5)]);
         assert!(why(&s).contains("in 31s"), "3 may come back: {}", why(&s));
@@ -189,16 +189,16 @@ mod tests {
 
     #[test]
     fn a_node_without_a_state_opens_nothing() {
-        let empty = MemberState { last: None, ..standing(0, 0) };
+        let empty = MemberState { last: None, ..member(0, 0) };
         assert!(why(&survey(empty.clone(), &[])).contains("nothing is here"));
         assert_eq!(
-            survey(standing(1, 3), &[(2, empty.clone())]).decision(false),
+            survey(member(1, 3), &[(2, empty.clone())]).decision(false),
             Decision::Open { survivors: 2, known: 0 }
         );
-        // A member that joined a line whose state is lost holds no other back, and joins the line that is opened above
-        // it.
-        let line = Branch { generation: 1, steps: 1, survivors: 1, opened_by: id(9) };
-        let s = survey(standing(1, 3), &[(2, MemberState { line, ..empty })]);
+        // A member that joined a branch whose state is lost holds no other back, and joins the branch that is opened
+        // above it.
+        let branch = Branch { generation: 1, steps: 1, survivors: 1, opened_by: id(9) };
+        let s = survey(member(1, 3), &[(2, MemberState { branch, ..empty })]);
         assert_eq!(s.decision(false), Decision::Open { survivors: 1, known: 1 });
     }
 }

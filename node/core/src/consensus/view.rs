@@ -29,7 +29,7 @@ impl LeaderView {
         self.quorum_acked_at.map(|at| at.elapsed())
     }
     /// Whether two views are equal, apart from the time of the last answer.
-    pub(super) fn says_the_same_as(&self, other: &Self) -> bool {
+    pub(super) fn eq_ignoring_time(&self, other: &Self) -> bool {
         let timeless = |v: &Self| Self { quorum_acked_at: None, ..v.clone() };
         timeless(self) == timeless(other)
     }

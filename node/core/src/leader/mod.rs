@@ -85,7 +85,7 @@ pub(crate) struct OpenJob {
     /// Results of the deployed agents.
     pub(crate) trials: Trials,
     /// Models that take part in the job's episodes, would learn from them and have no job that does.
-    pub(crate) lacking: BTreeSet<ModelName>,
+    pub(crate) jobless_partners: BTreeSet<ModelName>,
 }
 
 /// The leader of one model on this node: claims arrive here, and terms run on it.
@@ -192,12 +192,12 @@ impl Leader {
     /// Notes a rollout that does not count, for the status.
     fn distrust(&self, gateway: NodeId, why: impl ToString) {
         let what = format!("train {}", self.model);
-        self.context.services.standing.refuse(gateway, what, why, (self.context.services.clock)());
+        self.context.services.authorization.refuse(gateway, what, why, (self.context.services.clock)());
     }
 
     /// What the running job lacks so that its next step comes, if this node leads it.
     #[must_use]
-    pub fn lacks(&self) -> Option<Blocker> {
+    pub fn blocker(&self) -> Option<Blocker> {
         let ledger = self.with_ledger(|l| (l.failures().is_some(), l.running()));
         match ledger {
             None => Some(Blocker::Trainer),
@@ -226,7 +226,7 @@ impl Leader {
             return "; no invited client asks for episodes, and strangers evaluate nothing".into();
         }
         if !job.has_callers_tasks() {
-            return if is_quiet { "; no client asks for episodes".into() } else { partners::lacking(self) };
+            return if is_quiet { "; no client asks for episodes".into() } else { partners::describe_jobless(self) };
         }
         match (partners::leads(self), is_quiet) {
             (Some(other), false) => format!("; its episodes come from the job of {other}"),

@@ -35,9 +35,9 @@ pub(super) async fn watch(leader: &Leader, job: JobState) {
         let runs = |model: &ModelName| {
             leader.context.services.models.get(model).is_some_and(|known| known.running_job.is_some())
         };
-        let lacking = partners.difference(&done).filter(|model| !runs(model)).cloned().collect();
+        let jobless = partners.difference(&done).filter(|model| !runs(model)).cloned().collect();
         if let Some(open) = leader.open.lock().as_mut() {
-            open.lacking = lacking;
+            open.jobless_partners = jobless;
             open.ledger.set_answering(done);
         }
         tokio::time::sleep(BEAT).await;
@@ -45,10 +45,10 @@ pub(super) async fn watch(leader: &Leader, job: JobState) {
 }
 
 /// Partners without a job of their own, if there are any: no episode begins before they have one.
-pub(super) fn lacking(leader: &Leader) -> String {
+pub(super) fn describe_jobless(leader: &Leader) -> String {
     let open = leader.open.lock();
     let of = |model: &ModelName| format!("; no episode begins before a job of {model} runs, which learns from them");
-    open.as_ref().map(|open| open.lacking.iter().map(of).collect()).unwrap_or_default()
+    open.as_ref().map(|open| open.jobless_partners.iter().map(of).collect()).unwrap_or_default()
 }
 
 /// The model whose job brings the episodes that this one learns from, as far as this node is in its group.

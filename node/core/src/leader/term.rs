@@ -140,7 +140,7 @@ async fn run_term(
     loop {
         let state = states.borrow_and_update().clone();
         let wait = match state.running_job() {
-            Some(job) => match lacking_room(leader, &state, &job.spec).await? {
+            Some(job) => match memory_shortage(leader, &state, &job.spec).await? {
                 None => {
                     JobRun::start(leader, term, &state, job.clone()).await?.run(intake).await?;
                     continue;
@@ -159,7 +159,7 @@ async fn run_term(
 
 /// The reason why this node's device cannot train the job, if it cannot. The node leads all the same where no other
 /// device can.
-async fn lacking_room(leader: &Leader, state: &ModelState, job: &JobSpec) -> Result<Option<String>, TermError> {
+async fn memory_shortage(leader: &Leader, state: &ModelState, job: &JobSpec) -> Result<Option<String>, TermError> {
     let config = load_config(leader, state).await?;
     // Errors of the configuration are reported by the trainer.
     let Ok(memory) = leader.context.compute.training_memory(&config, &job.trainer) else { return Ok(None) };
@@ -328,8 +328,9 @@ impl<'a> JobRun<'a> {
         // start leases a million episodes in a millisecond.
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
         let ledger = Ledger::new(job.clone(), term, state.version, tasks);
-        let ledger = ledger.of_line(state.lineage.clone()).counting_from(first);
-        *leader.open.lock() = Some(OpenJob { term, ledger, trials: Trials::default(), lacking: BTreeSet::new() });
+        let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
+        *leader.open.lock() =
+            Some(OpenJob { term, ledger, trials: Trials::default(), jobless_partners: BTreeSet::new() });
         let (mismatch_limit, run_spec) = (job.spec.trainer.mismatch_kl_alarm, job.spec.clone());
         leader.note_claimed();
         let mut run = Self {
@@ -490,7 +491,7 @@ impl<'a> JobRun<'a> {
             }
             self.train(batch, Attempt::First, millis(self.collecting_since));
         }
-        self.tell();
+        self.report_progress();
         Ok(ControlFlow::Continue(()))
     }
 
@@ -529,7 +530,7 @@ impl<'a> JobRun<'a> {
         Ok(())
     }
 
-    fn tell(&self) {
+    fn report_progress(&self) {
         let view = self.leader.context.services.groups.leadership(&self.leader.model).map(|v| v.borrow().clone());
         if let Some(view) = view.filter(|v| !v.is_self) {
             let why = view.wait.unwrap_or_else(|| "no quorum answers".into());

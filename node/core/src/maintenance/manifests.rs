@@ -32,7 +32,7 @@ impl Maintenance {
             // The holders in the window look after the manifest.
             Ok(Ok(_)) | Err(_) => return piece,
             Ok(Err(e)) => {
-                self.tell_trouble(Some(format!("reading the index of chunks: {e}")));
+                self.report_trouble(Some(format!("reading the index of chunks: {e}")));
                 piece.uncertain += 1;
                 return piece;
             }
@@ -42,15 +42,15 @@ impl Maintenance {
         let others = window.iter().copied().filter(|n| *n != local && !holders.away.contains(n));
         let asked = others.map(|node| {
             let chunks = manifest.chunks.clone();
-            async move { (node, self.services.blobs.lacks(node, chunks).await) }
+            async move { (node, self.services.blobs.missing_at(node, chunks).await) }
         });
         let mut have = BTreeSet::new();
         for (node, message) in futures::future::join_all(asked).await {
             match message {
-                Ok(lacks) if lacks.is_empty() => drop(have.insert(node)),
+                Ok(missing) if missing.is_empty() => drop(have.insert(node)),
                 Ok(_) => {}
                 Err(why) => {
-                    self.tell_trouble(Some(format!("{} does not say which chunks it has: {why}", node.short())));
+                    self.report_trouble(Some(format!("{} does not say which chunks it has: {why}", node.short())));
                     piece.uncertain += 1;
                     have.insert(node);
                 }
@@ -59,7 +59,7 @@ impl Maintenance {
         let repair = holders.repair(local, &window, &have, BLOB_REPLICATION, leaving);
         if repair.unplaced > 0 {
             let what = hash.short();
-            self.tell_trouble(Some(format!(
+            self.report_trouble(Some(format!(
                 "weights or files ({what}) lie on too few nodes, and no other one has room"
             )));
             piece.uncertain += 1;
@@ -71,7 +71,7 @@ impl Maintenance {
                     piece.restored += 1;
                 }
                 Err(why) => {
-                    self.tell_trouble(Some(format!("{} does not take chunks: {why}", target.short())));
+                    self.report_trouble(Some(format!("{} does not take chunks: {why}", target.short())));
                     piece.uncertain += 1;
                 }
             }

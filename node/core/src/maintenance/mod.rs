@@ -264,13 +264,13 @@ impl Maintenance {
             }
             Err(e) => {
                 tracing::warn!(error = %e, "cannot delete what is no longer needed");
-                self.tell_trouble(Some(format!("deleting: {e}")));
+                self.report_trouble(Some(format!("deleting: {e}")));
             }
         }
         collector
     }
 
-    fn tell_trouble(&self, trouble: Option<String>) {
+    fn report_trouble(&self, trouble: Option<String>) {
         self.status.lock().trouble = trouble;
     }
 }

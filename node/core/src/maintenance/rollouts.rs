@@ -41,7 +41,7 @@ impl Maintenance {
             Ok(Ok(rows)) => rows,
             Ok(Err(e)) => {
                 tracing::error!(error = %e, "cannot read the index of rollouts");
-                self.tell_trouble(Some(format!("reading the index of rollouts: {e}")));
+                self.report_trouble(Some(format!("reading the index of rollouts: {e}")));
                 return (Piece { uncertain: 1, ..Piece::default() }, 0);
             }
             Err(_stopped) => return (Piece::default(), 0),
@@ -99,7 +99,7 @@ impl Maintenance {
                 }
                 // A node that lives and does not answer may have the rollouts. If it is dead, that will be known soon.
                 Err(why) => {
-                    self.tell_trouble(Some(format!("{} does not say which rollouts it has: {why}", node.short())));
+                    self.report_trouble(Some(format!("{} does not say which rollouts it has: {why}", node.short())));
                     silent.extend(ids.iter().copied());
                     ids
                 }
@@ -124,7 +124,7 @@ impl Maintenance {
             }
         }
         if unplaced > 0 {
-            self.tell_trouble(Some(format!(
+            self.report_trouble(Some(format!(
                 "{unplaced} rollouts lie on too few nodes, and no other one has room for them"
             )));
         }
@@ -179,7 +179,7 @@ impl Maintenance {
                 Ok(()) => piece.restored += 1,
                 Err(why) => {
                     piece.uncertain += 1;
-                    self.tell_trouble(Some(format!("{} does not take a copy of a rollout: {why}", target.short())));
+                    self.report_trouble(Some(format!("{} does not take a copy of a rollout: {why}", target.short())));
                 }
             }
         }

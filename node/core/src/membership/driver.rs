@@ -107,7 +107,7 @@ impl Driver {
             }
             self.turn(&inner);
         }
-        self.say_goodbye().await;
+        self.announce_leaving().await;
     }
 
     fn next_wake(&self) -> Option<(Instant, Arc<Inner>)> {
@@ -134,7 +134,7 @@ impl Driver {
         let (live, unrecorded) = {
             let mut swim = inner.swim.lock();
             swim.expire(inner.elapsed());
-            inner.tell(&mut swim);
+            inner.report_events(&mut swim);
             (swim.table.live(), swim.table.unrecorded())
         };
         if std::mem::replace(&mut self.alone, live == 1) && live > 1 {
@@ -288,7 +288,7 @@ impl Driver {
     }
 
     /// Tells some members that this node leaves, so that they need not find out.
-    async fn say_goodbye(self) {
+    async fn announce_leaving(self) {
         let Some(inner) = self.inner.upgrade() else { return };
         let frames = {
             let mut swim = inner.swim.lock();
@@ -317,7 +317,7 @@ async fn probe(inner: Arc<Inner>, target: NodeId, version: Version, limit: Durat
     }
     let mut swim = inner.swim.lock();
     swim.probed(inner.elapsed(), target, version, answered, silent);
-    inner.tell(&mut swim);
+    inner.report_events(&mut swim);
 }
 
 /// Returns whether `target` answered any relay, and how many of the relays did not answer themselves.

@@ -119,7 +119,7 @@ struct Inner {
     changes: watch::Sender<u64>,
     /// Counts changes of the live nodes that hold things for others.
     holder_changes: watch::Sender<u64>,
-    holders_told: AtomicU64,
+    holders_reported: AtomicU64,
     events: broadcast::Sender<MemberEvent>,
     /// Wakes the driver; `gossip_sleeps` says that the driver waits for news.
     nudge: Notify,
@@ -185,7 +185,7 @@ impl Membership {
             published: Mutex::new(None),
             changes,
             holder_changes,
-            holders_told: AtomicU64::new(0),
+            holders_reported: AtomicU64::new(0),
             events: broadcast::Sender::new(EVENTS_MAX),
             nudge: Notify::new(),
             gossip_sleeps: AtomicBool::new(false),
@@ -269,7 +269,7 @@ impl Membership {
         let inner = &self.inner;
         let mut swim = inner.swim.lock();
         swim.set_clock(inner.elapsed(), now);
-        inner.tell(&mut swim);
+        inner.report_events(&mut swim);
     }
     /// Why this node and others stay apart although they reach each other, if the cause is a clock.
     #[must_use]
@@ -425,14 +425,14 @@ impl Inner {
     fn hear(&self, from: NodeId, news: &News) {
         let mut swim = self.swim.lock();
         swim.hear(self.elapsed(), from, news);
-        self.tell(&mut swim);
+        self.report_events(&mut swim);
     }
     fn news_for(&self, peer: NodeId) -> News {
         self.swim.lock().news_for(peer, PIGGYBACK_CLAIMS)
     }
 
     /// Tells this node's services which members came and went, and the driver that there are changes to gossip.
-    fn tell(&self, swim: &mut MutexGuard<'_, Swim>) {
+    fn report_events(&self, swim: &mut MutexGuard<'_, Swim>) {
         let events = swim.drain_events();
         if !events.is_empty() {
             for event in events {
@@ -458,7 +458,7 @@ impl Inner {
                 true
             });
         }
-        self.tell_of_holders(swim);
+        self.report_holder_changes(swim);
         if swim.has_news() && self.gossip_sleeps.swap(false, Ordering::AcqRel) {
             self.nudge.notify_one();
         }
@@ -471,10 +471,10 @@ impl Inner {
         }
     }
 
-    fn tell_of_holders(&self, swim: &Swim) {
+    fn report_holder_changes(&self, swim: &Swim) {
         let changes = swim.table.provider_changes();
-        if self.holders_told.load(Ordering::Relaxed) != changes {
-            self.holders_told.store(changes, Ordering::Relaxed);
+        if self.holders_reported.load(Ordering::Relaxed) != changes {
+            self.holders_reported.store(changes, Ordering::Relaxed);
             self.holder_changes.replace(changes);
         }
     }
@@ -509,7 +509,7 @@ impl Inner {
         let taken = {
             let mut swim = self.swim.lock();
             let taken = swim.take(self.elapsed(), known.clone());
-            self.tell_of_holders(&swim);
+            self.report_holder_changes(&swim);
             taken
         };
         if !taken {
@@ -544,7 +544,7 @@ impl Inner {
             let known = Arc::new(VerifiedRecord { record, signed: signed.clone() });
             let taken = swim.take(self.elapsed(), known);
             debug_assert!(taken, "the own record has a new sequence number");
-            self.tell_of_holders(&swim);
+            self.report_holder_changes(&swim);
             if swim.table.live() == 1 {
                 return; // nobody hears it: see the driver's `on_company`
             }

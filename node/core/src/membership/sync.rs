@@ -29,7 +29,7 @@ impl Membership {
             for record in &records {
                 swim.take(now, record.clone());
             }
-            member.inner.tell_of_holders(&swim);
+            member.inner.report_holder_changes(&swim);
         }
     }
 }
@@ -55,7 +55,7 @@ impl Inner {
         }
         let mut swim = self.swim.lock();
         let welcome = swim.on_join(self.elapsed(), from, incarnation);
-        self.tell(&mut swim);
+        self.report_events(&mut swim);
         welcome
     }
 
@@ -77,20 +77,20 @@ impl Inner {
     pub(super) fn on_compare(&self, from: NodeId, incarnation: u64, hash: u64) -> Compared {
         let mut swim = self.swim.lock();
         let compared = swim.on_compare(self.elapsed(), from, incarnation, hash);
-        self.tell(&mut swim);
+        self.report_events(&mut swim);
         compared
     }
 
     pub(super) fn on_exchange(&self, buckets: &[u8], rows: &Rows) -> Difference {
         let mut swim = self.swim.lock();
         let difference = swim.on_exchange(self.elapsed(), buckets, rows);
-        self.tell(&mut swim);
+        self.report_events(&mut swim);
         difference
     }
 
     fn hear_table(&self, rows: &Rows) {
         let mut swim = self.swim.lock();
         swim.hear_table(self.elapsed(), rows);
-        self.tell(&mut swim);
+        self.report_events(&mut swim);
     }
 }

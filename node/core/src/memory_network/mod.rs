@@ -379,18 +379,18 @@ impl MemoryNetwork {
         for (process, peer) in ends {
             process.enter(|| process.inbound.on_connection(peer, true));
         }
-        victims.into_iter().for_each(|(a, b)| self.tell_closed(a, b));
+        victims.into_iter().for_each(|(a, b)| self.report_closed(a, b));
         true
     }
 
     fn close(&self, a: Slot, b: Slot) {
         let was_open = self.0.lock().remove_link(a, b);
         if was_open {
-            self.tell_closed(a, b);
+            self.report_closed(a, b);
         }
     }
 
-    fn tell_closed(&self, a: Slot, b: Slot) {
+    fn report_closed(&self, a: Slot, b: Slot) {
         let ends = {
             let world = self.0.lock();
             [(a, b), (b, a)].map(|(node, peer)| (world.node(node).process.clone(), world.node(peer).id))

@@ -38,12 +38,12 @@ pub(super) async fn announce_batches(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => return,
-            () = tell_leader(&models, &model, &ask) => {}
+            () = announce_to_leader(&models, &model, &ask) => {}
         }
     }
 }
 
-async fn tell_leader(models: &Models, model: &ModelName, ask: &Ask) {
+async fn announce_to_leader(models: &Models, model: &ModelName, ask: &Ask) {
     for failed in 0..CALLS_MAX {
         if failed > 0 {
             tokio::time::sleep(RETRY * 2_u32.pow(failed - 1)).await;

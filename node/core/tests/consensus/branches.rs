@@ -1,4 +1,4 @@
-//! A quorum that is lost for good, and lines that meet again.
+//! A quorum that is lost for good, and branches that meet again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,7 +42,7 @@ async fn train(world: &World, leader: NodeId, term: Term, consumed: &[u64]) -> P
 }
 
 fn generation(world: &World, node: NodeId) -> u8 {
-    world.groups(node).lineage(&model()).unwrap().line.generation
+    world.groups(node).lineage(&model()).unwrap().branch.generation
 }
 
 /// Asserts that the store of `node` has the same steps and consumed rollouts as its state.
@@ -100,7 +100,7 @@ async fn the_survivor_of_a_lost_quorum_goes_on_and_takes_new_servers_in() {
         let orphan = world.groups(survivor).propose_as(&model(), term, step(term, 5, &[5])).await;
         assert!(
             matches!(orphan, Ok(Applied::Refused(Refusal::NotNext { .. }))),
-            "a number of the old line: {orphan:?}"
+            "a number of the old branch: {orphan:?}"
         );
         assert_eq!(train(&world, survivor, term, &[5]).await.to_string(), "g1.5");
 
@@ -113,7 +113,7 @@ async fn the_survivor_of_a_lost_quorum_goes_on_and_takes_new_servers_in() {
                     && [8, 9].iter().all(|n| w.groups(id(*n)).models().len() == 1 && w.state(id(*n)).version == version)
             })
             .await;
-        // A restart of everyone finds the same line.
+        // A restart of everyone finds the same branch.
         for node in [survivor, id(8), id(9)] {
             world.crash(node, true);
         }
@@ -132,7 +132,7 @@ async fn the_survivor_of_a_lost_quorum_goes_on_and_takes_new_servers_in() {
         }
         let old: Vec<_> = world.nodes.keys().copied().collect();
         world
-            .until("all are in the line", Duration::from_secs(60), |w| {
+            .until("all are in the branch", Duration::from_secs(60), |w| {
                 old.iter().all(|n| generation(w, *n) == 1 && w.state(*n).version.to_string() == "g1.6")
             })
             .await;
@@ -140,7 +140,7 @@ async fn the_survivor_of_a_lost_quorum_goes_on_and_takes_new_servers_in() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_lines_that_meet_one_stays_and_what_only_the_other_consumed_is_free_again() {
+async fn of_two_branches_that_meet_one_stays_and_what_only_the_other_consumed_is_free_again() {
     for seed in 53..57 {
         let (mut world, _, _) = world(seed, 5, 3).await;
         let (a, b) = (id(1), id(2));
@@ -150,9 +150,9 @@ async fn of_two_lines_that_meet_one_stays_and_what_only_the_other_consumed_is_fr
             world.crash(id(n), true);
         }
         world.until("both lead", OPENED, |w| w.view(a).is_self && w.view(b).is_self).await;
-        let lines = [a, b].map(|n| world.groups(n).lineage(&model()).unwrap());
-        assert!(lines.iter().all(|l| l.line.generation == 1) && lines[0] != lines[1]);
-        let winner = if lines[0].line > lines[1].line { a } else { b };
+        let lineages = [a, b].map(|n| world.groups(n).lineage(&model()).unwrap());
+        assert!(lineages.iter().all(|l| l.branch.generation == 1) && lineages[0] != lineages[1]);
+        let winner = if lineages[0].branch > lineages[1].branch { a } else { b };
         let loser = if winner == a { b } else { a };
         // Both consume rollout 10; the loser alone 11 and 12.
         train(&world, winner, world.view(winner).term, &[10]).await;
@@ -161,7 +161,7 @@ async fn of_two_lines_that_meet_one_stays_and_what_only_the_other_consumed_is_fr
         let lost_term = world.view(loser).term;
         world.network.heal_all();
         world
-            .until("the loser is in the winner's line", Duration::from_secs(60), |w| {
+            .until("the loser is in the winner's branch", Duration::from_secs(60), |w| {
                 w.groups(loser).lineage(&model()) == w.groups(winner).lineage(&model())
                     && w.state(loser).version == w.state(winner).version
             })
@@ -178,10 +178,10 @@ async fn of_two_lines_that_meet_one_stays_and_what_only_the_other_consumed_is_fr
         train(&world, leader, term, &[11, 12]).await;
         let late = world.groups(loser).propose_as(&model(), lost_term, step(lost_term, 9, &[13])).await;
         assert!(late.is_err(), "seed {seed}: {late:?}");
-        // The loser does not return to the line that it left.
-        let lost = lines.iter().min_by_key(|l| l.line).unwrap();
+        // The loser does not return to the branch that it left.
+        let lost = lineages.iter().min_by_key(|l| l.branch).unwrap();
         let refused = world.groups(loser).on_join(winner, &model(), lost).await;
-        assert!(matches!(refused, Err(JoinError::LesserLine { .. })), "{refused:?}");
+        assert!(matches!(refused, Err(JoinError::LesserBranch { .. })), "{refused:?}");
     }
 }
 
@@ -224,7 +224,7 @@ async fn steps_whose_weights_are_lost_are_given_up_if_older_ones_are_there() {
     lost.iter().for_each(|n| world.crash(*n, false));
     world.until("it leads", OPENED, |w| w.view(survivor).is_self).await;
     let state = world.state(survivor);
-    assert_eq!((state.version, state.lineage.line.steps), (PolicyVersion(3), 3));
+    assert_eq!((state.version, state.lineage.branch.steps), (PolicyVersion(3), 3));
     assert_eq!(state.weights, Some(Manifest::of(&3_u64.to_be_bytes())));
     assert_eq!((state.jobs[0].steps, state.jobs[0].sets[0].opened), (3, 3));
     assert!(state.consumed.contains_key(&rollout(3)) && !state.consumed.contains_key(&rollout(4)));
@@ -241,7 +241,7 @@ async fn steps_whose_weights_are_lost_are_given_up_if_older_ones_are_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_at_any_write_of_an_opening_leaves_one_line_or_the_other() {
+async fn a_crash_at_any_write_of_an_opening_leaves_one_branch_or_the_other() {
     let mut generations = BTreeSet::new();
     for writes in 0..6 {
         let (mut world, leader, _) = world(60, 3, 3).await;
@@ -277,7 +277,7 @@ async fn a_crash_at_any_write_of_an_opening_leaves_one_line_or_the_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_at_any_write_of_a_move_leaves_one_line_or_the_other() {
+async fn a_crash_at_any_write_of_a_move_leaves_one_branch_or_the_other() {
     let mut generations = BTreeSet::new();
     for writes in 0..8 {
         let (mut world, _, _) = world(61, 3, 3).await;
@@ -311,7 +311,7 @@ async fn a_crash_at_any_write_of_a_move_leaves_one_line_or_the_other() {
             _ => assert_eq!((state.version == PolicyVersion(4), marked), (false, None), "after {writes} writes"),
         }
         world
-            .until("it is in the new line", Duration::from_secs(60), |w| {
+            .until("it is in the new branch", Duration::from_secs(60), |w| {
                 generation(w, mover) == 1 && w.state(mover) == w.state(alone)
             })
             .await;
@@ -328,7 +328,7 @@ async fn an_operator_reopens_at_once_but_not_while_a_majority_is_alive() {
     let (leader, term) = world.leader().await;
     world.groups(leader).propose(&model(), submit()).await.unwrap();
     train(&world, leader, term, &[1]).await;
-    let refused = world.groups(leader).reopen_line(&model()).await;
+    let refused = world.groups(leader).reopen_branch(&model()).await;
     assert!(
         matches!(&refused, Err(ReopenError::Refused { reason, .. }) if reason.contains("its leader is")),
         "{refused:?}"
@@ -346,12 +346,12 @@ async fn an_operator_reopens_at_once_but_not_while_a_majority_is_alive() {
         .await;
     sleep(Duration::from_secs(3600)).await;
     assert_eq!(generation(&world, alone), 0, "never means never");
-    let line = world.groups(alone).reopen_line(&model()).await.unwrap();
-    assert_eq!((line.generation, line.steps, line.opened_by), (1, 1, alone));
+    let branch = world.groups(alone).reopen_branch(&model()).await.unwrap();
+    assert_eq!((branch.generation, branch.steps, branch.opened_by), (1, 1, alone));
     world.until("it leads", Duration::from_secs(10), |w| w.view(alone).is_self).await;
-    let again = world.groups(alone).reopen_line(&model()).await;
+    let again = world.groups(alone).reopen_branch(&model()).await;
     assert!(matches!(again, Err(ReopenError::Refused { .. })), "{again:?}");
     train(&world, alone, world.view(alone).term, &[2]).await;
     assert_eq!(world.state(alone).version.to_string(), "g1.2");
-    assert_eq!(world.state(alone).lineage.line, line);
+    assert_eq!(world.state(alone).lineage.branch, branch);
 }

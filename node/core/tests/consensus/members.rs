@@ -169,14 +169,14 @@ async fn only_members_speak_and_only_they_invite() {
     let a = ModelAnnouncement {
         dropped: false,
         model: other.clone(),
-        line: Branch::default(),
+        branch: Branch::default(),
         voters: vec![id(2)],
         leader: None,
         version: PolicyVersion(0),
         running_job: None,
         roster: 0,
         trusts_strangers: false,
-        lack: None,
+        blocker: None,
     };
     groups.on_announcement(&a);
     let refused = groups.on_join(id(3), &other, &Lineage::default()).await;

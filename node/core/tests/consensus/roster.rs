@@ -92,7 +92,7 @@ async fn a_leader_that_keeps_its_own_end_out_of_the_log_is_left_all_the_same() {
         let (new, _) = world.leader().await;
         let state = world.state(new);
         assert_eq!((state.version, state.roster.level(old)), (PolicyVersion(0), Level::ShutOut), "seed {seed}");
-        let refusals = world.nodes[&rest[0]].standing.refusals();
+        let refusals = world.nodes[&rest[0]].authorization.refusals();
         assert!(refusals.iter().any(|r| r.from == old && r.what == "lead tiny"), "{refusals:?}");
     }
 }
@@ -174,7 +174,7 @@ async fn strangers_neither_vote_nor_call_others_into_groups() {
     let call = world.network.transport(stranger).shared();
     let refused = call.call(leader, Service::Raft, ballot(1, stranger, from, to), Duration::from_secs(1)).await;
     assert!(refused.unwrap_err().to_string().contains("only invited nodes may"));
-    let refusals = world.nodes[&leader].standing.refusals();
+    let refusals = world.nodes[&leader].authorization.refusals();
     assert!(refusals.iter().any(|r| r.from == stranger && r.what == "be elected leader of tiny"), "{refusals:?}");
     // Nor does a node that hears no leader follow it.
     world.nodes.keys().filter(|n| ![follower, stranger].contains(n)).for_each(|n| world.network.cut(follower, *n));
@@ -182,7 +182,7 @@ async fn strangers_neither_vote_nor_call_others_into_groups() {
     let refused = world.groups(follower).on_join(stranger, &model(), &attempts[2].1).await;
     assert!(matches!(refused, Err(JoinError::NoSay { .. })), "{refused:?}");
     assert_eq!(world.groups(follower).models(), [model()]);
-    let refusals = world.nodes[&follower].standing.refusals();
+    let refusals = world.nodes[&follower].authorization.refusals();
     let named = refusals.iter().find(|r| r.what == "call this node into a group").unwrap();
     assert_eq!((named.from, named.times), (stranger, 4));
     world.network.heal_all();
@@ -246,7 +246,7 @@ async fn only_nodes_with_a_say_propose_and_owners_decisions_may_come_from_anybod
     for (entry, what) in attempts {
         let reply = groups.on_propose(stranger, &model(), Verbatim::new(entry)).await;
         assert!(matches!(reply, LeaderReply::Refused(_)), "{what}: {reply:?}");
-        let refusals = world.nodes[&leader].standing.refusals();
+        let refusals = world.nodes[&leader].authorization.refusals();
         assert!(refusals.iter().any(|r| r.from == stranger && r.what == what), "{what}: {refusals:?}");
     }
     assert_eq!(world.state(leader), before);

@@ -80,7 +80,7 @@ pub(crate) struct Running {
     pub(crate) scope: NodeScope,
     pub(crate) groups: Arc<Groups>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) standing: Arc<Authorization>,
+    pub(crate) authorization: Arc<Authorization>,
 }
 
 /// A store whose writes can be made to fail, all of them or those of bulk data.
@@ -228,8 +228,8 @@ impl World {
                     token.clone(),
                 );
                 let store = WatchedStore::new(store);
-                let standing = Authorization::new(node, None);
-                let members = (membership.clone(), standing.clone());
+                let authorization = Authorization::new(node, None);
+                let members = (membership.clone(), authorization.clone());
                 let groups = Groups::start(shared, store.clone(), members, config, seed, token);
                 let dispatch = Dispatch { groups: groups.clone(), membership: membership.clone(), key };
                 self.network.attach(node, Arc::new(dispatch));
@@ -238,7 +238,7 @@ impl World {
                 let (store_id, revision) = (groups.store_id(), wire::revision());
                 let record = NodeRecord { store: store_id, revision, credential, ..record(node, role) };
                 membership.publish_record(record, &key);
-                Running { store, scope: scope.clone(), groups, membership, standing }
+                Running { store, scope: scope.clone(), groups, membership, authorization }
             })
             .await;
         self.nodes.insert(node, running);
@@ -291,7 +291,7 @@ impl World {
         let Some(lineage) = self.groups(node).lineage(&model()) else { return format!("{node} is in no group") };
         let (view, state) = (self.view(node), self.state(node));
         let voters: Vec<_> = self.groups(node).voters(&model()).iter().map(NodeId::short).collect();
-        format!("{} in {}: version {}, voters {voters:?}, {view:?}", node.short(), lineage.line, state.version)
+        format!("{} in {}: version {}, voters {voters:?}, {view:?}", node.short(), lineage.branch, state.version)
     }
     pub(crate) async fn settle(&self) {
         let n = self.nodes.len();
@@ -310,12 +310,12 @@ impl World {
     }
 }
 
-/// The next step of `state`'s line.
+/// The next step of `state`'s branch.
 pub(crate) fn next_step(state: &ModelState, term: Term, consumed: &[u64]) -> ControlEntry {
     let mut entry = step(term, state.version.steps() + 1, consumed);
     if let ControlEntry::StepCommitted(step) = &mut entry {
         (step.parent, step.version) = (state.version, state.lineage.next(state.version));
-        // The weights are different in each line.
+        // The weights are different in each branch.
         step.weights = Manifest::of(&step.version.0.to_be_bytes());
     }
     entry

@@ -82,7 +82,7 @@ fn server(servers: &[NodeId], id: &str) -> Result<NodeId, AdminError> {
 
 /// Opens a new generation of a model whose group has lost its quorum for good.
 pub(super) async fn reopen(node: Node, model: ModelName) -> Result<Reopened, AdminError> {
-    let line = node.core.groups().reopen_line(&model).await.map_err(|e| match e {
+    let line = node.core.groups().reopen_branch(&model).await.map_err(|e| match e {
         ReopenError::NoGroup(_) => AdminError::missing(e),
         ReopenError::Refused { .. } => AdminError::conflict(e),
         ReopenError::Group(_) => AdminError::failed(e),

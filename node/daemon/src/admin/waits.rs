@@ -316,8 +316,11 @@ fn models(node: &Node) -> Vec<DetectedWait> {
             found.push(DetectedWait::new(reason, model, message(why)));
         }
         let Some(leader) = core.leader(model).filter(|_| view.is_self && core.paused().is_none()) else { continue };
-        let lack =
-            if state.borrow().running_job().is_none() { Some(Reason::NoJob) } else { leader.lacks().map(Reason::from) };
+        let lack = if state.borrow().running_job().is_none() {
+            Some(Reason::NoJob)
+        } else {
+            leader.blocker().map(Reason::from)
+        };
         let activity = leader.activity();
         let sentence = |quotes| message(if quotes == Quotes::Shown { &activity.doing } else { &activity.redacted });
         led.extend(lack.map(|reason| DetectedWait::quoting(reason, model, sentence).untold()));
@@ -330,7 +333,7 @@ fn models(node: &Node) -> Vec<DetectedWait> {
 /// What holds up the running job of a model that another node leads, as that announces it.
 fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<DetectedWait> {
     let (leader, _) = announced.leader.filter(|(leader, _)| *leader != core.node())?;
-    let lack = announced.lack.filter(|_| core.membership().is_live(leader))?;
+    let lack = announced.blocker.filter(|_| core.membership().is_live(leader))?;
     let message = match lack {
         Blocker::Trainer => "the job's trainer is not ready",
         Blocker::SoundAgents => "agents fail one episode after the other",

@@ -35,7 +35,7 @@ impl Reader<'_> {
         let nodes: BTreeSet<String> = selects.iter().flat_map(|s| members.possible(s)).map(str::to_owned).collect();
         let groups: BTreeMap<_, _> = scenario.node_names().into_iter().collect();
         let group_of = |name: &String| &scenario.nodes[groups[name]];
-        if let Some(invited) = nodes.iter().find(|name| group_of(name).standing == Admission::Invited) {
+        if let Some(invited) = nodes.iter().find(|name| group_of(name).admission == Admission::Invited) {
             let expected = "expected nodes with `standing = \"stranger\"`, as invited ones are trusted";
             return self.problem(at, "nodes", format!("{expected}, got {invited:?}"));
         }

@@ -26,18 +26,18 @@ impl Holder {
         Self { inner, lies, rng: Mutex::new(ChaCha8Rng::seed_from_u64(seed)) }
     }
 
-    fn tells(&self, lie: Lie) -> bool {
+    fn should_lie(&self, lie: Lie) -> bool {
         let draw = self.rng.lock().random_range(0.0..1.0);
-        self.lies.iter().any(|lies| lies.tells(lie, draw))
+        self.lies.iter().any(|lies| lies.should_lie(lie, draw))
     }
 
     /// The false answer to a call, if this one gets one.
     fn lie(&self, body: &[u8]) -> Option<RolloutReply> {
         match decode("rollout call", body, CALL_LEN_BYTES_MAX).ok()? {
-            RolloutCall::Put(bodies) if self.tells(Lie::KeepNothing) => {
+            RolloutCall::Put(bodies) if self.should_lie(Lie::KeepNothing) => {
                 Some(RolloutReply::Stored(bodies.iter().map(|body| Hash::of(body)).collect()))
             }
-            RolloutCall::Have(ids) if self.tells(Lie::SayConsumed) => {
+            RolloutCall::Have(ids) if self.should_lie(Lie::SayConsumed) => {
                 Some(RolloutReply::Have { held: Vec::new(), consumed: ids })
             }
             _ => None,

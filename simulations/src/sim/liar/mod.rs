@@ -51,7 +51,7 @@ impl Lies {
         self.begun.store(true, Ordering::Relaxed);
     }
     /// Whether a liar that has a chance to tell `lie` does so; `draw` is from 0 to 1.
-    fn tells(&self, lie: Lie, draw: f64) -> bool {
+    fn should_lie(&self, lie: Lie, draw: f64) -> bool {
         self.begun.load(Ordering::Relaxed) && self.does.contains(&lie) && draw < self.share
     }
     /// Whether the device of these nodes claims to be faster than it is.
@@ -109,20 +109,20 @@ impl Liar {
             sleep(BEAT).await;
             let draw = self.rng.random_range(0.0..1.0);
             let model = &models[self.rng.random_range(0..models.len())];
-            if self.lies.tells(self.lie, draw) {
+            if self.lies.should_lie(self.lie, draw) {
                 self.reported += 1;
-                self.tell(model).await;
+                self.lie_about(model).await;
             }
         }
     }
 
-    async fn tell(&mut self, model: &ModelName) {
+    async fn lie_about(&mut self, model: &ModelName) {
         match self.lie {
             Lie::SignReceipts | Lie::SkipLease | Lie::ReuseLease | Lie::ReuseReceipt | Lie::OpenGroups => {
                 self.bring_episode(model).await;
             }
             Lie::AnnounceDrop => self.announce_drop(model),
-            Lie::AnnounceLine => self.announce_line(model).await,
+            Lie::AnnounceLine => self.announce_branch(model).await,
             Lie::InventModels => self.invent_model().await,
             Lie::EndJobs | Lie::SubmitJobs | Lie::DropModels | Lie::ShutOut => self.decide(model).await,
             Lie::HoardLeases => self.hoard(model).await,

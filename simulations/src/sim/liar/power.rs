@@ -11,16 +11,16 @@ use starling_protocol::roster::{Change, Decision, SignedDecision, Whom};
 use starling_protocol::wire::{Ask, Gossip, LeaderCall, LeaderReply, ModelAnnouncement, Service, Topic};
 use starling_protocol::{ModelName, PolicyVersion, Term, Timestamp};
 
-/// Survivors of a lost quorum that the liar's line claims.
+/// Survivors of a lost quorum that the liar's branch claims.
 const SURVIVORS: usize = 200;
 
 impl Liar {
     /// Says of `model` what outranks every true announcement.
-    fn announce(&self, model: &ModelName, line: Branch, dropped: bool) {
+    fn announce(&self, model: &ModelName, branch: Branch, dropped: bool) {
         let (node, known) = (self.core.node(), self.core.models().get(model));
         let announcement = ModelAnnouncement {
             model: model.clone(),
-            line,
+            branch,
             voters: vec![node],
             leader: Some((node, Term(u64::MAX))),
             version: PolicyVersion(u64::MAX),
@@ -28,20 +28,20 @@ impl Liar {
             dropped,
             roster: u64::MAX,
             trusts_strangers: true,
-            lack: None,
+            blocker: None,
         };
         self.core.transport().publish(Topic::Models, encode(&Gossip::Model(announcement)));
     }
 
     pub(super) fn announce_drop(&self, model: &ModelName) {
-        let line = Branch { generation: u8::MAX, steps: u64::MAX, survivors: u8::MAX, opened_by: self.core.node() };
-        self.announce(model, line, true);
+        let branch = Branch { generation: u8::MAX, steps: u64::MAX, survivors: u8::MAX, opened_by: self.core.node() };
+        self.announce(model, branch, true);
     }
 
-    pub(super) async fn announce_line(&mut self, model: &ModelName) {
+    pub(super) async fn announce_branch(&mut self, model: &ModelName) {
         let left_at = self.core.models().get(model).map(|known| known.version).unwrap_or_default();
         let Ok(lineage) = Lineage::default().opened(left_at, 100, SURVIVORS, self.core.node()) else { return };
-        self.announce(model, lineage.line, false);
+        self.announce(model, lineage.branch, false);
         self.call_into(model, &lineage).await;
     }
 
