@@ -1,9 +1,10 @@
 //! The composition of a node: its services, and the dispatch of incoming messages to them.
 
-use crate::authorization::{Authorization, Invitation, no_say};
-use crate::blobs::Blobs;
+use crate::FailedTransfers;
+use crate::authorization::{Authorization, Invitation, Unauthorized};
+use crate::blobs::{BlobError, Blobs};
 use crate::compute::Compute;
-use crate::consensus::{GroupConfig, Groups};
+use crate::consensus::{CreateError, GroupConfig, Groups};
 use crate::disk_health::WatchedStore;
 use crate::hosting::Hosting;
 use crate::invited::Invited;
@@ -48,6 +49,37 @@ const CROWD_PAUSE: Duration = Duration::from_millis(250);
 const LAST_WORDS: Duration = Duration::from_secs(2);
 /// Most voters of a group.
 const VOTERS_MAX: usize = 5;
+
+/// A model was not created, or not completely. Trying again is safe.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateModelError {
+    /// Only servers create models.
+    #[error("this node is not a server: create the model on one that is")]
+    NotAServer,
+    /// Only invited nodes create models.
+    #[error(transparent)]
+    Unauthorized(#[from] Unauthorized),
+    /// The name belongs to a model that was dropped; permanent.
+    #[error("model {0} was dropped, and its name stays taken: use another one")]
+    Dropped(ModelName),
+    /// The name belongs to a model that exists.
+    #[error("model {0} exists already")]
+    Exists(ModelName),
+    /// The weights or files were not stored here.
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    /// No other node took the weights and files.
+    #[error(transparent)]
+    NoSecondHolder(#[from] NoSecondHolder),
+    /// The model's group was not created.
+    #[error(transparent)]
+    Group(#[from] CreateError),
+}
+
+/// Other holders are alive, and none took a copy. Retryable.
+#[derive(Debug, thiserror::Error)]
+#[error("no second holder: {0}")]
+pub struct NoSecondHolder(pub FailedTransfers);
 
 /// Parts and settings of a node.
 pub struct CoreConfig {
@@ -124,11 +156,11 @@ impl NodeCore {
             shutdown.clone(),
         );
         let Invitation { trusted, credential, founder } = config.invitation;
-        let standing = Authorization::new(transport.local(), trusted);
-        standing.set_founder(founder);
-        let models = Models::new(transport.clone(), membership.clone(), standing.clone());
+        let authorization = Authorization::new(transport.local(), trusted);
+        authorization.set_founder(founder);
+        let models = Models::new(transport.clone(), membership.clone(), authorization.clone());
         let blobs = Blobs::new(store.clone(), transport.clone());
-        let invited = Invited::new(membership.clone(), standing.clone());
+        let invited = Invited::new(membership.clone(), authorization.clone());
         let rollouts = Rollouts::start(
             store.clone(),
             transport.clone(),
@@ -137,14 +169,25 @@ impl NodeCore {
             verifier.clone(),
             shutdown.clone(),
         );
-        let members = (membership.clone(), standing.clone());
+        let members = (membership.clone(), authorization.clone());
         let groups = Groups::start(transport.clone(), watched, members, config.groups, config.seed, shutdown.clone());
         let trainers = Arc::default();
         let hosting = Hosting::new(blobs.clone(), signer.clone(), config.compute.clone(), Arc::clone(&trainers));
         let clock = config.clock;
         let pause = watch::channel(None).0;
-        let services =
-            Services { transport, store, membership, groups, standing, invited, models, rollouts, blobs, clock, pause };
+        let services = Services {
+            transport,
+            store,
+            membership,
+            groups,
+            authorization,
+            invited,
+            models,
+            rollouts,
+            blobs,
+            clock,
+            pause,
+        };
         let maintenance = Maintenance::start(services.clone(), config.maintenance, shutdown.clone());
         let context = LeaderContext {
             services: services.clone(),
@@ -225,7 +268,7 @@ impl NodeCore {
     /// Who has a say, and what was refused to others.
     #[must_use]
     pub fn authorization(&self) -> &Arc<Authorization> {
-        &self.services.standing
+        &self.services.authorization
     }
     /// Who counts as a holder.
     #[must_use]
@@ -308,43 +351,43 @@ impl NodeCore {
     /// then the group, then its first entry. Creating a model that exists is refused.
     ///
     /// # Errors
-    /// In words, with the cause.
+    /// [`CreateModelError`]
     pub async fn create_model(
         self: &Arc<Self>,
         model: &ModelName,
         weights: Vec<u8>,
         files: BTreeMap<String, Vec<u8>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), CreateModelError> {
         if !self.has(Role::Server) {
-            return Err("this node is not a server: create the model on one that is".into());
+            return Err(CreateModelError::NotAServer);
         }
         self.welcome();
-        let level = self.services.standing.level(self.node());
+        let level = self.services.authorization.level(self.node());
         if level < Level::Invited {
-            return Err(no_say(self.node(), level));
+            return Err(Unauthorized::new(self.node(), level).into());
         }
         if self.services.models.is_dropped(model) {
-            return Err(format!("model {model} was dropped, and its name stays taken: use another one"));
+            return Err(CreateModelError::Dropped(model.clone()));
         }
         if self.services.models.get(model).is_some() || self.services.groups.state(model).is_some() {
-            return Err(format!("model {model} exists already"));
+            return Err(CreateModelError::Exists(model.clone()));
         }
-        let weights = self.services.blobs.put(weights).await.map_err(|e| e.to_string())?;
+        let weights = self.services.blobs.put(weights).await?;
         let mut manifests: ModelFiles = BTreeMap::new();
         for (name, bytes) in files {
-            manifests.insert(name, self.services.blobs.put(bytes).await.map_err(|e| e.to_string())?);
+            manifests.insert(name, self.services.blobs.put(bytes).await?);
         }
         self.place_on_second(weights.hash, std::iter::once(&weights).chain(manifests.values()).cloned().collect())
             .await?;
         let live = self.services.membership.live();
-        let mut roster = self.services.standing.found(model, (self.services.clock)(), &live);
+        let mut roster = self.services.authorization.found(model, (self.services.clock)(), &live);
         note_invitations(&mut roster, |node| {
             let shown = self.services.membership.of_record(node, |r| r.credential.clone()).flatten();
             shown.filter(|credential| credential.is_authentic(node, &*self.verifier))
         });
         let voters = self.voters(&roster);
         let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files: manifests, roster };
-        Box::pin(self.services.groups.create(model, &voters, entry)).await.map_err(|e| e.to_string())?;
+        Box::pin(self.services.groups.create(model, &voters, entry)).await?;
         self.adopt_group(model);
         Ok(())
     }
@@ -373,17 +416,17 @@ impl NodeCore {
         &self,
         key: starling_protocol::Hash,
         manifests: Vec<Manifest>,
-    ) -> Result<Vec<NodeId>, String> {
+    ) -> Result<Vec<NodeId>, NoSecondHolder> {
         let others = self.services.invited.takers().into_iter().filter(|n| *n != self.node());
         let order = starling_protocol::placement::holders(key, others, usize::MAX);
-        let mut tried = String::new();
+        let mut tried = FailedTransfers::default();
         for peer in &order {
             match self.services.blobs.place(*peer, manifests.clone(), None).await {
                 Ok(()) => return Ok(vec![self.node(), *peer]),
-                Err(why) => tried.push_str(&format!("[{}: {why}] ", peer.short())),
+                Err(why) => tried.0.push((*peer, why)),
             }
         }
-        if order.is_empty() { Ok(vec![self.node()]) } else { Err(format!("no second holder: {tried}")) }
+        if order.is_empty() { Ok(vec![self.node()]) } else { Err(NoSecondHolder(tried)) }
     }
 
     /// Starts a member's part in `model`'s group: the leader, and serving on a server.
@@ -432,9 +475,9 @@ impl NodeCore {
 
     /// Before there is a model, whose log says it: lets in whoever shows an invitation.
     fn welcome(&self) {
-        if self.services.standing.knows_no_model() {
+        if self.services.authorization.knows_no_model() {
             let (records, now) = (self.services.membership.live_records(), (self.services.clock)());
-            self.services.standing.welcome(&records, now, &*self.verifier);
+            self.services.authorization.welcome(&records, now, &*self.verifier);
         }
     }
 
@@ -449,10 +492,10 @@ impl NodeCore {
 
     /// Keeps nodes that were shut out away from this one. A voter keeps its connections until another has its seat.
     async fn keep_out(self: Arc<Self>) {
-        let mut changes = self.services.standing.watch();
+        let mut changes = self.services.authorization.watch();
         let mut reported = BTreeSet::new();
         loop {
-            let mut out = self.services.standing.shut_out();
+            let mut out = self.services.authorization.shut_out();
             let is_any = !out.is_empty();
             if is_any {
                 let groups = &self.services.groups;
@@ -506,7 +549,7 @@ impl NodeCore {
         }
         Some(ModelAnnouncement {
             model: model.clone(),
-            line: self.services.groups.lineage(model)?.line,
+            branch: self.services.groups.lineage(model)?.branch,
             voters,
             leader: view.leader.map(|n| (n, view.term)),
             version: state.version,
@@ -514,13 +557,13 @@ impl NodeCore {
             dropped: state.dropped,
             roster: state.roster.revision,
             trusts_strangers: state.running_job().is_some_and(|j| j.spec.strangers.are_trusted()),
-            lack: self.lack(model),
+            blocker: self.blocker(model),
         })
     }
 
     /// Announces a model if that is this node's to do: it has a say, and leads, or nobody does.
     fn publish_model(&self, a: ModelAnnouncement) {
-        let is_authorized = self.services.standing.level_for(&a.model, self.node()) >= Level::Invited;
+        let is_authorized = self.services.authorization.level_for(&a.model, self.node()) >= Level::Invited;
         let publishes = is_authorized && a.leader.is_none_or(|(leader, _)| leader == self.node());
         let gossip = publishes.then(|| encode(&Gossip::Model(a.clone())));
         self.services.models.on_announcement(self.node(), a);
@@ -540,7 +583,7 @@ impl NodeCore {
         };
         let mut reported = (Instant::now(), None);
         loop {
-            self.services.standing.note(&model, &state.get().roster);
+            self.services.authorization.note(&model, &state.get().roster);
             let now = self.announcement(&model);
             let news = now.clone().map(|a| ModelAnnouncement { version: PolicyVersion::default(), ..a });
             if news != reported.1 || reported.0.elapsed() >= ANNOUNCE_BEAT {

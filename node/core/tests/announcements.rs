@@ -44,7 +44,7 @@ fn nodes() -> impl Iterator<Item = NodeId> {
 fn announcement(name: &str) -> ModelAnnouncement {
     ModelAnnouncement {
         model: ModelName::new(name).unwrap(),
-        line: Branch { generation: 255, steps: u64::MAX, survivors: 255, opened_by: id(STRANGER) },
+        branch: Branch { generation: 255, steps: u64::MAX, survivors: 255, opened_by: id(STRANGER) },
         voters: vec![id(STRANGER)],
         leader: Some((id(STRANGER), Term(u64::MAX))),
         version: PolicyVersion(u64::MAX),
@@ -52,7 +52,7 @@ fn announcement(name: &str) -> ModelAnnouncement {
         dropped: true,
         roster: u64::MAX,
         trusts_strangers: true,
-        lack: None,
+        blocker: None,
     }
 }
 
@@ -71,7 +71,7 @@ async fn what_a_stranger_says_about_models_changes_nothing() {
     for node in nodes().filter(|n| *n != id(STRANGER)) {
         let models = world.core(node).models().clone();
         assert_eq!(models.list().len(), 1, "{node}");
-        assert_eq!(models.get(&model()).unwrap().line, Branch::default(), "{node}");
+        assert_eq!(models.get(&model()).unwrap().branch, Branch::default(), "{node}");
         assert_eq!(world.core(node).authorization().level_for(&model(), id(STRANGER)), Level::Stranger, "{node}");
         let refusals = world.core(node).authorization().refusals();
         assert_eq!(
@@ -125,7 +125,7 @@ async fn a_stranger_cannot_make_a_model_either() {
     let stranger = world.core(id(STRANGER));
     let other = ModelName::new("other").unwrap();
     let refused = world.as_node(id(STRANGER), stranger.create_model(&other, vec![1], BTreeMap::new())).await;
-    assert!(refused.unwrap_err().contains("`starling ticket`"));
+    assert!(refused.unwrap_err().to_string().contains("`starling ticket`"));
     let end = Verbatim::new(ControlEntry::ModelDropped);
     let refused = world.as_node(id(STRANGER), stranger.models().propose(&model(), end.into_inner())).await;
     assert!(refused.unwrap_err().to_string().contains("only invited nodes may"));
@@ -180,9 +180,9 @@ async fn whoever_was_invited_reads_the_steps_that_a_group_keeps() {
     }
     let stranger = world.core(id(STRANGER));
     let refused = world.as_node(id(STRANGER), stranger.steps(&model(), PolicyVersion(0))).await.unwrap_err();
-    assert!(refused.contains("only invited nodes may"), "{refused}");
+    assert!(refused.to_string().contains("only invited nodes may"), "{refused}");
     let refused = world.as_node(id(STRANGER), stranger.unreached_by(id(1))).await.unwrap_err();
-    assert!(refused.contains("only invited nodes may"), "{refused}");
+    assert!(refused.to_string().contains("only invited nodes may"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
