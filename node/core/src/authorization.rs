@@ -104,7 +104,7 @@ impl Unauthorized {
 
 impl std::fmt::Debug for Authorization {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Standing")
+        f.write_str("Authorization")
     }
 }
 

@@ -14,9 +14,13 @@ const LINES: usize = 300;
 const JOURNAL_LIMIT: Duration = Duration::from_secs(1);
 
 /// Parts of the program whose messages have what agents, judges, tasks and callers said.
-const OF_OTHERS: [&str; 6] = [
+const OF_OTHERS: [&str; 9] = [
     "starling_agents",
     "starling_gateway",
+    "starling_daemon::serving::judge",
+    "starling_daemon::serving::bundles",
+    "starling_job",
+    // Their names in the lines that former releases left in the same log.
     "starling_node::judge",
     "starling_node::bundles",
     "starling_node::task_source",
@@ -59,7 +63,7 @@ pub(super) fn excerpts(log: &str) -> Vec<String> {
     lines.split_off(lines.len().saturating_sub(LINES))
 }
 
-/// `2026-06-01T18:30:00.123456Z  INFO starling_node::run: the node runs node=…`. Lines of another form are the rest of a
+/// `2026-06-01T18:30:00.123456Z  INFO starling_daemon::lifecycle::run: the node runs node=…`. Lines of another form are the rest of a
 /// message.
 fn line(line: &str) -> Option<String> {
     let mut words = line.split_whitespace();
@@ -86,7 +90,7 @@ mod tests {
     #[test]
     fn a_line_tells_where_and_what_and_no_values() {
         let log = "of a former line\n\
-            2026-06-01T18:30:00.123456Z  INFO starling_node::run: the node runs node=0a1b http=http://127.0.0.1:1\n\
+            2026-06-01T18:30:00.123456Z  INFO starling_daemon::lifecycle::run: the node runs node=0a1b http=http://127.0.0.1:1\n\
             2026-06-01T18:30:01.123456Z  WARN starling_agents::streak: Traceback: my secret slot=3\n  KeyError: secret\n\
             2026-06-01T18:30:02.123456Z ERROR starling_mesh::driver: a listener ended \"secret\"\n\
             2026-06-01T18:30:03.123456Z ERROR starling_mesh::driver: a listener ended \"another\"\n\
@@ -94,10 +98,20 @@ mod tests {
         assert_eq!(
             excerpts(log),
             [
-                "2026-06-01T18:30:00.123456Z INFO starling_node::run: the node runs",
+                "2026-06-01T18:30:00.123456Z INFO starling_daemon::lifecycle::run: the node runs",
                 "2026-06-01T18:30:01.123456Z WARN starling_agents::streak: …",
                 "2026-06-01T18:30:02.123456Z ERROR starling_mesh::driver: a listener ended",
             ]
         );
+    }
+
+    #[test]
+    fn the_modules_whose_messages_are_left_out_exist() {
+        let crates = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        for target in OF_OTHERS.iter().filter(|target| !target.starts_with("starling_node::")) {
+            let (name, module) = target.split_once("::").unwrap_or((target, "lib"));
+            let path = crates.join(name.trim_start_matches("starling_")).join("src").join(module.replace("::", "/"));
+            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{target} was moved");
+        }
     }
 }

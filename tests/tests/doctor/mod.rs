@@ -436,7 +436,7 @@ async fn a_report_has_no_secret_and_replaces_no_file() -> anyhow::Result<()> {
     for name in ["findings.json", "version.json", "status.json", "log.txt"] {
         ensure!(output.stdout.contains(name) && has(name), "{name} is missing: {}", output.stdout);
     }
-    ensure!(has("agent-fails") && has("starling_node::run: the node runs"), "it helps nobody");
+    ensure!(has("agent-fails") && has("starling_daemon::lifecycle::run: the node runs"), "it helps nobody");
     let token = mesh[node].admin_token()?;
     let ticket = mesh[node].cli(&["ticket"]).await?.stdout;
     let identity = fs::read_to_string(mesh[node].data().join("identity.key"))?;
