@@ -5,6 +5,7 @@ pub mod byte_model;
 mod detokenize;
 mod enforceable;
 mod grammar;
+mod jinja2;
 mod python;
 mod stop;
 mod suffix;

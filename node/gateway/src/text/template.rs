@@ -70,6 +70,7 @@ impl ChatTemplate {
             Some(text) => Ok(out.write_str(text)?),
             None => Ok(out.write_str(&python::str(value))?),
         });
+        super::jinja2::add_to(&mut env);
         env.add_filter("string", python::str);
         env.add_filter("tojson", tojson);
         env.add_function("raise_exception", |message: String| -> Result<Value, Error> {

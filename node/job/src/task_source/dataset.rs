@@ -15,6 +15,10 @@ pub(crate) const HELDOUT: &[&str] = &["validation", "valid", "val", "dev", "test
 const KINDS: [&[&str]; 3] =
     [&["parquet", "jsonl"], &["json", "csv", "tsv"], &["gz", "zst", "xz", "bz2", "zip", "arrow"]];
 
+/// Files that describe a dataset and have none of its rows.
+const METADATA: [&str; 5] =
+    ["dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json", "metadata.json"];
+
 /// Number of files that an error names if none can be read.
 const NAMED_MAX: usize = 5;
 
@@ -90,7 +94,7 @@ fn all_files(dir: &Path) -> anyhow::Result<Vec<DataFile>> {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Files that systems and download tools leave beside the data, and files that only describe it.
-            if name.starts_with(['.', '_']) || name.starts_with("dataset_info") {
+            if name.starts_with(['.', '_']) || METADATA.contains(&name.as_str()) {
                 continue;
             }
             let path = entry.path();
@@ -112,6 +116,12 @@ fn all_files(dir: &Path) -> anyhow::Result<Vec<DataFile>> {
         bail!("expected files of Parquet, JSON or CSV, got {:?}", names.collect::<Vec<_>>());
     };
     paths.retain(|path| kind_of(path) == Some(first));
+    if paths.iter().all(|path| path.extension().is_some_and(|end| end == "arrow")) {
+        bail!(
+            "expected files of Parquet, JSON or CSV, got Arrow files as `save_to_disk` writes them: write each split with \
+             `to_parquet`, as in `load_from_disk(path)[\"train\"].to_parquet(\"train.parquet\")`"
+        );
+    }
     // `train.jsonl` beside `train.parquet` has the same rows, so one of them is left out.
     paths.dedup_by_key(|path| path.with_extension(""));
     Ok(paths.into_iter().map(|path| DataFile::new(dir, path)).collect())
@@ -255,5 +265,19 @@ mod tests {
             "{error}"
         );
         assert_eq!(chosen(&["train.jsonl", "more/train.jsonl"], Some(""), None, TRAIN), Ok("train.jsonl".into()));
+    }
+
+    #[test]
+    fn files_that_describe_a_dataset_are_never_its_tasks() {
+        let one = ["data-00000-of-00001.arrow", "dataset_info.json", "state.json"];
+        let splits = ["dataset_dict.json", "train/data-00000-of-00001.arrow", "train/state.json", "test/state.json"];
+        for (saved, usual) in [(&one[..], TRAIN), (&splits, TRAIN), (&splits, HELDOUT)] {
+            let error = chosen(saved, None, None, usual).unwrap_err();
+            assert!(error.contains("`save_to_disk`") && error.contains("to_parquet"), "{error}");
+        }
+        assert_eq!(
+            chosen(&["train/metadata.json", "train/rows.json"], None, None, TRAIN),
+            Ok("train/rows.json".into())
+        );
     }
 }
