@@ -121,7 +121,9 @@ fn every_route_and_field_is_there() -> anyhow::Result<()> {
     let now = read_json(&repository().join("docs/openapi.json"))?;
     for commit in ["794d224", "951351b"] {
         let then = read_json(&release().with_file_name(commit).join("openapi.json"))?;
-        let gone = lacks(&flattened(&then, &then), &flattened(&now, &now), commit);
+        let mut gone = lacks(&flattened(&then, &then), &flattened(&now, &now), commit);
+        // The documents allowed a string as an export's version, which no release ever sent.
+        gone.retain(|what| !(what.contains("/checkpoints/") && what.ends_with("/version/type: \"string\" is gone")));
         ensure!(gone.is_empty(), "{}", gone.join("\n"));
     }
     Ok(())

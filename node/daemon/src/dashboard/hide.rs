@@ -36,7 +36,8 @@ pub(super) fn hidden(value: Value) -> Value {
             Value::Object(fields.into_iter().map(shown).collect())
         }
         Value::Array(list) => list.into_iter().map(hidden).collect(),
-        Value::String(text) => Value::String(without_addresses(&text)),
+        // Only texts of users and their programs, such as a rubric, have further lines.
+        Value::String(text) => Value::String(without_addresses(text.lines().next().unwrap_or_default())),
         other => other,
     }
 }
@@ -70,6 +71,7 @@ mod tests {
             ],
             "agents": { "last_failure": "Traceback", "running": 3 },
             "rollout": { "output": "hello", "reward": 1, "task": { "id": "t-1" } },
+            "rubric": "Be strict.\nThe answer is 4.",
             "messages": [[{ "content": "hello" }]],
             "newest": { "cause": "KeyError", "full_cause": "agent crashed; stderr ends with: hello" },
         }));
@@ -84,6 +86,7 @@ mod tests {
                 ],
                 "agents": { "last_failure": null, "running": 3 },
                 "rollout": { "output": null, "reward": 1, "task": { "id": "t-1" } },
+                "rubric": "Be strict.",
                 "messages": null,
                 "newest": { "cause": null, "full_cause": null },
             })
