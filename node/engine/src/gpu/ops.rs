@@ -103,7 +103,7 @@ pub(crate) enum Op<'a, B> {
         paths: &'a B,
         tiles: &'a B,
         count: usize,
-        /// The queries that see each sixteen keys: see [`super::paths::Seen`].
+        /// The queries that see each sixteen keys: see [`super::paths::KeyVisibility`].
         seen: &'a B,
         key_tiles: usize,
         shape: AttentionShape,
