@@ -22,18 +22,8 @@ use tokio::sync::mpsc;
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// What says something of a route's fields, and may be said better. Fields of these names are not meant.
-const WORDS: [&str; 10] = [
-    "additionalProperties",
-    "description",
-    "examples",
-    "info",
-    "maxProperties",
-    "minProperties",
-    "pattern",
-    "required",
-    "summary",
-    "tags",
-];
+const WORDS: [&str; 8] =
+    ["additionalProperties", "description", "examples", "info", "pattern", "required", "summary", "tags"];
 
 /// The files, in `folder`, which job files may find more in.
 fn copy_to(folder: &Path) -> anyhow::Result<PathBuf> {

@@ -90,6 +90,7 @@ pub struct MembersRequest {
 /// The kinds of change of authorization.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[schemars(extend("minProperties" = 1, "maxProperties" = 1))]
 #[expect(missing_debug_implementations, reason = "it may contain a key, which must never reach a log")]
 pub enum MemberChange {
     /// Invites a node, by its id or a prefix of it.

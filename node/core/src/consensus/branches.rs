@@ -1,7 +1,7 @@
 //! A group whose quorum is lost for good goes on in a new branch; a node whose branch met a greater one joins that.
 //!
 //! Both end the run of the group on this node, change what the store says in one synced batch, and start it again: a
-//! crash leaves the one branch or the other. See "Quorum loss for good" in `docs/internals/consensus.md`.
+//! crash leaves the one branch or the other. See "Permanent quorum loss" in `docs/internals/consensus.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
