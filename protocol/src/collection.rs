@@ -72,7 +72,7 @@ pub struct ClientBacklog {
     /// The client's name in its rollouts ([`crate::rollout::Rollout::agent`]).
     pub name: String,
     /// Whether a step that waits for agreement waits for this client's.
-    pub is_authorized: bool,
+    pub must_agree: bool,
     /// Whether it agrees that the next step begins.
     pub agrees: bool,
 }

@@ -46,7 +46,7 @@ impl Callers {
 /// A client's part in the agreement, from its rollouts.
 #[derive(Default)]
 struct ClientVote {
-    is_authorized: bool,
+    must_agree: bool,
     heard: Timestamp,
 }
 
@@ -144,7 +144,7 @@ impl Ledger {
         let clients = self.votes();
         let waited_for: Vec<&str> = clients
             .iter()
-            .filter(|(_, c)| c.is_authorized && self.now.since(c.heard) < SILENT_AFTER)
+            .filter(|(_, c)| c.must_agree && self.now.since(c.heard) < SILENT_AFTER)
             .map(|(name, _)| *name)
             .collect();
         let agrees = |name: &&str| self.callers.agree.contains(*name);
@@ -160,7 +160,7 @@ impl Ledger {
         let mut clients: BTreeMap<&str, ClientVote> = BTreeMap::new();
         for r in self.waiting().flat_map(|(_, g)| g.rollouts.values()) {
             let client = clients.entry(&r.rollout.agent).or_default();
-            client.is_authorized |= is_authorized(&r.rollout);
+            client.must_agree |= must_agree(&r.rollout);
             client.heard = self.callers.heard.get(&r.rollout.agent).copied().unwrap_or_default();
         }
         clients
@@ -215,7 +215,7 @@ impl Ledger {
         let whole = || self.waiting().filter(|(_, g)| self.is_whole(g));
         let backlog = |(name, c): (&str, ClientVote)| ClientBacklog {
             name: name.to_owned(),
-            is_authorized: c.is_authorized,
+            must_agree: c.must_agree,
             agrees: self.callers.agree.contains(name),
         };
         CollectionStatus {
@@ -236,6 +236,6 @@ impl Ledger {
     }
 }
 
-fn is_authorized(r: &Rollout) -> bool {
+fn must_agree(r: &Rollout) -> bool {
     r.metrics.get(CLIENT_ACTIVE_METRIC).is_none_or(|active| *active > 0.0)
 }

@@ -72,7 +72,7 @@ impl Training for Leader {
 
 fn status(rule: CollectionRule) -> CollectionStatus {
     let episode = |n, reward, client| EpisodeResult { episode: EpisodeId([n; 16]), reward, client };
-    let client = |name: &str| ClientBacklog { name: name.into(), is_authorized: true, agrees: false };
+    let client = |name: &str| ClientBacklog { name: name.into(), must_agree: true, agrees: false };
     CollectionStatus {
         job: JobId([1; 16]),
         version: PolicyVersion(1),

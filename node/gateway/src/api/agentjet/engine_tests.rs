@@ -15,7 +15,7 @@ fn round(version: u64, training: bool, rule: CollectionRule) -> Round {
         episodes: 0,
         whole_groups: 0,
         informative_groups: 0,
-        clients: vec![ClientBacklog { name: "x".into(), is_authorized: true, agrees: true }],
+        clients: vec![ClientBacklog { name: "x".into(), must_agree: true, agrees: true }],
         tasks: vec![],
     };
     Round { model: ModelName::new("m").expect("a valid name"), status }
