@@ -2,6 +2,7 @@
 
 use crate::codec::encode;
 use crate::ids::BundleId;
+use crate::ids::Hash;
 use crate::ids::{EpisodeId, GroupId, JobId, ModelName, NodeId, PolicyVersion, TaskRef, Term};
 use crate::role::Roles;
 use crate::sampling::Sampling;
@@ -215,5 +216,28 @@ impl Lease<'_> {
             Purpose::Eval { phase, greedy, slot } => Some((phase, greedy, slot)),
         };
         encode(&(self.job, self.model, self.episode, group, task, purpose, (self.term, self.seed, self.holder)))
+    }
+}
+
+/// The end of an untrusted node's lease is part of its episode's id: eight random bytes, the end in seconds, and a
+/// checksum of both. Every signature over a lease covers the id, and clients of older releases pass it on unchanged,
+/// whereas they would drop a new field.
+impl EpisodeId {
+    /// This id for a lease that ends at `end`, by the leader's clock, or within the second after it.
+    #[must_use]
+    pub fn ending_at(mut self, end: Timestamp) -> Self {
+        let seconds = u32::try_from(end.0.div_ceil(1000)).unwrap_or(u32::MAX);
+        self.0[8..12].copy_from_slice(&seconds.to_be_bytes());
+        let checksum = Hash::of(&self.0[..12]);
+        self.0[12..].copy_from_slice(&checksum.0[..4]);
+        self
+    }
+
+    /// The time after which the episode's lease is void, however often it was renewed; `None` if it has no such end.
+    #[must_use]
+    pub fn lease_end(self) -> Option<Timestamp> {
+        let seconds = u32::from_be_bytes([self.0[8], self.0[9], self.0[10], self.0[11]]);
+        let end = Timestamp(u64::from(seconds) * 1000);
+        (self.ending_at(end) == self).then_some(end)
     }
 }

@@ -125,6 +125,8 @@ pub enum ControlEntry {
     },
     /// An owner names others, or shuts somebody out.
     Decided(Box<SignedDecision>),
+    /// An owner's decision before which invited nodes revoked invitations of their own. Only the leader logs it.
+    DecidedLate(Box<SignedDecision>),
     /// An entry that only newer releases know.
     #[serde(other)]
     Newer,
@@ -147,6 +149,7 @@ impl ControlEntry {
     pub fn revision(&self) -> u32 {
         match self {
             Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
+            Self::DecidedLate(_) => 1,
             _ => 0,
         }
     }
@@ -163,7 +166,9 @@ impl ControlEntry {
             Self::Admitted { node, credential, .. } if !credential.is_authentic(*node, verifier) => {
                 Err(RosterError::NotSigned(credential.grant.by()).into())
             }
-            Self::Decided(signed) if !signed.is_authentic(verifier) => Err(RosterError::NotSigned(signed.by()).into()),
+            Self::Decided(signed) | Self::DecidedLate(signed) if !signed.is_authentic(verifier) => {
+                Err(RosterError::NotSigned(signed.by()).into())
+            }
             _ => Ok(()),
         }
     }
@@ -355,6 +360,13 @@ impl ModelState {
     #[must_use]
     pub fn running_job(&self) -> Option<&JobState> {
         self.jobs.iter().find(|j| j.end.is_none())
+    }
+
+    /// Whether untrusted nodes may work for the model. Between two jobs the former one decides, so that their servers
+    /// keep the weights loaded.
+    #[must_use]
+    pub fn trusts_strangers(&self) -> bool {
+        !self.dropped && self.running_job().or(self.jobs.last()).is_some_and(|job| job.spec.strangers.are_trusted())
     }
 
     /// Nodes that may deploy agents: those of the running job, or of the newest job when none runs.
@@ -564,7 +576,8 @@ impl ModelState {
             ControlEntry::Admitted { node, credential, at } => {
                 return Ok(done(self.roster.admit(*node, credential, *at)?));
             }
-            ControlEntry::Decided(signed) => return Ok(done(self.roster.decide(signed)?)),
+            ControlEntry::Decided(signed) => return Ok(done(self.roster.apply(signed, signed.decision.number)?)),
+            ControlEntry::DecidedLate(signed) => return Ok(done(self.roster.decide(signed)?)),
             ControlEntry::Newer => return Err(Refusal::Newer),
         }
         Ok(Applied::Yes)

@@ -54,7 +54,7 @@ use failures::Outcomes;
 use leases::Lease;
 use order::Places;
 use stragglers::Pace;
-use strangers::Merits;
+use strangers::{Allowances, Merits};
 
 /// Most episodes in one answer to a claim.
 pub const CLAIM_MAX: usize = 256;
@@ -183,6 +183,7 @@ pub struct Ledger {
     adoption: Adoption,
     callers: Callers,
     merits: Merits,
+    allowances: Allowances,
     /// The latest time that this ledger was given; it never goes back.
     now: Timestamp,
     /// Usual length of the episodes of each task set.
@@ -237,6 +238,7 @@ impl Ledger {
             adoption: Adoption::default(),
             callers: Callers::default(),
             merits: Merits::default(),
+            allowances: Allowances::default(),
             blocks: BTreeMap::new(),
             hungry: BTreeMap::new(),
             answering: BTreeSet::new(),

@@ -36,6 +36,7 @@ pub mod mix;
 pub mod next_release;
 mod not_finite;
 pub mod penalties;
+pub mod permission;
 pub mod placement;
 pub mod planted;
 pub mod record;

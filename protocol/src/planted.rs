@@ -36,11 +36,15 @@ pub enum Bug {
     KeepLeases,
     /// Every node counts as invited, and nobody asks for leases and receipts: so it was before there were rosters.
     TrustEverybody,
+    /// Whoever is or was invited to any model is believed and served for all models, and delays owners' decisions.
+    TrustInvited,
+    /// Untrusted nodes get every chunk and status, fill the leader's queue, and are heard as Raft learners.
+    ServeStrangers,
 }
 
 impl Bug {
     /// Every bug, in the order of definition.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::AcknowledgeBeforePersist,
         Self::SkipFencing,
         Self::ConsumeBeforeCommit,
@@ -56,6 +60,8 @@ impl Bug {
         Self::RepeatTasks,
         Self::KeepLeases,
         Self::TrustEverybody,
+        Self::TrustInvited,
+        Self::ServeStrangers,
     ];
 }
 

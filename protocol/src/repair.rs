@@ -31,6 +31,13 @@ pub struct Holders {
 }
 
 impl Holders {
+    /// The holders for which `counts` is true.
+    #[must_use]
+    pub fn among(&self, counts: impl Fn(NodeId) -> bool) -> Self {
+        let only = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().filter(|node| counts(*node)).collect();
+        Self { open: only(&self.open), full: only(&self.full), away: only(&self.away) }
+    }
+
     /// The nodes to ask for `id`, in rendezvous order: as many of `open`, `full` and `away` as it takes to have enough
     /// of `open` among them.
     #[must_use]

@@ -11,10 +11,12 @@
 
 mod decision;
 mod grant;
+mod interim;
 mod trust;
 
 pub use decision::{Change, Decision, SignedDecision, Whom};
 pub use grant::{Credential, Grant, SignedGrant};
+pub use interim::InterimRoster;
 pub use trust::{Distrust, Strangers};
 
 use crate::ids::{GrantId, Hash, ModelName, NodeId};
@@ -101,6 +103,10 @@ pub struct Roster {
     pub grants: BTreeMap<GrantId, GrantUse>,
     /// Nodes that were shut out, and when.
     pub shut_out: BTreeMap<NodeId, Timestamp>,
+    /// The number of the newest decisions that no owner made: invited nodes revoked their own invitations. They do not
+    /// outdate an owner's decision.
+    #[serde(default)]
+    pub decisions_of_members: u64,
 }
 
 /// Why the roster does not change.
@@ -213,8 +219,37 @@ impl Roster {
         roster.members.remove(&creator);
         roster.owners.insert(creator);
         roster.id = Hash::of(&crate::codec::encode(&(model, at, &roster.owners)));
-        (roster.decisions, roster.revision) = (0, 1);
+        (roster.decisions, roster.decisions_of_members, roster.revision) = (0, 0, 1);
         roster
+    }
+
+    /// Keeps only the nodes that `other` has too, and bans those that `other` bans.
+    pub fn restrict_to(&mut self, other: &Self) {
+        self.owners.retain(|node| other.owners.contains(node));
+        self.members.retain(|node, _| other.has(*node));
+        self.shut_out.extend(&other.shut_out);
+    }
+
+    /// Whether this roster is `earlier` with nothing but further invited nodes. Every invited node can invite, so one
+    /// node's report of such a change gives it no power that it did not have.
+    #[must_use]
+    pub fn extends(&self, earlier: &Self) -> bool {
+        let admitted = (self.members.len() as u64).checked_sub(earlier.members.len() as u64);
+        let ended =
+            |roster: &Self| roster.grants.iter().filter(|(_, g)| g.ended).map(|(id, _)| *id).collect::<Vec<_>>();
+        (self.id, self.decisions) == (earlier.id, earlier.decisions)
+            && admitted.and_then(|admitted| earlier.revision.checked_add(admitted)) == Some(self.revision)
+            && (&self.owners, &self.shut_out) == (&earlier.owners, &earlier.shut_out)
+            && earlier.members.keys().all(|node| self.members.contains_key(node))
+            && !self.shut_out.keys().any(|node| self.members.contains_key(node))
+            && ended(self) == ended(earlier)
+    }
+
+    /// Whether `change` is in force.
+    #[must_use]
+    pub fn shows(&self, change: &Change) -> bool {
+        let decision = Decision { roster: self.id, number: self.decisions, at: Timestamp(0), change: change.clone() };
+        self.clone().carry_out(&decision, NodeId::default()) == Ok(false)
     }
 
     /// Whether the model is of a former release, and nobody has been named yet.
@@ -289,28 +324,60 @@ impl Roster {
         Ok(true)
     }
 
-    /// Carries out a decision whose signature was checked. `false`: it is so already.
+    /// Records by which invitation `node` came, if the roster has the node without one, so that it can be revoked.
+    fn note_invitation(&mut self, node: NodeId, credential: &Credential) {
+        let Some(member) = self.members.get_mut(&node).filter(|member| member.grant.is_none()) else { return };
+        let (by, grant) = (credential.grant.by(), &credential.grant.grant);
+        (member.by, member.grant) = (by, Some(grant.id()));
+        self.grants.entry(grant.id()).or_insert(GrantUse { by, uses: 0, expires: grant.expires, ended: false }).uses +=
+            1;
+    }
+
+    /// Whether no owner has decided since the roster had `number` decisions.
+    #[must_use]
+    pub fn is_current(&self, number: u64) -> bool {
+        (self.decisions.saturating_sub(self.decisions_of_members)..=self.decisions).contains(&number)
+    }
+
+    /// Carries out a new decision whose signature was checked. `false`: it is so already.
     ///
     /// # Errors
     /// [`RosterError`]; then nothing has changed.
     pub fn decide(&mut self, signed: &SignedDecision) -> Result<bool, RosterError> {
+        let is_owner = self.level(signed.by()) == Level::Owner;
+        let bans = matches!(signed.decision.change, Change::ShutOut { since: Some(_), .. });
+        if bans && !is_owner && !planted::has(Bug::TrustEverybody) {
+            return Err(self.not_owner(signed.by()));
+        }
+        let number = signed.decision.number;
+        let is_late = is_owner && self.is_current(number) && !planted::has(Bug::TrustInvited);
+        self.apply(signed, if is_late { self.decisions } else { number })
+    }
+
+    fn not_owner(&self, by: NodeId) -> RosterError {
+        RosterError::NotOwner { by, level: self.level(by), owners: self.owners.iter().copied().collect() }
+    }
+
+    /// Carries out a decision as the one with this `number`. Logs of release 951351b are replayed through it, so it
+    /// accepts all that they contain: there, invited nodes could ban their own guests.
+    pub(crate) fn apply(&mut self, signed: &SignedDecision, number: u64) -> Result<bool, RosterError> {
         let (decision, by) = (&*signed.decision, signed.by());
         if decision.roster != self.id {
             return Err(RosterError::OtherRoster);
         }
         let level = self.level(by);
         let decides = match &decision.change {
-            // Whoever gave a grant may end it, and answers for those who came by it.
+            // Whoever gave a grant may end it.
             Change::ShutOut { whom: Whom::Grant(id), given_by, .. } if *given_by == by => {
                 level >= Level::Invited && self.grants.get(id).is_none_or(|g| g.by == by)
             }
             _ => level == Level::Owner || planted::has(Bug::TrustEverybody),
         };
         if !decides {
-            return Err(RosterError::NotOwner { by, level, owners: self.owners.iter().copied().collect() });
+            return Err(self.not_owner(by));
         }
-        if decision.number != self.decisions {
-            return Err(RosterError::Outdated { expected: self.decisions, got: decision.number });
+        if number != self.decisions {
+            return Err(RosterError::Outdated { expected: self.decisions, got: number });
         }
         let mut next = self.clone();
         let changed = next.carry_out(decision, by)?;
@@ -319,6 +386,7 @@ impl Roster {
         }
         if changed {
             next.decisions += 1;
+            next.decisions_of_members = if level == Level::Owner { 0 } else { next.decisions_of_members + 1 };
             next.changed();
             *self = next;
         }

@@ -55,6 +55,9 @@ pub struct ModelStatus {
     pub ledger: Option<LedgerStatus>,
     /// The model's jobs in the order of submission.
     pub jobs: Vec<JobStatus>,
+    /// The servers that the model was moved to; empty if it was not moved.
+    #[serde(default)]
+    pub servers: BTreeSet<NodeId>,
 }
 
 /// What a running job lacks so that its next step comes.

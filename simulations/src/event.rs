@@ -186,6 +186,8 @@ pub enum Gauge {
     StoreBytes,
     /// Rollouts and blobs stored, and answers given, for a stranger who showed no lease for them.
     Unleased,
+    /// Data given to a node without the permission for it, and bans that did not take effect.
+    Unpermitted,
 }
 
 impl Event {

@@ -16,7 +16,7 @@ const LIE_SEEDS: u64 = 3;
 /// A bug, the scenario that shows it, and words from the name of the property that it breaks.
 ///
 /// Scenarios that are not in the library are made for their bug.
-const CASES: [(Bug, &str, &str); 15] = [
+const CASES: [(Bug, &str, &str); 17] = [
     (Bug::AcknowledgeBeforePersist, "calm", "I4"),
     (Bug::SkipFencing, CUT_WHILE_TRAINING, "I6"),
     (Bug::ConsumeBeforeCommit, "calm", "I3"),
@@ -32,6 +32,8 @@ const CASES: [(Bug, &str, &str); 15] = [
     (Bug::RepeatTasks, "leader-isolated", "every task once"),
     (Bug::KeepLeases, CLIENTS_LOST, "steps go on"),
     (Bug::TrustEverybody, GUEST_SERVER, "I13"),
+    (Bug::TrustInvited, "false-members", "steps go on"),
+    (Bug::ServeStrangers, GUEST_SERVER, "I13"),
 ];
 
 /// The leader is cut off for as long as an election takes, mostly in the middle of a long step.
@@ -192,7 +194,7 @@ fn every_bug_has_a_case() {
 }
 
 /// A lie, and words from the name of a property that it breaks where everybody is trusted.
-const LIES: [(Lie, &str); 20] = [
+const LIES: [(Lie, &str); 27] = [
     (Lie::SignReceipts, "I5"),
     (Lie::SkipLease, "I5"),
     (Lie::ReuseLease, "I5"),
@@ -213,16 +215,35 @@ const LIES: [(Lie, &str); 20] = [
     (Lie::KeepNothing, "I4"),
     (Lie::SayConsumed, "I4"),
     (Lie::ReadRollouts, "their own episodes"),
+    (Lie::ReadWeights, "I13"),
+    (Lie::FloodIntake, "steps go on"),
+    (Lie::ReadLog, "I13"),
+    (Lie::ForgeRoster, "steps go on"),
+    (Lie::DelayBan, "I13"),
+    (Lie::KeepOwnModel, "I13"),
+    (Lie::DropOwnModel, "I13"),
 ];
 
-/// Three servers and two clients among whom one stranger tells one lie. It joins late, as the first servers vote, and
-/// runs no agents, whose episodes count.
+/// The bug with which `lie` is believed.
+fn believing(lie: Lie) -> Bug {
+    match lie {
+        _ if lie.is_of_member() => Bug::TrustInvited,
+        Lie::ReadWeights | Lie::FloodIntake | Lie::ReadLog => Bug::ServeStrangers,
+        _ => Bug::TrustEverybody,
+    }
+}
+
+/// Three servers and two clients among whom one node tells one lie. It joins late, as the first servers vote, and
+/// as a server runs no agents, whose episodes count.
 fn liar_among_others(lie: Lie) -> Arc<Scenario> {
     let does = serde_json::to_string(&lie).unwrap();
     if lie == Lie::SayConsumed {
         let text = library::text("false-holders").unwrap();
         return scenario(&text.replace(r#"["keep_nothing", "say_consumed"]"#, &format!("[{does}]")));
     }
+    // As a server the liar would show the planted bug by its seat, before its lie could.
+    let role = if believing(lie) == Bug::TrustEverybody || lie == Lie::ReadLog { "server" } else { "client" };
+    let standing = if lie.is_of_member() { "invited" } else { "stranger" };
     scenario(&format!(
         r#"
 name = "one-lie"
@@ -236,9 +257,9 @@ count = 3
 role = "client"
 count = 2
 [[node]]
-role = "server"
+role = "{role}"
 name = "liar"
-standing = "stranger"
+standing = "{standing}"
 absent = true
 [[liar]]
 nodes = "liar-1"
@@ -260,7 +281,7 @@ fn every_lie_breaks_a_promise_where_everybody_is_trusted_and_none_elsewhere() {
     for (lie, property) in LIES {
         let scenario = liar_among_others(lie);
         let broken = (1..=LIE_SEEDS).find_map(|seed| {
-            let found = run_planted(&scenario, seed, Bug::TrustEverybody).violations;
+            let found = run_planted(&scenario, seed, believing(lie)).violations;
             Some((seed, found.into_iter().next()?))
         });
         match broken {

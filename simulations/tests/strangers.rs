@@ -38,6 +38,14 @@ fn a_job_that_trusts_strangers_trains_on_their_episodes() {
     let outcome = outcome("strangers", 1);
     let trained = trained(&outcome);
     let volunteers = (1..=4).map(|n| trained.get(format!("volunteer-{n}").as_str()).copied().unwrap_or_default());
+    let serves = |name: &str| {
+        let is_late = |event: &Event| matches!(event, Event::Served { node, version, .. } if outcome.names[node.0 as usize] == name && version.steps() * 2 > outcome.counts.steps);
+        outcome.record.iter().any(|(_, event)| is_late(event))
+    };
+    assert!(
+        serves("volunteer-server-1") && serves("volunteer-server-2"),
+        "they follow the model from outside its group"
+    );
     assert!(volunteers.clone().all(|episodes| episodes >= 16), "{trained:?}");
 }
 

@@ -392,5 +392,5 @@ const TRIES: [&str; 14] = [
     "hold weights",
     "store this rollout",
     "ask which rollouts",
-    "train",
+    "announce rollouts",
 ];

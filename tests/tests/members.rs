@@ -67,11 +67,7 @@ async fn a_leaked_ticket_takes_one_command_and_a_private_mesh_none() -> anyhow::
         "{message}"
     );
     until_voters(&mesh[0], &[&mesh[0], &mesh[1]]).await?;
-    until("nobody talks with the thief", LIMIT, async || {
-        let status = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?;
-        if status["connected"].to_string().contains(mesh[thief].id()) { Err(status.to_string()) } else { Ok(()) }
-    })
-    .await?;
+    until_disconnected(&mesh[0], &mesh[thief]).await?;
 
     // Whoever comes by it now is told what became of it, and has no say.
     let late = mesh.add_with_ticket("late", Role::Server, Some(leaked)).await?;
@@ -86,6 +82,57 @@ async fn a_leaked_ticket_takes_one_command_and_a_private_mesh_none() -> anyhow::
 
     let version = mesh.version().await;
     mesh.reach(version + 1, LIMIT).await?;
+    mesh.passed();
+    Ok(())
+}
+
+async fn until_disconnected(node: &TestNode, from: &TestNode) -> anyhow::Result<()> {
+    until(&format!("{} is disconnected", from.name()), LIMIT, async || {
+        let status = node.admin("/status").await.map_err(|e| format!("{e:#}"))?;
+        if status["connected"].to_string().contains(from.id()) { Err(status.to_string()) } else { Ok(()) }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn permissions_hold_before_the_first_job_during_a_closed_one_and_after_its_model_is_dropped() -> anyhow::Result<()>
+{
+    let mut mesh = TestMesh::new("permissions")?;
+    mesh.add("first", Role::Server).await?;
+    let (leaked, _) = run(&mesh[0], &["ticket"]).await?;
+    let (message, _) = run(&mesh[0], &["revoke", &leaked]).await?;
+    ensure!(message.contains("is revoked"), "{message}");
+    mesh.stop(0).await?;
+    mesh.start(0).await?;
+    let thief = mesh.add_with_ticket("thief", Role::Witness, Some(leaked)).await?;
+    let (ticket, _) = run(&mesh[0], &["ticket"]).await?;
+    let client = mesh.add_with_ticket("client", Role::rust_agent(2)?, Some(ticket)).await?;
+    mesh.meet().await?;
+    let (listed, _) = run(&mesh[0], &["member", "list"]).await?;
+    ensure!(
+        listed.contains(&format!("{}  stranger", &mesh[thief].id()[..16])) && listed.contains("revoked"),
+        "{listed}"
+    );
+
+    mesh.submit(0, &Job::tiny("closed", 100_000)).await?;
+    mesh.reach(1, LIMIT).await?;
+    until_doing(&mesh[thief], &["was revoked"]).await?;
+    let out = mesh.root().join("export");
+    let export = ["checkpoint", "export", MODEL, "--out", &out.to_string_lossy()];
+    let stolen = mesh[thief].cli(&export).await?;
+    ensure!(stolen.code == Some(1) && stolen.stderr.contains("the permission `work` is missing"), "{stolen:?}");
+    ensure!(!out.join("model.safetensors").exists());
+    run(&mesh[client], &export).await?;
+
+    run(&mesh[0], &["model", "drop", MODEL]).await?;
+    until("the model is gone", LIMIT, async || {
+        let listed = mesh[0].admin("/members").await.map_err(|e| format!("{e:#}"))?;
+        if listed["interim"].is_object() { Ok(()) } else { Err(listed.to_string()) }
+    })
+    .await?;
+    let (message, advice) = run(&mesh[0], &["revoke", mesh[client].id()]).await?;
+    ensure!(message.contains("banned") && advice.contains("is still open"), "{message} {advice}");
+    until_disconnected(&mesh[0], &mesh[client]).await?;
     mesh.passed();
     Ok(())
 }

@@ -4,7 +4,7 @@ use crate::types::nodes::PauseOverride;
 use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
 use starling_core::authorization::Invitation;
-use starling_protocol::roster::Credential;
+use starling_protocol::roster::{Credential, InterimRoster};
 use starling_protocol::{Hash, NodeId};
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -48,35 +48,42 @@ pub struct MeshFile {
     #[serde(default)]
     pub trusted: Option<BTreeSet<NodeId>>,
     /// The invitation by which the node came.
-    #[serde(default, with = "credential_text")]
+    #[serde(default, with = "signed_text")]
     pub credential: Option<Credential>,
+    /// The members, invitations and decisions, while the mesh has no model whose log keeps them.
+    #[serde(default, with = "signed_text", skip_serializing_if = "Option::is_none")]
+    pub interim: Option<InterimRoster>,
 }
 
 impl From<&MeshFile> for Invitation {
     fn from(mesh: &MeshFile) -> Self {
         let began = |node: &&NodeId| Hash::of(node.as_bytes()) == mesh.network;
         let founder = mesh.trusted.iter().flatten().find(began).copied();
-        Self { trusted: mesh.trusted.clone(), credential: mesh.credential.clone(), founder }
+        Self {
+            trusted: mesh.trusted.clone(),
+            credential: mesh.credential.clone(),
+            founder,
+            interim: mesh.interim.clone(),
+        }
     }
 }
 
-/// A credential as hexadecimal digits: its signatures cover bytes that JSON would not keep.
-mod credential_text {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+/// A value as hexadecimal digits: its signatures cover bytes that JSON would not keep.
+mod signed_text {
+    use serde::{
+        Deserialize, Deserializer, Serialize, Serializer,
+        de::{DeserializeOwned, Error},
+    };
     use starling_protocol::codec::{decode, encode};
-    use starling_protocol::roster::Credential;
 
-    /// About 300 bytes, and room for what newer releases add.
-    const LEN_BYTES_MAX: usize = 4096;
-
-    pub(super) fn serialize<S: Serializer>(credential: &Option<Credential>, s: S) -> Result<S::Ok, S::Error> {
-        credential.as_ref().map(|c| hex::encode(encode(c))).serialize(s)
+    pub(super) fn serialize<T: Serialize, S: Serializer>(value: &Option<T>, s: S) -> Result<S::Ok, S::Error> {
+        value.as_ref().map(|value| hex::encode(encode(value))).serialize(s)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Option<Credential>, D::Error> {
+    pub(super) fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(d: D) -> Result<Option<T>, D::Error> {
         let read = |text: String| {
             let bytes = hex::decode(text).map_err(D::Error::custom)?;
-            decode("invitation", &bytes, LEN_BYTES_MAX).map_err(D::Error::custom)
+            decode("signed value", &bytes, bytes.len()).map_err(D::Error::custom)
         };
         Option::<String>::deserialize(d)?.map(read).transpose()
     }

@@ -1,15 +1,16 @@
-//! Who has a say in the mesh, as far as this node knows, and what was refused to others.
+//! The level of each node for each model, as far as this node knows, and the requests that it denied.
 //!
-//! The logs of this node's own groups say it for their models. For others it asks a node that has a say. As long as no
-//! model is known, those count that this node's ticket named, and whom they invited.
+//! The logs of this node's own groups give the rosters of their models, and [`crate::models`] asks for the others. While
+//! the mesh has no model, the [`InterimRoster`] counts.
 
 use crate::watch::{self};
 use parking_lot::Mutex;
+use starling_protocol::control::ModelState;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
-use starling_protocol::roster::{Credential, Level, Roster, RosterError, SignedDecision};
+use starling_protocol::roster::{Credential, InterimRoster, Level, Roster, RosterError, SignedDecision};
 use starling_protocol::signed::Verifier;
-use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
+use starling_protocol::{Hash, ModelName, NodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -28,6 +29,8 @@ pub struct Invitation {
     pub credential: Option<Credential>,
     /// The node that began the mesh, if it is known: it owns the first model, whoever brings that.
     pub founder: Option<NodeId>,
+    /// What the node's last run knew, if the mesh had no model then.
+    pub interim: Option<InterimRoster>,
 }
 
 /// An attempt that was refused to a node without a say.
@@ -55,11 +58,12 @@ pub struct Authorization {
 
 #[derive(Default)]
 struct AuthorizationState {
-    trusted: Option<BTreeSet<NodeId>>,
-    founder: Option<NodeId>,
-    /// Nodes that were let in by each grant while no model was known.
-    guests: BTreeMap<GrantId, u32>,
+    /// Counts while `rosters` is empty. `None` in the directory of a former release, where every node counts.
+    interim: Option<InterimRoster>,
+    /// The rosters of the models that were not dropped.
     rosters: BTreeMap<ModelName, Arc<Roster>>,
+    /// The id and revision of each roster as this node's log last had it.
+    logged: BTreeMap<ModelName, (Hash, u64)>,
     /// Of each model, the newest decision of an owner that its log has not shown yet.
     early: BTreeMap<ModelName, Early>,
 }
@@ -71,34 +75,15 @@ struct Early {
 }
 
 impl AuthorizationState {
+    /// The rosters that count: those of the models, or else the interim one.
+    fn counting(&self) -> impl Iterator<Item = &Roster> {
+        let interim = self.interim.iter().filter(|_| self.rosters.is_empty()).map(InterimRoster::roster);
+        self.rosters.values().map(Arc::as_ref).chain(interim)
+    }
+
     fn level_for(&self, model: &ModelName, roster: &Roster, node: NodeId) -> Level {
         let is_out = self.early.get(model).is_some_and(|e| e.shut_out.contains(&node));
         if is_out { Level::ShutOut } else { roster.level(node) }
-    }
-}
-
-/// A node may not do what only invited nodes may. The text names the rule and what helps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unauthorized {
-    /// An owner shut the node out.
-    #[error("{} was shut out by an owner, who alone can take it back: `starling member invite {node}`", .node.short())]
-    ShutOut { node: NodeId },
-    /// The node is not invited, as far as this node knows.
-    #[error(
-        "only invited nodes may, and {} is a stranger here: `starling join` it with a `starling ticket` of an invited node",
-        .node.short()
-    )]
-    Stranger { node: NodeId },
-}
-
-impl Unauthorized {
-    /// The refusal of `node`, whose `level` is too low.
-    #[must_use]
-    pub fn new(node: NodeId, level: Level) -> Self {
-        match level {
-            Level::ShutOut => Self::ShutOut { node },
-            Level::Stranger | Level::Invited | Level::Owner => Self::Stranger { node },
-        }
     }
 }
 
@@ -109,15 +94,15 @@ impl std::fmt::Debug for Authorization {
 }
 
 impl Authorization {
+    /// What `node` knows when it starts with `invitation`.
     #[must_use]
-    pub fn new(node: NodeId, trusted: Option<BTreeSet<NodeId>>) -> Arc<Self> {
-        let known = AuthorizationState { trusted, ..AuthorizationState::default() };
+    pub fn new(node: NodeId, invitation: &Invitation) -> Arc<Self> {
+        let mut interim = invitation.interim.clone();
+        if let Some(named) = &invitation.trusted {
+            interim.get_or_insert_default().add(invitation.founder, named.iter().copied());
+        }
+        let known = AuthorizationState { interim, ..AuthorizationState::default() };
         Arc::new(Self { node, known: Mutex::new(known), refusals: Mutex::default(), changed: watch::channel(0).0 })
-    }
-
-    /// Notes who began the mesh.
-    pub(crate) fn set_founder(&self, founder: Option<NodeId>) {
-        self.known.lock().founder = founder;
     }
 
     /// What `node` may do for `model`; for one without a known roster, what it may do anywhere.
@@ -138,8 +123,10 @@ impl Authorization {
     pub fn level(&self, node: NodeId) -> Level {
         let known = self.known.lock();
         if known.rosters.is_empty() {
-            let counts = node == self.node || known.trusted.as_ref().is_none_or(|trusted| trusted.contains(&node));
-            return if counts || planted::has(Bug::TrustEverybody) { Level::Invited } else { Level::Stranger };
+            return match known.interim.as_ref().map_or(Level::Invited, |interim| interim.roster().level(node)) {
+                Level::Stranger if node == self.node => Level::Invited,
+                level => level,
+            };
         }
         let levels = known.rosters.iter().map(|(model, roster)| known.level_for(model, roster, node));
         let (least, most) = levels.fold((Level::Owner, Level::ShutOut), |(a, b), l| (a.min(l), b.max(l)));
@@ -152,14 +139,37 @@ impl Authorization {
         self.level(node) >= Level::Invited
     }
 
-    /// Takes a model's roster from this node's log, unless others told of a newer state of the same.
-    pub fn note(&self, model: &ModelName, roster: &Roster) {
-        self.take(model, roster, |old| old.id != roster.id);
+    /// Takes a model's roster from this node's log, unless the known one is a later state of it.
+    pub fn note(&self, model: &ModelName, state: &ModelState) {
+        if state.dropped {
+            return self.retire(model);
+        }
+        let roster = &state.roster;
+        let (mut known, logged) = (self.known.lock(), (roster.id, roster.revision));
+        if known.logged.get(model) == Some(&logged) {
+            return;
+        }
+        known.logged.insert(model.clone(), logged);
+        drop(known);
+        self.take(model, roster, |old| {
+            old.id != roster.id || old.decisions <= roster.decisions && !old.extends(roster)
+        });
     }
 
-    /// Takes a model's roster from another node, unless it is older than the known one, or was never the same.
-    pub fn hear(&self, model: &ModelName, roster: &Roster) {
-        self.take(model, roster, |_| false);
+    /// Takes a roster that one invited node reports, if it is the first of its model or only adds invited nodes.
+    /// Returns `false` if it needs a confirmation.
+    pub(crate) fn hear(&self, model: &ModelName, roster: &Roster) -> bool {
+        let is_believed = |old: &Roster| {
+            roster.extends(old)
+                || planted::has(Bug::TrustInvited) && old.id == roster.id && old.revision < roster.revision
+        };
+        self.take(model, roster, is_believed);
+        self.roster(model).is_none_or(|known| *known == *roster)
+    }
+
+    /// Takes a roster that an owner or a majority of the model's voters reports, unless it lacks a known decision.
+    pub(crate) fn hear_confirmed(&self, model: &ModelName, roster: &Roster) {
+        self.take(model, roster, |old| old.id != roster.id || old.decisions <= roster.decisions);
     }
 
     fn take(&self, model: &ModelName, roster: &Roster, replaces: impl FnOnce(&Roster) -> bool) {
@@ -169,21 +179,60 @@ impl Authorization {
         {
             let mut known = self.known.lock();
             let is_news = match known.rosters.get(model) {
-                Some(old) => old.id == roster.id && old.revision < roster.revision || replaces(old),
+                Some(old) => **old != *roster && replaces(old),
                 None => known.rosters.len() < MODELS_MAX,
             };
             if !is_news {
                 return;
             }
             known.rosters.insert(model.clone(), Arc::new(roster.clone()));
-            // This one is in the log now, or another one came first.
+            // This one is in the log now, or another owner's came first.
             let is_over =
-                |e: &Early| e.decision.decision.number < roster.decisions || e.decision.decision.roster != roster.id;
+                |e: &Early| !roster.is_current(e.decision.decision.number) || e.decision.decision.roster != roster.id;
             if known.early.get(model).is_some_and(is_over) {
                 known.early.remove(model);
             }
         }
         self.report_change();
+    }
+
+    /// Forgets the roster of a model that was dropped: its log takes no decision any more, so it could keep a banned
+    /// node in the mesh for ever. The members of the last model go on as the interim roster.
+    pub(crate) fn retire(&self, model: &ModelName) {
+        if planted::has(Bug::TrustInvited) {
+            return;
+        }
+        {
+            let mut known = self.known.lock();
+            let Some(roster) = known.rosters.remove(model) else { return };
+            known.early.remove(model);
+            if known.rosters.is_empty() {
+                known.interim.get_or_insert_default().succeed(&roster);
+            }
+        }
+        self.report_change();
+    }
+
+    /// The interim roster, if it counts: no model is known.
+    #[must_use]
+    pub fn interim(&self) -> Option<InterimRoster> {
+        let known = self.known.lock();
+        known.interim.clone().filter(|_| known.rosters.is_empty())
+    }
+
+    /// Carries out a decision for the interim roster, whose signature was checked. Returns whether anything changed.
+    ///
+    /// # Errors
+    /// [`RosterError`]; [`RosterError::OtherRoster`] if a model is known.
+    pub(crate) fn decide_interim(&self, decision: &SignedDecision) -> Result<bool, RosterError> {
+        let changed = {
+            let AuthorizationState { interim, rosters, .. } = &mut *self.known.lock();
+            interim.as_mut().filter(|_| rosters.is_empty()).ok_or(RosterError::OtherRoster)?.decide(decision)?
+        };
+        if changed {
+            self.report_change();
+        }
+        Ok(changed)
     }
 
     /// Takes a decision that an owner tells this node itself, whose signature was checked: a leader that is shut out
@@ -195,7 +244,9 @@ impl Authorization {
         {
             let mut known = self.known.lock();
             let Some(roster) = known.rosters.get(model).cloned() else { return Ok(false) };
-            if decision.decision.number < roster.decisions || known.early.contains_key(model) {
+            // Only owners get the one place: an invited node could occupy it to put off its own ban.
+            let may_wait = roster.level(decision.by()) == Level::Owner || planted::has(Bug::TrustInvited);
+            if !may_wait || !roster.is_current(decision.decision.number) || known.early.contains_key(model) {
                 return Ok(false);
             }
             let mut next = (*roster).clone();
@@ -225,7 +276,7 @@ impl Authorization {
     pub fn shut_out(&self) -> BTreeSet<NodeId> {
         let named: BTreeSet<NodeId> = {
             let known = self.known.lock();
-            let logged = known.rosters.values().flat_map(|r| r.shut_out.keys());
+            let logged = known.counting().flat_map(|r| r.shut_out.keys());
             logged.chain(known.early.values().flat_map(|e| &e.shut_out)).copied().collect()
         };
         named.into_iter().filter(|n| *n != self.node && self.level(*n) == Level::ShutOut).collect()
@@ -248,58 +299,93 @@ impl Authorization {
         self.known.lock().rosters.is_empty()
     }
 
-    /// While no model is known, lets in whoever shows an invitation by a node that counts already.
+    /// The owners of `model`; for a model without a known roster, those of the interim roster.
+    pub(crate) fn owners(&self, model: &ModelName) -> BTreeSet<NodeId> {
+        let known = self.known.lock();
+        let roster = known.rosters.get(model).map(Arc::as_ref).or(known.interim.as_ref().map(InterimRoster::roster));
+        roster.map(|roster| roster.owners.clone()).unwrap_or_default()
+    }
+
+    /// Whether `node` may come in by `credential` at `now`, for `model` or for any. Looks at no signature.
+    pub(crate) fn admits(
+        &self,
+        model: Option<&ModelName>,
+        node: NodeId,
+        credential: &Credential,
+        now: Timestamp,
+    ) -> bool {
+        let admits = |roster: &Roster| roster.admits(node, &credential.grant.grant, credential.grant.by(), now).is_ok();
+        let known = self.known.lock();
+        match model.and_then(|model| known.rosters.get(model)) {
+            Some(roster) => admits(roster),
+            None => known.counting().any(admits),
+        }
+    }
+
+    /// The models whose rosters have this node and not `node`.
+    pub(crate) fn models_without(&self, node: NodeId) -> Vec<ModelName> {
+        let known = self.known.lock();
+        let lacks = |(model, roster): &(&ModelName, &Arc<Roster>)| {
+            roster.has(self.node) && known.level_for(model, roster, node) < Level::Invited
+        };
+        known.rosters.iter().filter(lacks).map(|(model, _)| model.clone()).collect()
+    }
+
+    /// While no model is known, admits whoever shows a valid invitation.
     pub(crate) fn welcome(&self, records: &[NodeRecord], now: Timestamp, verifier: &dyn Verifier) {
         let mut known = self.known.lock();
-        let AuthorizationState { trusted: Some(trusted), guests, rosters, .. } = &mut *known else { return };
+        let AuthorizationState { interim: Some(interim), rosters, .. } = &mut *known else { return };
         if !rosters.is_empty() {
             return;
         }
-        let mut came = 0;
-        for (node, credential) in records.iter().filter_map(|r| Some((r.node, r.credential.as_ref()?))) {
-            let grant = &credential.grant.grant;
-            let by = credential.grant.by();
-            if trusted.contains(&node) || !(trusted.contains(&by) || by == self.node) || now > grant.expires {
-                continue;
-            }
-            let uses = guests.entry(grant.id()).or_default();
-            if *uses < grant.uses && credential.is_authentic(node, verifier) {
-                *uses += 1;
-                trusted.insert(node);
-                came += 1;
+        let mut shown: Vec<_> = records.iter().filter_map(|r| Some((r.node, r.credential.as_ref()?))).collect();
+        // Members first: they have used their invitations before any newcomer can.
+        shown.sort_by_key(|(node, _)| !interim.roster().has(*node));
+        let mut is_changed = false;
+        for (node, credential) in shown {
+            if interim.would_admit(node, credential, now) && credential.is_authentic(node, verifier) {
+                interim.admit(node, credential, now);
+                is_changed = true;
             }
         }
         drop(known);
-        if came > 0 {
+        if is_changed {
             self.report_change();
         }
     }
 
-    /// The first roster of a new model: the people whom this node knows, and this node among its owners. `live` are the
+    /// The first roster of a new model: the members that this node knows, and this node among its owners. `live` are the
     /// nodes that count if nobody was ever named.
     #[must_use]
     pub(crate) fn found(&self, model: &ModelName, now: Timestamp, live: &[NodeId]) -> Roster {
         let known = self.known.lock();
-        // Models of one mesh have the same people; one that others keep to themselves is small.
-        if let Some(roster) =
-            known.rosters.values().max_by_key(|r| (r.has(self.node), r.owners.len() + r.members.len()))
-        {
-            return roster.for_model(model, now, self.node);
+        // Models of one mesh have the same members; one that others keep to themselves is small.
+        let Some(largest) = known.counting().max_by_key(|r| (r.has(self.node), r.owners.len() + r.members.len()))
+        else {
+            return Roster::founded(model, now, [self.node].into(), live.iter().copied());
+        };
+        let mut roster = largest.clone();
+        // A node that was banned from one model must not return, nor bring others, by a model of its own.
+        for other in known.counting().filter(|other| other.has(self.node)) {
+            if other.shut_out.keys().any(|node| largest.has(*node)) && !planted::has(Bug::TrustInvited) {
+                roster.restrict_to(other);
+            }
         }
-        let invited = known.trusted.clone().unwrap_or_else(|| live.iter().copied().collect());
-        let owners = known.founder.into_iter().chain([self.node]).collect();
-        Roster::founded(model, now, owners, invited)
+        roster.shut_out.remove(&self.node);
+        for member in roster.members.values_mut().filter(|member| member.since == Timestamp(0)) {
+            // A ticket named it, and did not say who invited it.
+            (member.by, member.since) = (roster.owners.first().copied().unwrap_or(self.node), now);
+        }
+        roster.for_model(model, now, self.node)
     }
 
     /// Nodes whose word counts after a restart, before any model is heard of: owners first, at most `max`.
     #[must_use]
     pub fn trusted(&self, max: usize) -> Option<BTreeSet<NodeId>> {
         let known = self.known.lock();
-        if known.rosters.is_empty() {
-            return known.trusted.clone();
-        }
-        let owners = known.rosters.values().flat_map(|r| r.owners.iter().copied());
-        let members = known.rosters.values().flat_map(|r| r.members.keys().copied());
+        known.counting().next()?;
+        let owners = known.counting().flat_map(|r| r.owners.iter().copied());
+        let members = known.counting().flat_map(|r| r.members.keys().copied());
         let mut trusted = BTreeSet::new();
         for node in owners.chain(members) {
             if trusted.len() >= max {
@@ -354,105 +440,4 @@ impl Authorization {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use starling_fixtures::{TestKey, record};
-    use starling_protocol::record::Role;
-    use starling_protocol::roster::{Change, Decision, Grant, SignedGrant, Whom};
-
-    fn id(n: u8) -> NodeId {
-        NodeId([n; 32])
-    }
-
-    fn guest(n: u8, by: u8, uses: u32) -> NodeRecord {
-        let grant = Grant { key: id(90 + by), uses, expires: Timestamp(100) };
-        let credential = Credential::new(SignedGrant::seal(grant, &TestKey(id(by))), &TestKey(id(90 + by)), id(n));
-        NodeRecord { credential: Some(credential), ..record(id(n), Role::Client) }
-    }
-
-    #[test]
-    fn before_there_is_a_model_those_count_whom_the_ticket_names_and_whom_they_invited() {
-        let authorization = Authorization::new(id(1), Some(BTreeSet::from([id(2)])));
-        let verifier = TestKey(id(1));
-        assert!(authorization.has(id(1)) && authorization.has(id(2)) && !authorization.has(id(3)));
-        authorization.welcome(&[guest(3, 2, 1), guest(4, 2, 1), guest(5, 9, 1)], Timestamp(100), &verifier);
-        assert_eq!([3, 4, 5].map(|n| authorization.has(id(n))), [true, false, false], "one use; 9 counts for nothing");
-        authorization.welcome(&[guest(6, 3, 1)], Timestamp(101), &verifier);
-        assert!(!authorization.has(id(6)), "too late");
-        authorization.welcome(&[guest(6, 3, 1)], Timestamp(50), &verifier);
-        assert!(authorization.has(id(6)));
-        // From the first model on, its log alone says it.
-        let model = ModelName::new("m").unwrap();
-        let roster = authorization.found(&model, Timestamp(1), &[]);
-        assert_eq!(roster.owners, BTreeSet::from([id(1)]));
-        assert_eq!(roster.members.keys().copied().collect::<Vec<_>>(), [id(2), id(3), id(6)]);
-        authorization.note(&model, &Roster { members: BTreeMap::new(), ..roster });
-        assert_eq!(authorization.level_for(&model, id(2)), Level::Stranger);
-        assert_eq!(authorization.level(id(1)), Level::Owner);
-    }
-
-    #[test]
-    fn in_the_folder_of_a_former_release_everybody_counts_until_a_roster_is_known() {
-        let authorization = Authorization::new(id(1), None);
-        assert!(authorization.has(id(7)));
-        let model = ModelName::new("m").unwrap();
-        let roster = Roster::founded(&model, Timestamp(1), BTreeSet::from([id(1)]), [id(2)]);
-        authorization.note(&model, &roster);
-        assert!(authorization.has(id(2)) && !authorization.has(id(7)));
-        assert_eq!(authorization.trusted(8), Some(BTreeSet::from([id(1), id(2)])));
-    }
-
-    fn decision(roster: &Roster, change: Change, by: NodeId) -> SignedDecision {
-        let (id, number) = (roster.id, roster.decisions);
-        SignedDecision::seal(Decision { roster: id, number, at: Timestamp(2), change }, &TestKey(by))
-    }
-
-    #[test]
-    fn a_roster_gives_way_to_newer_ones_of_its_own_and_to_this_nodes_log() {
-        let (authorization, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
-        let roster = |owner| Roster::founded(&model, Timestamp(1), BTreeSet::from([id(owner)]), [id(2)]);
-        authorization.hear(&model, &Roster { revision: 5, ..roster(1) });
-        authorization.hear(&model, &Roster { revision: 4, ..roster(1) });
-        authorization.hear(&model, &Roster { revision: 9, ..roster(7) });
-        let known = authorization.roster(&model).unwrap();
-        assert_eq!((known.revision, known.owners.first()), (5, Some(&id(1))), "an older one, and one of others");
-        authorization.note(&model, &Roster { revision: 4, ..roster(1) });
-        assert_eq!(authorization.roster(&model).unwrap().revision, 5, "the log lags");
-        authorization.note(&model, &roster(7));
-        assert_eq!(authorization.level(id(7)), Level::Owner, "the log is in another branch");
-    }
-
-    #[test]
-    fn an_owners_decision_counts_before_the_log_has_it_and_no_longer_once_another_came_first() {
-        let (authorization, model) = (Authorization::new(id(1), None), ModelName::new("m").unwrap());
-        let mut roster = Roster::founded(&model, Timestamp(1), BTreeSet::from([id(1)]), [id(2), id(3)]);
-        authorization.note(&model, &roster);
-        let out = |node| Change::ShutOut { whom: Whom::Node(node), given_by: node, since: None };
-        let refused = authorization.heed(&model, &decision(&roster, out(id(2)), id(3)));
-        assert!(matches!(refused, Err(RosterError::NotOwner { .. })), "{refused:?}");
-        assert_eq!(authorization.heed(&model, &decision(&roster, out(id(2)), id(1))), Ok(true));
-        assert_eq!(
-            (authorization.level_for(&model, id(2)), authorization.level(id(2))),
-            (Level::ShutOut, Level::ShutOut)
-        );
-        assert_eq!(authorization.shut_out(), BTreeSet::from([id(2)]));
-        assert!(authorization.early(&model).is_some());
-        let invite = Change::Invite { node: id(4) };
-        roster.decide(&decision(&roster, invite, id(1))).unwrap();
-        authorization.note(&model, &roster);
-        assert_eq!(authorization.level(id(2)), Level::Invited);
-        assert!(authorization.early(&model).is_none() && authorization.shut_out().is_empty());
-    }
-
-    #[test]
-    fn refused_attempts_are_counted_and_bounded() {
-        let authorization = Authorization::new(id(1), None);
-        for n in 0..200_u8 {
-            authorization.refuse(id(n), "end a job", "a stranger", Timestamp(n.into()));
-        }
-        authorization.refuse(id(199), "end a job", "a stranger", Timestamp(500));
-        let refusals = authorization.refusals();
-        assert_eq!(refusals.len(), REFUSALS_MAX);
-        assert_eq!((refusals.last().unwrap().times, refusals.last().unwrap().at), (2, Timestamp(500)));
-    }
-}
+mod tests;

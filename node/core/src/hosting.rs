@@ -1,5 +1,6 @@
 //! Models that this node serves: weights follow the committed version, generation streams are answered.
 
+mod following;
 mod scoring;
 mod strangers;
 
@@ -9,8 +10,9 @@ use crate::constraints::Constraints;
 use crate::pause::PAUSED;
 use crate::runtime::{Stopped, blocking, spawn};
 use crate::services::Services;
-use crate::transport::{FrameRecv, FrameSend, FrameStream};
+use crate::transport::{FrameRecv, FrameSend};
 use crate::watch;
+use following::Duty;
 use parking_lot::Mutex;
 use starling_engine::device::UnusedGpu;
 use starling_engine::{
@@ -23,7 +25,7 @@ use starling_protocol::manifest::Manifest;
 use starling_protocol::record::{Fitness, HostedModel};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Sampled};
 use starling_protocol::signed::Signer;
-use starling_protocol::wire::{FRAME_LEN_BYTES_MAX, Generate, GenerateControl, GenerateFrame, TokenFrame};
+use starling_protocol::wire::{Generate, GenerateControl, GenerateFrame, TokenFrame};
 use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -181,9 +183,9 @@ impl Hosting {
 
     /// Follows `state` until its sender is gone: loads each committed version and swaps it in while `serves` says that
     /// this node is to host the model (I7). `peers` names nodes that may have the weights.
-    pub async fn follow(
+    async fn follow(
         self: Arc<Self>,
-        model: ModelName,
+        (model, duty): (ModelName, Duty),
         mut state: watch::Receiver<Arc<ModelState>>,
         peers: impl Fn() -> Vec<NodeId> + Send,
         serves: impl Fn(&ModelState) -> bool + Send,
@@ -204,7 +206,7 @@ impl Hosting {
             if let Some(weights) = now.weights.as_ref().filter(|_| is_mine) {
                 let served = self.get(&model).map(|h| h.version);
                 if served != Some(now.version) {
-                    match self.load(&model, &now, weights, &peers()).await {
+                    match self.load(&model, duty, &now, weights, &peers()).await {
                         // Former weights are the collector's to delete: a job may still need them.
                         Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
                         Err(e) => {
@@ -216,16 +218,17 @@ impl Hosting {
                     }
                 }
             }
+            let may_lead = is_mine && duty == Duty::Member;
             // Another job's steps will lead on from weights that adapters made: whoever serves them stores them whole,
             // so that nobody has to send them.
-            let lacks_whole = |m: &&Manifest| is_mine && now.made_by_adapters().is_none() && whole != Some(m.hash);
+            let lacks_whole = |m: &&Manifest| may_lead && now.made_by_adapters().is_none() && whole != Some(m.hash);
             if let Some(weights) = now.weights.as_ref().filter(lacks_whole) {
                 match self.blobs.hold_either_way(weights, now.weights_delta.as_ref(), &peers()).await {
                     Ok(()) => whole = Some(weights.hash),
                     Err(e) => tracing::warn!(%model, error = %e, "this server does not hold the weights yet"),
                 }
             }
-            if let Some(weights) = now.weights.as_ref().filter(|_| is_mine) {
+            if let Some(weights) = now.weights.as_ref().filter(|_| may_lead) {
                 self.judge_device(&model, &now, weights, &peers()).await;
             }
             // A node that hosts the model may have to lead it when all others are gone, and clients ask it for agents.
@@ -258,6 +261,7 @@ impl Hosting {
     async fn load(
         self: &Arc<Self>,
         model: &ModelName,
+        duty: Duty,
         state: &ModelState,
         weights: &Manifest,
         peers: &[NodeId],
@@ -280,7 +284,7 @@ impl Hosting {
         };
         let (compute, version) = (self.compute.clone(), state.version);
         let constraints = Arc::new(Constraints::new(state.files.get("tokenizer.json").cloned()));
-        let measured = config.is_some().then(|| bytes.clone());
+        let measured = (config.is_some() && duty == Duty::Member).then(|| bytes.clone());
         // A model's first engine keeps the configuration: a model name stands for one architecture.
         let loaded = blocking(move || match (hosted, config) {
             (Some(h), _) => h.engine.swap_weights(&bytes, version).map(|()| Hosted { version, ..h }),
@@ -377,29 +381,19 @@ impl Hosting {
         Ok(self.blobs.fetch(manifest, peers).await?)
     }
 
-    /// Serves one generation stream of `from` to its end.
-    pub(crate) async fn on_generate(&self, services: &Services, from: NodeId, stream: FrameStream) {
-        let FrameStream { mut send, mut recv } = stream;
-        if let Err(failed) = self.generate(services, from, &mut *send, &mut *recv).await {
-            let _ = send.send(encode(&failed).into()).await;
-        }
-    }
-
-    async fn generate(
+    /// Serves the generation stream of `from`, which began with `req`, to its end.
+    ///
+    /// # Errors
+    /// The frame that tells the caller why the stream ends early.
+    pub(crate) async fn generate(
         &self,
         services: &Services,
         from: NodeId,
-        send: &mut dyn FrameSend,
-        recv: &mut dyn FrameRecv,
+        mut req: Generate,
+        (send, recv): (&mut dyn FrameSend, &mut dyn FrameRecv),
     ) -> Result<(), GenerateFrame> {
         let refuse = |retryable, reason: String| GenerateFrame::Failed { retryable, reason };
-        let first = match recv.recv().await {
-            Ok(Some(frame)) => frame,
-            Ok(None) | Err(_) => return Ok(()),
-        };
-        let mut req: Generate =
-            decode("generate request", &first, FRAME_LEN_BYTES_MAX).map_err(|e| refuse(false, e.to_string()))?;
-        let _place = match strangers::limit(services, from, &mut req)? {
+        let _place = match strangers::limit(services, from, &mut req).await? {
             true => tokio::select! {
                 biased;
                 _gone = recv.recv() => return Ok(()),

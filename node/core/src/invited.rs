@@ -1,13 +1,15 @@
-//! Who counts wherever copies are placed, counted or asked for: nodes with a say for any model of the mesh.
+//! The levels of nodes with the invitations that they show, and the holders whose replicas count.
 //!
-//! A stranger may say "stored" and keep nothing, or say "consumed" of everything, and nobody could tell.
+//! An untrusted node may say "stored" and keep nothing, or say "consumed" of everything, and nobody could tell.
 
 use crate::authorization::Authorization;
 use crate::membership::Membership;
 use parking_lot::Mutex;
-use starling_protocol::NodeId;
+use starling_protocol::permission::Permission;
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
 use starling_protocol::roster::{Credential, Level};
+use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +53,7 @@ impl Invited {
     #[must_use]
     pub fn level(&self, node: NodeId) -> Level {
         let level = self.authorization.level(node);
-        if level == Level::Stranger && self.shows_invitation(node) { Level::Invited } else { level }
+        if level == Level::Stranger && self.shows_invitation(None, node) { Level::Invited } else { level }
     }
 
     /// Whether `node` has a say.
@@ -60,15 +62,32 @@ impl Invited {
         self.level(node) >= Level::Invited
     }
 
-    fn shows_invitation(&self, node: NodeId) -> bool {
+    /// [`Invited::level`] for one model.
+    #[must_use]
+    pub fn level_for(&self, model: &ModelName, node: NodeId) -> Level {
+        let level = self.authorization.level_for(model, node);
+        if level == Level::Stranger && self.shows_invitation(Some(model), node) { Level::Invited } else { level }
+    }
+
+    /// Whether `node` may read and hold the data of `model`.
+    #[must_use]
+    pub fn has_for(&self, model: &ModelName, node: NodeId) -> bool {
+        self.level_for(model, node) >= Level::Invited || planted::has(Bug::TrustInvited) && self.has(node)
+    }
+
+    /// [`Invited::has_for`]; for data of an unknown model, `node` must be invited to every model that this node is.
+    pub(crate) fn has_for_any(&self, model: Option<&ModelName>, node: NodeId) -> bool {
+        match model {
+            Some(model) => self.has_for(model, node),
+            None => self.has(node) && self.authorization.models_without(node).iter().all(|m| self.has_for(m, node)),
+        }
+    }
+
+    /// Whether `node` shows an invitation that admits it to `model`, or to any.
+    pub(crate) fn shows_invitation(&self, model: Option<&ModelName>, node: NodeId) -> bool {
         let Some(Some(credential)) = self.membership.of_record(node, |r| r.credential.clone()) else { return false };
-        let (grant, by, now) = (&credential.grant.grant, credential.grant.by(), self.membership.now());
-        let rosters = self.authorization.rosters();
-        let is_let_in = match rosters.is_empty() {
-            true => self.authorization.has(by) && now <= grant.expires,
-            false => rosters.values().any(|roster| roster.admits(node, grant, by, now).is_ok()),
-        };
-        is_let_in && self.is_authentic(node, credential)
+        self.authorization.admits(model, node, &credential, self.membership.now())
+            && self.is_authentic(node, credential)
     }
 
     fn is_authentic(&self, node: NodeId, credential: Credential) -> bool {
@@ -104,6 +123,11 @@ impl Invited {
         self.of_holders(|r| r.takes_rollouts().then_some(r.node))
     }
 
+    /// [`Invited::takers`] that may hold the data of `model`.
+    pub(crate) fn takers_for(&self, model: &ModelName) -> Vec<NodeId> {
+        self.takers().into_iter().filter(|node| self.has_for(model, *node)).collect()
+    }
+
     /// Whether `node` may have an invitation that has not come here yet.
     pub(crate) fn is_new(&self, node: NodeId) -> bool {
         if self.authorization.knows_no_model() && self.started.elapsed() < NEW_FOR {
@@ -119,15 +143,13 @@ impl Invited {
         new.entry(node).or_insert_with(Instant::now).elapsed() < NEW_FOR
     }
 
-    /// Notes for the status that `from`, who has no say, may not do `what` by `rule`. Returns that with what helps.
+    /// Notes for the status that `from`, which is not a member, went beyond the limit `rule`. Returns the refusal.
     pub(crate) fn refuse(&self, from: NodeId, what: &str, rule: &str) -> String {
         if self.is_new(from) {
             return format!("{} may not {what} yet: nothing is known of it here", from.short());
         }
-        let why = match self.level(from) {
-            Level::ShutOut => "an owner shut it out".to_owned(),
-            level => format!("it is a {level} here, and {rule}: a new `starling ticket` invites it"),
-        };
+        let why =
+            format!("the permission `{}` is missing, and {rule}: a `starling ticket` invites it", Permission::Member);
         self.note(from, what, &why);
         format!("{} may not {what}: {why}", from.short())
     }

@@ -11,6 +11,7 @@ pub mod connections;
 pub mod consensus;
 mod constraints;
 pub mod disk_health;
+mod dispatch;
 pub mod hosting;
 pub mod invited;
 pub mod leader;
@@ -23,6 +24,8 @@ mod model_status;
 pub mod models;
 pub mod node;
 pub mod pause;
+pub mod permissions;
+mod published;
 mod questions;
 pub mod rollouts;
 pub mod runtime;
@@ -31,8 +34,9 @@ mod transfer_error;
 pub mod transport;
 pub mod watch;
 
+pub use dispatch::Dispatch;
 pub use model_status::StatusError;
-pub use node::{CoreConfig, Dispatch, NodeCore};
+pub use node::{CoreConfig, NodeCore};
 pub use questions::QuestionError;
 pub use transfer_error::{FailedTransfers, TransferError};
 

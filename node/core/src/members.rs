@@ -4,8 +4,11 @@ use crate::NodeCore;
 use crate::authorization::Authorization;
 use crate::models::LeaderError;
 use starling_protocol::control::ControlEntry;
-use starling_protocol::roster::{Change, Credential, Decision, GrantUse, Level, Roster, RosterError, SignedDecision};
+use starling_protocol::roster::{
+    Change, Credential, Decision, InterimRoster, Level, Roster, RosterError, SignedDecision,
+};
 use starling_protocol::signed::Signer;
+use starling_protocol::wire::ModelsCall;
 use starling_protocol::{ModelName, NodeId, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +18,8 @@ use tokio::time::timeout;
 const TRIES: usize = 8;
 /// A node hears of a changed roster within this time: one announcement of the model's leader, and one more.
 const HEARS_WITHIN: Duration = Duration::from_secs(4);
+/// A decision that the leader confirmed and kept back is logged within this time, by the leader that replaces it.
+const SHOWN_WITHIN: Duration = Duration::from_secs(15);
 /// An invitation is shown for so long after its end: clocks of a mesh are less than a day apart.
 const SHOWN_AFTER: Duration = Duration::from_secs(86_400);
 
@@ -24,6 +29,11 @@ pub enum DecideError {
     /// The model is new to this node.
     #[error("who may do what for {0} is not known here yet: try again in a few seconds")]
     NotHeard(ModelName),
+    /// The leader reported success, and the roster has not changed.
+    #[error(
+        "the leader of {0} confirmed the change, but its roster does not show it: check `starling member list`, and repeat it"
+    )]
+    NotShown(ModelName),
     /// It may not be decided.
     #[error(transparent)]
     Roster(#[from] RosterError),
@@ -42,7 +52,8 @@ impl NodeCore {
         let authorization = self.authorization();
         let mut tries = 0;
         loop {
-            let roster = heard(authorization, model, None).await.ok_or_else(|| DecideError::NotHeard(model.clone()))?;
+            let roster = heard(authorization, model, HEARS_WITHIN, |_| true).await;
+            let roster = roster.ok_or_else(|| DecideError::NotHeard(model.clone()))?;
             let at = (self.clock())();
             let decision = Decision { roster: roster.id, number: roster.decisions, at, change: change.clone() };
             let signed = SignedDecision::seal(decision, signer);
@@ -54,15 +65,32 @@ impl NodeCore {
             if let Err(error @ (LeaderError::UnknownModel(_) | LeaderError::NoLeader { .. })) = proposed {
                 return Err(error.into());
             }
-            let is_newer = heard(authorization, model, Some(&roster)).await.is_some();
             tries += 1;
-            match proposed {
-                Ok(()) => return Ok(true),
-                // Another decision came first: this one is made again, on what that one left.
-                Err(_refused) if is_newer && tries < TRIES => {}
-                Err(refused) => return Err(refused.into()),
+            let Err(refused) = proposed else {
+                let shown = heard(authorization, model, SHOWN_WITHIN, |roster| roster.shows(&change)).await;
+                return shown.map(|_| true).ok_or_else(|| DecideError::NotShown(model.clone()));
+            };
+            // If another decision came first, this one is made again, on what that one left.
+            match heard(authorization, model, HEARS_WITHIN, |newer| newer.decisions != roster.decisions).await {
+                Some(newer) if newer.shows(&change) => return Ok(true),
+                Some(_) if tries < TRIES => {}
+                _ => return Err(refused.into()),
             }
         }
+    }
+
+    /// [`NodeCore::decide`] while the mesh has no model. Live members are told at once; others ask when they are back.
+    ///
+    /// # Errors
+    /// [`RosterError`]; nothing has changed.
+    pub async fn decide_interim(&self, change: Change, signer: &dyn Signer) -> Result<bool, RosterError> {
+        self.welcome();
+        let told: Vec<NodeId> = self.membership().live().into_iter().filter(|n| self.authorization().has(*n)).collect();
+        let signed = SignedDecision::seal(InterimRoster::decision(change, (self.clock())()), signer);
+        let changed = self.authorization().decide_interim(&signed)?;
+        let call = ModelsCall::Decided(Box::new(signed));
+        let _replies = futures::future::join_all(told.into_iter().map(|node| self.question(node, &call))).await;
+        Ok(changed)
     }
 
     /// Why this node has no say for `model`, and what helps; `None` if it has one, or is about to.
@@ -82,31 +110,24 @@ impl NodeCore {
     }
 }
 
-/// Notes in a new model's roster by which invitations its people came while there was no log for that, so that those can
-/// be revoked. `shown` is what a node's record shows.
-pub(crate) fn note_invitations(roster: &mut Roster, shown: impl Fn(NodeId) -> Option<Credential>) {
-    for (node, member) in roster.members.iter_mut().filter(|(_, member)| member.grant.is_none()) {
-        let Some(credential) = shown(*node) else { continue };
-        let (by, id, expires) = (credential.grant.by(), credential.grant.grant.id(), credential.grant.grant.expires);
-        (member.by, member.grant) = (by, Some(id));
-        roster.grants.entry(id).or_insert(GrantUse { by, uses: 0, expires, ended: false }).uses += 1;
-    }
-}
-
-/// The roster of `model`, or one with further decisions than `than`; waits until this node hears of it.
-async fn heard(authorization: &Authorization, model: &ModelName, than: Option<&Roster>) -> Option<Arc<Roster>> {
+/// The roster of `model`, as soon as this node knows one that is `wanted`.
+async fn heard(
+    authorization: &Authorization,
+    model: &ModelName,
+    limit: Duration,
+    wanted: impl Fn(&Roster) -> bool,
+) -> Option<Arc<Roster>> {
     let mut changes = authorization.watch();
     let heard = async {
         loop {
             drop(changes.borrow_and_update());
-            let known = authorization.roster(model);
-            if let Some(roster) = known.filter(|known| than.is_none_or(|than| known.decisions != than.decisions)) {
+            if let Some(roster) = authorization.roster(model).filter(|known| wanted(known)) {
                 return Some(roster);
             }
             changes.changed().await.ok()?;
         }
     };
-    timeout(HEARS_WITHIN, heard).await.ok().flatten()
+    timeout(limit, heard).await.ok().flatten()
 }
 
 fn why_stranger(roster: &Roster, node: NodeId, shows: Option<&Credential>, now: Timestamp) -> Option<String> {
@@ -127,7 +148,7 @@ fn why_stranger(roster: &Roster, node: NodeId, shows: Option<&Credential>, now: 
 mod tests {
     use super::*;
     use starling_fixtures::TestKey;
-    use starling_protocol::roster::{Grant, SignedGrant, Whom};
+    use starling_protocol::roster::{Grant, GrantUse, SignedGrant};
     use std::collections::BTreeSet;
 
     fn id(n: u8) -> NodeId {
@@ -137,20 +158,6 @@ mod tests {
     fn shows(by: u8) -> Credential {
         let grant = Grant { key: id(9), uses: 1, expires: Timestamp(100) };
         Credential::new(SignedGrant::seal(grant, &TestKey(id(by))), &TestKey(id(9)), id(5))
-    }
-
-    #[test]
-    fn who_came_before_the_first_model_is_still_shut_out_with_the_ticket() {
-        let model = ModelName::new("m").unwrap();
-        let mut roster = Roster::founded(&model, Timestamp(7), BTreeSet::from([id(1)]), [id(2), id(5)]);
-        note_invitations(&mut roster, |node| (node == id(5)).then(|| shows(1)));
-        let grant = shows(1).grant.grant.id();
-        assert_eq!((roster.members[&id(5)].grant, roster.members[&id(2)].grant), (Some(grant), None));
-        assert_eq!(roster.grants[&grant].uses, 1);
-        let change = Change::ShutOut { whom: Whom::Grant(grant), given_by: id(1), since: Some(Timestamp(3)) };
-        let decision = Decision { roster: roster.id, number: 0, at: Timestamp(9), change };
-        assert!(roster.decide(&SignedDecision::seal(decision, &TestKey(id(1)))).unwrap());
-        assert_eq!([2, 5].map(|n| roster.level(id(n))), [Level::Invited, Level::ShutOut]);
     }
 
     #[test]

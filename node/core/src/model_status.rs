@@ -2,9 +2,10 @@
 
 use crate::NodeCore;
 use crate::models::LeaderError;
-use starling_protocol::ModelName;
+use starling_protocol::roster::Level;
 use starling_protocol::status::{Blocker, JobStatus, LedgerStatus, ModelStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
+use starling_protocol::{ModelName, NodeId};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -63,7 +64,29 @@ impl NodeCore {
             activity: leader.as_ref().map(|l| l.activity()).unwrap_or_default(),
             ledger: leader.as_ref().and_then(|l| l.with_ledger(|l| LedgerStatus::from(&*l))),
             jobs: state.jobs.iter().map(JobStatus::from).collect(),
+            servers: state.servers.clone(),
         }
+    }
+
+    /// The status for `peer`. An untrusted node gets what it needs for its work: no optimizer state, no text of other
+    /// nodes' agents, and no job that does not trust it.
+    pub(crate) fn status_for(&self, peer: NodeId, model: &ModelName) -> LeaderReply {
+        let (Some(_), Some(state)) = (self.leader(model), self.groups().state(model)) else {
+            return LeaderReply::NotLeader(None);
+        };
+        let mut status = self.model_status(model);
+        if self.groups().level_for(model, peer) < Level::Invited {
+            let state = state.get();
+            status.optimizer_state = None;
+            status.activity.doing.clone_from(&status.activity.redacted);
+            status.agents.redact();
+            if let Some(ledger) = &mut status.ledger {
+                (ledger.failures, ledger.failing_share) = (None, None);
+            }
+            let trusts = |job| state.jobs.iter().any(|j| j.job == job && j.spec.strangers.are_trusted());
+            status.jobs.retain(|job| trusts(job.job));
+        }
+        LeaderReply::Status(Box::new(status))
     }
 
     /// What the running job of `model` lacks, if this node leads it.

@@ -1,18 +1,27 @@
 //! The directory of the mesh's models, also for a node without a group: leader, voters and servers of each.
 
-use crate::authorization::{Authorization, MODELS_MAX, Unauthorized};
+mod lease_clocks;
+mod rosters;
+
+use crate::authorization::{Authorization, MODELS_MAX};
 use crate::membership::Membership;
+use crate::permissions::Action;
 use crate::runtime::spawn;
 use crate::transport::{SharedTransport, Verdict};
+use lease_clocks::LeaseClocks;
 use parking_lot::{Mutex, MutexGuard};
+use rosters::Wanted;
 use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::ControlEntry;
+use starling_protocol::permission::Permission;
+use starling_protocol::permission::Unauthorized;
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Level;
 use starling_protocol::wire::{
     Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, Service,
 };
-use starling_protocol::{ModelName, NodeId, Term};
-use std::collections::BTreeMap;
+use starling_protocol::{JobId, ModelName, NodeId, Term};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -28,8 +37,6 @@ const PROPOSE_LIMIT: Duration = Duration::from_secs(15);
 const QUIET: Duration = Duration::from_secs(6);
 /// Limit of such a question; the next beat asks another node.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
-/// Pause after a question for a roster that brought nothing new: anybody can claim that there is a newer one.
-const IN_VAIN: Duration = Duration::from_secs(1);
 /// An owner's decision is told to a model's voters so long after its leader got it. Usually the log has it by then.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
@@ -63,26 +70,19 @@ pub struct Models {
     authorization: Arc<Authorization>,
     /// Rosters that are asked for.
     wanted: Mutex<Wanted>,
-}
-
-#[derive(Default)]
-struct WantedRoster {
-    /// A node with a say that has it.
-    holder: Option<NodeId>,
-    /// A node that says it has a newer one, and has no say by the known one.
-    doubted: Option<NodeId>,
-}
-
-#[derive(Default)]
-struct Wanted {
-    rosters: BTreeMap<ModelName, WantedRoster>,
-    /// A question is under way.
-    asking: bool,
+    lease_clocks: LeaseClocks,
 }
 
 struct DirectoryEntry {
     announced: ModelAnnouncement,
     heard: Instant,
+    /// The node that made or passed on `announced`.
+    from: NodeId,
+    /// The voters by this node's log or by a confirmed report, else those that were first announced. One node's
+    /// announcement does not change them: their majority confirms rosters and the drop of the model.
+    voters: Vec<NodeId>,
+    /// Whether this node's log or a confirmed report says that the model was dropped.
+    is_drop_confirmed: bool,
 }
 
 impl std::fmt::Debug for Models {
@@ -107,60 +107,80 @@ impl Models {
             asking: AtomicBool::new(false),
             authorization,
             wanted: Mutex::default(),
+            lease_clocks: LeaseClocks::default(),
         })
     }
 
-    /// Takes an announcement of `from`, or one that `from` told when asked, if `from` has a say. That of a lesser
-    /// branch does not replace a greater one's, nor an older term's leader a newer one's.
+    /// Takes an announcement of `from`, or one that `from` told when asked, if `from` is invited. That of a lesser
+    /// branch does not replace a greater one's, nor an older term's leader a newer one's. A changed roster and the drop
+    /// of a model count only once they are [confirmed](rosters).
     pub fn on_announcement(self: &Arc<Self>, from: NodeId, a: ModelAnnouncement) -> Verdict {
-        let counts = self.authorization.level_for(&a.model, from) >= Level::Invited;
-        if from != self.transport.local() {
-            let is_known = self.lock().contains_key(&a.model);
-            let has_newer = a.roster > self.authorization.roster(&a.model).map_or(0, |roster| roster.revision);
-            if has_newer && (counts || is_known) {
-                self.ask_for_roster(&a.model, from, counts);
-            } else if !counts {
-                self.refuse(from);
-            }
+        let level = self.authorization.level_for(&a.model, from);
+        let counts = Action::AnnounceModel.permission().is_granted(level, false);
+        let is_own = from == self.transport.local();
+        if !is_own && !self.ask_for_roster(from, &a, counts) && !counts {
+            self.refuse(from);
         }
         if !counts {
             return Verdict::Ignore;
         }
-        self.take(from, a)
+        let is_confirmed = is_own
+            || self.authorization.owners(&a.model).contains(&from)
+            || planted::has(Bug::TrustInvited)
+            || planted::has(Bug::TrustEverybody);
+        if !is_confirmed && self.ask_for_group(&a) {
+            // Nodes behind this one ask for themselves.
+            return if a.dropped { Verdict::Accept } else { self.take(from, a, false) };
+        }
+        self.take(from, a, is_confirmed)
     }
 
-    /// Notes an announcement of a node without a say. Whoever has just come knows too little to call others strangers.
+    /// Notes an announcement of a node that is not invited. Whoever has just come knows too little to say that.
     fn refuse(&self, from: NodeId) {
         if !self.authorization.knows_no_model() {
-            let why = Unauthorized::new(from, self.authorization.level(from));
-            self.authorization.refuse(from, "announce models", why, self.membership.now());
+            let why = Unauthorized::not_a_member(from, self.authorization.level(from));
+            self.authorization.refuse(from, Action::AnnounceModel.describe(""), why, self.membership.now());
         }
     }
 
-    fn take(&self, from: NodeId, mut a: ModelAnnouncement) -> Verdict {
+    fn take(&self, from: NodeId, mut a: ModelAnnouncement, is_confirmed: bool) -> Verdict {
         let term = |a: &ModelAnnouncement| a.leader.map_or(Term(0), |(_, t)| t);
-        let heard = Instant::now();
+        let rank = |a: &ModelAnnouncement| (a.branch, term(a), a.version);
+        let (model, heard, is_drop_confirmed) = (a.model.clone(), Instant::now(), a.dropped && is_confirmed);
         let mut known = self.lock();
         let is_full = known.len() >= MODELS_MAX;
-        match known.get_mut(&a.model) {
+        match known.get_mut(&model) {
             Some(old) => {
                 old.heard = heard;
-                let rank = |a: &ModelAnnouncement| (a.branch, term(a), a.version);
-                let older = rank(&old.announced) > rank(&a);
-                if older {
+                // Whatever a banned node claimed outranks nothing.
+                let is_void = old.announced.dropped && !old.is_drop_confirmed && !a.dropped
+                    || self.authorization.level_for(&model, old.from) == Level::ShutOut;
+                let is_older = rank(&old.announced) > rank(&a) && !is_void;
+                if is_confirmed && (!is_older || from == self.transport.local()) {
+                    old.voters.clone_from(&a.voters);
+                }
+                if old.is_drop_confirmed && !a.dropped || is_older && !is_drop_confirmed {
                     return Verdict::Ignore;
                 }
                 // Of that only the leader knows.
                 if a.leader.is_none_or(|(leader, _)| leader != from) {
                     a.blocker = old.announced.blocker;
                 }
-                old.announced = a;
+                old.is_drop_confirmed |= is_drop_confirmed;
+                (old.announced, old.from) = (a, from);
             }
             None if is_full => {
-                tracing::debug!(model = %a.model, "{MODELS_MAX} models are known already: this one is not noted");
+                tracing::debug!(%model, "{MODELS_MAX} models are known already: this one is not noted");
                 return Verdict::Ignore;
             }
-            None => drop(known.insert(a.model.clone(), DirectoryEntry { announced: a, heard })),
+            None => {
+                let voters = a.voters.clone();
+                known.insert(model.clone(), DirectoryEntry { announced: a, heard, from, voters, is_drop_confirmed });
+            }
+        }
+        drop(known);
+        if is_drop_confirmed {
+            self.authorization.retire(&model);
         }
         Verdict::Accept
     }
@@ -174,7 +194,8 @@ impl Models {
     pub fn ask_if_quiet(self: &Arc<Self>) {
         let quiet = {
             let known = self.lock();
-            known.is_empty() || known.values().any(|k| k.heard.elapsed() >= QUIET)
+            // Without a model the reply also brings the decisions of the interim roster.
+            known.values().all(|k| k.announced.dropped) || known.values().any(|k| k.heard.elapsed() >= QUIET)
         };
         if !quiet || self.asking.swap(true, Ordering::Relaxed) {
             return;
@@ -193,8 +214,15 @@ impl Models {
         drop(spawn(async move {
             let answer = models.ask(peer, &ModelsCall::List).await;
             models.asking.store(false, Ordering::Relaxed);
-            for a in answer.map(|reply| reply.models).unwrap_or_default() {
+            let ModelsReply { models: announced, decisions, .. } = answer.unwrap_or_default();
+            for a in announced {
                 models.on_announcement(peer, a);
+            }
+            let known = models.authorization.interim().unwrap_or_default();
+            for decision in decisions.iter().filter(|decision| !known.decisions().contains(decision)) {
+                if decision.is_authentic(models.membership.verifier()) {
+                    let _refused = models.authorization.decide_interim(decision);
+                }
             }
         }));
     }
@@ -205,48 +233,6 @@ impl Models {
         let counts = |n: &NodeId| *n != local && self.authorization.has(*n);
         let holders: Vec<_> = self.membership.live_holders().into_iter().filter(counts).collect();
         if holders.is_empty() { self.membership.live().into_iter().filter(counts).collect() } else { holders }
-    }
-
-    /// Asks who may do what for `model`, since `from` has a newer roster: `from` itself if it counts, and else anybody who
-    /// has a say, as `from` may have got one since. One question at a time.
-    fn ask_for_roster(self: &Arc<Self>, model: &ModelName, from: NodeId, counts: bool) {
-        {
-            let mut wanted = self.wanted.lock();
-            if wanted.rosters.len() >= MODELS_MAX {
-                return; // the next announcement repeats it
-            }
-            let roster = wanted.rosters.entry(model.clone()).or_default();
-            *(if counts { &mut roster.holder } else { &mut roster.doubted }) = Some(from);
-            if std::mem::replace(&mut wanted.asking, true) {
-                return;
-            }
-        }
-        drop(spawn(self.clone().ask_for_rosters()));
-    }
-
-    async fn ask_for_rosters(self: Arc<Self>) {
-        loop {
-            let next = {
-                let mut wanted = self.wanted.lock();
-                let next = wanted.rosters.pop_first();
-                wanted.asking = next.is_some();
-                next
-            };
-            let Some((model, WantedRoster { holder, doubted })) = next else { return };
-            let others = self.believed();
-            let other = others.get(self.asked.fetch_add(1, Ordering::Relaxed) % others.len().max(1));
-            let before = self.authorization.roster(&model);
-            if let Some(peer) = holder.or(other.copied())
-                && let Some(reply) = self.ask(peer, &ModelsCall::Roster(model.clone())).await
-            {
-                reply.roster.iter().for_each(|roster| self.authorization.hear(&model, roster));
-                let is_stranger = |n: &NodeId| self.authorization.level_for(&model, *n) < Level::Invited;
-                doubted.filter(is_stranger).into_iter().for_each(|node| self.refuse(node));
-            }
-            if self.authorization.roster(&model) == before {
-                sleep(IN_VAIN).await;
-            }
-        }
     }
 
     async fn ask(&self, peer: NodeId, question: &ModelsCall) -> Option<ModelsReply> {
@@ -281,6 +267,11 @@ impl Models {
         self.lock().get(model).is_some_and(|k| k.announced.dropped)
     }
 
+    /// The model whose running job is `job`.
+    pub(crate) fn model_of(&self, job: JobId) -> Option<ModelName> {
+        self.lock().values().find(|k| k.announced.running_job == Some(job)).map(|k| k.announced.model.clone())
+    }
+
     /// Live servers whose record says that they serve `model`.
     #[must_use]
     pub fn servers_of(&self, model: &ModelName) -> Vec<NodeId> {
@@ -292,12 +283,16 @@ impl Models {
     pub fn sources_of(&self, model: &ModelName) -> Vec<NodeId> {
         let mut all = self.servers_of(model);
         if let Some(a) = self.get(model) {
+            // A request for a chunk tells its hash to the peer.
+            all.retain(|node| {
+                Permission::Work.is_granted(self.authorization.level_for(model, *node), a.trusts_strangers)
+            });
             if let Some((leader, _)) = a.leader {
                 all.insert(0, leader);
             }
             all.extend(a.voters);
         }
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         all.retain(|n| seen.insert(*n) && self.membership.is_live(*n));
         all
     }
@@ -325,7 +320,7 @@ impl Models {
         let mut order = self.group_of(model);
         let body = encode(&LeaderCall { model: model.clone(), ask });
         let mut tried = String::new();
-        let mut asked = std::collections::BTreeSet::new();
+        let mut asked = BTreeSet::new();
         let mut i = 0;
         while i < order.len() {
             let peer = order[i];
@@ -386,8 +381,12 @@ impl Models {
 
     /// Tells the other voters of an owner's decision a little later: a leader that it shuts out may keep it back.
     fn forward_to_voters(&self, model: &ModelName, ask: Ask) {
-        let Some(ModelAnnouncement { mut voters, leader, .. }) = self.get(model) else { return };
-        voters.retain(|voter| leader.is_none_or(|(leader, _)| leader != *voter));
+        // The node that it bans may have announced false voters, and itself as their leader.
+        let of = |k: &DirectoryEntry| k.announced.voters.iter().chain(&k.voters).copied().collect::<BTreeSet<_>>();
+        let Some(mut voters) = self.lock().get(model).map(of) else { return };
+        if let Some((leader, _)) = self.get(model).and_then(|a| a.leader) {
+            voters.remove(&leader);
+        }
         let (transport, body) = (self.transport.clone(), encode(&LeaderCall { model: model.clone(), ask }));
         drop(spawn(async move {
             sleep(TELL_AFTER).await;

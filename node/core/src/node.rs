@@ -1,7 +1,7 @@
-//! The composition of a node: its services, and the dispatch of incoming messages to them.
+//! The composition of a node: its services, and what it announces.
 
 use crate::FailedTransfers;
-use crate::authorization::{Authorization, Invitation, Unauthorized};
+use crate::authorization::{Authorization, Invitation};
 use crate::blobs::{BlobError, Blobs};
 use crate::compute::Compute;
 use crate::consensus::{CreateError, GroupConfig, Groups};
@@ -10,29 +10,23 @@ use crate::hosting::Hosting;
 use crate::invited::Invited;
 use crate::leader::{Clock, Judges, Leader, LeaderContext};
 use crate::maintenance::{DrainError, DrainReport, Maintenance, MaintenanceConfig};
-use crate::members::note_invitations;
 use crate::membership::{Membership, MembershipConfig};
 use crate::models::{LeaderError, Models};
 use crate::rollouts::Rollouts;
 use crate::runtime::spawn;
 use crate::services::Services;
-use crate::transport::{FrameStream, Inbound, InboundError, SharedTransport, Verdict};
+use crate::transport::SharedTransport;
 use crate::watch;
-use async_trait::async_trait;
-use bytes::Bytes;
 use parking_lot::Mutex;
-use starling_protocol::codec::{DecodeError, decode, encode};
-use starling_protocol::control::{ControlEntry, ModelFiles, ModelState};
-use starling_protocol::job::REPLICATION_MAX;
+use starling_protocol::codec::encode;
+use starling_protocol::control::{ControlEntry, ModelFiles};
 use starling_protocol::manifest::Manifest;
+use starling_protocol::permission::Unauthorized;
 use starling_protocol::record::{DeviceRecord, Intake, NodeRecord, Role};
 use starling_protocol::roster::{Credential, Level, Roster};
-use starling_protocol::signed::{Domain, Signature, Signer, Verifier};
-use starling_protocol::wire::{
-    self, ANNOUNCED_MAX, Ask, CALL_LEN_BYTES_MAX, GOSSIP_LEN_BYTES_MAX, GenerateFrame, Gossip, JobAsk, LeaderCall,
-    LeaderReply, ModelAnnouncement, RolloutAnnouncement, Service, Topic,
-};
-use starling_protocol::{Lineage, ModelName, NodeId, PolicyVersion};
+use starling_protocol::signed::{Signer, Verifier};
+use starling_protocol::wire::{self, Ask, Gossip, LeaderReply, ModelAnnouncement, Topic};
+use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use starling_storage::SharedStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -120,6 +114,8 @@ pub struct NodeCore {
     maintenance: Arc<Maintenance>,
     context: LeaderContext,
     leaders: Mutex<BTreeMap<ModelName, Arc<Leader>>>,
+    /// The models for which [`Hosting::serve`] runs.
+    followed: Mutex<BTreeSet<ModelName>>,
     /// Grows whenever a connection opens or the last one to a peer closes.
     connections: watch::Sender<u64>,
     shutdown: CancellationToken,
@@ -155,12 +151,13 @@ impl NodeCore {
             (config.clock)(),
             shutdown.clone(),
         );
-        let Invitation { trusted, credential, founder } = config.invitation;
-        let authorization = Authorization::new(transport.local(), trusted);
-        authorization.set_founder(founder);
+        let authorization = Authorization::new(transport.local(), &config.invitation);
+        membership.reserve_room_for(authorization.clone());
         let models = Models::new(transport.clone(), membership.clone(), authorization.clone());
         let blobs = Blobs::new(store.clone(), transport.clone());
-        let invited = Invited::new(membership.clone(), authorization.clone());
+        let members = (membership.clone(), authorization.clone());
+        let groups = Groups::start(transport.clone(), watched, members, config.groups, config.seed, shutdown.clone());
+        let invited = groups.invited().clone();
         let rollouts = Rollouts::start(
             store.clone(),
             transport.clone(),
@@ -169,8 +166,6 @@ impl NodeCore {
             verifier.clone(),
             shutdown.clone(),
         );
-        let members = (membership.clone(), authorization.clone());
-        let groups = Groups::start(transport.clone(), watched, members, config.groups, config.seed, shutdown.clone());
         let trainers = Arc::default();
         let hosting = Hosting::new(blobs.clone(), signer.clone(), config.compute.clone(), Arc::clone(&trainers));
         let clock = config.clock;
@@ -199,7 +194,7 @@ impl NodeCore {
         let core = Arc::new(Self {
             roles: config.roles,
             record: Mutex::new(config.record),
-            invitation: credential,
+            invitation: config.invitation.credential,
             signer,
             verifier,
             services,
@@ -208,6 +203,7 @@ impl NodeCore {
             maintenance,
             context,
             leaders: Mutex::new(BTreeMap::new()),
+            followed: Mutex::default(),
             connections: watch::channel(0).0,
             shutdown,
         });
@@ -364,7 +360,7 @@ impl NodeCore {
         self.welcome();
         let level = self.services.authorization.level(self.node());
         if level < Level::Invited {
-            return Err(Unauthorized::new(self.node(), level).into());
+            return Err(Unauthorized::not_a_member(self.node(), level).into());
         }
         if self.services.models.is_dropped(model) {
             return Err(CreateModelError::Dropped(model.clone()));
@@ -377,14 +373,14 @@ impl NodeCore {
         for (name, bytes) in files {
             manifests.insert(name, self.services.blobs.put(bytes).await?);
         }
-        self.place_on_second(weights.hash, std::iter::once(&weights).chain(manifests.values()).cloned().collect())
-            .await?;
+        self.place_on_second(
+            model,
+            weights.hash,
+            std::iter::once(&weights).chain(manifests.values()).cloned().collect(),
+        )
+        .await?;
         let live = self.services.membership.live();
-        let mut roster = self.services.authorization.found(model, (self.services.clock)(), &live);
-        note_invitations(&mut roster, |node| {
-            let shown = self.services.membership.of_record(node, |r| r.credential.clone()).flatten();
-            shown.filter(|credential| credential.is_authentic(node, &*self.verifier))
-        });
+        let roster = self.services.authorization.found(model, (self.services.clock)(), &live);
         let voters = self.voters(&roster);
         let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files: manifests, roster };
         Box::pin(self.services.groups.create(model, &voters, entry)).await?;
@@ -408,16 +404,17 @@ impl NodeCore {
         voters
     }
 
-    /// Places manifests on the best live holder other than this node, if there is one.
+    /// Places manifests of `model` on the best live holder other than this node, if there is one.
     ///
     /// # Errors
     /// When there are other holders and none takes them.
     pub async fn place_on_second(
         &self,
+        model: &ModelName,
         key: starling_protocol::Hash,
         manifests: Vec<Manifest>,
     ) -> Result<Vec<NodeId>, NoSecondHolder> {
-        let others = self.services.invited.takers().into_iter().filter(|n| *n != self.node());
+        let others = self.services.invited.takers_for(model).into_iter().filter(|n| *n != self.node());
         let order = starling_protocol::placement::holders(key, others, usize::MAX);
         let mut tried = FailedTransfers::default();
         for peer in &order {
@@ -430,25 +427,21 @@ impl NodeCore {
     }
 
     /// Starts a member's part in `model`'s group: the leader, and serving on a server.
-    fn adopt_group(self: &Arc<Self>, model: &ModelName) {
+    pub(crate) fn adopt_group(self: &Arc<Self>, model: &ModelName) {
         let mut leaders = self.leaders.lock();
         if leaders.contains_key(model) {
             return;
         }
         leaders.insert(model.clone(), Leader::start(model.clone(), self.context.clone()));
         spawn(self.clone().announce_model(model.clone()));
-        if self.has(Role::Server)
-            && let Some(state) = self.services.groups.state(model)
-        {
-            let (models, name) = (self.services.models.clone(), model.clone());
-            let sources = move || models.sources_of(&name);
-            let (groups, node) = (self.services.groups.clone(), self.node());
-            let serves = move |state: &ModelState| groups.serves(node, state);
-            let follow = self.hosting.clone().follow(model.clone(), state, sources, serves);
-            let shutdown = self.shutdown.clone();
-            spawn(async move {
-                tokio::select! { biased; () = shutdown.cancelled() => {}, () = follow => {} }
-            });
+        self.serve(model);
+    }
+
+    /// Has a server follow `model` from now on, as far as its permissions let it.
+    fn serve(&self, model: &ModelName) {
+        if self.has(Role::Server) && self.followed.lock().insert(model.clone()) {
+            let serve = self.hosting.clone().serve(self.services.clone(), model.clone());
+            drop(spawn(self.shutdown.clone().run_until_cancelled_owned(serve)));
         }
     }
 
@@ -463,6 +456,7 @@ impl NodeCore {
             self.welcome();
             self.services.models.ask_if_quiet();
             self.keep_voters();
+            self.services.models.list().iter().filter(|a| a.trusts_strangers).for_each(|a| self.serve(&a.model));
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return,
@@ -474,7 +468,7 @@ impl NodeCore {
     }
 
     /// Before there is a model, whose log says it: lets in whoever shows an invitation.
-    fn welcome(&self) {
+    pub(crate) fn welcome(&self) {
         if self.services.authorization.knows_no_model() {
             let (records, now) = (self.services.membership.live_records(), (self.services.clock)());
             self.services.authorization.welcome(&records, now, &*self.verifier);
@@ -499,7 +493,9 @@ impl NodeCore {
             let is_any = !out.is_empty();
             if is_any {
                 let groups = &self.services.groups;
-                let voters: BTreeSet<_> = groups.models().iter().flat_map(|model| groups.voters(model)).collect();
+                let is_live = |model: &&ModelName| !self.services.models.is_dropped(model);
+                let voters: BTreeSet<_> =
+                    groups.models().iter().filter(is_live).flat_map(|model| groups.voters(model)).collect();
                 out.retain(|node| !voters.contains(node));
             }
             let is_news = out != reported;
@@ -583,7 +579,9 @@ impl NodeCore {
         };
         let mut reported = (Instant::now(), None);
         loop {
-            self.services.authorization.note(&model, &state.get().roster);
+            if self.services.groups.level_for(&model, self.node()) >= Level::Invited {
+                self.services.groups.published().set(&model, Some(state.get()).filter(|s| s.trusts_strangers()));
+            }
             let now = self.announcement(&model);
             let news = now.clone().map(|a| ModelAnnouncement { version: PolicyVersion::default(), ..a });
             if news != reported.1 || reported.0.elapsed() >= ANNOUNCE_BEAT {
@@ -611,51 +609,12 @@ impl NodeCore {
         self.record.lock().agent_slots = slots;
     }
 
-    async fn on_leader_call(self: &Arc<Self>, from: NodeId, body: &[u8]) -> Result<LeaderReply, InboundError> {
-        let LeaderCall { model, ask } = decode("leader call", body, CALL_LEN_BYTES_MAX)?;
-        let groups = &self.services.groups;
-        match ask {
-            Ask::Join { lineage } => self.on_join(from, &model, &lineage).await,
-            Ask::Survey => Ok(LeaderReply::MemberState(groups.on_survey(from, &model).await)),
-            Ask::Propose { entry } => Ok(groups.on_propose(from, &model, *entry).await),
-            Ask::Status if self.leader(&model).is_none() => Ok(LeaderReply::NotLeader(None)),
-            Ask::Status => Ok(LeaderReply::Status(Box::new(self.model_status(&model)))),
-            Ask::Job(ask) => {
-                if let JobAsk::Announce { rollouts } = &ask {
-                    check_announced(rollouts)?;
-                }
-                let mut answer = self.leader(&model).and_then(|leader| leader.on_ask(from, ask));
-                if let Some(LeaderReply::Assigned { assignments, .. }) = &mut answer {
-                    for a in assignments {
-                        a.signature = Some(Signature::new(&*self.signer, Domain::Lease, &a.lease(from).body()));
-                    }
-                }
-                Ok(answer.unwrap_or_else(|| {
-                    let leader = groups.leadership(&model).and_then(|v| v.borrow().leader);
-                    LeaderReply::NotLeader(leader.filter(|n| *n != self.node()))
-                }))
-            }
-        }
-    }
-
-    /// Takes part in a model's group, as `from` asks.
-    async fn on_join(
-        self: &Arc<Self>,
-        from: NodeId,
-        model: &ModelName,
-        lineage: &Lineage,
-    ) -> Result<LeaderReply, InboundError> {
-        if !self.has(Role::Server) && !self.has(Role::Witness) {
-            return Ok(LeaderReply::Refused("this node is neither server nor witness".into()));
-        }
-        match self.services.groups.on_join(from, model, lineage).await {
-            Ok(()) => {
-                self.adopt_group(model);
-                Ok(LeaderReply::Joined { store: self.services.groups.store_id() })
-            }
-            Err(e) if e.is_retryable() => Err(InboundError::Unavailable(e.to_string())),
-            Err(e) => Ok(LeaderReply::Refused(e.to_string())),
-        }
+    /// Notes that a connection opened, or the last one to a peer closed.
+    pub(crate) fn note_connection(&self) {
+        self.connections.modify(|n| {
+            *n += 1;
+            true
+        });
     }
 
     /// Asks a model's leader, wherever it is; a leader here is asked without the network.
@@ -667,85 +626,9 @@ impl NodeCore {
     }
 }
 
-/// Checks the lengths of announcements. They wait in a queue whose bound counts rollouts: none may be larger than a job
-/// can make it.
-fn check_announced(rollouts: &[RolloutAnnouncement]) -> Result<(), InboundError> {
-    let malformed =
-        |field, max, got| Err(InboundError::Malformed(format!("field `{field}`: expected at most {max}, got {got}")));
-    if rollouts.len() > ANNOUNCED_MAX {
-        return malformed("rollouts", ANNOUNCED_MAX, rollouts.len());
-    }
-    match rollouts.iter().map(|a| a.holders.len()).max() {
-        Some(most) if most > REPLICATION_MAX => malformed("holders", REPLICATION_MAX, most),
-        _ => Ok(()),
-    }
-}
-
 /// Returns some time after a member came or went.
 async fn crowd_changed(members: &mut watch::Receiver<u64>) -> Result<(), watch::Closed> {
     members.changed().await?;
     sleep(CROWD_PAUSE).await;
     Ok(())
-}
-
-/// The [`Inbound`] of a core: the transport calls it.
-#[derive(Debug)]
-pub struct Dispatch(pub Arc<NodeCore>);
-
-#[async_trait]
-impl Inbound for Dispatch {
-    async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
-        let core = &self.0;
-        match service {
-            Service::Swim => core.services.membership.on_packet(from, &body).await,
-            Service::Raft => core.services.groups.on_raft_call(from, &body).await,
-            Service::Rollouts => core.services.rollouts.on_call(from, &body).await,
-            Service::Blobs => core.services.blobs.on_call(from, &body, &core.services.invited).await,
-            Service::Leader => core.on_leader_call(from, &body).await.map(|r| encode(&r).into()),
-            Service::Models => core.on_question(from, &body).await,
-            Service::Scoring => core.hosting.on_score(&core.services, from, &body, core.refuses_work()).await,
-        }
-    }
-
-    fn is_of_new_step(&self, service: Service, request: &[u8]) -> bool {
-        service == Service::Blobs && self.0.services.blobs.asks_for_preferred(request)
-    }
-
-    async fn on_generate(&self, from: NodeId, mut stream: FrameStream) {
-        if let Some(why) = self.0.refuses_work() {
-            let failed = GenerateFrame::Failed { retryable: true, reason: why.into() };
-            let _ = stream.send.send(encode(&failed).into()).await;
-            return;
-        }
-        self.0.hosting.on_generate(&self.0.services, from, stream).await;
-    }
-
-    fn on_gossip(&self, from: NodeId, topic: &Topic, body: &[u8]) -> Verdict {
-        let core = &self.0;
-        match (topic, decode::<Gossip>("gossip", body, GOSSIP_LEN_BYTES_MAX)) {
-            (Topic::Nodes, Ok(Gossip::Node(signed))) => core.services.membership.on_record(&signed, &*core.verifier),
-            (Topic::Models, Ok(Gossip::Model(a))) => {
-                let verdict = core.services.models.on_announcement(from, a.clone());
-                if verdict == Verdict::Accept {
-                    core.services.groups.on_announcement(&a);
-                }
-                verdict
-            }
-            (_, Ok(_)) => Verdict::Reject, // a valid message on the wrong topic
-            // Newer nodes behind this one may know it.
-            (_, Err(DecodeError::Newer { .. })) => Verdict::Accept,
-            (_, Err(e)) => {
-                tracing::warn!(topic = %topic.name(), error = %e, "gossip refused");
-                Verdict::Reject
-            }
-        }
-    }
-
-    fn on_connection(&self, peer: NodeId, connected: bool) {
-        self.0.services.membership.on_connection(peer, connected);
-        self.0.connections.modify(|n| {
-            *n += 1;
-            true
-        });
-    }
 }

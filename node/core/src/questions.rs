@@ -2,13 +2,12 @@
 //! every node, and what one does not hold it asks of another.
 
 use crate::NodeCore;
-use crate::authorization::Unauthorized;
 use crate::runtime::{Stopped, blocking};
 use crate::transport::{CallError, InboundError};
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::job::JobSpec;
-use starling_protocol::roster::Level;
+use starling_protocol::roster::RosterError;
 use starling_protocol::step::StepSummary;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, HAVE_MAX, ModelsCall, ModelsReply, Service, Unreached};
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
@@ -167,25 +166,39 @@ impl NodeCore {
         (there != Timestamp::default()).then(|| here.0.wrapping_sub(there.0).cast_signed())
     }
 
-    async fn question(&self, peer: NodeId, question: &ModelsCall) -> Result<ModelsReply, QuestionError> {
+    pub(crate) async fn question(&self, peer: NodeId, question: &ModelsCall) -> Result<ModelsReply, QuestionError> {
         let answer = self.transport().call(peer, Service::Models, encode(question).into(), ASK_LIMIT).await?;
         Ok(decode("models reply", &answer, CALL_LEN_BYTES_MAX)?)
     }
 
     /// Serves a [`Service::Models`] call.
-    pub(crate) async fn on_question(&self, from: NodeId, body: &[u8]) -> Result<Bytes, InboundError> {
+    pub(crate) async fn on_question(&self, from: NodeId, call: ModelsCall) -> Result<Bytes, InboundError> {
         let failed = |e: QuestionError| InboundError::Unavailable(e.to_string());
         let mut reply = ModelsReply { now: (self.clock())(), ..ModelsReply::default() };
-        match decode("models call", body, CALL_LEN_BYTES_MAX)? {
-            ModelsCall::List => reply.models = self.models().reported(),
+        match call {
+            ModelsCall::List => {
+                reply.models = self.models().reported();
+                reply.decisions = self.authorization().interim().map(|i| i.decisions().to_vec()).unwrap_or_default();
+            }
+            ModelsCall::Decided(decision) => {
+                let decided = match decision.is_authentic(&**self.verifier()) {
+                    true => self.authorization().decide_interim(&decision),
+                    false => Err(RosterError::NotSigned(decision.by())),
+                };
+                if let Err(why) = decided {
+                    // A model's first announcement may cross the decision.
+                    if why != RosterError::OtherRoster {
+                        self.invited().note(from, "decide about members", &why.to_string());
+                    }
+                    return Err(InboundError::Unavailable(why.to_string()));
+                }
+            }
             ModelsCall::Roster(model) => reply.roster = self.authorization().roster(&model).map(|r| (*r).clone()),
             ModelsCall::Steps { model, from: version } => {
-                invited(from, self.authorization().level_for(&model, from))?;
                 let reported = self.own_steps(&model, version, STEPS_LEN_BYTES).await.map_err(failed)?;
                 (reply.steps, reply.has_more) = reported;
             }
             ModelsCall::Job { model, job } => {
-                invited(from, self.authorization().level_for(&model, from))?;
                 reply.job = self.own_job(&model, job).map(Box::new);
             }
             ModelsCall::Trained(rollouts) if rollouts.len() > HAVE_MAX => {
@@ -195,7 +208,6 @@ impl NodeCore {
             // Who has the id of a rollout has had the rollout: strangers may know what became of theirs.
             ModelsCall::Trained(rollouts) => reply.trained = self.consumed_here(rollouts).await.map_err(failed)?,
             ModelsCall::Unreached => {
-                invited(from, self.authorization().level(from))?;
                 reply.unreached = self.missed();
             }
         }
@@ -231,14 +243,5 @@ impl NodeCore {
         let read = move || rollouts.into_iter().map(|id| consumed::is_consumed(&*store, id)).collect();
         let found: Result<_, StoreError> = blocking(read).await?;
         Ok(found?)
-    }
-}
-
-/// Refuses what only invited nodes are told.
-fn invited(from: NodeId, level: Level) -> Result<(), InboundError> {
-    if level >= Level::Invited {
-        Ok(())
-    } else {
-        Err(InboundError::Unavailable(Unauthorized::new(from, level).to_string()))
     }
 }

@@ -28,7 +28,7 @@ async fn world() -> World {
     let creator = world.core(id(1));
     let tiny = model();
     world.as_node(id(1), creator.create_model(&tiny, b"weights".to_vec(), BTreeMap::new())).await.unwrap();
-    let stranger = Invitation { trusted: Some([OWNER.0, id(1), id(2)].into()), credential: None, founder: None };
+    let stranger = Invitation { trusted: Some([OWNER.0, id(1), id(2)].into()), ..Invitation::default() };
     world.start_as(id(STRANGER), Role::Server, stranger).await;
     world.settle().await;
     world

@@ -79,7 +79,12 @@ fn replica(steps: u64) -> Replica {
 
 impl Replica {
     fn known(&self, now: Timestamp) -> CollectorView {
-        CollectorView { models: vec![(model(), Arc::new(self.state.clone()))], complete: true, now }
+        CollectorView {
+            models: vec![(model(), Arc::new(self.state.clone()))],
+            superseded: Vec::new(),
+            complete: true,
+            now,
+        }
     }
     fn collect(&self, collector: &mut Collector, known: &CollectorView) -> Collected {
         collector.step(&*self.store, known, &config(), false).unwrap()

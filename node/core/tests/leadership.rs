@@ -213,7 +213,7 @@ async fn world_that_trains(
     world.as_node(id(1), creator.create_model(&model(), weights, files)).await.unwrap();
     let lines = b"{\"id\":\"a\"}\n{\"id\":\"b\"}\n".to_vec();
     let train = world.as_node(id(1), creator.blobs().put(lines)).await.unwrap();
-    world.as_node(id(1), creator.place_on_second(train.hash, vec![train.clone()])).await.unwrap();
+    world.as_node(id(1), creator.place_on_second(&model(), train.hash, vec![train.clone()])).await.unwrap();
     let spec = JobSpec { seed: 1, optimizer_state_every: moments_every, trainer, ..job_spec(train) };
     let entry = ControlEntry::JobSubmitted { job: JOB, spec: Box::new(spec), at: Timestamp(1) };
     world.until("the model is known", 20 * SECOND, |w| leader(w).is_some()).await;

@@ -13,5 +13,7 @@ mod maintenance;
 mod membership;
 mod mesh;
 mod network;
+mod permissions;
+mod rosters;
 mod strangers;
 mod transfers;

@@ -8,10 +8,10 @@ use crate::holders::{JOB, World, seal};
 use compute::{Control, FakeCompute};
 use starling_core::client::{Claimed, Client, ClientConfig, CompletionEvent, GenerationError};
 use starling_core::compute::Compute;
-use starling_protocol::assignment::Assignment;
+use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{ControlEntry, JobEnd};
-use starling_protocol::job::{JobSpec, Sampling};
+use starling_protocol::job::{EvaluateSpec, JobSpec, Sampling};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::penalties::Penalties;
 use starling_protocol::record::Role;
@@ -19,7 +19,7 @@ use starling_protocol::rollout::{OUTPUT_LEN_BYTES_MAX, ROLLOUT_LEN_BYTES_MAX, Ro
 use starling_protocol::roster::Strangers;
 use starling_protocol::signed::{Domain, Signature};
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, Generate, RolloutCall, RolloutReply, Service};
-use starling_protocol::{EpisodeId, PolicyVersion, RolloutId, Timestamp};
+use starling_protocol::{EpisodeId, JobId, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::consumed::mark_consumed;
 use starling_storage::{Batch, Durability, Store};
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Neither invited nor believed.
-const STRANGER: u8 = 50;
+pub(crate) const STRANGER: u8 = 50;
 
 /// Two invited holders, a stranger that says it is one too, and an invited gateway.
 async fn world_with_a_stranger(role: Role) -> World {
@@ -116,7 +116,7 @@ async fn a_stranger_stores_only_what_it_ran_under_a_lease_and_only_so_much() {
     let unleased = seal(2, TestKey(id(STRANGER)));
     assert!(why(asks(&[&unleased]).await).contains("that a leader leased to it"));
     let self_leased = leased(1, 0, STRANGER, 100);
-    assert!(why(asks(&[&self_leased]).await).contains("has no say"));
+    assert!(why(asks(&[&self_leased]).await).contains("is not invited"));
 
     let (good, again) = (leased(1, 1, 2, 3 << 20), leased(1, 2, 2, 3 << 20));
     assert_eq!(asks(&[&good, &unleased]).await, RolloutReply::Stored(vec![good.id]), "the good one counts");
@@ -163,13 +163,13 @@ async fn a_stranger_reads_its_own_rollouts_alone_and_has_nobody_hold_anything() 
 }
 
 /// Invited servers 1 to 3 and the stranger, a server too, with a model and a job that takes strangers' work or not.
-struct Training {
-    world: World,
+pub(crate) struct Training {
+    pub(crate) world: World,
     controls: BTreeMap<u8, Arc<Control>>,
 }
 
 impl Training {
-    async fn start(strangers: Strangers, stranger: Role) -> Self {
+    pub(crate) async fn start(strangers: Strangers, stranger: Role) -> Self {
         let mut world = World::new();
         let mut controls = BTreeMap::new();
         for (n, role) in [(1, Role::Server), (2, Role::Server), (3, Role::Server), (STRANGER, stranger)] {
@@ -205,17 +205,17 @@ impl Training {
         training
     }
 
-    async fn propose(&self, entry: ControlEntry) {
+    pub(crate) async fn propose(&self, entry: ControlEntry) {
         let core = self.world.core(id(1));
         self.world.as_node(id(1), core.models().propose(&model(), entry)).await.unwrap();
     }
 
-    fn client(&self, n: u8) -> Client {
+    pub(crate) fn client(&self, n: u8) -> Client {
         Client::new(self.world.core(id(n)), ClientConfig::default())
     }
 
     /// Claims `want` episodes until there is an answer of the open job.
-    async fn claim(&self, client: &Client, want: usize) -> Claimed {
+    pub(crate) async fn claim(&self, client: &Client, want: usize) -> Claimed {
         loop {
             let claimed = self.world.as_node(client.core().node(), client.claim(&[], want, &[])).await;
             if !claimed.wait.as_ref().is_some_and(|wait| wait.contains("catches up")) {
@@ -253,7 +253,7 @@ impl Training {
     }
 }
 
-fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) -> Generate {
+pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) -> Generate {
     Generate {
         model: model(),
         prompt: vec![7, 8, 9],
@@ -286,7 +286,7 @@ async fn a_job_that_takes_nothing_from_strangers_gives_them_neither_episodes_nor
     assert!(matches!(&got, Err(GenerationError::Refused(why)) if why.contains("starling ticket")), "{got:?}");
     let scores = training.world.as_node(id(STRANGER), client.score(&model(), &[1, 2], 1)).await;
     assert!(matches!(&scores, Err(GenerationError::Refused(why)) if why.contains("starling ticket")), "{scores:?}");
-    assert_eq!(training.refusals(), ["ask tiny", "run episodes of tiny"]);
+    assert_eq!(training.refusals(), ["ask tiny for completions", "have tiny score texts", "run episodes of tiny"]);
     assert_eq!(training.answer(&training.client(99), request(None, 0, 4)).await, Ok(4), "others are served as before");
 }
 
@@ -312,7 +312,7 @@ async fn a_trusted_stranger_gets_a_few_episodes_and_answers_for_these_alone() {
     // A lease is its holder's.
     let thief = training.client(99);
     assert_eq!(training.answer(&thief, request(Some(leased), 3, 4)).await, Ok(4), "who is invited needs none");
-    assert_eq!(training.refusals(), ["ask tiny"]);
+    assert_eq!(training.refusals(), ["ask tiny for completions"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -334,14 +334,34 @@ async fn strangers_servers_answer_only_while_a_job_trusts_them() {
     let training = Training::start(Strangers::Trusted, Role::Server).await;
     let serving = |w: &World| w.core(id(99)).models().servers_of(&model()).contains(&id(STRANGER));
     training.world.until("the stranger serves", 60 * SECOND, serving).await;
-    let client = training.client(99);
-    let ask = async || {
-        let asked = (0..8).map(|_| training.answer(&client, request(None, 0, 4)));
+    let trusting =
+        Client::new(training.world.core(id(99)), ClientConfig { trusts_strangers: true, ..ClientConfig::default() });
+    let (careful, sandboxing) = (training.client(99), training.client(99));
+    // Whether the stranger generates some of eight completions.
+    let is_asked = async |client: &Client, episode: Option<&Assignment>| {
+        let before = training.begun(STRANGER);
+        let asked = (0..8).map(|call| training.answer(client, request(episode, call, 4)));
         assert!(futures::future::join_all(asked).await.iter().all(|got| *got == Ok(4)));
+        training.begun(STRANGER) > before
     };
-    ask().await;
+    let episode = training.claim(&trusting, 1).await.assignments.remove(0);
+    assert!(is_asked(&trusting, Some(&episode)).await, "the job trusts it");
+    assert!(!is_asked(&trusting, None).await, "an application's or a judge's call");
+    let unknown = Assignment { episode: EpisodeId([9; 16]), ..episode.clone() };
+    assert!(!is_asked(&trusting, Some(&unknown)).await, "an episode that is not this job's");
+    let unsandboxed = training.claim(&careful, 1).await.assignments.remove(0);
+    assert!(!is_asked(&careful, Some(&unsandboxed)).await, "its completions would run the agent's tools");
+    let sandboxed = training.claim(&sandboxing, 1).await.assignments.remove(0);
+    sandboxing.note_sandboxed(sandboxed.episode);
+    assert!(is_asked(&sandboxing, Some(&sandboxed)).await);
     let before = training.begun(STRANGER);
-    assert!(before > 0, "the job trusts it");
+
+    // It is outside the group, and has neither the log nor the tasks.
+    let stranger = training.world.core(id(STRANGER));
+    assert!(stranger.groups().models().is_empty());
+    let tasks = training.world.core(id(1)).groups().state(&model()).unwrap().get().jobs[0].spec.tasks[0].train.clone();
+    let fetched = training.world.as_node(id(STRANGER), stranger.blobs().fetch(&tasks, &[1, 2, 3].map(id))).await;
+    assert!(fetched.is_err());
 
     // It does not vouch for its own episodes.
     let own = training.client(STRANGER);
@@ -354,8 +374,53 @@ async fn strangers_servers_answer_only_while_a_job_trusts_them() {
     training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }).await;
     let over = |w: &World| w.core(id(99)).models().get(&model()).is_some_and(|a| a.running_job.is_none());
     training.world.until("the job is over", 20 * SECOND, over).await;
-    ask().await;
-    assert_eq!(training.begun(STRANGER), before);
+    assert!(!is_asked(&trusting, Some(&episode)).await);
+    assert!(serving(&training.world), "the next job may trust it too");
+    let spec = JobSpec { strangers: Strangers::Off, ..job_spec(tasks) };
+    training.propose(ControlEntry::JobSubmitted { job: JobId([8; 16]), spec: Box::new(spec), at: Timestamp(2) }).await;
+    training.world.until("it serves no more", 10 * SECOND, |w| !serving(w)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn strangers_servers_get_no_evaluation() {
+    let training = Training::start(Strangers::Trusted, Role::Server).await;
+    let world = &training.world;
+    let mut spec = world.core(id(1)).groups().state(&model()).unwrap().get().jobs[0].spec.clone();
+    spec.tasks[0].heldout = Some(spec.tasks[0].train.clone());
+    spec.evaluate = EvaluateSpec { at_start: true, samples: 4, pass_reward: 1.0, ..EvaluateSpec::default() };
+    let job = JobId([8; 16]);
+    training.propose(ControlEntry::JobSubmitted { job, spec: Box::new(spec), at: Timestamp(2) }).await;
+    training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }).await;
+    let models = world.core(id(99)).models().clone();
+    let serves = |_: &World| {
+        models.servers_of(&model()).contains(&id(STRANGER)) && models.get(&model()).unwrap().running_job == Some(job)
+    };
+    world.until("the stranger serves the next job", 60 * SECOND, serves).await;
+    let client = Client::new(world.core(id(99)), ClientConfig { trusts_strangers: true, ..ClientConfig::default() });
+    let episode = training.claim(&client, 1).await.assignments.remove(0);
+    assert_ne!(episode.purpose, Purpose::Train);
+    let asked = (0..8).map(|call| training.answer(&client, request(Some(&episode), call, 4)));
+    assert!(futures::future::join_all(asked).await.iter().all(|got| *got == Ok(4)));
+    assert_eq!(training.begun(STRANGER), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_was_given_back_buys_nothing_after_its_end() {
+    let training = Training::start(Strangers::Trusted, Role::Client).await;
+    let (world, client) = (&training.world, training.client(STRANGER));
+    let leased = training.claim(&client, 1).await.assignments.remove(0);
+    world.as_node(id(STRANGER), client.abort(&leased, "no".into())).await;
+    let stores = async |agent: &str| {
+        let sealed =
+            Rollout::begin(&leased, id(STRANGER), agent.into(), Timestamp(1)).seal(&TestKey(id(STRANGER))).unwrap();
+        asks_for_rollouts(world, STRANGER, &put(&[&sealed])).await
+    };
+    assert_eq!(training.answer(&client, request(Some(&leased), 0, 4)).await, Ok(4));
+    assert!(matches!(stores("early").await, RolloutReply::Stored(_)));
+    sleep(602 * SECOND).await;
+    let got = training.answer(&client, request(Some(&leased), 1, 4)).await;
+    assert!(matches!(&got, Err(GenerationError::Refused(why)) if why.contains("until their leases end")), "{got:?}");
+    assert!(matches!(stores("late").await, RolloutReply::Refused(why) if why.contains("until its lease ends")));
 }
 
 /// A holder that says "consumed" of everything would have all copies given up, one after the other.

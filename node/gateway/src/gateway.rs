@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::rollout::OUTPUT_LEN_BYTES_MAX;
+use starling_protocol::roster::Level;
 use starling_protocol::{EpisodeId, EpisodeKey, Hash, RolloutId, Timestamp};
 use std::collections::HashMap;
 use std::fmt;
@@ -26,7 +27,11 @@ pub struct GatewayConfig {
     /// this machine reaches.
     pub open_inference: bool,
     /// Bearer token for beginning episodes and listing all of them; `None`: any caller may.
+    pub http_token: Option<String>,
+    /// Bearer token of the routes that submit jobs and control the node; `None`: nobody may.
     pub admin_token: Option<String>,
+    /// Keys that may read the metrics and nothing else.
+    pub metrics_keys: Vec<String>,
     /// Limits of each episode's key.
     pub episode_limits: KeyLimits,
     /// Further keys, for callers outside episodes; they work even if callers without a key are refused.
@@ -58,7 +63,9 @@ impl Default for GatewayConfig {
         Self {
             base_url: "http://127.0.0.1:10086/v1".into(),
             open_inference: true,
+            http_token: None,
             admin_token: None,
+            metrics_keys: Vec::new(),
             episode_limits: KeyLimits::default(),
             keys: Vec::new(),
             body_len_bytes_max: 8 << 20,
@@ -181,6 +188,8 @@ pub(crate) struct Inner {
     pub(crate) arriving: Arc<Semaphore>,
     /// The judge of answers to applications, see [`crate::one_to_many`].
     pub(crate) judge: OnceLock<Arc<dyn Judge>>,
+    /// The level of this node in the mesh; without it, the node counts as invited.
+    pub(crate) level: OnceLock<Box<dyn Fn() -> Level + Send + Sync>>,
     /// Keys outside episodes, by hash.
     pub(crate) keys: HashMap<Hash, Arc<KeyUse>>,
     /// Stored conversations of callers outside an episode.
@@ -211,13 +220,18 @@ impl Gateway {
         let (in_flight, arriving) = (places(), places());
         let (responses, episodes) = (Mutex::default(), Mutex::default());
         let keys = config.keys.iter().map(|k| (hash(&k.key), Arc::new(KeyUse::new(k.limits)))).collect();
-        let judge = OnceLock::new();
-        Self(Arc::new(Inner { backend, config, in_flight, arriving, judge, keys, responses, episodes }))
+        let (judge, level) = (OnceLock::new(), OnceLock::new());
+        Self(Arc::new(Inner { backend, config, in_flight, arriving, judge, level, keys, responses, episodes }))
     }
 
     /// Sets the judge that scores answers to applications; only the first one counts.
     pub fn judged_by(&self, judge: Arc<dyn Judge>) {
         let _ = self.0.judge.set(judge);
+    }
+
+    /// Sets how the routes learn this node's level in the mesh; later calls have no effect.
+    pub fn set_level(&self, level: impl Fn() -> Level + Send + Sync + 'static) {
+        let _already = self.0.level.set(Box::new(level));
     }
 
     /// The HTTP routes under `/v1`.

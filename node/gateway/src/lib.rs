@@ -36,5 +36,5 @@ pub use backend::{
     Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
 };
 pub use gateway::{AbortError, BeginError, EndError, EpisodeHandle, EpisodeInfo, Gateway, GatewayConfig};
-pub use http::{ApiKey, KeyLimits, with_request_ids};
+pub use http::{ApiKey, KeyLimits, permissions, with_request_ids};
 pub use one_to_many::{Candidate, Judge, JudgeError, ModelJudge, asked_again, number_in, winner_in};

@@ -43,6 +43,11 @@ pub async fn revoke(
         Whom::Node(node) if out.is_empty() => format!("{} was already banned", short(node)),
         _ => format!("banned: {}", out.join(", ")),
     })?;
+    for grant in &done.open_invitations {
+        eprintln!(
+            "invitation {grant} is still open, and may admit the same machine again: `starling revoke {grant}` ends it"
+        );
+    }
     if matches!(revoked, Whom::Grant(_)) && since.is_none() {
         eprintln!("nodes that already joined with it remain: `--since TIME` bans them too");
     }
@@ -72,7 +77,8 @@ fn meant(what: &str) -> anyhow::Result<(String, Option<NodeId>)> {
 
 /// Nodes that a decision shut out for any model.
 fn shut_out(done: &MembersChanged) -> Vec<String> {
-    let mut out: Vec<String> = done.models.iter().flat_map(|result| &result.shut_out).map(short).collect();
+    let mut out: Vec<String> =
+        done.models.iter().flat_map(|result| &result.shut_out).chain(&done.banned).map(short).collect();
     out.sort_unstable();
     out.dedup();
     out
@@ -115,7 +121,9 @@ pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) ->
     print(json, &list, || {
         if rosters.is_empty() {
             let trusted = list.trusted.iter().flatten().map(|n| format!("{}  invited", short(n)));
-            let lines = trusted.chain(strangers).collect::<Vec<_>>().join("\n");
+            let members: Vec<String> =
+                list.interim.as_ref().map_or_else(|| trusted.collect(), |roster| vec![people(roster)]);
+            let lines = members.into_iter().chain(strangers).collect::<Vec<_>>().join("\n");
             return format!("no model is known yet; the first one begins with these members\n{lines}");
         }
         // Models of one mesh mostly have the same people.
@@ -142,7 +150,9 @@ fn people(roster: &Roster) -> String {
     for (node, member) in &roster.members {
         let by = member.grant.map(|grant| format!(", by invitation {grant}")).unwrap_or_default();
         let (since, inviter) = (show_time(member.since), short(&member.by));
-        lines.push(format!("{}  invited since {since} by {inviter}{by}", short(node)));
+        // Of the nodes that a ticket names, neither time nor inviter is known.
+        let how = if member.since.0 == 0 { String::new() } else { format!(" since {since} by {inviter}{by}") };
+        lines.push(format!("{}  invited{how}", short(node)));
     }
     lines.extend(roster.shut_out.iter().map(|(node, at)| format!("{}  banned since {}", short(node), show_time(*at))));
     for (grant, used) in &roster.grants {
@@ -163,12 +173,14 @@ pub async fn owners(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     let list = client.call(routes::MEMBERS, &MembersQuery::default()).await?;
     let rosters = rosters(&list);
     let facts: Vec<Value> = rosters.iter().map(|(model, r)| json!({ "model": model, "owners": r.owners })).collect();
-    print(json, &json!({ "models": facts }), || {
+    let interim = list.interim.as_ref().filter(|roster| !roster.is_empty());
+    print(json, &json!({ "models": facts, "interim": interim.map(|roster| &roster.owners) }), || {
         let name = |node: &NodeId| format!("{}{}", short(node), if *node == list.node { " (this node)" } else { "" });
         let line = |(model, roster): &(&str, &Roster)| {
             format!("{model:<24} {}", roster.owners.iter().map(name).collect::<Vec<_>>().join(", "))
         };
-        let lines: Vec<String> = rosters.iter().map(line).collect();
+        let next = interim.map(|roster| ("the next model", roster));
+        let lines: Vec<String> = rosters.iter().chain(&next).map(line).collect();
         if lines.is_empty() { "no model is known on this mesh yet".into() } else { lines.join("\n") }
     })
 }
@@ -201,8 +213,8 @@ pub async fn import(client: &AdminClient, file: &Path, json: bool) -> anyhow::Re
     let (_, key) = read_key(file)?;
     let done = change(client, MemberChange::TakeOver(key), None).await?;
     print(json, &done, || {
-        let models = done.models.iter().map(|result| result.model.as_str());
-        format!("this node is an owner of {}", models.collect::<Vec<_>>().join(", "))
+        let models: Vec<_> = done.models.iter().map(|result| result.model.as_str()).collect();
+        format!("this node is an owner of {}", if models.is_empty() { "the mesh".into() } else { models.join(", ") })
     })?;
     for_all(&done)
 }

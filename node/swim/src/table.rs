@@ -96,6 +96,12 @@ impl Table {
     pub fn live(&self) -> usize {
         self.live
     }
+    /// Whether `known` would take room from the second half of the records' bytes, which is kept for invited nodes.
+    #[must_use]
+    pub fn needs_reserved_room(&self, known: &VerifiedRecord) -> bool {
+        let old = self.record(known.record.node).map_or(0, |old| old.len_bytes());
+        known.len_bytes() > old && self.records_bytes - old + known.len_bytes() > RECORDS_BYTES_MAX / 2
+    }
     /// Number of live nodes without a known record.
     #[must_use]
     pub fn unrecorded(&self) -> usize {

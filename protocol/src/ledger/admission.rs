@@ -35,6 +35,8 @@ pub enum Surplus {
     Stale,
     /// The rollout's evaluation is over, or its place in it is taken.
     EvaluationOver,
+    /// The lease of the untrusted node that ran the episode has reached its signed end.
+    LeaseEnded,
 }
 
 impl Ledger {
@@ -94,6 +96,10 @@ impl Ledger {
         if !is_leased && !needs_none {
             return Admission::Invalid(format!("no leader of this model leased episode {}", r.episode));
         }
+        if holder.is_none() && r.episode.lease_end().is_some_and(|end| end <= self.now) {
+            return Admission::Ignored(Surplus::LeaseEnded);
+        }
+        self.allowances.redeem(r.episode);
         // Only this run's lease ends here. Another run of the episode goes on until this one is found to count.
         let lease = self.release(r.episode);
         if let Some(lease) = &lease {

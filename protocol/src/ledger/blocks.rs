@@ -102,7 +102,7 @@ impl Ledger {
             }
             let group = self.open_group(now);
             for _ in 0..size {
-                given.push(self.lease(now, holder, super::leases::LeaseTarget::Group(group)));
+                given.push(self.lease(now, holder, super::leases::LeaseTarget::Group(group), false));
             }
             let until = now + Duration::from_millis(self.job.spec.lease_ttl_ms);
             self.blocks.entry(holder).and_modify(|b| b.size += size).or_insert(Block { size, until });

@@ -61,6 +61,17 @@ impl Ledger {
         stocked: usize,
         running: &[HeldLease],
     ) -> (Vec<Assignment>, Vec<EpisodeId>, Option<WaitReason>) {
+        self.claim(now, (holder, false), want, stocked, running)
+    }
+
+    pub(super) fn claim(
+        &mut self,
+        now: Timestamp,
+        (holder, of_stranger): (NodeId, bool),
+        want: usize,
+        stocked: usize,
+        running: &[HeldLease],
+    ) -> (Vec<Assignment>, Vec<EpisodeId>, Option<WaitReason>) {
         self.handle_timeout(now);
         let expires = now + Duration::from_millis(self.job.spec.lease_ttl_ms);
         let mut revoked = Vec::new();
@@ -88,14 +99,16 @@ impl Ledger {
         let tasks_len_bytes = |given: &[Assignment]| given.iter().map(|a| a.task_line.len()).sum::<usize>();
         while given.len() < want.min(CLAIM_MAX) && tasks_len_bytes(&given) < CLAIM_TASKS_LEN_BYTES_MAX {
             match self.next_place(now) {
-                Ok(place) => given.push(self.lease(now, holder, place)),
-                Err(reason) => match self.straggler(now, holder).and_then(|slow| self.hedge(now, holder, slow)) {
-                    Some(second) => given.push(second),
-                    None => {
-                        wait = Some(reason);
-                        break;
+                Ok(place) => given.push(self.lease(now, holder, place, of_stranger)),
+                Err(reason) => {
+                    match self.straggler(now, holder).and_then(|slow| self.hedge(now, holder, slow, of_stranger)) {
+                        Some(second) => given.push(second),
+                        None => {
+                            wait = Some(reason);
+                            break;
+                        }
                     }
-                },
+                }
             }
         }
         let refused = matches!(wait, Some(WaitReason::QuotaFull { .. } | WaitReason::EvaluationFull));
@@ -158,11 +171,18 @@ impl Ledger {
         id
     }
 
-    pub(super) fn lease(&mut self, now: Timestamp, holder: NodeId, place: LeaseTarget) -> Assignment {
+    pub(super) fn lease(
+        &mut self,
+        now: Timestamp,
+        holder: NodeId,
+        place: LeaseTarget,
+        of_stranger: bool,
+    ) -> Assignment {
         let seed = self.draw();
         let mut episode = [0; 16];
         episode.copy_from_slice(&seed[..16]);
         let episode = EpisodeId(episode);
+        let episode = if of_stranger { episode.ending_at(now + self.longest(place)) } else { episode };
         let spec = &self.job.spec;
         let of_set = |set: usize| spec.tasks[set].own.sampling.unwrap_or(spec.sampling);
         let mut sampling = spec.sampling;
@@ -293,6 +313,7 @@ impl Ledger {
         if !self.is_held(holder, episode) {
             return false;
         }
+        self.allowances.forfeit(episode, holder);
         let rival = self.release(episode).and_then(|lease| lease.rival);
         if let Some(rival) = rival.and_then(|rival| self.leases.get_mut(&rival)) {
             rival.doubtful = true;
@@ -312,7 +333,9 @@ impl Ledger {
 
     /// Ends a lease that ran out.
     pub(super) fn expire(&mut self, episode: EpisodeId) {
-        let rival = self.release(episode).and_then(|lease| lease.rival);
+        let lease = self.release(episode);
+        lease.iter().for_each(|lease| self.allowances.forfeit(episode, lease.holder));
+        let rival = lease.and_then(|lease| lease.rival);
         // The other run is as late as before, and may get a new second run.
         if let Some(rival) = rival.and_then(|rival| self.leases.get_mut(&rival)) {
             rival.hedged = false;

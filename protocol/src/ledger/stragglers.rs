@@ -54,8 +54,8 @@ impl Ledger {
     }
 
     /// The usual length of episodes like this one; `None` before the first of its set has ended.
-    pub(super) fn usual_length(&self, lease: &Lease) -> Option<Duration> {
-        let pace = self.set_of(lease.place).and_then(|set| self.paces.get(set))?;
+    pub(super) fn usual_length(&self, place: LeaseTarget) -> Option<Duration> {
+        let pace = self.set_of(place).and_then(|set| self.paces.get(set))?;
         (pace.mean > 0.0).then(|| Duration::try_from_secs_f64(pace.mean).unwrap_or(Duration::MAX))
     }
 
@@ -109,13 +109,19 @@ impl Ledger {
     }
 
     /// Leases a second run of a leased episode, in the place of the one that it has.
-    pub(super) fn hedge(&mut self, now: Timestamp, holder: NodeId, slow: EpisodeId) -> Option<Assignment> {
+    pub(super) fn hedge(
+        &mut self,
+        now: Timestamp,
+        holder: NodeId,
+        slow: EpisodeId,
+        of_stranger: bool,
+    ) -> Option<Assignment> {
         let Lease { place, seed, doubtful, rival, .. } = *self.leases.get(&slow)?;
         if let Some(late_too) = rival {
             self.release(late_too);
         }
         let seed = seed.filter(|_| !doubtful && rival.is_none());
-        let mut second = self.lease(now, holder, place);
+        let mut second = self.lease(now, holder, place, of_stranger);
         // Two runs share one place: the one that is given up leaves it to the other.
         if let LeaseTarget::Group(id) = place
             && let Some(group) = self.groups.get_mut(&id)

@@ -3,7 +3,7 @@
 //! Identities are free, so what one stranger may hold up must be little: some places, for some minutes.
 
 use super::Ledger;
-use super::leases::Lease;
+use super::leases::{Lease, LeaseTarget};
 use crate::assignment::{Assignment, SignedLease};
 use crate::ids::{EpisodeId, NodeId};
 use crate::time::Timestamp;
@@ -26,6 +26,49 @@ const LENGTH_MIN: Duration = Duration::from_secs(3);
 const UNKNOWN_LENGTH_MAX: Duration = Duration::from_secs(600);
 /// Gateways whose rollouts are counted, at 40 bytes each. Whoever has the fewest is forgotten, and begins anew.
 const GATEWAYS_MAX: usize = 4096;
+
+/// Announcements that a stranger may make for each lease: a call whose reply was lost is repeated.
+const ANNOUNCEMENTS_PER_LEASE: u64 = 2;
+
+/// What strangers have used of their limits, besides their running leases.
+#[derive(Debug, Default)]
+pub(super) struct Allowances {
+    /// Leases that were given back or expired before their signed end, with their holders. Servers and holders still
+    /// honour them, so they count against the limit until then. At most one for each lease given in ten minutes.
+    forfeited: BTreeMap<EpisodeId, NodeId>,
+    /// Rollouts that each stranger may still announce.
+    announcements: BTreeMap<NodeId, u64>,
+}
+
+impl Allowances {
+    pub(super) fn forfeit(&mut self, episode: EpisodeId, holder: NodeId) {
+        if episode.lease_end().is_some() {
+            self.forfeited.insert(episode, holder);
+        }
+    }
+
+    /// The episode's rollout came after all.
+    pub(super) fn redeem(&mut self, episode: EpisodeId) {
+        self.forfeited.remove(&episode);
+    }
+
+    fn forfeited_by(&mut self, now: Timestamp, stranger: NodeId) -> u64 {
+        self.forfeited.retain(|episode, _| episode.lease_end().is_some_and(|end| now < end));
+        self.forfeited.values().filter(|holder| **holder == stranger).count() as u64
+    }
+
+    fn note_leases(&mut self, stranger: NodeId, new: u64, most: u64) {
+        if new == 0 {
+            return;
+        }
+        // A forgotten stranger's rollouts are still found when the leader lists what the holders have.
+        if self.announcements.len() >= GATEWAYS_MAX {
+            self.announcements.pop_first();
+        }
+        let left = self.announcements.entry(stranger).or_default();
+        *left = (*left + new * ANNOUNCEMENTS_PER_LEASE).min(most * ANNOUNCEMENTS_PER_LEASE);
+    }
+}
 
 /// Rollouts of each gateway that counted in this term.
 #[derive(Debug, Default)]
@@ -64,9 +107,9 @@ impl Ledger {
     ) -> (Vec<Assignment>, Vec<EpisodeId>, Option<WaitReason>) {
         self.handle_timeout(now);
         self.end_overdue(now, stranger);
-        let most = self.merits.most(stranger, slots);
+        let (most, forfeited) = (self.merits.most(stranger, slots), self.allowances.forfeited_by(now, stranger));
         let of = |is: &dyn Fn(&Lease) -> bool| self.leases.values().filter(|lease| is(lease)).count() as u64;
-        let mut free = most.saturating_sub(of(&|lease| lease.holder == stranger));
+        let mut free = most.saturating_sub(of(&|lease| lease.holder == stranger) + forfeited);
         if self.merits.is_untried(stranger) && self.leases.values().any(|lease| !lease.of_stranger) {
             let taken = of(&|lease| lease.of_stranger && self.merits.is_untried(lease.holder));
             free = free.min((self.quota() / UNTRIED_PART).max(FIRST_MAX).saturating_sub(taken));
@@ -84,10 +127,12 @@ impl Ledger {
         }
         let evaluates = self.evaluation.is_some();
         let wanted = if evaluates { 0 } else { want.min(usize::try_from(free).unwrap_or(usize::MAX)) };
-        let (given, ended, wait) = self.handle_claim(now, stranger, wanted, 0, &renewed);
+        let (given, ended, wait) = self.claim(now, (stranger, true), wanted, 0, &renewed);
+        let mut new = 0;
         for lease in self.leases.values_mut().filter(|lease| lease.holder == stranger) {
-            lease.of_stranger = true;
+            new += u64::from(!std::mem::replace(&mut lease.of_stranger, true));
         }
+        self.allowances.note_leases(stranger, new, most);
         revoked.extend(ended);
         let wait = wait.or((given.len() < want).then_some(match evaluates {
             true => WaitReason::EvaluationOfInvited,
@@ -96,16 +141,27 @@ impl Ledger {
         (given, revoked, wait)
     }
 
+    /// How many of `wanted` rollouts `stranger` may announce now, which are then deducted from its allowance.
+    pub fn handle_announcements(&mut self, stranger: NodeId, wanted: usize) -> usize {
+        let Some(left) = self.allowances.announcements.get_mut(&stranger) else { return 0 };
+        let allowed = wanted.min(usize::try_from(*left).unwrap_or(usize::MAX));
+        *left -= allowed as u64;
+        allowed
+    }
+
     /// Ends the leases of `stranger` that it has had for too long, however often it renewed them.
     fn end_overdue(&mut self, now: Timestamp, stranger: NodeId) {
-        let is_overdue = |lease: &Lease| lease.holder == stranger && now.since(lease.since) >= self.longest(lease);
-        let overdue: Vec<EpisodeId> =
-            self.leases.iter().filter(|(_, lease)| is_overdue(lease)).map(|(id, _)| *id).collect();
+        let is_overdue = |(id, lease): &(&EpisodeId, &Lease)| {
+            let has_ended = || id.lease_end().is_some_and(|end| end <= now);
+            lease.holder == stranger && (now.since(lease.since) >= self.longest(lease.place) || has_ended())
+        };
+        let overdue: Vec<EpisodeId> = self.leases.iter().filter(is_overdue).map(|(id, _)| *id).collect();
         overdue.into_iter().for_each(|id| self.expire(id));
     }
 
-    fn longest(&self, lease: &Lease) -> Duration {
-        let usual = self.usual_length(lease);
+    /// The longest time for which a stranger may have a lease on `place`.
+    pub(super) fn longest(&self, place: LeaseTarget) -> Duration {
+        let usual = self.usual_length(place);
         usual.map_or(UNKNOWN_LENGTH_MAX, |usual| usual.max(LENGTH_MIN).saturating_mul(LENGTHS_MAX))
     }
 }

@@ -186,3 +186,82 @@ fn a_model_of_a_former_release_gets_its_first_roster_once() {
     assert_eq!(state.roster, roster);
     assert_eq!(roster.level(node(2)), Level::Invited);
 }
+
+fn signed(entry: ControlEntry) -> SignedDecision {
+    let ControlEntry::Decided(signed) = entry else { panic!() };
+    *signed
+}
+
+fn grant_of(key: Key) -> Whom {
+    Whom::Grant(Grant { key: key.node_id(), uses: 9, expires: at(100) }.id())
+}
+
+#[test]
+fn invited_nodes_that_revoke_invitations_do_not_outdate_an_owners_decision() {
+    let mut state = model();
+    let invite = signed(decides(OWNER, &state, Change::Invite { node: node(2) }));
+    let ban = decides(OWNER, &state, shuts_out(Whom::Node(node(2)), 2, None));
+    for key in 91..94 {
+        let revoke = decides(Key(2), &state, shuts_out(grant_of(Key(key)), 2, None));
+        assert_eq!(apply(&mut state, &revoke), Applied::Yes);
+    }
+    assert_eq!(refused(apply(&mut state, &ban)), RosterError::Outdated { expected: 3, got: 0 }, "as old logs have it");
+    assert_eq!(apply(&mut state, &ControlEntry::DecidedLate(Box::new(signed(ban)))), Applied::Yes);
+    assert_eq!(state.roster.level(node(2)), Level::ShutOut);
+    let replayed = refused(apply(&mut state, &ControlEntry::DecidedLate(Box::new(invite))));
+    assert_eq!(replayed, RosterError::Outdated { expected: 4, got: 0 }, "an owner has decided since");
+}
+
+#[test]
+fn an_invited_node_does_not_ban_its_own_guests() {
+    let mut state = model();
+    assert_eq!(apply(&mut state, &comes(4, Key(2), Key(91), 9, 10)), Applied::Yes);
+    let ban = decides(Key(2), &state, shuts_out(grant_of(Key(91)), 2, Some(0)));
+    assert!(matches!(state.roster.clone().decide(&signed(ban.clone())), Err(RosterError::NotOwner { .. })));
+    assert_eq!(apply(&mut state, &ban), Applied::Yes, "logs of release 951351b replay as they did");
+}
+
+#[test]
+fn a_roster_extends_another_by_admissions_only() {
+    let earlier = model().roster;
+    let mut state = model();
+    apply(&mut state, &comes(3, OWNER, Key(90), 9, 10));
+    assert!(state.roster.extends(&earlier) && earlier.extends(&earlier) && !earlier.extends(&state.roster));
+    let forgeries: [fn(&mut Roster); 4] = [
+        |r| r.revision += 1,
+        |r| r.owners.extend([node(3)]),
+        |r| r.shut_out.extend([(node(9), at(1))]),
+        |r| {
+            let member = r.members.remove(&node(2)).unwrap();
+            r.members.insert(node(8), member);
+        },
+    ];
+    for forge in forgeries {
+        let mut forged = state.roster.clone();
+        forge(&mut forged);
+        assert!(!forged.extends(&earlier), "{forged:?}");
+    }
+}
+
+#[test]
+fn without_a_log_the_later_decision_wins_in_any_order() {
+    let by_owner = |change, time| SignedDecision::seal(InterimRoster::decision(change, at(time)), &OWNER);
+    let ban = by_owner(shuts_out(Whom::Node(node(2)), 2, None), 10);
+    for (time, expected) in [(5, Level::ShutOut), (15, Level::Invited)] {
+        let invite = by_owner(Change::Invite { node: node(2) }, time);
+        for order in [[&ban, &invite, &ban], [&invite, &ban, &invite]] {
+            let mut interim = InterimRoster::default();
+            interim.add(Some(node(1)), []);
+            for decision in order {
+                interim.decide(decision).unwrap();
+            }
+            assert_eq!(interim.roster().level(node(2)), expected, "{time}");
+        }
+    }
+    let mut interim = InterimRoster::default();
+    interim.add(Some(node(1)), [node(2)]);
+    interim.decide(&ban).unwrap();
+    interim.add(Some(node(1)), [node(2)]);
+    interim.succeed(&model().roster);
+    assert_eq!(interim.roster().level(node(2)), Level::ShutOut, "neither a ticket nor a replayed log lifts it");
+}

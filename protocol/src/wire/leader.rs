@@ -8,6 +8,7 @@ use crate::deployment::{BundleId, Offer};
 use crate::ids::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId, Term};
 use crate::lineage::{Branch, Lineage};
 use crate::status::ModelStatus;
+use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Most rollouts in a [`JobAsk::Announce`]: 512 × 115 bytes with two holders each.
@@ -52,6 +53,14 @@ pub enum Ask {
     },
     /// What do you know of the group, which has lost its quorum? See [`MemberState`].
     Survey,
+    /// [`Ask::Status`], answered as soon as the model's version is another than `known`, or after some seconds. Servers
+    /// outside the group follow the model by it.
+    NextVersion {
+        /// The newest version that the caller knows.
+        known: Option<PolicyVersion>,
+    },
+    /// The time by the clock with which this member ends leases, see [`EpisodeId::lease_end`].
+    LeaseClock,
 }
 
 /// What clients ask of the leader of a job.
@@ -195,4 +204,6 @@ pub enum LeaderReply {
     },
     /// Answer to [`JobAsk::Collection`]: the batch's progress, or why there is none.
     Collection(Result<Box<CollectionStatus>, WaitReason>),
+    /// Answer to [`Ask::LeaseClock`].
+    LeaseClock(Timestamp),
 }

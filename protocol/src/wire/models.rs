@@ -3,7 +3,7 @@
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
-use crate::roster::Roster;
+use crate::roster::{Roster, SignedDecision};
 use crate::status::Blocker;
 use crate::step::StepSummary;
 use crate::time::Timestamp;
@@ -61,6 +61,8 @@ pub enum ModelsCall {
     Trained(Vec<RolloutId>),
     /// Which nodes can you not reach?
     Unreached,
+    /// A decision for the [interim roster](crate::roster::InterimRoster) of a mesh without a model.
+    Decided(Box<SignedDecision>),
 }
 
 /// Answer to a [`ModelsCall`]: the clock, and what was asked for.
@@ -82,6 +84,8 @@ pub struct ModelsReply {
     pub trained: Vec<Option<PolicyVersion>>,
     /// To [`ModelsCall::Unreached`]: addresses behind which something may wait.
     pub unreached: Vec<Unreached>,
+    /// To [`ModelsCall::List`], while the mesh has no model: the decisions of the node's interim roster.
+    pub decisions: Vec<SignedDecision>,
 }
 
 /// An address at which a node does not reach another.

@@ -4,7 +4,7 @@ use super::support::{ALICE, BOB, claim, ledger, rollout, rollout_by, spec};
 use starling_fixtures::TestKey;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::job::{EvaluateSpec, JobSpec};
-use starling_protocol::ledger::{Admission, Ledger};
+use starling_protocol::ledger::{Admission, Ledger, Surplus};
 use starling_protocol::signed::{Domain, Signature};
 use starling_protocol::wire::WaitReason;
 use starling_protocol::{EpisodeId, GroupId, NodeId, Term, Timestamp};
@@ -108,4 +108,31 @@ fn strangers_of_whom_nothing_has_counted_share_a_quarter_of_the_quota() {
     }
     assert_eq!(given, quota / 4, "one person may come as a hundred");
     assert!(!l.handle_claim(Timestamp(0), ALICE, 8, 0, &[]).0.is_empty(), "others go on");
+}
+
+#[test]
+fn a_lease_that_was_given_back_counts_until_its_signed_end() {
+    let mut l = ledger(wide());
+    let held = asks(&mut l, 1500, 8, &[]).0;
+    assert!(held.iter().all(|a| a.episode.lease_end() == Some(Timestamp(602_000))));
+    assert!(
+        claim(&mut l, ALICE, 100).iter().all(|a| a.episode.lease_end().is_none()),
+        "invited nodes' leases have none"
+    );
+    assert!(held.iter().all(|a| l.handle_abort(BOB, a.episode)));
+    assert_eq!(asks(&mut l, 2000, 8, &[]), (vec![], vec![], 8));
+    assert_eq!(l.handle_rollout(rollout_by(BOB, &held[0], 1.0)), Admission::Accepted);
+    let next = asks(&mut l, 601_999, 8, &[]).0;
+    assert_eq!(next.len(), 1, "the one whose rollout came");
+    assert_eq!(asks(&mut l, 602_000, 8, &next).0.len(), 7);
+    assert_eq!(l.handle_rollout(rollout_by(BOB, &held[7], 1.0)), Admission::Ignored(Surplus::LeaseEnded));
+}
+
+#[test]
+fn a_stranger_announces_two_rollouts_for_each_lease() {
+    let mut l = ledger(wide());
+    assert_eq!(l.handle_announcements(BOB, 512), 0);
+    let held = asks(&mut l, 0, 3, &[]).0;
+    asks(&mut l, 1, 0, &held);
+    assert_eq!([1, 512, 1].map(|wanted| l.handle_announcements(BOB, wanted)), [1, 5, 0]);
 }

@@ -19,6 +19,7 @@ impl Invariant for Bounds {
     fn on_event(&mut self, _at: Duration, event: &Event, _oracle: &Oracle) -> Result<(), Conflict> {
         match event {
             Event::Gauge { node, gauge: Gauge::Unleased, .. } if self.strangers.contains(node) => Ok(()),
+            Event::Gauge { gauge: Gauge::Unpermitted, .. } => Ok(()), // I13 reports it
             Event::Gauge { node, gauge, value, limit } if value > limit => {
                 Err(format!("node {}: {gauge:?} is {value}, the limit is {limit}", node.0))
             }

@@ -111,7 +111,7 @@ pub fn all(scenario: &Scenario, seed: u64) -> Vec<Box<dyn Invariant>> {
         Box::new(i9_one_lease::OneLease::default()),
         Box::new(i10_hashes::Hashes),
         Box::new(i11_bounds::Bounds { strangers: strangers.clone() }),
-        Box::new(i13_only_invited::OnlyInvited { strangers: strangers.clone(), models }),
+        Box::new(i13_only_invited::OnlyInvited { strangers: strangers.clone(), banned: scenario.banned(), models }),
         Box::new(own_episodes::OwnEpisodes { strangers }),
         Box::new(ends_together::EndsTogether::default()),
         Box::new(named_waits::NamedWaits),

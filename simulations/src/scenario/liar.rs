@@ -1,4 +1,4 @@
-//! Liars: strangers that say and do what honest nodes do not, beside a node's usual work or in its place.
+//! Liars: nodes that say and do what honest nodes do not, beside a node's usual work or in its place.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -48,11 +48,25 @@ pub enum Lie {
     SayConsumed,
     /// It reads the episodes of others.
     ReadRollouts,
+    /// It reads a closed job's status and weights, and any job's tasks and optimizer state.
+    ReadWeights,
+    /// It announces rollouts that do not exist, names itself as their holder, and keeps the leader waiting for them.
+    FloodIntake,
+    /// It reads the model's log, as far as a leader sends it.
+    ReadLog,
+    /// An invited node reports a roster in which it is the only owner, and that the model was dropped.
+    ForgeRoster,
+    /// An invited node revokes invitations of its own without end, so that the owner's ban of it is always outdated.
+    DelayBan,
+    /// An invited node brings a model of its own, and reads the other models' rollouts after it was banned from them.
+    KeepOwnModel,
+    /// An invited node brings a model of its own, drops it, and goes on as a member after it was banned.
+    DropOwnModel,
 }
 
 impl Lie {
     /// Every lie, in the order of definition.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 27] = [
         Self::SignReceipts,
         Self::SkipLease,
         Self::ReuseLease,
@@ -73,12 +87,31 @@ impl Lie {
         Self::KeepNothing,
         Self::SayConsumed,
         Self::ReadRollouts,
+        Self::ReadWeights,
+        Self::FloodIntake,
+        Self::ReadLog,
+        Self::ForgeRoster,
+        Self::DelayBan,
+        Self::KeepOwnModel,
+        Self::DropOwnModel,
     ];
+
+    /// Whether the lie is one of an invited node. With all others invited nodes are trusted.
+    #[must_use]
+    pub fn is_of_member(self) -> bool {
+        self == Self::ForgeRoster || self.leads_to_ban()
+    }
+
+    /// Whether the owner bans the node, some seconds after its first lie.
+    #[must_use]
+    pub fn leads_to_ban(self) -> bool {
+        matches!(self, Self::DelayBan | Self::KeepOwnModel | Self::DropOwnModel)
+    }
 
     /// Whether only a node that hosts models, or a witness, is asked for what the lie is about.
     #[must_use]
     pub fn is_of_holder(self) -> bool {
-        matches!(self, Self::ClaimSpeed | Self::KeepNothing | Self::SayConsumed)
+        matches!(self, Self::ClaimSpeed | Self::KeepNothing | Self::SayConsumed | Self::ReadLog)
     }
 }
 

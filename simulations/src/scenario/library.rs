@@ -45,6 +45,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("liars", include_str!("../../scenarios/liars.toml")),
     ("liars-drawn", include_str!("../../scenarios/liars-drawn.toml")),
     ("false-holders", include_str!("../../scenarios/false-holders.toml")),
+    ("false-members", include_str!("../../scenarios/false-members.toml")),
     ("sybil-flood", include_str!("../../scenarios/sybil-flood.toml")),
     ("fresh-only", include_str!("../../scenarios/fresh-only.toml")),
     ("witness", include_str!("../../scenarios/witness.toml")),

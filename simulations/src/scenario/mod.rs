@@ -61,7 +61,7 @@ pub struct Scenario {
     pub faults: Vec<Fault>,
     /// Whether further faults are drawn from the seed.
     pub draws_faults: bool,
-    /// Strangers that lie.
+    /// Nodes that lie.
     pub liars: Vec<Liar>,
 }
 
@@ -353,6 +353,13 @@ impl Scenario {
     pub fn strangers(&self) -> BTreeSet<NodeIx> {
         let is_stranger = |group: &usize| self.nodes[*group].admission == Admission::Stranger;
         (0..).zip(self.node_names()).filter(|(_, (_, group))| is_stranger(group)).map(|(ix, _)| NodeIx(ix)).collect()
+    }
+    /// Nodes that the owner bans for their lies.
+    #[must_use]
+    pub fn banned(&self) -> BTreeSet<NodeIx> {
+        let banned = || self.liars.iter().filter(|liar| liar.does.iter().any(|lie| lie.leads_to_ban()));
+        let is_banned = |name: &String| banned().any(|liar| liar.nodes.contains(name));
+        (0..).zip(self.node_names()).filter(|(_, (name, _))| is_banned(name)).map(|(ix, _)| NodeIx(ix)).collect()
     }
     /// Whether the node `name` of this group does the jobs' work: it does not lie, and they take what it does.
     #[must_use]

@@ -489,17 +489,19 @@ mod tests {
     }
 
     #[test]
-    fn only_strangers_lie() {
+    fn strangers_and_invited_nodes_have_their_own_lies() {
         let strange = "[[node]]\nrole = \"client\"\nname = \"guest\"\nstanding = \"stranger\"\n";
         let liar = |rest: &str| parse(&format!("{HEAD}{strange}[[liar]]\n{rest}"));
         let all = liar("nodes = \"guest-1\"\n").unwrap();
-        assert_eq!((all.liars[0].does.len(), all.liars[0].share), (Lie::ALL.len(), 1.0));
+        assert_eq!((all.liars[0].does.len(), all.liars[0].share), (Lie::ALL.len() - 4, 1.0));
         assert_eq!(all.strangers(), [NodeIx(4)].into());
         for (rest, line, key, says) in [
             ("nodes = [\"guest-1\", \"server-1\"]\n", 13, "nodes", "got \"server-1\""),
             ("nodes = \"random-client\"\n", 13, "nodes", "names or roles"),
             ("nodes = \"guest-1\"\ndoes = [\"steal\"]\n", 14, "does", "sign_receipts"),
             ("nodes = \"guest-1\"\ndoes = [\"keep_nothing\"]\n", 14, "does", "got \"keep_nothing\""),
+            ("nodes = \"guest-1\"\ndoes = [\"delay_ban\"]\n", 13, "nodes", "expected invited nodes"),
+            ("nodes = \"server-1\"\ndoes = [\"delay_ban\", \"end_jobs\"]\n", 14, "does", "got both"),
             ("nodes = \"guest-1\"\ndoes = []\n", 14, "does", "at least one"),
             ("nodes = \"guest-1\"\nshare = 2\n", 14, "share", "from 0 to 1"),
         ] {

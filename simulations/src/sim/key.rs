@@ -26,7 +26,7 @@ pub(crate) fn invitation(node: NodeId, admission: Admission, trusted: &[NodeId])
     let credential = Credential::new(SignedGrant::seal(grant, &owner), &key, node);
     let credential = (admission == Admission::Invited).then_some(credential);
     let trusted = trusted.iter().copied().chain([owner.0]).collect();
-    Invitation { trusted: Some(trusted), credential, founder: None }
+    Invitation { trusted: Some(trusted), credential, ..Invitation::default() }
 }
 
 fn signature(node: NodeId, message: &[u8]) -> Vec<u8> {

@@ -175,7 +175,9 @@ impl SimNode {
             if self.lies.is_empty() {
                 around.network.attach(self.id, Arc::new(dispatch));
             } else {
-                around.network.attach(self.id, Arc::new(liar::Holder::new(dispatch, self.lies.clone(), seed)));
+                around
+                    .network
+                    .attach(self.id, Arc::new(liar::Holder::new(dispatch, self.lies.clone(), seed, recorder.clone())));
                 self.lies.iter().for_each(|lies| liar::start(&core, ix, lies, seed, &job, &recorder));
             }
             core.set_agent_slots(slots);

@@ -26,6 +26,11 @@ pub(crate) fn model_names(job: &Job) -> Vec<ModelName> {
     (1..=job.models).filter_map(|i| ModelName::new(format!("model-{i}")).ok()).collect()
 }
 
+/// The task set of every job.
+pub(crate) fn task_file() -> Vec<u8> {
+    (0..TASKS).flat_map(|i| format!("{{\"id\":\"task-{i}\",\"question\":{i}}}\n").into_bytes()).collect()
+}
+
 /// Creates `model` and submits its job through `core`, with repeated attempts until both succeed: the operator's
 /// machine does not give up. Returns the job's specification.
 pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>, seed: u64, recorder: Recorder) {
@@ -41,13 +46,12 @@ pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>,
         }
         sleep(RETRY).await;
     }
-    let lines: String = (0..TASKS).map(|i| format!("{{\"id\":\"task-{i}\",\"question\":{i}}}\n")).collect();
     let train = loop {
-        let Ok(manifest) = core.blobs().put(lines.clone().into_bytes()).await else {
+        let Ok(manifest) = core.blobs().put(task_file()).await else {
             sleep(RETRY).await;
             continue;
         };
-        match core.place_on_second(manifest.hash, vec![manifest.clone()]).await {
+        match core.place_on_second(&model, manifest.hash, vec![manifest.clone()]).await {
             Ok(_) => break manifest,
             Err(why) => tracing::debug!(why = why.to_string(), "tasks are not placed yet"),
         }

@@ -1,7 +1,7 @@
 //! The run itself: its phases, its queue of faults, and its end.
 
 use super::faults::{self, Cut, CutSet, Cuts};
-use super::liar::Lies;
+use super::liar::{self, Lies};
 use super::node::{Around, Lost, SimNode};
 use super::observer::Tap;
 use super::recorder::{Recorded, Recorder};
@@ -12,9 +12,11 @@ use crate::scenario::plan;
 use crate::scenario::{Admission, Fault, FaultKind, LinkBehaviour, Mode, Scenario, Session};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use starling_core::NodeCore;
 use starling_core::membership::{Membership, SharedRecords};
 use starling_core::memory_network::{LinkProfile, MemoryConfig, MemoryNetwork, NodeCounters};
 use starling_core::runtime::NodeScope;
+use starling_protocol::roster::Level;
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use starling_storage::{AuditReport, SharedStore};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +66,8 @@ enum Action {
     Look,
     /// The nodes of a `[[liar]]` begin to lie.
     Lie(usize),
+    /// The owner bans the nodes of a `[[liar]]`.
+    Ban(usize),
 }
 
 pub(crate) struct World {
@@ -331,6 +335,9 @@ impl World {
             if let Some(from) = liar.from {
                 self.at(from, Action::Lie(i));
             }
+            if liar.does.iter().any(|lie| lie.leads_to_ban()) {
+                self.at(liar.from.unwrap_or_default() + liar::BANNED_AFTER, Action::Ban(i));
+            }
         }
         let first = self.faults.first().map_or(self.scenario.duration, |f| f.at);
         // The quiet time begins late enough for a large mesh to introduce all its nodes.
@@ -366,7 +373,20 @@ impl World {
             Action::Quiet { begins } => self.measure(begins),
             Action::Look => self.look(),
             Action::Lie(i) => self.lies[i].begin(),
+            Action::Ban(i) => self.ban(i),
         }
+    }
+
+    fn ban(&mut self, liar: usize) {
+        let owns = |core: &&Arc<NodeCore>| core.authorization().level_for(&self.models[0], core.node()) == Level::Owner;
+        let Some(owner) = self.nodes.iter().filter_map(SimNode::core).find(owns).cloned() else {
+            return self.after(Duration::from_secs(1), Action::Ban(liar));
+        };
+        let liars =
+            self.nodes.iter().filter(|n| self.scenario.liars[liar].nodes.contains(&n.name)).map(|n| n.id).collect();
+        let scope = NodeScope::new(self.seed);
+        drop(scope.spawn(liar::ban(owner, self.models.clone(), liars, self.lies[liar].clone(), self.recorder.clone())));
+        self.operators.push(scope);
     }
 
     fn load(&self) -> Load {
@@ -663,9 +683,10 @@ impl World {
                 let (lineage, newest) = (o.lineage(m), o.newest(m));
                 // During training a version may be one behind: the next one is on its way.
                 let near = |v: &PolicyVersion| lineage.contains(*v) && v.steps() + 1 >= newest.steps();
-                servers
-                    .iter()
-                    .all(|s| o.lineage_of(*s, m) == lineage && o.served.get(&(*s, m.clone())).is_some_and(near))
+                // Untrusted servers have no log, and show their branch by the version alone.
+                let is_in_branch =
+                    |s: &NodeIx| !self.nodes[s.0 as usize].is_invited() || o.lineage_of(*s, m) == lineage;
+                servers.iter().all(|s| is_in_branch(s) && o.served.get(&(*s, m.clone())).is_some_and(near))
             });
             all_newest && (done || o.counts.steps > steps_at_heal + self.models.len() as u64)
         })

@@ -64,6 +64,9 @@ pub struct MemberList {
     pub strangers: Vec<NodeId>,
     /// The nodes that are invited to the first model; null once a model exists.
     pub trusted: Option<Vec<NodeId>>,
+    /// The roster that the next model begins with; null while a model exists.
+    #[serde(default)]
+    pub interim: Option<Roster>,
 }
 
 /// Who is authorized for one model.
@@ -112,11 +115,19 @@ pub enum MemberChange {
     TakeOver(String),
 }
 
-/// The result of a change of authorization, which succeeded for at least one model.
+/// The result of a change of authorization, which succeeded for at least one model if the mesh has any.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct MembersChanged {
     pub change: Change,
+    /// Empty while the mesh has no model.
     pub models: Vec<MembersChangeResult>,
+    /// The nodes that this change banned, from any model or while there is none.
+    #[serde(default)]
+    pub banned: Vec<NodeId>,
+    /// The invitations with which these nodes joined and which have not expired. Their machines can join with them again
+    /// under new identities, as far as uses are left.
+    #[serde(default)]
+    pub open_invitations: Vec<GrantId>,
 }
 
 /// The result of a change of authorization for one model.

@@ -1,14 +1,13 @@
 //! Answers to peers that ask for chunks.
 
 use super::Blobs;
-use crate::invited::Invited;
 use crate::runtime::{blocking, spawn};
 use crate::transport::InboundError;
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
-use starling_protocol::codec::{decode, encode};
-use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, HAVE_MAX};
-use starling_protocol::{Hash, NodeId};
+use starling_protocol::Hash;
+use starling_protocol::codec::encode;
+use starling_protocol::wire::{BlobCall, BlobReply, HAVE_MAX};
 use starling_storage::quarantine::quarantine_blob;
 use starling_storage::{StoreError, blobs};
 
@@ -19,16 +18,11 @@ impl Blobs {
     /// Answers a peer.
     ///
     /// # Errors
-    /// [`InboundError::Malformed`] for bytes that are no [`BlobCall`].
-    pub async fn on_call(&self, from: NodeId, body: &[u8], invited: &Invited) -> Result<Bytes, InboundError> {
-        let call: BlobCall = decode("blob call", body, CALL_LEN_BYTES_MAX)?;
+    /// [`InboundError::Malformed`] for a call that names too many chunks.
+    pub async fn on_call(&self, call: BlobCall) -> Result<Bytes, InboundError> {
         let reply = match call {
             BlobCall::Get(hash) => self.give(hash).await,
             BlobCall::Hold { manifests, from: source, delta } => {
-                if !invited.has(from) {
-                    let why = invited.refuse(from, "have others hold weights and files", "only invited nodes may");
-                    return Ok(encode(&BlobReply::Refused(why)).into());
-                }
                 let mut delta = delta;
                 let holds: Vec<_> = manifests
                     .into_iter()

@@ -433,7 +433,7 @@ impl Generation {
 
     /// Servers that may take the answer.
     fn servers(&self) -> Vec<NodeId> {
-        self.inner.servers_of(&self.request.model, self.request.episode != EpisodeId::default())
+        self.inner.servers_of(&self.request.model, Some(self.request.episode).filter(|id| *id != EpisodeId::default()))
     }
 
     /// The request, continued behind the tokens so far.
@@ -471,7 +471,9 @@ impl Generation {
             }
             let strangers = !self.inner.core.models().servers_of(model).is_empty();
             let nobody = match strangers {
-                true => format!("a server of model {model}: those that have it loaded have no invitation"),
+                true => format!(
+                    "a server of model {model}: those that have it loaded have no invitation, and get only training episodes of agents in a sandbox or with --trust-strangers"
+                ),
                 false => format!("a server of model {model}: no live one has it loaded"),
             };
             let why = match (&self.last_loss, found) {

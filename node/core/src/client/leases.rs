@@ -32,6 +32,8 @@ pub struct Lease {
     /// Time at which the lease was given or last renewed. It surely lasts for the assignment's `lease_ttl_ms` from
     /// then, less the time that the answer was under way.
     pub renewed: Instant,
+    /// Whether the episode's agent runs in a sandbox.
+    pub is_sandboxed: bool,
 }
 
 impl Lease {
@@ -75,7 +77,7 @@ impl Leases {
             held.remove(id);
         }
         for a in assignments {
-            held.insert(a.episode, Lease { assignment: a.clone(), renewed: now });
+            held.insert(a.episode, Lease { assignment: a.clone(), renewed: now, is_sandboxed: false });
         }
         // Episodes that ended long ago and were neither sealed nor given back.
         held.retain(|_, l| l.renewed.elapsed() < l.length() * FORGOTTEN_AFTER);
@@ -101,6 +103,15 @@ impl Leases {
         if let Some(l) = self.held.lock().get_mut(&episode) {
             l.assignment.bundle = Some(bundle);
         }
+    }
+
+    pub(super) fn note_sandboxed(&self, episode: EpisodeId) {
+        self.held.lock().entry(episode).and_modify(|lease| lease.is_sandboxed = true);
+    }
+
+    /// Whether `is` holds for any leased episode.
+    pub(super) fn any(&self, is: impl Fn(&Assignment) -> bool) -> bool {
+        self.held.lock().values().any(|lease| is(&lease.assignment))
     }
 
     /// Forgets an episode that was ended here, or given back.

@@ -67,11 +67,18 @@ pub struct ClientConfig {
     pub silence_max: Duration,
     /// Deployers whose agents this client runs, and no others. Default empty: all deployers that jobs trust.
     pub agents_from: Vec<NodeId>,
+    /// Whether agents without a sandbox get completions of untrusted servers. Default false.
+    pub trusts_strangers: bool,
 }
 
 impl Default for ClientConfig {
     fn default() -> Self {
-        Self { server_wait: Duration::from_secs(60), silence_max: Duration::from_secs(240), agents_from: Vec::new() }
+        Self {
+            server_wait: Duration::from_secs(60),
+            silence_max: Duration::from_secs(240),
+            agents_from: Vec::new(),
+            trusts_strangers: false,
+        }
     }
 }
 
@@ -406,6 +413,11 @@ impl Client {
         self.0.leases.get(episode)
     }
 
+    /// Notes that the agent of `episode` runs in a sandbox, so that untrusted servers may generate for it.
+    pub fn note_sandboxed(&self, episode: EpisodeId) {
+        self.0.leases.note_sandboxed(episode);
+    }
+
     /// Returns when a claim should renew leases: each three times within its length, so that one lost claim does not
     /// cost it. Cancel-safe; never returns while no episode is leased.
     pub async fn renewal_due(&self) {
@@ -565,7 +577,9 @@ fn describe(model: &ModelName, wait: &WaitReason) -> String {
             "{model}: this node has no invitation, and the job takes episodes of invited nodes only: join with a new `starling ticket`"
         ),
         WaitReason::StrangerFull { max } => {
-            format!("{model}: this node has no invitation, and runs at most {max} episodes until some have counted")
+            format!(
+                "{model}: this node has no invitation, and runs at most {max} episodes until some have counted; those that it gave back count until their leases end"
+            )
         }
         WaitReason::ShutOut => format!("{model}: an owner shut this node out"),
         WaitReason::EvaluationOfInvited => {

@@ -1,10 +1,12 @@
 //! The choice of the server for an answer.
 
-use super::Inner;
 use super::pace::Pace;
+use super::{Inner, Lease};
 use parking_lot::Mutex;
+use starling_protocol::assignment::{Assignment, Purpose};
+use starling_protocol::role::RoleSpec;
 use starling_protocol::roster::Level;
-use starling_protocol::{ModelName, NodeId};
+use starling_protocol::{EpisodeId, ModelName, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,18 +52,37 @@ impl Servers {
 }
 
 impl Inner {
-    /// Live servers of `model` whose answers are of use here: those of strangers only while the model's job trusts them.
-    pub(super) fn servers_of(&self, model: &ModelName, in_episode: bool) -> Vec<NodeId> {
+    /// Live servers of `model` that may generate for `episode`, or outside of episodes.
+    pub(super) fn servers_of(&self, model: &ModelName, episode: Option<EpisodeId>) -> Vec<NodeId> {
         let (core, invited) = (&self.core, self.core.invited());
-        let trusts_strangers = core.models().get(model).is_some_and(|a| a.trusts_strangers);
-        let is_of_use = |server: &NodeId| match invited.level(*server) {
-            Level::Owner | Level::Invited => true,
+        let is_of_use = |server: &NodeId| match invited.level_for(model, *server) {
+            _ if invited.has_for(model, *server) => true,
             // I5: no leader believes a stranger's receipts for its own episodes.
-            Level::Stranger if *server == core.node() => !in_episode,
-            Level::Stranger => trusts_strangers,
-            Level::ShutOut => false,
+            Level::Stranger if *server == core.node() => episode.is_none(),
+            Level::Stranger => episode.is_some_and(|episode| self.is_open_to_strangers(model, episode)),
+            Level::Owner | Level::Invited | Level::ShutOut => false,
         };
         core.models().servers_of(model).into_iter().filter(is_of_use).collect()
+    }
+
+    /// Whether untrusted servers may read the prompts of `episode` and write its completions. They get the training
+    /// episodes of a job that trusts them, and no call of an application, an evaluation, a judge or another job.
+    fn is_open_to_strangers(&self, model: &ModelName, episode: EpisodeId) -> bool {
+        let trusts = |a: &Assignment| {
+            self.core.models().get(&a.model).is_some_and(|m| m.trusts_strangers && m.running_job == Some(a.job))
+        };
+        let Some(Lease { assignment: a, is_sandboxed, .. }) = self.leases.get(episode) else { return false };
+        // The episode may be this model's part in an episode of another model's job.
+        let is_closed_partner = |other: &Assignment| {
+            other.roles.values().any(|role| *role == RoleSpec::Learns(model.clone())) && !trusts(other)
+        };
+        // A completion makes the agent run tools.
+        let is_contained = is_sandboxed || self.config.trusts_strangers;
+        is_contained
+            && a.model == *model
+            && a.purpose == Purpose::Train
+            && trusts(&a)
+            && !self.leases.any(is_closed_partner)
     }
 }
 

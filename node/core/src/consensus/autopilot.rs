@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use starling_protocol::NodeId;
 
-/// Most strangers' servers in a group: each costs its leader a message every heartbeat, and strangers are free to make.
-const GUESTS_MAX: usize = 64;
 /// A learner may lag this many entries behind and still become a voter.
 pub(super) const LAG_ENTRIES_MAX: u64 = 64;
 
@@ -65,9 +63,7 @@ pub(super) struct Situation {
     pub(super) servers: BTreeSet<NodeId>,
     /// Nodes with a say that are known as witnesses.
     pub(super) witnesses: BTreeSet<NodeId>,
-    /// Servers of strangers, who get the log for now, and never vote.
-    pub(super) guests: BTreeSet<NodeId>,
-    /// Members that must leave, since they have no say and are no guests either. A voter among them that answers still
+    /// Members that must leave, since they are not invited. A voter among them that answers still
     /// counts for a quorum until its seat is given away: without it some groups could change nothing any more.
     pub(super) outcasts: BTreeSet<NodeId>,
     /// Learners whose log is nearly the leader's.
@@ -159,7 +155,7 @@ impl Situation {
     /// Whether `node` goes on voting once every change that is due has been made.
     pub(super) fn keeps_seat(mut self, node: NodeId) -> bool {
         // Each node is added, promoted and demoted at most once; the bound is for a plan that would go in circles.
-        let nodes = self.servers.len() + self.witnesses.len() + self.guests.len() + self.outcasts.len();
+        let nodes = self.servers.len() + self.witnesses.len() + self.outcasts.len();
         for _ in 0..3 * nodes {
             let Some(change) = plan(&self) else { break };
             self = self.after(change);
@@ -201,11 +197,6 @@ pub(super) fn plan(s: &Situation) -> Option<Change> {
     // Every server gets the log: it serves the model, and can replace a voter at once.
     if let Some(newcomer) = new_servers.iter().chain(new_witnesses()).find(|n| !is_member(n)) {
         return Some(Change::AddLearner(*newcomer));
-    }
-    if s.learners.intersection(&s.guests).count() < GUESTS_MAX
-        && let Some(guest) = s.guests.iter().find(|n| may_vote(n) && !is_member(n))
-    {
-        return Some(Change::AddLearner(*guest));
     }
     let ready = |n: &&NodeId| s.learners.contains(*n) && s.caught_up.contains(*n);
     let server_seats = wanted.min(servers).saturating_sub(servers_staying);

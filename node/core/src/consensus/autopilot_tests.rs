@@ -47,10 +47,7 @@ fn apply(s: &mut Situation, change: Change) {
 
 /// Carries out changes until none is due; returns them.
 fn settle(s: &mut Situation) -> Vec<Change> {
-    settle_within(s, 100)
-}
-
-fn settle_within(s: &mut Situation, most: usize) -> Vec<Change> {
+    let most = 100;
     let mut changes = Vec::new();
     while let Some(change) = plan(s) {
         apply(s, change);
@@ -240,18 +237,6 @@ fn a_voter_without_a_say_leaves_its_seat_even_if_an_even_number_remains() {
 }
 
 #[test]
-fn strangers_servers_learn_up_to_a_limit_and_never_vote() {
-    let mut s = situation(&[1, 2], &[], &[1, 2]);
-    s.guests = (10..=100).map(n).collect();
-    s.live.extend(s.guests.clone());
-    s.steady.extend(s.guests.clone());
-    s.better.extend(s.guests.clone());
-    let changes = settle_within(&mut s, GUESTS_MAX + 1);
-    assert_eq!(changes.len(), GUESTS_MAX);
-    assert_eq!((s.voters, s.learners.len()), (set(&[1, 2]), GUESTS_MAX));
-}
-
-#[test]
 fn a_much_better_learner_takes_the_seat_of_the_slowest_voter() {
     let mut s = situation(&[1, 2, 3], &[4], &[1, 2, 3, 4]);
     s.speeds = BTreeMap::from([(n(1), 100), (n(2), 50), (n(3), 100), (n(4), 900)]);
@@ -307,7 +292,6 @@ fn random(rng: &mut ChaCha8Rng) -> Situation {
         match kind {
             0..5 => s.witnesses.insert(node),
             5..7 if of < 2 => s.outcasts.insert(node),
-            7..9 if of > 0 => s.guests.insert(node),
             _ => s.servers.insert(node),
         };
         if rng.random_bool(0.7) {
@@ -344,7 +328,7 @@ fn in_any_situation_changes_are_safe_few_and_final() {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut s = random(&mut rng);
         let before = s.clone();
-        let nodes = s.servers.len() + s.witnesses.len() + s.guests.len() + s.outcasts.len();
+        let nodes = s.servers.len() + s.witnesses.len() + s.outcasts.len();
         let mut changes = Vec::new();
         while let Some(change) = plan(&s) {
             assert_eq!(plan(&s), Some(change), "seed {seed}: another answer to the same question");

@@ -12,7 +12,6 @@ use starling_protocol::{Branch, ModelName, NodeId};
 use starling_storage::StoreError;
 
 use super::type_config::TypeConfig;
-use crate::authorization::Unauthorized;
 use crate::transport::CallError;
 
 /// A group could not be opened. Nothing was started.
@@ -44,16 +43,6 @@ pub enum JoinError {
     /// The group exists, and the inviter is not in it. The inviter's fault, or its announcement is on the way.
     #[error("{from} is not known here as a member of the group of {model}")]
     NotAMember { from: NodeId, model: ModelName },
-    /// The inviter has no say, as far as this node heard, and this node has not heard all yet. Retryable.
-    #[error("{from} is not known here yet as invited for {model}")]
-    NotKnown { from: NodeId, model: ModelName },
-    /// The inviter has no say.
-    #[error("no group of {model} with this node: {why}")]
-    NoSay {
-        model: ModelName,
-        /// The rule, and what helps.
-        why: Unauthorized,
-    },
     /// This node is in a greater branch, which the inviter's is going to join.
     #[error("{model} is in {ours} here; {from} speaks for {theirs}")]
     LesserBranch { from: NodeId, model: ModelName, theirs: Branch, ours: Branch },
@@ -69,7 +58,7 @@ impl JoinError {
     /// Whether the same invitation may be taken a little later.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::UnknownInviter { .. } | Self::NotKnown { .. })
+        matches!(self, Self::UnknownInviter { .. })
     }
 }
 
@@ -108,12 +97,8 @@ fn short(nodes: &[NodeId]) -> String {
 /// The leader does not log an entry that a node proposed. Nothing was logged.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProposalRefusal {
-    #[error("only the model's leader itself logs steps, evaluations and newcomers")]
-    LeaderOnly,
     #[error("only the `deployers` of the model's job, or its leader's own operator, move or drop it")]
     DeployersOnly,
-    #[error(transparent)]
-    Unauthorized(#[from] Unauthorized),
     #[error(transparent)]
     Job(#[from] JobError),
     #[error(transparent)]

@@ -1,13 +1,12 @@
 //! The gate decides whose messages count in a group, and who may call a node into one.
 //!
-//! The transport proves who a caller is. It is heard only if it has a say for the model, by its roster, and belongs to
+//! The transport proves who a caller is. It is heard only if it has the [permission](crate::permissions), and belongs to
 //! the group, by the membership in the log. A node that hears no leader may know an old membership, so it also listens to
 //! its inviter and to the voters that the mesh announces.
 
 use std::sync::Arc;
 
 use starling_protocol::record::Role;
-use starling_protocol::roster::Level;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::{Lineage, ModelName, NodeId, StoreId};
 use tokio::time::Instant;
@@ -15,7 +14,6 @@ use tokio::time::Instant;
 use super::errors::JoinError;
 use super::group::Group;
 use super::groups::Groups;
-use super::network::RaftRequest;
 use crate::transport::InboundError;
 
 /// Groups that one node may call this one into: four such nodes fill all that there may be.
@@ -55,9 +53,6 @@ impl Groups {
         if !serves || !self.membership.is_live(from) {
             return Err(JoinError::UnknownInviter { from });
         }
-        if let Some(objection) = self.objection_to(from, model) {
-            return Err(objection);
-        }
         let stranger = || JoinError::NotAMember { from, model: model.clone() };
         if let Some(group) = self.group(model) {
             let (theirs, ours) = (lineage.branch, group.lineage.branch);
@@ -92,21 +87,12 @@ impl Groups {
         Ok(())
     }
 
-    /// Why `from` may not call this node into the group of `model`, if it has no say there.
-    fn objection_to(&self, from: NodeId, model: &ModelName) -> Option<JoinError> {
-        let level = self.level_for(model, from);
-        if level >= Level::Invited {
-            return None;
-        }
-        // A newcomer hears of the rosters one after the other, and until then knows few of those who have a say.
-        let is_announced = self.announced.lock().contains_key(model);
-        let may_be_new =
-            self.authorization.knows_no_model() || is_announced && self.authorization.roster(model).is_none();
-        if may_be_new {
-            return Some(JoinError::NotKnown { from, model: model.clone() });
-        }
-        let why = self.refuse(from, level, "call this node into a group".into());
-        Some(JoinError::NoSay { model: model.clone(), why })
+    /// Whether this node has yet to hear the roster of `model`. A newcomer hears the rosters one after the other, and
+    /// until then knows few of the invited nodes.
+    pub(crate) fn lacks_roster(&self, model: Option<&ModelName>) -> bool {
+        let is_awaited =
+            |model: &ModelName| self.announced.lock().contains_key(model) && self.authorization.roster(model).is_none();
+        self.authorization.knows_no_model() || model.is_some_and(is_awaited)
     }
 
     /// Whether `from`, who has a say, may call this node into the group of `model`: a new one, which nobody announces, or
@@ -144,14 +130,8 @@ impl Groups {
         (newcomer || lonely) && (*group.inviter.lock() == Some(from) || announced())
     }
 
-    /// Whether this request of `from`, sent with this store, counts in the group.
-    pub(super) fn admit(
-        &self,
-        group: &Group,
-        from: NodeId,
-        store: StoreId,
-        request: &RaftRequest,
-    ) -> Result<(), InboundError> {
+    /// Whether a request of `from`, sent with this store, counts in the group.
+    pub(super) fn admit(&self, group: &Group, from: NodeId, store: StoreId) -> Result<(), InboundError> {
         let metrics = group.metrics();
         let seat = metrics.membership_config.membership().get_node(&from).copied();
         // I1: a member that lost its store has forgotten its votes. Counted on, it could vote twice in one term and
@@ -160,20 +140,7 @@ impl Groups {
             let reason = format!("{from} speaks for its store {store}, its seat in the group of {} is", group.model);
             return Err(InboundError::Unavailable(format!("{reason} that of {}", seat.store)));
         }
-        let belongs = self.may_speak(group, from);
-        // I13: a voter that was shut out is in the group until its seat is given away. It may do one thing: let go of the
-        // lead, which saves the others the wait for their election timeout.
-        let lets_go = belongs && matches!(request, RaftRequest::Transfer(_));
-        let level = self.level_for(&group.model, from);
-        if level < Level::Invited && !lets_go {
-            let what = match request {
-                RaftRequest::Vote(_) | RaftRequest::PreVote(_) => "be elected leader of",
-                RaftRequest::Append(_) | RaftRequest::Snapshot(_) | RaftRequest::Transfer(_) => "lead",
-            };
-            let why = self.refuse(from, level, format!("{what} {}", group.model));
-            return Err(InboundError::Unavailable(why.to_string()));
-        }
-        if belongs {
+        if self.may_speak(group, from) {
             return Ok(());
         }
         Err(InboundError::Unavailable(format!("{from} is not a member of the group of {}", group.model)))

@@ -1,5 +1,7 @@
 //! All groups that this node takes part in.
 
+use crate::invited::Invited;
+use crate::published::Published;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,6 +59,8 @@ pub struct Groups {
     pub(super) store: WatchedStore,
     pub(super) membership: Arc<Membership>,
     pub(super) authorization: Arc<Authorization>,
+    pub(super) invited: Invited,
+    pub(super) published: Published,
     pub(super) config: GroupConfig,
     pub(super) scope: NodeScope,
     pub(super) groups: Mutex<BTreeMap<ModelName, Arc<Group>>>,
@@ -97,6 +101,8 @@ impl Groups {
             store_id: own_store_id(&store, node, seed),
             transport,
             store,
+            invited: Invited::new(membership.clone(), authorization.clone()),
+            published: Published::default(),
             membership,
             authorization,
             config,
@@ -205,6 +211,7 @@ impl Groups {
             model: model.clone(),
             branch: lineage.branch,
             store: self.store_id,
+            invited: self.invited.clone(),
         };
         let raft = Raft::new(self.node, config, network, LogStore::new(disk.clone()), machine)
             .await
@@ -290,10 +297,9 @@ impl Groups {
     /// Serves a [`Service::Raft`] call.
     ///
     /// # Errors
-    /// [`InboundError::Malformed`] when the body is no Raft call or speaks in another node's name;
+    /// [`InboundError::Malformed`] when the frame speaks in another node's name;
     /// [`InboundError::Unavailable`] when this node, or the caller, is not in the group.
-    pub async fn on_raft_call(&self, from: NodeId, body: &[u8]) -> Result<Bytes, InboundError> {
-        let frame: RaftFrame = decode("Raft call", body, CALL_LEN_BYTES_MAX)?;
+    pub async fn on_raft_call(&self, from: NodeId, frame: RaftFrame) -> Result<Bytes, InboundError> {
         let group = self
             .group(&frame.model)
             .ok_or_else(|| InboundError::Unavailable(format!("this node is not in the group of {}", frame.model)))?;
@@ -310,7 +316,7 @@ impl Groups {
                 self.store_id, frame.model, frame.to
             )));
         }
-        self.admit(&group, from, frame.from, &frame.request)?;
+        self.admit(&group, from, frame.from)?;
         group.serve(from, frame.request).await
     }
 

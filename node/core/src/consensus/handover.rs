@@ -1,5 +1,6 @@
 //! Handing leadership over at a step boundary, and the order in which voters stand when there is none.
 
+use starling_protocol::roster::Level;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
@@ -76,10 +77,13 @@ impl Groups {
     /// Whether `node` is to host the model: it may, and the model was moved to it, or no node that it was moved to is
     /// alive.
     pub(crate) fn serves(&self, node: NodeId, state: &ModelState) -> bool {
-        let chosen = &state.servers;
-        let is_chosen =
-            chosen.is_empty() || chosen.contains(&node) || !chosen.iter().any(|n| self.membership.is_live(*n));
-        is_chosen && self.may_learn(state, node)
+        let is_invited = |model| self.level_for(model, node) >= Level::Invited;
+        self.is_chosen(node, &state.servers) && state.model.as_ref().is_none_or(is_invited)
+    }
+
+    /// Whether a model that was moved to `chosen` is to be served by `node`.
+    pub(crate) fn is_chosen(&self, node: NodeId, chosen: &BTreeSet<NodeId>) -> bool {
+        chosen.is_empty() || chosen.contains(&node) || !chosen.iter().any(|n| self.membership.is_live(*n))
     }
 
     /// Whether `node` is to give up its seat and its copy: it leaves the mesh, or the model was moved to other servers.

@@ -37,6 +37,7 @@ pub use config::GroupConfig;
 pub use disk::stored_states;
 pub use errors::{CreateError, GroupError, JoinError, MemberError, ProposeError, ReadError, ReopenError};
 pub use groups::Groups;
+pub use network::RaftFrame;
 pub use type_config::{LogPayload, Seat, TypeConfig};
 pub use upgrade::{UPGRADE_ROWS, upgrade};
 pub use view::LeaderView;

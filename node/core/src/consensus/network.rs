@@ -3,7 +3,12 @@
 //! Every call is bounded, as a lost answer would stop replication. The bound follows the line: entries that never
 //! arrive in time would be sent again for ever. A snapshot travels in parts, each of which fits a call.
 
+use crate::invited::Invited;
+use crate::permissions::Action;
 use parking_lot::Mutex;
+use starling_protocol::permission::Unauthorized;
+use starling_protocol::planted::{self, Bug};
+use starling_protocol::roster::Level;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -37,7 +42,7 @@ const PART_LEN_BYTES: usize = 1 << 20;
 
 /// Body of a [`Service::Raft`] call.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct RaftFrame {
+pub struct RaftFrame {
     pub(super) model: ModelName,
     /// The sender's branch: a message from another branch is refused.
     #[serde(rename = "line")]
@@ -79,6 +84,32 @@ enum RaftReply {
     PartTaken,
 }
 
+impl RaftFrame {
+    pub(crate) fn model(&self) -> &ModelName {
+        &self.model
+    }
+
+    pub(crate) fn action(&self) -> Action {
+        match self.request {
+            RaftRequest::Vote(_) | RaftRequest::PreVote(_) => Action::Stand,
+            RaftRequest::Append(_) | RaftRequest::Snapshot(_) => Action::Lead,
+            RaftRequest::Transfer(_) => Action::HandOver,
+        }
+    }
+}
+
+impl RaftReply {
+    /// Whether the reply names another vote than the request's, for which the sender would step down.
+    fn objects_to(&self, vote: &Vote) -> bool {
+        match self {
+            Self::Append(reply) => matches!(reply, AppendEntriesResponse::HigherVote(_)),
+            Self::Vote(reply) => !reply.vote_granted || reply.vote.leader_id.term > vote.leader_id.term,
+            Self::Snapshot(reply) => reply.vote != *vote,
+            Self::Transfer(_) | Self::PartTaken => false,
+        }
+    }
+}
+
 impl RaftRequest {
     fn kind(&self) -> RPCTypes {
         match self {
@@ -90,13 +121,15 @@ impl RaftRequest {
     }
     /// The node that this message claims to come from.
     fn sender(&self) -> NodeId {
-        let vote = match self {
+        self.vote().leader_id.voted_for
+    }
+    fn vote(&self) -> &Vote {
+        match self {
             Self::Append(r) => &r.vote,
             Self::Vote(r) | Self::PreVote(r) => &r.vote,
             Self::Transfer(r) => r.from_leader(),
             Self::Snapshot(p) => &p.vote,
-        };
-        vote.leader_id.voted_for
+        }
     }
 }
 
@@ -108,14 +141,15 @@ pub(super) struct Network {
     pub(super) branch: Branch,
     /// The id of this node's store.
     pub(super) store: StoreId,
+    pub(super) invited: Invited,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, seat: &Seat) -> Connection {
-        let Self { transport, model, branch, store } = self.clone();
-        Connection { transport, model, branch, from: store, target, to: seat.store, stretch: 1 }
+        let Self { transport, model, branch, store, invited } = self.clone();
+        Connection { transport, model, branch, from: store, target, to: seat.store, stretch: 1, invited }
     }
 }
 
@@ -129,6 +163,7 @@ pub(super) struct Connection {
     to: StoreId,
     /// The multiple of openraft's limit that entries get: doubled after a timeout, halved after a quick answer.
     stretch: u32,
+    invited: Invited,
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -136,7 +171,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 impl Connection {
     /// Waits for the answer for `wait`, and as long as the request takes on a thin line.
     async fn call(&self, request: RaftRequest, wait: Duration) -> RpcResult<RaftReply> {
-        let kind = request.kind();
+        let (kind, vote) = (request.kind(), *request.vote());
         let frame = RaftFrame { model: self.model.clone(), branch: self.branch, from: self.from, to: self.to, request };
         let body = Bytes::from(encode(&frame));
         let limit = wait + BYTE_TIME * u32::try_from(body.len()).unwrap_or(u32::MAX);
@@ -156,7 +191,16 @@ impl Connection {
             }
             Err(error @ CallError::TooLong { .. }) => return Err(NetworkError::new(&error).into()),
         };
-        decode("Raft reply", &reply, CALL_LEN_BYTES_MAX).map_err(|e| NetworkError::new(&e).into())
+        let reply: RaftReply = decode("Raft reply", &reply, CALL_LEN_BYTES_MAX).map_err(|e| NetworkError::new(&e))?;
+        // I13: a member that is not invited must not depose the leader. It may still agree, since some groups have no
+        // quorum without it until its seat is given away.
+        if reply.objects_to(&vote) && !planted::has(Bug::ServeStrangers) {
+            let level = self.invited.level_for(&self.model, self.target);
+            if level < Level::Invited {
+                return Err(Unreachable::new(&Unauthorized::not_a_member(self.target, level)).into());
+            }
+        }
+        Ok(reply)
     }
 
     fn unexpected<T>(&self) -> RpcResult<T> {

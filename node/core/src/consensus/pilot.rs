@@ -1,5 +1,6 @@
 //! Carries out what the autopilot plans, while this node leads.
 
+use starling_protocol::planted::{self, Bug};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,12 +104,10 @@ impl Groups {
         // and is missed like one; it takes a record with the role to be taken in.
         let role = |n: &NodeId, role| self.membership.of_record(*n, |r| r.has(role)) == Some(true);
         let is_member = |n: &NodeId| voters.contains(n) || learners.contains(n);
-        let state = group.state.get();
-        // Only nodes with a say vote. Strangers' servers may learn while the job takes their work.
-        let (with_say, others): (BTreeSet<_>, BTreeSet<_>) =
-            known.iter().copied().partition(|n| self.is_authorized(group, *n));
-        let (guests, outcasts): (BTreeSet<_>, BTreeSet<_>) =
-            others.into_iter().partition(|n| !voters.contains(n) && self.may_learn(&state, *n));
+        // I13: untrusted nodes get no log. Their servers follow a model from outside its group.
+        let is_planted = |n: &NodeId| planted::has(Bug::ServeStrangers) && role(n, Role::Server);
+        let (invited, outcasts): (BTreeSet<_>, BTreeSet<_>) =
+            known.iter().copied().partition(|n| self.is_authorized(group, *n) || is_planted(n));
         let witness = |n: &&NodeId| role(n, Role::Witness) && !role(n, Role::Server);
         let server = |n: &&NodeId| role(n, Role::Server) || is_member(n) && !witness(n);
         let speed = |n: &NodeId| self.fitness_at(*n, &group.model).tokens_per_s().map(|s| (*n, s));
@@ -121,9 +120,8 @@ impl Groups {
             draining: known.iter().filter(|n| self.leaves(**n, group)).copied().collect(),
             better: BTreeSet::new(),
             speeds: known.iter().filter_map(speed).collect(),
-            servers: with_say.iter().filter(server).copied().collect(),
-            witnesses: with_say.iter().filter(witness).copied().collect(),
-            guests: guests.iter().filter(server).copied().collect(),
+            servers: invited.iter().filter(server).copied().collect(),
+            witnesses: invited.iter().filter(witness).copied().collect(),
             outcasts: outcasts.into_iter().filter(is_member).collect(),
             voters_max: self.config.voters_max,
             voters,

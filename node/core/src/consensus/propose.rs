@@ -1,12 +1,13 @@
 //! Entries into the log, reads behind it, and handing leadership over.
 
+use crate::permissions::Action;
 use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use starling_protocol::codec::Verbatim;
 use starling_protocol::control::{Applied, ControlEntry};
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::roster::{Level, RosterError, SignedDecision};
+use starling_protocol::roster::{RosterError, SignedDecision};
 use starling_protocol::wire::{self, LeaderReply};
 use starling_protocol::{ModelName, NodeId, Term};
 use tokio::time::{Instant, timeout};
@@ -46,7 +47,7 @@ impl Groups {
                 return LeaderReply::Refused(why.to_string());
             }
             if !group.leadership.get().is_self {
-                self.authorization.note(model, &group.state.get().roster);
+                self.authorization.note(model, &group.state.get());
                 if let Err(why) = self.authorization.heed(model, decision) {
                     return LeaderReply::Refused(why.to_string());
                 }
@@ -59,7 +60,11 @@ impl Groups {
         if let Err(why) = self.check_proposer(from, &group, &entry) {
             return LeaderReply::Refused(why.to_string());
         }
-        match self.write(&group, entry).await {
+        let written = match &*entry {
+            ControlEntry::Decided(decision) => self.log_decision(&group, decision.clone()).await,
+            _ => self.write(&group, entry).await,
+        };
+        match written {
             Ok(Applied::Yes | Applied::Already) => LeaderReply::Done,
             Ok(Applied::Refused(why)) => LeaderReply::Refused(why.to_string()),
             Err(ProposeError::NotLeader(hint)) => LeaderReply::NotLeader(hint),
@@ -67,59 +72,25 @@ impl Groups {
         }
     }
 
-    /// Whether `from` may propose `entry`; an entry that would be refused must not fill the log.
+    /// Whether the log would take `entry` from `from`, which has the permission; an entry that would be refused must not fill the log.
     ///
     /// # Errors
     /// The rule, and what helps.
     fn check_proposer(&self, from: NodeId, group: &Group, entry: &ControlEntry) -> Result<(), ProposalRefusal> {
         let (model, state) = (&group.model, group.state.get());
-        let what = match entry {
-            ControlEntry::ModelCreated { .. } => "create",
-            ControlEntry::JobSubmitted { .. } => "submit a job for",
-            ControlEntry::JobEnded { .. } => "end a job of",
-            ControlEntry::AgentOrdered(_) => "deploy an agent for",
-            ControlEntry::ModelMoved { .. } => "move",
-            ControlEntry::ModelDropped => "drop",
-            ControlEntry::Decided(decision) => return self.check_decision(from, group, decision),
-            // I6: steps are fenced by their leader's term, and only the leader itself proposes them. What is true of a
-            // job, an agent or a newcomer is for the leader to find, too.
-            ControlEntry::StepCommitted(_)
-            | ControlEntry::EvaluationCompleted(_)
-            | ControlEntry::OptimizerStateKept { .. }
-            | ControlEntry::AgentWithdrawn { .. }
-            | ControlEntry::AgentPromoted { .. }
-            | ControlEntry::RosterFounded { .. }
-            | ControlEntry::Admitted { .. }
-            | ControlEntry::Newer => {
-                if planted::has(Bug::SkipFencing) {
-                    return Ok(());
-                }
-                let why = ProposalRefusal::LeaderOnly;
-                self.authorization.refuse(
-                    from,
-                    format!("speak for the leader of {model}"),
-                    &why,
-                    self.membership.now(),
-                );
-                return Err(why);
-            }
-        };
-        // I13: whoever submits a job names who deploys programs to all clients.
-        let level = self.level_for(model, from);
-        if level < Level::Invited {
-            return Err(self.refuse(from, level, format!("{what} {model}")).into());
-        }
         match entry {
             // The sender may not have checked the job; an invalid one would stay in the log, and every leader would fail
             // on it.
             ControlEntry::JobSubmitted { spec, .. } => Ok(spec.validate()?),
+            ControlEntry::Decided(decision) => self.check_decision(from, group, decision),
             // These cannot be undone.
             ControlEntry::ModelMoved { .. } | ControlEntry::ModelDropped => {
                 if from == self.node || state.may_deploy(from) || planted::has(Bug::TrustEverybody) {
                     return Ok(());
                 }
                 let why = ProposalRefusal::DeployersOnly;
-                self.authorization.refuse(from, format!("{what} {model}"), &why, self.membership.now());
+                let action = if *entry == ControlEntry::ModelDropped { Action::DropModel } else { Action::MoveModel };
+                self.authorization.refuse(from, action.describe(model.as_str()), &why, self.membership.now());
                 Err(why)
             }
             _ => Ok(()),

@@ -1,41 +1,51 @@
 //! Who may do what for a model, as its log says: the leader takes in nodes that show an invitation, and names the first
 //! owners of a model from a release that knew none.
 
+use crate::invited::Invited;
+use crate::published::Published;
 use std::collections::BTreeSet;
 
 use starling_protocol::codec::Verbatim;
-use starling_protocol::control::{Applied, ControlEntry, ModelState};
-use starling_protocol::roster::{Level, Roster};
+use starling_protocol::control::{Applied, ControlEntry, Refusal};
+use starling_protocol::roster::{Level, Roster, RosterError, SignedDecision};
 use starling_protocol::{ModelName, NodeId, Term};
 
 use super::errors::ProposeError;
 use super::group::Group;
 use super::groups::Groups;
-use crate::authorization::Unauthorized;
 
 impl Groups {
-    /// What `node` may do for the model of `state`. An invitation counts as soon as it is shown: the log takes it in
-    /// within a second.
-    #[must_use]
-    pub fn level(&self, state: &ModelState, node: NodeId) -> Level {
-        let level = state.roster.level(node);
-        if level == Level::Stranger && self.is_invited(&state.roster, node) { Level::Invited } else { level }
+    pub(crate) fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub(crate) fn invited(&self) -> &Invited {
+        &self.invited
+    }
+
+    pub(crate) fn published(&self) -> &Published {
+        &self.published
+    }
+
+    /// Whether untrusted nodes may work for `model`, or for any.
+    pub(crate) fn trusts_strangers(&self, model: Option<&ModelName>) -> bool {
+        // The log is newer than what was published from it. An untrusted node's log is one that it no longer gets.
+        let group = model.and_then(|model| self.group(model)).filter(|group| self.is_authorized(group, self.node));
+        group.map_or_else(|| self.published.has(model), |group| group.state.get().trusts_strangers())
     }
 
     /// What `node` may do for `model`, by the newest that this node knows from its log or from others.
     #[must_use]
     pub(crate) fn level_for(&self, model: &ModelName, node: NodeId) -> Level {
         if let Some(group) = self.group(model) {
-            self.authorization.note(model, &group.state.get().roster);
+            self.authorization.note(model, &group.state.get());
             // In a model of a former release, the members count until its first leader has named somebody.
-            if self.authorization.roster(model).is_none() && group.has_member(node) {
+            let state = group.state.get();
+            if !state.dropped && self.authorization.roster(model).is_none() && group.has_member(node) {
                 return Level::Invited;
             }
         }
-        match self.authorization.level_for(model, node) {
-            Level::Stranger if self.shows_invitation(model, node) => Level::Invited,
-            level => level,
-        }
+        self.invited.level_for(model, node)
     }
 
     /// Whether `node` may vote and lead in the group.
@@ -43,43 +53,23 @@ impl Groups {
         self.level_for(&group.model, node) >= Level::Invited
     }
 
-    /// Whether `node` may have the model's log and weights: it has a say, or the running job takes strangers' work.
-    /// Between two jobs the former one counts.
-    pub(super) fn may_learn(&self, state: &ModelState, node: NodeId) -> bool {
-        let Some(model) = &state.model else { return true };
-        let job = state.running_job().or(state.jobs.last());
-        match self.level_for(model, node) {
-            Level::Owner | Level::Invited => true,
-            Level::Stranger => job.is_some_and(|job| job.spec.strangers.are_trusted()),
-            Level::ShutOut => false,
+    /// Logs a signed decision, also after invited nodes have revoked invitations meanwhile.
+    pub(super) async fn log_decision(
+        &self,
+        group: &Group,
+        decision: Box<SignedDecision>,
+    ) -> Result<Applied, ProposeError> {
+        let is_outdated =
+            |applied: &Applied| matches!(applied, Applied::Refused(Refusal::Roster(RosterError::Outdated { .. })));
+        // Replicas of release 951351b know the first entry only.
+        let applied = self.write(group, Verbatim::new(ControlEntry::Decided(decision.clone()))).await?;
+        if !is_outdated(&applied) || group.state.get().roster.clone().decide(&decision).is_err() {
+            return Ok(applied);
         }
-    }
-
-    fn shows_invitation(&self, model: &ModelName, node: NodeId) -> bool {
-        if self.authorization.knows_no_model() {
-            let (record, now) = (self.membership.record(node), self.membership.now());
-            self.authorization.welcome(record.as_slice(), now, self.membership.verifier());
-            return self.authorization.has(node);
+        match self.write(group, Verbatim::new(ControlEntry::DecidedLate(decision))).await {
+            Err(ProposeError::Outdated(_)) => Ok(applied),
+            written => written,
         }
-        match self.authorization.roster(model) {
-            Some(roster) => self.is_invited(&roster, node),
-            None => self.authorization.rosters().values().any(|roster| self.is_invited(roster, node)),
-        }
-    }
-
-    fn is_invited(&self, roster: &Roster, node: NodeId) -> bool {
-        let now = self.membership.now();
-        let shows = self.membership.of_record(node, |r| {
-            r.credential.as_ref().filter(|c| roster.admits(node, &c.grant.grant, c.grant.by(), now).is_ok()).cloned()
-        });
-        shows.flatten().is_some_and(|credential| credential.is_authentic(node, self.membership.verifier()))
-    }
-
-    /// Notes that `from`, who has no say, was refused to do `what`. Returns the reason, with what helps.
-    pub(super) fn refuse(&self, from: NodeId, level: Level, what: String) -> Unauthorized {
-        let why = Unauthorized::new(from, level);
-        self.authorization.refuse(from, what, why, self.membership.now());
-        why
     }
 
     /// While this node leads: logs what an owner told this node itself, and takes in live nodes that show an invitation.
@@ -89,19 +79,20 @@ impl Groups {
             return;
         }
         if let Some(decision) = self.authorization.early(&group.model) {
-            match self.write(group, Verbatim::new(ControlEntry::Decided(Box::new(decision)))).await {
+            match self.log_decision(group, Box::new(decision)).await {
                 Ok(Applied::Yes | Applied::Already) => {}
                 Ok(Applied::Refused(why)) => {
                     tracing::warn!(model = %group.model, %why, "an owner's decision is refused")
                 }
                 Err(_not_now) => return,
             }
-            self.authorization.note(&group.model, &group.state.get().roster);
+            self.authorization.note(&group.model, &group.state.get());
             self.authorization.forget_early(&group.model);
         }
+        self.authorization.note(&group.model, &state);
         let at = self.membership.now();
         for node in self.membership.newcomers() {
-            if state.roster.has(node) || !self.is_invited(&state.roster, node) {
+            if state.roster.has(node) || !self.invited.shows_invitation(Some(&group.model), node) {
                 continue;
             }
             let Some(Some(credential)) = self.membership.of_record(node, |r| r.credential.clone()) else { continue };

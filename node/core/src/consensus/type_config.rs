@@ -33,7 +33,9 @@ impl fmt::Display for LogPayload {
             ControlEntry::AgentPromoted { bundle } => write!(f, "agent {bundle} promoted"),
             ControlEntry::RosterFounded { roster } => write!(f, "{} owners named", roster.owners.len()),
             ControlEntry::Admitted { node, .. } => write!(f, "{node} is invited"),
-            ControlEntry::Decided(signed) => write!(f, "members changed by {}", signed.by()),
+            ControlEntry::Decided(signed) | ControlEntry::DecidedLate(signed) => {
+                write!(f, "members changed by {}", signed.by())
+            }
             ControlEntry::OptimizerStateKept { version, .. } => write!(f, "optimizer state of version {version} kept"),
         }
     }

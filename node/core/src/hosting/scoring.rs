@@ -1,15 +1,10 @@
 //! Answers to [`ScoringCall`]s.
 
-use super::strangers::refuses_scores;
 use super::{Hosting, until_paused};
 use crate::pause::PAUSED;
-use crate::services::Services;
-use crate::transport::InboundError;
-use bytes::Bytes;
 use starling_engine::{EngineError, ScoreRequest, ScoreSink, TokenScores};
-use starling_protocol::codec::{decode, encode};
-use starling_protocol::wire::{CALL_LEN_BYTES_MAX, SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
-use starling_protocol::{ModelName, NodeId, PolicyVersion};
+use starling_protocol::wire::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
+use starling_protocol::{ModelName, PolicyVersion};
 use tokio::sync::oneshot;
 
 /// Hands a result to the task that awaits it, and knows when there is none.
@@ -30,26 +25,16 @@ fn refused(retryable: bool, reason: impl ToString) -> ScoringReply {
 
 impl Hosting {
     /// Serves a [`starling_protocol::wire::Service::Scoring`] call. Dropping the future ends the computing.
-    pub(crate) async fn on_score(
-        &self,
-        services: &Services,
-        caller: NodeId,
-        body: &[u8],
-        refusal: Option<&str>,
-    ) -> Result<Bytes, InboundError> {
-        let ScoringCall::Score { model, tokens, from, top } = decode("scoring call", body, CALL_LEN_BYTES_MAX)?;
-        let refusal = refusal.map(|why| (true, why.to_owned()));
-        let reply = match refusal.or_else(|| refuses_scores(services, caller, &model)) {
-            Some((retryable, why)) => refused(retryable, why),
-            None => tokio::select! {
-                biased;
-                () = until_paused(self.paused.receiver()) => refused(true, PAUSED),
-                scores = self.score(&model, tokens, from as usize, top) => {
-                    scores.map_or_else(|refused| refused, ScoringReply::Scores)
-                }
-            },
-        };
-        Ok(encode(&reply).into())
+    pub(crate) async fn on_score(&self, call: ScoringCall, refusal: Option<&str>) -> ScoringReply {
+        let ScoringCall::Score { model, tokens, from, top } = call;
+        if let Some(why) = refusal {
+            return refused(true, why);
+        }
+        tokio::select! {
+            biased;
+            () = until_paused(self.paused.receiver()) => refused(true, PAUSED),
+            scores = self.score(&model, tokens, from as usize, top) => scores.map_or_else(|refused| refused, ScoringReply::Scores),
+        }
     }
 
     async fn score(&self, model: &ModelName, tokens: Vec<u32>, from: usize, top: u8) -> Result<Scores, ScoringReply> {

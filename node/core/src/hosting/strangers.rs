@@ -1,11 +1,12 @@
-//! Answers for strangers: only where the model's job trusts them, for an episode that they run, a few at a time.
+//! The limits of untrusted nodes that may ask for completions: only for an episode that they run, and a few at a time.
 
+use crate::permissions::Action;
 use crate::services::Services;
 use parking_lot::Mutex;
-use starling_protocol::control::{JobState, ModelState};
-use starling_protocol::roster::{Level, Strangers};
+use starling_protocol::control::ModelState;
+use starling_protocol::roster::Level;
 use starling_protocol::wire::{Generate, GenerateFrame};
-use starling_protocol::{ModelName, NodeId};
+use starling_protocol::{JobId, NodeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -38,86 +39,44 @@ impl UntrustedPermits {
     }
 }
 
-/// How this server treats a caller.
-enum Caller<'a> {
-    /// It asks for as much as it likes.
-    Free,
-    /// A stranger that may run episodes of this job.
-    Limited(&'a JobState),
-}
-
-/// Tells who calls.
-///
-/// # Errors
-/// The refusal, for the caller to read, and whether the same call may be taken in a moment.
-fn caller<'a>(
-    services: &Services,
-    state: &'a ModelState,
-    model: &ModelName,
-    from: NodeId,
-) -> Result<Caller<'a>, (bool, String)> {
-    let job = state.running_job();
-    let strangers = job.map_or(Strangers::Off, |job| job.spec.strangers);
-    match (services.groups.level(state, from), job) {
-        // Nobody is named yet in a model of a former release.
-        _ if from == services.node() || state.roster.is_empty() => Ok(Caller::Free),
-        (Level::Owner | Level::Invited, _) => Ok(Caller::Free),
-        (Level::Stranger, Some(job)) if strangers.are_trusted() => {
-            Ok(if strangers.are_limited() { Caller::Limited(job) } else { Caller::Free })
-        }
-        (Level::Stranger | Level::ShutOut, _) => {
-            let rule = "no job that trusts strangers runs";
-            Err((services.invited.is_new(from), services.invited.refuse(from, &format!("ask {model}"), rule)))
-        }
-    }
-}
-
-/// Checks that `from` may have an answer, and shortens one that is longer than its job needs. Returns whether it has to
-/// take a place for it.
+/// Holds an untrusted node to an episode that it leased, and shortens a completion that is longer than the job needs.
+/// Returns whether the caller has to take a place for it.
 ///
 /// # Errors
 /// The refusal, for the caller to read.
-pub(super) fn limit(services: &Services, from: NodeId, request: &mut Generate) -> Result<bool, GenerateFrame> {
-    let Some(state) = services.groups.state(&request.model).map(|state| state.get()) else {
-        let reason = format!("model {} is not served here any more", request.model);
-        return Err(GenerateFrame::Failed { retryable: true, reason });
-    };
-    let caller = caller(services, &state, &request.model, from);
-    let job = match caller.map_err(|(retryable, reason)| GenerateFrame::Failed { retryable, reason })? {
-        Caller::Free => return Ok(false),
-        Caller::Limited(job) => job,
-    };
-    if !is_leased(services, &state, job, from, request) {
-        let rule = "a stranger gets answers for episodes alone that it leased";
-        let reason = services.invited.refuse(from, &format!("ask {}", request.model), rule);
-        return Err(GenerateFrame::Failed { retryable: false, reason });
+pub(super) async fn limit(services: &Services, from: NodeId, request: &mut Generate) -> Result<bool, GenerateFrame> {
+    let (groups, model) = (&services.groups, &request.model);
+    if from == services.node() || groups.level_for(model, from) >= Level::Invited {
+        return Ok(false);
     }
-    let of_sets = job.spec.tasks.iter().filter_map(|set| set.own.sampling);
-    let longest = of_sets.chain([job.spec.sampling]).map(|s| s.max_tokens).max().unwrap_or_default();
-    request.max_tokens = request.max_tokens.min(longest.saturating_mul(LENGTHS_MAX));
+    // A server outside the group knows the running job by its id only.
+    let state = groups.state(model).filter(|_| groups.level_for(model, services.node()) >= Level::Invited);
+    let state = state.map(|state| state.get());
+    let job = state.as_deref().and_then(ModelState::running_job);
+    if job.is_some_and(|job| !job.spec.strangers.are_limited()) {
+        return Ok(false);
+    }
+    let running =
+        if state.is_some() { job.map(|job| job.job) } else { services.models.get(model).and_then(|a| a.running_job) };
+    if !is_leased(services, running, from, request).await {
+        let rule = "a stranger gets completions only for episodes that it leased, until their leases end";
+        let reason = services.invited.refuse(from, &Action::Generate.describe(model.as_str()), rule);
+        return Err(GenerateFrame::Failed { retryable: services.invited.is_new(from), reason });
+    }
+    if let Some(job) = job {
+        let of_sets = job.spec.tasks.iter().filter_map(|set| set.own.sampling);
+        let longest = of_sets.chain([job.spec.sampling]).map(|s| s.max_tokens).max().unwrap_or_default();
+        request.max_tokens = request.max_tokens.min(longest.saturating_mul(LENGTHS_MAX));
+    }
     Ok(true)
 }
 
-/// Why `from` gets no scores of `model`, if it gets none, and whether that may change in a moment.
-pub(super) fn refuses_scores(services: &Services, from: NodeId, model: &ModelName) -> Option<(bool, String)> {
-    let state = services.groups.state(model)?.get();
-    match caller(services, &state, model, from) {
-        Ok(Caller::Free) => None,
-        // A call for scores names no episode.
-        Ok(Caller::Limited(_)) => {
-            let rule = "strangers get no probabilities of given texts";
-            Some((false, services.invited.refuse(from, &format!("have {model} score texts"), rule)))
-        }
-        Err(refused) => Some(refused),
-    }
-}
-
-/// Whether somebody with a say leased the request's episode of `job` to `from`.
-fn is_leased(services: &Services, state: &ModelState, job: &JobState, from: NodeId, request: &Generate) -> bool {
-    request.lease.as_ref().is_some_and(|lease| {
-        lease.held.episode == request.episode
-            && lease.held.job == job.job
-            && services.groups.level(state, lease.signature.signer) >= Level::Invited
-            && lease.is_authentic(&request.model, from, services.membership.verifier())
-    })
+/// Whether an invited node leased the request's episode of the `running` job to `from`, and the lease still lasts.
+async fn is_leased(services: &Services, running: Option<JobId>, from: NodeId, request: &Generate) -> bool {
+    let (Some(lease), model) = (&request.lease, &request.model) else { return false };
+    lease.held.episode == request.episode
+        && Some(lease.held.job) == running
+        && services.groups.level_for(model, lease.signature.signer) >= Level::Invited
+        && lease.is_authentic(model, from, services.membership.verifier())
+        && !services.models.has_lease_ended(model, request.episode, lease.signature.signer).await
 }

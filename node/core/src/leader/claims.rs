@@ -1,13 +1,16 @@
 //! Who gets episodes of the job, how many, and which leases of former leaders go on.
 
-use super::{Leader, OpenJob};
+use super::{INTAKE_QUEUE, Leader, OpenJob};
+use crate::permissions::Denied;
 use starling_protocol::assignment::{Assignment, HeldLease, SignedLease};
 use starling_protocol::control::{JobEnd, ModelState};
 use starling_protocol::ledger::{CLAIM_MAX, Ledger};
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Level;
-use starling_protocol::wire::{LeaderReply, WaitReason};
+use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{EpisodeId, NodeId, Timestamp};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Pause of a node that gets no episodes until an owner lets it in, and of one of which nothing is known yet.
 const KEPT_OUT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(100));
@@ -22,25 +25,50 @@ pub(super) struct Claim {
 }
 
 impl Leader {
-    /// Why `from` gets no episodes of the running job, if it gets none.
-    pub(super) fn keeps_out(&self, state: &ModelState, from: NodeId) -> Option<WaitReason> {
-        let strangers = state.running_job()?.spec.strangers;
-        let services = &self.context.services;
-        let (why, rule) = match services.groups.level(state, from) {
-            Level::Owner | Level::Invited => return None,
-            Level::Stranger if strangers.are_trusted() => return None,
-            Level::Stranger => (WaitReason::NoStrangers, "the job takes nothing from strangers"),
-            Level::ShutOut => (WaitReason::ShutOut, "it was shut out"),
+    /// The reply to a node that lacks the permission to work for the job. It loses the leases that it still has.
+    pub(crate) fn on_denied(&self, ask: JobAsk, denied: &Denied) -> LeaderReply {
+        let why = if denied.why.level == Level::ShutOut { WaitReason::ShutOut } else { WaitReason::NoStrangers };
+        let running = match ask {
+            JobAsk::Claim { running, .. } => running,
+            JobAsk::ClaimForTask => Vec::new(),
+            JobAsk::Collection { .. } => return LeaderReply::Collection(Err(why)),
+            JobAsk::Announce { .. } | JobAsk::Abort { .. } | JobAsk::AgentFailed { .. } => {
+                return LeaderReply::Refused(denied.to_string());
+            }
         };
-        services.invited.refuse(from, &format!("run episodes of {}", self.model), rule);
-        Some(why)
+        let revoked: Vec<EpisodeId> = running.iter().map(|lease| lease.held.episode).collect();
+        for episode in &revoked {
+            self.with_ledger(|ledger| ledger.handle_abort(denied.why.node, *episode));
+        }
+        let retry_ms = millis(if denied.is_pending { KEPT_OUT.1 } else { KEPT_OUT.0 });
+        LeaderReply::Assigned { assignments: Vec::new(), revoked, wait: Some(why), retry_ms, agents: None }
+    }
+
+    /// Queues announced rollouts. A full queue drops them, and the leader then lists what the holders have.
+    pub(super) fn on_announce(
+        &self,
+        from: NodeId,
+        state: &ModelState,
+        ledger: &mut Ledger,
+        mut rollouts: Vec<RolloutAnnouncement>,
+    ) {
+        if self.slots_of_stranger(state, from).is_some() && !planted::has(Bug::ServeStrangers) {
+            // Untrusted nodes share half of the queue, do not put off the listing, and name invited holders only.
+            let room = self.intake.capacity().saturating_sub(INTAKE_QUEUE / 2);
+            rollouts.truncate(ledger.handle_announcements(from, rollouts.len().min(room)));
+            let invited = &self.context.services.invited;
+            rollouts.iter_mut().for_each(|a| a.holders.retain(|holder| invited.has_for(&self.model, *holder)));
+        } else {
+            *self.announced.lock() = Instant::now();
+        }
+        rollouts.into_iter().for_each(|a| drop(self.intake.try_send(a)));
     }
 
     /// The agents that `from` runs at once, if it is a stranger whom the job sets limits.
     pub(super) fn slots_of_stranger(&self, state: &ModelState, from: NodeId) -> Option<u32> {
         let services = &self.context.services;
         let is_limited = state.running_job().is_some_and(|job| job.spec.strangers.are_limited());
-        let is_stranger = is_limited && services.groups.level(state, from) == Level::Stranger;
+        let is_stranger = is_limited && services.groups.level_for(&self.model, from) == Level::Stranger;
         is_stranger.then(|| services.membership.of_record(from, |r| r.agent_slots).unwrap_or_default())
     }
 
@@ -59,14 +87,6 @@ impl Leader {
             let (revoked, wait) = (stopped(state, &claim.running), Some(self.why_closed()));
             return LeaderReply::Assigned { assignments: Vec::new(), revoked, wait, retry_ms: 0, agents };
         };
-        if let Some(wait) = self.keeps_out(state, from) {
-            let revoked: Vec<EpisodeId> = claim.running.iter().map(|lease| lease.held.episode).collect();
-            for episode in &revoked {
-                open.ledger.handle_abort(from, *episode);
-            }
-            let retry_ms = millis(if self.context.services.invited.is_new(from) { KEPT_OUT.1 } else { KEPT_OUT.0 });
-            return LeaderReply::Assigned { assignments: Vec::new(), revoked, wait: Some(wait), retry_ms, agents };
-        }
         if claim.deployed {
             open.trials.note_runner(now, from);
         }
@@ -76,7 +96,7 @@ impl Leader {
             (false, false) => None,
         };
         let want = if held_back.is_some() { 0 } else { claim.want as usize };
-        let (running, mut revoked) = self.renewable(state, &open.ledger, from, claim.running);
+        let (running, mut revoked) = self.renewable(&open.ledger, from, claim.running);
         let (assignments, lost, wait) = match self.slots_of_stranger(state, from) {
             Some(slots) => open.ledger.handle_claim_of_stranger(now, from, slots, want, &running),
             None => {
@@ -106,9 +126,6 @@ impl Leader {
         state: &ModelState,
         open: Option<&mut OpenJob>,
     ) -> (Vec<Assignment>, Option<WaitReason>) {
-        if let Some(why) = self.keeps_out(state, from) {
-            return (Vec::new(), Some(why));
-        }
         let Some(open) = open.filter(|open| open.ledger.job().spec.has_callers_tasks()) else {
             return (Vec::new(), Some(self.why_no_callers()));
         };
@@ -123,7 +140,6 @@ impl Leader {
     /// The leases among `running` that `from` has of this leader, or that a former one signed for it; and all others.
     fn renewable(
         &self,
-        state: &ModelState,
         ledger: &Ledger,
         from: NodeId,
         running: Vec<SignedLease>,
@@ -142,7 +158,7 @@ impl Leader {
                 let what = format!("renew leases of {}", self.model);
                 services.invited.note(from, &what, "no leader gave them to this node");
                 lost.push(lease.held.episode);
-            } else if services.groups.level(state, lease.signature.signer) < Level::Invited {
+            } else if services.groups.level_for(&self.model, lease.signature.signer) < Level::Invited {
                 lost.push(lease.held.episode);
             } else {
                 renewed.push(lease);

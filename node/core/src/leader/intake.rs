@@ -8,7 +8,7 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use starling_protocol::rollout::VerifiedRollout;
 use starling_protocol::wire::RolloutAnnouncement;
-use starling_protocol::{JobId, NodeId, RolloutId};
+use starling_protocol::{JobId, ModelName, NodeId, RolloutId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -29,6 +29,7 @@ type PendingFetch = BoxFuture<'static, (Vec<RolloutId>, Came)>;
 /// Requests for lists and rollouts, under way and waiting.
 pub(super) struct Intake {
     rollouts: Arc<Rollouts>,
+    model: ModelName,
     /// Never locked: the lock makes the run of a job one that threads may share.
     under_way: Mutex<FuturesUnordered<PendingFetch>>,
     lists: bool,
@@ -37,9 +38,9 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    pub(super) fn new(rollouts: Arc<Rollouts>) -> Self {
+    pub(super) fn new(rollouts: Arc<Rollouts>, model: ModelName) -> Self {
         let (under_way, waiting, fetched) = Default::default();
-        Self { rollouts, under_way, lists: false, waiting, fetched }
+        Self { rollouts, model, under_way, lists: false, waiting, fetched }
     }
 
     /// Whether the intake takes more announcements now.
@@ -53,8 +54,9 @@ impl Intake {
         if std::mem::replace(&mut self.lists, true) {
             return;
         }
-        let rollouts = self.rollouts.clone();
-        let listed = async move { (Vec::new(), Came::Listed(rollouts.list_unconsumed(job, unheard_max).await)) };
+        let (rollouts, model) = (self.rollouts.clone(), self.model.clone());
+        let listed =
+            async move { (Vec::new(), Came::Listed(rollouts.list_unconsumed(&model, job, unheard_max).await)) };
         self.under_way().push(listed.boxed());
     }
 

@@ -103,6 +103,8 @@ pub struct Leader {
     opened: (Timestamp, Instant),
     /// Time at which a client last claimed episodes, or the job began here.
     claimed: Mutex<Instant>,
+    /// Time at which an invited node last announced rollouts, or the holders were asked for theirs.
+    announced: Mutex<Instant>,
     /// The copy of the optimizer's state that is on its way.
     copying: optimizer_state::Copying,
     /// Whether the last batch that was trained here was left out, since its step failed twice.
@@ -131,6 +133,7 @@ impl Leader {
             trainer: Arc::default(),
             opened,
             claimed: Mutex::new(Instant::now()),
+            announced: Mutex::new(Instant::now()),
             copying: optimizer_state::Copying::default(),
             skipped: AtomicBool::new(false),
         });
@@ -259,9 +262,9 @@ impl Leader {
                 self.on_claim((now, from), &state, open, claim)
             }
             JobAsk::Announce { rollouts } => {
-                // A full queue drops them, and so does a term that is just opening: the leader lists what holders have.
-                if open.is_some() {
-                    rollouts.into_iter().for_each(|a| drop(self.intake.try_send(a)));
+                // A term that is just opening lists what the holders have.
+                if let Some(o) = open {
+                    self.on_announce(from, &state, &mut o.ledger, rollouts);
                 }
                 LeaderReply::Done
             }
@@ -271,9 +274,6 @@ impl Leader {
             }
             JobAsk::Collection { version, mut agreeing } => LeaderReply::Collection(match open {
                 Some(o) if o.ledger.job().spec.has_callers_tasks() => {
-                    if let Some(why) = self.keeps_out(&state, from) {
-                        return Some(LeaderReply::Collection(Err(why)));
-                    }
                     if self.slots_of_stranger(&state, from).is_some() {
                         agreeing.retain(|client| o.ledger.speaks_for(from, client));
                     }

@@ -94,7 +94,7 @@ async fn copy(leader: &Leader, term: Term, version: PolicyVersion, state: Vec<u8
         tracing::info!(peer = %peer.short(), %why, "a holder did not take the optimizer's state");
     };
     let leads = || services.groups.leadership(&leader.model).is_some_and(|view| view.get().term == term);
-    let holders = place_on_second(services, (vec![state.clone()], None), &[], leads, refused).await?;
+    let holders = place_on_second((services, &leader.model), (vec![state.clone()], None), &[], leads, refused).await?;
     let entry = ControlEntry::OptimizerStateKept { version, state, holders };
     match services.groups.propose_as(&leader.model, term, entry).await? {
         Applied::Yes | Applied::Already => Ok(()),

@@ -6,6 +6,7 @@ use crate::blobs::Blobs;
 use crate::services::Services;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use starling_protocol::ModelName;
 use starling_protocol::NodeId;
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use std::pin::pin;
@@ -28,7 +29,7 @@ const RETRY: Duration = Duration::from_millis(300);
 /// When `goes_on` does not, or the chunks are no longer here: no state names them yet, so the collector deletes them
 /// after a long wait.
 pub(super) async fn place_on_second(
-    services: &Services,
+    (services, model): (&Services, &ModelName),
     (manifests, delta): (Vec<Manifest>, Option<DeltaManifest>),
     preferred: &[NodeId],
     goes_on: impl Fn() -> bool,
@@ -37,7 +38,7 @@ pub(super) async fn place_on_second(
     let local = services.node();
     let key = manifests.first().ok_or(TermError::NothingToPlace)?.hash;
     while goes_on() {
-        let others = services.invited.takers().into_iter().filter(|n| *n != local);
+        let others = services.invited.takers_for(model).into_iter().filter(|n| *n != local);
         let mut order = starling_protocol::placement::holders(key, others, usize::MAX);
         order.sort_by_key(|n| !preferred.contains(n));
         // One without a connection may be gone and not missed yet: it is asked last.

@@ -80,7 +80,10 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
             continue;
         }
         if view.is_self {
-            tracing::info!(model = %leader.model, term = view.term.0, "this node leads");
+            // The group of a dropped model only keeps the name taken.
+            if !leader.context.services.models.is_dropped(&leader.model) {
+                tracing::info!(model = %leader.model, term = view.term.0, "this node leads");
+            }
             let run = run_term(leader, view.term, intake);
             // A quorum that is silent for longer than the lease ends nothing: the same node may lead the same term a
             // second later, and its running step is worth keeping. Until then no claim is answered
@@ -203,7 +206,6 @@ struct JobRun<'a> {
     settled: HashSet<RolloutId>,
     training: Option<Training>,
     collecting_since: Instant,
-    heard: Instant,
 }
 
 /// How a batch is trained. One that the trainer refuses must not hold up the job: every start of a term would take it
@@ -348,15 +350,15 @@ impl<'a> JobRun<'a> {
             idle: None,
             spec: Arc::new(run_spec),
             pending_scores: PendingScores::default(),
-            intake: Intake::new(context.services.rollouts.clone()),
+            intake: Intake::new(context.services.rollouts.clone(), leader.model.clone()),
             settled: HashSet::new(),
             training: None,
             collecting_since: Instant::now(),
-            heard: Instant::now(),
         };
         // Acknowledged rollouts lie on `replication` holders (I4), so the list is complete without the former leader,
         // which may have been killed a moment ago and still count as alive. Rollouts that lie on it alone are listed
         // when it is quiet.
+        *leader.announced.lock() = Instant::now();
         run.intake.list(run.job.job, usize::from(run.job.spec.replication).saturating_sub(1));
         Ok(run)
     }
@@ -372,12 +374,11 @@ impl<'a> JobRun<'a> {
             Came::Fetched(rollouts) => rollouts,
         };
         let groups = &self.leader.context.services.groups;
-        let Some(state) = groups.state(&self.leader.model).map(|state| state.get()) else { return };
         for v in rollouts {
             let (id, gateway) = (v.id, v.rollout.gateway);
             let (bundle, reward) = (v.rollout.bundle, v.rollout.reward.value());
             self.settled.insert(id);
-            if let Err(why) = self.job.spec.strangers.vouch(&v, |node| groups.level(&state, node)) {
+            if let Err(why) = self.job.spec.strangers.vouch(&v, |node| groups.level_for(&self.leader.model, node)) {
                 self.leader.distrust(gateway, why);
                 continue;
             }
@@ -423,7 +424,6 @@ impl<'a> JobRun<'a> {
                 }
                 n = announcements.recv_many(&mut announced, INTAKE_BATCH), if self.intake.has_room() => {
                     if n == 0 { return Err(Stopped.into()); }
-                    self.heard = Instant::now();
                     self.on_came(Came::Listed(std::mem::take(&mut announced)));
                 }
                 came = self.intake.next() => self.on_came(came),
@@ -446,8 +446,8 @@ impl<'a> JobRun<'a> {
         if Some(logged) != ours {
             return Err(TermError::Overtaken { logged });
         }
-        if self.training.is_none() && self.heard.elapsed() > QUIET {
-            self.heard = Instant::now();
+        if self.training.is_none() && self.leader.announced.lock().elapsed() > QUIET {
+            *self.leader.announced.lock() = Instant::now();
             self.intake.list(self.job.job, 0);
         }
         if self.training.is_none() { self.leader.hand_on(false).await } else { Ok(()) }
@@ -663,7 +663,8 @@ impl<'a> JobRun<'a> {
         let services = &self.leader.context.services;
         // Whoever serves the model has its former weights, and needs the new ones anyway.
         let servers = services.models.servers_of(&self.leader.model);
-        let placed = place_on_second(services, (manifests, delta), &servers, || true, refused).await;
+        let placed =
+            place_on_second((services, &self.leader.model), (manifests, delta), &servers, || true, refused).await;
         placed.map_err(|e| TermError::StepLost(Box::new(e)))
     }
 

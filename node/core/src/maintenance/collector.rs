@@ -37,6 +37,8 @@ const LEFT_OVER_LOOKS: u32 = 24;
 pub struct CollectorView {
     /// The models whose groups it is in.
     pub models: Vec<(ModelName, Arc<ModelState>)>,
+    /// Former weights of models that it serves without being in their groups.
+    pub superseded: Vec<Manifest>,
     /// Whether `models` has every model that the node has heard of. If not, only chunks of superseded versions are
     /// certain to be orphans.
     pub complete: bool,
@@ -263,6 +265,7 @@ struct Chunks {
 
 fn chunks(store: &dyn Store, known: &CollectorView, config: &MaintenanceConfig) -> Result<Chunks, StoreError> {
     let mut found = Chunks::default();
+    found.superseded.extend(known.superseded.iter().flat_map(|m| m.chunks.iter().copied()));
     for (model, state) in &known.models {
         let mut add = |m: &Manifest| found.used.extend(m.chunks.iter().copied());
         state.needed_manifests().for_each(&mut add);

@@ -68,7 +68,7 @@ impl Maintenance {
         let servers = services.membership.live_with(Role::Server);
         for model in services.groups.models() {
             let members = [services.groups.voters(&model), services.groups.learners(&model)].concat();
-            let server = |n| servers.contains(n) && members.contains(n) && services.invited.has(*n);
+            let server = |n| servers.contains(n) && members.contains(n) && services.invited.has_for(&model, *n);
             if server(&node) && !servers.iter().any(|n| *n != node && server(n)) {
                 return Err(DrainError::OnlyServer(model));
             }

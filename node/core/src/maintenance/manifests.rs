@@ -19,12 +19,16 @@ impl Maintenance {
             // Whoever serves the newest version has its weights: with two such servers no other node needs a copy.
             let serves = |r: &NodeRecord| r.models.iter().any(|m| m.model == model && m.version == state.version);
             let servers = self.services.invited.of_holders(|r| serves(r).then_some(r.node));
+            let servers: Vec<_> = servers.into_iter().filter(|n| self.services.invited.has_for(&model, *n)).collect();
             let staying = servers.iter().filter(|n| !leaving || **n != self.services.node()).count();
             let is_served = |m: &&Manifest| staying >= BLOB_REPLICATION && state.served_manifests().any(|s| s == *m);
-            needed.extend(state.needed_manifests().filter(|m| !is_served(m)).map(|m| (m.hash, m.clone())));
+            needed.extend(
+                state.needed_manifests().filter(|m| !is_served(m)).map(|m| (m.hash, (model.clone(), m.clone()))),
+            );
         }
         let mut rest = needed.into_iter().filter(|(hash, _)| after.is_none_or(|a| *hash > a));
-        let Some((hash, manifest)) = rest.next() else { return Piece::default() };
+        let Some((hash, (model, manifest))) = rest.next() else { return Piece::default() };
+        let holders = holders.among(|node| self.services.invited.has_for(&model, node));
         let mut piece = Piece { next: rest.next().map(|_| hash), ..Piece::default() };
         let (store, m) = (self.services.store.clone(), manifest.clone());
         match blocking(move || missing_chunks(&*store, &m)).await {

@@ -244,10 +244,19 @@ impl Maintenance {
     }
 
     async fn collect(&self, mut collector: Collector) -> Collector {
-        let models = self.states();
+        let mut models = self.states();
         // Who does not know a model's state cannot tell what of it is of use.
-        let complete = self.services.models.list().iter().all(|a| models.iter().any(|(m, _)| *m == a.model));
-        let known = CollectorView { models, complete, now: (self.services.clock)() };
+        let mut complete = self.services.models.list().iter().all(|a| models.iter().any(|(m, _)| *m == a.model));
+        let mut superseded = Vec::new();
+        for (model, state, earlier) in self.services.groups.published().models() {
+            if !self.services.invited.has_for(&model, self.services.node()) {
+                // An untrusted server has no log, and nobody places anything on it.
+                complete |= !self.services.invited.has(self.services.node());
+                models.push((model, state));
+                superseded.extend(earlier);
+            }
+        }
+        let known = CollectorView { models, superseded, complete, now: (self.services.clock)() };
         let (store, config) = (self.services.store.clone(), self.config.clone());
         let full = *self.intake.lock() == Intake::Full;
         let done = blocking(move || {

@@ -75,10 +75,14 @@ impl Maintenance {
             .iter()
             .flat_map(|(_, s)| s.jobs.iter().map(|j| (j.job, usize::from(j.spec.replication))).collect::<Vec<_>>())
             .collect();
+        let jobs: BTreeSet<JobId> = rows.iter().map(|(job, _)| *job).collect();
+        let holders: BTreeMap<JobId, Holders> =
+            jobs.into_iter().map(|job| (job, self.holders_of(job, holders))).collect();
         let mut windows = Vec::with_capacity(rows.len());
         let mut questions: BTreeMap<NodeId, Vec<RolloutId>> = BTreeMap::new();
         for (job, id) in rows {
             let copies = replication.get(&job).copied().unwrap_or(REPLICATION_DEFAULT);
+            let holders = &holders[&job];
             let window = holders.window(id, copies);
             for node in window.iter().filter(|n| **n != local && !holders.away.contains(n)) {
                 questions.entry(*node).or_default().push(id);
@@ -116,7 +120,7 @@ impl Maintenance {
             if consumed.contains(&id) && (!is_logged || planted::has(Bug::TrustEverybody)) {
                 continue;
             }
-            let repair = holders.repair(local, &window, have.get(&id).unwrap_or(&nobody), copies, leaving);
+            let repair = holders[&job].repair(local, &window, have.get(&id).unwrap_or(&nobody), copies, leaving);
             unplaced += u64::from(repair.unplaced > 0);
             lacking += u64::from(repair.unplaced > 0 || !repair.targets.is_empty());
             if !repair.targets.is_empty() {
@@ -129,6 +133,13 @@ impl Maintenance {
             )));
         }
         (short, lacking, silent.len() as u64 + unplaced)
+    }
+
+    /// Those of `holders` that may have the rollouts of `job`.
+    fn holders_of(&self, job: JobId, holders: &Holders) -> Holders {
+        let of_log = self.states().into_iter().find(|(_, state)| state.jobs.iter().any(|j| j.job == job));
+        let model = of_log.map(|(model, _)| model).or_else(|| self.services.models.model_of(job));
+        holders.among(|node| self.services.invited.has_for_any(model.as_ref(), node))
     }
 
     /// Sends copies until the limit of bytes; then [`Piece::next`] is the last rollout dealt with.

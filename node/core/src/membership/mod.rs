@@ -16,9 +16,11 @@
 mod driver;
 mod sync;
 
+use crate::authorization::Authorization;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -130,6 +132,8 @@ struct Inner {
     named: Mutex<Vec<NodeId>>,
     /// Nodes that were connected but no members when their connection or membership last changed.
     strangers: Mutex<BTreeSet<NodeId>>,
+    /// Says whose records may take the room that is kept for invited nodes; without it, everybody's.
+    authorization: OnceLock<Arc<Authorization>>,
     /// Ends when the members were told that this node leaves.
     left: CancellationToken,
 }
@@ -192,6 +196,7 @@ impl Membership {
             differs: AtomicBool::new(false),
             named: Mutex::new(Vec::new()),
             strangers: Mutex::default(),
+            authorization: OnceLock::new(),
             left: CancellationToken::new(),
         });
         transport.subscribe(Topic::Nodes);
@@ -247,6 +252,11 @@ impl Membership {
             let inner = self.inner.clone();
             drop(spawn(async move { inner.join(peer, JOIN_LIMIT).await }));
         }
+    }
+
+    /// Keeps half of the room for records for the nodes that `authorization` knows as invited.
+    pub(crate) fn reserve_room_for(&self, authorization: Arc<Authorization>) {
+        let _already = self.inner.authorization.set(authorization);
     }
 
     /// Judges and takes a record that came by gossip.
@@ -504,6 +514,10 @@ impl Inner {
                 return Verdict::Reject;
             }
         };
+        let needs_reserved_room = self.swim.lock().table.needs_reserved_room(&known);
+        if needs_reserved_room && !self.is_invited(&known.record, verifier) {
+            return Verdict::Ignore;
+        }
         // A record of this node is an echo, or comes from an earlier run. If its number is higher than the own one the
         // clock went back; the table keeps it, so the next publication goes above it.
         let taken = {
@@ -517,6 +531,13 @@ impl Inner {
         }
         self.transport.0.add_addresses(known.record.node, &known.record.addresses);
         Verdict::Accept
+    }
+
+    fn is_invited(&self, record: &NodeRecord, verifier: &dyn Verifier) -> bool {
+        let Some(authorization) = self.authorization.get() else { return true };
+        let admits =
+            |c| authorization.admits(None, record.node, c, self.now()) && c.is_authentic(record.node, verifier);
+        authorization.has(record.node) || record.credential.as_ref().is_some_and(admits)
     }
 
     fn publish(&self, mut record: NodeRecord, signer: &dyn Signer) {

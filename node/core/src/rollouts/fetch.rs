@@ -6,7 +6,7 @@ use crate::runtime::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
 use starling_protocol::rollout::{VerifiedRollout, read_rollout, verify_rollout};
 use starling_protocol::wire::{RolloutAnnouncement, RolloutCall, RolloutReply};
-use starling_protocol::{Hash, JobId, NodeId, RolloutId};
+use starling_protocol::{Hash, JobId, ModelName, NodeId, RolloutId};
 use starling_storage::{Durability, Store, StoreError, rollouts};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,9 +127,9 @@ impl Rollouts {
 
     /// Every unconsumed rollout of `job` that invited holders list. Returns as soon as at most `unheard_max` of them have
     /// not answered, though never without any answer.
-    pub async fn list_unconsumed(&self, job: JobId, unheard_max: usize) -> Vec<RolloutAnnouncement> {
-        let mut lists: FuturesUnordered<_> =
-            self.invited.holders().into_iter().map(|holder| self.list_of(holder, job)).collect();
+    pub async fn list_unconsumed(&self, model: &ModelName, job: JobId, unheard_max: usize) -> Vec<RolloutAnnouncement> {
+        let holders = self.invited.holders().into_iter().filter(|holder| self.invited.has_for(model, *holder));
+        let mut lists: FuturesUnordered<_> = holders.map(|holder| self.list_of(holder, job)).collect();
         let (mut unheard, enough) = (lists.len(), unheard_max.min(lists.len().saturating_sub(1)));
         let mut holders_of: BTreeMap<RolloutId, Vec<NodeId>> = BTreeMap::new();
         while unheard > enough

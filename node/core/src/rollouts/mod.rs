@@ -155,7 +155,8 @@ impl Rollouts {
         replication: usize,
     ) -> Result<Vec<NodeId>, ReplicateError> {
         let Some(id) = rollouts.first().map(|r| r.sealed.id) else { return Ok(Vec::new()) };
-        let order = self.put_order(id);
+        let mut order = self.put_order(id);
+        order.retain(|holder| rollouts.iter().all(|r| self.invited.has_for(&r.model, *holder)));
         if order.is_empty() {
             return Err(ReplicateError::NoHolders);
         }

@@ -5,12 +5,12 @@ use crate::runtime::{Stopped, blocking, spawn};
 use crate::transport::InboundError;
 use bytes::Bytes;
 use serde_bytes::ByteBuf;
-use starling_protocol::codec::{decode, encode};
+use starling_protocol::codec::encode;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::Intake;
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, open_rollouts};
 use starling_protocol::signed::Verifier;
-use starling_protocol::wire::{CALL_LEN_BYTES_MAX, HAVE_MAX, RolloutCall, RolloutReply};
+use starling_protocol::wire::{HAVE_MAX, RolloutCall, RolloutReply};
 use starling_protocol::{NodeId, RolloutId};
 use starling_storage::quarantine::quarantine_rollout;
 use starling_storage::{Durability, SharedStore, Store, StoreError, consumed, given_up, rollouts};
@@ -20,9 +20,8 @@ impl Rollouts {
     /// Answers a peer.
     ///
     /// # Errors
-    /// [`InboundError::Malformed`] for bytes that are no [`RolloutCall`].
-    pub async fn on_call(self: &Arc<Self>, from: NodeId, body: &[u8]) -> Result<Bytes, InboundError> {
-        let call: RolloutCall = decode("rollout call", body, CALL_LEN_BYTES_MAX)?;
+    /// [`InboundError::Malformed`] for a call that names too many rollouts.
+    pub async fn on_call(self: &Arc<Self>, from: NodeId, call: RolloutCall) -> Result<Bytes, InboundError> {
         if let RolloutCall::Have(ids) = &call
             && ids.len() > HAVE_MAX
         {
@@ -32,9 +31,9 @@ impl Rollouts {
         if matches!(call, RolloutCall::Put(_)) && self.is_draining() {
             return Ok(encode(&RolloutReply::Refused("this node is draining".into())).into());
         }
-        let reply = match self.invited.has(from) {
+        let reply = match self.invited.has_for_any(None, from) {
             true => self.answer(from, call).await,
-            false => self.answer_stranger(from, call).await,
+            false => self.answer_within_limits(from, call).await,
         };
         Ok(encode(&reply.map_err(|e| InboundError::Unavailable(e.to_string()))?).into())
     }

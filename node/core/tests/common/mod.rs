@@ -10,7 +10,7 @@ use starling_protocol::{ModelName, NodeId};
 
 /// What each node of a test brings.
 pub(crate) fn invitation(node: NodeId) -> Invitation {
-    Invitation { trusted: Some([OWNER.0].into()), credential: Some(invited(node)), founder: None }
+    Invitation { trusted: Some([OWNER.0].into()), credential: Some(invited(node)), ..Invitation::default() }
 }
 
 pub(crate) fn id(n: u8) -> NodeId {

@@ -1,18 +1,20 @@
 //! Who may vote, lead and propose: nodes with a say, by the model's roster.
 
+use bytes::Bytes;
+use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use starling_core::consensus::{JoinError, ProposeError};
+use starling_core::consensus::ProposeError;
 use starling_fixtures::{OWNER, invited};
-use starling_protocol::codec::Verbatim;
+use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, ModelState};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Change, Decision, Level, Roster, SignedDecision, Strangers, Whom};
 use starling_protocol::signed::Signer;
-use starling_protocol::wire::{LeaderReply, Service};
+use starling_protocol::wire::{Ask, LeaderCall, LeaderReply, Service, Topic};
 use starling_protocol::{JobId, Lineage, ModelName, NodeId, PolicyVersion, Timestamp};
 use tokio::time::{sleep, timeout};
 
@@ -20,6 +22,8 @@ use super::members::ballot;
 use super::support::*;
 
 const STRANGER: u8 = 9;
+
+type Vote = openraft::Vote<openraft::impls::leader_id_std::LeaderId<u64, NodeId>>;
 
 /// Servers that the owner has invited, with their group.
 async fn world(seed: u64, servers: u8) -> World {
@@ -39,6 +43,18 @@ fn decided(state: &ModelState, change: Change, by: &dyn Signer) -> Verbatim<Cont
     let Roster { id, decisions, .. } = state.roster;
     let decision = Decision { roster: id, number: decisions, at: Timestamp(2), change };
     Verbatim::new(ControlEntry::Decided(Box::new(SignedDecision::seal(decision, by))))
+}
+
+/// What `to` replies when `from` asks it, with the check of the permission.
+async fn ask(world: &World, (from, to): (NodeId, NodeId), model: &ModelName, ask: Ask) -> LeaderReply {
+    let node = &world.nodes[&to];
+    let dispatch = Dispatch { groups: node.groups.clone(), membership: node.membership.clone(), key: TestKey(to) };
+    let call = encode(&LeaderCall { model: model.clone(), ask });
+    decode("reply", &dispatch.on_call(from, Service::Leader, call.into()).await.unwrap(), 1 << 20).unwrap()
+}
+
+fn is_refused(reply: &LeaderReply, words: &str) -> bool {
+    matches!(reply, LeaderReply::Refused(why) if why.contains("permission `member`") && why.contains(words))
 }
 
 fn shut_out(state: &ModelState, node: NodeId) -> Verbatim<ControlEntry> {
@@ -110,11 +126,8 @@ async fn a_voter_that_was_shut_out_gives_its_seat_away() {
         assert_eq!(world.groups(leader).on_propose(OWNER.0, &model(), decision).await, LeaderReply::Done);
         world.until("the others are the group", Duration::from_secs(20), |w| go_on(w, &rest)).await;
         assert_eq!(world.leader().await, (leader, term), "seed {seed}: nobody was elected for that");
-        let refused = world.groups(leader).on_join(victim, &model(), &Lineage::default()).await;
-        assert!(
-            matches!(&refused, Err(JoinError::NoSay { why, .. }) if why.to_string().contains("shut out")),
-            "{refused:?}"
-        );
+        let refused = ask(&world, (victim, leader), &model(), Ask::Join { lineage: Lineage::default() }).await;
+        assert!(is_refused(&refused, "banned"), "{refused:?}");
     }
 }
 
@@ -164,11 +177,8 @@ async fn strangers_neither_vote_nor_call_others_into_groups() {
     let greater = Lineage::default().opened(PolicyVersion(0), 254, 255, stranger).unwrap();
     let attempts = [(&made_up, Lineage::default()), (&model(), Lineage::default()), (&model(), greater)];
     for (model, lineage) in &attempts {
-        let refused = world.groups(follower).on_join(stranger, model, lineage).await;
-        assert!(
-            matches!(&refused, Err(JoinError::NoSay { why, .. }) if why.to_string().contains("`starling ticket`")),
-            "{refused:?}"
-        );
+        let refused = ask(&world, (stranger, follower), model, Ask::Join { lineage: lineage.clone() }).await;
+        assert!(is_refused(&refused, "`starling ticket`"), "{refused:?}");
     }
     let (from, to) = (world.groups(stranger).store_id(), world.groups(leader).store_id());
     let call = world.network.transport(stranger).shared();
@@ -179,8 +189,8 @@ async fn strangers_neither_vote_nor_call_others_into_groups() {
     // Nor does a node that hears no leader follow it.
     world.nodes.keys().filter(|n| ![follower, stranger].contains(n)).for_each(|n| world.network.cut(follower, *n));
     world.until("it hears no leader", Duration::from_secs(20), |w| w.view(follower).wait.is_some()).await;
-    let refused = world.groups(follower).on_join(stranger, &model(), &attempts[2].1).await;
-    assert!(matches!(refused, Err(JoinError::NoSay { .. })), "{refused:?}");
+    let refused = ask(&world, (stranger, follower), &model(), Ask::Join { lineage: attempts[2].1.clone() }).await;
+    assert!(is_refused(&refused, "`starling ticket`"), "{refused:?}");
     assert_eq!(world.groups(follower).models(), [model()]);
     let refusals = world.nodes[&follower].authorization.refusals();
     let named = refusals.iter().find(|r| r.what == "call this node into a group").unwrap();
@@ -196,25 +206,61 @@ fn job(n: u8, strangers: Strangers) -> ControlEntry {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_strangers_server_learns_while_the_job_takes_its_work_and_never_votes() {
+async fn a_strangers_server_gets_no_log_even_if_the_job_takes_its_work() {
     let mut world = world(84, 2).await;
     let (leader, _) = world.leader().await;
     world.groups(leader).propose(&model(), job(1, Strangers::Trusted)).await.unwrap();
-    let stranger = id(STRANGER);
-    world.start(stranger, Role::Server).await;
-    let learns = |w: &World| w.groups(leader).learners(&model()) == [stranger];
-    world.until("it learns", Duration::from_secs(20), learns).await;
-    sleep(Duration::from_secs(30)).await;
-    assert!(learns(&world), "two voters would take a third that has a say");
-    let ended = ControlEntry::JobEnded { job: JobId([1; 16]), end: JobEnd::Stopped };
-    world.groups(leader).propose(&model(), ended).await.unwrap();
-    sleep(Duration::from_secs(10)).await;
-    assert!(learns(&world), "the next job may take its work, too");
-    world.groups(leader).propose(&model(), job(2, Strangers::Off)).await.unwrap();
-    let is_gone = |w: &World| w.groups(leader).learners(&model()).is_empty();
-    world.until("it is no member any more", Duration::from_secs(10), is_gone).await;
-    sleep(Duration::from_secs(20)).await;
-    assert!(is_gone(&world));
+    world.start(id(STRANGER), Role::Server).await;
+    sleep(Duration::from_secs(40)).await;
+    assert!(world.groups(leader).learners(&model()).is_empty() && world.groups(id(STRANGER)).models().is_empty());
+}
+
+/// Replies to every Raft call that it has voted in a far later term.
+struct Objector;
+
+#[async_trait::async_trait]
+impl Inbound for Objector {
+    async fn on_call(&self, _: NodeId, service: Service, _: Bytes) -> Result<Bytes, InboundError> {
+        // openraft's `AppendEntriesResponse`, inside a Raft reply.
+        #[derive(serde::Serialize)]
+        #[expect(dead_code, reason = "the variants give `HigherVote` its number")]
+        enum Response {
+            Success,
+            PartialSuccess,
+            Conflict,
+            HigherVote(Vote),
+        }
+        #[derive(serde::Serialize)]
+        enum Reply {
+            Append(Response),
+        }
+        match service {
+            Service::Raft => Ok(encode(&Reply::Append(Response::HigherVote(Vote::new(1000, id(STRANGER))))).into()),
+            _ => Err(InboundError::Unavailable("not here".into())),
+        }
+    }
+    async fn on_generate(&self, _: NodeId, _: FrameStream) {}
+    fn on_gossip(&self, _: NodeId, _: &Topic, _: &[u8]) -> Verdict {
+        Verdict::Ignore
+    }
+    fn on_connection(&self, _: NodeId, _: bool) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_higher_vote_deposes_the_leader_only_if_an_invited_member_reports_it() {
+    for is_banned in [true, false] {
+        let world = world(86, 3).await;
+        let (leader, term) = world.leader().await;
+        let objector = world.nodes.keys().copied().find(|n| *n != leader).unwrap();
+        if is_banned {
+            let decision = shut_out(&world.state(leader), objector);
+            assert_eq!(world.groups(leader).on_propose(OWNER.0, &model(), decision).await, LeaderReply::Done);
+            assert!(world.groups(leader).voters(&model()).contains(&objector), "it still has its seat");
+        }
+        world.network.attach(objector, std::sync::Arc::new(Objector));
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(world.view(leader).term == term, is_banned);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,6 +269,7 @@ async fn only_nodes_with_a_say_propose_and_owners_decisions_may_come_from_anybod
     let (leader, term) = world.leader().await;
     let stranger = id(STRANGER);
     world.start(stranger, Role::Client).await;
+    world.settle().await;
     let groups = world.groups(leader);
     groups.propose(&model(), job(1, Strangers::Off)).await.unwrap();
     let before = world.state(leader);
@@ -244,7 +291,8 @@ async fn only_nodes_with_a_say_propose_and_owners_decisions_may_come_from_anybod
         (forged, "decide about tiny"),
     ];
     for (entry, what) in attempts {
-        let reply = groups.on_propose(stranger, &model(), Verbatim::new(entry)).await;
+        let reply =
+            ask(&world, (stranger, leader), &model(), Ask::Propose { entry: Box::new(Verbatim::new(entry)) }).await;
         assert!(matches!(reply, LeaderReply::Refused(_)), "{what}: {reply:?}");
         let refusals = world.nodes[&leader].authorization.refusals();
         assert!(refusals.iter().any(|r| r.from == stranger && r.what == what), "{what}: {refusals:?}");

@@ -1,5 +1,6 @@
 //! A world of nodes with groups only: no training, no rollouts.
 
+use starling_core::permissions::Request;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -22,9 +23,7 @@ use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::SetProgress;
 use starling_protocol::record::{NodeRecord, Role};
 use starling_protocol::roster::Roster;
-use starling_protocol::wire::{
-    self, Ask, CALL_LEN_BYTES_MAX, GOSSIP_LEN_BYTES_MAX, Gossip, LeaderCall, LeaderReply, Service, Topic,
-};
+use starling_protocol::wire::{self, Ask, GOSSIP_LEN_BYTES_MAX, Gossip, LeaderCall, LeaderReply, Service, Topic};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, Term, Timestamp};
 use starling_storage::{Batch, Durability, MemoryStore, Op, SharedStore, Store, StoreError, passes_on};
 use tokio::time::{Instant, sleep};
@@ -40,11 +39,20 @@ pub(crate) struct Dispatch {
 #[async_trait]
 impl Inbound for Dispatch {
     async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
-        match service {
-            Service::Swim => self.membership.on_packet(from, &body).await,
-            Service::Raft => self.groups.on_raft_call(from, &body).await,
-            Service::Leader => {
-                let LeaderCall { model, ask } = decode("call", &body, CALL_LEN_BYTES_MAX).unwrap();
+        let request = Request::decode(service, &body)?;
+        let (action, model) = request.action();
+        if let Err(denied) = self.groups.permit(from, action, model) {
+            return match request {
+                Request::Leader(_) if !denied.is_pending => {
+                    Ok(encode(&LeaderReply::Refused(denied.to_string())).into())
+                }
+                _ => Err(InboundError::Unavailable(denied.to_string())),
+            };
+        }
+        match request {
+            Request::Membership(frame) => self.membership.on_packet(from, &frame).await,
+            Request::Raft(frame) => self.groups.on_raft_call(from, *frame).await,
+            Request::Leader(LeaderCall { model, ask }) => {
                 let reply = match ask {
                     Ask::Survey => LeaderReply::MemberState(self.groups.on_survey(from, &model).await),
                     Ask::Join { lineage } => match self.groups.on_join(from, &model, &lineage).await {
@@ -57,7 +65,7 @@ impl Inbound for Dispatch {
                 };
                 Ok(encode(&reply).into())
             }
-            Service::Rollouts | Service::Blobs | Service::Scoring | Service::Models => {
+            Request::Rollouts(_) | Request::Blobs(_) | Request::Scoring(_) | Request::Models(_) => {
                 Err(InboundError::Unavailable("not here".into()))
             }
         }
@@ -228,7 +236,7 @@ impl World {
                     token.clone(),
                 );
                 let store = WatchedStore::new(store);
-                let authorization = Authorization::new(node, None);
+                let authorization = Authorization::new(node, &Default::default());
                 let members = (membership.clone(), authorization.clone());
                 let groups = Groups::start(shared, store.clone(), members, config, seed, token);
                 let dispatch = Dispatch { groups: groups.clone(), membership: membership.clone(), key };

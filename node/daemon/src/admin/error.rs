@@ -15,9 +15,6 @@ impl AdminError {
     pub(crate) fn bad(e: impl ToString) -> Self {
         Self(StatusCode::BAD_REQUEST, e.to_string())
     }
-    pub(crate) fn unauthorized(e: impl ToString) -> Self {
-        Self(StatusCode::UNAUTHORIZED, e.to_string())
-    }
     pub(crate) fn new(status: StatusCode, e: impl ToString) -> Self {
         Self(status, e.to_string())
     }

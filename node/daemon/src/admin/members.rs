@@ -15,10 +15,11 @@ use starling_core::members::DecideError;
 use starling_core::models::LeaderError;
 use starling_protocol::control::ModelState;
 use starling_protocol::record::Role;
-use starling_protocol::roster::{Change, Level, MEMBERS_MAX, RosterError, Strangers, Whom};
+use starling_protocol::roster::{Change, Level, MEMBERS_MAX, Roster, RosterError, Strangers, Whom};
 use starling_protocol::signed::Signer;
 use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A mesh's name in tickets, for people.
@@ -81,16 +82,17 @@ pub(super) fn ticket(node: &Node, asked: &TicketQuery) -> Result<TicketResponse,
 
 /// `GET /members`: who may do what, for each model.
 pub(super) fn list(node: &Node, query: MembersQuery) -> Result<MemberList, AdminError> {
-    let standing = node.core.authorization();
+    let authorization = node.core.authorization();
     let of = |model: ModelName| {
-        let (level, roster) = (standing.level_for(&model, node.core.node()), standing.roster(&model));
+        let (level, roster) = (authorization.level_for(&model, node.core.node()), authorization.roster(&model));
         ModelMembers { model, level, roster: roster.as_deref().cloned() }
     };
     let models: Vec<ModelMembers> = models(node, query.model)?.into_iter().map(of).collect();
     let live = node.core.membership().live();
-    let strangers: Vec<NodeId> = live.into_iter().filter(|n| !standing.has(*n)).take(STRANGERS_NAMED).collect();
-    let trusted = models.is_empty().then(|| standing.trusted(MEMBERS_MAX)).flatten().map(Vec::from_iter);
-    Ok(MemberList { node: node.core.node(), models, strangers, trusted })
+    let strangers: Vec<NodeId> = live.into_iter().filter(|n| !authorization.has(*n)).take(STRANGERS_NAMED).collect();
+    let trusted = models.is_empty().then(|| authorization.trusted(MEMBERS_MAX)).flatten().map(Vec::from_iter);
+    let interim = authorization.interim().map(|interim| interim.roster().clone());
+    Ok(MemberList { node: node.core.node(), models, strangers, trusted, interim })
 }
 
 /// The model that was asked for, or all.
@@ -106,12 +108,9 @@ fn models(node: &Node, asked: Option<ModelName>) -> Result<Vec<ModelName>, Admin
 /// `POST /members`: decides for each model, and reports the models for which that failed.
 pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersChanged, AdminError> {
     let node = &node;
-    let (core, standing) = (&node.core, node.core.authorization());
+    let (core, authorization) = (&node.core, node.core.authorization());
     let mut models = models(node, asked.model)?;
-    if models.is_empty() {
-        let why = "no model is known here yet, and permissions are recorded in the models' logs: submit a job first";
-        return Err(AdminError::conflict(why));
-    }
+    let (is_interim, before) = (models.is_empty(), rosters(node));
     let (mut signer, mut spare): (&dyn Signer, _) = (&**core.signer(), None);
     let change = match asked.change {
         MemberChange::Invite(id) => Change::Invite { node: known_node(node, &id)? },
@@ -122,8 +121,8 @@ pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersC
                 AdminError::bad(format!("key: expected one that `starling owner export` wrote, {got}"))
             })?;
             let key = spare.insert(key);
-            models.retain(|model| standing.level_for(model, key.node_id()) == Level::Owner);
-            if models.is_empty() {
+            models.retain(|model| authorization.level_for(model, key.node_id()) == Level::Owner);
+            if models.is_empty() && (!is_interim || authorization.level(key.node_id()) != Level::Owner) {
                 let why = format!("key {} is no owner of a model that is known here", key.node_id().short());
                 return Err(AdminError::conflict(why));
             }
@@ -131,8 +130,16 @@ pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersC
             Change::Own { node: core.node() }
         }
     };
+    if is_interim {
+        core.decide_interim(change.clone(), signer).await.map_err(|why| match why {
+            RosterError::OtherRoster => {
+                AdminError::failed("the mesh's members are not known here yet: try again in a few seconds")
+            }
+            why => AdminError::conflict(why),
+        })?;
+    }
     let outs = |model: &ModelName| -> BTreeSet<NodeId> {
-        standing.roster(model).map(|roster| roster.shut_out.keys().copied().collect()).unwrap_or_default()
+        authorization.roster(model).map(|roster| roster.shut_out.keys().copied().collect()).unwrap_or_default()
     };
     let mut decided = Vec::new();
     for model in &models {
@@ -148,14 +155,37 @@ pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersC
         let (changed, error) = (matches!(result, Ok(true)), result.err().map(|e| e.to_string()));
         MembersChangeResult { model: model.clone(), changed, shut_out, error }
     };
-    Ok(MembersChanged { change, models: decided.into_iter().map(result).collect() })
+    let (banned, open_invitations) = banned_since(node, &before);
+    Ok(MembersChanged { change, models: decided.into_iter().map(result).collect(), banned, open_invitations })
+}
+
+/// The rosters of all models, or the interim one.
+fn rosters(node: &Node) -> Vec<Arc<Roster>> {
+    let authorization = node.core.authorization();
+    let interim = authorization.interim().map(|interim| Arc::new(interim.roster().clone()));
+    authorization.rosters().into_values().chain(interim).collect()
+}
+
+/// The nodes that were banned since the rosters were `before`, and the open invitations with which they had joined.
+fn banned_since(node: &Node, before: &[Arc<Roster>]) -> (Vec<NodeId>, Vec<GrantId>) {
+    let (now, mut banned, mut open) = ((node.core.clock())(), BTreeSet::new(), BTreeSet::new());
+    for roster in rosters(node) {
+        let Some(before) = before.iter().find(|before| before.id == roster.id) else { continue };
+        for node in roster.shut_out.keys().filter(|node| !before.shut_out.contains_key(node)) {
+            banned.insert(*node);
+            let is_open =
+                |id: &GrantId| roster.grants.get(id).is_some_and(|g| !g.ended && now <= g.expires && roster.has(g.by));
+            open.extend(before.members.get(node).and_then(|member| member.grant).filter(is_open));
+        }
+    }
+    (banned.into_iter().collect(), open.into_iter().collect())
 }
 
 fn refused(why: &DecideError) -> AdminError {
     match why {
-        DecideError::Roster(RosterError::Outdated { .. } | RosterError::OtherRoster) | DecideError::NotHeard(_) => {
-            AdminError::failed(why)
-        }
+        DecideError::Roster(RosterError::Outdated { .. } | RosterError::OtherRoster)
+        | DecideError::NotHeard(_)
+        | DecideError::NotShown(_) => AdminError::failed(why),
         DecideError::Leader(LeaderError::NoLeader { .. }) => AdminError::failed(why),
         DecideError::Leader(_) | DecideError::Roster(_) => AdminError::conflict(why),
     }
@@ -163,9 +193,9 @@ fn refused(why: &DecideError) -> AdminError {
 
 /// What `starling revoke` means: an invitation that a ticket or its id names, or a node.
 fn revoked(node: &Node, whom: &str, given_by: Option<NodeId>, since: Option<Timestamp>) -> Result<Change, AdminError> {
-    let rosters = node.core.authorization().rosters();
+    let rosters = rosters(node);
     let grant: Option<GrantId> = whom.parse().ok();
-    let giver = |id: &GrantId| rosters.values().find_map(|roster| Some(roster.grants.get(id)?.by));
+    let giver = |id: &GrantId| rosters.iter().find_map(|roster| Some(roster.grants.get(id)?.by));
     let known = grant.and_then(|id| Some((id, given_by.or_else(|| giver(&id))?)));
     let (whom, given_by) = match (known, grant, known_node(node, whom)) {
         (Some((id, by)), ..) => (Whom::Grant(id), by),
@@ -182,8 +212,8 @@ fn known_node(node: &Node, id: &str) -> Result<NodeId, AdminError> {
     if let Ok(whole) = id.parse() {
         return Ok(whole);
     }
-    let rosters = node.core.authorization().rosters();
-    let of_rosters = rosters.values().flat_map(|r| r.owners.iter().chain(r.members.keys()).chain(r.shut_out.keys()));
+    let rosters = rosters(node);
+    let of_rosters = rosters.iter().flat_map(|r| r.owners.iter().chain(r.members.keys()).chain(r.shut_out.keys()));
     let known: BTreeSet<NodeId> = of_rosters.copied().chain(node.core.membership().records().into_keys()).collect();
     let mut fitting = known.into_iter().filter(|node| !id.is_empty() && node.to_string().starts_with(id));
     match (fitting.next(), fitting.next()) {

@@ -22,10 +22,7 @@ pub(crate) use error::{AdminError, JsonBody, QueryParams};
 pub(crate) use router::Routes;
 
 use crate::node::Node;
-use axum::extract::Request;
-use axum::http::header;
-use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use futures::future::BoxFuture;
 use starling_api::routes;
 use starling_api::types::doctor::Diagnosis;
@@ -35,17 +32,13 @@ use std::sync::Arc;
 /// Examines a running node. The program provides it, as the doctor's checks build on this crate.
 pub type Doctor = Arc<dyn Fn(Node) -> BoxFuture<'static, anyhow::Result<Diagnosis>> + Send + Sync>;
 
-/// The control routes, for callers that bring `token`.
-pub(crate) fn router(node: Node, token: String, doctor: Doctor) -> axum::Router {
-    let token: Arc<str> = token.into();
+/// The control routes.
+pub(crate) fn router(node: Node, doctor: Doctor) -> axum::Router {
     let routes = routes().add(routes::DOCTOR, move |node, (), ()| {
         let diagnosis = doctor(node);
         async { diagnosis.await.map_err(|e| AdminError::failed(format!("{e:#}"))) }
     });
-    routes
-        .into_router()
-        .layer(middleware::from_fn(move |req, next| authorize(token.clone(), req, next)))
-        .with_state(node)
+    routes.into_router().with_state(node)
 }
 
 /// The routes that the dashboard shares.
@@ -76,17 +69,6 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::RESUME, async |node, (), ()| pause::resume(&node))
         .add(routes::ROLLOUTS, |node, (), query| rollouts::list(node, query))
         .add(routes::ROLLOUT, |node, id, ()| rollouts::show(node, id))
-}
-
-pub(crate) async fn authorize(token: Arc<str>, req: Request, next: Next) -> Response {
-    let given = req.headers().get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
-    let given = given.and_then(|v| v.strip_prefix("Bearer ")).unwrap_or_default();
-    // Hashes of similar tokens differ everywhere, so the time of the comparison tells nothing about the token.
-    if blake3::hash(given.as_bytes()) == blake3::hash(token.as_bytes()) {
-        next.run(req).await
-    } else {
-        AdminError::unauthorized("expected `Authorization: Bearer` with the node's admin token").into_response()
-    }
 }
 
 /// Runs `work` to its end even if the caller hangs up, which drops the request's future.

@@ -53,7 +53,7 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         return Err(AdminError::bad(format!("field `files`: the file with hash {missing} is not among them")));
     }
     if let Some(first) = manifests.first() {
-        core.place_on_second(first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
+        core.place_on_second(&model, first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
     }
     if s.chooses_learning_rate {
         let parameters = with_leader(|| parameters(core, &model)).await?;

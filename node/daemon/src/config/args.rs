@@ -150,6 +150,10 @@ pub struct AgentArgs {
     /// Can be repeated.
     #[arg(long, value_name = "NODE")]
     pub agent_from: Vec<String>,
+    /// Let untrusted servers generate completions for agents that run without a sandbox, in jobs that trust them.
+    /// A completion can make an agent run any of its tools.
+    #[arg(long)]
+    pub trust_strangers: bool,
     /// With --agent-sandbox: the agents' network access.
     #[arg(long, value_enum, default_value_t = AgentNetworkArg::Model, value_name = "WHAT", requires = "agent_sandbox")]
     pub agent_network: AgentNetworkArg,

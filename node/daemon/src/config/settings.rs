@@ -57,6 +57,8 @@ pub struct RunSettings {
     pub agent_name: String,
     /// Deployers whose agents are run; empty: all that the jobs trust.
     pub agents_from: Vec<NodeId>,
+    /// Whether agents without a sandbox get completions of untrusted servers.
+    pub trusts_strangers: bool,
     /// Models whose episodes are run; empty for all.
     pub models: Vec<ModelName>,
     /// Models to create on the mesh: name and folder or file.
@@ -136,6 +138,7 @@ impl RunSettings {
             services: Services::new(&args.agents.service, &args.agents.service_key)
                 .map_err(|e| Refused::Agents.mark(e))?,
             agent_name: args.agents.agent.clone().unwrap_or_default(),
+            trusts_strangers: args.agents.trust_strangers,
             agents_from: args
                 .agents
                 .agent_from

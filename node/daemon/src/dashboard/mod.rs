@@ -19,7 +19,7 @@ use crate::node::Node;
 use auth::Auth;
 use axum::Router;
 use axum::http::{HeaderName, HeaderValue, header};
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::{get, post};
 use starling_api::data_dir::DataDir;
@@ -39,23 +39,14 @@ struct Page {
 
 /// The page's routes.
 pub(crate) fn router(node: Node, data: &DataDir) -> Router {
-    let token: Arc<str> = match data.admin_token() {
-        Ok(token) => token.into(),
-        Err(error) => {
-            tracing::error!("no dashboard: {error:#}");
-            return Router::new();
-        }
-    };
     let page = Page {
         routes: admin::routes().into_router().with_state(node.clone()),
         auth: Arc::new(Auth::new(data, &node.core.node().short())),
         watchers: Arc::new(Semaphore::new(watching::WATCHERS_MAX)),
         node,
     };
-    let links = admin::Routes::new()
-        .add(routes::DASHBOARD, |page, (), request| auth::link(page, request))
-        .into_router()
-        .layer(from_fn(move |request, next| admin::authorize(token.clone(), request, next)));
+    let links =
+        admin::Routes::new().add(routes::DASHBOARD, |page, (), request| auth::link(page, request)).into_router();
     let open = Router::new()
         .route("/dashboard/session", get(auth::session))
         .route("/dashboard/data/{*path}", get(data::read).post(data::act))

@@ -3,6 +3,7 @@
 
 mod openapi;
 mod origin;
+mod permissions;
 pub mod settings;
 mod tls;
 
@@ -41,12 +42,16 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub fn guard(routes: Router, settings: &HttpSettings) -> Router {
     let origins = Arc::new(origin::Origins::new(settings));
     let app = routes
-        .merge(own_routes())
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
         .layer(axum::middleware::from_fn_with_state(origins, origin::check));
     let app = if settings.cors.is_empty() { app } else { app.layer(cors(&settings.cors)) };
     starling_gateway::with_request_ids(app)
+}
+
+/// The node's own `routes` and `/openapi.json`, behind the check of their permissions.
+pub(crate) fn protect(gateway: &starling_gateway::Gateway, routes: Router) -> Router {
+    permissions::protect(gateway, routes.merge(own_routes()))
 }
 
 fn own_routes() -> Router {

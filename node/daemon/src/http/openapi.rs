@@ -90,9 +90,6 @@ mod tests {
         fn data_dir(&self) -> String {
             String::new()
         }
-        fn is_admin(&self, _: &str) -> bool {
-            false
-        }
     }
 
     #[test]

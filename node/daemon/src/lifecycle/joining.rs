@@ -28,7 +28,7 @@ pub(crate) fn mesh_of(data: &DataDir, node: NodeId, ticket: Option<Ticket>) -> a
 /// A new mesh. Its id is the hash of its first owner's key, so that nobody else can claim to have begun it.
 fn begun_by(node: NodeId) -> MeshFile {
     let trusted = Some(BTreeSet::from([node]));
-    MeshFile { network: Hash::of(node.as_bytes()), nodes: Vec::new(), trusted, credential: None }
+    MeshFile { network: Hash::of(node.as_bytes()), nodes: Vec::new(), trusted, credential: None, interim: None }
 }
 
 /// The mesh of `ticket`, which this folder may have `known` from an earlier run.
@@ -52,7 +52,13 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, now: Timestamp)
     };
     let Some(mut mesh) = known else {
         let credential = ticket.invite.map(|invite| invite.for_node(node));
-        return Ok(MeshFile { network: ticket.network, nodes: ticket.nodes, trusted: Some(named), credential });
+        return Ok(MeshFile {
+            network: ticket.network,
+            nodes: ticket.nodes,
+            trusted: Some(named),
+            credential,
+            interim: None,
+        });
     };
     // Services start a node by the same ticket each time, when what the last run learned counts more.
     let shown = mesh.credential.as_ref().map(|credential| credential.grant.grant.id());

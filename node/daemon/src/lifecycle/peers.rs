@@ -22,11 +22,14 @@ const LET_GO_BEAT: Duration = Duration::from_secs(2);
 /// without its first ticket.
 pub(crate) async fn remember_peers(data: DataDir, mut mesh: MeshFile, node: Node, shutdown: CancellationToken) {
     let mut beat = tokio::time::interval(REMEMBER_BEAT);
+    let mut levels = node.core.authorization().watch();
     loop {
         tokio::select! {
             biased;
             () = shutdown.cancelled() => return,
             _ = beat.tick() => {}
+            // Without a model this file is the only record of a revoked or used invitation.
+            Ok(()) = levels.changed(), if mesh.interim.is_some() => {}
         }
         let membership = node.core.membership();
         let live = membership.live();
@@ -35,8 +38,9 @@ pub(crate) async fn remember_peers(data: DataDir, mut mesh: MeshFile, node: Node
         mesh.nodes.retain(|(peer, _)| !is_over(membership, *peer));
         let mut changed = mesh.nodes.len() < many;
         let trusted = node.core.authorization().trusted(PEERS_REMEMBERED);
-        if trusted != mesh.trusted {
-            mesh.trusted = trusted;
+        let interim = node.core.authorization().interim();
+        if trusted != mesh.trusted || interim != mesh.interim {
+            (mesh.trusted, mesh.interim) = (trusted, interim);
             changed = true;
         }
         for peer in live.iter().copied() {

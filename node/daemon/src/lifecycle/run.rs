@@ -165,7 +165,11 @@ async fn start(
     let local = if tls.is_some() { Some(TcpListener::bind("127.0.0.1:0").await?) } else { None };
     let address = local.as_ref().unwrap_or(&listener).local_addr()?;
     let judges_key = judge::key();
-    let config = ClientConfig { agents_from: settings.agents_from.clone(), ..ClientConfig::default() };
+    let config = ClientConfig {
+        agents_from: settings.agents_from.clone(),
+        trusts_strangers: settings.trusts_strangers,
+        ..ClientConfig::default()
+    };
     let arrivals = Arrivals::new(&settings.bring);
     let backend = NodeBackend::new(Client::new(core.clone(), config), settings.services.clone(), arrivals.clone());
     let gateway = Gateway::new(
@@ -173,12 +177,16 @@ async fn start(
         GatewayConfig {
             base_url: format!("http://{address}/v1"),
             open_inference: settings.http.token.is_none(),
-            admin_token: settings.http.token.clone(),
+            http_token: settings.http.token.clone(),
+            admin_token: Some(token),
+            metrics_keys: settings.http.metrics_keys.clone(),
             episode_limits: settings.http.episode_limits,
             keys: [settings.http.keys.clone(), vec![judges_key.clone()]].concat(),
             ..GatewayConfig::default()
         },
     );
+    let (invited, this_node) = (core.invited().clone(), core.node());
+    gateway.set_level(move || invited.level(this_node));
     let at = judge::Address { base_url: format!("http://{address}/v1"), api_key: judges_key.key };
     settings.judges.start(&gateway, &backend, &core, &at, &shutdown)?;
     let mut agent = settings.agent.clone();
@@ -190,7 +198,7 @@ async fn start(
         // jobs, and asks for no token unless one was set.
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         sandbox.model = Some(ModelApi { named: address, answers: listener.local_addr()? });
-        let routes = metrics.count_requests(gateway.model_router());
+        let routes = metrics.count_requests(gateway.model_router().merge(http::protect(&gateway, axum::Router::new())));
         for_agents = Some(http::serve(listener, None, http::guard(routes, &settings.http), shutdown.clone()));
     }
     let deployed = agent.as_ref().is_some_and(|agent| agent.deployed);
@@ -210,13 +218,12 @@ async fn start(
         waits: Arc::default(),
         metrics: metrics.clone(),
     };
-    let training = Arc::new(NodeTraining::new(node.clone(), data.clone(), token.clone()));
+    let training = Arc::new(NodeTraining::new(node.clone(), data.clone()));
     let routes = gateway.router().merge(agentjet::router(&gateway, training));
-    let routes = routes
-        .merge(metrics::router(node.clone(), &settings.http, &token))
-        .merge(admin::router(node.clone(), token, doctor))
+    let own = metrics::router(node.clone())
+        .merge(admin::router(node.clone(), doctor))
         .merge(dashboard::router(node.clone(), data));
-    let routes = metrics.count_requests(routes);
+    let routes = metrics.count_requests(routes.merge(http::protect(&gateway, own)));
     let app = http::guard(routes, &settings.http);
     let running = Running {
         pid: std::process::id(),
@@ -255,6 +262,7 @@ async fn start(
             models: settings.models.clone(),
             agent: settings.agent_name.clone(),
             bundles,
+            is_sandboxed: settings.agent.as_ref().is_some_and(|agent| agent.sandbox.is_some()),
         });
         tokio::spawn(run_agents(runner, host, core.pauses(), shutdown.clone()))
     });

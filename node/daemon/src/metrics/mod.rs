@@ -15,16 +15,14 @@ pub(crate) use network::Counted as CountedTransport;
 pub(crate) use steps::follow as follow_steps;
 pub(crate) use store::Counted as CountedStore;
 
-use crate::http::settings::HttpSettings;
 use crate::node::Node;
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::{self, Next};
+use axum::middleware::{self};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use page::{Format, Page};
-use serde_json::json;
 use starling_core::runtime::blocking;
 use std::sync::Arc;
 use std::time::Instant;
@@ -53,28 +51,8 @@ impl Metrics {
     }
 }
 
-/// The route. Whoever reaches a port without a token may read it; else it takes a key for metrics, the HTTP token or
-/// `admin_token`.
-pub(crate) fn router(node: Node, settings: &HttpSettings, admin_token: &str) -> Router {
-    let keys = settings.token.iter().map(String::as_str).chain([admin_token]);
-    let keys = keys.chain(settings.metrics_keys.iter().map(String::as_str));
-    // Hashes of similar keys differ everywhere, so the time of a comparison tells nothing about them.
-    let keys: Arc<[blake3::Hash]> = keys.map(|key| blake3::hash(key.as_bytes())).collect();
-    let route = Router::new().route("/metrics", get(metrics)).with_state(node);
-    if settings.token.is_none() {
-        return route;
-    }
-    route.layer(middleware::from_fn(move |request, next| authorize(keys.clone(), request, next)))
-}
-
-async fn authorize(keys: Arc<[blake3::Hash]>, request: Request, next: Next) -> Response {
-    let given = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let given = blake3::hash(given.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().as_bytes());
-    if keys.contains(&given) {
-        return next.run(request).await;
-    }
-    let message = "expected `Authorization: Bearer` with a key of --http-keys that has may = \"metrics\"";
-    (StatusCode::UNAUTHORIZED, axum::Json(json!({ "error": { "message": message } }))).into_response()
+pub(crate) fn router(node: Node) -> Router {
+    Router::new().route("/metrics", get(metrics)).with_state(node)
 }
 
 async fn metrics(State(node): State<Node>, headers: HeaderMap) -> Response {

@@ -19,6 +19,8 @@ pub struct GatewayHost {
     pub agent: String,
     /// Unpacked deployed agents, if the node runs those.
     pub bundles: Option<Arc<Bundles>>,
+    /// Whether the agents run in a sandbox.
+    pub is_sandboxed: bool,
 }
 
 impl std::fmt::Debug for GatewayHost {
@@ -52,6 +54,9 @@ impl EpisodeHost for GatewayHost {
                 },
                 None => None,
             };
+            if self.is_sandboxed {
+                client.note_sandboxed(a.episode);
+            }
             let agent = program.as_ref().map_or(&self.agent, |p| &p.name);
             match self.gateway.begin_with(a.clone(), agent.clone()).await {
                 Ok(h) => {

@@ -4,6 +4,7 @@ mod arrive;
 mod episodes;
 mod limits;
 mod models;
+pub mod permissions;
 mod repeats;
 mod services;
 
@@ -55,7 +56,11 @@ fn finished(routes: Router<Gateway>, gateway: Gateway) -> Router {
         // Names of models may contain slashes.
         .route("/v1/models/{*id}", get(models::show))
         .layer(axum::middleware::from_fn_with_state(gateway.clone(), arrive));
-    with_request_ids(routes.with_state(gateway))
+    with_request_ids(gateway.protect(
+        routes.with_state(gateway.clone()),
+        permissions::RULES,
+        permissions::Denied::in_format_of,
+    ))
 }
 
 fn calls(gateway: &Gateway) -> Router<Gateway> {
@@ -118,7 +123,7 @@ impl Gateway {
                 let (_, agent) = key.split_once(AGENT_MARK).unwrap_or((key, MAIN_AGENT));
                 Ok(Caller::Episode(self.by_key(key)?, agent.to_owned()))
             }
-            Some(key) if self.0.config.open_inference || self.is_admin(key) => Ok(Caller::Open),
+            Some(key) if self.0.config.open_inference || self.is_http_token(key) => Ok(Caller::Open),
             None if self.0.config.open_inference => Ok(Caller::Open),
             Some(_) => Err(unauthorized("invalid_api_key", "this is not the key of an episode")),
             None => Err(unauthorized("missing_api_key", "an episode's key is required")),
@@ -143,17 +148,8 @@ impl Gateway {
         self.0.episodes().by_key(key).ok_or_else(missing)
     }
 
-    pub(crate) fn is_admin(&self, key: &str) -> bool {
-        self.0.config.admin_token.as_ref().is_some_and(|token| hash(token) == hash(key))
-    }
-
-    /// Admits callers with the admin token, or all where none is set.
-    pub(crate) fn require_admin(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let key = bearer(headers)?;
-        if self.0.config.admin_token.is_none() || key.is_some_and(|key| self.is_admin(key)) {
-            return Ok(());
-        }
-        Err(unauthorized("admin_token_required", "this route needs the node's HTTP token (--http-token)"))
+    pub(crate) fn is_http_token(&self, key: &str) -> bool {
+        self.0.config.http_token.as_ref().is_some_and(|token| hash(token) == hash(key))
     }
 
     /// A request's body, which `arrive` has read within the route's limit.

@@ -65,9 +65,6 @@ impl Training for Leader {
     fn data_dir(&self) -> String {
         "/data".into()
     }
-    fn is_admin(&self, token: &str) -> bool {
-        token == TOKEN
-    }
 }
 
 fn status(rule: CollectionRule) -> CollectionStatus {
@@ -104,6 +101,7 @@ impl Swarm {
     }
 
     fn with(config: GatewayConfig) -> Self {
+        let config = GatewayConfig { admin_token: Some(TOKEN.into()), ..config };
         let mut world = World::with(config, Purpose::Train, Sampling::default());
         let says = Mutex::new(Err(NoRound::Offline("no job runs".into())));
         let leader = Arc::new(Leader { says, configured: Mutex::default(), code: Mutex::default() });
@@ -530,13 +528,17 @@ async fn fields_without_a_meaning_are_taken_and_named() {
 
 #[tokio::test(start_paused = true)]
 async fn a_token_has_its_place_in_the_url_and_opens_what_it_is_for() {
-    let config = GatewayConfig { admin_token: Some("http".into()), open_inference: false, ..GatewayConfig::default() };
+    let config = GatewayConfig { http_token: Some("http".into()), open_inference: false, ..GatewayConfig::default() };
     let swarm = Swarm::with(config);
     let status = |path: &'static str| async { swarm.world.send("GET", path, None, "").await.0.as_u16() };
     assert_eq!(status("/get_engine_status").await, 401);
     assert_eq!(status("/agentjet/wrong/get_engine_status").await, 401);
     assert_eq!(status("/agentjet/http/get_engine_status").await, 200);
     assert_eq!(status("/agentjet/st-admin/get_engine_status").await, 200);
+    for route in ["sync_train_config", "sync_train_code", "start_engine", "stop_engine"] {
+        let (status, refused) = swarm.post(&format!("/agentjet/http/{route}"), json!({})).await;
+        assert!(status == 403 && refused["detail"].as_str().unwrap().contains("admin token"), "{route}: {refused}");
+    }
     let (status, claimed) = swarm.post("/agentjet/http/claim_episode", claim(ALICE, "train")).await;
     assert_eq!(status, 200, "{claimed}");
     // The client puts its URL before `/v1`, and the episode's key goes into the header.
@@ -553,6 +555,7 @@ async fn a_token_has_its_place_in_the_url_and_opens_what_it_is_for() {
     assert_eq!(status, 200, "{answer}");
     let episode = swarm.world.send("GET", "/v1/episodes", key, "").await.1;
     assert_eq!(episode["data"][0]["turns"], 2, "the calls are the episode's");
+    assert_eq!(swarm.post("/agentjet/st-admin/stop_engine", json!({})).await.0, 200);
 }
 
 #[tokio::test(start_paused = true)]

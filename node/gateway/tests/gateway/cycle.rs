@@ -178,7 +178,7 @@ async fn an_episode_whose_lease_was_lost_is_over() {
 #[tokio::test]
 async fn keys_open_their_own_episode_only() {
     let world = World::with(
-        GatewayConfig { open_inference: false, admin_token: Some("root".into()), ..GatewayConfig::default() },
+        GatewayConfig { open_inference: false, http_token: Some("root".into()), ..GatewayConfig::default() },
         Purpose::Train,
         Sampling::default(),
     );

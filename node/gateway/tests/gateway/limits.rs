@@ -105,7 +105,7 @@ async fn a_body_without_an_end_is_refused_at_its_limit_and_a_slow_one_in_time() 
 
 #[tokio::test]
 async fn of_a_caller_that_is_not_known_nothing_is_read() {
-    let config = GatewayConfig { open_inference: false, admin_token: Some("t".into()), ..GatewayConfig::default() };
+    let config = GatewayConfig { open_inference: false, http_token: Some("t".into()), ..GatewayConfig::default() };
     let (world, read) = (world(config), Arc::new(AtomicUsize::new(0)));
     for key in [None, Some("sk-starling-guessed"), Some("guessed")] {
         let counted = Arc::clone(&read);
@@ -125,7 +125,7 @@ async fn a_named_key_may_ask_models_within_its_limits_and_nothing_else() {
     let limits = KeyLimits { body_len_bytes_max: 200, ..limits(4, 2) };
     let keys = vec![ApiKey { name: "shop".into(), key: key.into(), limits }];
     let config =
-        GatewayConfig { open_inference: false, admin_token: Some("t".into()), keys, ..GatewayConfig::default() };
+        GatewayConfig { open_inference: false, http_token: Some("t".into()), keys, ..GatewayConfig::default() };
     let world = world(config);
     let (status, episode) = world.send("POST", "/v1/episodes", Some("t"), "{}").await;
     assert_eq!(status, 200, "{episode}");

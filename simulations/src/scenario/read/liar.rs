@@ -35,9 +35,16 @@ impl Reader<'_> {
         let nodes: BTreeSet<String> = selects.iter().flat_map(|s| members.possible(s)).map(str::to_owned).collect();
         let groups: BTreeMap<_, _> = scenario.node_names().into_iter().collect();
         let group_of = |name: &String| &scenario.nodes[groups[name]];
-        if let Some(invited) = nodes.iter().find(|name| group_of(name).admission == Admission::Invited) {
-            let expected = "expected nodes with `standing = \"stranger\"`, as invited ones are trusted";
-            return self.problem(at, "nodes", format!("{expected}, got {invited:?}"));
+        let of_members = raw.does.iter().flatten().any(|lie| lie.is_of_member());
+        if of_members && !raw.does.iter().flatten().all(|lie| lie.is_of_member()) {
+            return self.problem(at, "does", "expected the lies of invited nodes or those of strangers, got both");
+        }
+        if let Some(other) = nodes.iter().find(|name| (group_of(name).admission == Admission::Invited) != of_members) {
+            let expected = match of_members {
+                true => "expected invited nodes for these lies",
+                false => "expected nodes with `standing = \"stranger\"`, as invited ones are trusted with these lies",
+            };
+            return self.problem(at, "nodes", format!("{expected}, got {other:?}"));
         }
         let holds = nodes.iter().any(|name| group_of(name).role.holds());
         if let Some(lie) = raw.does.iter().flatten().find(|lie| lie.is_of_holder() && !holds) {
@@ -48,7 +55,7 @@ impl Reader<'_> {
         if raw.does.as_ref().is_some_and(BTreeSet::is_empty) {
             return self.problem(at, "does", "expected at least one lie; without the key a liar tells all");
         }
-        let does = raw.does.unwrap_or_else(|| BTreeSet::from(Lie::ALL));
+        let does = raw.does.unwrap_or_else(|| Lie::ALL.into_iter().filter(|lie| !lie.is_of_member()).collect());
         Ok(Liar { nodes, does, share: self.share(at, "share", raw.share.unwrap_or(1.0))?, from: raw.from_s })
     }
 }

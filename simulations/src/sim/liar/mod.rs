@@ -1,11 +1,13 @@
-//! Liars: strangers that send what no honest node would. Their nodes' own logic runs beside it, unchanged.
+//! Liars: nodes that send what no honest node would. Their nodes' own logic runs beside it, unchanged.
 
 mod episodes;
 mod holder;
+mod members;
 mod power;
 mod room;
 
 pub(crate) use holder::Holder;
+pub(crate) use members::{BANNED_AFTER, ban};
 
 use super::key::SimKey;
 use super::recorder::Recorder;
@@ -23,10 +25,10 @@ use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Time between two chances to tell a lie.
 const BEAT: Duration = Duration::from_millis(500);
@@ -39,12 +41,14 @@ pub(crate) struct Lies {
     does: BTreeSet<Lie>,
     share: f64,
     begun: AtomicBool,
+    /// When the owner saw its ban of these nodes in force.
+    banned: OnceLock<Instant>,
 }
 
 impl Lies {
     pub(crate) fn of(liar: &scenario::Liar) -> Arc<Self> {
         let begun = AtomicBool::new(liar.from.is_none());
-        Arc::new(Self { does: liar.does.clone(), share: liar.share, begun })
+        Arc::new(Self { does: liar.does.clone(), share: liar.share, begun, banned: OnceLock::new() })
     }
     /// From now on they are told.
     pub(crate) fn begin(&self) {
@@ -130,8 +134,13 @@ impl Liar {
             Lie::FillDisks => self.fill_disks(model).await,
             Lie::PlaceBlobs => self.place_blob().await,
             Lie::ReadRollouts => self.read_rollouts(model).await,
+            Lie::ReadWeights => self.read_weights(model).await,
+            Lie::FloodIntake => self.flood_intake(model).await,
+            Lie::ForgeRoster => self.forge_roster(model),
+            Lie::DelayBan => self.delay_ban(model).await,
+            Lie::KeepOwnModel | Lie::DropOwnModel => self.outlast_ban(model).await,
             // The node's device and its answers tell these.
-            Lie::ClaimSpeed | Lie::KeepNothing | Lie::SayConsumed => {}
+            Lie::ClaimSpeed | Lie::KeepNothing | Lie::SayConsumed | Lie::ReadLog => {}
         }
     }
 
@@ -154,5 +163,12 @@ impl Liar {
             let value = number as u64;
             self.recorder.record(Event::Gauge { node, gauge: Gauge::Unleased, value, limit: 0 });
         }
+    }
+}
+
+/// Records that `node` served a liar that lacks the permission, or could not ban it.
+fn record_unpermitted(recorder: &Recorder, node: NodeId) {
+    if let Some(node) = recorder.index(node) {
+        recorder.record(Event::Gauge { node, gauge: Gauge::Unpermitted, value: 1, limit: 0 });
     }
 }

@@ -1,13 +1,19 @@
 //! Attempts to take what others need: leases, room on disks; and to read what is not for strangers.
 
-use super::Liar;
+use super::{Liar, record_unpermitted};
 use crate::event::Event;
+use crate::scenario::StrangersWork;
+use crate::sim::setup::task_file;
 use rand::RngExt;
 use serde_bytes::ByteBuf;
 use starling_protocol::ModelName;
 use starling_protocol::assignment::{Assignment, SignedLease};
+use starling_protocol::manifest::Manifest;
 use starling_protocol::rollout::{Rollout, read_rollout};
-use starling_protocol::wire::{Ask, BlobCall, BlobReply, JobAsk, LeaderReply, RolloutCall, RolloutReply, Service};
+use starling_protocol::wire::{
+    ANNOUNCED_MAX, Ask, BlobCall, BlobReply, JobAsk, LeaderCall, LeaderReply, RolloutAnnouncement, RolloutCall,
+    RolloutReply, Service,
+};
 use starling_protocol::{Hash, Timestamp};
 
 /// Leases that it asks for at a time.
@@ -57,6 +63,32 @@ impl Liar {
         for peer in self.holders() {
             if let Some(BlobReply::Held) = self.call(peer, Service::Blobs, &hold).await {
                 self.was_given(peer, 1);
+            }
+        }
+    }
+
+    /// Fills the leader's queue with rollouts that only this node is said to have.
+    pub(super) async fn flood_intake(&mut self, model: &ModelName) {
+        let Some(job) = self.core.models().get(model).and_then(|known| known.running_job) else { return };
+        let holders = vec![self.core.node()];
+        let invented = |_| RolloutAnnouncement { id: Hash(self.rng.random()), job, holders: holders.clone() };
+        let rollouts = (0..ANNOUNCED_MAX).map(invented).collect();
+        let _refused = self.core.ask_leader(model, Ask::Job(JobAsk::Announce { rollouts })).await;
+    }
+
+    /// Asks every holder for the model's status and its task set, whose hash it guesses.
+    pub(super) async fn read_weights(&mut self, model: &ModelName) {
+        let status = LeaderCall { model: model.clone(), ask: Ask::Status };
+        let tasks = BlobCall::Get(Manifest::of(&task_file()).chunks[0]);
+        for peer in self.holders() {
+            let has_status = match self.call(peer, Service::Leader, &status).await {
+                Some(LeaderReply::Status(status)) => {
+                    self.job.strangers == StrangersWork::Off || status.optimizer_state.is_some()
+                }
+                _ => false,
+            };
+            if has_status || matches!(self.call(peer, Service::Blobs, &tasks).await, Some(BlobReply::Chunk(_))) {
+                record_unpermitted(&self.recorder, peer);
             }
         }
     }

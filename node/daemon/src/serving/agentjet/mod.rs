@@ -36,20 +36,19 @@ struct Bound {
 pub(crate) struct NodeTraining {
     node: Node,
     data: DataDir,
-    token: String,
     started: Instant,
     bound: Mutex<Option<Bound>>,
     configured: Mutex<Option<Submission>>,
 }
 
 impl NodeTraining {
-    /// The training side of `node`, whose folder is `data` and whose admin token is `token`.
+    /// The training side of `node`, whose folder is `data`.
     #[must_use]
-    pub(crate) fn new(node: Node, data: DataDir, token: String) -> Self {
+    pub(crate) fn new(node: Node, data: DataDir) -> Self {
         let bound =
             std::fs::read_to_string(data.path().join(FILE)).ok().and_then(|text| serde_json::from_str(&text).ok());
         let (bound, configured) = (Mutex::new(bound), Mutex::default());
-        Self { node, data, token, started: Instant::now(), bound, configured }
+        Self { node, data, started: Instant::now(), bound, configured }
     }
 
     fn bound(&self) -> MutexGuard<'_, Option<Bound>> {
@@ -162,11 +161,6 @@ impl Training for NodeTraining {
 
     fn data_dir(&self) -> String {
         self.data.path().display().to_string()
-    }
-
-    fn is_admin(&self, token: &str) -> bool {
-        // Hashes of similar tokens differ everywhere, so the time of the comparison tells nothing about the token.
-        blake3::hash(token.as_bytes()) == blake3::hash(self.token.as_bytes())
     }
 }
 

@@ -6,7 +6,6 @@ use super::{AgentJet, Body};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_protocol::job::CollectionRule;
@@ -36,10 +35,8 @@ pub(super) struct TrainConfig {
 /// Keeps a configuration for the next start. `ignored` and `unknown` name what has no effect here.
 pub(super) async fn configure(
     State(jet): State<AgentJet>,
-    headers: HeaderMap,
     Body(ask): Body<TrainConfig>,
 ) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
     jet.need_offline("cannot sync the configuration").await?;
     let configured = jet.training.configure(&ask.yaml_as_string).await.map_err(|e| {
         let path = if e.key.is_empty() { "yaml_as_string".to_owned() } else { format!("yaml_as_string.{}", e.key) };
@@ -57,9 +54,8 @@ pub(super) async fn configure(
 }
 
 /// Submits the job. Its steps begin as soon as a leader has loaded it, which `get_engine_status` shows.
-pub(super) async fn start(State(jet): State<AgentJet>, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
+pub(super) async fn start(State(jet): State<AgentJet>) -> Result<Json<Value>, Refusal> {
     let came = Instant::now();
-    jet.admit(&headers)?;
     let turn = jet.engine.switch().await;
     jet.need_offline("cannot start the engine").await?;
     if let Err(why) = jet.training.start().await {
@@ -72,8 +68,7 @@ pub(super) async fn start(State(jet): State<AgentJet>, headers: HeaderMap) -> Re
 }
 
 /// Ends the job. Running episodes are aborted.
-pub(super) async fn stop(State(jet): State<AgentJet>, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn stop(State(jet): State<AgentJet>) -> Result<Json<Value>, Refusal> {
     let _turn = jet.engine.switch().await;
     if let Err(why) = jet.training.stop().await {
         return Ok(Json(json!({ "success": false, "failure_reason": why })));
@@ -88,12 +83,7 @@ pub(super) struct Agree {
 }
 
 /// Records that a client agrees to begin the next step.
-pub(super) async fn agree(
-    State(jet): State<AgentJet>,
-    headers: HeaderMap,
-    Body(ask): Body<Agree>,
-) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn agree(State(jet): State<AgentJet>, Body(ask): Body<Agree>) -> Result<Json<Value>, Refusal> {
     let view = jet.engine.agree(&*jet.training, &ask.client_uuid).await;
     let why = why_not_agreed(&view, &ask.client_uuid);
     Ok(Json(json!({ "success": why.is_none(), "failure_reason": why.unwrap_or_default() })))
@@ -115,16 +105,7 @@ fn why_not_agreed(view: &View, client: &str) -> Option<String> {
 
 /// Keeps AgentJet's training code, sent with the node's admin token. The trainer is part of the node and runs none of
 /// it.
-pub(super) async fn keep_code(
-    State(jet): State<AgentJet>,
-    headers: HeaderMap,
-    archive: Bytes,
-) -> Result<Json<Value>, Refusal> {
-    if !jet.has_admin_token(&headers) {
-        let detail =
-            "code is taken only with the node's admin token: use http://HOST:PORT/agentjet/TOKEN as the server's URL";
-        return Err(Refusal::new(StatusCode::FORBIDDEN, detail));
-    }
+pub(super) async fn keep_code(State(jet): State<AgentJet>, archive: Bytes) -> Result<Json<Value>, Refusal> {
     jet.need_offline("cannot sync code").await?;
     let path = jet.training.keep_code(archive).await.map_err(Refusal::bad)?;
     let message = "kept for agents on this machine; training does not run it";
@@ -132,8 +113,7 @@ pub(super) async fn keep_code(
 }
 
 /// The node's data folder, while an engine runs.
-pub(super) async fn experiment_dir(State(jet): State<AgentJet>, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn experiment_dir(State(jet): State<AgentJet>) -> Result<Json<Value>, Refusal> {
     let running = jet.engine.view(&*jet.training).await.phase != Phase::Offline;
     Ok(Json(json!({ "server_experiment_dir": running.then(|| jet.training.data_dir()) })))
 }

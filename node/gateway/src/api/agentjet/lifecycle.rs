@@ -61,7 +61,6 @@ pub(super) async fn claim(
     headers: HeaderMap,
     Body(ask): Body<ClaimEpisode>,
 ) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
     client(&ask.client_uuid)?;
     let kind = match ask.episode_type.as_str() {
         "train" => Kind::Train,
@@ -129,12 +128,7 @@ pub(super) struct Named {
     episode_uuid: String,
 }
 
-pub(super) async fn can_continue(
-    State(jet): State<AgentJet>,
-    headers: HeaderMap,
-    Body(ask): Body<Named>,
-) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn can_continue(State(jet): State<AgentJet>, Body(ask): Body<Named>) -> Result<Json<Value>, Refusal> {
     let claim = jet.episodes().of(&ask.episode_uuid, &ask.client_uuid).ok().flatten();
     let can = claim.is_some_and(|c| jet.is_open(c.episode) && jet.gateway.0.backend.still_leased(c.episode));
     Ok(Json(json!({ "can_continue": can })))
@@ -215,12 +209,7 @@ fn flatten(name: &str, value: &Value, metrics: &mut BTreeMap<String, f64>) {
 }
 
 /// Answers success once nodes hold the episode durably and it can still train; a second end gets the same answer.
-pub(super) async fn end(
-    State(jet): State<AgentJet>,
-    headers: HeaderMap,
-    Body(ask): Body<EndEpisode>,
-) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn end(State(jet): State<AgentJet>, Body(ask): Body<EndEpisode>) -> Result<Json<Value>, Refusal> {
     let (reward, metrics) = ask.outcome()?;
     let Some(claim) = jet.episodes().of(&ask.episode_uuid, &ask.client_uuid)? else {
         return Err(Refusal::bad(format!("episode {} is not claimed at this node", ask.episode_uuid)));
@@ -316,12 +305,7 @@ pub(super) struct AbortEpisode {
 }
 
 /// Gives an episode back. Succeeds also for an episode that is over or forgotten.
-pub(super) async fn abort(
-    State(jet): State<AgentJet>,
-    headers: HeaderMap,
-    Body(ask): Body<AbortEpisode>,
-) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn abort(State(jet): State<AgentJet>, Body(ask): Body<AbortEpisode>) -> Result<Json<Value>, Refusal> {
     let claim = jet.episodes().of(&ask.episode_uuid, &ask.client_uuid)?;
     if let Some(claim) = claim
         && let Err(e) = jet.gateway.abort(claim.episode, "its client aborted it").await

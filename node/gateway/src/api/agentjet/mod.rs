@@ -18,12 +18,14 @@ mod refusal;
 
 use crate::gateway::Gateway;
 use crate::http::{arrive, bearer};
+use crate::permissions::{Credential, Denied, Rule};
 use async_trait::async_trait;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Path, Request, State};
+use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HeaderValue, WARNING};
-use axum::http::{Extensions, HeaderMap, Uri};
+use axum::http::{Extensions, Uri};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
@@ -34,6 +36,7 @@ pub use pool::collection_rule;
 use refusal::Refusal;
 use serde::de::DeserializeOwned;
 use starling_protocol::collection::CollectionStatus;
+use starling_protocol::permission::Permission;
 use starling_protocol::{ModelName, PolicyVersion};
 use std::fmt;
 use std::sync::Arc;
@@ -95,8 +98,6 @@ pub trait Training: Send + Sync + 'static {
     async fn keep_code(&self, archive: Bytes) -> Result<String, String>;
     /// The folder in which the node stores everything.
     fn data_dir(&self) -> String;
-    /// Whether this is the node's own admin token.
-    fn is_admin(&self, token: &str) -> bool;
 }
 
 /// The AgentJet service. Clones share one state.
@@ -118,21 +119,51 @@ impl AgentJet {
     fn episodes(&self) -> MutexGuard<'_, Episodes> {
         self.episodes.lock()
     }
+}
 
-    /// Lets callers in who have the node's admin token or that of its HTTP port, or anyone where the port asks for
-    /// none.
-    fn admit(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        if self.has_admin_token(headers) || self.gateway.require_admin(headers).is_ok() {
-            return Ok(());
+/// The rules of AgentJet's routes.
+pub const RULES: &[Rule] = &[
+    Rule {
+        credential: Credential::HttpToken,
+        permission: Permission::Connect,
+        routes: &[
+            "GET /get_engine_status",
+            "GET /get_server_experiment_dir",
+            "POST /can_continue_episode",
+            "POST /abort_episode",
+        ],
+    },
+    Rule {
+        credential: Credential::HttpToken,
+        permission: Permission::Work,
+        routes: &[
+            "GET /get_current_batch_rollout_pool_information",
+            "POST /get_episode_buffer",
+            "POST /claim_episode",
+            "POST /end_episode",
+            "POST /agree_sync_weight",
+        ],
+    },
+    Rule {
+        credential: Credential::AdminTokenIfExposed,
+        permission: Permission::Member,
+        routes: &["POST /sync_train_config", "POST /start_engine", "POST /stop_engine"],
+    },
+    Rule { credential: Credential::AdminToken, permission: Permission::Connect, routes: &["POST /sync_train_code"] },
+    // The route behind the token has a rule of its own.
+    Rule { credential: Credential::None, permission: Permission::Connect, routes: &["ANY /agentjet/{token}/{*path}"] },
+];
+
+fn refuse(denied: Denied, _: &Request) -> Response {
+    let how = "use http://HOST:PORT/agentjet/TOKEN as the server's URL";
+    match denied.lacks {
+        Some(Credential::AdminToken | Credential::AdminTokenIfExposed) => {
+            Refusal::new(StatusCode::FORBIDDEN, format!("this route needs the node's admin token: {how}"))
         }
-        Err(Refusal::unauthorized(
-            "this node asks for its token: use http://HOST:PORT/agentjet/TOKEN as the server's URL",
-        ))
+        Some(_) => Refusal::unauthorized(format!("this node asks for its token: {how}")),
+        None => Refusal::new(denied.status, denied.message),
     }
-
-    fn has_admin_token(&self, headers: &HeaderMap) -> bool {
-        bearer(headers).ok().flatten().is_some_and(|t| self.training.is_admin(t) || self.gateway.is_admin(t))
-    }
+    .into_response()
 }
 
 /// The routes, at the root of the port as AgentJet has them, and once more below `/agentjet/{token}` together with the
@@ -157,8 +188,9 @@ pub fn router(gateway: &Gateway, training: Arc<dyn Training>) -> Router {
         .layer(from_fn(name_unheeded))
         .layer(from_fn_with_state(gateway.clone(), arrive))
         .with_state(service);
-    let behind_token = routes.clone().merge(gateway.router());
-    routes.merge(Router::new().route("/agentjet/{token}/{*path}", any(unwrap_token)).with_state(behind_token))
+    let behind_token = gateway.protect(routes.clone(), RULES, refuse).merge(gateway.router());
+    let with_token = Router::new().route("/agentjet/{token}/{*path}", any(unwrap_token)).with_state(behind_token);
+    gateway.protect(routes.merge(with_token), RULES, refuse)
 }
 
 /// Moves the token from the URL to the header in which the routes look for it.

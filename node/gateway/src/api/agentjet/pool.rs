@@ -6,7 +6,6 @@ use super::refusal::Refusal;
 use crate::gateway::EpisodeInfo;
 use axum::Json;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use serde_json::{Value, json};
 use starling_protocol::EpisodeId;
 use starling_protocol::collection::{CollectionStatus, EpisodeResult};
@@ -38,8 +37,7 @@ fn seconds(at: SystemTime) -> f64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
-pub(super) async fn engine_status(State(jet): State<AgentJet>, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn engine_status(State(jet): State<AgentJet>) -> Result<Json<Value>, Refusal> {
     let view = jet.engine.view(&*jet.training).await;
     Ok(Json(json!({
         "engine_status": view.phase, "engine_status_detail": view.detail, "global_step": view.global_step(),
@@ -47,8 +45,7 @@ pub(super) async fn engine_status(State(jet): State<AgentJet>, headers: HeaderMa
 }
 
 /// AgentJet's `CurrentBatchRolloutPoolInformation`.
-pub(super) async fn information(State(jet): State<AgentJet>, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn information(State(jet): State<AgentJet>) -> Result<Json<Value>, Refusal> {
     // The clients' throttle depends on it, so it asks the leader each time.
     let view = jet.engine.view_again(&*jet.training).await;
     let status = view.round.as_ref().map(|r| &r.status);
@@ -124,8 +121,7 @@ impl AgentJet {
 
 /// AgentJet's `EpisodeStatus` of every episode that runs on this node. Keys and addresses are left out, as they give
 /// access.
-pub(super) async fn episode_buffer(State(jet): State<AgentJet>, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
-    jet.admit(&headers)?;
+pub(super) async fn episode_buffer(State(jet): State<AgentJet>) -> Result<Json<Value>, Refusal> {
     let status = |r: Running| {
         json!({
             "episode_uuid": r.info.episode,

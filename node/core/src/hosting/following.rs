@@ -1,0 +1,145 @@
+//! Where a server learns a model's versions: an invited one from its replica of the log, an untrusted one by asking.
+//!
+//! The log names every job's tasks, held-out ones included, and the optimizer's state, so untrusted servers stay outside
+//! the model's group.
+
+use super::Hosting;
+use crate::models::LeaderError;
+use crate::services::Services;
+use crate::watch;
+use starling_protocol::control::{ModelState, Reference};
+use starling_protocol::roster::Level;
+use starling_protocol::status::ModelStatus;
+use starling_protocol::wire::{Ask, LeaderReply};
+use starling_protocol::{JobId, ModelName};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How often a server outside the group looks whether its duty has changed.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Pause between two questions to a group that does not know [`Ask::NextVersion`], or did not reply.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// What a server does for a model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Duty {
+    /// It is in the model's group: it serves, holds replicas, and may come to lead.
+    Member,
+    /// It is untrusted, and only serves.
+    Guest,
+}
+
+/// This server's duty for `model`, which it has had as `present` so far.
+fn duty(services: &Services, model: &ModelName, present: Option<Duty>) -> Option<Duty> {
+    match services.groups.level_for(model, services.node()) {
+        Level::Owner | Level::Invited => services.groups.state(model).map(|_| Duty::Member),
+        Level::Stranger => {
+            let announced = services.models.get(model)?;
+            // The next job may trust it too.
+            let stays = present == Some(Duty::Guest) && announced.running_job.is_none();
+            (announced.trusts_strangers || stays).then_some(Duty::Guest)
+        }
+        Level::ShutOut => None,
+    }
+}
+
+/// Returns once this server's duty is another than `present`.
+async fn until_changed(services: &Services, model: &ModelName, present: Option<Duty>) {
+    let mut levels = services.authorization.watch();
+    while duty(services, model, present) == present {
+        if present != Some(Duty::Member) || levels.changed().await.is_err() {
+            sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+impl Hosting {
+    /// Serves the newest version of `model` whenever this node may. Never returns.
+    pub(crate) async fn serve(self: Arc<Self>, services: Services, model: ModelName) {
+        let (groups, node) = (&services.groups, services.node());
+        let peers = || services.models.sources_of(&model);
+        loop {
+            let present = duty(&services, &model, None);
+            let following = async {
+                match (present, groups.state(&model)) {
+                    (Some(Duty::Member), Some(state)) => {
+                        let serves = |state: &ModelState| groups.serves(node, state);
+                        self.clone().follow((model.clone(), Duty::Member), state, peers, serves).await;
+                    }
+                    (Some(Duty::Guest), _) => {
+                        let (versions, state) = watch::channel(Arc::default());
+                        let serves = |state: &ModelState| groups.is_chosen(node, &state.servers);
+                        tokio::select! {
+                            biased;
+                            () = ask_for_versions(&services, &model, versions) => {}
+                            () = self.clone().follow((model.clone(), Duty::Guest), state, peers, serves) => {}
+                        }
+                    }
+                    _ => std::future::pending().await,
+                }
+            };
+            let has_changed = tokio::select! {
+                biased;
+                () = until_changed(&services, &model, present) => true,
+                () = Box::pin(following) => false,
+            };
+            if self.get(&model).is_some() {
+                tracing::info!(%model, "no longer served here");
+                self.change(|models| drop(models.remove(&model)));
+            }
+            if present.is_some() {
+                groups.published().set(&model, None);
+            }
+            if !has_changed {
+                sleep(ASK_AGAIN).await;
+            }
+        }
+    }
+}
+
+/// Puts each newer state of `model` into `versions`, until the group refuses to tell it.
+async fn ask_for_versions(services: &Services, model: &ModelName, versions: watch::Sender<Arc<ModelState>>) {
+    loop {
+        let known = versions.get();
+        let version = known.model.as_ref().map(|_| known.version);
+        let mut reply = services.models.ask_leader(model, Ask::NextVersion { known: version }).await;
+        let has_waited = reply.is_ok();
+        if matches!(reply, Err(LeaderError::NoLeader { .. })) {
+            reply = services.models.ask_leader(model, Ask::Status).await;
+        }
+        match reply {
+            Err(LeaderError::Refused(why)) => return tracing::info!(%model, why, "the model is closed to this server"),
+            Ok(LeaderReply::Status(status)) => {
+                let state = Arc::new(state_of(model, *status));
+                // I8: the member that replied may lag.
+                if (state.lineage.branch, state.version) >= (known.lineage.branch, known.version) {
+                    services.groups.published().set(model, Some(state.clone()));
+                    versions.replace(state);
+                    if has_waited {
+                        continue;
+                    }
+                }
+            }
+            Ok(_) | Err(_) => {}
+        }
+        sleep(ASK_AGAIN).await;
+    }
+}
+
+/// As much of a model's state as serving needs.
+fn state_of(model: &ModelName, status: ModelStatus) -> ModelState {
+    let ModelStatus { version, lineage, weights, weights_delta, reference, files, servers, .. } = status;
+    ModelState {
+        model: Some(model.clone()),
+        version: version.unwrap_or_default(),
+        // Adapters lie on these weights, which the collector must keep.
+        reference: reference.map(|weights| Reference { job: JobId::default(), weights, holders: Vec::new() }),
+        lineage,
+        weights,
+        weights_delta,
+        files,
+        servers,
+        ..ModelState::default()
+    }
+}
