@@ -98,7 +98,9 @@ impl Compute for LocalCompute {
     fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
         let config = LlamaConfig::from_json(config).map_err(ComputeError::checkpoint("config.json"))?;
         let served_bytes = 4 * config.parameter_count();
-        let needed_bytes = self.trainer.with(spec).memory_bytes(&config, self.device.tensors()) + served_bytes;
+        let gpu_bytes = self.device.gpu_main_memory_bytes(&config, spec.lora.is_some());
+        let needed_bytes =
+            self.trainer.with(spec).memory_bytes(&config, self.device.tensors()) + served_bytes + gpu_bytes;
         Ok(TrainingMemory { needed_bytes, free_bytes: self.memory_free_bytes })
     }
 
@@ -255,15 +257,32 @@ fn step(trainer: &mut Trainer, input: &StepInput) -> Result<Stepped, ComputeErro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use starling_engine::Sample;
+    use starling_engine::{DeviceChoice, Sample};
+
+    const CONFIG: &[u8] = br#"{"model_type": "llama", "vocab_size": 64, "hidden_size": 64, "intermediate_size": 128,
+        "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 512,
+        "rms_norm_eps": 1e-5, "rope_theta": 10000.0, "tie_word_embeddings": true}"#;
+
+    /// A software driver allocates from main memory, as an integrated GPU does.
+    #[test]
+    fn training_memory_includes_what_a_gpu_takes_from_main_memory() {
+        if std::env::var_os("VK_DRIVER_FILES").is_none() {
+            return starling_fixtures::skip("no software Vulkan driver: scripts/vulkan.sh brings one");
+        }
+        let needed_bytes = |choice: DeviceChoice| {
+            let trainer = TrainerOptions { threads: 1, nice: 0, micro_batch_tokens: 512 };
+            let (device, inference) = (choice.open().unwrap(), InferenceOptions::default());
+            let compute = LocalCompute { device, inference, trainer, memory_free_bytes: None };
+            compute.training_memory(CONFIG, &TrainerSpec::default()).unwrap().needed_bytes
+        };
+        let parameters = LlamaConfig::from_json(CONFIG).unwrap().parameter_count();
+        assert_eq!(needed_bytes(DeviceChoice::Vulkan(0)), needed_bytes(DeviceChoice::Cpu) + 20 * parameters);
+    }
 
     /// As when another node leads: the step that nobody waits for gives the device to whoever is next.
     #[test]
     fn a_trainer_that_is_let_go_leaves_its_step_and_then_its_place() {
-        let json = br#"{"model_type": "llama", "vocab_size": 64, "hidden_size": 64, "intermediate_size": 128,
-            "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 512,
-            "rms_norm_eps": 1e-5, "rope_theta": 10000.0, "tie_word_embeddings": true}"#;
-        let config = LlamaConfig::from_json(json).unwrap();
+        let config = LlamaConfig::from_json(CONFIG).unwrap();
         let weights = Weights::random(&config, &Device::Cpu, 1).unwrap().to_safetensors().unwrap();
         let place: super::super::DevicePermit = Arc::new(());
         let start = TrainerStart { weights, place: Some(place.clone()), ..TrainerStart::default() };

@@ -41,7 +41,7 @@ pub fn measure(device: &ComputeDevice, threads: usize, probe: &mut Probe) -> Res
 /// When the device does not compute.
 pub(crate) fn flops_per_s(device: &ComputeDevice) -> Result<f64, DeviceError> {
     if let Some(gpu) = device.gpu() {
-        return Ok(rates::flops_per_s(&gpu.vulkan.for_another())?);
+        return Ok(gpu.flops_per_s);
     }
     let device = device.tensors();
     if device.is_cpu() { Ok(cpu_flops_per_s()) } else { Ok(composed_flops_per_s(device, DEVICE_PRODUCT)?) }

@@ -12,10 +12,13 @@ use starling_machine::memory;
 use starling_protocol::record::DeviceRecord;
 use sysinfo::{CpuRefreshKind, RefreshKind, System};
 
+use crate::config::LlamaConfig;
 use crate::error::{DeviceError, GpuError};
+use crate::gpu::plan::{self, Trained};
+use crate::gpu::self_test::{self, Numerics};
 pub use crate::gpu::vulkan::MemoryBytes;
 use crate::gpu::vulkan::{GpuAdapter, Kind, Vulkan, find, lack};
-use crate::gpu::{Gpu as _, self_test};
+use crate::gpu::{Gpu as _, rates};
 use crate::infer::WeightFormat;
 use crate::kernels::simd_level;
 use crate::par;
@@ -79,15 +82,15 @@ pub(crate) struct OpenGpu {
     pub(crate) vulkan: Arc<Vulkan>,
     /// Place, name and driver.
     name: String,
-    /// What the self-test's bits add up to.
-    fingerprint: u32,
+    numerics: Numerics,
+    /// Rate of a matrix product in f32, measured when the GPU was opened.
+    flops_per_s: f64,
 }
 
 impl Clone for ComputeDevice {
     fn clone(&self) -> Self {
         let gpu = self.gpu.as_ref().map(|gpu| {
-            let OpenGpu { vulkan, name, fingerprint } = &**gpu;
-            Arc::new(OpenGpu { vulkan: Arc::new(vulkan.for_another()), name: name.clone(), fingerprint: *fingerprint })
+            Arc::new(OpenGpu { vulkan: Arc::new(gpu.vulkan.for_another()), name: gpu.name.clone(), ..**gpu })
         });
         Self { tensors: self.tensors.clone(), gpu, refused: self.refused.clone() }
     }
@@ -138,6 +141,14 @@ impl ComputeDevice {
     #[must_use]
     pub fn gpu_memory(&self) -> Option<MemoryBytes> {
         self.gpu().map(|gpu| gpu.vulkan.memory())
+    }
+
+    /// Bytes of main memory that an integrated GPU takes to serve and train a model, in addition to the host's copies;
+    /// 0 for other devices.
+    #[must_use]
+    pub fn gpu_main_memory_bytes(&self, model: &LlamaConfig, has_adapters: bool) -> u64 {
+        let trained = if has_adapters { Trained::Adapters } else { Trained::Weights };
+        self.gpu().map_or(0, |gpu| plan::main_memory_bytes(&gpu.vulkan, model, trained))
     }
 
     /// Gives the GPU's memory that nothing uses any more back at once.
@@ -207,8 +218,7 @@ impl DeviceChoice {
             Self::Vulkan(ordinal) => {
                 let found = find();
                 let absent = DeviceError::Absent { kind: "Vulkan", ordinal, count: found.len() };
-                let gpu = open_gpu(ordinal, found.get(ordinal).ok_or(absent)?, nice)?;
-                Ok(ComputeDevice { tensors: Device::Cpu, gpu: Some(Arc::new(gpu)), refused: None })
+                Ok(open_gpu(ordinal, found.get(ordinal).ok_or(absent)?, nice)?)
             }
             Self::Auto if cuda::count() > 0 => Ok(cuda::open(0)?.into()),
             Self::Auto => Ok(best_gpu()),
@@ -224,7 +234,7 @@ fn best_gpu() -> ComputeDevice {
     let (mut refused, mut lacks_room) = (Vec::new(), false);
     for (ordinal, gpu) in found {
         match open_gpu(ordinal, &gpu, 0) {
-            Ok(gpu) => return ComputeDevice { tensors: Device::Cpu, gpu: Some(Arc::new(gpu)), refused: None },
+            Ok(device) => return device,
             Err(e) => {
                 lacks_room |= e.lacks_room();
                 refused.push(format!("vulkan:{ordinal} {}: {e}", gpu.name));
@@ -235,13 +245,17 @@ fn best_gpu() -> ComputeDevice {
     ComputeDevice { tensors: Device::Cpu, gpu: None, refused }
 }
 
-fn open_gpu(ordinal: usize, found: &GpuAdapter, nice: i32) -> Result<OpenGpu, GpuError> {
+/// Opens a GPU, tests it and measures its speed.
+pub(crate) fn open_gpu(ordinal: usize, found: &GpuAdapter, nice: i32) -> Result<ComputeDevice, GpuError> {
     let open = || {
-        let vulkan = Vulkan::open(found)?;
-        let fingerprint = self_test::run(&vulkan)?;
-        Ok::<_, GpuError>((vulkan.for_another(), fingerprint))
+        let mut vulkan = Vulkan::open(found)?;
+        let numerics = self_test::run(&vulkan)?;
+        let flops_per_s = rates::flops_per_s(&vulkan)?;
+        vulkan.set_speed(flops_per_s);
+        let name = format!("vulkan:{ordinal} {}, {}", found.name, found.driver);
+        Ok::<_, GpuError>(OpenGpu { vulkan: Arc::new(vulkan.for_another()), name, numerics, flops_per_s })
     };
-    let (vulkan, fingerprint) = match found.kind {
+    let gpu = match found.kind {
         // The driver's threads get the niceness of the one that opens it.
         Kind::Software => std::thread::scope(|scope| {
             let opening = scope.spawn(|| {
@@ -252,8 +266,19 @@ fn open_gpu(ordinal: usize, found: &GpuAdapter, nice: i32) -> Result<OpenGpu, Gp
         }),
         _ => open(),
     }?;
-    let name = format!("vulkan:{ordinal} {}, {}", found.name, found.driver);
-    Ok(OpenGpu { vulkan: Arc::new(vulkan), name, fingerprint })
+    if !gpu.numerics.batch_invariant {
+        tracing::warn!(
+            "{}: the last bits of results depend on the batch, so a seed may not reproduce a completion",
+            gpu.name
+        );
+    }
+    Ok(ComputeDevice { tensors: Device::Cpu, gpu: Some(Arc::new(gpu)), refused: None })
+}
+
+/// Whether a Vulkan driver offers a GPU that is not software. Nothing is opened for it.
+#[must_use]
+pub fn vulkan_finds_gpu() -> bool {
+    find().iter().any(|gpu| gpu.kind != Kind::Software)
 }
 
 /// Why `auto` finds no GPU on a machine that may have one, in words.
@@ -295,12 +320,16 @@ pub fn probe(device: &ComputeDevice) -> Result<Probe, DeviceError> {
     Ok(Probe { record, memory_free_bytes: memory.free_bytes })
 }
 
-/// Numeric class of generation on `device`: within one, the same weights and the same draw give the same bits.
+/// Numeric class of generation on `device`: within one, the same weights and the same draw give the same bits,
+/// unless the class ends in `-batch-dependent`.
 #[must_use]
 pub fn numeric_class(device: &ComputeDevice, format: WeightFormat) -> String {
     match device.gpu() {
         // GPUs and drivers differ in how they round; those that gave the same bits in the self-test are one class.
-        Some(gpu) => format!("vulkan-{format}-{:08x}", gpu.fingerprint),
+        Some(gpu) => {
+            let Numerics { fingerprint, batch_invariant } = gpu.numerics;
+            format!("vulkan-{format}-{fingerprint:08x}{}", if batch_invariant { "" } else { "-batch-dependent" })
+        }
         None if device.tensors.is_cpu() => format!("cpu-{format}-{}", simd_level().name()),
         None => format!("cuda-{format}"),
     }
@@ -355,6 +384,17 @@ mod tests {
         assert!(device.unused_gpu().is_none());
         std::thread::sleep(std::time::Duration::from_secs(2));
         assert!(!device.clone().is_cpu(), "the next model may have room");
+    }
+
+    #[test]
+    fn the_numeric_class_of_a_gpu_shows_whether_results_depend_on_the_batch() {
+        let Some(mut device) = crate::testing::devices().into_iter().nth(1) else { return };
+        let mut class = |batch_invariant| {
+            Arc::get_mut(device.gpu.as_mut().unwrap()).unwrap().numerics = Numerics { fingerprint: 7, batch_invariant };
+            numeric_class(&device, WeightFormat::F32)
+        };
+        assert_eq!(class(true), "vulkan-f32-00000007");
+        assert_eq!(class(false), "vulkan-f32-00000007-batch-dependent");
     }
 
     #[test]

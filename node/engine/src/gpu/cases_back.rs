@@ -157,7 +157,7 @@ impl BackCase {
                 Op::NormBack { x, weight, g, eps: 1e-5, rows, width, dx, shares }
             }
             Self::Attend { ref segments, shape } => {
-                let Paths { count, rows, .. } = paths(segments, shape);
+                let Paths { count, longest, rows, .. } = paths(segments, shape);
                 Op::AttendBack {
                     queries: &m[0],
                     cache: &m[1],
@@ -172,6 +172,7 @@ impl BackCase {
                     dcache: &m[10],
                     key_tiles: KeyVisibility::new(segments).tiles,
                     count,
+                    longest,
                     shape,
                     rows,
                 }

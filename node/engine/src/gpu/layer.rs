@@ -19,7 +19,7 @@ pub(crate) struct Lists<M> {
     /// Places in a block of a path.
     pub(crate) block: usize,
     pub(crate) count: usize,
-    longest: usize,
+    pub(crate) longest: usize,
     pub(crate) rows: usize,
 }
 

@@ -17,6 +17,11 @@ impl<'a, B: Memory> Op<'a, B> {
         }
     }
 
+    /// The words of all operands, as far as their lengths are known.
+    pub(crate) fn words(&self) -> usize {
+        self.operands().into_iter().map(|(_, _, words)| words).sum()
+    }
+
     fn operands(&self) -> Vec<Operand<'a, B>> {
         match self {
             Self::Rows { table, ids, rows, out } => {

@@ -103,6 +103,8 @@ pub(crate) enum Op<'a, B> {
         paths: &'a B,
         tiles: &'a B,
         count: usize,
+        /// Most keys that a query sees.
+        longest: usize,
         /// The queries that see each sixteen keys: see [`super::paths::KeyVisibility`].
         seen: &'a B,
         key_tiles: usize,

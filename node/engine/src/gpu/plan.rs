@@ -45,6 +45,23 @@ pub(crate) fn trainer(cfg: &LlamaConfig, trained: Trained, tokens: usize) -> usi
     }
 }
 
+/// Bytes that a trainer keeps on the host wherever it computes: [`crate::TrainerConfig::memory_bytes`] without a pass.
+fn host_bytes(cfg: &LlamaConfig, trained: Trained) -> u64 {
+    let copies = if trained == Trained::Weights { 5 } else { 3 };
+    4 * copies * cfg.parameter_count()
+}
+
+/// Bytes of main memory that a GPU takes to serve and train a model: the served weights, the trained ones, and in full
+/// fine-tuning gradients and moments. A GPU with memory of its own takes none.
+pub(crate) fn main_memory_bytes(gpu: &Vulkan, cfg: &LlamaConfig, trained: Trained) -> u64 {
+    if !gpu.uses_main_memory() {
+        return 0;
+    }
+    let state = if trained == Trained::Weights { optimizer(cfg) } else { 0 };
+    // What exceeds the GPU's heap stays on the host, where it is counted already.
+    (4 * (2 * weights(cfg) + state) as u64).min(gpu.memory().total)
+}
+
 /// Words of a layer's activations for `rows` tokens.
 fn activations(cfg: &LlamaConfig, rows: usize) -> [usize; 7] {
     let shape = KvLayout::new(cfg).shape;
@@ -82,13 +99,13 @@ pub(crate) fn trains(cfg: &LlamaConfig, rows: usize, picked: usize) -> usize {
 /// # Errors
 /// `OutOfMemory`.
 pub(crate) fn check(gpu: &Vulkan, cfg: &LlamaConfig, more: usize, tokens: usize) -> Result<(), GpuError> {
-    let (asked_bytes, usable) = (asked_bytes(cfg, more, tokens), usable_bytes(gpu));
+    let (asked_bytes, usable) = (asked_bytes(cfg, more, tokens), Usable::now(gpu).beside(0));
     if asked_bytes > usable { Err(GpuError::OutOfMemory { asked_bytes }) } else { Ok(()) }
 }
 
 /// Most tokens of a training pass now beside `more` words. What never fits is left to [`check`] before each pass.
 pub(crate) fn tokens(gpu: &Vulkan, cfg: &LlamaConfig, more: usize, wanted: usize) -> usize {
-    fitting(cfg, usable_bytes(gpu), more, wanted).unwrap_or(wanted)
+    fitting(cfg, Usable::now(gpu).beside(0), more, wanted).unwrap_or(wanted)
 }
 
 /// `wanted` tokens, or a half of them, a quarter and so on. The pass takes at most half of the memory beside `more`
@@ -103,15 +120,36 @@ fn asked_bytes(cfg: &LlamaConfig, more: usize, tokens: usize) -> u64 {
     4 * more.saturating_add(trains(cfg, tokens, tokens)) as u64
 }
 
-/// Free memory that may be used. A driver that does not tell its memory has no limit that is known.
-fn usable_bytes(gpu: &Vulkan) -> u64 {
-    let memory = gpu.memory();
-    if memory.total == 0 { u64::MAX } else { memory.free.saturating_sub(spare(memory.free)) }
+/// Free memory that may be used.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Usable {
+    /// Of the GPU's budget.
+    pub(super) gpu_bytes: u64,
+    /// Of main memory, if the GPU allocates from it. Its budget does not count what programs use there.
+    pub(super) main_bytes: Option<u64>,
 }
 
-/// Bytes that stay free.
-fn spare(free: u64) -> u64 {
-    (free / SPARE_SHARE).max(SPARE_BYTES_MIN)
+impl Usable {
+    /// A driver that does not report its memory has no known limit.
+    fn now(gpu: &Vulkan) -> Self {
+        // Staging buffers and dropped buffers count as used until then.
+        gpu.trim();
+        let memory = gpu.memory();
+        Self {
+            gpu_bytes: if memory.total == 0 { u64::MAX } else { without_spare(memory.free) },
+            main_bytes: gpu.uses_main_memory().then(|| without_spare(starling_machine::memory().free_bytes)),
+        }
+    }
+
+    /// Bytes for the GPU once the host has taken `host_bytes` more.
+    fn beside(self, host_bytes: u64) -> u64 {
+        self.main_bytes.map_or(self.gpu_bytes, |main| main.saturating_sub(host_bytes).min(self.gpu_bytes))
+    }
+}
+
+/// Free bytes without those that stay free.
+fn without_spare(free: u64) -> u64 {
+    free.saturating_sub((free / SPARE_SHARE).max(SPARE_BYTES_MIN))
 }
 
 /// What a job trains.
@@ -138,13 +176,13 @@ impl GpuPlan {
     /// # Errors
     /// `OutOfMemory` if not even short sequences fit.
     pub(crate) fn new(gpu: &Vulkan, cfg: &LlamaConfig, wanted: Room, coming_bytes: u64) -> Result<Self, GpuError> {
-        Self::within(cfg, usable_bytes(gpu), gpu.longest(), wanted, coming_bytes)
+        Self::within(cfg, Usable::now(gpu), gpu.longest(), wanted, coming_bytes)
     }
 
     /// The plan for so many bytes, in buffers of at most `buffer_words`.
     pub(super) fn within(
         cfg: &LlamaConfig,
-        usable_bytes: u64,
+        usable: Usable,
         buffer_words: usize,
         wanted: Room,
         coming_bytes: u64,
@@ -154,18 +192,18 @@ impl GpuPlan {
         let serves = coming_bytes + 4 * generates(cfg, ROWS_MAX, ROWS_MAX) as u64;
         // A sequence needs its room twice: the prompt before it is remembered, however long that was.
         let least = 2 * context.min(SEQUENCE_TOKENS_MIN).div_ceil(BLOCK) as u64 * layout.block_bytes();
-        if serves + least > usable_bytes {
+        if serves + least > usable.beside(0) {
             return Err(GpuError::OutOfMemory { asked_bytes: serves + least });
         }
-        let free = usable_bytes - serves;
         let (trained, left) = [Trained::Weights, Trained::Adapters]
             .into_iter()
             .find_map(|trained| {
+                let free = usable.beside(host_bytes(cfg, trained)).checked_sub(serves)?;
                 let tokens = fitting(cfg, free, trainer(cfg, trained, PASS_TOKENS_MAX), PASS_TOKENS_MAX)?;
                 let left = free.checked_sub(asked_bytes(cfg, trainer(cfg, trained, tokens), tokens))?;
                 (left >= least).then_some((Some(trained), left))
             })
-            .unwrap_or((None, free));
+            .unwrap_or((None, usable.beside(0) - serves));
         let layer = usize::try_from(layout.block_bytes() / 4).unwrap_or(usize::MAX) / layout.layers.max(1);
         let all = usize::try_from(left / layout.block_bytes()).unwrap_or(usize::MAX).min(buffer_words / layer.max(1));
         let longest = context.div_ceil(BLOCK).min(all / 2);

@@ -11,7 +11,7 @@ use super::generate::GpuRunner;
 use super::model::GpuModel;
 use super::ops::{Memory, Op};
 use super::optimizer::Optimizer;
-use super::plan::{self, GpuPlan, Trained};
+use super::plan::{self, GpuPlan, Trained, Usable};
 use super::train::GpuPass;
 use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
@@ -147,17 +147,37 @@ fn passes_are_halved_until_they_fit() {
     assert_eq!(plan::fitting(&cfg, 0, 1000, 4096), None);
 }
 
-/// Keys and values of Qwen3-0.6B's whole context take 8.75 GiB.
-#[test]
-fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
-    let cfg = LlamaConfig::from_json(
+fn qwen3_600m() -> LlamaConfig {
+    LlamaConfig::from_json(
         br#"{"model_type": "qwen3", "head_dim": 128, "hidden_size": 1024, "intermediate_size": 3072,
         "max_position_embeddings": 40960, "num_attention_heads": 16, "num_hidden_layers": 28, "num_key_value_heads": 8,
         "tie_word_embeddings": true, "vocab_size": 151936}"#,
     )
-    .unwrap();
+    .unwrap()
+}
+
+#[test]
+fn an_integrated_gpu_leaves_main_memory_for_the_copies_on_the_host() {
+    let cfg = qwen3_600m();
+    let trained = |main_gib: Option<u64>| {
+        let usable = Usable { gpu_bytes: 21 << 30, main_bytes: main_gib.map(|gib| gib << 30) };
+        let wanted = Room::new(KvLayout::new(&cfg), 1 << 20);
+        GpuPlan::within(&cfg, usable, 1 << 29, wanted, 4 * cfg.parameter_count()).map(|plan| plan.trained)
+    };
+    assert_eq!(trained(None), Ok(Some(Trained::Weights)));
+    assert_eq!(trained(Some(40)), Ok(Some(Trained::Weights)));
+    assert_eq!(trained(Some(21)), Ok(Some(Trained::Adapters)));
+    assert_eq!(trained(Some(10)), Ok(None));
+    assert!(matches!(trained(Some(3)), Err(GpuError::OutOfMemory { .. })));
+}
+
+/// Keys and values of Qwen3-0.6B's whole context take 8.75 GiB.
+#[test]
+fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
+    let cfg = qwen3_600m();
+    let card = |gib: u64| Usable { gpu_bytes: gib << 30, main_bytes: None };
     let (layout, weights) = (KvLayout::new(&cfg), 4 * cfg.parameter_count());
-    let within = |gib: u64| GpuPlan::within(&cfg, gib << 30, 1 << 29, Room::new(layout, 1 << 20), weights);
+    let within = |gib: u64| GpuPlan::within(&cfg, card(gib), 1 << 29, Room::new(layout, 1 << 20), weights);
     assert!(matches!(within(3), Err(GpuError::OutOfMemory { .. })));
     let cards = [(6, None), (10, Some(Trained::Adapters)), (21, Some(Trained::Weights)), (70, Some(Trained::Weights))];
     for (gib, trained) in cards {

@@ -56,8 +56,14 @@ fn back_cases() -> [BackCase; 13] {
     ]
 }
 
-fn wrong(case: &Case, what: String) -> GpuError {
-    GpuError::Wrong { operator: case.name().into(), what }
+/// What the self-test found out about a GPU that computes correctly.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Numerics {
+    /// A hash of all bits that generation depends on.
+    pub(crate) fingerprint: u32,
+    /// Whether a row has the same bits alone and in a batch. Our shaders add in one order, but Vulkan lets a driver
+    /// reorder and fuse operations differently in each shader.
+    pub(crate) batch_invariant: bool,
 }
 
 /// The result of an operator that agrees with the processor's.
@@ -65,22 +71,18 @@ fn compared<G: Gpu>(gpu: &G, case: &Case) -> Result<Vec<f32>, GpuError> {
     let out = case.run(gpu, &case.load(gpu)?)?;
     let difference = case.difference(&out)?;
     if difference.is_nan() || difference > DIFFERENCE_MAX {
-        return Err(wrong(case, format!("its results differ by {difference:.1e} of the largest value")));
+        let what = format!("its results differ by {difference:.1e} of the largest value");
+        return Err(GpuError::Wrong { operator: case.name().into(), what });
     }
     Ok(out)
 }
 
-/// Compares each operator with the processor's kernel, and the bits of a row alone with those among others. Returns a
-/// fingerprint of all bits that generation depends on.
-pub(crate) fn run<G: Gpu>(gpu: &G) -> Result<u32, GpuError> {
-    let mut fingerprint = 0x811c_9dc5;
+/// Compares each operator with the processor's kernel, and the bits of a row alone with those among others.
+pub(crate) fn run<G: Gpu>(gpu: &G) -> Result<Numerics, GpuError> {
+    let (mut fingerprint, mut batch_invariant) = (0x811c_9dc5, true);
     for (many, alone) in cases(40).into_iter().zip(cases(1)) {
-        let out = compared(gpu, &many)?;
-        let first = alone.run(gpu, &alone.load(gpu)?)?;
-        let row = &first[..alone.row_len()];
-        if row.iter().zip(&out).any(|(a, b)| a.to_bits() != b.to_bits()) {
-            return Err(wrong(&many, "a row's result depends on the rows beside it".into()));
-        }
+        let (out, first) = (compared(gpu, &many)?, compared(gpu, &alone)?);
+        batch_invariant &= first[..alone.row_len()].iter().zip(&out).all(|(a, b)| a.to_bits() == b.to_bits());
         // FNV-1a.
         fingerprint = out
             .iter()
@@ -88,5 +90,65 @@ pub(crate) fn run<G: Gpu>(gpu: &G) -> Result<u32, GpuError> {
             .fold(fingerprint, |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     }
     back_cases().into_iter().try_for_each(|case| compared(gpu, &Case::Back(case)).map(drop))?;
-    Ok(fingerprint)
+    Ok(Numerics { fingerprint, batch_invariant })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::ops::Range;
+
+    use super::super::ops::Op;
+    use super::super::reference::{HostMemory, Reference};
+    use super::*;
+
+    /// The CPU's kernels, except that products of a single row are off by a factor.
+    struct Skewed {
+        factor: f32,
+        applies: Cell<bool>,
+    }
+
+    impl Gpu for Skewed {
+        type Memory = HostMemory;
+
+        fn longest(&self) -> usize {
+            Reference.longest()
+        }
+
+        fn alloc(&self, words: usize) -> Result<HostMemory, GpuError> {
+            Reference.alloc(words)
+        }
+
+        fn write(&self, to: &HostMemory, at: usize, words: &[u32]) -> Result<(), GpuError> {
+            Reference.write(to, at, words)
+        }
+
+        fn clear(&self, memory: &HostMemory) -> Result<(), GpuError> {
+            Reference.clear(memory)
+        }
+
+        fn copy(&self, from: &HostMemory, to: &HostMemory) -> Result<(), GpuError> {
+            Reference.copy(from, to)
+        }
+
+        fn run(&self, ops: &[Op<'_, HostMemory>]) -> Result<(), GpuError> {
+            self.applies.set(matches!(ops, [Op::Product { rows: 1, .. }]));
+            Reference.run(ops)
+        }
+
+        fn give_up(&self, _why: &GpuError) {}
+
+        fn read(&self, from: &HostMemory, words: Range<usize>) -> Result<Vec<u32>, GpuError> {
+            let factor = if self.applies.get() { self.factor } else { 1.0 };
+            Ok(Reference.read(from, words)?.into_iter().map(|w| (f32::from_bits(w) * factor).to_bits()).collect())
+        }
+    }
+
+    #[test]
+    fn a_gpu_that_rounds_single_rows_differently_passes_and_one_that_gets_them_wrong_fails() {
+        let skewed = |factor| run(&Skewed { factor, applies: Cell::new(false) });
+        assert!(skewed(1.0).unwrap().batch_invariant);
+        assert!(!skewed(1.0 + f32::EPSILON).unwrap().batch_invariant);
+        assert!(matches!(skewed(1.01), Err(GpuError::Wrong { operator, .. }) if operator == "product"));
+    }
 }

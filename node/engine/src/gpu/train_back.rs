@@ -179,6 +179,7 @@ impl<G: Gpu> GpuPass<'_, G> {
             paths: self.lists.paths(),
             tiles: &self.lists.tiles,
             count: self.lists.count,
+            longest: self.lists.longest,
             seen: &b.seen,
             key_tiles: b.key_tiles,
             shape,

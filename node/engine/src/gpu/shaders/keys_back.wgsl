@@ -1,7 +1,9 @@
 // The gradients of attention's keys and values: a workgroup sixteen keys and a key head, eight query vectors at a time.
 // A list that the host makes names the queries that see them, so nothing is added by several workgroups.
+// A dispatch adds the queries from `row` up to `end` to the sums of the dispatch before it. The lists are in the order
+// of rows, so the bits do not depend on these cuts.
 
-struct Params { tiles: u32, scale: f32 }
+struct Params { row: u32, end: u32, tiles: u32, scale: f32 }
 var<immediate> params: Params;
 
 @group(0) @binding(0) var<storage, read> queries: array<Lanes>;
@@ -30,6 +32,8 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
     let key_head = id % KV_HEADS;
     let tile = id / KV_HEADS;
     if tile >= params.tiles { return; }
+    // No query sees a key in a later row.
+    if seen[4u * tile] >= params.end { return; }
     let rows = seen[4u * tile + 1u];
     let own = thread % 16u;
     let lane = thread / 16u;
@@ -37,9 +41,18 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
     let key = key_row * PLACE + key_head * DIMS;
     var dkey: array<Lanes, OWN>;
     var dvalue: array<Lanes, OWN>;
+    if seen[4u * tile] < params.row && own < rows {
+        for (var i = 0u; i < OWN; i++) {
+            let dim = lane + VECTORS * i;
+            if dim < DIMS {
+                dkey[i] = dcache[key + dim];
+                dvalue[i] = dcache[key + KV_HEADS * DIMS + dim];
+            }
+        }
+    }
     for (var entry = seen[4u * tile + 2u]; entry < seen[4u * tile + 3u]; entry++) {
-        let first = seen[4u * entry];
-        let vectors = (seen[4u * entry + 1u] - first) * GROUP;
+        let first = max(seen[4u * entry], params.row);
+        let vectors = (max(min(seen[4u * entry + 1u], params.end), first) - first) * GROUP;
         let is_seen = key_row >= seen[4u * entry + 2u] && key_row < seen[4u * entry + 3u];
         for (var begin = 0u; begin < vectors; begin += VECTORS) {
             let v = begin + lane;

@@ -1,6 +1,6 @@
 // The gradient of attention's queries: a workgroup a tile of query vectors and key head, sixteen keys at a time.
 
-struct Params { tiles: u32, block: u32, scale: f32 }
+struct Params { tile: u32, tiles: u32, block: u32, scale: f32 }
 var<immediate> params: Params;
 
 @group(0) @binding(0) var<storage, read> queries: array<Lanes>;
@@ -26,7 +26,7 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
     let key_head = id % KV_HEADS;
     let tile = id / KV_HEADS;
     if tile >= params.tiles { return; }
-    let at = tile * TILE_WORDS;
+    let at = (params.tile + tile) * TILE_WORDS;
     let position = tiles[at + 1u];
     let path = tiles[at + 2u];
     let first = tiles[at + 3u];

@@ -1,7 +1,7 @@
 //! What an operator becomes on the device: one or several dispatches of a shader.
 
 use super::kernels::Kernel;
-use crate::gpu::ops::{KEYS_PER_PART, Op, SQUARES_PER_SUM, TILE_VECTORS, part_len};
+use crate::gpu::ops::{KEYS_PER_PART, Memory, Op, SQUARES_PER_SUM, TILE_VECTORS, part_len};
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::matmul::PANEL;
 
@@ -13,10 +13,10 @@ const ROWS_AT_ONCE: u32 = 4;
 const TILE: usize = 64;
 /// Rows whose share of a weight's gradient is one sum.
 const ROWS_PER_SUM: usize = 256;
-/// Most multiplications of one dispatch: a third of a second on a GPU of 200 GFLOP/s. Drivers end what takes two.
-const WORK_MAX: usize = 1 << 35;
-/// Multiplications that take as long as the update of a weight, which moves 28 bytes.
-const ADAMW_WORK: usize = 128;
+/// The work of reading or writing one word of memory.
+pub(super) const WORD_WORK: usize = 16;
+/// The work of one multiplication in attention, whose shaders reuse far less of what they read than those of products.
+const ATTENTION_WORK: usize = 8;
 /// Words for the parts of attention, 64 MiB. Longer lists of tiles take several dispatches.
 pub(crate) const PARTIAL_WORDS: usize = 16 << 20;
 
@@ -27,7 +27,7 @@ pub(crate) struct Call<'a, B> {
     pub(crate) buffers: Vec<&'a B>,
     pub(crate) params: Vec<u32>,
     pub(crate) groups: usize,
-    /// Multiplications, as far as they are many.
+    /// An estimate of its duration, as the number of multiplications that a large product does in that time.
     pub(crate) work: usize,
 }
 
@@ -36,10 +36,13 @@ fn word(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-impl<'a, B> Call<'a, B> {
-    /// The dispatches of `op`; `partials` has room for the parts of attention.
-    pub(crate) fn push(op: &Op<'a, B>, partials: &'a B, calls: &mut Vec<Self>) {
-        let mut call = |kernel, buffers, params, groups| calls.push(Call { kernel, buffers, params, groups, work: 0 });
+impl<'a, B: Memory> Call<'a, B> {
+    /// The dispatches of `op`; `partials` has room for the parts of attention. Products and attention are cut into
+    /// dispatches of at most `work_max`, or of one tile. The cuts change no bit of a result.
+    pub(crate) fn push(op: &Op<'a, B>, partials: &'a B, work_max: usize, calls: &mut Vec<Self>) {
+        // All other operators are bound by memory.
+        let work = op.words() * WORD_WORK;
+        let mut call = |kernel, buffers, params, groups| calls.push(Call { kernel, buffers, params, groups, work });
         match *op {
             Op::Rows { ref table, ids, rows, out } => {
                 let params = [rows, table.width, table.first, table.rows].map(word).to_vec();
@@ -57,7 +60,7 @@ impl<'a, B> Call<'a, B> {
                     _ => Kernel::ProductMany { layout },
                 };
                 let width = weight.width;
-                let shape = Tiled { rows, reduction: width, part: part_len(width), count: weight.rows };
+                let shape = Tiled { rows, reduction: width, part: part_len(width), count: weight.rows, work_max };
                 let flags = u32::from(bias.is_some()) + 2 * u32::from(add);
                 shape.push(kernel, &[x, weight.data, bias.unwrap_or(x), out], [weight.first, columns], flags, calls);
             }
@@ -68,15 +71,17 @@ impl<'a, B> Call<'a, B> {
             }
             Op::Attend { queries, cache, paths, block, tiles, count, longest, shape, out, log_sums, .. } => {
                 let parts = longest.div_ceil(KEYS_PER_PART);
-                let at_once = (PARTIAL_WORDS / (parts * partial_len(shape))).max(1);
-                for first in (0..count).step_by(at_once) {
-                    let n = at_once.min(count - first);
+                // Two products: the scores, and the weighted sum of values.
+                let tile_work = 2 * TILE_VECTORS * shape.kv_len() * longest * ATTENTION_WORK;
+                let at_once = (PARTIAL_WORDS / (parts * partial_len(shape))).min(work_max / tile_work);
+                for (first, n) in cuts(count, at_once) {
                     let params = vec![word(first), word(n), word(parts), word(block), shape.scale().to_bits()];
-                    let buffers = vec![queries, cache, paths, tiles, partials];
-                    call(Kernel::Attend { shape }, buffers, params, n * parts * shape.kv_heads);
-                    let floats = n * shape.kv_heads * TILE_VECTORS * shape.head_dim;
+                    let (buffers, groups) = (vec![queries, cache, paths, tiles, partials], n * parts * shape.kv_heads);
+                    calls.push(Call { kernel: Kernel::Attend { shape }, buffers, params, groups, work: n * tile_work });
+                    let groups = (n * shape.kv_heads * TILE_VECTORS * shape.head_dim).div_ceil(64);
                     let params = vec![word(first), word(n), word(parts)];
-                    call(Kernel::Join { shape }, vec![partials, tiles, out, log_sums], params, floats.div_ceil(64));
+                    let buffers = vec![partials, tiles, out, log_sums];
+                    calls.push(Call { kernel: Kernel::Join { shape }, buffers, params, groups, work: 0 });
                 }
             }
             Op::Swiglu { x, rows, inner, out } => {
@@ -89,7 +94,8 @@ impl<'a, B> Call<'a, B> {
                 call(Kernel::Draw, vec![logits, draws, out], vec![word(rows), word(vocab)], rows);
             }
             Op::InputsBack { g, columns, ref weight, rows, add, out } => {
-                let shape = Tiled { rows, reduction: weight.rows, part: part_len(weight.rows), count: weight.width };
+                let shape =
+                    Tiled { rows, reduction: weight.rows, part: part_len(weight.rows), count: weight.width, work_max };
                 shape.push(
                     Kernel::InputsBack { layout: weight.layout },
                     &[g, weight.data, out],
@@ -99,7 +105,7 @@ impl<'a, B> Call<'a, B> {
                 );
             }
             Op::WeightsBack { g, columns, x, rows, ref out } => {
-                let shape = Tiled { rows: out.rows, reduction: rows, part: ROWS_PER_SUM, count: out.width };
+                let shape = Tiled { rows: out.rows, reduction: rows, part: ROWS_PER_SUM, count: out.width, work_max };
                 let kernel = Kernel::WeightsBack { layout: out.layout };
                 shape.push(kernel, &[g, x, out.data], [out.first, columns], 0, calls);
             }
@@ -116,6 +122,7 @@ impl<'a, B> Call<'a, B> {
                 paths,
                 tiles,
                 count,
+                longest,
                 seen,
                 key_tiles,
                 shape,
@@ -127,11 +134,23 @@ impl<'a, B> Call<'a, B> {
                 let heads = rows * shape.heads;
                 let scale = shape.scale().to_bits();
                 call(Kernel::Deltas { shape }, vec![mixed, g, deltas], vec![word(heads)], heads.div_ceil(64));
-                let buffers = vec![queries, cache, g, log_sums, deltas, paths, tiles, dqueries];
-                let params = vec![word(count), 1, scale];
-                call(Kernel::QueriesBack { shape }, buffers, params, count * shape.kv_heads);
-                let buffers = vec![queries, cache, g, log_sums, deltas, seen, dcache];
-                call(Kernel::KeysBack { shape }, buffers, vec![word(key_tiles), scale], key_tiles * shape.kv_heads);
+                // Three products: the scores, their gradients, and the gradients of queries.
+                let tile_work = 3 * TILE_VECTORS * shape.kv_len() * longest * ATTENTION_WORK;
+                for (first, n) in cuts(count, work_max / tile_work) {
+                    let buffers = vec![queries, cache, g, log_sums, deltas, paths, tiles, dqueries];
+                    let params = vec![word(first), word(n), 1, scale];
+                    let (groups, work) = (n * shape.kv_heads, n * tile_work);
+                    calls.push(Call { kernel: Kernel::QueriesBack { shape }, buffers, params, groups, work });
+                }
+                // Four products: the scores, their gradients, and the gradients of keys and of values. They are cut by
+                // queries, because a cut by keys would leave a few long workgroups on an otherwise idle GPU.
+                let row_work = 4 * shape.q_len() * longest * ATTENTION_WORK;
+                for (first, n) in cuts(rows, work_max / row_work) {
+                    let buffers = vec![queries, cache, g, log_sums, deltas, seen, dcache];
+                    let params = vec![word(first), word(first + n), word(key_tiles), scale];
+                    let (groups, work) = (key_tiles * shape.kv_heads, n * row_work);
+                    calls.push(Call { kernel: Kernel::KeysBack { shape }, buffers, params, groups, work });
+                }
             }
             Op::HeadsBack { qkv, angles, norms, eps, shape, rows, dqueries, dcache, dqkv, shares } => {
                 let buffers = vec![qkv, angles, norms.unwrap_or(angles), dqueries, dcache, dqkv, shares];
@@ -162,11 +181,33 @@ impl<'a, B> Call<'a, B> {
             }
             Op::AdamW { scalars, g, words, value, m, v } => {
                 let params = std::iter::once(word(words)).chain(scalars.to_array().map(f32::to_bits)).collect();
-                let (buffers, groups) = (vec![g, value, m, v], words.div_ceil(64));
-                calls.push(Call { kernel: Kernel::AdamW, buffers, params, groups, work: words * ADAMW_WORK });
+                call(Kernel::AdamW, vec![g, value, m, v], params, words.div_ceil(64));
             }
         }
     }
+}
+
+/// Groups dispatches into submissions of at most `work_max`, or of one dispatch. Returns each with its work.
+pub(super) fn submissions<'c, 'a, B>(
+    mut calls: &'c [Call<'a, B>],
+    work_max: usize,
+) -> impl Iterator<Item = (&'c [Call<'a, B>], usize)> {
+    std::iter::from_fn(move || {
+        let (mut len, mut work) = (1, calls.first()?.work);
+        // A join stays with attention's parts: between two submissions another user may overwrite them.
+        while let Some(next) = calls.get(len)
+            && (work + next.work <= work_max || matches!(next.kernel, Kernel::Join { .. }))
+        {
+            (len, work) = (len + 1, work + next.work);
+        }
+        Some((calls.split_off(..len)?, work))
+    })
+}
+
+/// The start and the length of each piece of `0..count`. A piece has `at_once` items, but at least one.
+fn cuts(count: usize, at_once: usize) -> impl Iterator<Item = (usize, usize)> {
+    let at_once = at_once.max(1);
+    (0..count).step_by(at_once).map(move |first| (first, at_once.min(count - first)))
 }
 
 /// Words that one part of a tile's attention takes.
@@ -182,6 +223,7 @@ struct Tiled {
     /// Length of the parts of the reduction.
     part: usize,
     count: usize,
+    work_max: usize,
 }
 
 impl Tiled {
@@ -195,20 +237,20 @@ impl Tiled {
         calls: &mut Vec<Call<'a, B>>,
     ) {
         let a_row = self.reduction * self.count;
-        let at_once = (WORK_MAX / a_row.max(1)).max(1).next_multiple_of(TILE);
-        for row in (0..self.rows).step_by(at_once) {
-            let n = at_once.min(self.rows - row);
+        let at_once = (self.work_max / (TILE * a_row).max(1)).max(1) * TILE;
+        for (row, n) in cuts(self.rows, at_once) {
             let few = match kernel {
                 Kernel::ProductFew { rows, .. } => Some(rows as usize),
                 _ => None,
             };
-            let groups = match few {
-                Some(at_once) => n.div_ceil(at_once) * self.count.div_ceil(PANEL),
-                None => n.div_ceil(TILE) * self.count.div_ceil(TILE),
+            let (groups, work) = match few {
+                // With few rows, reading the matrix takes the time.
+                Some(at_once) => (n.div_ceil(at_once) * self.count.div_ceil(PANEL), n.div_ceil(at_once) * WORD_WORK),
+                None => (n.div_ceil(TILE) * self.count.div_ceil(TILE), n.next_multiple_of(TILE)),
             };
             let params = [row, n, self.reduction, self.part, first, self.count, columns].map(word);
             let params = params.into_iter().chain([flags]).collect();
-            calls.push(Call { kernel, buffers: buffers.to_vec(), params, groups, work: n * a_row });
+            calls.push(Call { kernel, buffers: buffers.to_vec(), params, groups, work: work * a_row });
         }
     }
 }

@@ -1,27 +1,22 @@
-//! An opened GPU: its memory, its compiled shaders, its queue.
+//! An opened GPU: its memory, its compiled shaders and its users.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use super::calls::{Call, PARTIAL_WORDS};
+use super::calls::{Call, PARTIAL_WORDS, WORD_WORK, submissions};
 use super::kernels::Kernel;
 use super::memory::{self, MemoryBytes};
-use super::{GpuAdapter, ready};
+use super::queue::Queue;
+use super::{GpuAdapter, Kind, ready};
 use crate::error::GpuError;
 use crate::gpu::Gpu;
 use crate::gpu::ops::{Memory, Op};
 
 /// Bytes of the parameters that shaders take with each dispatch.
 const PARAMS_BYTES: u32 = 32;
-/// Most words written at once: the driver keeps a copy of them until they have arrived.
-const WRITE_WORDS: usize = 16 << 20;
-/// Multiplications after which commands are handed to the device: see [`Call::work`].
-const SUBMIT_WORK: usize = 1 << 35;
-/// Time between two looks for a result that is there.
-const TELLS_WITHIN: Duration = Duration::from_millis(10);
 /// Buffers are a multiple of this long, as shaders read up to four words at once.
 const ALIGN_WORDS: usize = 4;
 
@@ -32,11 +27,10 @@ const LACKS_FOR: Duration = Duration::from_secs(2);
 pub(crate) struct Vulkan {
     adapter: wgpu::Adapter,
     device: wgpu::Device,
-    queue: wgpu::Queue,
+    queue: Queue,
+    kind: Kind,
     limits: wgpu::Limits,
     pipelines: Arc<Mutex<HashMap<Kernel, Pipeline>>>,
-    /// The device's first fault; nobody reads anything after it.
-    fault: Arc<Mutex<Option<GpuError>>>,
     /// The lack of room that this user met. It computes nothing here afterwards, and others go on.
     lack: Mutex<Option<Arc<GpuError>>>,
     /// The last lack of room that any user met.
@@ -93,23 +87,25 @@ impl Vulkan {
         };
         let (device, queue) = ready(adapter.request_device(&descriptor))
             .map_err(|e| GpuError::Refused { what: format!("it does not open: {e}") })?;
-        let fault = Arc::new(Mutex::new(None));
-        let refused = Arc::clone(&fault);
-        device.on_uncaptured_error(Arc::new(move |e: wgpu::Error| {
-            // wgpu tells a chain of causes, one a line.
-            let what = e.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
-            refused.lock().get_or_insert(GpuError::Refused { what });
-        }));
-        let lost = Arc::clone(&fault);
-        device.set_device_lost_callback(move |_reason, what| *lost.lock() = Some(GpuError::Lost { what }));
+        let (queue, kind) = (Queue::new(device.clone(), queue), found.kind);
         let (pipelines, last_lack, lack) = (Arc::default(), Arc::default(), Mutex::default());
         let (partials, shared_partials) = (OnceLock::new(), Arc::default());
-        Ok(Self { adapter, device, queue, limits, pipelines, fault, lack, last_lack, partials, shared_partials })
+        Ok(Self { adapter, device, queue, kind, limits, pipelines, lack, last_lack, partials, shared_partials })
+    }
+
+    /// Sizes the submissions of this user, and of those made from it, by the measured rate of matrix products.
+    pub(crate) fn set_speed(&mut self, flops_per_s: f64) {
+        self.queue.set_speed(flops_per_s);
+    }
+
+    /// Whether the device's memory is a part of main memory.
+    pub(crate) fn uses_main_memory(&self) -> bool {
+        matches!(self.kind, Kind::Software | Kind::Integrated)
     }
 
     /// What the users of one GPU have in common, and those of another do not.
     pub(crate) fn shared(&self) -> Weak<Mutex<Option<GpuError>>> {
-        Arc::downgrade(&self.fault)
+        Arc::downgrade(&self.queue.fault)
     }
 
     /// The same GPU for another user.
@@ -118,10 +114,10 @@ impl Vulkan {
         Self {
             adapter: self.adapter.clone(),
             device: self.device.clone(),
-            queue: self.queue.clone(),
+            queue: self.queue.for_another(),
+            kind: self.kind,
             limits: self.limits.clone(),
             pipelines: Arc::clone(&self.pipelines),
-            fault: Arc::clone(&self.fault),
             lack: Mutex::new(self.lack.lock().clone().or(lately)),
             last_lack: Arc::clone(&self.last_lack),
             partials: OnceLock::new(),
@@ -142,7 +138,7 @@ impl Vulkan {
         let mut shared = self.shared_partials.lock();
         let partials = match shared.upgrade() {
             Some(partials) => partials,
-            None => Arc::new(allocate(&self.device, &self.limits, PARTIAL_WORDS)?),
+            None => Arc::new(self.alloc(PARTIAL_WORDS)?),
         };
         *shared = Arc::downgrade(&partials);
         Ok(self.partials.get_or_init(|| partials))
@@ -150,9 +146,8 @@ impl Vulkan {
 
     /// Gives memory that nobody uses any more back to the driver.
     pub(crate) fn trim(&self) {
-        self.queue.submit([]);
-        // An error here is one of the next command, too.
-        let _ended = self.device.poll(wgpu::PollType::wait_indefinitely());
+        // The device keeps a fault, and the next command returns it.
+        let _fault = self.queue.flush();
     }
 
     /// The device's memory now.
@@ -162,7 +157,7 @@ impl Vulkan {
 
     /// The first fault, or this user's lack of room, if there was one. Nothing is computed after it.
     pub(crate) fn fault(&self) -> Option<GpuError> {
-        let fault = self.fault.lock().clone();
+        let fault = self.queue.fault.lock().clone();
         fault.or_else(|| self.lack.lock().as_deref().cloned())
     }
 
@@ -176,6 +171,21 @@ impl Vulkan {
 
     fn healthy(&self) -> Result<(), GpuError> {
         self.fault().map_or(Ok(()), Err)
+    }
+
+    /// Creates a buffer, or fails without harm to the device if the driver has no memory for it.
+    fn buffer(&self, size: u64, usage: wgpu::BufferUsages) -> Result<wgpu::Buffer, GpuError> {
+        let full = self.device.push_error_scope(wgpu::ErrorFilter::OutOfMemory);
+        let descriptor = wgpu::BufferDescriptor { label: None, size, usage, mapped_at_creation: false };
+        let buffer = self.device.create_buffer(&descriptor);
+        match ready(full.pop()) {
+            Some(_) => Err(GpuError::OutOfMemory { asked_bytes: size }),
+            None => Ok(buffer),
+        }
+    }
+
+    fn encoder(&self) -> wgpu::CommandEncoder {
+        self.device.create_command_encoder(&wgpu::CommandEncoderDescriptor::default())
     }
 
     fn pipeline(&self, kernel: Kernel) -> Pipeline {
@@ -248,21 +258,6 @@ fn longest_bytes(limits: &wgpu::Limits) -> u64 {
     limits.max_storage_buffer_binding_size.min(limits.max_buffer_size)
 }
 
-fn allocate(device: &wgpu::Device, limits: &wgpu::Limits, words: usize) -> Result<VulkanMemory, GpuError> {
-    let size = 4 * words.max(1).next_multiple_of(ALIGN_WORDS) as u64;
-    let limit_bytes = longest_bytes(limits);
-    if size > limit_bytes {
-        return Err(GpuError::TooLong { asked_bytes: size, limit_bytes });
-    }
-    let full = device.push_error_scope(wgpu::ErrorFilter::OutOfMemory);
-    let usage = wgpu::BufferUsages::STORAGE | wgpu::BufferUsages::COPY_DST | wgpu::BufferUsages::COPY_SRC;
-    let buffer = device.create_buffer(&wgpu::BufferDescriptor { label: None, size, usage, mapped_at_creation: false });
-    match ready(full.pop()) {
-        Some(_) => Err(GpuError::OutOfMemory { asked_bytes: size }),
-        None => Ok(VulkanMemory { buffer, words }),
-    }
-}
-
 impl Gpu for Vulkan {
     type Memory = VulkanMemory;
 
@@ -272,7 +267,20 @@ impl Gpu for Vulkan {
 
     fn alloc(&self, words: usize) -> Result<VulkanMemory, GpuError> {
         self.healthy()?;
-        allocate(&self.device, &self.limits, words)
+        let size = 4 * words.max(1).next_multiple_of(ALIGN_WORDS) as u64;
+        let limit_bytes = longest_bytes(&self.limits);
+        if size > limit_bytes {
+            return Err(GpuError::TooLong { asked_bytes: size, limit_bytes });
+        }
+        // Beyond the budget a driver may still allocate, and then moves buffers to main memory.
+        if !self.memory().has_room_for(size) {
+            self.queue.flush()?;
+            if !self.memory().has_room_for(size) {
+                return Err(GpuError::OutOfMemory { asked_bytes: size });
+            }
+        }
+        let usage = wgpu::BufferUsages::STORAGE | wgpu::BufferUsages::COPY_DST | wgpu::BufferUsages::COPY_SRC;
+        Ok(VulkanMemory { buffer: self.buffer(size, usage)?, words })
     }
 
     fn write(&self, to: &VulkanMemory, at: usize, words: &[u32]) -> Result<(), GpuError> {
@@ -284,52 +292,37 @@ impl Gpu for Vulkan {
                 got: to.words,
             });
         }
-        for (i, part) in words.chunks(WRITE_WORDS).enumerate() {
-            self.queue.write_buffer(&to.buffer, 4 * (at + i * WRITE_WORDS) as u64, bytemuck::cast_slice(part));
-            if part.len() == WRITE_WORDS {
-                self.queue.submit([]);
-            }
-        }
+        self.queue.write(&to.buffer, 4 * at, bytemuck::cast_slice(words))?;
         self.healthy()
     }
 
     fn clear(&self, memory: &VulkanMemory) -> Result<(), GpuError> {
-        let mut encoder = self.device.create_command_encoder(&wgpu::CommandEncoderDescriptor::default());
+        let mut encoder = self.encoder();
         encoder.clear_buffer(&memory.buffer, 0, None);
-        self.queue.submit([encoder.finish()]);
+        self.queue.submit(encoder, memory.words * WORD_WORK)?;
         self.healthy()
     }
 
     fn copy(&self, from: &VulkanMemory, to: &VulkanMemory) -> Result<(), GpuError> {
-        let mut encoder = self.device.create_command_encoder(&wgpu::CommandEncoderDescriptor::default());
+        let mut encoder = self.encoder();
         encoder.copy_buffer_to_buffer(&from.buffer, 0, &to.buffer, 0, from.buffer.size());
-        self.queue.submit([encoder.finish()]);
+        self.queue.submit(encoder, 2 * from.words * WORD_WORK)?;
         self.healthy()
     }
 
     fn run(&self, ops: &[Op<'_, VulkanMemory>]) -> Result<(), GpuError> {
-        let partials = self.partials()?;
+        let (partials, work_max) = (self.partials()?, self.queue.work_max);
         let mut calls = Vec::with_capacity(ops.len());
         for op in ops {
             op.check()?;
-            Call::push(op, partials, &mut calls);
+            Call::push(op, partials, work_max, &mut calls);
         }
-        // Only products count as work, so a cut comes behind one of them: never between attention's parts and their
-        // join, where another thread's attention would take their place.
-        let mut rest = calls.as_slice();
-        while !rest.is_empty() {
-            let mut work = 0;
-            let mut encoder = self.device.create_command_encoder(&wgpu::CommandEncoderDescriptor::default());
+        for (calls, work) in submissions(&calls, work_max) {
+            let mut encoder = self.encoder();
             let mut pass = encoder.begin_compute_pass(&wgpu::ComputePassDescriptor::default());
-            while let Some((call, more)) = rest.split_first()
-                && work < SUBMIT_WORK
-            {
-                self.encode(&mut pass, call);
-                work += call.work;
-                rest = more;
-            }
+            calls.iter().for_each(|call| self.encode(&mut pass, call));
             drop(pass);
-            self.queue.submit([encoder.finish()]);
+            self.queue.submit(encoder, work)?;
         }
         self.healthy()
     }
@@ -340,7 +333,7 @@ impl Gpu for Vulkan {
             *self.last_lack.lock() = Some(MemoryShortage { at: Instant::now(), why: Arc::clone(&why) });
             self.lack.lock().get_or_insert(why);
         } else {
-            self.fault.lock().get_or_insert_with(|| why.clone());
+            self.queue.fault.lock().get_or_insert_with(|| why.clone());
         }
     }
 
@@ -349,32 +342,10 @@ impl Gpu for Vulkan {
         if words.is_empty() {
             return self.healthy().map(|()| Vec::new());
         }
-        let usage = wgpu::BufferUsages::MAP_READ | wgpu::BufferUsages::COPY_DST;
-        let full = self.device.push_error_scope(wgpu::ErrorFilter::OutOfMemory);
-        let host =
-            self.device.create_buffer(&wgpu::BufferDescriptor { label: None, size, usage, mapped_at_creation: false });
-        if ready(full.pop()).is_some() {
-            return Err(GpuError::OutOfMemory { asked_bytes: size });
-        }
-        let mut encoder = self.device.create_command_encoder(&wgpu::CommandEncoderDescriptor::default());
+        let host = self.buffer(size, wgpu::BufferUsages::MAP_READ | wgpu::BufferUsages::COPY_DST)?;
+        let mut encoder = self.encoder();
         encoder.copy_buffer_to_buffer(&from.buffer, 4 * words.start as u64, &host, 0, size);
-        self.queue.submit([encoder.finish()]);
-        let (done, mapped) = mpsc::channel();
-        host.map_async(wgpu::MapMode::Read, .., move |result| {
-            let _gone = done.send(result);
-        });
-        let lost = |what: String| GpuError::Lost { what };
-        // Another thread that waits may be the one that hears of it, and tell a moment later.
-        let outcome = loop {
-            self.device.poll(wgpu::PollType::wait_indefinitely()).map_err(|e| lost(e.to_string()))?;
-            match mapped.recv_timeout(TELLS_WITHIN) {
-                Ok(outcome) => break outcome,
-                Err(mpsc::RecvTimeoutError::Timeout) => {}
-                Err(e @ mpsc::RecvTimeoutError::Disconnected) => return Err(lost(e.to_string())),
-            }
-        };
-        self.healthy()?;
-        outcome.map_err(|e| lost(e.to_string()))?;
-        Ok(bytemuck::cast_slice(&host.get_mapped_range(..)).to_vec())
+        let words = self.queue.read(encoder, &host)?;
+        self.healthy().map(|()| words)
     }
 }

@@ -2,6 +2,9 @@
 
 use ash::vk;
 
+/// One twentieth of the budget is never allocated, because the driver allocates from it too.
+const RESERVE_SHARE: u64 = 20;
+
 /// Bytes of a GPU's own memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryBytes {
@@ -12,7 +15,15 @@ pub struct MemoryBytes {
     pub held: u64,
 }
 
-/// Asks the driver. Zeros if it is older than Vulkan 1.1.
+impl MemoryBytes {
+    /// Whether `bytes` more stay within the budget. A driver that does not report its memory has no known limit.
+    pub(super) fn has_room_for(self, bytes: u64) -> bool {
+        self.total == 0 || bytes + (self.free + self.held) / RESERVE_SHARE <= self.free
+    }
+}
+
+/// Asks the driver about the largest device-local heap, which holds our buffers. A card without Resizable BAR has a
+/// second one of 256 MiB. Returns zeros if the driver is older than Vulkan 1.1.
 pub(super) fn of(adapter: &wgpu::Adapter) -> MemoryBytes {
     // SAFETY: the adapter is only asked, and lives as long as the borrow.
     let Some(adapter) = (unsafe { adapter.as_hal::<wgpu::hal::api::Vulkan>() }) else { return MemoryBytes::default() };
@@ -31,13 +42,13 @@ pub(super) fn of(adapter: &wgpu::Adapter) -> MemoryBytes {
     let own = heaps.memory_heaps.iter().zip(budget.heap_budget.iter().zip(&budget.heap_usage));
     let own = own.take(heaps.memory_heap_count as usize);
     let own = own.filter(|(heap, _)| heap.flags.contains(vk::MemoryHeapFlags::DEVICE_LOCAL));
-    own.fold(MemoryBytes::default(), |sum, (heap, (budget, usage))| {
-        let free = if *budget == 0 { heap.size } else { budget.saturating_sub(*usage) };
-        let held = if *budget == 0 { 0 } else { *usage };
-        MemoryBytes {
-            total: sum.total + heap.size,
-            free: sum.free + free.min(heap.size),
-            held: sum.held + held.min(heap.size),
-        }
-    })
+    match own.max_by_key(|(heap, _)| heap.size) {
+        None => MemoryBytes::default(),
+        Some((heap, (0, _))) => MemoryBytes { total: heap.size, free: heap.size, held: 0 },
+        Some((heap, (budget, usage))) => MemoryBytes {
+            total: heap.size,
+            free: budget.saturating_sub(*usage).min(heap.size),
+            held: heap.size.min(*usage),
+        },
+    }
 }

@@ -1,9 +1,16 @@
 //! Any maker's GPU through Vulkan. Its library is loaded when a GPU is looked for: without it there is none.
 
 mod calls;
+#[cfg(test)]
+mod calls_tests;
 mod device;
+#[cfg(test)]
+mod driver_tests;
+#[cfg(test)]
+mod fake_driver;
 mod kernels;
 mod memory;
+mod queue;
 #[cfg(test)]
 mod shader_tests;
 
@@ -45,13 +52,21 @@ pub(crate) enum Kind {
 
 /// The GPUs of all Vulkan drivers, in the drivers' order.
 pub(crate) fn find() -> Vec<GpuAdapter> {
-    let thresholds = wgpu::MemoryBudgetThresholds { for_resource_creation: Some(95), for_device_loss: None };
-    let instance = wgpu::Instance::new(wgpu::InstanceDescriptor {
+    adapters(&wgpu::Instance::new(instance_descriptor()))
+}
+
+/// Sets none of wgpu's memory thresholds: it applies them to every device-local heap, so a card without Resizable BAR
+/// would refuse buffers of 256 MiB.
+fn instance_descriptor() -> wgpu::InstanceDescriptor {
+    wgpu::InstanceDescriptor {
         backends: wgpu::Backends::VULKAN,
-        flags: wgpu::InstanceFlags::empty(),
-        memory_budget_thresholds: thresholds,
+        // The only driver for WSL2, Mesa's dzn, is not certified as conformant. The self-test decides instead.
+        flags: wgpu::InstanceFlags::ALLOW_UNDERLYING_NONCOMPLIANT_ADAPTER,
         ..wgpu::InstanceDescriptor::new_without_display_handle()
-    });
+    }
+}
+
+fn adapters(instance: &wgpu::Instance) -> Vec<GpuAdapter> {
     let adapters = ready(instance.enumerate_adapters(wgpu::Backends::VULKAN));
     adapters
         .into_iter()
