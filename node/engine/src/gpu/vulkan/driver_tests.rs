@@ -36,7 +36,7 @@ fn a_card_without_resizable_bar_allocates_up_to_the_budget_of_its_large_heap() {
     let Some(driver) = FakeDriver::new(State::card(1024 * MIB)) else { return };
     let gpu = Vulkan::open(&driver.adapter).unwrap();
     assert_eq!(gpu.memory().total, 1024 * MIB);
-    // Larger than the BAR window, unless the real driver has no such buffers.
+    // Each is larger than the budget of the BAR window.
     let words = gpu.longest().min(300 * MIB_WORDS);
     let mut buffers: Vec<_> = (0..900 * MIB_WORDS / words).map(|_| gpu.alloc(words).unwrap()).collect();
     assert_eq!(gpu.alloc(words).unwrap_err(), GpuError::OutOfMemory { asked_bytes: 4 * words as u64 });

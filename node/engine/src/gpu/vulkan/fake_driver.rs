@@ -13,6 +13,8 @@ use super::{GpuAdapter, adapters, find, instance_descriptor};
 pub(super) const MIB: u64 = 1 << 20;
 /// The part of VRAM that the host can map without Resizable BAR.
 const BAR_BYTES: u64 = 256 * MIB;
+/// What the desktop leaves of it. It is less than the software driver's longest buffer, of 128 MiB.
+const BAR_BUDGET_BYTES: u64 = 120 * MIB;
 
 /// The imitated GPU, and what was asked of it.
 #[derive(Debug, Default)]
@@ -194,6 +196,7 @@ unsafe extern "system" fn memory_properties2(_: vk::PhysicalDevice, out: *mut vk
     }
     if let Some(budget) = budget {
         budget.heap_budget[..3].copy_from_slice(&heaps.map(|(size, ..)| size));
+        budget.heap_budget[2] = BAR_BUDGET_BYTES;
         budget.heap_usage[0] = state.allocated_bytes();
     }
 }
