@@ -1,14 +1,18 @@
 //! The device that computes: whether a GPU is used, and free.
 
+mod hardware;
+
 use super::target::Target;
 use super::{CHECK_LIMIT, aside};
+use hardware::{Hardware, RenderNode};
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
 use starling_daemon::config::device;
-use starling_daemon::config::device::{NVIDIA_DRIVER, Opened};
+use starling_daemon::config::device::Opened;
 use starling_engine::DeviceChoice;
-use starling_engine::device::UnusedGpu;
+use starling_engine::device::{UnusedGpu, vulkan_finds_gpu};
 use starling_protocol::record::{DeviceRecord, Role};
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -25,8 +29,9 @@ struct Facts {
     refused: Option<UnusedGpu>,
     /// Why a running node leaves its GPU to other programs, if it does.
     left: Option<String>,
-    /// Version of NVIDIA's driver, if there is one.
-    driver: Option<String>,
+    hardware: Hardware,
+    /// Whether Vulkan offers a GPU, be it slower than the CPU. Slow, so it is called only if the answer matters.
+    vulkan_finds_gpu: fn() -> bool,
     /// The device with its free memory, which a node that runs uses itself.
     opened: Result<(DeviceRecord, Option<u64>), String>,
 }
@@ -53,14 +58,14 @@ fn look_at_memory(target: &Target) -> Vec<Outcome> {
 
 /// Blocks, and computes for some tenths of a second before a start.
 fn try_out(target: &Target) -> Vec<Outcome> {
+    if !target.settings.roles.contains(&Role::Server) {
+        return vec![Outcome::Fine("only servers run models".into())];
+    }
     let (mut refused, mut plans) = (None, Vec::new());
     let opened = match &target.node {
         Some(node) => {
             refused = node.core.hosting().unused_gpu();
             Ok((node.core.device(), None))
-        }
-        None if !target.settings.roles.contains(&Role::Server) => {
-            return vec![Outcome::Fine("only servers run models".into())];
         }
         None => match device::open(&target.settings) {
             Ok(Opened { device, probe, .. }) => {
@@ -75,39 +80,81 @@ fn try_out(target: &Target) -> Vec<Outcome> {
                         None => {}
                     }
                 }
+                let free_bytes = starling_machine::memory().free_bytes;
+                plans.extend(super::memory::on_integrated_gpu(&target.settings, free_bytes, |model| {
+                    device.gpu_main_memory_bytes(model, false)
+                }));
                 Ok((probe.record, Some(probe.memory_free_bytes)))
             }
             Err(e) => Err(format!("{e:#}")),
         },
     };
-    let reported = std::fs::read_to_string(NVIDIA_DRIVER).ok();
     let mut outcomes = judge(&Facts {
         left: target.node.as_ref().and_then(|node| node.pauses.gpu_left()),
         asked: target.settings.device,
         has_cuda: cfg!(feature = "cuda"),
         refused,
-        driver: reported.map(|reported| version(&reported).unwrap_or("of an unknown version").to_owned()),
+        hardware: Hardware::find(Path::new("/")),
+        vulkan_finds_gpu,
         opened,
     });
     outcomes.append(&mut plans);
     outcomes
 }
 
-/// The version in `NVRM version: NVIDIA UNIX x86_64 Kernel Module  535.104.05  Sat Aug 19 …`.
-fn version(reported: &str) -> Option<&str> {
-    let is_version = |word: &&str| word.contains('.') && word.split('.').all(|part| part.parse::<u32>().is_ok());
-    reported.lines().next()?.split_whitespace().find(is_version)
+/// The remedy for an NVIDIA driver that is too old for this build's CUDA.
+fn driver_update(facts: &Facts) -> Option<String> {
+    let driver = facts.hardware.nvidia_driver.as_ref().filter(|_| facts.has_cuda)?;
+    (driver.split('.').next()?.parse::<u32>().ok()? < DRIVER_MIN)
+        .then(|| format!("Update NVIDIA's driver: it is {driver}, and CUDA 12 needs {DRIVER_MIN}, CUDA 13 580."))
+}
+
+/// A GPU that the kernel shows and the engine does not reach, and the remedy.
+fn unreached(facts: &Facts) -> Option<(String, String)> {
+    let Hardware { nvidia_driver, wsl, render_nodes } = &facts.hardware;
+    if let Some(update) = driver_update(facts) {
+        return Some(("this machine's NVIDIA GPU stays unused: its driver is too old".into(), update));
+    }
+    let closed = render_nodes.iter().find_map(|node| Some((node, node.error.as_ref()?)));
+    let (what, remedy) = if nvidia_driver.is_some() {
+        (
+            "NVIDIA GPU stays unused: no Vulkan driver finds it, or it is slower than the CPU".into(),
+            "See `nvidia-smi`. Install the libraries that the driver needs (Debian: libvulkan1, libegl1 and libxext6), \
+             also inside a container, and start a container with `--gpus all -e NVIDIA_DRIVER_CAPABILITIES=all`.",
+        )
+    } else if let Some((RenderNode { path, vendor, .. }, error)) = closed {
+        (
+            format!("{vendor} GPU stays unused: cannot open {path}: {error}"),
+            "Add the node's user to the group of that file (`sudo usermod -aG render USER`), and log in again or \
+             restart the service. Start a container with `--device /dev/dri` and `--group-add` for that group.",
+        )
+    } else if *wsl && !(facts.vulkan_finds_gpu)() {
+        (
+            "GPU stays unused: GPU vendors ship no Vulkan driver for WSL2".into(),
+            "Run the node on native Linux, or try Mesa's experimental Vulkan driver `dzn`. \
+             To use the CPU without this finding, start with --device cpu.",
+        )
+    } else {
+        let node = render_nodes.first().filter(|_| !(facts.vulkan_finds_gpu)())?;
+        (
+            format!("{} GPU stays unused: no Vulkan driver finds it", node.vendor),
+            "Install the Vulkan loader and Mesa's drivers (Debian: libvulkan1 and mesa-vulkan-drivers).",
+        )
+    };
+    Some((format!("this machine's {what}"), remedy.into()))
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
-    let major = facts.driver.as_ref().and_then(|driver| driver.split('.').next()?.parse::<u32>().ok());
-    let old = facts.driver.as_ref().filter(|_| major.is_some_and(|major| major < DRIVER_MIN));
-    let update = old
-        .map(|driver| format!("Update NVIDIA's driver: it is {driver}, and CUDA 12 needs {DRIVER_MIN}, CUDA 13 580."));
     let (device, free_bytes) = match &facts.opened {
         Ok(opened) => opened,
         Err(why) => {
-            let remedy = update.unwrap_or_else(|| "Start with --device cpu, or update the GPU's driver.".into());
+            let remedy = match unreached(facts) {
+                Some((_, remedy)) if !matches!(facts.asked, DeviceChoice::Cuda(_)) && !(facts.vulkan_finds_gpu)() => {
+                    remedy
+                }
+                _ => driver_update(facts)
+                    .unwrap_or_else(|| "Start with --device cpu, or update the GPU's driver.".into()),
+            };
             return vec![Outcome::Fault(Finding::new(Fault::GpuFails, why, "the node will not start", remedy))];
         }
     };
@@ -130,18 +177,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             };
             Some((format!("this machine's GPU stays unused: {why}"), remedy.into()))
         }
-        None if is_cpu && facts.asked == DeviceChoice::Auto && facts.driver.is_some() => {
-            let (why, remedy) = match update.filter(|_| facts.has_cuda) {
-                Some(update) => ("its driver is too old", update),
-                None => (
-                    "no Vulkan driver finds it, or it is slower than the CPU",
-                    "See `nvidia-smi`. The Vulkan library has to be there (Debian: libvulkan1), and a container needs \
-                     `--gpus all -e NVIDIA_DRIVER_CAPABILITIES=all`."
-                        .into(),
-                ),
-            };
-            Some((format!("this machine's NVIDIA GPU stays unused: {why}"), remedy))
-        }
+        None if is_cpu && facts.asked == DeviceChoice::Auto => unreached(facts),
         None => None,
     };
     if let Some((what, remedy)) = unused {
@@ -185,17 +221,51 @@ mod tests {
             has_cuda,
             refused: None,
             left: None,
-            driver: driver.map(str::to_owned),
+            hardware: Hardware { nvidia_driver: driver.map(str::to_owned), ..Hardware::default() },
+            vulkan_finds_gpu: || false,
             opened,
         }
     }
 
+    /// A node on the CPU of a machine with these files: `(path, text)`.
+    fn on_machine(files: &[(&str, &str)]) -> Facts {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in files {
+            let file = root.path().join(path);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, text).unwrap();
+        }
+        Facts { hardware: Hardware::find(root.path()), ..facts("cpu AMD", 9, None, false) }
+    }
+
     #[test]
-    fn the_driver_tells_its_version() {
-        let old =
-            "NVRM version: NVIDIA UNIX x86_64 Kernel Module  470.57.02  Tue Jul 13 16:14:05 UTC 2021\nGCC version:";
-        let new = "NVRM version: NVIDIA UNIX Open Kernel Module for x86_64  580.65.06  Release Build  (dvs@u24)";
-        assert_eq!([old, new].map(version), [Some("470.57.02"), Some("580.65.06")]);
+    fn a_gpu_that_only_the_kernel_shows_comes_with_its_remedy() {
+        let vendor = |id| ("sys/class/drm/renderD128/device/vendor", id);
+        let open = ("dev/dri/renderD128", "");
+        // It is a directory, because tests may run as root, whom a file's mode does not stop.
+        let closed = ("dev/dri/renderD128/file", "");
+        let nvidia = ("proc/driver/nvidia/version", "NVRM version: NVIDIA UNIX x86_64 Kernel Module  580.65.06");
+        for (files, what, remedy) in [
+            (&[vendor("0x1002\n"), closed][..], "AMD GPU stays unused: cannot open /dev/dri/renderD128", "-aG render"),
+            (&[vendor("0x8086\n"), open], "Intel GPU stays unused: no Vulkan driver", "mesa-vulkan-drivers"),
+            (&[("dev/dxg", "")], "no Vulkan driver for WSL2", "dzn"),
+            (&[nvidia], "NVIDIA GPU stays unused", "libvulkan1, libegl1 and libxext6"),
+        ] {
+            let found = judge(&on_machine(files));
+            assert_eq!(ids(&found), ["gpu-unused"]);
+            assert!([what, remedy].iter().all(|text| format!("{found:?}").contains(text)), "{found:?}");
+            let found = judge(&Facts { opened: Err("--device: no device 0".into()), ..on_machine(files) });
+            assert_eq!(ids(&found), ["gpu-fails"]);
+            assert!(format!("{found:?}").contains(remedy), "{found:?}");
+            assert_eq!(ids(&judge(&Facts { asked: DeviceChoice::Cpu, ..on_machine(files) })), [""; 0]);
+        }
+        for (why, facts) in [
+            ("a virtual display", on_machine(&[vendor("0x1af4\n"), closed])),
+            ("a container that was given no GPU", on_machine(&[vendor("0x1002\n")])),
+            ("slower than the CPU", Facts { vulkan_finds_gpu: || true, ..on_machine(&[vendor("0x8086\n"), open]) }),
+        ] {
+            assert_eq!(ids(&judge(&facts)), [""; 0], "{why}");
+        }
     }
 
     #[test]

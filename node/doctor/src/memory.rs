@@ -14,6 +14,7 @@ use sysinfo::{MemoryRefreshKind, System};
 
 /// Swapped memory of the node from which on its threads wait for the disk again and again.
 const SWAPPED_MAX: u64 = 64 << 20;
+const NEVER_TRAINS: &str = "this node votes and may run inference, but never trains the model";
 
 #[derive(Debug)]
 struct Facts {
@@ -47,23 +48,46 @@ fn swapped() -> u64 {
     line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok()).map_or(0, |kib| kib << 10)
 }
 
+/// The faults of models that [`look`] lets pass, and that do not fit once an integrated GPU takes `gpu_bytes` of main
+/// memory. Only an opened device can tell that, so the device's check calls this.
+pub(super) fn on_integrated_gpu(
+    settings: &RunSettings,
+    free_bytes: u64,
+    gpu_bytes: impl Fn(&LlamaConfig) -> u64,
+) -> Vec<Outcome> {
+    let faults = settings.bring.iter().filter_map(|(name, path)| {
+        let on_cpu = training_bytes(settings, path).filter(|bytes| *bytes <= free_bytes)?;
+        let needed_bytes = Some(on_cpu + gpu_bytes(&shape(path)?)).filter(|bytes| *bytes > free_bytes)?;
+        let (needed, free) = (show_bytes(needed_bytes), show_bytes(free_bytes));
+        let what = format!("training {name} on the integrated GPU takes {needed} of main memory, and {free} are free");
+        let remedy = "Start with --device cpu, train adapters (`[trainer.lora]`), or stop other programs.";
+        Some(Outcome::Fault(Finding::new(Fault::MemoryShort, what, NEVER_TRAINS, remedy)))
+    });
+    faults.collect()
+}
+
 /// The models of `--model` that this processor's memory does not hold in training.
 fn too_large(settings: &RunSettings, memory: Memory) -> Vec<(String, Option<u64>)> {
     if !settings.roles.contains(&Role::Server) {
         return Vec::new();
     }
+    let too_large = settings.bring.iter().filter_map(|(name, path)| {
+        let needed_bytes = training_bytes(settings, path)?;
+        (needed_bytes > memory.free_bytes).then(|| (name.to_string(), Some(needed_bytes)))
+    });
+    too_large.collect()
+}
+
+/// Bytes that training a model takes on the CPU.
+fn training_bytes(settings: &RunSettings, model: &Path) -> Option<u64> {
     let compute = LocalCompute {
         device: Device::Cpu.into(),
         inference: InferenceOptions { threads: settings.threads, ..InferenceOptions::default() },
         trainer: TrainerOptions { threads: settings.threads, nice: 0, micro_batch_tokens: 8192 },
-        memory_free_bytes: Some(memory.free_bytes),
+        memory_free_bytes: None,
     };
-    let too_large = settings.bring.iter().filter_map(|(name, path)| {
-        // The engine names what is wrong with a model when it reads it.
-        let needed = compute.training_memory(&config(path)?, &TrainerSpec::default()).ok()?;
-        (!needed.fits()).then(|| (name.to_string(), Some(needed.needed_bytes)))
-    });
-    too_large.collect()
+    // The engine names what is wrong with a model when it reads it.
+    Some(compute.training_memory(&config(model)?, &TrainerSpec::default()).ok()?.needed_bytes)
 }
 
 /// `config.json` of a model's folder. That of a GGUF is not read ahead.
@@ -96,9 +120,8 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     for (model, needed) in &facts.too_large {
         let needs = needed.map(|bytes| format!(" takes {} and", show_bytes(bytes))).unwrap_or_default();
         let what = format!("training {model}{needs} does not fit: {} are free{limit}", show_bytes(free_bytes));
-        let effect = "this node votes and may run inference, but never trains the model";
         let remedy = "Train adapters (`[trainer.lora]`), stop other programs, or raise the limit.";
-        outcomes.push(Outcome::Fault(Finding::new(Fault::MemoryShort, what, effect, remedy)));
+        outcomes.push(Outcome::Fault(Finding::new(Fault::MemoryShort, what, NEVER_TRAINS, remedy)));
     }
     if facts.swapped_bytes > SWAPPED_MAX {
         let what = format!("{} of this node's memory are swapped to the disk", show_bytes(facts.swapped_bytes));
@@ -140,6 +163,11 @@ mod tests {
         assert_eq!(ids(&found), ["memory-short"], "{found:?}");
         assert!(format!("{found:?}").contains("training huge takes "), "{found:?}");
         assert!(weights_len_bytes(model.path()).unwrap() > 1 << 40);
+
+        let on_cpu = training_bytes(&target.settings, model.path()).unwrap();
+        let integrated = |free_bytes| ids(&on_integrated_gpu(&target.settings, free_bytes, |_| 100)).len();
+        // With less than the CPU needs, `look` has reported the model already.
+        assert_eq!([on_cpu - 1, on_cpu, on_cpu + 99, on_cpu + 100].map(integrated), [0, 1, 1, 0]);
     }
 
     #[test]
