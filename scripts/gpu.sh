@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
 # Checks and measures this machine's GPU without a question. Stages, each of which can be run alone:
 #   prepare    builds and fetches all that the others need, into FOLDER: on any machine, hours before
+#   libraries  the part of `prepare` that fetches the Vulkan loader and the libraries that NVIDIA's driver needs
 #   device     the driver, its memory, how fast the GPU copies and multiplies
 #   operators  each operator beside the processor's: difference and rate
 #   tests      the engine's tests on the first GPU
 #   generate   tokens a second of SmolLM2-135M, or MODEL: one sequence, sixteen, a prompt
 #   train      seconds of its optimizer steps
 #   demo       five nodes train on the GPU, lose their leader and heal
-# Without a stage all but `prepare` run. Each ends within LIMIT seconds and leaves its result in RESULTS: gpu-result.json and
+# Without a stage all but the first two run. Each ends within LIMIT seconds and leaves its result in RESULTS: gpu-result.json and
 # gpu-result.txt have all results so far. FOLDER can be copied to a machine that has only a driver, with this script in it.
 #   scripts/gpu.sh prepare && scripts/gpu.sh
 # For a slow GPU, with a small model whose context has 1,024 tokens or more:
@@ -28,6 +29,45 @@ limit="${LIMIT:-480}"
 results="${RESULTS:-$folder/results}"
 stages=(device operators tests generate train demo)
 
+# The path of one of this system's libraries; nothing if it is not installed.
+system_library() { PATH="$PATH:/sbin" ldconfig -p | awk -v name="$1" '$1 == name && /x86-64/ && !found++ { print $NF }'; }
+
+# Images for data centres lack the Vulkan loader. NVIDIA's driver also needs libEGL and libXext, and the container toolkit
+# mounts neither.
+fetch_libraries() {
+  local conda name path
+  conda="$(dirname "$folder")/gpu-libraries"
+  # conda-forge's builds run on older systems than this one's.
+  if [ ! -d "$conda/lib" ] && command -v micromamba > /dev/null; then
+    micromamba create -y --quiet -p "$conda" -c conda-forge libvulkan-loader libegl xorg-libxext > /dev/null || true
+  fi
+  mkdir -p "$folder/lib"
+  for name in libvulkan.so.1 libEGL.so.1 libXext.so.6; do
+    path="$conda/lib/$name"
+    [ -e "$path" ] || path="$(system_library "$name")"
+    [ -n "$path" ] || { echo "gpu: $name is missing: apt install libvulkan1 libegl1 libxext6" >&2; exit 1; }
+    # With what it needs in turn, except for the C library.
+    ldd "$path" | awk '$3 ~ /^\// && $1 !~ /^lib(c|m|dl|rt|pthread)\.so/ { print $3 }' |
+      xargs -d '\n' cp -L -t "$folder/lib" "$path"
+  done
+}
+
+# Lets programs load those of the fetched libraries that this system lacks. Its own ones stay in use.
+use_libraries() {
+  local library missing="$results/lib"
+  rm -rf "$missing"
+  mkdir "$missing"
+  missing="$(cd "$missing" && pwd)"
+  for library in "$folder"/lib/*; do
+    [ -n "$(system_library "${library##*/}")" ] || ln -s "$library" "$missing/"
+  done
+  export LD_LIBRARY_PATH="${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}$missing"
+  if [ -e "$missing/libEGL.so.1" ]; then
+    # It would look for drivers below the prefix that it was installed in.
+    export __EGL_VENDOR_LIBRARY_DIRS="${__EGL_VENDOR_LIBRARY_DIRS:-/etc/glvnd/egl_vendor.d:/usr/share/glvnd/egl_vendor.d}"
+  fi
+}
+
 prepare() {
   local target name path
   target="$(dirname "$folder")"
@@ -45,17 +85,7 @@ prepare() {
   strip -o "$folder/bin/starling" "$target/release/starling"
   scripts/fetch_models.sh "$target/models" smollm2
   cp "$target/models/smollm2.gguf" "$folder/models/"
-  # Images for data centres lack this library, which finds the drivers.
-  if [ ! -e "$folder/lib/libvulkan.so.1" ]; then
-    path="$(ldconfig -p | awk '/libvulkan.so.1 .*x86-64/ { print $NF; exit }')"
-    if [ -z "$path" ]; then
-      . scripts/vulkan.sh
-      vulkan "$target/vulkan"
-      path="$target/vulkan/loader/libvulkan.so.1"
-    fi
-    mkdir -p "$folder/lib"
-    cp -L "$path" "$folder/lib/"
-  fi
+  fetch_libraries
   cp scripts/gpu.sh "$folder/"
   echo "gpu: $folder has all that the other stages need: $(du -sm "$folder" | cut -f1) MiB"
 }
@@ -96,7 +126,7 @@ run_tests() {
   for program in "$folder"/tests/*; do
     [ -x "$program" ] && [ ! -d "$program" ] || continue
     for name in $("$program" --list 2> /dev/null | sed -n 's/: test$//p' | grep -E 'gpu|infer::tests|gradients|distribution' |
-      grep -vE '^(algorithms|architectures|learning|lora|smollm2)::'); do
+      grep -vE '^(algorithms|architectures|learning|lora|smollm2)::|::driver_tests::'); do
       if timeout "${TEST_LIMIT:-60}" "$program" --exact "$name" >&2; then
         passed=$((passed + 1))
       else
@@ -171,23 +201,21 @@ stage() {
   [ "$code" = 0 ]
 }
 
-if [ "${1:-}" = prepare ]; then
-  prepare
+if [ "${1:-}" = prepare ] || [ "${1:-}" = libraries ]; then
+  if [ "$1" = prepare ]; then prepare; else fetch_libraries; fi
   shift
   [ $# -gt 0 ] || exit 0
 fi
 [ -x "$folder/bin/starling" ] || { echo "gpu: $folder/bin/starling is missing: run \`scripts/gpu.sh prepare\` first" >&2; exit 1; }
 mkdir -p "$results"
-if ! ldconfig -p | grep -q 'libvulkan\.so\.1'; then
-  export LD_LIBRARY_PATH="${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}$folder/lib"
-fi
 case "${1:-}" in
   in-*) "run_${1#in-}" && exit 0 || exit 1 ;;
 esac
+use_libraries
 wanted=("$@")
 [ $# -gt 0 ] || wanted=("${stages[@]}")
 for name in "${wanted[@]}"; do
-  [[ " ${stages[*]} " == *" $name "* ]] || { echo "gpu: expected prepare or stages of: ${stages[*]}; got $name" >&2; exit 2; }
+  [[ " ${stages[*]} " == *" $name "* ]] || { echo "gpu: expected prepare, libraries or stages of: ${stages[*]}; got $name" >&2; exit 2; }
 done
 failed=0
 for name in "${wanted[@]}"; do

@@ -93,6 +93,7 @@ fn the_deb_names_all_that_the_program_needs() -> anyhow::Result<()> {
     ensure!(field("Architecture")? == machine, "the processor's kind");
     let needs = field("Depends")?;
     ensure!(needs.contains("libc6 (>= 2."), "{needs}");
+    ensure!(field("Recommends")?.contains("libvulkan1"), "the Vulkan loader, which is loaded at run time");
 
     // A system that has the package and the libraries that it asks for, and nothing else.
     let root = tempfile::tempdir()?;
@@ -107,6 +108,38 @@ fn the_deb_names_all_that_the_program_needs() -> anyhow::Result<()> {
     program.arg("--bind").arg(root.path()).args(["/", "--dev", "/dev", "--proc", "/proc", "--tmpfs", "/tmp"]);
     program.args(["--unshare-all", "--clearenv", "/usr/bin/starling", "init", "--data", "/tmp/node"]);
     ensure!(output(&mut program)?.contains("/tmp/node"), "it begins a node");
+    Ok(())
+}
+
+#[test]
+fn the_service_may_open_gpus_and_outlives_an_agent_that_runs_out_of_memory() -> anyhow::Result<()> {
+    let debian = repository().join("packaging/debian");
+    let unit = std::fs::read_to_string(debian.join("starling.service"))?;
+    let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+    ensure!(value("OOMPolicy") == Some("continue"), "by default systemd stops the whole unit");
+    for key in ["ProtectClock", "PrivateDevices", "DevicePolicy", "DeviceAllow"] {
+        ensure!(value(key).is_none(), "{key} denies access to GPUs, at least in systemd 249");
+    }
+    ensure!(value("CapabilityBoundingSet") == Some(""), "this protects the clock instead");
+    if !(has("systemd-analyze") && has("systemd-sysusers")) {
+        return Ok(());
+    }
+
+    let root = tempfile::tempdir()?;
+    let copy = root.path().join("starling.service");
+    // The program and its manual page are not installed here.
+    std::fs::write(&copy, unit.replace("/usr/bin/starling", "/bin/true"))?;
+    let verified = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&copy).output()?;
+    let warnings = String::from_utf8_lossy(&verified.stderr);
+    ensure!(verified.status.success() && !warnings.contains("starling.service"), "{warnings}");
+
+    // As in a container, where neither group exists yet.
+    std::fs::create_dir(root.path().join("etc"))?;
+    output(Command::new("systemd-sysusers").arg("--root").arg(root.path()).arg(debian.join("starling.sysusers")))?;
+    let groups = std::fs::read_to_string(root.path().join("etc/group"))?;
+    for group in ["render:", "video:"] {
+        ensure!(groups.lines().any(|line| line.starts_with(group) && line.ends_with(":starling")), "{groups}");
+    }
     Ok(())
 }
 
