@@ -7,7 +7,7 @@ use fuzz_world::{MODEL, World, events};
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Value, json};
 use starling_gateway::text::byte_model;
-use starling_gateway::text::{EmbeddedFormat, HermesFormat, JsonFormat, Piece, ToolCallParser};
+use starling_gateway::text::{EmbeddedFormat, HermesFormat, JsonFormat, Piece, ToolCallParser, XmlFormat};
 
 thread_local!(static WORLD: World = World::default());
 
@@ -28,6 +28,8 @@ fuzz_target!(|data: &[u8]| {
     split_anywhere(&text, EmbeddedFormat::default);
     split_anywhere(&text, HermesFormat::default);
     split_anywhere(&text, || JsonFormat::new(vec!["f".to_owned()]));
+    split_anywhere(&text, || XmlFormat::qwen(&[]));
+    split_anywhere(&text, || XmlFormat::minicpm(&[]));
     WORLD.with(|world| {
         world.answer(tokens);
         let tool = json!({ "type": "function", "function": { "name": "f", "parameters": { "type": "object" } } });

@@ -56,6 +56,20 @@ impl Checkpoint {
         if path.is_file() { gguf::load(path, device, read) } else { Self::load_folder(path, device, read) }
     }
 
+    /// Reads [`Checkpoint::files`] and `config.json` without the weights.
+    ///
+    /// # Errors
+    /// As [`Checkpoint::load`], for these files.
+    pub fn load_files(path: &Path) -> Result<BTreeMap<String, Vec<u8>>, CheckpointError> {
+        let (config, mut files) = if path.is_file() {
+            gguf::load_files(path)?
+        } else {
+            (LlamaConfig::from_json(folder::read_text(&path.join("config.json"))?.as_bytes())?, companions::read(path)?)
+        };
+        files.insert("config.json".into(), config.to_json().into_bytes());
+        Ok(files)
+    }
+
     fn load_folder(dir: &Path, device: &Device, read: &AtomicU64) -> Result<Self, CheckpointError> {
         if !dir.join("config.json").is_file() {
             return Err(folder::without(dir, "config.json"));

@@ -2,17 +2,58 @@
 
 use crate::api::ApiError;
 use crate::backend::GenerateStream;
-use crate::request::canonical_answer;
-use crate::settings::Settings;
-use crate::text::{ChatFormat, Detokenizer, Piece, StopScanner, ToolCallParser};
+use crate::request::{Prompt, canonical_answer};
+use crate::settings::{Settings, tool_name};
+use crate::text::{ChatFormat, Detokenizer, Function, Piece, StopScanner, Thinking, ToolCallParser};
 use axum::http::StatusCode;
 use serde::Serialize;
+use serde_json::Value;
 use starling_protocol::PolicyVersion;
 use starling_protocol::rollout::{FinishReason, TurnReceipt};
 use starling_protocol::timeline::{CanonicalMessage, Completion};
 use starling_protocol::wire::TokenFrame;
 use std::borrow::Cow;
 use std::sync::Arc;
+
+/// What a request says about the parts of its answers.
+#[derive(Debug, Default)]
+pub(crate) struct Parsing {
+    /// Whether the prompt is a conversation; the completion of any other prompt is plain text.
+    is_chat: bool,
+    /// The tools that may be called, each with whether it is strict. Without any, calls are not looked for.
+    tools: Vec<(Value, bool)>,
+    /// Whether the caller turned reasoning off.
+    pub(crate) no_thinking: bool,
+}
+
+impl Parsing {
+    pub(crate) fn of(prompt: &Prompt<'_>, settings: &Settings) -> Self {
+        let Prompt::Chat(chat) = prompt else { return Self::default() };
+        let callable = chat.tools.iter().filter(|tool| settings.may_call(tool_name(tool)));
+        let tools = callable.map(|tool| (tool.clone(), chat.strict.contains(tool_name(tool)))).collect();
+        Self { is_chat: true, tools, no_thinking: chat.thinking == Some(false) }
+    }
+
+    pub(crate) fn functions(&self) -> Vec<Function<'_>> {
+        let functions = self.tools.iter().map(|(tool, strict)| Function {
+            name: tool_name(tool),
+            parameters: tool["function"].get("parameters").filter(|schema| schema.is_object()),
+            strict: *strict,
+        });
+        functions.collect()
+    }
+
+    /// How the completion of the ids `prompt` begins.
+    pub(crate) fn thinking(&self, format: &ChatFormat, prompt: &[u32]) -> Thinking {
+        if self.is_chat { format.thinking_after(prompt) } else { Thinking::Never }
+    }
+
+    /// A parser for one completion of the ids `prompt`.
+    pub(crate) fn parser(&self, format: &ChatFormat, prompt: &[u32]) -> Box<dyn ToolCallParser> {
+        let functions = Some(self.functions()).filter(|all| !all.is_empty());
+        format.parser(functions.as_deref(), self.thinking(format, prompt))
+    }
+}
 
 /// A part of an answer, in the order in which the model wrote them. Two texts never follow each other, and only the
 /// last part may grow.

@@ -44,7 +44,7 @@ impl Gateway {
         let messages =
             vec![Message::new(Role::System, instruction), Message::new(Role::User, format.as_text(question))];
         let settings = Settings { temperature: Some(0.0), max_tokens: Some(tokens_max), ..Settings::default() };
-        let prompt = Prompt::Chat(Chat { messages, no_thoughts: true, ..Chat::default() });
+        let prompt = Prompt::Chat(Chat { messages, thinking: Some(false), ..Chat::default() });
         let request = Request { model: model.as_str().into(), prompt, settings };
         let place = CallPermit::own(self)?;
         let mut calls = Calls::one(Arc::clone(&self.0), Caller::Open, request, place).await?;

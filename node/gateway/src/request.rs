@@ -1,8 +1,12 @@
 //! Requests in the form that all APIs share: a prompt and settings. Each API has a parser into this and a renderer of
 //! [`crate::answer::CompletionReader`]; the code between them does not know the API.
 
+mod tools_as_text;
+
 use crate::settings::Settings;
-use crate::text::{ChatFormat, TemplateContext, TemplateValue, Thinking, complete_part};
+use crate::text::{
+    ChatFormat, SHORT_ID_LEN, TemplateContext, TemplateValue, ToolFormat, ToolSupport, close_thinking, complete_part,
+};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use starling_protocol::Hash;
@@ -51,8 +55,8 @@ pub(crate) struct Chat<'a> {
     pub(crate) tools: Vec<Value>,
     /// Names of tools whose arguments must match their schema.
     pub(crate) strict: BTreeSet<String>,
-    /// Whether a model that thinks is to answer without thinking.
-    pub(crate) no_thoughts: bool,
+    /// Whether the model is to reason first; `None` leaves that to its template.
+    pub(crate) thinking: Option<bool>,
     /// Variables for the chat template.
     pub(crate) variables: Map<String, Value>,
 }
@@ -105,23 +109,30 @@ impl<'a> Message<'a> {
         Self { role, name: None, text: text.into(), reasoning: None, calls: Vec::new(), tool_call_id: None }
     }
 
-    fn template_value(&self) -> TemplateValue {
-        self.template_value_with(self.reasoning.as_deref())
-    }
-
-    fn template_value_with(&self, reasoning_content: Option<&str>) -> TemplateValue {
+    /// The message as a template with this `support` gets it.
+    fn template_value(
+        &self,
+        format: ToolFormat,
+        support: ToolSupport,
+        reasoning_content: Option<&str>,
+    ) -> TemplateValue {
+        let id = |id: &str| if support.short_ids { short_id(id) } else { id.to_owned() };
         let call = |c: &'_ MessageCall<'a>| TemplateCall {
             kind: "function",
-            id: c.id.as_deref().map(str::to_owned),
+            id: c.id.as_deref().map(id),
             function: TemplateFunction { name: c.name.to_string(), arguments: c.arguments.clone() },
+        };
+        let (content, tool_calls) = match self.calls.len() > support.calls_max {
+            true => (Cow::Owned(self.text_with_calls(format)), Vec::new()),
+            false => (Cow::Borrowed(&*self.text), self.calls.iter().map(call).collect()),
         };
         TemplateValue::from_serialize(TemplateMessage {
             role: self.role.name(),
-            content: &self.text,
+            content: &content,
             reasoning_content,
             name: self.name.as_deref(),
-            tool_calls: self.calls.iter().map(call).collect(),
-            tool_call_id: self.tool_call_id.as_deref(),
+            tool_calls,
+            tool_call_id: self.tool_call_id.as_deref().map(id),
         })
     }
 
@@ -147,16 +158,21 @@ pub(crate) struct Conversation<'a> {
     /// Answers whose thoughts the caller did not send back, with the thoughts added: if the template prints thoughts
     /// again, history has them.
     thoughts: Vec<(usize, TemplateValue)>,
-    /// Text after the generation prompt.
-    pub(crate) tail: &'static str,
+    /// Whether reasoning is turned off although the template has no variable for that.
+    closes_thinking: bool,
     pub(crate) canonical: Vec<CanonicalMessage<'a>>,
     /// The template's input besides the messages.
     pub(crate) context: TemplateContext,
-    /// Hash of the context and the tail: conversations that differ in either do not continue each other.
+    /// Hash of the context and of `closes_thinking`: conversations that differ in either do not continue each other.
     pub(crate) context_hash: Hash,
 }
 
 impl Conversation<'_> {
+    /// Completes a rendering that ends with the generation prompt.
+    pub(crate) fn prompt(&self, rendered: String) -> String {
+        if self.closes_thinking { close_thinking(rendered) } else { rendered }
+    }
+
     /// The messages in the form for printing when the first `known` are history.
     pub(crate) fn remembered(&self, known: usize) -> Cow<'_, [TemplateValue]> {
         let mut messages = Cow::Borrowed(&self.messages[..]);
@@ -170,54 +186,45 @@ impl Conversation<'_> {
 impl<'a> Chat<'a> {
     pub(crate) fn conversation(mut self, format: &ChatFormat) -> Conversation<'a> {
         self.tools.retain(|tool| tool.get(INTRODUCED).is_none());
-        if !self.tools.is_empty() && !format.prints_tools() {
-            self.tell_tools();
+        let (support, tool_format) = (format.tool_support(!self.tools.is_empty()), format.tool_format());
+        if !support.results {
+            self.quote_results();
         }
-        let messages = self.messages.iter().map(Message::template_value).collect();
-        let silent = |m: &Message<'_>| m.role == Role::Assistant && m.reasoning.is_none();
-        let thoughts = match format.thinking() {
-            Thinking::Never => Vec::new(),
-            Thinking::Sampled | Thinking::Opened => {
-                let all = self.messages.iter().enumerate().filter(|(_, m)| silent(m));
-                all.map(|(i, m)| (i, m.template_value_with(Some("…")))).collect()
-            }
-        };
+        if !self.tools.is_empty() && !support.definitions {
+            self.describe_tools(tool_format, support.system);
+        }
+        let messages =
+            self.messages.iter().map(|m| m.template_value(tool_format, support, m.reasoning.as_deref())).collect();
+        let silent = |m: &Message<'_>| format.thinks() && m.role == Role::Assistant && m.reasoning.is_none();
+        let thoughts = self.messages.iter().enumerate().filter(|(_, m)| silent(m));
+        let thoughts = thoughts.map(|(i, m)| (i, m.template_value(tool_format, support, Some("…")))).collect();
         let canonical = self.messages.into_iter().map(|m| m.canonical(format)).collect();
-        let tail = if self.no_thoughts { format.no_thoughts() } else { "" };
+        if let Some(on) = self.thinking {
+            format.switch_thinking(on, &mut self.variables);
+        }
+        let closes_thinking = self.thinking == Some(false) && format.thinks() && !format.has_thinking_switch();
         let variables: BTreeMap<_, _> = self.variables.into_iter().filter(|(name, _)| format.reads(name)).collect();
-        let context_hash = if self.tools.is_empty() && variables.is_empty() && tail.is_empty() {
+        let context_hash = if self.tools.is_empty() && variables.is_empty() && !closes_thinking {
             Hash::default()
         } else {
-            Hash::of(&serde_json::to_vec(&(&self.tools, &variables, tail)).unwrap_or_default())
+            Hash::of(&serde_json::to_vec(&(&self.tools, &variables, closes_thinking)).unwrap_or_default())
         };
+        let has_tools = !self.tools.is_empty() && support.definitions;
         let context = TemplateContext {
-            tools: if self.tools.is_empty() { ().into() } else { TemplateValue::from_serialize(&self.tools) },
+            tools: if has_tools { TemplateValue::from_serialize(&self.tools) } else { ().into() },
             variables: variables.into_iter().map(|(name, v)| (name, TemplateValue::from_serialize(v))).collect(),
         };
-        Conversation { messages, thoughts, tail, canonical, context, context_hash }
+        Conversation { messages, thoughts, closes_thinking, canonical, context, context_hash }
     }
+}
 
-    /// Adds the tools to the system's message, in the form that [`crate::text::JsonFormat`] reads, for a template that
-    /// does not show them.
-    fn tell_tools(&mut self) {
-        let mut text = String::from("You can call these functions:\n");
-        for tool in &self.tools {
-            text.push_str(&tool["function"].to_string());
-            text.push('\n');
-        }
-        text.push_str(concat!(
-            "To call one, answer only with JSON of this form: {\"name\": \"…\", \"arguments\": {…}}. ",
-            "To call several, answer with a list of such objects.",
-        ));
-        match self.messages.first_mut().filter(|m| m.role == Role::System) {
-            Some(system) => {
-                let own = system.text.to_mut();
-                own.push_str("\n\n");
-                own.push_str(&text);
-            }
-            None => self.messages.insert(0, Message::new(Role::System, text)),
-        }
+/// An id of [`SHORT_ID_LEN`] letters and digits for a call, whichever id its API or its client gave it.
+fn short_id(id: &str) -> String {
+    if id.len() == SHORT_ID_LEN && id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        return id.to_owned();
     }
+    let hash = Hash::of(id.as_bytes()).0;
+    hash[..SHORT_ID_LEN].iter().filter_map(|byte| char::from_digit(u32::from(byte % 36), 36)).collect()
 }
 
 /// A function tool in the shape that chat templates print. Absent parts are left out, as a client of OpenAI's chat
@@ -246,7 +253,7 @@ struct TemplateMessage<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tool_calls: Vec<TemplateCall>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    tool_call_id: Option<&'a str>,
+    tool_call_id: Option<String>,
 }
 
 #[derive(Serialize)]

@@ -1,13 +1,12 @@
 //! A request's wishes for its answers: sampling, length, and form.
 
+use crate::answer::Parsing;
 use crate::api::ApiError;
 use crate::backend::BackendError;
-use crate::request::Chat;
-use crate::text::{ChatFormat, Form, Function, Output};
+use crate::text::{ChatFormat, Form, Output, Thinking};
 use serde_json::Value;
 use starling_protocol::job::Sampling;
 use starling_protocol::penalties::Penalties;
-use starling_protocol::wire::GRAMMAR_LEN_BYTES_MAX;
 
 /// Most answers to one prompt.
 pub(crate) const CHOICES_MAX: u32 = 16;
@@ -113,44 +112,35 @@ impl Settings {
         Ok(())
     }
 
-    /// The functions that an answer may call; `None` if calls are not looked for.
-    pub(crate) fn callable(&self, chat: &Chat<'_>) -> Option<Vec<String>> {
+    /// Whether an answer may call the offered tool of this name.
+    pub(crate) fn may_call(&self, name: &str) -> bool {
         match &self.tool_choice {
-            ToolChoice::None => None,
-            ToolChoice::Auto(Some(names)) | ToolChoice::Required(Some(names)) => Some(names.clone()),
-            ToolChoice::Auto(None) | ToolChoice::Required(None) => {
-                Some(chat.tools.iter().map(|t| tool_name(t).to_owned()).collect())
+            ToolChoice::None => false,
+            ToolChoice::Auto(names) | ToolChoice::Required(names) => {
+                names.as_ref().is_none_or(|names| names.iter().any(|n| n == name))
             }
         }
     }
 
-    /// The grammar that the answer to `chat` must match, if any.
-    pub(crate) fn grammar(&self, chat: &Chat<'_>, format: &ChatFormat) -> Result<Option<String>, ApiError> {
-        let callable = self.callable(chat).unwrap_or_default();
-        let function = |tool: &'_ Value| -> Option<(String, Option<Value>)> {
-            let name = tool_name(tool);
-            callable.iter().any(|n| n == name).then(|| (name.to_owned(), tool["function"].get("parameters").cloned()))
-        };
-        let functions: Vec<_> = chat.tools.iter().filter_map(function).collect();
-        let functions = functions.iter().map(|(name, parameters)| Function {
-            name,
-            parameters: parameters.as_ref().filter(|p| p.is_object()),
-            strict: chat.strict.contains(name),
-        });
+    /// The grammar that the answer to the conversation with the ids `prompt` must match, if any.
+    pub(crate) fn grammar(
+        &self,
+        parsing: &Parsing,
+        format: &ChatFormat,
+        prompt: &[u32],
+    ) -> Result<Option<String>, ApiError> {
         let form = Form {
-            functions: functions.collect(),
+            functions: parsing.functions(),
             only_these: matches!(self.tool_choice, ToolChoice::Auto(Some(_))),
             must_call: matches!(self.tool_choice, ToolChoice::Required(_)),
             one_call: !self.parallel_tool_calls,
             output: self.output.as_ref(),
-            thoughts: !chat.no_thoughts,
+            thoughts: match parsing.thinking(format, prompt) {
+                Thinking::Sampled if parsing.no_thinking => Thinking::Never,
+                thinking => thinking,
+            },
         };
-        let grammar = format.grammar(&form);
-        if let Some(len) = grammar.as_ref().map(String::len).filter(|len| *len > GRAMMAR_LEN_BYTES_MAX) {
-            let reason = format!("expected schemas of at most {GRAMMAR_LEN_BYTES_MAX} bytes together, got {len}");
-            return Err(self.grammar_error(&reason));
-        }
-        Ok(grammar)
+        format.grammar(&form).map_err(|reason| self.grammar_error(&reason))
     }
 
     /// The response for a backend's error; that of a refused grammar names the field that asked for it.
@@ -168,6 +158,6 @@ impl Settings {
 }
 
 /// Name of a tool in OpenAI's chat shape.
-fn tool_name(tool: &Value) -> &str {
+pub(crate) fn tool_name(tool: &Value) -> &str {
     tool["function"]["name"].as_str().unwrap_or_default()
 }

@@ -39,6 +39,9 @@ pub fn read_model(path: &Path, read: &AtomicU64) -> anyhow::Result<BTreeMap<Stri
     if !format.has_template() {
         tracing::warn!(path = %path.display(), "the model has no chat template: it completes texts and takes no conversations");
     }
+    for problem in format.problems() {
+        tracing::warn!(path = %path.display(), "{problem}");
+    }
     Ok(files)
 }
 

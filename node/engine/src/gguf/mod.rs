@@ -35,6 +35,24 @@ const ROPE_FACTORS: &str = "rope_freqs.weight";
 /// that this engine does not have; `MissingTensor`, `UnexpectedTensor`, `Shape`, `Quantization` and `NonFinite` with a
 /// tensor's name in the file.
 pub(crate) fn load(path: &Path, device: &Device, read: &AtomicU64) -> Result<Checkpoint, CheckpointError> {
+    let mut source = open(path, read)?;
+    let config = source.config()?;
+    let files = tokenizer::files(&Metadata::new(&source.content.metadata), &config)?;
+    let weights = source.weights(&config, device)?;
+    Ok(Checkpoint { config, weights, files })
+}
+
+/// Reads the configuration and the tokenizer's files, without the weights.
+pub(crate) fn load_files(path: &Path) -> Result<(LlamaConfig, BTreeMap<String, Vec<u8>>), CheckpointError> {
+    let read = AtomicU64::new(0);
+    let mut source = open(path, &read)?;
+    let config = source.config()?;
+    let files = tokenizer::files(&Metadata::new(&source.content.metadata), &config)?;
+    Ok((config, files))
+}
+
+/// Reads the header.
+fn open<'a>(path: &'a Path, read: &'a AtomicU64) -> Result<Source<'a>, CheckpointError> {
     let file = Counted::open(path, read).map_err(|source| CheckpointError::Io { path: path.to_owned(), source })?;
     let mut reader = BufReader::new(file);
     let start = reader.fill_buf().map_err(|source| CheckpointError::Io { path: path.to_owned(), source })?;
@@ -53,11 +71,7 @@ pub(crate) fn load(path: &Path, device: &Device, read: &AtomicU64) -> Result<Che
                 None => broken(reason),
             }
         })?;
-    let mut source = Source { path, reader, content };
-    let config = source.config()?;
-    let files = tokenizer::files(&Metadata::new(&source.content.metadata), &config)?;
-    let weights = source.weights(&config, device)?;
-    Ok(Checkpoint { config, weights, files })
+    Ok(Source { path, reader, content })
 }
 
 /// candle's message in one line: with `RUST_BACKTRACE` a backtrace follows it.

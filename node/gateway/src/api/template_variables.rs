@@ -4,20 +4,19 @@
 use super::fields::LEAVE_IT_OUT;
 use super::{ApiError, IgnoredFields};
 use crate::call::Calls;
-use crate::text::Thinking;
+use crate::text::{EFFORT, THINKING_FLAGS};
 use serde_json::{Map, Value};
 
 const FIELD: &str = "chat_template_kwargs";
-/// The variable from which templates read an effort.
-const EFFORT: &str = "reasoning_effort";
-/// The variables from which templates read whether the model is to think.
-const THINKING: [&str; 2] = ["enable_thinking", "thinking"];
 /// Variables that the template gets from the request's own fields.
 const TAKEN: [&str; 4] = ["messages", "tools", "add_generation_prompt", "continue_final_message"];
 
-/// The variables of `chat_template_kwargs` with the effort among them, and whether the model is to answer without
-/// thinking.
-pub(crate) fn read(kwargs: Option<Value>, effort: Option<&str>) -> Result<(Map<String, Value>, bool), ApiError> {
+/// The variables of `chat_template_kwargs` with the effort among them, and whether the caller turns reasoning on or
+/// off.
+pub(crate) fn read(
+    kwargs: Option<Value>,
+    effort: Option<&str>,
+) -> Result<(Map<String, Value>, Option<bool>), ApiError> {
     let mut variables = match kwargs {
         None => Map::new(),
         Some(Value::Object(variables)) => variables,
@@ -26,28 +25,24 @@ pub(crate) fn read(kwargs: Option<Value>, effort: Option<&str>) -> Result<(Map<S
     if let Some(name) = TAKEN.into_iter().find(|name| variables.contains_key(*name)) {
         return Err(ApiError::unsupported(format!("{FIELD}.{name}"), LEAVE_IT_OUT));
     }
-    let mut no_thoughts = effort == Some("none");
-    for name in THINKING {
-        // The prompt then ends with closed thoughts, even if the template ignores the variable.
-        if variables.get(name) == Some(&Value::Bool(false)) {
-            variables.shift_remove(name);
-            no_thoughts = true;
-        }
-    }
+    let flags = THINKING_FLAGS.iter().filter_map(|name| variables.get(*name)?.as_bool());
+    let thinking = flags.min().or(effort.map(|effort| effort != "none"));
     if let Some(effort) = effort.filter(|effort| *effort != "none") {
         variables.entry(EFFORT).or_insert_with(|| effort.into());
     }
-    Ok((variables, no_thoughts))
+    Ok((variables, thinking))
 }
 
 /// Notes the variables that the model's chat template does not read. `effort` is the API's field for an effort.
 pub(crate) fn note(variables: &Map<String, Value>, calls: &Calls, effort: &str, ignored_fields: &mut IgnoredFields) {
     let format = &calls.single().1.format;
-    let thinks = format.thinking() != Thinking::Never;
+    let thinks = format.thinks() || format.has_thinking_switch();
     for (name, value) in variables.iter().filter(|(name, _)| !format.reads(name)) {
+        // A flag works under either name, and a model without reasoning satisfies `false`.
+        let is_honoured = THINKING_FLAGS.contains(&name.as_str()) && value.as_bool().is_some_and(|on| thinks || !on);
         if name == EFFORT {
             ignored_fields.note(effort, "a model that thinks does so as long as it likes");
-        } else if !(thinks && *value == Value::Bool(true) && THINKING.contains(&name.as_str())) {
+        } else if !is_honoured {
             ignored_fields.note(format!("{FIELD}.{name}"), "the model's chat template does not read it");
         }
     }

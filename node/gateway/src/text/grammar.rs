@@ -3,9 +3,11 @@
 //! They are written in llguidance's dialect of Lark, in which `%json` is a schema. The serving node compiles them.
 
 use super::enforceable::enforceable;
-use super::tools::{CALL_CLOSE, CALL_OPEN, THINK_CLOSE, THINK_OPEN};
+use super::tools::{CALL_CLOSE, CALL_OPEN, CALL_TOKEN, MISTRAL_TAG, THINK_CLOSE, THINK_OPEN};
 use super::{ChatFormat, Thinking, ToolFormat};
 use serde_json::{Map, Value, json};
+use starling_protocol::wire::GRAMMAR_LEN_BYTES_MAX;
+use std::cmp::Reverse;
 use std::fmt::Write as _;
 
 /// A function that may be called.
@@ -39,13 +41,30 @@ pub struct Form<'a> {
     pub one_call: bool,
     /// Required form of an answer without calls; `None`: any text.
     pub output: Option<&'a Output>,
-    /// Whether the model may think first.
-    pub thoughts: bool,
+    /// The reasoning that may, or must, come first.
+    pub thoughts: Thinking,
+}
+
+/// The rules of a grammar so far.
+pub(super) struct Rules(String);
+
+impl Rules {
+    pub(super) fn add(&mut self, name: &str, body: &str) {
+        let _ = writeln!(self.0, "{name}: {body}");
+    }
+
+    /// Refuses a grammar, or a part of one, that is too long to be sent to a server.
+    pub(super) fn check_len(len: usize) -> Result<(), String> {
+        if len <= GRAMMAR_LEN_BYTES_MAX {
+            return Ok(());
+        }
+        Err(format!("expected schemas of at most {GRAMMAR_LEN_BYTES_MAX} bytes together, got {len}"))
+    }
 }
 
 /// Adds the white space that models write: one line, with a space after commas and colons or without. A fixed form also
 /// keeps a weak model from writing white space for ever.
-fn spaced(mut schema: Map<String, Value>, strict: bool) -> Value {
+pub(super) fn spaced(mut schema: Map<String, Value>, strict: bool) -> Value {
     let style = json!({
         "whitespace_flexible": false, "item_separator": ", ?", "key_separator": ": ?", "lenient": !strict,
     });
@@ -98,7 +117,7 @@ fn closed(schema: &Value) -> Map<String, Value> {
 }
 
 /// The schema that the grammar enforces.
-fn asked(schema: &Value, strict: bool) -> Map<String, Value> {
+pub(super) fn asked(schema: &Value, strict: bool) -> Map<String, Value> {
     if strict { closed(schema) } else { enforceable(closed(schema)) }
 }
 
@@ -113,27 +132,26 @@ impl Function<'_> {
 }
 
 /// A text in Lark's notation, which is that of JSON.
-fn literal(text: &str) -> String {
+pub(super) fn literal(text: &str) -> String {
     Value::from(text).to_string()
 }
 
 impl ChatFormat {
     /// The grammar for `form`; `None` if any text will do.
-    #[must_use]
-    pub fn grammar(&self, form: &Form<'_>) -> Option<String> {
+    ///
+    /// # Errors
+    /// The reason why the schemas make no grammar, for the caller who sent them.
+    pub fn grammar(&self, form: &Form<'_>) -> Result<Option<String>, String> {
         let bound_calls = form.must_call || form.only_these || form.functions.iter().any(|f| f.strict);
         if form.output.is_none() && !bound_calls {
-            return None;
+            return Ok(None);
         }
-        let mut rules = String::from("TEXT: /(?s:.*)/\n");
-        let mut rule = |name: &str, body: &str| {
-            let _ = writeln!(rules, "{name}: {body}");
-        };
+        let mut rules = Rules(String::from("TEXT: /(?s:.*)/\n"));
         if !form.functions.is_empty() {
-            self.calls(form, &mut rule);
+            self.calls(form, &mut rules)?;
         }
         if let Some(output) = form.output {
-            rule("output", &format!("%json {}", spaced(asked(&output.schema, output.strict), output.strict)));
+            rules.add("output", &format!("%json {}", spaced(asked(&output.schema, output.strict), output.strict)));
         }
         let answer = match (form.functions.is_empty(), form.output) {
             _ if form.must_call => "calls",
@@ -141,87 +159,114 @@ impl ChatFormat {
             (false, Some(_)) => "calls | output",
             (false, None) => "mixed",
         };
-        rule("answer", answer);
-        let thoughts = if form.thoughts { self.thinking() } else { Thinking::Never };
-        let (opens, closes) = (self.tag(THINK_OPEN), self.tag(THINK_CLOSE));
+        rules.add("answer", answer);
+        let thoughts = form.thoughts;
+        let (opens, closes) = (self.spelled(THINK_OPEN), self.spelled(THINK_CLOSE));
         let lazy = |body: String| match closes.starts_with('<') {
             true => ("thoughts", body),
             false => ("thoughts[lazy]", body),
         };
         match thoughts {
-            Thinking::Never => rule("start", "answer"),
+            Thinking::Never => rules.add("start", "answer"),
             Thinking::Sampled => {
                 let (name, body) = lazy(format!("{opens} TEXT {closes}"));
-                rule(name, &body);
-                rule("start", "(thoughts GAP?)? answer");
+                rules.add(name, &body);
+                rules.add("start", "(thoughts GAP?)? answer");
             }
             Thinking::Opened => {
                 let (name, body) = lazy(format!("TEXT {closes}"));
-                rule(name, &body);
-                rule("start", "thoughts GAP? answer");
+                rules.add(name, &body);
+                rules.add("start", "thoughts GAP? answer");
             }
         }
         if thoughts != Thinking::Never {
-            rule("GAP", r"/[ \t\r\n]{1,4}/");
+            rules.add("GAP", r"/[ \t\r\n]{1,4}/");
         }
-        Some(rules)
+        Rules::check_len(rules.0.len())?;
+        Ok(Some(rules.0))
     }
 
-    /// A tag in Lark's notation: a token by its id if the tokenizer marks it as special, else text.
-    fn tag(&self, text: &str) -> String {
-        match self.specials.iter().find(|(_, t)| *t == text) {
-            Some((id, _)) => format!("<[{id}]>"),
-            None => literal(text),
+    /// A text in Lark's notation, with the special tokens in it by their ids.
+    pub(super) fn spelled(&self, text: &str) -> String {
+        let mut parts = Vec::new();
+        let mut rest = text;
+        while let Some((at, Reverse(len), id)) = self.first_special(rest) {
+            parts.extend((at > 0).then(|| literal(&rest[..at])));
+            parts.push(format!("<[{id}]>"));
+            rest = &rest[at + len..];
         }
+        parts.extend((!rest.is_empty() || parts.is_empty()).then(|| literal(rest)));
+        parts.join(" ")
+    }
+
+    /// The place, length and id of the first special token in `text`; of several at one place, the longest.
+    fn first_special(&self, text: &str) -> Option<(usize, Reverse<usize>, u32)> {
+        let specials = self.specials.iter().filter(|(_, token)| !token.is_empty());
+        specials.filter_map(|(id, token)| Some((text.find(token)?, Reverse(token.len()), *id))).min()
     }
 
     /// Adds the rules `calls`, for calls alone, and `mixed`, for calls within text.
-    fn calls(&self, form: &Form<'_>, rule: &mut impl FnMut(&str, &str)) {
-        let head =
-            |name: &str, arguments: &str| literal(&format!("{{\"name\": {}, \"{arguments}\": ", Value::from(name)));
+    fn calls(&self, form: &Form<'_>, rules: &mut Rules) -> Result<(), String> {
+        let format = self.tool_format();
         // The opening of a call is separate from its body, since the rule for text contains it.
-        let (opens, closes) = match self.tool_format() {
-            ToolFormat::Hermes => (self.tag(CALL_OPEN), self.tag(CALL_CLOSE)),
-            ToolFormat::StarlingByte => (self.tag("<|call|>"), String::new()),
-            ToolFormat::Llama3 | ToolFormat::Json => (String::new(), String::new()),
+        let opens = match (format.dialect(), format) {
+            (Some(dialect), _) => {
+                self.xml_text(dialect, rules);
+                self.spelled(dialect.opening())
+            }
+            (None, ToolFormat::Hermes) => self.spelled(CALL_OPEN),
+            (None, ToolFormat::StarlingByte) => self.spelled(CALL_TOKEN),
+            (None, _) => String::new(),
         };
         let mut bodies = Vec::with_capacity(form.functions.len());
         for (i, function) in form.functions.iter().enumerate() {
-            let arguments = format!("%json {}", function.schema());
-            let body = match self.tool_format() {
-                ToolFormat::Hermes => {
-                    format!("\"\\n\" {} {arguments} \"}}\\n\" {closes}", head(function.name, "arguments"))
+            let arguments = || format!("%json {}", function.schema());
+            let object = |key: &str| {
+                let head = format!("{{\"name\": {}, \"{key}\": ", Value::from(function.name));
+                format!("{} {}", literal(&head), arguments())
+            };
+            let body = match (format.dialect(), format) {
+                (Some(dialect), _) => self.xml_call(dialect, function)?,
+                (None, ToolFormat::Hermes) => {
+                    format!(r#""\n" {} "}}\n" {}"#, object("arguments"), self.spelled(CALL_CLOSE))
                 }
-                ToolFormat::StarlingByte => format!("{} {arguments}", literal(function.name)),
-                ToolFormat::Llama3 => format!("{} {arguments} \"}}\"", head(function.name, "parameters")),
-                ToolFormat::Json => format!("{} {arguments} \"}}\"", head(function.name, "arguments")),
+                (None, ToolFormat::StarlingByte) => format!("{} {}", literal(function.name), arguments()),
+                (None, ToolFormat::Mistral) => {
+                    format!(r#"{} /, "id": "[a-zA-Z0-9]{{9}}"/? "}}""#, object("arguments"))
+                }
+                (None, ToolFormat::Llama3) => format!(r#"{} "}}""#, object("parameters")),
+                (None, _) => format!(r#"{} "}}""#, object("arguments")),
             };
             let name = format!("call_{i}");
-            rule(&name, &body);
+            rules.add(&name, &body);
+            Rules::check_len(rules.0.len())?;
             bodies.push(name);
         }
-        rule("body", &bodies.join(" | "));
-        let several = match self.tool_format() {
+        rules.add("body", &bodies.join(" | "));
+        let several = match format {
+            ToolFormat::Mistral => {
+                let more = if form.one_call { "" } else { r#"(", " call)*"# };
+                &format!(r#"{} "[" call {more} "]""#, self.spelled(MISTRAL_TAG))
+            }
             _ if form.one_call => "call",
-            ToolFormat::Hermes => r#"call ("\n" call)*"#,
+            ToolFormat::Hermes | ToolFormat::QwenXml | ToolFormat::MiniCpmXml => r#"call ("\n" call)*"#,
             ToolFormat::StarlingByte => "call+",
             ToolFormat::Llama3 => r#"call ("; " call)*"#,
             ToolFormat::Json => r#"call | "[" call (", " call)* "]""#,
         };
-        rule("call", &format!("{opens} body"));
-        rule("calls", several);
+        rules.add("call", &format!("{opens} body"));
+        rules.add("calls", several);
         let times = if form.one_call { "?" } else { "*" };
-        match self.tool_format() {
-            ToolFormat::Llama3 | ToolFormat::Json => {
-                rule("PLAIN", r"/([^\s{\[](?s:.*))?/");
-                rule("mixed", "calls | PLAIN");
-            }
+        if opens.is_empty() {
+            rules.add("PLAIN", r"/([^\s{\[](?s:.*))?/");
+            rules.add("mixed", "calls | PLAIN");
+        } else if opens.starts_with('<') {
             // A special token is never part of a text; a tag that is text ends the text before it.
-            _ if opens.starts_with('<') => rule("mixed", &format!("TEXT (call TEXT){times}")),
-            _ => {
-                rule("opening[lazy]", &format!("TEXT {opens}"));
-                rule("mixed", &format!("(opening body){times} TEXT"));
-            }
+            rules.add("mixed", &format!("TEXT (call TEXT){times}"));
+        } else {
+            rules.add("opening[lazy]", &format!("TEXT {opens}"));
+            rules.add("mixed", &format!("(opening body){times} TEXT"));
         }
+        Ok(())
     }
 }

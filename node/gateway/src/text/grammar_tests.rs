@@ -45,6 +45,9 @@ fn model(marks: &str, special: &[&str]) -> Model {
     Model { format, grammars: Grammars::new(tokenizer.as_bytes()).unwrap() }
 }
 
+const MINICPM: &str = "<function name=\"";
+const MINICPM_TOKENS: [&str; 4] = ["<function", "</function>", "<param", "</param>"];
+
 fn byte_model() -> Model {
     let format = crate::null::byte_format(2048).unwrap();
     Model { format, grammars: Grammars::new(byte_model::tokenizer_json().as_bytes()).unwrap() }
@@ -52,7 +55,7 @@ fn byte_model() -> Model {
 
 impl Model {
     fn begin(&self, form: &Form<'_>) -> Constraint {
-        let grammar = self.format.grammar(form).unwrap();
+        let grammar = self.format.grammar(form).unwrap().unwrap();
         self.grammars.constrain(&grammar, &[], self.format.stop_ids()).unwrap_or_else(|e| panic!("{e}\n{grammar}"))
     }
 
@@ -78,8 +81,8 @@ impl Model {
         None
     }
 
-    fn read(&self, ids: &[u32], tools: Vec<String>) -> Vec<Piece> {
-        let (mut parser, mut out) = (self.format.parser(Some(tools), true), Vec::new());
+    fn read(&self, ids: &[u32], form: &Form<'_>) -> Vec<Piece> {
+        let (mut parser, mut out) = (self.format.parser(Some(&form.functions), form.thoughts), Vec::new());
         for id in ids {
             match self.format.special(*id) {
                 Some(special) => parser.special(special, &mut out),
@@ -157,6 +160,11 @@ fn forced_calls_are_found_again_in_every_format() {
         ("hermes, special tags", hermes(&["<tool_call>", "</tool_call>"])),
         ("llama3", model("<|python_tag|>", &["<|python_tag|>"])),
         ("json", model("", &[])),
+        ("mistral", model("[TOOL_CALLS]", &["[TOOL_CALLS]"])),
+        ("qwen3-xml", model("<function=", &[])),
+        ("qwen3-xml, special tags", model("<function=", &["<tool_call>", "</tool_call>"])),
+        ("minicpm5", model(MINICPM, &[])),
+        ("minicpm5, special tags", model(MINICPM, &MINICPM_TOKENS)),
         ("hermes, thinking", model("<think> <tool_call>", &[])),
         (
             "hermes, thinking, special tags",
@@ -173,12 +181,17 @@ fn forced_calls_are_found_again_in_every_format() {
         ];
         let (mut several, mut thought) = (0, 0);
         for one_call in [false, true] {
-            let form =
-                Form { functions: functions.clone(), must_call: true, one_call, thoughts: true, ..Form::default() };
+            let form = Form {
+                functions: functions.clone(),
+                must_call: true,
+                one_call,
+                thoughts: model.format.thinking_after(&[]),
+                ..Form::default()
+            };
             let answers: Vec<_> = (0..60).filter_map(|seed| model.write(&form, seed)).collect();
             assert!(answers.len() > 20, "{name}: {} of 60 came to an end", answers.len());
             for ids in answers {
-                let (calls, text, thoughts) = calls(&model.read(&ids, vec!["calc".into(), "now".into()]));
+                let (calls, text, thoughts) = calls(&model.read(&ids, &form));
                 let message = String::from_utf8_lossy(
                     &ids.iter().flat_map(|id| model.format.token_bytes(*id).into_owned()).collect::<Vec<_>>(),
                 )
@@ -200,6 +213,43 @@ fn forced_calls_are_found_again_in_every_format() {
 }
 
 #[test]
+fn strict_calls_in_xml_match_their_schema() {
+    let schema = json!({
+        "type": "object",
+        "$defs": { "unit": { "enum": ["1", "12"] }, "point": { "type": "array", "items": { "type": "boolean" }, "maxItems": 2 } },
+        "properties": {
+            "code": { "type": "string", "pattern": "^[0-9]{2}$" }, "unit": { "$ref": "#/$defs/unit" },
+            "at": { "$ref": "#/$defs/point" }, "n": { "type": ["integer", "null"], "minimum": 0, "maximum": 9 },
+        },
+        "required": ["code", "unit", "at"], "additionalProperties": false,
+    });
+    let validator = jsonschema::validator_for(&schema).unwrap();
+    let form = |schema| {
+        let functions = vec![Function { name: "f", parameters: Some(schema), strict: true }];
+        Form { functions, must_call: true, one_call: true, ..Form::default() }
+    };
+    let either = json!({ "anyOf": [{ "required": ["a"] }, { "required": ["b"] }] });
+    let texts =
+        json!({ "properties": { "a": { "type": "string" }, "b": { "type": ["string", "null"] } }, "required": ["a"] });
+    for model in [model("<function=", &[]), model(MINICPM, &[]), model(MINICPM, &MINICPM_TOKENS)] {
+        for seed in 0..20 {
+            let (calls, ..) = calls(&model.read(&model.write(&form(&schema), seed).unwrap(), &form(&schema)));
+            assert!(validator.is_valid(&serde_json::from_str(&calls[0].1).unwrap()), "{calls:?}");
+        }
+        assert!(model.format.grammar(&form(&either)).unwrap_err().ends_with("at its top level, got anyOf"));
+        // Strings without constraints are written without quotes, as the model has learned.
+        let grammar = model.format.grammar(&form(&texts)).unwrap().unwrap();
+        for arguments in [json!({ "a": "if a < b:\n  \"x\"", "b": "7" }), json!({ "a": "", "b": null })] {
+            let ids = model.format.encode(&model.format.tool_format().write(&[("f", &arguments)])).unwrap();
+            let at = model.grammars.constrain(&grammar, &ids, model.format.stop_ids()).unwrap();
+            assert!(at.next().unwrap().is_allowed(model.format.stop_ids()[0]));
+            let (calls, ..) = calls(&model.read(&ids, &form(&texts)));
+            assert_eq!(serde_json::from_str::<Value>(&calls[0].1).unwrap(), arguments);
+        }
+    }
+}
+
+#[test]
 fn strict_tools_bind_calls_and_leave_text_free() {
     let models = [
         byte_model(),
@@ -207,19 +257,23 @@ fn strict_tools_bind_calls_and_leave_text_free() {
         model("<tool_call>", &["<tool_call>", "</tool_call>"]),
         model("<|python_tag|>", &[]),
         model("", &[]),
+        model("[TOOL_CALLS]", &["[TOOL_CALLS]"]),
+        model("<function=", &[]),
+        model(MINICPM, &[]),
+        model(MINICPM, &MINICPM_TOKENS),
     ];
     let schema = json!({ "type": "object", "properties": { "x": { "type": "boolean" } }, "required": ["x"], "additionalProperties": false });
     let strict = Function { name: "f", parameters: Some(&schema), strict: true };
     for model in &models {
         assert_eq!(
             model.format.grammar(&Form { functions: vec![Function { strict: false, ..strict }], ..Form::default() }),
-            None
+            Ok(None)
         );
         let form = Form { functions: vec![strict], ..Form::default() };
         let format = model.format.tool_format();
         let follow = |text: &str| {
             let ids = model.format.encode(text).unwrap();
-            let grammar = model.format.grammar(&form).unwrap();
+            let grammar = model.format.grammar(&form).unwrap().unwrap();
             model.grammars.constrain(&grammar, &ids, model.format.stop_ids())
         };
         let ends = |text: &str| {
@@ -232,6 +286,18 @@ fn strict_tools_bind_calls_and_leave_text_free() {
             ToolFormat::Hermes => (
                 "hm <tool_call>\n{\"name\": \"f\", \"arguments\": {\"x\": true}}\n</tool_call>",
                 "hm <tool_call>\n{\"name\": \"f\", \"arguments\": {\"y",
+            ),
+            ToolFormat::QwenXml => (
+                "hm <tool_call>\n<function=f>\n<parameter=x>\ntrue\n</parameter>\n</function>\n</tool_call>",
+                "hm <tool_call>\n<function=f>\n<parameter=y",
+            ),
+            ToolFormat::MiniCpmXml => (
+                r#"hm <function name="f"><param name="x">true</param></function>"#,
+                r#"hm <function name="f"></function>"#,
+            ),
+            ToolFormat::Mistral => (
+                r#"[TOOL_CALLS][{"name": "f", "arguments": {"x": true}, "id": "a1b2c3d4e"}]"#,
+                r#"[TOOL_CALLS][{"name": "g"#,
             ),
             ToolFormat::Llama3 => (r#"{"name": "f", "parameters": {"x": true}}"#, r#"{"name": "f", "parameters": {"y"#),
             ToolFormat::Json => (r#"{"name": "f", "arguments": {"x": true}}"#, r#"{"name": "g"#),
@@ -252,7 +318,7 @@ fn an_answer_may_call_or_be_json_where_both_are_asked_for() {
     let form = Form { functions, output: Some(&output), ..Form::default() };
     let (mut called, mut answered) = (0, 0);
     for ids in (0..40).filter_map(|seed| model.write(&form, seed)) {
-        let (calls, text, _) = calls(&model.read(&ids, vec!["f".into()]));
+        let (calls, text, _) = calls(&model.read(&ids, &form));
         assert_eq!(calls.is_empty(), text, "one of them");
         called += usize::from(!calls.is_empty());
         answered += usize::from(text);
@@ -266,7 +332,7 @@ fn a_schema_that_cannot_be_enforced_is_refused_if_it_must_be() {
     let schema = json!({ "type": "object", "properties": { "a": { "type": "string", "format": "postcode" } }, "if": {}, "required": ["a"] });
     let grammar = |strict| {
         let output = Output { schema: schema.clone(), strict };
-        model.format.grammar(&Form { output: Some(&output), ..Form::default() }).unwrap()
+        model.format.grammar(&Form { output: Some(&output), ..Form::default() }).unwrap().unwrap()
     };
     let constrain = |strict| model.grammars.constrain(&grammar(strict), &[], model.format.stop_ids());
     assert!(constrain(false).is_ok());
@@ -288,7 +354,7 @@ fn a_tool_that_is_not_strict_is_called_whatever_its_schema_says() {
         let constrain = |strict| {
             let functions = vec![Function { name: "f", parameters: Some(schema), strict }];
             let form = Form { functions, must_call: true, ..Form::default() };
-            model.grammars.constrain(&model.format.grammar(&form).unwrap(), &[], model.format.stop_ids())
+            model.grammars.constrain(&model.format.grammar(&form).unwrap().unwrap(), &[], model.format.stop_ids())
         };
         assert!(constrain(true).is_err(), "{schema}");
         constrain(false).unwrap_or_else(|e| panic!("{schema}: {e}"));
@@ -297,7 +363,7 @@ fn a_tool_that_is_not_strict_is_called_whatever_its_schema_says() {
     let functions = vec![Function { name: "f", parameters: Some(&schemas[0]), strict: false }];
     let form = Form { functions, must_call: true, ..Form::default() };
     let answer = model.format.encode("<|call|>f{\"slug\": \"-\", \"n\": t").unwrap();
-    let grammar = model.format.grammar(&form).unwrap();
+    let grammar = model.format.grammar(&form).unwrap().unwrap();
     assert!(model.grammars.constrain(&grammar, &answer, model.format.stop_ids()).is_ok());
     let wrong = model.format.encode("<|call|>f{\"slug\": \"-\", \"n\": 1").unwrap();
     assert!(model.grammars.constrain(&grammar, &wrong, model.format.stop_ids()).is_err());

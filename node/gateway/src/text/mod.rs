@@ -6,23 +6,32 @@ mod detokenize;
 mod enforceable;
 mod grammar;
 mod jinja2;
+mod probe;
 mod python;
 mod stop;
 mod suffix;
 mod template;
 mod template_worker;
+mod thinking;
 mod tokenizer;
 mod tools;
 mod transcript;
+mod xml_grammar;
 
 pub use detokenize::Detokenizer;
 pub use grammar::{Form, Function, Output};
 pub use minijinja::Value as TemplateValue;
+pub use probe::TemplateProblem;
+pub(crate) use probe::{SHORT_ID_LEN, ToolSupport};
 pub use stop::StopScanner;
 pub use template::TemplateContext;
 pub use template_worker::{RenderProgram, serve as serve_templates};
+pub use thinking::Thinking;
+pub(crate) use thinking::{EFFORT, FLAGS as THINKING_FLAGS, close_thinking};
 pub(crate) use tools::complete_part;
-pub use tools::{EmbeddedFormat, HermesFormat, JsonFormat, Piece, PlainText, Thoughts, ToolCallParser};
+pub use tools::{
+    EmbeddedFormat, HermesFormat, JsonFormat, Piece, PlainText, Thoughts, ToolCallParser, ToolFormat, XmlFormat,
+};
 pub use transcript::{TranscriptCall, TranscriptMessage};
 
 use detokenize::ByteTable;
@@ -31,6 +40,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use template::{ChatTemplate, TemplateSource};
 use template_worker::Apart;
+use thinking::Switch;
 use tokenizers::Tokenizer;
 
 /// A model's files, as bytes of its Hugging Face folder.
@@ -71,56 +81,6 @@ pub enum FormatError {
     Encode(String),
 }
 
-/// The model's form of tool calls: `tool_format` in `tokenizer_config.json`, or the form in its chat template.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ToolFormat {
-    /// `starling-byte`, see [`EmbeddedFormat`].
-    StarlingByte,
-    /// `hermes`, of templates with `<tool_call>`, see [`HermesFormat`].
-    Hermes,
-    /// `llama3`, of templates with `<|python_tag|>`: [`JsonFormat`] with `parameters`.
-    Llama3,
-    /// `json`, of all others, see [`JsonFormat`].
-    Json,
-}
-
-impl ToolFormat {
-    const ALL: [(&'static str, Self); 4] = [
-        ("hermes", Self::Hermes),
-        ("llama3", Self::Llama3),
-        ("json", Self::Json),
-        ("starling-byte", Self::StarlingByte),
-    ];
-
-    /// The format with this name, else the one that the template contains.
-    fn find(name: Option<&str>, template: &str) -> Result<Self, FormatError> {
-        let Some(name) = name else {
-            return Ok(match template {
-                t if t.contains(tools::CALL_OPEN) => Self::Hermes,
-                t if t.contains("<|python_tag|>") => Self::Llama3,
-                _ => Self::Json,
-            });
-        };
-        let known = Self::ALL.iter().find(|(n, _)| *n == name);
-        known.map(|(_, format)| *format).ok_or_else(|| {
-            let names: Vec<_> = Self::ALL.iter().map(|(n, _)| *n).collect();
-            let reason = format!("tool_format: expected one of {}, got {name:?}", names.join(", "));
-            FormatError::File { file: "tokenizer_config.json", reason }
-        })
-    }
-}
-
-/// Whether the model thinks before it answers, between `<think>` and `</think>`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Thinking {
-    /// The template has no thoughts.
-    Never,
-    /// The model writes the opening tag, if it thinks.
-    Sampled,
-    /// The template's generation prompt has the opening tag.
-    Opened,
-}
-
 /// The place where a template is rendered.
 #[derive(Debug)]
 enum Template {
@@ -143,8 +103,13 @@ pub struct ChatFormat {
     stop_ids: Vec<u32>,
     context_len: usize,
     tool_format: ToolFormat,
-    thinking: Thinking,
-    prints_tools: bool,
+    /// What the template renders of tool use in requests with tools, and in those without: a model may have a
+    /// template for each.
+    with_tools: ToolSupport,
+    without_tools: ToolSupport,
+    thinks: bool,
+    switches: Vec<Switch>,
+    problems: Vec<TemplateProblem>,
     prints_tool_call_id: bool,
     prints_name: bool,
     /// Variables that the template reads.
@@ -203,9 +168,10 @@ impl ChatFormat {
             .filter_map(|name| Some((name.to_owned(), token_text(name)?.to_owned())))
             .collect();
         let shown = with_tools.as_deref().unwrap_or(&source);
-        let tool_format = ToolFormat::find(tokenizer_config["tool_format"].as_str(), shown)?;
-        let prints_tools = shown.contains("tools");
-        let thinks = source.contains(tools::THINK_OPEN);
+        let configured = tokenizer_config["tool_format"].as_str().map(ToolFormat::named).transpose()?;
+        // A template that renders no calls may still describe their format to the model.
+        let tool_format = configured.or_else(|| ToolFormat::marked_in(shown)).unwrap_or(ToolFormat::Json);
+        let thinks = [&source, shown].iter().any(|t| t.contains(tools::THINK_OPEN) || t.contains(tools::THINK_CLOSE));
         let context_len = [&config, &config["text_config"]]
             .iter()
             .find_map(|c| c["max_position_embeddings"].as_u64())
@@ -246,18 +212,20 @@ impl ChatFormat {
             stop_ids,
             context_len,
             tool_format,
-            thinking: Thinking::Never,
-            prints_tools,
+            with_tools: ToolSupport::default(),
+            without_tools: ToolSupport::default(),
+            thinks,
+            switches: Vec::new(),
+            problems: Vec::new(),
             prints_tool_call_id,
             prints_name,
             reads,
         };
-        if thinks {
-            format.thinking = format.find_thinking()?;
-        }
         if has_template {
             let end = format.find_end()?;
             format.stop_ids.extend(end);
+            format.switches = format.find_switches();
+            format.probe_tools(configured.is_some());
         }
         format.stop_ids.sort_unstable();
         format.stop_ids.dedup();
@@ -266,26 +234,6 @@ impl ChatFormat {
             return Err(FormatError::File { file: "config.json", reason });
         }
         Ok(format)
-    }
-
-    /// Finds the token that the template prints at the end of an answer, by a sample conversation.
-    fn find_end(&self) -> Result<Option<u32>, FormatError> {
-        let message = |role: &str, content: &str| {
-            TemplateValue::from_iter([("role", TemplateValue::from(role)), ("content", content.into())])
-        };
-        let conversation = [message("user", "a"), message("assistant", suffix::MARK)];
-        let text = self.render_full(&conversation, &TemplateContext::default(), false)?;
-        let Some((_, frame)) = text.rsplit_once(suffix::MARK) else {
-            return Err(FormatError::Template("an assistant's content is not printed".into()));
-        };
-        Ok(self.encode(frame)?.into_iter().find(|id| self.specials.contains_key(id)))
-    }
-
-    /// Finds out from a generation prompt whether the template opens the thoughts.
-    fn find_thinking(&self) -> Result<Thinking, FormatError> {
-        let question = TemplateValue::from_iter([("role", TemplateValue::from("user")), ("content", "a".into())]);
-        let prompt = self.render_full(&[question], &TemplateContext::default(), true)?;
-        Ok(if prompt.trim_end().ends_with(tools::THINK_OPEN) { Thinking::Opened } else { Thinking::Sampled })
     }
 
     /// Renders a whole conversation; with `gen_prompt`, up to where the assistant's answer begins.
@@ -399,43 +347,21 @@ impl ChatFormat {
         !matches!(self.template, Template::None)
     }
 
-    /// Whether the template shows the model its tools.
-    #[must_use]
-    pub fn prints_tools(&self) -> bool {
-        self.prints_tools
+    /// What the template renders of tool use, in a request with or without tools.
+    pub(crate) fn tool_support(&self, has_tools: bool) -> ToolSupport {
+        if has_tools { self.with_tools } else { self.without_tools }
     }
 
-    /// The place of thoughts in the model's answers.
+    /// The defects of the template that sample conversations have shown.
     #[must_use]
-    pub fn thinking(&self) -> Thinking {
-        self.thinking
+    pub fn problems(&self) -> &[TemplateProblem] {
+        &self.problems
     }
 
-    /// Closed thoughts, which go after the generation prompt so that the model answers without thinking.
+    /// A parser for one completion, which begins as `thinking` says. Without `functions` it looks for no calls.
     #[must_use]
-    pub fn no_thoughts(&self) -> &'static str {
-        match self.thinking {
-            Thinking::Never => "",
-            Thinking::Sampled => "<think>\n\n</think>\n\n",
-            Thinking::Opened => "\n</think>\n\n",
-        }
-    }
-
-    /// A parser for one answer; `tools` are the functions that may be called, if any, and without `thoughts` the prompt
-    /// ends with [`ChatFormat::no_thoughts`].
-    #[must_use]
-    pub fn parser(&self, tools: Option<Vec<String>>, thoughts: bool) -> Box<dyn ToolCallParser> {
-        let answer: Box<dyn ToolCallParser> = match (tools, self.tool_format) {
-            (None, _) => Box::new(PlainText),
-            (Some(_), ToolFormat::StarlingByte) => Box::<EmbeddedFormat>::default(),
-            (Some(_), ToolFormat::Hermes) => Box::<HermesFormat>::default(),
-            (Some(names), ToolFormat::Llama3 | ToolFormat::Json) => Box::new(JsonFormat::new(names)),
-        };
-        match self.thinking {
-            Thinking::Sampled if thoughts => Box::new(Thoughts::new(false, answer)),
-            Thinking::Opened if thoughts => Box::new(Thoughts::new(true, answer)),
-            _ => answer,
-        }
+    pub fn parser(&self, functions: Option<&[Function<'_>]>, thinking: Thinking) -> Box<dyn ToolCallParser> {
+        thinking.around(functions.map_or_else(|| Box::new(PlainText) as _, |all| self.tool_format.parser(all)))
     }
 }
 

@@ -1,7 +1,8 @@
 //! Rendering of the new part of a conversation, as history keeps its ids.
 
+use super::thinking::before_empty_thinking;
 use super::tools::THINK_CLOSE;
-use super::{ChatFormat, FormatError, TemplateContext, TemplateValue, Thinking};
+use super::{ChatFormat, FormatError, TemplateContext, TemplateValue};
 
 /// Text that is put after an answer's own text while a conversation is printed, to find the start of its frame.
 pub(super) const MARK: &str = "starlingprobe";
@@ -10,7 +11,7 @@ impl ChatFormat {
     /// Whether these tokens contain the end of thoughts.
     pub(crate) fn has_thoughts(&self, ids: &[u32]) -> bool {
         let text = || ids.iter().flat_map(|id| self.token_bytes(*id).into_owned()).collect::<Vec<u8>>();
-        self.thinking != Thinking::Never && String::from_utf8_lossy(&text()).contains(THINK_CLOSE)
+        self.thinks && String::from_utf8_lossy(&text()).contains(THINK_CLOSE)
     }
 
     /// Renders the part after the first `known` messages, the last of which is an answer that ended with the sampled
@@ -38,18 +39,26 @@ impl ChatFormat {
         // The known part is the answer's prompt and then the answer. A template may print an answer differently when no
         // message follows, so the answer is not compared with its print at the end.
         let Ok(prompt) = self.render_full(before, context, true) else { return Ok(None) };
-        let Some((output, frame)) = all.strip_prefix(&prompt).and_then(|rest| rest.split_once(MARK)) else {
+        // An empty reasoning block at the prompt's end stands where the template prints an answer's reasoning later.
+        // It stays in history if the template prints it again, or would print reasoning there.
+        let stem = before_empty_thinking(&prompt);
+        let rest = all.strip_prefix(&prompt);
+        let has_no_reasoning = stem.is_some() && rest.is_some();
+        let Some((output, frame)) = rest.or_else(|| all.strip_prefix(stem?)).and_then(|rest| rest.split_once(MARK))
+        else {
             return Ok(None);
         };
         let dense = |text: &str| text.chars().filter(|c| !c.is_whitespace()).collect::<String>();
         let (output, text, thoughts) =
             (dense(output), dense(&field(answer, "content")), dense(&field(answer, "reasoning_content")));
-        if !output.ends_with(&text) || !output.contains(&thoughts) {
+        if !output.ends_with(&text) || !(has_no_reasoning || output.contains(&thoughts)) {
             return Ok(None);
         }
-        let sampled_end = last.and_then(|id| self.special(id)).and_then(|end| frame.split_once(end));
-        let rest = sampled_end.filter(|(before, _)| before.trim().is_empty()).map_or(frame, |(_, rest)| rest);
-        Ok(Some(rest.to_owned()))
+        // Whichever end token was sampled takes the place of the template's.
+        let has_ended = last.is_some_and(|id| self.stop_ids.contains(&id));
+        let after_end = |id: &u32| frame.trim_start().strip_prefix(&self.tokenizer.id_to_token(*id)?);
+        let rest = self.stop_ids.iter().filter(|_| has_ended).find_map(after_end);
+        Ok(Some(rest.unwrap_or(frame).to_owned()))
     }
 }
 

@@ -207,7 +207,7 @@ fn files_that_make_no_format_are_named() {
         config: br#"{"max_position_embeddings": 8, "eos_token_id": 257}"#,
         ..ModelFiles::default()
     };
-    assert_eq!(ChatFormat::new(&files).unwrap().tool_format(), ToolFormat::Json);
+    assert_eq!(ChatFormat::new(&files).unwrap().tool_format(), ToolFormat::StarlingByte);
     let fails = |files: ModelFiles<'_>| ChatFormat::new(&files).unwrap_err().to_string();
     assert!(fails(ModelFiles { tokenizer: b"{}", ..files }).starts_with("tokenizer.json: "));
     assert!(fails(ModelFiles { config: b"{}", ..files }).starts_with("config.json: max_position_embeddings"));
@@ -215,7 +215,9 @@ fn files_that_make_no_format_are_named() {
     let unnamed = ModelFiles { chat_template: None, tokenizer_config: Some(unnamed), ..files };
     assert!(fails(unnamed).starts_with("tokenizer_config.json: chat_template: expected one of the name \"default\""));
     let other = ModelFiles { tokenizer_config: Some(br#"{"tool_format": "xml"}"#), ..files };
-    assert!(fails(other).contains("tool_format: expected one of hermes, llama3, json, starling-byte, got \"xml\""));
+    assert!(fails(other).contains(
+        "tool_format: expected one of hermes, llama3, json, mistral, qwen3-xml, minicpm5, starling-byte, got \"xml\""
+    ));
     assert!(fails(ModelFiles { chat_template: Some(b"{% if"), ..files }).starts_with("chat template: "));
 }
 
@@ -277,7 +279,7 @@ fn of_several_templates_one_is_for_tools() {
     let messages = values(json!([{ "role": "user", "content": "q" }]));
     assert_eq!(format.render_full(&messages, &calc(), true).unwrap(), "with calc: q");
     assert_eq!(format.render_full(&messages, &none(), true).unwrap(), "plain: q");
-    assert!(format.prints_tools());
+    assert!(format.tool_support(true).definitions);
 }
 
 /// Trainers save the longest length and the padding of their batches with the tokenizer.

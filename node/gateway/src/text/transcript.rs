@@ -4,7 +4,7 @@
 //! message of each role, which a few sample conversations show.
 
 use super::tools::{THINK_CLOSE, THINK_OPEN};
-use super::{ChatFormat, Piece, TemplateContext, TemplateValue, Thinking, ToolFormat};
+use super::{ChatFormat, Function, Piece, TemplateContext, TemplateValue, Thinking, ToolCallParser, ToolFormat};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -91,12 +91,11 @@ impl ChatFormat {
             for (turn, span) in sampled(timelines, turns, i) {
                 self.given(&timeline.tokens[at..span.start], &openings, &mut messages);
                 // What opens an answer is nobody's message.
-                let opened = messages
-                    .pop_if(|m: &mut TranscriptMessage| m.turn.is_none() && m.role == "assistant" && m.is_bare());
-                let is_thinking = opened.is_some_and(|m| m.content.trim() == THINK_OPEN);
+                messages.pop_if(|m: &mut TranscriptMessage| m.turn.is_none() && m.role == "assistant" && m.is_bare());
+                let thinking = self.thinking_after(&timeline.tokens[..span.start]);
                 at = span.end;
                 let finish = Some(turns[turn].finish);
-                let message = self.answer(&self.parts(&timeline.tokens[span]), is_thinking, finish);
+                let message = self.answer(&self.parts(&timeline.tokens[span]), thinking, finish);
                 messages.push(TranscriptMessage { turn: Some(turn), ..message });
             }
             self.given(&timeline.tokens[at..], &openings, &mut messages);
@@ -130,7 +129,8 @@ impl ChatFormat {
         let samples = [
             ("system", vec![say("system", MARK), asked.clone()]),
             ("user", vec![asked.clone(), answered, say("user", MARK)]),
-            ("assistant", vec![asked.clone(), say("assistant", MARK)]),
+            // Some templates open the last message with a reasoning block, which is no part of the opening.
+            ("assistant", vec![asked.clone(), say("assistant", MARK), asked.clone()]),
             ("tool", vec![asked, calls, result]),
         ];
         let mut openings: Vec<_> =
@@ -203,7 +203,7 @@ impl ChatFormat {
     fn add_given(&self, opened: Option<&Opening>, parts: Vec<Part>, messages: &mut Vec<TranscriptMessage>) {
         let (role, close) = opened.map_or((TEMPLATE, ""), |opened| (opened.role, opened.close.as_str()));
         if role == "assistant" {
-            messages.push(self.answer(&parts, false, None));
+            messages.push(self.answer(&parts, self.thinking_after(&[]), None));
             return;
         }
         let text = |part| if let Part::Text(text) = part { Some(text) } else { None };
@@ -215,17 +215,23 @@ impl ChatFormat {
         }
     }
 
-    /// An answer with its thoughts and calls apart; `is_thinking` where the prompt opened its thoughts.
-    fn answer(&self, parts: &[Part], is_thinking: bool, finish: Option<FinishReason>) -> TranscriptMessage {
-        let names = match self.tool_format() {
-            // Only functions that were offered are calls there. An answer that ended as a call is one of those.
-            ToolFormat::Llama3 | ToolFormat::Json => {
-                let calls = finish == Some(FinishReason::ToolCalls);
-                calls.then(|| parts.iter().flat_map(called).collect())
-            }
-            ToolFormat::Hermes | ToolFormat::StarlingByte => Some(Vec::new()),
+    /// An answer with its thoughts and calls apart.
+    fn answer(&self, parts: &[Part], thinking: Thinking, finish: Option<FinishReason>) -> TranscriptMessage {
+        // Some formats take only functions that were offered for calls. An answer that ended as a call is one of those.
+        let names: Vec<_> = match finish {
+            Some(FinishReason::ToolCalls) => parts.iter().flat_map(|part| called(part, self.tool_format())).collect(),
+            _ => Vec::new(),
         };
-        let mut parser = self.parser(names, is_thinking || self.thinking() != Thinking::Opened);
+        let functions: Vec<_> = names.iter().map(|name| Function { name, parameters: None, strict: false }).collect();
+        self.parse_parts(self.parser(Some(&functions), thinking), parts)
+    }
+
+    /// What `parser` finds in a whole completion.
+    pub(super) fn parse(&self, parser: Box<dyn ToolCallParser>, ids: &[u32]) -> TranscriptMessage {
+        self.parse_parts(parser, &self.parts(ids))
+    }
+
+    fn parse_parts(&self, mut parser: Box<dyn ToolCallParser>, parts: &[Part]) -> TranscriptMessage {
         let mut pieces = Vec::new();
         for part in parts {
             match part {
@@ -272,11 +278,13 @@ impl TranscriptMessage {
     }
 }
 
-/// The names in an answer that is `{"name": …}` or has such objects.
-fn called(part: &Part) -> Vec<String> {
+/// The names of the functions that a part of an answer may call.
+fn called(part: &Part, format: ToolFormat) -> Vec<&str> {
     let Part::Text(text) = part else { return Vec::new() };
-    let names = text.split("\"name\"").skip(1).filter_map(|rest| rest.split('"').nth(1));
-    names.map(str::to_owned).collect()
+    match format.dialect().map(|dialect| dialect.function) {
+        Some((before, behind)) => text.split(before).skip(1).filter_map(|rest| rest.split(behind).next()).collect(),
+        None => text.split("\"name\"").skip(1).filter_map(|rest| rest.split('"').nth(1)).collect(),
+    }
 }
 
 /// The turns whose answers lie in timeline `at`, with their places, in order. What timelines have in common is the model's in

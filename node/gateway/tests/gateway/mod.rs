@@ -15,4 +15,5 @@ mod roles;
 mod streaming;
 mod structured;
 mod support;
+mod templates;
 mod thinking;

@@ -35,6 +35,7 @@ fn folder(dir: &Path, config: &Value) -> ChatFormat {
 }
 
 fn check(name: &str, format: &ChatFormat) {
+    assert_eq!(format.problems(), [], "{name}");
     let goldens: Value = serde_json::from_str(GOLDENS).unwrap();
     let cases = goldens["real"][name].as_array().unwrap();
     assert!(cases.len() >= 5, "{name}: {} cases", cases.len());
@@ -95,6 +96,7 @@ fn smollm2_from_its_gguf() {
     let checkpoint = Checkpoint::load(&models.join("smollm2.gguf"), &Device::Cpu).unwrap();
     let mut files = checkpoint.files;
     files.insert("config.json".into(), checkpoint.config.to_json().into_bytes());
+    assert!(Checkpoint::load_files(&models.join("smollm2.gguf")).unwrap() == files, "the same without the weights");
     let format = format(&files);
     // The end of the turn, which the file names, and the ends of a text and of a repository, at which llama.cpp stops
     // too.

@@ -71,7 +71,7 @@ impl<'a> MessageRequest<'a> {
         let (tool_choice, parallel_tool_calls) = tool_choice(self.tool_choice.take())?;
         let mut ignored_fields = IgnoredFields::default();
         let (output_field, output) = self.output(&mut ignored_fields)?;
-        let (no_thoughts, thoughts) = thoughts::read(self.thinking.take(), &mut ignored_fields)?;
+        let (thinking, thoughts) = thoughts::read(self.thinking.take(), &mut ignored_fields)?;
         let mut settings = Settings {
             temperature: fields::temperature(self.temperature, 1)?,
             top_p: fields::top_p(self.top_p)?,
@@ -84,7 +84,7 @@ impl<'a> MessageRequest<'a> {
             output_field,
             ..Settings::default()
         };
-        let (model, chat) = self.chat(no_thoughts, &mut ignored_fields)?;
+        let (model, chat) = self.chat(thinking, &mut ignored_fields)?;
         settings.check_tools(&chat.tools)?;
         let request = Request { model, prompt: Prompt::Chat(chat), settings };
         Ok(Checked { request, stream, thoughts, ignored_fields })
@@ -109,8 +109,8 @@ impl<'a> MessageRequest<'a> {
         let mut ignored_fields = IgnoredFields::default();
         tool_choice(self.tool_choice.take())?;
         self.output(&mut ignored_fields)?;
-        let (no_thoughts, _) = thoughts::read(self.thinking.take(), &mut ignored_fields)?;
-        let (model, chat) = self.chat(no_thoughts, &mut ignored_fields)?;
+        let (thinking, _) = thoughts::read(self.thinking.take(), &mut ignored_fields)?;
+        let (model, chat) = self.chat(thinking, &mut ignored_fields)?;
         Ok((model, chat, ignored_fields))
     }
 
@@ -144,7 +144,7 @@ impl<'a> MessageRequest<'a> {
 
     fn chat(
         self,
-        no_thoughts: bool,
+        thinking: Option<bool>,
         ignored_fields: &mut IgnoredFields,
     ) -> Result<(Cow<'a, str>, Chat<'static>), ApiError> {
         thoughts::read_edits(self.context_management, ignored_fields)?;
@@ -166,7 +166,7 @@ impl<'a> MessageRequest<'a> {
             return Err(ApiError::unsupported("messages", why));
         }
         let Tools { callable, strict, .. } = tools;
-        Ok((self.model, Chat { messages, tools: callable, strict, no_thoughts, ..Chat::default() }))
+        Ok((self.model, Chat { messages, tools: callable, strict, thinking, ..Chat::default() }))
     }
 
     fn refuse_unhonoured(&self) -> Result<(), ApiError> {

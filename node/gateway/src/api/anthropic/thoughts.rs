@@ -14,17 +14,20 @@ pub(super) enum Thoughts {
     Shown,
 }
 
-/// Whether the model is to answer without thinking, and the part of its thoughts that is shown. If its template has
+/// Whether the caller turns reasoning on or off, and the part of its thoughts that is shown. If its template has
 /// thoughts, it thinks as long as it likes: that is `adaptive`.
-pub(super) fn read(thinking: Option<Value>, ignored_fields: &mut IgnoredFields) -> Result<(bool, Thoughts), ApiError> {
-    let Some(thinking) = thinking else { return Ok((false, Thoughts::Hidden)) };
+pub(super) fn read(
+    thinking: Option<Value>,
+    ignored_fields: &mut IgnoredFields,
+) -> Result<(Option<bool>, Thoughts), ApiError> {
+    let Some(thinking) = thinking else { return Ok((None, Thoughts::Hidden)) };
     let mut thinking = Object::new("thinking", thinking)?;
-    let no_thoughts = match thinking.need_text("type")?.as_str() {
-        "disabled" => true,
-        "adaptive" | "enabled" => false,
+    let on = match thinking.need_text("type")?.as_str() {
+        "disabled" => false,
+        "adaptive" | "enabled" => true,
         "between_tools" => {
             ignored_fields.note(thinking.at("type"), "the model thinks before the first call too");
-            false
+            true
         }
         _ => return Err(ApiError::invalid(thinking.at("type"), "adaptive, enabled, between_tools or disabled")),
     };
@@ -45,7 +48,7 @@ pub(super) fn read(thinking: Option<Value>, ignored_fields: &mut IgnoredFields) 
     // Treatment of thoughts with a wrong signature; signatures are not checked.
     thinking.ignore(&["block_binding"]);
     thinking.finish()?;
-    Ok((no_thoughts, thoughts))
+    Ok((Some(on), thoughts))
 }
 
 /// Reads the edits of an overlong history. None is made: the caller sees its whole conversation, or an error for its

@@ -118,7 +118,7 @@ impl<'a> ChatRequest<'a> {
         self.leave_out(ignored_fields);
         let mut settings = self.settings()?;
         let effort = self.reasoning_effort.as_deref();
-        let (variables, no_thoughts) = template_variables::read(self.chat_template_kwargs, effort)?;
+        let (variables, thinking) = template_variables::read(self.chat_template_kwargs, effort)?;
         if self.messages.is_empty() {
             return Err(ApiError::invalid("messages", "at least one message"));
         }
@@ -127,7 +127,7 @@ impl<'a> ChatRequest<'a> {
         let mut tools = self.tools.unwrap_or_default();
         let strict = check_tools(&mut tools)?;
         settings.check_tools(&tools)?;
-        let chat = Chat { messages, tools, strict, no_thoughts, variables };
+        let chat = Chat { messages, tools, strict, thinking, variables };
         Ok(Request { model: self.model, prompt: Prompt::Chat(chat), settings })
     }
 

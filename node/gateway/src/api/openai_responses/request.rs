@@ -155,7 +155,7 @@ impl<'a> ResponseRequest<'a> {
             ..Settings::default()
         };
         settings.check_tools(&tools)?;
-        let (variables, no_thoughts) = template_variables::read(self.chat_template_kwargs, effort.as_deref())?;
+        let (variables, thinking) = template_variables::read(self.chat_template_kwargs, effort.as_deref())?;
         let mut conversation = Vec::new();
         if let Some(id) = &self.previous_response_id {
             let previous = shelf.get(id).ok_or_else(|| {
@@ -185,7 +185,7 @@ impl<'a> ResponseRequest<'a> {
             safety_identifier: self.safety_identifier,
             prompt_cache_key: self.prompt_cache_key,
         };
-        let chat = Chat { messages, tools, strict, no_thoughts, variables };
+        let chat = Chat { messages, tools, strict, thinking, variables };
         let request = Request { model: self.model, prompt: Prompt::Chat(chat), settings };
         Ok(Checked { request, stream, stored, conversation, echo, ignored_fields })
     }

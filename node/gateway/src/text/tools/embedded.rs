@@ -18,7 +18,7 @@ enum State {
     Behind(Gap),
 }
 
-const CALL_TOKEN: &str = "<|call|>";
+pub(crate) const CALL_TOKEN: &str = "<|call|>";
 
 /// Whether `head` begins a call: a name, a brace, and a valid character after it; `None` while that is open.
 fn is_call(head: &str) -> Option<bool> {

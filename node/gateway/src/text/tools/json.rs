@@ -1,4 +1,4 @@
-//! Answers that are tool calls without tags: those of Llama 3, and of models without a form of their own.
+//! Answers that are tool calls without tags: those of Llama 3 and Mistral, and of models without a form of their own.
 
 use super::object::Calls;
 use super::{Piece, ToolCallParser, content};
@@ -20,7 +20,9 @@ enum State {
 }
 
 /// Token that Llama 3 may write before a call.
-const PYTHON_TAG: &str = "<|python_tag|>";
+pub(crate) const PYTHON_TAG: &str = "<|python_tag|>";
+/// Token that Mistral's models write before a list of calls.
+pub(crate) const MISTRAL_TAG: &str = "[TOOL_CALLS]";
 
 impl JsonFormat {
     /// A parser for calls of these functions.
@@ -62,7 +64,7 @@ impl ToolCallParser for JsonFormat {
     }
 
     fn special(&mut self, token: &str, out: &mut Vec<Piece>) {
-        if token == PYTHON_TAG {
+        if token == PYTHON_TAG || token == MISTRAL_TAG {
             self.finish(out);
             self.state = State::Start(String::new());
         }

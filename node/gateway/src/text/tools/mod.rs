@@ -2,25 +2,32 @@
 //! there, and its arguments follow as they are sampled. Text that turns out to be no call before that stays text.
 //!
 //! ```text
-//! tokens ─▶ stop strings ─▶ Thoughts (reasoning) ─▶ EmbeddedFormat, HermesFormat or JsonFormat ─▶ Piece…
+//! tokens ─▶ stop strings ─▶ Thoughts (reasoning) ─▶ the parser of the model's ToolFormat ─▶ Piece…
 //! ```
 
 mod embedded;
+mod format;
 mod hermes;
 mod json;
 mod object;
+pub(super) mod parameters;
 #[cfg(test)]
 mod tests;
 mod thoughts;
+pub(super) mod xml;
 
+pub(crate) use embedded::CALL_TOKEN;
 pub use embedded::EmbeddedFormat;
+pub use format::ToolFormat;
 pub use hermes::HermesFormat;
 pub(crate) use hermes::{CLOSE as CALL_CLOSE, OPEN as CALL_OPEN};
 pub use json::JsonFormat;
+pub(crate) use json::{MISTRAL_TAG, PYTHON_TAG};
 pub(crate) use object::complete_part;
 use std::fmt::Debug;
 pub use thoughts::Thoughts;
 pub(crate) use thoughts::{CLOSE as THINK_CLOSE, OPEN as THINK_OPEN};
+pub use xml::XmlFormat;
 
 /// A part of an answer, or more of the part before it.
 #[derive(Clone, Debug, PartialEq, Eq)]

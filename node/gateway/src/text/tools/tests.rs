@@ -1,7 +1,9 @@
 //! The forms of tool calls, parsed from answers that are cut into pieces at any place.
 
 use super::*;
+use crate::text::Function;
 use proptest::prelude::*;
+use serde_json::{Value, json};
 
 const SPECIALS: [&str; 4] = ["<|call|>", "<|python_tag|>", "<|im_start|>", "<|tool|>"];
 
@@ -82,6 +84,23 @@ fn json() -> Box<dyn ToolCallParser> {
     Box::new(JsonFormat::new(vec!["calc".into(), "b".into()]))
 }
 
+fn xml(make: fn(&[Function<'_>]) -> XmlFormat) -> Box<dyn ToolCallParser> {
+    let schema = json!({ "$defs": { "zip": { "type": "string" } }, "properties": {
+        "x": { "type": "string" }, "n": { "type": "integer" }, "on": { "type": "boolean" }, "list": { "type": "array" },
+        "zip": { "anyOf": [{ "$ref": "#/$defs/zip" }, { "type": "null" }] }, "loop": { "$ref": "#/properties/loop" },
+    } });
+    let calc = Function { name: "calc", parameters: Some(&schema), strict: false };
+    Box::new(make(&[calc, Function { name: "b", parameters: None, strict: true }]))
+}
+
+fn qwen() -> Box<dyn ToolCallParser> {
+    xml(XmlFormat::qwen)
+}
+
+fn minicpm() -> Box<dyn ToolCallParser> {
+    xml(XmlFormat::minicpm)
+}
+
 #[track_caller]
 fn check(make: Make, s: &str, want: impl IntoIterator<Item = Piece>) {
     let want: Vec<_> = want.into_iter().collect();
@@ -151,6 +170,59 @@ fn an_answer_in_json_is_a_call_only_if_it_calls_an_offered_function() {
 }
 
 #[test]
+fn values_in_xml_are_typed_by_the_schema() {
+    for (name, written, value) in [
+        ("x", "12", json!("12")),
+        ("x", " \"é\"\n\n</b> \\ ", json!(" \"é\"\n\n</b> \\ ")),
+        ("x", "", json!("")),
+        ("n", " 12 ", json!(12)),
+        ("n", "twelve", json!("twelve")),
+        ("on", "True", json!(true)),
+        ("on", "false", json!(false)),
+        ("list", r#"[1, "a"]"#, json!([1, "a"])),
+        ("list", r#"['it\'s "True"', {'k': None}, "\x07"]"#, json!(["it's \"True\"", { "k": null }, "\u{7}"])),
+        ("zip", "89073", json!("89073")),
+        ("zip", "None", Value::Null),
+        ("loop", "1", json!(1)),
+        ("unknown", "1.5", json!(1.5)),
+        ("unknown", "007", json!("007")),
+    ] {
+        let in_qwen = format!(
+            "<tool_call>\n<function=calc>\n<parameter={name}>\n{written}\n</parameter>\n</function>\n</tool_call>"
+        );
+        let in_minicpm = format!(r#"<function name="calc"><param name="{name}">{written}</param></function>"#);
+        for (parser, completion) in [(qwen(), in_qwen), (minicpm(), in_minicpm)] {
+            let pieces = read(parser, &spelled(&completion));
+            let [Piece::Call(_), Piece::Arguments(arguments), Piece::CallEnd] = &pieces[..] else {
+                panic!("{pieces:?}")
+            };
+            assert_eq!(serde_json::from_str::<Value>(arguments).unwrap(), json!({ name: value }), "{completion}");
+        }
+    }
+}
+
+#[test]
+fn calls_in_xml_are_told_from_text() {
+    let two = "Hm.\n<tool_call>\n<function=calc>\n<parameter=x>1</parameter><parameter=n>\n2\n</parameter>\n</function>\n\
+               </tool_call>\n<tool_call><function=b></function></tool_call>\n";
+    check(qwen, two, [text("Hm.\n")].into_iter().chain(call("calc", r#"{"x": "1", "n": 2}"#)).chain(call("b", "{}")));
+    check(qwen, "<function=calc>\n</function>\n</tool_call>", call("calc", "{}"));
+    check(qwen, "<tool_call>\n<function=b>\n</function>", call("b", "{}"));
+    for plain in [
+        "a < b <tool_call> c",
+        "<function=b></function>",
+        "<tool_call><function=calc>no",
+        "<function=other></function>",
+    ] {
+        check(qwen, plain, [text(plain)]);
+    }
+    let cdata = r#"<function name="calc"><param name="x"><![CDATA[a[b[0]]>1</param>]]></param></function> ok"#;
+    check(minicpm, cdata, call("calc", r#"{"x": "a[b[0]]>1</param>"}"#).into_iter().chain([text(" ok")]));
+    // A string is passed on before its end has been sampled.
+    check(minicpm, r#"<function name="calc"><param name="x">Ul"#, call("calc", r#"{"x": "Ul"#).into_iter().take(2));
+}
+
+#[test]
 fn thoughts_are_kept_apart_without_the_white_space_around_them() {
     fn sampled() -> Box<dyn ToolCallParser> {
         Box::new(Thoughts::new(false, hermes()))
@@ -193,6 +265,15 @@ fn answers() -> impl Strategy<Value = String> {
     let parts = prop::sample::select(vec![
         "<tool_call>",
         "</tool_call>",
+        "<function=calc>",
+        "<parameter=x>",
+        "<parameter=n>",
+        "</parameter>",
+        "</function>",
+        r#"<function name="calc"><param name="x">"#,
+        "<![CDATA[",
+        "]]>",
+        "</param>",
         "<think>",
         "</think>",
         "<|call|>",
@@ -255,17 +336,19 @@ proptest! {
                 }
             }
         }
-        let parsers: [(Make, &[&str]); 5] = [
+        let parsers: [(Make, &[&str]); 7] = [
             (embedded, &["<|python_tag|>", "<|im_start|>"]),
             (hermes, &SPECIALS),
             (json, &SPECIALS),
+            (qwen, &SPECIALS),
+            (minicpm, &SPECIALS),
             (|| Box::new(Thoughts::new(true, hermes())), &SPECIALS),
             (|| Box::new(Thoughts::new(false, embedded())), &SPECIALS),
         ];
         for (i, (make, hidden)) in parsers.into_iter().enumerate() {
             let at_once = read(make(), &whole);
             prop_assert_eq!(&read(make(), &pieces), &at_once, "parser {}", i);
-            if i < 3 && !at_once.iter().any(|p| matches!(p, Piece::Call(_))) {
+            if i < 5 && !at_once.iter().any(|p| matches!(p, Piece::Call(_))) {
                 let shown: String = at_once.iter().map(|p| if let Piece::Content(t) = p { t.as_str() } else { "" }).collect();
                 let message = hidden.iter().fold(answer.clone(), |message, special| message.replace(special, ""));
                 prop_assert_eq!(shown, message);

@@ -1,0 +1,105 @@
+//! Whether a completion begins with reasoning. The end of each prompt decides: one template may open the reasoning,
+//! close it or leave it to the model, depending on its variables and on the conversation.
+
+use super::ChatFormat;
+use super::tools::{THINK_CLOSE, THINK_OPEN, Thoughts, ToolCallParser};
+use serde_json::{Map, Value};
+
+/// Where a completion stands with respect to `<think>` and `</think>` when it begins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Thinking {
+    /// The model has no reasoning, or the prompt has closed it.
+    #[default]
+    Never,
+    /// The model writes the opening tag, if it reasons.
+    Sampled,
+    /// The prompt ends with the opening tag.
+    Opened,
+}
+
+impl Thinking {
+    /// A parser that separates the reasoning, and passes the rest of a completion to `parser`.
+    pub(super) fn around(self, parser: Box<dyn ToolCallParser>) -> Box<dyn ToolCallParser> {
+        match self {
+            Self::Never => parser,
+            Self::Sampled => Box::new(Thoughts::new(false, parser)),
+            Self::Opened => Box::new(Thoughts::new(true, parser)),
+        }
+    }
+}
+
+/// A template variable that turns reasoning on and off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Switch {
+    /// A variable of this name that is `true` or `false`.
+    Flag(&'static str),
+    /// [`EFFORT`], which is `none` for no reasoning.
+    Effort,
+}
+
+/// The names of [`Switch::Flag`] in published templates.
+pub(crate) const FLAGS: [&str; 2] = ["enable_thinking", "thinking"];
+/// The variable from which templates read a reasoning effort.
+pub(crate) const EFFORT: &str = "reasoning_effort";
+
+impl Switch {
+    /// The variable's name, and its value for reasoning that is on or off.
+    pub(super) fn variable(self, on: bool) -> (&'static str, Value) {
+        match self {
+            Self::Flag(name) => (name, on.into()),
+            Self::Effort => (EFFORT, if on { "high" } else { "none" }.into()),
+        }
+    }
+}
+
+/// Tokens at a prompt's end that are enough for a tag and the white space after it, even if each is one byte.
+const END_LEN: usize = 32;
+
+impl ChatFormat {
+    /// Whether the model may reason between `<think>` and `</think>`.
+    #[must_use]
+    pub fn thinks(&self) -> bool {
+        self.thinks
+    }
+
+    /// How the completion of this rendered conversation begins.
+    #[must_use]
+    pub fn thinking_after(&self, prompt: &[u32]) -> Thinking {
+        if !self.thinks {
+            return Thinking::Never;
+        }
+        match self.decode_all(&prompt[prompt.len().saturating_sub(END_LEN)..]).trim_end() {
+            end if end.ends_with(THINK_OPEN) => Thinking::Opened,
+            end if end.ends_with(THINK_CLOSE) => Thinking::Never,
+            _ => Thinking::Sampled,
+        }
+    }
+
+    /// Whether the template has a variable that turns reasoning on and off.
+    pub(crate) fn has_thinking_switch(&self) -> bool {
+        !self.switches.is_empty()
+    }
+
+    /// Turns reasoning on or off by the template's own variables, except for those that the caller has set.
+    pub(crate) fn switch_thinking(&self, on: bool, variables: &mut Map<String, Value>) {
+        // A caller who names no effort gets the template's default.
+        for switch in self.switches.iter().filter(|switch| !on || **switch != Switch::Effort) {
+            let (name, value) = switch.variable(on);
+            variables.entry(name).or_insert(value);
+        }
+    }
+}
+
+/// Ends `prompt` with an empty reasoning block, which keeps a model from reasoning if its template has no switch.
+pub(crate) fn close_thinking(prompt: String) -> String {
+    match prompt.trim_end() {
+        end if end.ends_with(THINK_CLOSE) => prompt,
+        end if end.ends_with(THINK_OPEN) => prompt + "\n</think>\n\n",
+        _ => prompt + "<think>\n\n</think>\n\n",
+    }
+}
+
+/// The part of `prompt` before the empty reasoning block at its end, if it has one.
+pub(super) fn before_empty_thinking(prompt: &str) -> Option<&str> {
+    prompt.trim_end().strip_suffix(THINK_CLOSE)?.trim_end().strip_suffix(THINK_OPEN)
+}

@@ -1,0 +1,310 @@
+//! Calls in XML, as Qwen3-Coder, Qwen3.5 and MiniCPM5 write them. It is not well-formed XML: nothing is escaped, and
+//! only the tool's schema says whether `3` is a number or a string.
+
+use super::format::spaced;
+use super::parameters::{Parameters, Spelling};
+use super::{CALL_CLOSE, CALL_OPEN, Gap, Piece, ToolCallParser, content};
+use crate::text::Function;
+use crate::text::stop::partial_suffix;
+use serde_json::Value;
+use std::fmt::Write as _;
+
+/// The tags of one family of models.
+#[derive(Debug)]
+pub(in crate::text) struct Dialect {
+    /// Whether a call stands between `<tool_call>` and `</tool_call>`.
+    pub(in crate::text) wrapped: bool,
+    /// The text before and after a function's name.
+    pub(in crate::text) function: (&'static str, &'static str),
+    /// The text before and after a parameter's name.
+    pub(in crate::text) parameter: (&'static str, &'static str),
+    pub(in crate::text) parameter_close: &'static str,
+    /// The white space between tags, and around a value.
+    pub(in crate::text) line: &'static str,
+    /// Whether a value may be a CDATA section.
+    pub(in crate::text) cdata: bool,
+    /// The texts that end a value outside a CDATA section.
+    value_ends: &'static [&'static str],
+}
+
+pub(super) const QWEN: Dialect = Dialect {
+    wrapped: true,
+    function: ("<function=", ">"),
+    parameter: ("<parameter=", ">"),
+    parameter_close: "</parameter>",
+    line: "\n",
+    cdata: false,
+    value_ends: &["\n</parameter>", "</parameter>"],
+};
+
+pub(super) const MINICPM: Dialect = Dialect {
+    wrapped: false,
+    function: ("<function name=\"", "\">"),
+    parameter: ("<param name=\"", "\">"),
+    parameter_close: "</param>",
+    line: "",
+    cdata: true,
+    value_ends: &["</param>"],
+};
+
+pub(in crate::text) const FUNCTION_CLOSE: &str = "</function>";
+pub(in crate::text) const CDATA: (&str, &str) = ("<![CDATA[", "]]>");
+const CDATA_ENDS: &[&str] = &["]]></param>", "]]>\n</param>"];
+/// Longest name of a function or parameter, which bounds the text that is held back for a tag.
+const NAME_LEN_BYTES_MAX: usize = 256;
+
+impl Dialect {
+    /// One call as the model would write it.
+    pub(super) fn write(&self, name: &str, arguments: &Value) -> String {
+        let Self { function, parameter, parameter_close, line, .. } = self;
+        let mut call = format!("{}{name}{}{line}", function.0, function.1);
+        for (key, value) in arguments.as_object().into_iter().flatten() {
+            let value = match value.as_str() {
+                Some(text) if self.cdata && text.contains(['<', '&', '\n']) => format!("{}{text}{}", CDATA.0, CDATA.1),
+                Some(text) => text.to_owned(),
+                None => spaced(value),
+            };
+            let _ = write!(call, "{}{key}{}{line}{value}{line}{parameter_close}{line}", parameter.0, parameter.1);
+        }
+        call.push_str(FUNCTION_CLOSE);
+        if self.wrapped { format!("{CALL_OPEN}\n{call}\n{CALL_CLOSE}") } else { call }
+    }
+}
+
+/// Why a text does not begin with what was expected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Miss {
+    /// More text may complete it.
+    Incomplete,
+    Other,
+}
+
+/// The text after `tag`.
+fn after<'a>(text: &'a str, tag: &str) -> Result<&'a str, Miss> {
+    text.strip_prefix(tag).ok_or(if tag.starts_with(text) { Miss::Incomplete } else { Miss::Other })
+}
+
+/// The name in a tag, and the text after the tag.
+fn named<'a>(text: &'a str, (before, behind): (&str, &str)) -> Result<(&'a str, &'a str), Miss> {
+    let text = after(text, before)?;
+    match text.find(['<', '>', '"', '\n']) {
+        Some(len @ 1..=NAME_LEN_BYTES_MAX) => Ok((&text[..len], after(&text[len..], behind)?)),
+        None if text.len() <= NAME_LEN_BYTES_MAX => Err(Miss::Incomplete),
+        _ => Err(Miss::Other),
+    }
+}
+
+/// Parses calls in XML into JSON arguments. Strings are passed on as they arrive, other values once they are complete.
+#[derive(Debug)]
+pub struct XmlFormat {
+    dialect: &'static Dialect,
+    functions: Vec<(String, Parameters)>,
+    /// Text whose meaning depends on what follows.
+    held: String,
+    state: State,
+    /// Index in `functions` of the function that is being called; `None` if it was not offered.
+    called: Option<usize>,
+    has_arguments: bool,
+    /// White space after a call, which belongs to the format.
+    gap: Option<Gap>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum State {
+    Text,
+    /// Within a function, before a parameter or the closing tag.
+    Function,
+    /// After a parameter's opening tag.
+    ValueStart(Spelling),
+    Value(Spelling, &'static [&'static str]),
+    /// After a function, whose `</tool_call>` is still to come.
+    Wrapper,
+}
+
+impl XmlFormat {
+    /// A parser for `<tool_call><function=NAME><parameter=KEY>VALUE</parameter></function></tool_call>`.
+    #[must_use]
+    pub fn qwen(functions: &[Function<'_>]) -> Self {
+        Self::new(&QWEN, functions)
+    }
+
+    /// A parser for `<function name="NAME"><param name="KEY">VALUE</param></function>`.
+    #[must_use]
+    pub fn minicpm(functions: &[Function<'_>]) -> Self {
+        Self::new(&MINICPM, functions)
+    }
+
+    fn new(dialect: &'static Dialect, functions: &[Function<'_>]) -> Self {
+        let functions = functions.iter().map(|f| (f.name.to_owned(), Parameters::of(f))).collect();
+        let (held, state) = (String::new(), State::Text);
+        Self { dialect, functions, held, state, called: None, has_arguments: false, gap: None }
+    }
+
+    fn content(&mut self, text: &str, out: &mut Vec<Piece>) {
+        match &mut self.gap {
+            None => content(text, out),
+            Some(gap) => {
+                if let Some(text) = gap.push(text) {
+                    content(&text, out);
+                    self.gap = None;
+                }
+            }
+        }
+    }
+
+    /// The name of the function whose call begins `text`, and the text from its first parameter on.
+    fn head<'a>(&self, text: &'a str) -> Result<(&'a str, &'a str), Miss> {
+        let (text, bare) = match after(text, CALL_OPEN) {
+            _ if !self.dialect.wrapped => (text, false),
+            Ok(rest) => (rest.trim_start(), false),
+            Err(Miss::Incomplete) => return Err(Miss::Incomplete),
+            Err(Miss::Other) => (text, true),
+        };
+        let (name, rest) = named(text, self.dialect.function)?;
+        // Qwen3-Coder often omits `<tool_call>`. No grammar has checked such a call, so a strict tool does not get it.
+        if bare && !self.functions.iter().any(|(offered, parameters)| offered == name && !parameters.is_strict()) {
+            return Err(Miss::Other);
+        }
+        let rest = rest.trim_start();
+        match after(rest, FUNCTION_CLOSE) {
+            Err(Miss::Other) => named(rest, self.dialect.parameter).map(|_| (name, rest)),
+            closed => closed.map(|_| (name, rest)),
+        }
+    }
+
+    /// Parses the next part of `text`. Returns the rest, and whether it must wait for more text.
+    fn step<'a>(&mut self, text: &'a str, out: &mut Vec<Piece>) -> (&'a str, bool) {
+        match self.state {
+            State::Text => self.in_text(text, out),
+            State::Function => self.in_function(text, out),
+            State::ValueStart(spelling) => {
+                let (opening, ends) = match self.dialect {
+                    Dialect { cdata: true, .. } => (CDATA.0, CDATA_ENDS),
+                    Dialect { line, value_ends, .. } => (*line, *value_ends),
+                };
+                let (rest, ends) = match after(text, opening) {
+                    Ok(rest) => (rest, ends),
+                    Err(Miss::Other) => (text, self.dialect.value_ends),
+                    Err(Miss::Incomplete) => return (text, true),
+                };
+                self.state = State::Value(spelling, ends);
+                (rest, false)
+            }
+            State::Value(spelling, ends) => self.in_value(text, spelling, ends, out),
+            State::Wrapper => {
+                let rest = match after(text.trim_start(), CALL_CLOSE) {
+                    Ok(rest) => rest,
+                    Err(Miss::Other) => text,
+                    Err(Miss::Incomplete) => return (text, true),
+                };
+                self.end_call(out);
+                (rest, false)
+            }
+        }
+    }
+
+    fn in_text<'a>(&mut self, text: &'a str, out: &mut Vec<Piece>) -> (&'a str, bool) {
+        let heads = text.match_indices('<').map(|(at, _)| (at, self.head(&text[at..])));
+        let (at, head) =
+            { heads }.find(|(_, head)| *head != Err(Miss::Other)).unwrap_or((text.len(), Err(Miss::Other)));
+        self.content(&text[..at], out);
+        let Ok((name, rest)) = head else { return (&text[at..], true) };
+        out.extend([Piece::Call(name.to_owned()), Piece::Arguments("{".into())]);
+        self.called = self.functions.iter().position(|(offered, _)| offered == name);
+        (self.state, self.has_arguments, self.gap) = (State::Function, false, None);
+        (rest, false)
+    }
+
+    fn in_function<'a>(&mut self, text: &'a str, out: &mut Vec<Piece>) -> (&'a str, bool) {
+        let tag = text.trim_start();
+        match (named(tag, self.dialect.parameter), after(tag, FUNCTION_CLOSE)) {
+            (Ok((key, rest)), _) => {
+                let spelling = self.called.map_or(Spelling::UNKNOWN, |i| self.functions[i].1.spelling(key));
+                let comma = if std::mem::replace(&mut self.has_arguments, true) { ", " } else { "" };
+                let quote = if spelling == Spelling::Text { "\"" } else { "" };
+                out.push(Piece::Arguments(format!("{comma}{}: {quote}", Value::from(key))));
+                self.state = State::ValueStart(spelling);
+                (rest, false)
+            }
+            (_, Ok(rest)) => {
+                out.push(Piece::Arguments("}".into()));
+                if self.dialect.wrapped {
+                    self.state = State::Wrapper;
+                } else {
+                    self.end_call(out);
+                }
+                (rest, false)
+            }
+            (Err(Miss::Other), Err(Miss::Other)) => {
+                // The call stays incomplete, like one whose JSON breaks off.
+                self.state = State::Text;
+                (text, false)
+            }
+            _ => (text, true),
+        }
+    }
+
+    fn in_value<'a>(
+        &mut self,
+        text: &'a str,
+        spelling: Spelling,
+        ends: &[&str],
+        out: &mut Vec<Piece>,
+    ) -> (&'a str, bool) {
+        let end = ends.iter().filter_map(|end| Some((text.find(end)?, end.len()))).min();
+        match (end, spelling) {
+            (Some((at, len)), _) => {
+                let json = spelling.json(&text[..at]);
+                // The opening quote of a string was passed on with its key.
+                out.push(Piece::Arguments(json[usize::from(spelling == Spelling::Text)..].to_owned()));
+                self.state = State::Function;
+                (&text[at + len..], false)
+            }
+            (None, Spelling::Text) => {
+                let certain = text.len() - ends.iter().map(|end| partial_suffix(text, end)).max().unwrap_or(0);
+                if certain > 0 {
+                    let json = spelling.json(&text[..certain]);
+                    out.push(Piece::Arguments(json[1..json.len() - 1].to_owned()));
+                }
+                (&text[certain..], true)
+            }
+            (None, _) => (text, true),
+        }
+    }
+
+    fn end_call(&mut self, out: &mut Vec<Piece>) {
+        out.push(Piece::CallEnd);
+        (self.state, self.gap) = (State::Text, Some(Gap::default()));
+    }
+}
+
+impl ToolCallParser for XmlFormat {
+    fn text(&mut self, text: &str, out: &mut Vec<Piece>) {
+        let mut held = std::mem::take(&mut self.held);
+        held.push_str(text);
+        let (mut rest, mut waits) = (held.as_str(), false);
+        while !waits {
+            (rest, waits) = self.step(rest, out);
+        }
+        held.drain(..held.len() - rest.len());
+        self.held = held;
+    }
+
+    fn special(&mut self, token: &str, out: &mut Vec<Piece>) {
+        // Tokenizers may have tags, or their beginnings such as `<param`, as special tokens.
+        let Dialect { function, parameter, parameter_close, .. } = self.dialect;
+        let tags = [CALL_OPEN, CALL_CLOSE, function.0, FUNCTION_CLOSE, parameter.0, parameter_close, CDATA.0, CDATA.1];
+        if tags.iter().any(|tag| tag.starts_with(token)) {
+            self.text(token, out);
+        }
+    }
+
+    fn finish(&mut self, out: &mut Vec<Piece>) {
+        let held = std::mem::take(&mut self.held);
+        match std::mem::replace(&mut self.state, State::Text) {
+            State::Text => self.content(&held, out),
+            State::Wrapper => self.end_call(out),
+            State::Function | State::ValueStart(_) | State::Value(..) => {}
+        }
+    }
+}
