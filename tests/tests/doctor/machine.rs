@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::Ticket;
 use starling_protocol::Hash;
-use starling_tests::{Role, TestMesh, patience, starling_binary};
+use starling_tests::{Role, TestMesh, patience, repository, starling_binary};
 use std::process::Command;
 use std::time::Instant;
 
@@ -62,6 +62,24 @@ fn a_container_and_a_disk_that_are_too_small_for_the_model_are_named() -> anyhow
                      echo \"1 0 0:1 / $DATA rw - cgroup2 cgroup2 rw\" > mounts && mount --bind mounts /proc/$$/mountinfo";
     found_apart(container, &options, "memory-short", "allows 1.0 GiB of the machine's")?;
     found_apart("mount -t tmpfs -o size=1g starling-test \"$DATA\"", &options, "disk-full", "has capacity for")
+}
+
+#[test]
+fn a_chat_template_that_fails_or_whose_calls_cannot_be_parsed_is_named() -> anyhow::Result<()> {
+    let (model, embedded) = (tempfile::tempdir()?, repository().join("node/embedded"));
+    for name in ["config.json", "tokenizer.json", "tokenizer_config.json"] {
+        std::fs::copy(embedded.join(name), model.path().join(name))?;
+    }
+    let good = std::fs::read_to_string(embedded.join("chat_template.jinja"))?;
+    let options = ["--device", "cpu", "--model", &format!("m={}", model.path().display())];
+    for (template, id, what) in [
+        (format!("{good}{{{{ tools | length }}}}"), "template-fails", "cannot calculate length"),
+        (good.replace("<|call|>", "CALL "), "template-tools", "CALL starling_forecast"),
+    ] {
+        std::fs::write(model.path().join("chat_template.jinja"), template)?;
+        found_under(&["env"], &options, id, what)?;
+    }
+    Ok(())
 }
 
 #[test]

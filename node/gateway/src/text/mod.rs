@@ -170,8 +170,10 @@ impl ChatFormat {
         let shown = with_tools.as_deref().unwrap_or(&source);
         let configured = tokenizer_config["tool_format"].as_str().map(ToolFormat::named).transpose()?;
         // A template that renders no calls may still describe their format to the model.
-        let tool_format = configured.or_else(|| ToolFormat::marked_in(shown)).unwrap_or(ToolFormat::Json);
-        let thinks = [&source, shown].iter().any(|t| t.contains(tools::THINK_OPEN) || t.contains(tools::THINK_CLOSE));
+        // `<|call|>` means something else in the templates of others.
+        let described = ToolFormat::marked_in(shown).filter(|format| *format != ToolFormat::StarlingByte);
+        let tool_format = configured.or(described).unwrap_or(ToolFormat::Json);
+        let thinks = source.contains(tools::THINK_OPEN) || shown.contains(tools::THINK_OPEN);
         let context_len = [&config, &config["text_config"]]
             .iter()
             .find_map(|c| c["max_position_embeddings"].as_u64())

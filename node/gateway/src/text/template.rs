@@ -90,7 +90,12 @@ impl ChatTemplate {
 
     /// Variables that the template's variants read without having set them.
     pub(super) fn reads(&self) -> HashSet<String> {
-        self.env.templates().flat_map(|(_, template)| template.undeclared_variables(false)).collect()
+        let mut names = HashSet::new();
+        for (_, template) in self.env.templates() {
+            names.extend(template.undeclared_variables(false));
+            names.extend(defaulted(template.source()).map(str::to_owned));
+        }
+        names
     }
 
     pub(super) fn render(
@@ -114,6 +119,16 @@ impl ChatTemplate {
         };
         stacker::grow(STACK_LEN_BYTES, render).map_err(|e| FormatError::Render(chain(&e)))
     }
+}
+
+/// The variables that get a default by `{% set x = x if x is defined else … %}`. minijinja counts them as set before
+/// they are read.
+fn defaulted(source: &str) -> impl Iterator<Item = &str> {
+    source.split("{%").filter_map(|tag| {
+        let statement = tag.split_once("%}")?.0.trim_start_matches(['-', '+']).trim_start();
+        let (name, value) = statement.strip_prefix("set ")?.split_once('=')?;
+        value.split(|c: char| !c.is_alphanumeric() && c != '_').find(|word| *word == name.trim())
+    })
 }
 
 /// Replaces `transformers`' own block `generation`, which marks an assistant's text, by a block that always holds: the
