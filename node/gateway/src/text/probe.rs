@@ -168,9 +168,11 @@ impl ChatFormat {
         count: usize,
     ) -> Result<Option<Vec<u32>>, FormatError> {
         let with_text = self.sample(&[question(), message("assistant", MARK)], context, false)?;
-        let before = self.encode(with_text.rsplit_once(MARK).map_or("", |(before, _)| before))?;
+        let (before, after) = with_text.rsplit_once(MARK).unwrap_or_default();
+        let (before, after) = (self.encode(before)?, self.encode(after)?);
         let mut ids = self.encode(&self.sample(&[question(), calls(id, count)], context, false)?)?;
         ids.drain(..before.iter().zip(&ids).take_while(|(a, b)| a == b).count());
+        ids.truncate(ids.len() - after.iter().rev().zip(ids.iter().rev()).take_while(|(a, b)| a == b).count());
         let complete = self.decode_all(&ids).matches(FUNCTION).count() >= count;
         ids.truncate(ids.iter().position(|id| self.stop_ids.contains(id)).unwrap_or(ids.len()));
         Ok(complete.then_some(ids))

@@ -347,6 +347,8 @@ fn the_format_of_calls_is_the_one_that_the_template_renders() {
 fn defects_of_a_template_are_named_when_it_is_loaded() {
     let problems = |template: String| format(&template, &SPECIALS).problems().to_vec();
     let fails = |condition: &str| format!("{}{{{{ raise_exception('no') if {condition} }}}}", own("xml_lines"));
+    // Text that ends every message is no part of a call.
+    assert_eq!(problems(own("xml_lines").replace("<|end|>", "END")), []);
     assert_eq!(problems(fails("add_generation_prompt")), [TemplateProblem::Prompt("no".into())]);
     assert_eq!(problems(fails("tools")), [TemplateProblem::Tools("no".into())]);
     assert_eq!(problems(fails("messages[-1].tool_calls")), [TemplateProblem::Calls("no".into())]);

@@ -13,7 +13,7 @@ pub struct JsonFormat {
 
 #[derive(Debug)]
 enum State {
-    /// Only white space came so far.
+    /// Only white space, or a part of [`MISTRAL_TAG`], came so far.
     Start(String),
     Calls(Box<Calls>),
     Text,
@@ -38,16 +38,18 @@ impl ToolCallParser for JsonFormat {
             State::Start(space) => {
                 space.push_str(text);
                 let text = std::mem::take(space);
-                match text.trim_start().chars().next() {
-                    None => *space = text,
-                    Some('{' | '[') => {
-                        self.state = State::Calls(Box::new(Calls::of(self.names.clone())));
-                        self.text(&text, out);
-                    }
-                    Some(_) => {
-                        content(&text, out);
-                        self.state = State::Text;
-                    }
+                let begun = text.trim_start();
+                if MISTRAL_TAG.starts_with(begun) {
+                    *space = text;
+                } else if begun.starts_with(['{', '[']) {
+                    // Some tokenizers have no special token for the tag.
+                    let rest = begun.strip_prefix(MISTRAL_TAG).unwrap_or(begun);
+                    let before = &text[..text.len() - rest.len()];
+                    self.state = State::Calls(Box::new(Calls::of(self.names.clone(), before)));
+                    self.text(rest, out);
+                } else {
+                    content(&text, out);
+                    self.state = State::Text;
                 }
             }
             State::Calls(calls) => {

@@ -215,8 +215,9 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn of(names: Vec<String>) -> Self {
-        Self { names: Some(names), ..Self::default() }
+    /// Calls of these functions after the text `before`, which is dropped if a call follows.
+    pub(super) fn of(names: Vec<String>, before: &str) -> Self {
+        Self { names: Some(names), loose: before.to_owned(), ..Self::default() }
     }
 
     /// Takes text. Returns the length of the part that belongs to calls; if that is not all, the calls are over.

@@ -154,6 +154,7 @@ fn hermes_calls_are_told_from_text() {
 fn an_answer_in_json_is_a_call_only_if_it_calls_an_offered_function() {
     check(json, r#"{"name": "calc", "parameters": {"x": 1}}"#, call("calc", r#"{"x": 1}"#));
     check(json, r#"<|python_tag|>{"name": "b", "arguments": {}}"#, call("b", "{}"));
+    check(json, r#"[TOOL_CALLS][{"name": "b", "arguments": {}, "id": "a1b2c3d4e"}]"#, call("b", "{}"));
     let two = call("b", "{}").into_iter().chain(call("calc", "{}"));
     check(json, r#"{"name": "b", "arguments": {}}; {"name": "calc", "arguments": {}}"#, two.clone());
     check(json, r#" [{"name": "b", "arguments": {}}, {"name": "calc", "arguments": {}}]"#, two);
@@ -162,6 +163,7 @@ fn an_answer_in_json_is_a_call_only_if_it_calls_an_offered_function() {
         r#"{"answer": {"name": "calc", "arguments": {}}}"#,
         r#"Well: {"name": "calc", "arguments": {}}"#,
         "[1, 2]",
+        "[TOOL_CALLS] none",
         "{",
         " ",
     ] {
