@@ -23,6 +23,7 @@ mod reach;
 mod redactor;
 mod store;
 pub mod target;
+mod template;
 pub mod trial;
 mod version;
 
@@ -63,7 +64,7 @@ async fn examine(node: Node, data: DataDir, args: RunArgs) -> anyhow::Result<Dia
 
 /// Runs all checks at once.
 pub async fn check(target: &Target) -> Report {
-    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 15] = [
+    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 16] = [
         ("version", aside(target, version::look)),
         ("identity", aside(target, identity::look)),
         ("clock", clock::look(target).boxed()),
@@ -73,6 +74,7 @@ pub async fn check(target: &Target) -> Report {
         ("link", link::look(target).boxed()),
         ("disk", aside(target, disk::look)),
         ("memory", aside(target, memory::look)),
+        ("chat template", aside(target, template::look)),
         ("device", device::look(target).boxed()),
         ("processor", aside(target, processor::look)),
         ("limits", aside(target, limits::look)),

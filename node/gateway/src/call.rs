@@ -4,7 +4,7 @@
 //! them every [`crate::backend::GenerateStream`]. They reach the tree only when all their answers are complete,
 //! together.
 
-use crate::answer::CompletionReader;
+use crate::answer::{CompletionReader, Parsing};
 use crate::api::error::Overlong;
 use crate::api::{ApiError, CallPermit};
 use crate::backend::{BackendError, CompletionEvent};
@@ -13,7 +13,7 @@ use crate::gateway::Inner;
 use crate::request::{Chat, Conversation, Prompt, Request};
 use crate::role_bindings::RoleTarget;
 use crate::settings::Settings;
-use crate::text::{ChatFormat, ToolCallParser};
+use crate::text::ChatFormat;
 use axum::http::StatusCode;
 use futures::{FutureExt, Stream};
 use starling_protocol::assignment::Purpose;
@@ -185,15 +185,15 @@ impl Target {
             }
         };
         if let Some(text) = suffix {
-            return Ok(format.encode(&(text + conversation.tail))?);
+            return Ok(format.encode(&conversation.prompt(text))?);
         }
         plan.discard_history("template rewrites history");
         self.encode_all(conversation)
     }
 
     fn encode_all(&self, conversation: &Conversation<'_>) -> Result<Vec<u32>, ApiError> {
-        let Conversation { messages, context, tail, .. } = conversation;
-        Ok(self.format.encode(&(self.format.render_full(messages, context, true)? + tail))?)
+        let Conversation { messages, context, .. } = conversation;
+        Ok(self.format.encode(&conversation.prompt(self.format.render_full(messages, context, true)?))?)
     }
 
     /// The ids of a prompt that has no history.
@@ -348,15 +348,10 @@ impl Call {
         settings: Settings,
     ) -> Result<Self, ApiError> {
         let started = Instant::now();
-        let (grammar, parsing) = match &prompt {
-            Prompt::Chat(chat) => {
-                let grammar = settings.grammar(chat, &target.format)?;
-                (grammar, Parsing { tools: settings.callable(chat), thoughts: !chat.no_thoughts })
-            }
-            Prompt::Text(_) | Prompt::Tokens(_) => (None, Parsing { tools: None, thoughts: false }),
-        };
-        let bound = grammar.is_some();
+        let parsing = Parsing::of(&prompt, &settings);
         let (prompt, recording) = target.prepare(&inner, prompt)?;
+        let grammar = settings.grammar(&parsing, &target.format, &prompt)?;
+        let bound = grammar.is_some();
         let sampling = settings.sampling(&target.defaults, target.greedy);
         let mut call = Self {
             created: inner.backend.now().0 / 1000,
@@ -449,7 +444,8 @@ impl Call {
             futures::future::try_join_all(all).await
         };
         let streams = streams.map_err(|e| self.settings.engine_error(e))?;
-        let answer = |stream| CompletionReader::new(stream, Arc::clone(format), parsing.parser(format), &self.settings);
+        let parser = || parsing.parser(format, &self.request.prompt);
+        let answer = |stream| CompletionReader::new(stream, Arc::clone(format), parser(), &self.settings);
         self.answers.extend(streams.into_iter().map(answer));
         Ok(())
     }
@@ -531,19 +527,6 @@ impl Call {
         }
         state.last_activity = now;
         Ok(())
-    }
-}
-
-/// Settings for splitting a call's answers.
-struct Parsing {
-    /// Functions that may be called; `None` if calls are not looked for.
-    tools: Option<Vec<String>>,
-    thoughts: bool,
-}
-
-impl Parsing {
-    fn parser(&self, format: &ChatFormat) -> Box<dyn ToolCallParser> {
-        format.parser(self.tools.clone(), self.thoughts)
     }
 }
 

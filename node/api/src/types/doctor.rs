@@ -59,6 +59,8 @@ faults! {
     Threads = "threads",
     OpenFiles = "open-files",
     Sandbox = "sandbox",
+    TemplateFails = "template-fails",
+    TemplateTools = "template-tools",
     AgentFails = "agent-fails",
     StoreFails = "store-fails",
     StoreCorrupt = "store-corrupt",

@@ -1,4 +1,4 @@
-//! Answers that are tool calls without tags: those of Llama 3, and of models without a form of their own.
+//! Answers that are tool calls without tags: those of Llama 3 and Mistral, and of models without a form of their own.
 
 use super::object::Calls;
 use super::{Piece, ToolCallParser, content};
@@ -13,14 +13,16 @@ pub struct JsonFormat {
 
 #[derive(Debug)]
 enum State {
-    /// Only white space came so far.
+    /// Only white space, or a part of [`MISTRAL_TAG`], came so far.
     Start(String),
     Calls(Box<Calls>),
     Text,
 }
 
 /// Token that Llama 3 may write before a call.
-const PYTHON_TAG: &str = "<|python_tag|>";
+pub(crate) const PYTHON_TAG: &str = "<|python_tag|>";
+/// Token that Mistral's models write before a list of calls.
+pub(crate) const MISTRAL_TAG: &str = "[TOOL_CALLS]";
 
 impl JsonFormat {
     /// A parser for calls of these functions.
@@ -36,16 +38,18 @@ impl ToolCallParser for JsonFormat {
             State::Start(space) => {
                 space.push_str(text);
                 let text = std::mem::take(space);
-                match text.trim_start().chars().next() {
-                    None => *space = text,
-                    Some('{' | '[') => {
-                        self.state = State::Calls(Box::new(Calls::of(self.names.clone())));
-                        self.text(&text, out);
-                    }
-                    Some(_) => {
-                        content(&text, out);
-                        self.state = State::Text;
-                    }
+                let begun = text.trim_start();
+                if MISTRAL_TAG.starts_with(begun) {
+                    *space = text;
+                } else if begun.starts_with(['{', '[']) {
+                    // Some tokenizers have no special token for the tag.
+                    let rest = begun.strip_prefix(MISTRAL_TAG).unwrap_or(begun);
+                    let before = &text[..text.len() - rest.len()];
+                    self.state = State::Calls(Box::new(Calls::of(self.names.clone(), before)));
+                    self.text(rest, out);
+                } else {
+                    content(&text, out);
+                    self.state = State::Text;
                 }
             }
             State::Calls(calls) => {
@@ -62,7 +66,7 @@ impl ToolCallParser for JsonFormat {
     }
 
     fn special(&mut self, token: &str, out: &mut Vec<Piece>) {
-        if token == PYTHON_TAG {
+        if token == PYTHON_TAG || token == MISTRAL_TAG {
             self.finish(out);
             self.state = State::Start(String::new());
         }
