@@ -36,16 +36,19 @@ fn raft(request: &impl serde::Serialize) -> (Service, Vec<u8>) {
 
 /// A call of `from` that needs `action` and changes nothing; `None` for those that are no calls.
 fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
-    // Fields that are left out read as zeros.
+    // Each Raft request begins with its vote, and the fields that are left out read as zeros.
     #[derive(serde::Serialize)]
-    struct Zeros {}
+    struct Fields {
+        vote: openraft::Vote<openraft::impls::leader_id_std::LeaderId<u64, NodeId>>,
+    }
+    let fields = Fields { vote: openraft::Vote::new(1, from) };
     #[derive(serde::Serialize)]
     #[expect(dead_code, reason = "the variants give each other their numbers")]
     enum RaftRequest {
-        Append(Zeros),
-        Vote(Zeros),
-        PreVote(Zeros),
-        Transfer(Zeros),
+        Append(Fields),
+        Vote(Fields),
+        PreVote(Fields),
+        Transfer(Fields),
     }
     let ask = |ask| (Service::Leader, encode(&LeaderCall { model: model(), ask }));
     let propose = |entry| ask(Ask::Propose { entry: Box::new(Verbatim::new(entry)) });
@@ -56,7 +59,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Action::Generate | Action::AnnounceModel => return None,
         Action::Membership => (Service::Swim, Vec::new()),
         Action::ListModels => question(ModelsCall::List),
-        Action::HandOver => raft(&RaftRequest::Transfer(Zeros {})),
+        Action::HandOver => raft(&RaftRequest::Transfer(fields)),
         Action::Decide => {
             let decision = InterimRoster::decision(Change::Invite { node: id(2) }, Timestamp(1));
             question(ModelsCall::Decided(Box::new(SignedDecision::seal(decision, &TestKey(id(1))))))
@@ -79,8 +82,8 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Action::ReadUnreached => question(ModelsCall::Unreached),
         Action::CallIntoGroup => ask(Ask::Join { lineage: Lineage::default() }),
         Action::Survey => ask(Ask::Survey),
-        Action::Stand => raft(&RaftRequest::Vote(Zeros {})),
-        Action::Lead => raft(&RaftRequest::Append(Zeros {})),
+        Action::Stand => raft(&RaftRequest::Vote(fields)),
+        Action::Lead => raft(&RaftRequest::Append(fields)),
         Action::CreateModel => propose(ControlEntry::ModelCreated {
             model: model(),
             weights: Manifest::of(b""),
