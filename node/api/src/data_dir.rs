@@ -53,6 +53,9 @@ pub struct MeshFile {
     /// The members, invitations and decisions, while the mesh has no model whose log keeps them.
     #[serde(default, with = "signed_text", skip_serializing_if = "Option::is_none")]
     pub interim: Option<InterimRoster>,
+    /// Whether the mesh has a model.
+    #[serde(default)]
+    pub has_models: bool,
 }
 
 impl From<&MeshFile> for Invitation {
@@ -64,6 +67,7 @@ impl From<&MeshFile> for Invitation {
             credential: mesh.credential.clone(),
             founder,
             interim: mesh.interim.clone(),
+            had_models: mesh.has_models,
         }
     }
 }

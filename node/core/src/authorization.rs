@@ -31,6 +31,8 @@ pub struct Invitation {
     pub founder: Option<NodeId>,
     /// What the node's last run knew, if the mesh had no model then.
     pub interim: Option<InterimRoster>,
+    /// Whether the mesh had a model when the node last ran.
+    pub had_models: bool,
 }
 
 /// An attempt that was refused to a node without a say.

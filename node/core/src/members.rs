@@ -3,6 +3,7 @@
 use crate::NodeCore;
 use crate::authorization::Authorization;
 use crate::models::LeaderError;
+use futures::future::join_all;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::roster::{
     Change, Credential, Decision, InterimRoster, Level, Roster, RosterError, SignedDecision,
@@ -20,6 +21,8 @@ const TRIES: usize = 8;
 const HEARS_WITHIN: Duration = Duration::from_secs(4);
 /// A decision that the leader confirmed and kept back is logged within this time, by the leader that replaces it.
 const SHOWN_WITHIN: Duration = Duration::from_secs(15);
+/// Members that are asked whether the mesh has a model that this node has not heard of yet.
+const ASKED_FOR_MODELS: usize = 8;
 /// An invitation is shown for so long after its end: clocks of a mesh are less than a day apart.
 const SHOWN_AFTER: Duration = Duration::from_secs(86_400);
 
@@ -82,14 +85,20 @@ impl NodeCore {
     /// [`NodeCore::decide`] while the mesh has no model. Live members are told at once; others ask when they are back.
     ///
     /// # Errors
-    /// [`RosterError`]; nothing has changed.
+    /// [`RosterError`]; nothing has changed. [`RosterError::OtherRoster`]: the mesh has a model after all, whose log
+    /// would never get the decision.
     pub async fn decide_interim(&self, change: Change, signer: &dyn Signer) -> Result<bool, RosterError> {
         self.welcome();
         let told: Vec<NodeId> = self.membership().live().into_iter().filter(|n| self.authorization().has(*n)).collect();
+        let lists =
+            join_all(told.iter().take(ASKED_FOR_MODELS).map(|node| self.question(*node, &ModelsCall::List))).await;
+        if self.has_models() || lists.iter().flatten().any(|reply| reply.models.iter().any(|a| !a.dropped)) {
+            return Err(RosterError::OtherRoster);
+        }
         let signed = SignedDecision::seal(InterimRoster::decision(change, (self.clock())()), signer);
         let changed = self.authorization().decide_interim(&signed)?;
         let call = ModelsCall::Decided(Box::new(signed));
-        let _replies = futures::future::join_all(told.into_iter().map(|node| self.question(node, &call))).await;
+        let _replies = join_all(told.into_iter().map(|node| self.question(node, &call))).await;
         Ok(changed)
     }
 

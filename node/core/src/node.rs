@@ -106,6 +106,7 @@ pub struct NodeCore {
     record: Mutex<NodeRecord>,
     /// What the node was given to come in.
     invitation: Option<Credential>,
+    had_models: bool,
     signer: Arc<dyn Signer>,
     verifier: Arc<dyn Verifier>,
     services: Services,
@@ -195,6 +196,7 @@ impl NodeCore {
             roles: config.roles,
             record: Mutex::new(config.record),
             invitation: config.invitation.credential,
+            had_models: config.invitation.had_models,
             signer,
             verifier,
             services,
@@ -251,6 +253,12 @@ impl NodeCore {
     /// The invitation by which this node came.
     pub(crate) fn invitation(&self) -> Option<&Credential> {
         self.invitation.as_ref()
+    }
+    /// Whether the mesh has a model, as far as this node knows now or knew when it last ran.
+    #[must_use]
+    pub fn has_models(&self) -> bool {
+        let known = self.services.models.reported();
+        if known.is_empty() { self.had_models } else { known.iter().any(|a| !a.dropped) }
     }
     /// Signs as this node.
     #[must_use]

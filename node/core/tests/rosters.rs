@@ -7,7 +7,7 @@ use starling_fixtures::record;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::record::{NodeRecord, Role, SignedRecord};
-use starling_protocol::roster::{Change, Credential, Grant, Level, SignedGrant, Whom};
+use starling_protocol::roster::{Change, Credential, Grant, Level, RosterError, SignedGrant, Whom};
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, RolloutCall, RolloutReply, Service};
 use starling_protocol::{Hash, ModelName, NodeId, Timestamp};
 use std::collections::BTreeMap;
@@ -104,7 +104,7 @@ async fn a_model_of_its_own_gives_a_banned_node_nothing_of_the_others() {
 fn ticket(node: u8, key: u8, uses: u32) -> Invitation {
     let grant = SignedGrant::seal(Grant { key: id(key), uses, expires: Timestamp(u64::MAX) }, &TestKey(id(1)));
     let credential = (node != 1).then(|| Credential::new(grant, &TestKey(id(key)), id(node)));
-    Invitation { trusted: Some([id(1)].into()), credential, founder: Some(id(1)), interim: None }
+    Invitation { trusted: Some([id(1)].into()), credential, founder: Some(id(1)), ..Invitation::default() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,6 +139,14 @@ async fn tickets_and_bans_hold_before_the_first_model_and_over_a_restart() {
     let levels = [Level::Owner, Level::Owner, Level::ShutOut, Level::Stranger, Level::Stranger];
     assert_eq!([1, 80, 4, 5, 6].map(|n| roster.level(id(n))), levels);
     assert_eq!(world.core(id(3)).authorization().level(id(5)), Level::Stranger);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_that_has_not_heard_of_its_model_since_a_restart_decides_nothing_alone() {
+    let mut world = World::new();
+    world.start_as(id(1), Role::Client, Invitation { had_models: true, ..ticket(1, 0, 1) }).await;
+    let decided = world.as_node(id(1), world.core(id(1)).decide_interim(ban(2), &TestKey(id(1)))).await;
+    assert_eq!(decided, Err(RosterError::OtherRoster));
 }
 
 #[tokio::test(start_paused = true)]

@@ -151,7 +151,14 @@ mod tests {
         let network = Hash::of(b"mesh");
         let there = mesh_of(network).await;
         let gone = (NodeId(Identity::generate().node_id().0), vec!["/ip4/127.0.0.1/tcp/1".to_owned()]);
-        let file = |network, nodes| MeshFile { network, nodes, trusted: None, credential: None, interim: None };
+        let file = |network, nodes| MeshFile {
+            network,
+            nodes,
+            trusted: None,
+            credential: None,
+            interim: None,
+            has_models: false,
+        };
         target.data.write_mesh(&file(network, vec![gone.clone(), (there.local(), there.addresses())])).unwrap();
         assert_eq!(ids(&look(&target).await), [""; 0]);
         target.data.write_mesh(&file(network, vec![gone])).unwrap();

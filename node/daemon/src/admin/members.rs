@@ -132,9 +132,9 @@ pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersC
     };
     if is_interim {
         core.decide_interim(change.clone(), signer).await.map_err(|why| match why {
-            RosterError::OtherRoster => {
-                AdminError::failed("the mesh's members are not known here yet: try again in a few seconds")
-            }
+            RosterError::OtherRoster => AdminError::failed(
+                "the mesh has a model that this node has not heard of yet: try again once it reaches a server",
+            ),
             why => AdminError::conflict(why),
         })?;
     }

@@ -28,7 +28,14 @@ pub(crate) fn mesh_of(data: &DataDir, node: NodeId, ticket: Option<Ticket>) -> a
 /// A new mesh. Its id is the hash of its first owner's key, so that nobody else can claim to have begun it.
 fn begun_by(node: NodeId) -> MeshFile {
     let trusted = Some(BTreeSet::from([node]));
-    MeshFile { network: Hash::of(node.as_bytes()), nodes: Vec::new(), trusted, credential: None, interim: None }
+    MeshFile {
+        network: Hash::of(node.as_bytes()),
+        nodes: Vec::new(),
+        trusted,
+        credential: None,
+        interim: None,
+        has_models: false,
+    }
 }
 
 /// The mesh of `ticket`, which this folder may have `known` from an earlier run.
@@ -58,6 +65,7 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, now: Timestamp)
             trusted: Some(named),
             credential,
             interim: None,
+            has_models: false,
         });
     };
     // Services start a node by the same ticket each time, when what the last run learned counts more.

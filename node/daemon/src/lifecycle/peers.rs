@@ -38,9 +38,10 @@ pub(crate) async fn remember_peers(data: DataDir, mut mesh: MeshFile, node: Node
         mesh.nodes.retain(|(peer, _)| !is_over(membership, *peer));
         let mut changed = mesh.nodes.len() < many;
         let trusted = node.core.authorization().trusted(PEERS_REMEMBERED);
-        let interim = node.core.authorization().interim();
-        if trusted != mesh.trusted || interim != mesh.interim {
-            (mesh.trusted, mesh.interim) = (trusted, interim);
+        let has_models = node.core.has_models();
+        let interim = node.core.authorization().interim().filter(|_| !has_models);
+        if trusted != mesh.trusted || interim != mesh.interim || has_models != mesh.has_models {
+            (mesh.trusted, mesh.interim, mesh.has_models) = (trusted, interim, has_models);
             changed = true;
         }
         for peer in live.iter().copied() {
