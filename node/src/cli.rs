@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 /// Trains LLM agents with reinforcement learning on a peer-to-peer mesh.
 #[derive(Debug, Parser)]
-#[command(name = "starling", version, propagate_version = true, max_term_width = 100)]
+#[command(name = "starling", version, max_term_width = 100)]
 pub struct Cli {
     /// The node's data directory, which holds its identity, store and admin token [default: ~/.starling].
     #[arg(long, global = true, env = "STARLING_DATA", value_name = "DIR")]
@@ -427,7 +427,7 @@ pub enum RolloutCommand {
 /// `checkpoint`.
 #[derive(Debug, Subcommand)]
 pub enum CheckpointCommand {
-    /// Write the newest committed version to a directory that `transformers` can load.
+    /// Write a committed version to a directory that `transformers` can load.
     #[command(after_help = "Example:\n  starling checkpoint export starling-byte --out ./trained")]
     Export {
         /// The model's name.
@@ -435,6 +435,10 @@ pub enum CheckpointCommand {
         /// The output directory, which must be empty or not exist yet.
         #[arg(long)]
         out: PathBuf,
+        /// The version to write, as `starling checkpoint list` shows it. Nodes keep the weights of the newest five
+        /// versions. Default: the newest.
+        #[arg(long, conflicts_with = "base")]
+        version: Option<String>,
         /// Write the LoRA adapters of a job with `[trainer.lora]` instead, in PEFT format: `adapter_config.json` and
         /// `adapter_model.safetensors`. They apply to the weights that the job started from, which --base writes.
         #[arg(long)]
@@ -496,4 +500,20 @@ pub struct DemoArgs {
     /// The output directory for the report.
     #[arg(long, default_value = "report")]
     pub report: PathBuf,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::error::ErrorKind;
+
+    #[test]
+    fn only_the_program_itself_prints_its_version() {
+        let parse = |line: &str| Cli::try_parse_from(line.split(' ')).map(|cli| cli.command).map_err(|e| e.kind());
+        assert_eq!(parse("starling --version").unwrap_err(), ErrorKind::DisplayVersion);
+        let evaluate = parse("starling job evaluate tasks.csv --model m --version 2");
+        assert_eq!(evaluate.unwrap_err(), ErrorKind::UnknownArgument);
+        let export = parse("starling checkpoint export m --version 2 --out x").unwrap();
+        assert!(matches!(export, Command::Checkpoint(CheckpointCommand::Export { version: Some(v), .. }) if v == "2"));
+    }
 }

@@ -7,7 +7,7 @@ use clap::Parser;
 use starling_api::BadInput;
 use starling_api::client::AdminClient;
 use starling_api::data_dir::DataDir;
-use starling_api::types::models::{ExportPart, ModelChange};
+use starling_api::types::models::{CheckpointQuery, ExportPart, ModelChange};
 use starling_api::units::{harmless, parse_time};
 use starling_bench::{benchmarks, pretrain};
 use starling_bootstrap::ticket::Ticket;
@@ -139,13 +139,13 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Group(GroupCommand::Reopen { model }) => group::reopen(&client()?, &model, json).await?,
         Command::Rollout(RolloutCommand::List { job, limit }) => rollout::list(&client()?, &job, limit, json).await?,
         Command::Rollout(RolloutCommand::Show { id }) => rollout::show(&client()?, &id, json).await?,
-        Command::Checkpoint(CheckpointCommand::Export { model, out, adapter, base }) => {
+        Command::Checkpoint(CheckpointCommand::Export { model, out, version, adapter, base }) => {
             let part = match (adapter, base) {
                 (true, _) => ExportPart::Adapter,
                 (_, true) => ExportPart::Base,
                 _ => ExportPart::Model,
             };
-            checkpoint::export_command(&client()?, &model, &out, part, json).await?;
+            checkpoint::export_command(&client()?, &model, &out, &CheckpointQuery { part, version }, json).await?;
         }
         Command::Checkpoint(CheckpointCommand::List) => checkpoint::list(&client()?, json).await?,
         Command::Pretrain(args) => tokio::task::block_in_place(|| pretrain::pretrain(&args, json))?,

@@ -154,6 +154,8 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         (&post, "/models/{model}", model.to_vec(), json!({ "move": [] })),
         (&get, "/steps/{model}", model.to_vec(), json!({})),
         (&post, "/checkpoints/{model}", model.to_vec(), json!({ "out": out })),
+        // Its success is an archive, so only its error is JSON.
+        (&get, "/checkpoints/{model}", vec![model[0], ("version", "9")], json!({})),
         (&post, "/reopen/{model}", model.to_vec(), json!({})),
         (&get, "/agents", vec![], json!({})),
         (&post, "/agents", vec![], json!({ "change": "unpin" })),

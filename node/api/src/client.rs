@@ -1,13 +1,19 @@
 //! The command line's side of the admin routes.
 
 use crate::BadInput;
+use crate::checkpoint::{self, CheckpointFiles, VERSION_HEADER};
 use crate::data_dir::DataDir;
 use crate::progress::Progress;
-use crate::routes::{self, Input, PREFIX, Route};
+use crate::routes::{self, Input, PREFIX, Query, Route};
 use crate::types::ErrorResponse;
+use crate::types::models::CheckpointQuery;
+use crate::units::show_bytes;
 use anyhow::{Context, anyhow};
-use reqwest::{Request, StatusCode};
+use bytes::Bytes;
+use reqwest::{Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
+use starling_protocol::PolicyVersion;
+use std::path::Path;
 use std::time::Duration;
 
 /// Time limit of a request: a change waits for an election.
@@ -16,6 +22,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 const LONG_LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// How often a node that has not answered yet is asked what it does.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+const OTHER_RELEASE: &str = "the node's response is not what this release expects: restart the node with this program";
 
 /// Talks to the node that runs on a data folder.
 #[derive(Debug, Clone)]
@@ -80,7 +88,31 @@ impl AdminClient {
         input: &I::Value,
         work: impl Fn() -> String,
     ) -> anyhow::Result<O> {
-        let mut response = std::pin::pin!(self.send(self.request(route, input, LONG_LIMIT)?));
+        self.with_progress(self.send(self.request(route, input, LONG_LIMIT)?), work).await
+    }
+
+    /// Downloads a checkpoint into the directory `out`, and returns its version. Needs a multi-threaded runtime.
+    ///
+    /// # Errors
+    /// As [`Self::call`], or with the path that cannot be written.
+    pub async fn download(
+        &self,
+        route: Route<Query<CheckpointQuery>, CheckpointFiles>,
+        query: &CheckpointQuery,
+        out: &Path,
+    ) -> anyhow::Result<PolicyVersion> {
+        let response = self.respond(self.request(route, query, LONG_LIMIT)?);
+        let response = self.with_progress(response, || "it reads the weights".into()).await?;
+        let version = response.headers().get(VERSION_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let version = PolicyVersion(version.context(OTHER_RELEASE)?);
+        let len_bytes = response.content_length().unwrap_or_default();
+        let body = Download { response, rest: Bytes::new(), read_bytes: 0, len_bytes, progress: Progress::default() };
+        tokio::task::block_in_place(|| checkpoint::unpack(body, out))?;
+        Ok(version)
+    }
+
+    async fn with_progress<T>(&self, response: impl Future<Output = T>, work: impl Fn() -> String) -> T {
+        let mut response = std::pin::pin!(response);
         let mut progress = Progress::default();
         loop {
             if let Ok(response) = tokio::time::timeout(LOOK_EVERY, &mut response).await {
@@ -100,6 +132,11 @@ impl AdminClient {
     }
 
     async fn send<O: DeserializeOwned>(&self, request: Request) -> anyhow::Result<O> {
+        serde_json::from_slice(&self.respond(request).await?.bytes().await?).context(OTHER_RELEASE)
+    }
+
+    /// The node's response, if it is a success.
+    async fn respond(&self, request: Request) -> anyhow::Result<Response> {
         let response = self.http.execute(request).await.map_err(|e| {
             let why = match e.is_timeout() && !e.is_connect() {
                 true => format!("the node at {} has not responded in time; the operation continues there", self.base),
@@ -108,14 +145,40 @@ impl AdminClient {
             anyhow::Error::new(e).context(why)
         })?;
         let status = response.status();
-        let body = response.bytes().await?;
+        anyhow::ensure!(status != StatusCode::METHOD_NOT_ALLOWED, OTHER_RELEASE);
         if !status.is_success() {
+            let body = response.bytes().await?;
             let message = serde_json::from_slice(&body).map(|response: ErrorResponse| response.error.message);
             let error = anyhow!(message.unwrap_or_else(|_no_json| format!("the node returned {status}")));
             // An error that the node finds in the request is the caller's to mend, as if the command had found it.
             return Err(if status == StatusCode::BAD_REQUEST { BadInput::wrap(error) } else { error });
         }
-        serde_json::from_slice(&body)
-            .context("the node's response is not what this release expects: restart the node with this program")
+        Ok(response)
+    }
+}
+
+/// The body of a response for a reader that blocks. Standard error shows its progress.
+struct Download {
+    response: Response,
+    /// The unread part of the last chunk.
+    rest: Bytes,
+    read_bytes: u64,
+    len_bytes: u64,
+    progress: Progress,
+}
+
+impl std::io::Read for Download {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        while self.rest.is_empty() {
+            let chunk = tokio::runtime::Handle::current().block_on(self.response.chunk());
+            let Some(chunk) = chunk.map_err(std::io::Error::other)? else { return Ok(0) };
+            self.read_bytes += chunk.len() as u64;
+            self.rest = chunk;
+            let (read, all) = (show_bytes(self.read_bytes), show_bytes(self.len_bytes));
+            self.progress.say(&format!("writing the checkpoint: {read} of {all}"));
+        }
+        let part = self.rest.split_to(buffer.len().min(self.rest.len()));
+        buffer[..part.len()].copy_from_slice(&part);
+        Ok(part.len())
     }
 }

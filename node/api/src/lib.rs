@@ -3,11 +3,13 @@
 //! [`routes`] declares each route once, with the [`types`] of its request and response. The node's router,
 //! [`client::AdminClient`] and the [`openapi`] document all follow from these declarations.
 
+pub mod checkpoint;
 pub mod client;
 pub mod data_dir;
 #[doc(hidden)]
 pub mod examples;
 pub mod openapi;
+pub mod output;
 pub mod overview;
 pub mod progress;
 pub mod routes;

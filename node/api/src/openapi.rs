@@ -72,8 +72,9 @@ impl Visitor for Generator {
             operation["requestBody"] = json!({ "required": true, "content": content });
         }
         let schema = relocated(self.responses.subschema_for::<O>(), RESPONSE);
+        let media_type = schema["contentMediaType"].as_str().unwrap_or("application/json");
         operation["responses"] = json!({
-            "200": { "description": "Success", "content": { "application/json": { "schema": schema } } },
+            "200": { "description": "Success", "content": { media_type: { "schema": schema } } },
             "default": { "$ref": "#/components/responses/Error" },
         });
         let operations = self.paths.entry(format!("{PREFIX}{path}")).or_insert(Value::Null);

@@ -1,48 +1,39 @@
 //! `starling checkpoint`.
 
+use starling_api::checkpoint::check_empty;
 use starling_api::client::AdminClient;
 use starling_api::routes;
 use starling_api::types::jobs::StepsQuery;
-use starling_api::types::models::{ExportPart, ExportRequest};
-use starling_api::units::{short, show_bytes};
+use starling_api::types::models::{CheckpointQuery, ExportPart, Exported};
+use starling_api::units::short;
 use starling_api::{BadInput, print};
 use starling_protocol::ModelName;
 use std::path::Path;
 
-/// `checkpoint export`.
+/// `checkpoint export`. The command writes the files itself, since the node may not see `out`.
 ///
 /// # Errors
-/// [`BadInput`] for the name, or the node's refusal.
+/// [`BadInput`] for the name, the node's refusal, or a path that cannot be written.
 pub async fn export_command(
     client: &AdminClient,
     model: &str,
     out: &Path,
-    part: ExportPart,
+    query: &CheckpointQuery,
     json: bool,
 ) -> anyhow::Result<()> {
     let model: ModelName = model.parse().map_err(BadInput::wrap)?;
     let out = std::path::absolute(out)?;
-    let request = ExportRequest { out: out.clone(), part };
-    let writing = || match written(&out) {
-        0 => "it reads the weights".into(),
-        bytes => format!("it writes the weights, {} so far", show_bytes(bytes)),
-    };
-    let exported = client.call_long(routes::EXPORT.at(&model), &request, writing).await?;
+    check_empty(&out)?;
+    let version = client.download(routes::CHECKPOINT.at(&model), query, &out).await?;
+    let exported = Exported { model: model.clone(), version, out: out.clone() };
     print(json, &exported, || {
-        let version = exported.version;
-        let what = match part {
+        let what = match query.part {
             ExportPart::Model => "version",
             ExportPart::Adapter => "the adapters of version",
             ExportPart::Base => "the weights before the job that made version",
         };
         format!("wrote {what} {version} of {model} to {}", out.display())
     })
-}
-
-/// Bytes of the files in a folder, which the node writes on this machine.
-fn written(folder: &Path) -> u64 {
-    let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
 /// `checkpoint list`.

@@ -209,18 +209,28 @@ pub struct Reopened {
 pub struct ExportRequest {
     /// An absolute path on the node's machine.
     pub out: PathBuf,
+    #[serde(flatten)]
+    pub checkpoint: CheckpointQuery,
+}
+
+/// The checkpoint to export.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct CheckpointQuery {
     #[serde(default)]
     pub part: ExportPart,
+    /// A committed version, such as `42` or `g1.42`. Default: the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
 }
 
 /// The weights to export.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ExportPart {
-    /// The newest committed version, with its LoRA adapters merged.
+    /// The weights, with their LoRA adapters merged.
     #[default]
     Model,
-    /// The LoRA adapters of the newest step.
+    /// The LoRA adapters alone.
     Adapter,
     /// The weights that the newest job started from, if it needs them as the base of adapters or for a KL penalty.
     Base,

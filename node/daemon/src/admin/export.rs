@@ -1,93 +1,185 @@
-//! Exports of trained models as folders that other programs read.
+//! Exports of trained models as files that other programs read.
 
+use super::AdminError;
 use crate::serving::model_files;
-use anyhow::{Context, bail};
+use axum::body::{Body, Bytes};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER};
+use starling_api::types::models::{CheckpointQuery, ExportPart};
 use starling_core::NodeCore;
-use starling_engine::{Checkpoint, Device, LlamaConfig, SaveDtype, Weights, lora};
+use starling_core::blobs::BlobError;
+use starling_core::maintenance::MaintenanceConfig;
+use starling_core::runtime::blocking;
+use starling_engine::{Device, LlamaConfig, Weights, lora};
+use starling_protocol::manifest::{DeltaManifest, Manifest};
+use starling_protocol::status::ModelStatus;
 use starling_protocol::{ModelName, PolicyVersion};
-use std::path::Path;
-use std::sync::Arc;
+use starling_storage::steps;
+use std::convert::Infallible;
 
-fn check_empty(out: &Path) -> anyhow::Result<()> {
-    if std::fs::read_dir(out).is_ok_and(|mut d| d.next().is_some()) {
-        bail!("{} is not empty", out.display());
-    }
-    Ok(())
+type Files = Vec<(String, Bytes)>;
+
+/// A committed version of a model, and the way to its weights.
+struct Export<'a> {
+    core: &'a NodeCore,
+    model: &'a ModelName,
+    status: ModelStatus,
+    version: PolicyVersion,
+    weights: Manifest,
+    delta: Option<DeltaManifest>,
 }
 
-/// Writes the adapters of the newest step, as PEFT loads them.
-///
-/// # Errors
-/// When the folder is not empty, the model is not trained by adapters, or their state cannot be had.
-pub(crate) async fn adapter(core: &Arc<NodeCore>, model: &ModelName, out: &Path) -> anyhow::Result<PolicyVersion> {
-    check_empty(out)?;
-    let newest = newest(core, model)?;
-    let (version, bytes) = match model_files::adapters(core, model).await.map_err(anyhow::Error::msg)? {
-        Some(adapters) => (newest, adapters),
-        // Steps of former releases have their adapters in the optimizer's state.
-        None => {
-            let found = model_files::optimizer_state(core, model).await.map_err(anyhow::Error::msg)?;
-            let (version, manifest) = found.with_context(|| format!("model {model} has no adapters"))?;
-            (version, core.blobs().fetch(&manifest, &core.models().sources_of(model)).await?)
+/// The files of a checkpoint, from wherever the mesh has its weights.
+pub(super) async fn files(
+    core: &NodeCore,
+    model: &ModelName,
+    CheckpointQuery { part, version }: CheckpointQuery,
+) -> Result<CheckpointFiles, AdminError> {
+    let mut export = Export::newest(core, model).await?;
+    if let Some(version) = version {
+        if part == ExportPart::Base {
+            return Err(AdminError::bad("version: expected none, as only the newest job's base weights are kept"));
         }
-    };
-    let (out, base) = (out.to_owned(), model.to_string());
-    tokio::task::spawn_blocking(move || -> anyhow::Result<()> {
-        let adapter = lora::peft_adapter(&bytes, &base)?;
-        let adapter = adapter.with_context(|| {
-            format!("model {base}: expected adapters in its last step (a job with `trainer.lora`), got none")
+        export = export.at(&version)?;
+    }
+    match part {
+        ExportPart::Model => export.merged().await,
+        ExportPart::Adapter => export.adapter().await,
+        ExportPart::Base => export.base().await,
+    }
+}
+
+/// The response that carries a checkpoint.
+pub(super) fn download(checkpoint: CheckpointFiles) -> Result<Response, AdminError> {
+    let version = checkpoint.version.0.to_string();
+    let pieces = checkpoint.into_archive().map_err(|e| AdminError::failed(format!("{e:#}")))?;
+    let len_bytes = pieces.iter().map(Bytes::len).sum::<usize>().to_string();
+    let headers = [(header::CONTENT_TYPE, MEDIA_TYPE.to_owned()), (header::CONTENT_LENGTH, len_bytes)];
+    let body = Body::from_stream(futures::stream::iter(pieces.into_iter().map(Ok::<_, Infallible>)));
+    Ok((headers, [(VERSION_HEADER, version)], body).into_response())
+}
+
+impl<'a> Export<'a> {
+    /// The version and its weights come from one status, so a step that commits meanwhile cannot mislabel them.
+    async fn newest(core: &'a NodeCore, model: &'a ModelName) -> Result<Self, AdminError> {
+        let mut status = core.model_status(model);
+        if !status.member {
+            let unknown = || AdminError::missing(format!("model {model} is not known on this mesh"));
+            core.models().get(model).ok_or_else(unknown)?;
+            status = core.status_at_group(model).await.map_err(AdminError::failed)?;
+        }
+        let (version, weights) = (status.version.zip(status.weights.clone()))
+            .ok_or_else(|| AdminError::failed(format!("model {model} has no weights yet")))?;
+        Ok(Self { core, model, version, weights, delta: status.weights_delta.clone(), status })
+    }
+
+    /// Goes back to the version that `name` means: `42`, or `g1.42` in a later generation.
+    fn at(self, name: &str) -> Result<Self, AdminError> {
+        let (model, newest) = (self.model, self.version);
+        let number = name.rsplit('.').next().and_then(|number| number.parse().ok()).map(PolicyVersion);
+        let back = number.and_then(|number| newest.steps().checked_sub(number.steps()));
+        let is_named =
+            |v: &PolicyVersion| [v.to_string(), v.0.to_string(), v.steps().to_string()].contains(&name.into());
+        let version = back.map(|back| self.status.lineage.back(newest, back)).filter(is_named).ok_or_else(|| {
+            AdminError::bad(format!("version: expected a version of {model} up to {newest}, got {name:?}"))
         })?;
-        Ok(adapter.save(&out)?)
-    })
-    .await??;
-    Ok(version)
-}
+        if version == newest {
+            return Ok(self);
+        }
+        if version.steps() == 0 {
+            return Err(AdminError::missing(format!(
+                "version 0 of {model} is the model that you imported, and cannot be exported after a step; `--base` \
+                 exports the weights that the newest job started from"
+            )));
+        }
+        let step = steps::step(&**self.core.store(), model, version).map_err(AdminError::failed)?;
+        let step = step.ok_or_else(|| {
+            AdminError::missing(format!(
+                "this node does not store the step that made version {version} of {model}: export it on a server that \
+                 took part in that step"
+            ))
+        })?;
+        Ok(Self { version, weights: step.weights, delta: step.weights_delta, ..self })
+    }
 
-/// The newest committed version of `model` that this node knows of.
-fn newest(core: &NodeCore, model: &ModelName) -> anyhow::Result<PolicyVersion> {
-    Ok(match core.groups().state(model) {
-        Some(s) => s.borrow().version,
-        None => core.models().get(model).with_context(|| format!("model {model} is not known on this mesh"))?.version,
-    })
-}
+    async fn merged(self) -> Result<CheckpointFiles, AdminError> {
+        let sources = self.core.models().sources_of(self.model);
+        let weights = self.core.blobs().fetch_either_way(&self.weights, self.delta.as_ref(), &sources).await;
+        let files = self.hugging_face(weights.map_err(|e| self.unavailable(&e))?).await?;
+        Ok(CheckpointFiles { version: self.version, files })
+    }
 
-/// Writes the newest committed version of `model` as a Hugging Face folder.
-///
-/// # Errors
-/// When the folder is not empty, or weights or files cannot be had.
-pub(crate) async fn model(core: &Arc<NodeCore>, model: &ModelName, out: &Path) -> anyhow::Result<PolicyVersion> {
-    check_empty(out)?;
-    let version = newest(core, model)?;
-    let weights = model_files::weights(core, model).await.map_err(anyhow::Error::msg)?;
-    write(core, model, weights, out).await?;
-    Ok(version)
-}
+    /// The weights that the newest job started from, to which its adapters apply.
+    async fn base(self) -> Result<CheckpointFiles, AdminError> {
+        let base = self.status.reference.as_ref().ok_or_else(|| {
+            AdminError::failed(format!(
+                "model {}: the weights before a job are kept for adapters or a KL, and its last step had neither",
+                self.model
+            ))
+        })?;
+        Ok(CheckpointFiles { version: self.version, files: self.hugging_face(self.fetch(base).await?).await? })
+    }
 
-/// Writes the weights that the newest job of `model` started from, on which its adapters lie, as a Hugging Face folder;
-/// returns the newest version.
-///
-/// # Errors
-/// When the folder is not empty, the mesh does not keep them, or weights or files cannot be had.
-pub(crate) async fn base(core: &Arc<NodeCore>, model: &ModelName, out: &Path) -> anyhow::Result<PolicyVersion> {
-    check_empty(out)?;
-    let version = newest(core, model)?;
-    let found = model_files::reference(core, model).await.map_err(anyhow::Error::msg)?;
-    let weights = found.with_context(|| {
-        format!("model {model}: the weights before a job are kept for adapters or a KL, and its last step had neither")
-    })?;
-    let bytes = core.blobs().fetch(&weights, &core.models().sources_of(model)).await?;
-    write(core, model, bytes, out).await?;
-    Ok(version)
-}
+    /// The adapters, as PEFT loads them.
+    async fn adapter(self) -> Result<CheckpointFiles, AdminError> {
+        let (model, asked) = (self.model, self.version);
+        let none = || {
+            let expected = "expected adapters (a job with `trainer.lora`)";
+            AdminError::failed(format!("model {model}: {expected} in version {asked}, got none"))
+        };
+        let published = match &self.delta {
+            Some(delta) => self.core.blobs().fetch_adapters(&delta.patch, &self.core.models().sources_of(model)).await,
+            None => Ok(None),
+        };
+        let (version, bytes) = match (published.map_err(|e| self.unavailable(&e))?, &self.status.optimizer_state) {
+            (Some(adapters), _) => (asked, adapters),
+            // Steps of former releases have their adapters in the optimizer's state.
+            (None, Some((version, state))) if self.is_newest() => (*version, self.fetch(state).await?),
+            (None, _) => return Err(none()),
+        };
+        let base = model.to_string();
+        let adapter = blocking(move || lora::peft_adapter(&bytes, &base)).await.map_err(AdminError::failed)?;
+        let adapter = adapter.map_err(AdminError::failed)?.ok_or_else(none)?;
+        let files = vec![
+            ("adapter_model.safetensors".into(), adapter.weights.into()),
+            ("adapter_config.json".into(), adapter.config.into()),
+        ];
+        Ok(CheckpointFiles { version, files })
+    }
 
-async fn write(core: &Arc<NodeCore>, model: &ModelName, bytes: Vec<u8>, out: &Path) -> anyhow::Result<()> {
-    let mut files = model_files::fetch(core, model).await.map_err(anyhow::Error::msg)?;
-    let config = files.remove("config.json").context("the model has no config.json")?;
-    let config = LlamaConfig::from_json(&config)?;
-    let out = out.to_owned();
-    tokio::task::spawn_blocking(move || -> anyhow::Result<()> {
-        let weights = Weights::from_safetensors(&config, &bytes, &Device::Cpu)?;
-        Ok(Checkpoint { config, weights, files }.save(&out, SaveDtype::F32)?)
-    })
-    .await?
+    /// The files of a Hugging Face directory with these weights, in f32.
+    async fn hugging_face(&self, stored: Vec<u8>) -> Result<Files, AdminError> {
+        let mut files = model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)?;
+        let config = files.remove("config.json").ok_or_else(|| AdminError::failed("the model has no config.json"))?;
+        let config = LlamaConfig::from_json(&config).map_err(AdminError::failed)?;
+        let convert = move || {
+            let weights = Weights::from_safetensors(&config, &stored, &Device::Cpu).map_err(AdminError::failed)?;
+            drop(stored);
+            let weights = weights.to_safetensors().map_err(AdminError::failed)?;
+            let last = [("model.safetensors".into(), weights), ("config.json".into(), config.to_json().into_bytes())];
+            Ok(files.into_iter().chain(last).map(|(name, content)| (name, content.into())).collect())
+        };
+        blocking(convert).await.map_err(AdminError::failed)?
+    }
+
+    async fn fetch(&self, manifest: &Manifest) -> Result<Vec<u8>, AdminError> {
+        self.core.blobs().fetch(manifest, &self.core.models().sources_of(self.model)).await.map_err(AdminError::failed)
+    }
+
+    fn is_newest(&self) -> bool {
+        self.status.version == Some(self.version)
+    }
+
+    fn unavailable(&self, error: &BlobError) -> AdminError {
+        if self.is_newest() || !matches!(error, BlobError::Unavailable { .. }) {
+            return AdminError::failed(error);
+        }
+        let (version, model, newest) = (self.version, self.model, self.status.version.unwrap_or_default());
+        let kept = MaintenanceConfig::default().versions_kept;
+        AdminError::missing(format!(
+            "the weights of version {version} of {model} are gone: no node that responds stores them. Nodes keep the \
+             newest version, which is {newest}, and the {kept} versions before it"
+        ))
+    }
 }

@@ -2,12 +2,14 @@
 
 use super::{AdminError, export, waits};
 use crate::node::Node;
+use starling_api::checkpoint::check_empty;
 use starling_api::types::models::{
-    ExportPart, ExportRequest, Exported, LeaderReport, ModelChange, ModelChanged, ModelDetails, ModelEntry, ModelList,
-    ModelQuery, ModelView, Reopened,
+    ExportRequest, Exported, LeaderReport, ModelChange, ModelChanged, ModelDetails, ModelEntry, ModelList, ModelQuery,
+    ModelView, Reopened,
 };
 use starling_core::consensus::ReopenError;
 use starling_core::models::LeaderError;
+use starling_core::runtime::blocking;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::ModelAnnouncement;
@@ -91,12 +93,9 @@ pub(super) async fn reopen(node: Node, model: ModelName) -> Result<Reopened, Adm
 }
 
 pub(super) async fn export(node: Node, model: ModelName, request: ExportRequest) -> Result<Exported, AdminError> {
-    let ExportRequest { out, part } = request;
-    let exported = match part {
-        ExportPart::Model => export::model(&node.core, &model, &out).await,
-        ExportPart::Adapter => export::adapter(&node.core, &model, &out).await,
-        ExportPart::Base => export::base(&node.core, &model, &out).await,
-    };
-    let version = exported.map_err(|e| AdminError::failed(format!("{e:#}")))?;
-    Ok(Exported { model, version, out })
+    let ExportRequest { out, checkpoint } = request;
+    check_empty(&out).map_err(AdminError::failed)?;
+    let files = export::files(&node.core, &model, checkpoint).await?;
+    let save = move || files.save(&out).map(|()| Exported { model, version: files.version, out });
+    blocking(save).await.map_err(AdminError::failed)?.map_err(|e| AdminError::failed(format!("{e:#}")))
 }

@@ -111,6 +111,7 @@ async fn create(node: &Node, s: &Submission) -> Result<(), AdminError> {
     }
     let files = match &s.model.path {
         Some(path) => {
+            super::paths::check_visible("model.path", path)?;
             let path = path.clone();
             let _told = node.arrivals.begin(model, &path);
             let count = node.arrivals.read_bytes(model);
