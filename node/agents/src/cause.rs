@@ -36,16 +36,20 @@ pub enum AbortCause {
         stderr: Stderr,
     },
     /// The program itself reports that it failed.
-    #[error("agent reported an error: {error}")]
+    #[error("agent reported an error: {error}{stderr}")]
     Agent {
         /// The program's message.
         error: String,
+        /// Tail of its standard error.
+        stderr: Stderr,
     },
     /// The program reports that its environment is away: a simulator, a website, a database.
-    #[error("{}{error}", ENVIRONMENT_UNAVAILABLE)]
+    #[error("{}{error}{stderr}", ENVIRONMENT_UNAVAILABLE)]
     Environment {
         /// The program's message.
         error: String,
+        /// Tail of its standard error.
+        stderr: Stderr,
     },
     /// The worker ended, or closed its output, in the middle of the episode. The agent is at fault.
     #[error("agent worker ended during the episode: {status}{stderr}")]
@@ -163,4 +167,9 @@ impl std::fmt::Display for Stderr {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.0.is_empty() { Ok(()) } else { write!(f, "{STDERR_FOLLOWS}{}", self.0) }
     }
+}
+
+/// A program's text without the episode's key.
+pub(crate) fn without_secret(text: &str, secret: &str) -> String {
+    if secret.is_empty() { text.to_owned() } else { text.replace(secret, "[key]") }
 }

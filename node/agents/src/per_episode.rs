@@ -110,7 +110,7 @@ async fn finish(
     }
     let refused = |reason: ReportError| AbortCause::Report { reason, stderr: stderr.clone() };
     let object = scan.finish().map_err(refused)?;
-    match claimed_error(&object) {
+    match claimed_error(&object, stderr.clone(), &start.api_key) {
         Some(cause) => Err(cause),
         None => {
             let output = process.output_tail(&start.api_key);

@@ -1,6 +1,6 @@
 //! A running program and everything in its process group.
 
-use crate::cause::Stderr;
+use crate::cause::{Stderr, without_secret};
 use crate::guard::Guard;
 use crate::limits::{Excess, Watch, Watched};
 use crate::lines::{LineReader, Tail};
@@ -8,6 +8,7 @@ use crate::loopback_proxy::LoopbackProxy;
 use crate::scratch;
 use crate::tree::ProcessTable;
 use parking_lot::Mutex;
+use std::fs::File;
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -17,9 +18,10 @@ use std::process::{Child, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncReadExt, Interest};
-use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
+use tokio::net::unix::pipe;
+use tokio::process::{ChildStdin, ChildStdout};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -27,6 +29,8 @@ use tokio::time::timeout;
 const EXIT_POLL: Duration = Duration::from_millis(10);
 /// How long output is read after the group was killed: only a process that left the group can still hold the pipe.
 pub(crate) const DRAIN_LIMIT: Duration = Duration::from_secs(1);
+/// The capacity of a pipe on Linux.
+const PIPE_LEN_BYTES: usize = 64 << 10;
 
 /// A process group, led by the started program. It is killed as a whole, and reaped on drop.
 #[derive(Debug)]
@@ -140,6 +144,22 @@ impl Default for Written {
     }
 }
 
+impl Written {
+    /// Takes in one pipeful of standard error at most, without blocking. `false` at the end of the stream.
+    fn drain(&mut self, mut stderr: &File) -> io::Result<bool> {
+        let mut buffer = [0; 4096];
+        for _ in 0..PIPE_LEN_BYTES / buffer.len() {
+            let len = stderr.read(&mut buffer)?;
+            if len == 0 {
+                return Ok(false);
+            }
+            self.errors.push(&buffer[..len]);
+            self.output.push(&buffer[..len]);
+        }
+        Ok(true)
+    }
+}
+
 /// Records a program's lines while another task borrows the program.
 #[derive(Clone, Debug)]
 pub(crate) struct Scribe(Arc<Mutex<Written>>);
@@ -163,6 +183,7 @@ pub(crate) struct Process {
     /// Notices the program's end.
     pub(crate) exit: ExitWatch,
     written: Arc<Mutex<Written>>,
+    stderr: Arc<AsyncFd<File>>,
     /// Reads standard error until it ends.
     stderr_task: Option<JoinHandle<()>>,
     _door: Option<LoopbackProxy>,
@@ -178,14 +199,18 @@ impl Process {
         let missing = || io::Error::other("a pipe of the program is missing");
         let stdin = ChildStdin::from_std(group.child.stdin.take().ok_or_else(missing)?)?;
         let stdout = ChildStdout::from_std(group.child.stdout.take().ok_or_else(missing)?)?;
-        let stderr = ChildStderr::from_std(group.child.stderr.take().ok_or_else(missing)?)?;
+        let stderr = pipe::Receiver::from_owned_fd(group.child.stderr.take().ok_or_else(missing)?.into())?;
+        let stderr = File::from(stderr.into_nonblocking_fd()?);
+        // SAFETY: the `AsyncFd` owns the open file until it is dropped, and a `File` never changes its descriptor.
+        let stderr = Arc::new(unsafe { AsyncFd::register_with_interest(stderr, Interest::READABLE) }?);
         let written = Arc::new(Mutex::new(Written::default()));
-        let stderr_task = Some(tokio::spawn(read_tail(stderr, Arc::clone(&written))));
+        let stderr_task = Some(tokio::spawn(read_tail(Arc::clone(&stderr), Arc::clone(&written))));
         Ok(Self {
             stdin: Some(stdin),
             stdout: LineReader::new(stdout),
             exit: ExitWatch::new(group.id),
             written,
+            stderr,
             stderr_task,
             _door: proxy.map(|(inside, service)| LoopbackProxy::open(inside, service)).transpose()?,
             group,
@@ -237,8 +262,10 @@ impl Process {
     }
 
     fn read(&self, which: fn(&Written) -> &Tail, secret: &str) -> String {
-        let text = which(&self.written.lock()).text();
-        if secret.is_empty() { text } else { text.replace(secret, "[key]") }
+        let mut written = self.written.lock();
+        // A worker's result may overtake the traceback that it wrote before, which is then still in the pipe.
+        let _empty_or_closed = written.drain(self.stderr.get_ref());
+        without_secret(&which(&written).text(), secret)
     }
 
     pub(crate) fn scribe(&self) -> Scribe {
@@ -264,12 +291,10 @@ impl Process {
     }
 }
 
-async fn read_tail(mut stderr: ChildStderr, written: Arc<Mutex<Written>>) {
-    let mut buffer = [0; 4096];
-    while let Ok(n @ 1..) = stderr.read(&mut buffer).await {
-        let mut written = written.lock();
-        written.errors.push(&buffer[..n]);
-        written.output.push(&buffer[..n]);
+async fn read_tail(stderr: Arc<AsyncFd<File>>, written: Arc<Mutex<Written>>) {
+    while let Ok(true) = stderr.async_io(Interest::READABLE, |pipe| written.lock().drain(pipe)).await {
+        // A program that floods the pipe must not keep this thread.
+        tokio::task::yield_now().await;
     }
 }
 

@@ -1,6 +1,6 @@
 //! The result line of an agent program: parsed and checked.
 
-use crate::cause::AbortCause;
+use crate::cause::{AbortCause, Stderr, without_secret};
 use serde_json::{Map, Value};
 use starling_protocol::reward::Reward;
 use std::collections::BTreeMap;
@@ -11,6 +11,8 @@ const METRICS_MAX: usize = 64;
 const METRIC_NAME_LEN_BYTES_MAX: usize = 128;
 /// Characters of a line that an error shows.
 const SHOWN_CHARS: usize = 120;
+/// Longest error of a program's own. With 2 KiB of standard error, it fits the 4 KiB that a leader keeps of a cause.
+const ERROR_LEN_BYTES_MAX: usize = 1900;
 
 /// An agent program's report. All numbers are finite as `f32`, the type in a rollout.
 #[derive(Clone, Debug, PartialEq)]
@@ -148,11 +150,16 @@ fn read_reward(reward: Option<&Value>) -> Result<Reward, ReportError> {
 
 /// The program's own report of a failure: the field `error` of a result line. With `"fault": "environment"` the program
 /// is not at fault.
-pub(crate) fn claimed_error(object: &Object) -> Option<AbortCause> {
+pub(crate) fn claimed_error(object: &Object, stderr: Stderr, secret: &str) -> Option<AbortCause> {
     let error = object.get("error").filter(|e| !e.is_null())?;
-    let error = shown(error.as_str().unwrap_or(&error.to_string()));
+    let mut error = without_secret(error.as_str().unwrap_or(&error.to_string()), secret);
+    if error.len() > ERROR_LEN_BYTES_MAX {
+        // The beginning names the error, and the end its place or its root cause.
+        let half = ERROR_LEN_BYTES_MAX / 2;
+        error.replace_range(error.floor_char_boundary(half)..error.ceil_char_boundary(error.len() - half), " … ");
+    }
     let of_environment = object.get("fault").is_some_and(|fault| fault == "environment");
-    Some(if of_environment { AbortCause::Environment { error } } else { AbortCause::Agent { error } })
+    Some(if of_environment { AbortCause::Environment { error, stderr } } else { AbortCause::Agent { error, stderr } })
 }
 
 fn field(field: &str, expected: &'static str, got: &str) -> ReportError {
@@ -247,6 +254,15 @@ mod tests {
             "field `metrics`: expected an object of numbers, got [1]"
         );
         assert!(refused("{reward}").starts_with("expected a JSON object, got \"{reward}\""));
+    }
+
+    #[test]
+    fn a_very_long_error_keeps_its_beginning_and_its_end() {
+        let line =
+            serde_json::json!({ "error": format!("OSError: {} with sk-1 (agent.py, line 3)", "é".repeat(9000)) });
+        let cause = claimed_error(line.as_object().unwrap(), Stderr::default(), "sk-1").unwrap().to_string();
+        assert!(cause.starts_with("agent reported an error: OSError: é") && cause.contains("é … é"), "{cause}");
+        assert!(cause.ends_with("é with [key] (agent.py, line 3)") && cause.len() < 2000, "{cause}");
     }
 
     #[test]

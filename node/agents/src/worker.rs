@@ -52,7 +52,7 @@ pub(crate) async fn run_episode(
     };
     worker.forget_output();
     match exchange(shared, worker, start, line, control).await {
-        Ok(object) => match claimed_error(&object) {
+        Ok(object) => match claimed_error(&object, worker.stderr_tail(&start.api_key), &start.api_key) {
             Some(cause) => (Err(cause), true),
             None => {
                 let stderr = || worker.stderr_tail(&start.api_key);

@@ -129,6 +129,20 @@ async fn errors_and_bad_fields_cost_the_episode_but_not_the_worker() {
 }
 
 #[tokio::test]
+async fn a_workers_error_is_shown_in_full_with_its_traceback() {
+    let error = format!("failed to prepare the script: {}the end", "a long explanation, ".repeat(20));
+    let body =
+        worker(&format!(r#"echo "Traceback of $task" >&2; echo "{{\"episode\":\"$ep\",\"error\":\"{error}\"}}""#));
+    let run = Run::start(Worker, &body, (1..=3).map(episode), unchanged);
+    run.host.until("all", |b| b.aborted.len() == 3).await;
+    for i in 1..=3 {
+        let expected = format!("agent reported an error: {error}; stderr ends with: Traceback of t-{i}");
+        assert_eq!(run.host.books().aborted[&id(i)], expected);
+    }
+    assert_eq!(run.stop().await.0.worker_restarts, 0);
+}
+
+#[tokio::test]
 async fn lines_that_are_not_json_or_too_long_cost_the_episode_and_the_worker() {
     let body = worker(
         r#"case $task in
