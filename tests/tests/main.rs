@@ -20,6 +20,7 @@ mod models;
 mod one_to_many;
 mod openai_sdk;
 mod openapi;
+mod operating;
 mod packages;
 mod partition;
 mod pause;

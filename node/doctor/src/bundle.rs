@@ -105,6 +105,7 @@ fn findings(report: &Report, redactor: &Redactor) -> Value {
         "findings": report.findings.iter().map(finding).collect::<Vec<_>>(),
         "not_measured": notes(&report.not_measured),
         "fine": notes(&report.fine),
+        "advice": notes(&report.advice),
     })
 }
 

@@ -19,6 +19,7 @@ mod memory;
 mod outside;
 mod ports;
 mod processor;
+mod quorum;
 mod reach;
 mod redactor;
 mod store;
@@ -63,12 +64,13 @@ async fn examine(node: Node, data: DataDir, args: RunArgs) -> anyhow::Result<Dia
 
 /// Runs all checks at once.
 pub async fn check(target: &Target) -> Report {
-    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 15] = [
+    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 16] = [
         ("version", aside(target, version::look)),
         ("identity", aside(target, identity::look)),
         ("clock", clock::look(target).boxed()),
         ("ports", ports::look(target).boxed()),
         ("reach", reach::look(target).boxed()),
+        ("quorum", aside(target, quorum::look)),
         ("from outside", aside(target, outside::look)),
         ("link", link::look(target).boxed()),
         ("disk", aside(target, disk::look)),
@@ -115,7 +117,7 @@ pub(crate) mod tests {
     pub(crate) fn ids(outcomes: &[Outcome]) -> Vec<String> {
         let id = |outcome: &Outcome| match outcome {
             Outcome::Fault(finding) => Some(finding.id.clone()),
-            Outcome::Fine(_) | Outcome::NotMeasured(_) => None,
+            Outcome::Fine(_) | Outcome::NotMeasured(_) | Outcome::Advice(_) => None,
         };
         outcomes.iter().filter_map(id).collect()
     }

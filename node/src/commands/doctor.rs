@@ -88,6 +88,7 @@ struct Facts<'a> {
     findings: &'a [Finding],
     not_measured: &'a [Note],
     fine: &'a [Note],
+    advice: &'a [Note],
     /// What is in the archive of `--report`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     archive: Vec<String>,
@@ -116,8 +117,8 @@ pub async fn doctor(data: &DataDir, args: &DoctorArgs, json: bool) -> anyhow::Re
             return Ok(ExitCode::from(COULD_NOT_CHECK));
         }
     };
-    let Report { findings, not_measured, fine } = &report;
-    let facts = Facts { verdict: report.verdict(), findings, not_measured, fine, archive: archive.clone() };
+    let Report { findings, not_measured, fine, advice } = &report;
+    let facts = Facts { verdict: report.verdict(), findings, not_measured, fine, advice, archive: archive.clone() };
     print(json, &facts, || {
         let mut lines: Vec<String> = Vec::new();
         if let Some(file) = args.report.as_ref().filter(|_| !archive.is_empty()) {

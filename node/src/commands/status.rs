@@ -56,9 +56,19 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
         ));
         rows.extend(a.last_failure.iter().map(|failure| ("failure", failure.trim_end().to_owned())));
     }
+    rows.extend(failures_of_clients(status).map(|failure| ("failure", failure)));
     rows.extend(refused(&status.refused).into_iter().map(|text| ("refused", text)));
     rows.extend(doing(&status.doing, &status.waits, wall_clock()).into_iter().map(|text| ("now", text)));
+    rows.extend(status.advice.iter().map(|advice| ("advice", advice.clone())));
     rows
+}
+
+/// The newest failure of each job that this node leads, unless this node's own agent had it.
+fn failures_of_clients(status: &Status) -> impl Iterator<Item = String> {
+    let ledgers = status.models.iter().filter_map(|view| view.led()?.ledger.as_ref());
+    let newest = ledgers.filter_map(|ledger| Some(&ledger.failures.as_ref()?.newest));
+    let of_others = newest.filter(|failed| failed.client != status.node);
+    of_others.map(|failed| format!("on client {}: {}", short(&failed.client), failed.full_cause.trim_end()))
 }
 
 fn model(view: &ModelView) -> Vec<(&'static str, String)> {

@@ -41,6 +41,7 @@ faults! {
     PortRefused = "port-refused",
     UdpDropped = "udp-dropped",
     Unreachable = "unreachable",
+    QuorumLost = "quorum-lost",
     Ticket = "ticket",
     Hidden = "hidden",
     NoDirectWay = "no-direct-way",
@@ -118,6 +119,8 @@ pub enum Outcome {
     Fine(String),
     /// The check could not look, for this reason. No fault.
     NotMeasured(String),
+    /// A risk that holds up nothing yet, with its remedy. No fault.
+    Advice(String),
 }
 
 /// Something about a check that is no fault.
@@ -133,6 +136,9 @@ pub struct Report {
     pub findings: Vec<Finding>,
     pub not_measured: Vec<Note>,
     pub fine: Vec<Note>,
+    /// Risks that hold up nothing yet, each with its remedy.
+    #[serde(default)]
+    pub advice: Vec<Note>,
 }
 
 /// What a running node finds, and what it offers to jobs.
@@ -155,6 +161,7 @@ impl Report {
                 Outcome::Fault(finding) => self.findings.push(finding),
                 Outcome::Fine(what) => self.fine.push(note(what)),
                 Outcome::NotMeasured(why) => self.not_measured.push(note(why)),
+                Outcome::Advice(what) => self.advice.push(note(what)),
             }
         }
     }
@@ -171,7 +178,7 @@ impl Report {
         }
     }
 
-    /// A line for each fault, one for each reason for which checks did not look, and the verdict. `verbose` adds what is
+    /// A line for each fault and advice, one for each reason for which checks did not look, and the verdict. `verbose` adds what is
     /// fine.
     pub fn text(&self, verbose: bool, terminal: Terminal) -> String {
         let line = |colour, id: &str, what: &str| format!("{} {what}", terminal.paint(colour, &format!("{id:<14}")));
@@ -189,6 +196,7 @@ impl Report {
             line(Colour::Soft, "not measured", &format!("{}: {why}", checks.join(", ")))
         };
         lines.extend(by_reason.into_iter().map(not));
+        lines.extend(self.advice.iter().map(|note| line(Colour::Soft, "advice", &note.what)));
         lines.extend(self.findings.iter().map(|found| line(Colour::Alarm, &found.id, &found.line())));
         lines.push(self.verdict());
         lines.join("\n")

@@ -53,6 +53,9 @@ pub struct Status {
     /// Models and their files that are being read, fetched or loaded. `doing` has their sentences too.
     #[serde(default)]
     pub loading: Vec<Loading>,
+    /// Risks that hold up nothing yet, each with its remedy.
+    #[serde(default)]
+    pub advice: Vec<String>,
 }
 
 /// The resources of the node's process.

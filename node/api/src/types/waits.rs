@@ -32,6 +32,8 @@ pub enum Reason {
     QuotaFull,
     /// A model has no leader that answers.
     NoLeader,
+    /// The only servers that could do the work are paused.
+    ServerPaused,
     /// The leader prepares the job, or cannot train it.
     Trainer,
     /// No client asks for the job's episodes.
@@ -77,6 +79,9 @@ impl Reason {
             Self::NoLeader => {
                 "Start the model's other servers again; if they are gone for good, `starling group reopen MODEL` \
                  continues without them."
+            }
+            Self::ServerPaused => {
+                "Run `starling node resume` on a paused server; `starling node list` shows which servers are paused."
             }
             Self::Trainer => {
                 "If this persists, `starling status` shows what the leader is doing, and its log shows why the \

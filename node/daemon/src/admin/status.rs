@@ -73,6 +73,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         doing,
         waits: waits.iter().map(|wait| wait.to_api(quotes)).collect(),
         loading,
+        advice: waits::witness_advice(core).into_iter().collect(),
     }
 }
 

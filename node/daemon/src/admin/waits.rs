@@ -8,7 +8,8 @@ use starling_api::types::nodes::describe_pause;
 use starling_api::types::waits::{self, Reason};
 use starling_core::NodeCore;
 use starling_core::client::AwaitedPeer;
-use starling_protocol::record::Intake;
+use starling_protocol::ledger::gist;
+use starling_protocol::record::{Intake, Role};
 use starling_protocol::status::Blocker;
 use starling_protocol::wire::{ModelAnnouncement, WaitReason};
 use starling_protocol::words::{Quotes, count};
@@ -169,6 +170,7 @@ fn found(node: &Node) -> Vec<DetectedWait> {
     }
     found.extend(node.backend.client().waits_for().into_iter().map(|(asked, message)| {
         let reason = match asked {
+            AwaitedPeer::Servers if are_servers_paused(core) => Reason::ServerPaused,
             AwaitedPeer::Servers => Reason::NoServer,
             AwaitedPeer::Leader => Reason::NoLeader,
             AwaitedPeer::Holders => Reason::NoHolder,
@@ -182,6 +184,30 @@ fn found(node: &Node) -> Vec<DetectedWait> {
         DetectedWait { since: Some(pause.since), ..DetectedWait::new(Reason::Paused, "", message) }.untold()
     }));
     found
+}
+
+/// Whether the mesh has servers, and all of them are paused.
+fn are_servers_paused(core: &NodeCore) -> bool {
+    let mut servers = core.membership().live_records();
+    servers.retain(|record| record.roles.contains(&Role::Server));
+    !servers.is_empty() && servers.iter().all(|record| record.paused.is_some())
+}
+
+/// The advice to add a witness, if a model has two voters: a majority of two is both.
+#[must_use]
+pub fn witness_advice(core: &NodeCore) -> Option<String> {
+    let is_fragile = |known: &ModelAnnouncement| known.voters.len() == 2 && lost_quorum(core, known).is_none();
+    let models = core.models().list().into_iter().filter(is_fragile);
+    let models: Vec<String> = models.map(|known| known.model.to_string()).collect();
+    let (first, others) = models.split_first()?;
+    let models = match others.len() {
+        0 => format!("model {first} has"),
+        n => format!("model {first} and {} have", count(n, "other model")),
+    };
+    Some(format!(
+        "{models} two voters, so training stops if either of them fails. Add a witness on a third machine: `starling \
+         join TICKET --role witness`"
+    ))
 }
 
 /// Running jobs whose models have lost their quorum, for nodes outside their groups: members know it first-hand.
@@ -199,7 +225,8 @@ fn quorums(core: &NodeCore) -> Vec<DetectedWait> {
 
 /// The voters of a model that are gone, if the others are no majority. An announcement names the last leader that there
 /// was, also when nobody can lead any more.
-pub(crate) fn lost_quorum(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Vec<NodeId>> {
+#[must_use]
+pub fn lost_quorum(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Vec<NodeId>> {
     let gone: Vec<NodeId> = announced.voters.iter().copied().filter(|v| !core.membership().is_live(*v)).collect();
     (!gone.is_empty() && 2 * gone.len() >= announced.voters.len()).then_some(gone)
 }
@@ -239,10 +266,9 @@ fn late_ends(stats: &RunnerStats) -> Option<DetectedWait> {
 
 /// An agent that ends no episode any more. A few failures among others are no wait.
 fn failing(stats: &RunnerStats) -> Option<DetectedWait> {
-    // The last line of a traceback is the error.
-    let error = stats.last_failure.as_deref()?.trim_end().lines().next_back()?;
+    let error = gist(stats.last_failure.as_deref()?);
     let sentence = |quotes: Quotes| {
-        format!("this node's agent failed {} episodes in a row{}", stats.failed_in_a_row, quotes.after_colon(error))
+        format!("this node's agent failed {} episodes in a row{}", stats.failed_in_a_row, quotes.after_colon(&error))
     };
     (stats.failed_in_a_row >= FAILURES_MIN).then(|| DetectedWait::quoting(Reason::AgentsFail, "own", sentence))
 }
@@ -277,7 +303,7 @@ fn by_leader(why: &WaitReason) -> Reason {
             Reason::QuotaFull
         }
         WaitReason::LeaderStarting => Reason::Trainer,
-        WaitReason::LeaderPaused => Reason::NoLeader,
+        WaitReason::LeaderPaused => Reason::ServerPaused,
         WaitReason::NoAgent => Reason::NoAgent,
         WaitReason::NoStrangers | WaitReason::ShutOut | WaitReason::EvaluationOfInvited => Reason::NoInvitation,
         WaitReason::Newer => Reason::Other,
@@ -379,7 +405,8 @@ mod tests {
     #[test]
     fn an_agent_that_ends_no_episode_any_more_is_named_with_its_error() {
         let message = |failed_in_a_row| {
-            let last_failure = Some("Traceback\nKeyError: 'x'\n".to_owned());
+            let last_failure =
+                Some("agent exited with exit code 1; stderr ends with: Traceback\nKeyError: 'x'\n".into());
             failing(&RunnerStats { failed_in_a_row, last_failure, ended: 9, ..RunnerStats::default() })
         };
         let found = message(3).unwrap();
@@ -387,6 +414,12 @@ mod tests {
         assert_eq!(found.text, "this node's agent failed 3 episodes in a row: KeyError: 'x'");
         assert_eq!(found.redacted.as_deref(), Some("this node's agent failed 3 episodes in a row"));
         assert!(message(2).is_none() && failing(&RunnerStats::default()).is_none());
+    }
+
+    #[test]
+    fn a_paused_leader_is_to_be_resumed() {
+        let remedy = by_leader(&WaitReason::LeaderPaused).remedy().unwrap();
+        assert!(remedy.contains("`starling node resume`") && !remedy.contains("reopen"), "{remedy}");
     }
 
     #[test]

@@ -117,6 +117,8 @@ fn now(snapshot: &Snapshot) -> Vec<Line<'static>> {
     let reported: Vec<&str> = waits.iter().flat_map(|wait| wait.details.iter().copied()).collect();
     let doing = status.doing.iter().map(String::as_str).filter(|message| !reported.contains(message));
     out.extend(doing.map(|message| Line::from(format!("  {}", sentence(&plain(message))))));
+    let advise = |advice: &String| Line::from(vec![sign(Tone::Calm), sentence(&plain(advice)).into()]);
+    out.extend(status.advice.iter().map(advise));
     out.push(Line::default());
     for entry in snapshot.jobs.running() {
         let steps = entry.known().map_or("its leader does not report its progress".into(), |job| {
@@ -184,9 +186,8 @@ fn jobs(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, view: &View) {
     }
     let row = |entry: &&JobEntry| {
         let steps = entry.known().map_or("-".into(), |job| format!("{}/{}", job.steps, job.of));
-        let end = entry.end().map_or("not over".into(), ToString::to_string);
         let id = entry.id().unwrap_or_default().short();
-        Row::new([plain(entry.name().unwrap_or("-")), entry.model().to_string(), steps, end, id])
+        Row::new([plain(entry.name().unwrap_or("-")), entry.model().to_string(), steps, snapshot.state_of(entry), id])
     };
     let widths = [
         Constraint::Fill(2),
@@ -302,6 +303,7 @@ mod tests {
         assert!(mesh.contains("aaaaaaaaaaaaaaaa  ✓ live") && mesh.contains("bbbbbbbbbbbbbbbb  ✕ gone"), "{mesh}");
         let jobs = picture(&View { page: Page::Jobs, ..View::default() });
         assert!(jobs.contains("20/30") && jobs.contains("finished") && jobs.contains("reward"), "{jobs}");
+        assert!(jobs.lines().any(|line| line.contains("20/30") && line.contains("running")), "{jobs}");
         assert!(!jobs.contains('\u{1b}'), "a set's name does not speak to the terminal");
         let filtered = picture(&View { page: Page::Jobs, filter: "old".into(), types: true, ..View::default() });
         assert!(filtered.contains("9/9") && !filtered.contains("20/30") && filtered.contains("/old▏"), "{filtered}");

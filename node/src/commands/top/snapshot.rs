@@ -45,10 +45,19 @@ impl Snapshot {
     /// The jobs that fit the filter, the newest first.
     pub(super) fn jobs(&self, view: &View) -> Vec<&JobEntry> {
         let fits = |job: &&JobEntry| {
-            let (name, end) = (job.name().unwrap_or_default(), job.end().map(ToString::to_string).unwrap_or_default());
-            job.id().is_some_and(|id| view.fits(&format!("{name} {} {id} {end}", job.model())))
+            let (name, state) = (job.name().unwrap_or_default(), self.state_of(job));
+            job.id().is_some_and(|id| view.fits(&format!("{name} {} {id} {state}", job.model())))
         };
         self.jobs.jobs.iter().rev().filter(fits).collect()
+    }
+
+    /// `running`, `waiting` behind another job of its model, or how the job ended.
+    pub(super) fn state_of(&self, job: &JobEntry) -> String {
+        match job.end() {
+            Some(end) => end.to_string(),
+            None if self.jobs.running().iter().any(|running| running.id() == job.id()) => "running".into(),
+            None => "waiting".into(),
+        }
     }
 
     /// The nodes that fit the filter.

@@ -1,0 +1,94 @@
+//! Exports of checkpoints, and the advice that operators get when servers are too few or paused.
+
+use anyhow::{Context, ensure};
+use serde_json::Value;
+use starling_engine::{Checkpoint, Device};
+use starling_protocol::manifest::Manifest;
+use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, starling_binary, until};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// Waits until the output of a command has all of `words`.
+async fn prints(node: &TestNode, command: &str, words: &[&str]) -> anyhow::Result<String> {
+    until(&format!("`starling {command}` prints {words:?}"), LIMIT, async || {
+        let output = node.cli(&[command]).await.map_err(|e| format!("{e:#}"))?.stdout;
+        if words.iter().all(|word| output.contains(word)) { Ok(output) } else { Err(output) }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_command_writes_the_version_that_it_is_asked_for_where_it_sees_it() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("export")?;
+    mesh.add("server-1", Role::home(4)?).await?;
+    mesh.submit(0, &Job { groups_per_step: 8, group_size: 4, ..Job::tiny("export", 3) }).await?;
+    mesh.reach(3, LIMIT).await?;
+    let steps = mesh[0].cli_json(&["checkpoint", "list"]).await?["models"][0]["steps"].clone();
+    ensure!(steps[0]["weights"] != steps[2]["weights"], "the job trained nothing: {steps}");
+
+    // This path means another directory to each process, as /tmp does to a service.
+    let mut export = tokio::process::Command::new(starling_binary()?);
+    export.current_dir(mesh.root()).arg("--data").arg(mesh[0].data());
+    export.args(["checkpoint", "export", MODEL, "--version", "1", "--out", "/proc/self/cwd/first", "--json"]);
+    let output = export.output().await?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(serde_json::from_slice::<Value>(&output.stdout)?["version"] == 1, "{output:?}");
+    let weights = Checkpoint::load(&mesh.root().join("first"), &Device::Cpu)?.weights.to_safetensors()?;
+    ensure!(steps[0]["weights"] == Manifest::of(&weights).hash.to_string(), "expected the weights of {}", steps[0]);
+
+    let out = mesh.root().join("refused");
+    let out = out.to_str().context("a path")?;
+    let export = |version| ["checkpoint", "export", MODEL, "--version", version, "--out", out];
+    for version in ["4", "g1.2", "best"] {
+        mesh[0].cli(&export(version)).await?.ensure_refused(&["up to 3", version])?;
+    }
+
+    // A server that joins later stores only the newest weights.
+    let later = mesh.add("server-2", Role::Server).await?;
+    until("the new server serves version 3", LIMIT, async || {
+        let status = mesh[later].admin("/status").await.map_err(|e| format!("{e:#}"))?;
+        if status["serving"][0]["version"] == 3 { Ok(()) } else { Err(status["doing"].to_string()) }
+    })
+    .await?;
+    mesh.kill(0)?;
+    let gone = mesh[later].cli(&export("1")).await?;
+    ensure!(gone.code == Some(1) && gone.stderr.contains(&format!("version 1 of {MODEL} are gone")), "{gone:?}");
+    ensure!(!std::fs::exists(out)?, "a refusal leaves no directory");
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_paused_server_two_voters_and_a_lost_quorum_each_get_their_advice() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("advice")?;
+    mesh.add("server-1", Role::Server).await?;
+    let client = mesh.add("client", Role::rust_agent(1)?).await?;
+    mesh.submit(0, &Job::tiny("advice", 100_000)).await?;
+    mesh.reach(1, LIMIT).await?;
+    mesh[0].cli_json(&["node", "pause"]).await?;
+    let status = prints(&mesh[client], "status", &["its leader is paused", "`starling node resume`"]).await?;
+    ensure!(!status.contains("group reopen") && !status.contains("witness"), "{status}");
+    mesh[0].cli_json(&["node", "resume"]).await?;
+    mesh.kill(client)?;
+
+    let second = mesh.add("server-2", Role::Server).await?;
+    for command in ["status", "doctor", "top"] {
+        prints(&mesh[0], command, &["two voters", "--role witness"]).await?;
+    }
+    prints(&mesh[second], "status", &["two voters"]).await?;
+    mesh.kill(0)?;
+    prints(&mesh[second], "doctor", &["quorum-lost", "training has stopped", "--role witness"]).await?;
+
+    mesh.start(0).await?;
+    mesh.add("witness", Role::Witness).await?;
+    until("the witness ends the advice", LIMIT, async || {
+        let status = mesh[second].admin("/status").await.map_err(|e| format!("{e:#}"))?;
+        let voters = status["models"][0]["voters"].as_array().map(Vec::len);
+        let is_safe = voters == Some(3) && status["advice"].as_array().is_some_and(Vec::is_empty);
+        if is_safe { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await?;
+    mesh.passed();
+    Ok(())
+}
