@@ -14,7 +14,7 @@ function through({ source, args }) {
     return answer.ok ? { data: change(path, await answer.json(), args) } : { error: (await answer.json()).error };
   };
   globalThis.fetch = async (url, init = {}) => {
-    const path = String(url).replace("/dashboard/", "");
+    const path = String(url).split("/dashboard/")[1];
     if (path.startsWith("data/") && init.method !== "POST") {
       const answer = await real(url, init);
       return new Response(JSON.stringify(change(path.slice(5), await answer.json(), args)), { status: answer.status });
@@ -94,6 +94,23 @@ await run({
       // The list of models has nothing but names that nodes have checked.
       ensure(seen.hacked === undefined && seen.made === 0 && (seen.text || name === "model"), name, seen);
     }
+    ensure(!faults.length, faults);
+    await context.close();
+  },
+  async "a truncated completion is named, and a curve of two steps claims no mean of nine"() {
+    const { page, faults, context } = await chromium.open({ link: FACTS.third });
+    const source = `
+      for (const turn of answer.rollout?.turns ?? []) turn.finish = "length";
+      if (Array.isArray(answer.steps)) answer.steps = answer.steps.filter((step) => step.version <= 2);
+      return answer;`;
+    await context.addInitScript(through, { source, args: null });
+    await page.goto(FACTS.third);
+    await page.locator("h1").waitFor();
+    await show(page, `episode/${FACTS.rollout}`);
+    await page.getByText("truncated by max_tokens").waitFor();
+    await page.getByText("model (truncated)").first().waitFor();
+    await show(page, `job/${FACTS.model}/${FACTS.job}`);
+    await page.getByText("Each point is the mean reward of one step.").waitFor();
     ensure(!faults.length, faults);
     await context.close();
   },

@@ -111,6 +111,31 @@ await run({
     const said = await page.locator(".talk li.model p").first().textContent();
     ensure(said === told.messages[0].find((m) => m.turn !== null && m.content).content, said, told.messages[0]);
   },
+  async "pages show the leader's work, the job's settings, tasks, advantages and the advice to add a witness"() {
+    await show(page, "now");
+    await page.getByText("has two voters").waitFor();
+    await show(page, "mesh");
+    await page.getByText(`trains ${model}`).waitFor();
+    await show(page, "jobs");
+    await page.getByText("1 job running.").waitFor();
+    await show(page, `job/${model}/${job}`);
+    await page.locator(".facts div", { hasText: /^Maximum completion tokens24$/ }).waitFor();
+    await show(page, "episodes");
+    await page.locator(".preview", { hasText: /\d/ }).first().waitFor();
+    const { rollouts } = await admin(`rollouts?job=${job}&limit=2000`);
+    const trained = rollouts.filter((r) => r.consumed_by !== null && r.turns > 0);
+    const other = (r) => trained.find((o) => o.id !== r.id && o.consumed_by === r.consumed_by);
+    const pairs = trained.filter(other);
+    const chosen = pairs.find((r) => r.reward !== other(r).reward) ?? pairs[0];
+    await show(page, `episode/${chosen.id}`);
+    // In a group of two, GRPO's advantages are the sign of the difference.
+    const advantage = ["-1", "0", "+1"][Math.sign(chosen.reward - other(chosen).reward) + 1];
+    await page.getByText(`Advantage: ${advantage}.`).waitFor();
+    const expression = await page.locator(".task .facts div", { hasText: /^expression/ }).locator("dd").textContent();
+    const conversation = await page.locator(".talk").textContent();
+    ensure(conversation.replaceAll(" ", "").includes(expression.replaceAll(" ", "")), expression, conversation);
+    ensure(!faults.length, faults);
+  },
   async "tabs in the background leave the browser's six connections to others, and go on when they are shown"() {
     // A browser without a screen shows all its tabs.
     const hide = (tab, value) =>

@@ -126,6 +126,7 @@ async fn each_page_says_what_the_node_says() -> anyhow::Result<()> {
     browser.run("pages.mjs", &facts).await?;
     let mut facts = facts;
     facts["link"] = link(&mesh, 0, &[]).await?.into();
+    facts["third"] = link(&mesh, 0, &[]).await?.into();
     browser.run("made.mjs", &facts).await?;
 
     // Commands write pages too, as files.
@@ -149,6 +150,7 @@ async fn a_node_that_has_nothing_yet_shows_each_page() -> anyhow::Result<()> {
     let (job, rollout) = ("ab".repeat(16), "ab".repeat(32));
     let facts = json!({ "link": link(&mesh, 0, &[]).await?, "job": job, "model": MODEL, "rollout": rollout });
     browser.run("empty.mjs", &facts).await?;
+    browser.run("proxied.mjs", &json!({ "link": link(&mesh, 0, &["--read-only"]).await? })).await?;
     mesh.passed();
     Ok(())
 }

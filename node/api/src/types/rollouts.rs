@@ -100,6 +100,10 @@ pub struct TrainingUse {
     /// Whether the rewards of the rollout's group differ; otherwise its advantage was zero. Null if this node does not
     /// store the whole group.
     pub teaches: Option<bool>,
+    /// One advantage for the whole episode, or one for each turn if turns or agents have rewards of their own. Null if
+    /// this node does not store all rollouts that they depend on.
+    #[serde(default)]
+    pub advantages: Option<Vec<f32>>,
 }
 
 /// The judges' scores of a rollout.

@@ -3,7 +3,9 @@
 use crate::node::Node;
 use starling_api::types::rollouts::{JudgeScores, TrainingUse};
 use starling_protocol::RolloutId;
-use starling_protocol::credit::teaches;
+use starling_protocol::advantage::AdvantageRule;
+use starling_protocol::credit::{Credit, credits, teaches};
+use starling_protocol::job::JobSpec;
 use starling_protocol::judge::{Judging, Scores};
 use starling_protocol::rollout::{Rollout, read_rollout};
 use starling_protocol::step::StepCommitted;
@@ -20,19 +22,56 @@ pub(crate) fn use_of(
     let step = steps::step(store, &rollout.model, version)?;
     let state = node.core.groups().state(&rollout.model).map(|state| state.get());
     let job = state.as_ref().and_then(|state| state.jobs.iter().find(|job| job.job == rollout.job));
-    let (Some(step), Some(job)) = (step, job) else { return Ok((Some(TrainingUse { version, teaches: None }), None)) };
+    let unknown = TrainingUse { version, teaches: None, advantages: None };
+    let (Some(step), Some(job)) = (step, job) else { return Ok((Some(unknown), None)) };
     let judging = &job.spec.judging;
     let judged = scores_of(&step, id).map(|scores| JudgeScores {
         reward: judging.reward(&rollout.reward, scores),
         scores: judging.judges.iter().map(|j| j.name.clone()).zip(scores.iter().copied()).collect(),
     });
+    let size = job.spec.group_size as usize;
     // Groups of callers' tasks have any size.
-    let size = if job.spec.has_callers_tasks() { 0 } else { job.spec.group_size as usize };
-    let group = step.consumed.chunks(size.max(1)).find(|group| size > 0 && group.contains(&id)).unwrap_or_default();
-    let group: Vec<Rollout> =
-        group.iter().map_while(|id| trained_as(store, &step, *id, judging).transpose()).collect::<Result<_, _>>()?;
-    let teaches = (size > 0 && group.len() == size).then(|| teaches(&group.iter().collect::<Vec<_>>()));
-    Ok((Some(TrainingUse { version, teaches }), judged))
+    let place = step.consumed.iter().position(|consumed| *consumed == id).filter(|_| !job.spec.has_callers_tasks());
+    let Some(place) = place.filter(|_| size > 0) else { return Ok((Some(unknown), judged)) };
+    let read = |ids: &[RolloutId]| -> Result<Option<Vec<Rollout>>, StoreError> {
+        ids.iter().map(|id| trained_as(store, &step, *id, judging)).collect()
+    };
+    let group = read(step.consumed.chunks(size).nth(place / size).unwrap_or_default())?;
+    let Some(group) = group.filter(|group| group.len() == size) else { return Ok((Some(unknown), judged)) };
+    let teaches = Some(teaches(&group.iter().collect::<Vec<_>>()));
+    let advantages = match rule_of(&job.spec, rollout).1 {
+        AdvantageRule::Grpo | AdvantageRule::MeanOnly | AdvantageRule::LeaveOneOut => {
+            advantages(&job.spec, &group, place % size)
+        }
+        AdvantageRule::Batch | AdvantageRule::GroupMeanBatchStd => {
+            read(&step.consumed)?.and_then(|batch| advantages(&job.spec, &batch, place))
+        }
+    };
+    Ok((Some(TrainingUse { version, teaches, advantages }), judged))
+}
+
+/// The rule for a rollout's advantages, with the name of its task set if that has a rule of its own.
+fn rule_of<'a>(spec: &'a JobSpec, rollout: &Rollout) -> (Option<&'a str>, AdvantageRule) {
+    let set = spec.tasks.iter().find(|set| set.name == rollout.task.set);
+    let own = set.and_then(|set| Some((Some(set.name.as_str()), set.own.advantage?)));
+    own.unwrap_or((None, spec.trainer.algorithm.advantage))
+}
+
+/// The advantages of the rollout at `place` in `batch`, which consists of whole groups.
+fn advantages(spec: &JobSpec, batch: &[Rollout], place: usize) -> Option<Vec<f32>> {
+    let (own, size) = (batch.get(place)?, spec.group_size as usize);
+    let compared = batch.chunks(size).filter(|group| rule_of(spec, &group[0]) == rule_of(spec, own));
+    let groups: Vec<Vec<&Rollout>> = compared.map(|group| group.iter().collect()).collect();
+    let index = groups.iter().position(|group| group.iter().all(|rollout| rollout.group == own.group))?;
+    let advantages = match credits(rule_of(spec, own).1, &groups).swap_remove(index) {
+        None => vec![0.0],
+        Some(group) => match group.into_iter().nth(place % size)? {
+            Credit::Episode(advantage) => vec![advantage],
+            Credit::Turns(advantages) => advantages,
+        },
+    };
+    let scale = spec.tasks.iter().find(|set| set.name == own.task.set).map_or(1.0, |set| set.own.scale);
+    Some(advantages.into_iter().map(|advantage| advantage * scale).collect())
 }
 
 fn scores_of(step: &StepCommitted, id: RolloutId) -> Option<&Scores> {

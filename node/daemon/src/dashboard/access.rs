@@ -72,8 +72,8 @@ pub(super) struct Keys {
 pub(super) enum Closed {
     /// It is not known: too old, revoked, or never given.
     Unknown,
-    /// It was used before. As one of the two users may be a thief, the page that it opened was closed.
-    UsedTwice,
+    /// It was used before. As one of the two users may be a thief, the page that it opened is closed.
+    UsedTwice { closed_session: bool },
 }
 
 impl Access {
@@ -92,8 +92,7 @@ impl Access {
         self.forget(now);
         let link = self.links.get_mut(&hash(code)).ok_or(Closed::Unknown)?;
         if let Some(opened) = &link.opened {
-            self.sessions.remove(opened);
-            return Err(Closed::UsedTwice);
+            return Err(Closed::UsedTwice { closed_session: self.sessions.remove(opened).is_some() });
         }
         let keys = Keys { cookie: secret(), key: secret() };
         let id = keys.id();
@@ -168,7 +167,7 @@ mod tests {
         assert_eq!(access.session(&half, NOW), None, "the cookie alone opens nothing");
         assert_eq!(access.session(&keys, NOW + SESSION_TIME), None);
         // Whoever came first may have stolen it.
-        assert_eq!(access.open(&code, NOW).unwrap_err(), Closed::UsedTwice);
+        assert_eq!(access.open(&code, NOW).unwrap_err(), Closed::UsedTwice { closed_session: true });
         assert_eq!(access.session(&keys, NOW), None);
         let (late, ends) = access.link(Rights::Owner, NOW);
         assert_eq!(access.open(&late, ends).unwrap_err(), Closed::Unknown);

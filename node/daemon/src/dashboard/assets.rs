@@ -1,7 +1,7 @@
 //! The page's files, which the binary carries.
 
 use axum::extract::Path;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
 /// Scripts and styles are the node's own, and so is all that they ask for. No page of others shows this one in a frame.
@@ -38,34 +38,46 @@ files! {
     "pages/mesh.js": SCRIPT,
     "pages/model.js": SCRIPT,
     "pages/now.js": SCRIPT,
+    "pages/settings.js": SCRIPT,
     "parts.js": SCRIPT,
     "session.js": SCRIPT,
     "style.css": STYLE,
     "table.js": SCRIPT,
+    "tasks.js": SCRIPT,
     "vendor/uPlot.LICENSE.txt": "text/plain; charset=utf-8",
     "vendor/uPlot.iife.min.js": SCRIPT,
     "vendor/uPlot.min.css": STYLE,
     "watch.js": SCRIPT,
 }
 
-pub(super) async fn index() -> Response {
-    answer("index.html")
+/// The page, with links that are relative to its address, so that a proxy may serve it below any path.
+pub(super) async fn index(uri: Uri) -> Response {
+    let page = include_str!("web/index.html");
+    let page = if uri.path().ends_with('/') { page.to_owned() } else { page.replace("\"./", "\"dashboard/") };
+    answer("text/html; charset=utf-8", page)
 }
 
 pub(super) async fn file(Path(name): Path<String>) -> Response {
-    answer(&name)
+    match FILES.iter().find(|(known, ..)| *known == name) {
+        Some((_, kind, content)) => answer(kind, *content),
+        None => (StatusCode::NOT_FOUND, "there is no such file; the dashboard is at /dashboard\n").into_response(),
+    }
 }
 
-fn answer(name: &str) -> Response {
-    let Some((_, kind, content)) = FILES.iter().find(|(known, ..)| *known == name) else {
-        return (StatusCode::NOT_FOUND, "there is no such file; the dashboard is at /dashboard\n").into_response();
-    };
-    ([(header::CONTENT_TYPE, *kind), (header::CONTENT_SECURITY_POLICY, POLICY)], *content).into_response()
+fn answer(kind: &'static str, content: impl IntoResponse) -> Response {
+    ([(header::CONTENT_TYPE, kind), (header::CONTENT_SECURITY_POLICY, POLICY)], content).into_response()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_file_assumes_the_path_of_the_dashboard() {
+        for (name, _, content) in FILES {
+            assert!(!content.contains("\"/dashboard") && !content.contains("`/dashboard"), "{name}");
+        }
+    }
 
     #[test]
     fn every_file_that_the_page_names_is_carried() {

@@ -18,6 +18,7 @@ use starling_api::types::members::{MemberChange, MembersRequest};
 use starling_api::types::rollouts::RolloutsQuery;
 use starling_api::units::shortened;
 use starling_protocol::deployment::Change;
+use starling_protocol::job::JobSpec;
 use starling_protocol::words::Quotes;
 use starling_protocol::{JobId, ModelName};
 use tower::ServiceExt;
@@ -41,7 +42,14 @@ impl Page {
             "reach" => Ok(self.reach().await),
             "rollouts" if path.starts_with("rollouts/") => self.rollout(rest).await,
             "rollouts" => self.rollouts(query(path)?).await,
-            "specs" => self.spec(rest).await,
+            "specs" => to_json(&self.spec(rest).await?),
+            "tasks" if quotes == Quotes::Hidden => {
+                Err(AdminError::new(StatusCode::FORBIDDEN, "this link does not show the text of tasks"))
+            }
+            "tasks" => {
+                let spec = self.spec(rest.split('?').next().unwrap_or_default()).await?;
+                to_json(&self.tasks(&spec, query(path)?).await?)
+            }
             "status" => to_json(&admin::status::status(&self.node, quotes)),
             // `leader` has the details of one model.
             _ if path == "models" || PASSED_ON.contains(&what) => self.ask(Method::GET, path, Body::empty()).await,
@@ -85,12 +93,12 @@ impl Page {
     }
 
     /// The settings of a job, by `JOB/MODEL`.
-    async fn spec(&self, path: &str) -> Result<Value, AdminError> {
+    async fn spec(&self, path: &str) -> Result<JobSpec, AdminError> {
         let (job, model) = path.split_once('/').unwrap_or((path, ""));
         let (job, model): (JobId, ModelName) =
             (job.parse().map_err(AdminError::bad)?, model.parse().map_err(AdminError::bad)?);
         let spec = self.node.core.job(&model, job).await;
-        to_json(&spec.ok_or_else(|| AdminError::missing(format!("no member of {model}'s group reports job {job}")))?)
+        spec.ok_or_else(|| AdminError::missing(format!("no member of {model}'s group reports job {job}")))
     }
 
     async fn ask(&self, method: Method, path: &str, body: Body) -> Result<Value, AdminError> {

@@ -11,6 +11,7 @@ mod hide;
 mod now;
 mod own;
 mod reach;
+mod tasks;
 mod tokens;
 mod watching;
 
@@ -37,8 +38,8 @@ struct Page {
     watchers: Arc<Semaphore>,
 }
 
-/// The page's routes.
-pub(crate) fn router(node: Node, data: &DataDir) -> Router {
+/// The page's routes. `origins` are those of `--cors`.
+pub(crate) fn router(node: Node, data: &DataDir, origins: &[HeaderValue]) -> Router {
     let token: Arc<str> = match data.admin_token() {
         Ok(token) => token.into(),
         Err(error) => {
@@ -48,7 +49,7 @@ pub(crate) fn router(node: Node, data: &DataDir) -> Router {
     };
     let page = Page {
         routes: admin::routes().into_router().with_state(node.clone()),
-        auth: Arc::new(Auth::new(data, &node.core.node().short())),
+        auth: Arc::new(Auth::new(data, &node.core.node().short(), origins)),
         watchers: Arc::new(Semaphore::new(watching::WATCHERS_MAX)),
         node,
     };

@@ -63,7 +63,8 @@ pub(super) async fn watch(
         Some((Ok::<_, Infallible>(lines), watcher))
     });
     let kind = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
-    Ok((kind, Body::from_stream(lines)).into_response())
+    // nginx would otherwise hold lines back until its buffer is full.
+    Ok((kind, [("x-accel-buffering", "no")], Body::from_stream(lines)).into_response())
 }
 
 impl Watcher {

@@ -5,7 +5,7 @@
 use super::refusal;
 use super::settings::HttpSettings;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use std::net::IpAddr;
@@ -28,24 +28,31 @@ impl Origins {
         Self { allowed: settings.cors.clone(), hosts: settings.token.is_none().then(|| settings.hosts.clone()) }
     }
 
+    /// Why a request's host is refused; `None` if it is allowed.
+    fn refuses_host(&self, headers: &HeaderMap) -> Option<Refused> {
+        let (hosts, host) = (self.hosts.as_ref()?, text(headers, header::HOST)?);
+        let why = "a node without --http-token accepts only IP addresses, localhost and the names of --http-host";
+        (!host.is_empty() && !is_own_name(&host, hosts))
+            .then(|| ("host_refused", format!("`host`: {why}, got {host:?}")))
+    }
+
     /// Why a request's origin or host is refused; `None` if it is allowed.
     fn refuses(&self, headers: &HeaderMap) -> Option<Refused> {
-        let text = |name| headers.get(name).map(|v| String::from_utf8_lossy(v.as_bytes()).into_owned());
-        let host = text(header::HOST).unwrap_or_default();
-        if let Some(hosts) = &self.hosts
-            && !host.is_empty()
-            && !is_own_name(&host, hosts)
-        {
-            let why = "a node without --http-token accepts only IP addresses, localhost and the names of --http-host";
-            return Some(("host_refused", format!("`host`: {why}, got {host:?}")));
+        if let Some(refused) = self.refuses_host(headers) {
+            return Some(refused);
         }
+        let host = text(headers, header::HOST).unwrap_or_default();
         // Programs send no origin; browsers send it with every request that could change something.
-        let origin = text(header::ORIGIN)?;
+        let origin = text(headers, header::ORIGIN)?;
         let same = origin.split_once("://").is_some_and(|(_, site)| site.eq_ignore_ascii_case(&host));
         let allowed = self.allowed.iter().any(|a| a == "*" || a.as_bytes() == origin.as_bytes());
         (!same && !allowed)
             .then(|| ("origin_refused", format!("`origin`: pages of {origin} may not use this node; see --cors")))
     }
+}
+
+fn text(headers: &HeaderMap, name: HeaderName) -> Option<String> {
+    headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
 }
 
 /// An address, `localhost` or one of `names`, with or without a port.
@@ -60,7 +67,10 @@ fn is_own_name(host: &str, names: &[String]) -> bool {
 }
 
 pub(super) async fn check(State(origins): State<Arc<Origins>>, request: Request, next: Next) -> Response {
-    match origins.refuses(request.headers()) {
+    // The dashboard checks the origin of its data's readers by itself, and its files must load to show a refusal.
+    let is_dashboard = request.uri().path().split('/').nth(1) == Some("dashboard");
+    let headers = request.headers();
+    match if is_dashboard { origins.refuses_host(headers) } else { origins.refuses(headers) } {
         None => next.run(request).await,
         Some((code, why)) => refusal(StatusCode::FORBIDDEN, code, why),
     }

@@ -215,7 +215,7 @@ async fn start(
     let routes = routes
         .merge(metrics::router(node.clone(), &settings.http, &token))
         .merge(admin::router(node.clone(), token, doctor))
-        .merge(dashboard::router(node.clone(), data));
+        .merge(dashboard::router(node.clone(), data, &settings.http.cors));
     let routes = metrics.count_requests(routes);
     let app = http::guard(routes, &settings.http);
     let running = Running {

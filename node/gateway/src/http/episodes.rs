@@ -34,9 +34,16 @@ const AGENT_LEN_BYTES_MAX: usize = 256;
 
 /// The agent's base URL, with the address by which the caller reached this node, as that works for the caller.
 pub(crate) fn base_url(headers: &HeaderMap, handle: &EpisodeHandle) -> String {
-    let host = headers.get(header::HOST).and_then(|h| h.to_str().ok());
-    let scheme = if headers.get(FORWARDED_PROTO).is_some_and(|p| p == "https") { "https" } else { "http" };
-    host.map_or_else(|| handle.base_url.clone(), |host| format!("{scheme}://{host}/v1"))
+    callers_base_url(headers).unwrap_or_else(|| handle.base_url.clone())
+}
+
+/// A proxy names the caller's host and its own path prefix in `X-Forwarded-…`. Of several proxies, the caller's is first.
+fn callers_base_url(headers: &HeaderMap) -> Option<String> {
+    let first = |name: &str| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
+    let scheme = if first(FORWARDED_PROTO) == Some("https") { "https" } else { "http" };
+    let host = first("x-forwarded-host").or_else(|| first(header::HOST.as_str()))?;
+    let prefix = first("x-forwarded-prefix").filter(|prefix| prefix.starts_with('/')).unwrap_or_default();
+    Some(format!("{scheme}://{host}{}/v1", prefix.trim_end_matches('/')))
 }
 
 pub(super) async fn begin(
@@ -144,4 +151,26 @@ pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> 
         }
     };
     Ok(Json(json!({ "object": "list", "data": list })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_base_url_is_the_one_that_the_caller_reaches() {
+        let url = |all: &[(&str, &str)]| {
+            callers_base_url(&all.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect())
+        };
+        let host = ("host", "127.0.0.1:10086");
+        assert_eq!(url(&[host]).unwrap(), "http://127.0.0.1:10086/v1");
+        let proxied = [
+            host,
+            (FORWARDED_PROTO, "https"),
+            ("x-forwarded-host", "lab.example:8443, inner"),
+            ("x-forwarded-prefix", "/proxy/10086/"),
+        ];
+        assert_eq!(url(&proxied).unwrap(), "https://lab.example:8443/proxy/10086/v1");
+        assert_eq!(url(&[]), None);
+    }
 }

@@ -2,6 +2,7 @@
 
 import { h } from "./dom.js";
 import { figure } from "./format.js";
+import { BASE } from "./session.js";
 
 /**
  * @typedef {{ label: string, values: (number | null)[], dashed?: boolean, dots?: boolean, low?: (number | null)[], high?: (number | null)[] }} Curve
@@ -23,7 +24,7 @@ let library;
 function load() {
   library ??= new Promise((loaded) => {
     const script = document.createElement("script");
-    script.src = "/dashboard/vendor/uPlot.iife.min.js";
+    script.src = `${BASE}vendor/uPlot.iife.min.js`;
     script.onload = loaded;
     // The next drawing tries again.
     script.onerror = () => {

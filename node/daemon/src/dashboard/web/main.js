@@ -5,7 +5,7 @@ import { sentence } from "./facts.js";
 import { clock, short, span } from "./format.js";
 import { now } from "./pages/now.js";
 import { prose } from "./parts.js";
-import { Refused, enter } from "./session.js";
+import { BASE, Refused, enter } from "./session.js";
 import { follow } from "./watch.js";
 
 /**
@@ -91,7 +91,7 @@ function brand() {
   return h(
     "div",
     { class: "brand" },
-    h("img", { src: "/dashboard/icon.svg", alt: "", width: 24, height: 24 }),
+    h("img", { src: `${BASE}icon.svg`, alt: "", width: 24, height: 24 }),
     h("div", null, h("strong", null, "Starling"), h("span", { class: "soft" }, `node ${short(session.node)}`)),
     rights && h("span", { class: "badge" }, rights),
   );
@@ -150,13 +150,13 @@ async function watch(signal) {
 function closed(error) {
   stop.abort();
   const isKnown = error instanceof Refused && error.code !== undefined && error.code !== "no_session";
-  const why = isKnown ? `${error.message.charAt(0).toUpperCase()}${error.message.slice(1)}.` : "";
+  const why = isKnown && prose(sentence(error.message));
   document.title = "Starling";
   render(root, [
     h(
       "main",
       { class: "door", id: "content" },
-      h("img", { src: "/dashboard/icon.svg", alt: "", width: 48, height: 48 }),
+      h("img", { src: `${BASE}icon.svg`, alt: "", width: 48, height: 48 }),
       h("h1", null, "The dashboard needs a link"),
       why && h("p", null, why),
       h("p", null, prose("On the node's machine, `starling dashboard` prints a new one, and opens it.")),

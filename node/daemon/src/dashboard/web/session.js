@@ -1,6 +1,9 @@
 // Requests to the node. Each brings a key that only pages of this origin can read; the browser adds the cookie.
 
-const KEY = "starling-page";
+/** The address of the dashboard's directory, which a proxy may have put below any path. */
+export const BASE = new URL(".", import.meta.url);
+/** Several nodes behind one proxy share an origin, and with it the storage. */
+const KEY = `starling-page${BASE.pathname.replace(/\/dashboard\/$/, "")}`;
 
 /**
  * @typedef {{ may_act: boolean, sees_texts: boolean, ends: number, node: string, version: string }} Session
@@ -20,7 +23,7 @@ export class Refused extends Error {
 /** @param {string} path @param {RequestInit} [init] */
 export async function ask(path, init = {}) {
   const headers = { "content-type": "application/json", "x-starling-page": localStorage.getItem(KEY) ?? "" };
-  const response = await fetch(`/dashboard/${path}`, { ...init, headers });
+  const response = await fetch(`${BASE}${path}`, { ...init, headers });
   if (response.ok) return response;
   throw new Refused(response.status, await response.json().catch(() => null));
 }

@@ -4,8 +4,9 @@ import { h } from "../dom.js";
 import { sentence } from "../facts.js";
 import { clock, count, figure, short, took, version } from "../format.js";
 import { steps } from "../history.js";
-import { empty, facts, headline, kept, section, sign } from "../parts.js";
+import { empty, facts, headline, kept, prose, section, sign } from "../parts.js";
 import { get } from "../session.js";
+import { taskOf } from "../tasks.js";
 
 export const episode = { title: "Episode", paths: (/** @type {string[]} */ [id]) => [`rollouts/${id}`], view };
 
@@ -28,14 +29,16 @@ function view(view) {
       text: `${r.task.id} ended with reward ${figure(r.reward)}.`,
       why: `${count(r.turns.length, "call")} to ${r.model}, ${took(r.ended - r.started)}, ${clock(r.started)}`,
     }),
-    section("What trained?", h("p", null, sign(use.tone), ` ${use.text}`)),
+    truncation(r.turns),
+    view.session.sees_texts && section("Task", task(taskOf(view, r, r))),
+    section("What trained?", h("p", null, sign(use.tone), ` ${use.text}`), advantages(told.trained?.advantages)),
     (timelines.length !== 1 || !r.timelines) && section("Timelines", tree(view, told, chosen)),
     view.session.sees_texts
       ? [
           section(
             "Conversation",
             timelines.length
-              ? talk(timelines[chosen])
+              ? talk(timelines[chosen], r.turns)
               : empty("The agent made no call, or this node has no tokenizer of the model."),
           ),
           timelines.length > 0 && section("Tokens", tokens(view, id, chosen, r.turns, use.moved)),
@@ -47,6 +50,30 @@ function view(view) {
         ),
     section("Facts", facts(about(told))),
   ];
+}
+
+/** @param {import("../tasks.js").Task} task */
+function task({ fields, failed }) {
+  if (!fields) return empty(failed ? sentence(failed) : "Reading it …");
+  if (!fields.length) return empty("The task has only an id.");
+  return h("div", { class: "task" }, facts(fields.map(({ name, text }) => [name, text])));
+}
+
+/** @param {any[]} turns */
+function truncation(turns) {
+  const cut = turns.filter((turn) => turn.finish === "length").length;
+  const which = turns.length === 1 ? "The completion was" : `${cut} of ${turns.length} completions ${cut === 1 ? "was" : "were"}`;
+  const text = ` ${which} truncated by \`max_tokens\` or by the end of the context.`;
+  return cut > 0 && h("p", { key: "truncated" }, sign("look"), prose(text));
+}
+
+/** @param {number[] | null | undefined} values */
+function advantages(values) {
+  if (!values?.length) return false;
+  const signed = values.map((value) => `${value > 0 ? "+" : ""}${figure(value)}`).join(", ");
+  const name = values.length === 1 ? "Advantage" : "Advantage of each turn";
+  const meaning = " Training makes tokens with a positive advantage more likely, and those with a negative one less.";
+  return h("p", { key: "advantage" }, `${name}: ${signed}.`, h("span", { class: "soft" }, meaning));
 }
 
 /**
@@ -161,15 +188,15 @@ function tree(view, told, chosen) {
   return h("ol", { class: "timelines" }, all.map(row));
 }
 
-/** @param {any[]} messages */
-function talk(messages) {
+/** @param {any[]} messages @param {any[]} turns */
+function talk(messages, turns) {
   const one = (/** @type {any} */ m, /** @type {number} */ i) => {
     const isSampled = m.turn !== null;
     const who = isSampled ? "model" : m.role === "assistant" ? "assistant (given, not sampled)" : m.role;
     return h(
       "li",
       { key: i, class: isSampled ? "model" : "given" },
-      h("h3", null, who),
+      h("h3", null, who, isSampled && turns[m.turn]?.finish === "length" && " (truncated)"),
       m.reasoning && h("p", { class: "thoughts" }, m.reasoning),
       m.content && h("p", null, m.content),
       (m.tool_calls ?? []).map((/** @type {any} */ call, /** @type {number} */ n) =>

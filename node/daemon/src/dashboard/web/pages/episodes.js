@@ -5,6 +5,7 @@ import { clock, count, figure, short, version } from "../format.js";
 import { empty, headline, section } from "../parts.js";
 import { get } from "../session.js";
 import { table } from "../table.js";
+import { preview, taskOf } from "../tasks.js";
 
 export const episodes = { title: "Episodes", paths: () => ["jobs"], view };
 
@@ -69,6 +70,7 @@ function view(view) {
       "Tasks",
       rows(
         view,
+        job,
         groups.filter((group) => fits(view, group)),
       ),
     ),
@@ -167,8 +169,8 @@ function fits({ state }, group) {
   );
 }
 
-/** @param {import("../parts.js").View} view @param {any[]} groups */
-function rows(view, groups) {
+/** @param {import("../parts.js").View} view @param {any} job @param {any[]} groups */
+function rows(view, job, groups) {
   /** @type {Map<string, [number, number]>} */
   const ranges = new Map();
   for (const { task, low, high } of groups) {
@@ -193,7 +195,11 @@ function rows(view, groups) {
     columns: [
       {
         title: "Task",
-        cell: (group) => [group.task.id, h("span", { class: "soft" }, ` ${group.task.set}`)],
+        cell: (group) => [
+          group.task.id,
+          h("span", { class: "soft" }, ` ${group.task.set}`),
+          view.session.sees_texts && h("div", { class: "preview" }, preview(taskOf(view, job, group.list[0]))),
+        ],
         by: (group) => group.task.id,
       },
       {

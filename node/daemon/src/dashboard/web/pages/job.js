@@ -8,6 +8,7 @@ import { count, short, span, took } from "../format.js";
 import { lacking, steps } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
 import { compare, other, rewards, scores } from "./learning.js";
+import { settings } from "./settings.js";
 
 export const job = {
   title: "Job",
@@ -90,6 +91,7 @@ function view(view) {
       isCurrent && led?.ledger && ledger(led.ledger),
     ),
     own.length > 1 && section("How does training go?", h("div", { class: "small-charts" }, health(own))),
+    section("Settings", settings(view, job)),
   ];
 }
 

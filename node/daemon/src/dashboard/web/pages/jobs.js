@@ -19,12 +19,17 @@ function view(view) {
       empty("A job specifies which model is trained on which tasks.", "`starling job submit job.toml` submits one."),
     ];
   }
-  const open = listed.filter((/** @type {any} */ j) => !j.end).length;
+  // A model trains its open jobs in the order of their submission.
+  const queue = listed.filter((/** @type {any} */ j) => !j.end);
+  queue.sort((/** @type {any} */ a, /** @type {any} */ b) => (b.submitted ?? 0) - (a.submitted ?? 0));
+  const running = new Map(queue.map((/** @type {any} */ j) => [j.model, j.job]));
+  const state = (/** @type {any} */ j) => j.end ?? (running.get(j.model) === j.job ? "running" : "waiting");
+  const waiting = queue.length - running.size;
   return [
     headline({
-      tone: open ? "good" : "calm",
-      text: open
-        ? `${count(open, "job")} of ${listed.length} not over yet.`
+      tone: running.size ? "good" : "calm",
+      text: running.size
+        ? `${count(running.size, "job")} running${waiting ? `, ${waiting} waiting` : ""}.`
         : listed.length === 1
           ? "The only job so far is over."
           : `All ${listed.length} jobs are over.`,
@@ -33,11 +38,11 @@ function view(view) {
       name: "jobs",
       rows: [...listed].reverse(),
       key: (j) => j.job,
-      words: (j) => [j.name, j.model, j.job, j.end ?? "running"].join(" "),
+      words: (j) => [j.name, j.model, j.job, state(j)].join(" "),
       columns: [
         { title: "Job", cell: (j) => h("a", { href: href(j) }, j.name ?? short(j.job)), by: (j) => j.name ?? "" },
         { title: "Model", cell: (j) => j.model, by: (j) => j.model },
-        { title: "State", cell: (j) => (j.end ? j.end : [sign("good"), " not over"]), by: (j) => j.end ?? "" },
+        { title: "State", cell: (j) => (state(j) === "running" ? [sign("good"), " running"] : state(j)), by: state },
         {
           title: "Steps",
           cell: (j) =>

@@ -6,17 +6,19 @@ import { mean } from "../facts.js";
 import { short } from "../format.js";
 import { steps } from "../history.js";
 import { empty } from "../parts.js";
-import { get } from "../session.js";
+import { spec } from "./settings.js";
 
 /** Steps on each side of one whose mean makes its point of the curve. */
 const AROUND = 4;
+/** Fewer steps are not averaged. */
+const NEAR_MIN = 3;
 
 /** The mean reward of a set around each step, with its interval. @param {any[]} steps @param {string} set @param {number} len */
 function curve(steps, set, len) {
   const values = Array.from({ length: len }, (_, i) => steps[i]?.metrics?.reward?.[set] ?? null);
   const around = values.map((value, i) => {
     const near = values.slice(Math.max(0, i - AROUND), i + AROUND + 1).filter((v) => v !== null);
-    return value === null || near.length < 3 ? null : mean(near);
+    return value === null || near.length < NEAR_MIN ? null : mean(near);
   });
   const edge = (/** @type {number} */ side) => around.map((m) => (m ? m.mean + side * m.half : null));
   return { values: around.map((m, i) => (m ? m.mean : values[i])), low: edge(-1), high: edge(1) };
@@ -41,13 +43,13 @@ export function rewards(own, sets, other) {
       : []),
   ];
   if (!curves.length) return empty("No episode that trained had a reward.");
+  const points =
+    own.length < NEAR_MIN
+      ? "Each point is the mean reward of one step."
+      : `Each point is the mean of up to ${Math.min(own.length, 2 * AROUND + 1)} steps, with its 95 % interval.`;
   return [
     chart({ name: "Reward in training", x, curves, height: 280, min: 0, max: 1 }),
-    h(
-      "p",
-      { class: "soft", key: "legend" },
-      `Mean of ${2 * AROUND + 1} steps, with its 95 % interval. Drag to zoom, double-click to see all.`,
-    ),
+    h("p", { class: "soft", key: "legend" }, `${points} Drag to zoom, double-click to see all.`),
   ];
 }
 
@@ -58,9 +60,6 @@ export function other(view, job) {
   const history = steps(other.model, other.steps, 0, view.redraw);
   return { job: other, steps: history.filter((step) => step.job === other.job) };
 }
-
-/** What a job's file said. @param {any} job */
-const spec = (job) => get(`data/specs/${job.job}/${encodeURI(job.model)}`);
 
 /** Chooses another job to lay over this one, and says in what their files differ. @param {import("../parts.js").View} view @param {any} job */
 export function compare(view, job) {

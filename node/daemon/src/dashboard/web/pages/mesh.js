@@ -7,7 +7,7 @@ import { bytes, count, short, span } from "../format.js";
 import { empty, headline, kept, section, sign } from "../parts.js";
 import { table } from "../table.js";
 
-export const mesh = { title: "Mesh", paths: () => ["nodes", "members", "reach"], view };
+export const mesh = { title: "Mesh", paths: () => ["nodes", "members", "reach", "models"], view };
 
 /** How long a node that left stays on the page. */
 const GONE_MS = 600_000;
@@ -127,11 +127,13 @@ function line(n) {
   return n.line.line === "direct" ? "direct" : `relayed: ${n.line.why}`;
 }
 
-/** @param {any} n */
-function load(n) {
+/** @param {any} n @param {any[]} models */
+function load(n, models) {
   const queue = n.record.models.reduce((/** @type {number} */ sum, /** @type {any} */ m) => sum + m.queue, 0);
-  const parts = [];
-  if (n.record.models.length) parts.push(queue ? `${count(queue, "request")}` : "idle");
+  const led = models.filter((m) => m.job && m.leader === n.record.node && !n.record.paused);
+  const parts = led.map((m) => `trains ${m.model}`);
+  if (queue) parts.push(count(queue, "request"));
+  if (n.record.models.length && !parts.length) parts.push("idle");
   if (n.record.agent_slots) parts.push(count(n.record.agent_slots, "slot"));
   return parts.join(", ") || "not reported";
 }
@@ -164,7 +166,7 @@ function columns(view, standing, newest) {
       by: (/** @type {any} */ n) => n.record.device?.name ?? "",
     },
     { title: "Link", cell: line, by: line },
-    { title: "Load", cell: load },
+    { title: "Load", cell: (/** @type {any} */ n) => load(n, view.told("models")?.models ?? []) },
     {
       title: "Free disk",
       cell: (/** @type {any} */ n) => bytes(n.record.storage_free_bytes),

@@ -29,6 +29,7 @@ function view(view) {
     headline(told.verdict),
     look.length > 0 && section("What needs a look", list(look)),
     section("Jobs", running.length ? running.map(line) : none()),
+    status.advice.length > 0 && section("Advice", status.advice.map(advise)),
     doing.length + calm.length > 0 &&
       section(
         "What this node does",
@@ -37,6 +38,11 @@ function view(view) {
       ),
     section("This node", facts(node(status))),
   ];
+}
+
+/** @param {string} advice */
+function advise(advice) {
+  return h("p", { key: advice }, prose(sentence(advice)));
 }
 
 function none() {
