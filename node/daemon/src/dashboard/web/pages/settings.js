@@ -43,6 +43,8 @@ export function settings(view, job) {
 function flat(value, path) {
   if (value === null) return [];
   if (typeof value !== "object") return [[path, String(value)]];
+  const isList = Array.isArray(value) && value.length > 0 && value.every((item) => typeof item !== "object");
+  if (isList) return [[path, value.join(", ")]];
   // A manifest stands for a file.
   if ("chunks" in value) return [[path, `a file of ${bytes(value.len_bytes)}`]];
   return Object.entries(value).flatMap(([key, inner]) => flat(inner, path ? `${path}.${key}` : key));
