@@ -1,12 +1,13 @@
 //! The routes below [`PREFIX`], each with the types of its input, its response and its path parameter.
 
+use crate::checkpoint::CheckpointFiles;
 use crate::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
 use crate::types::jobs::{JobList, JobStopped, StepList, StepsQuery, Submission, SubmitReport};
 use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersRequest, TicketQuery, TicketResponse};
 use crate::types::models::{
-    ExportRequest, Exported, ModelChange, ModelChanged, ModelDetails, ModelList, ModelQuery, Reopened,
+    CheckpointQuery, ExportRequest, Exported, ModelChange, ModelChanged, ModelDetails, ModelList, ModelQuery, Reopened,
 };
 use crate::types::nodes::{NodeList, PauseRequest, PauseStatus};
 use crate::types::rollouts::{RolloutDetails, RolloutList, RolloutPrefix, RolloutsQuery};
@@ -153,8 +154,10 @@ routes! {
     CHANGE_MODEL: POST "/models/{*model}", Route<Body<ModelChange>, ModelChanged, ModelName>;
     /// The committed training steps of a model.
     STEPS: GET "/steps/{*model}", Route<Query<StepsQuery>, StepList, ModelName>;
-    /// Exports the newest weights to a directory on the node's machine.
+    /// Exports a checkpoint to a directory on the node's machine.
     EXPORT: POST "/checkpoints/{*model}", Route<Body<ExportRequest>, Exported, ModelName>;
+    /// Downloads a checkpoint as a tar archive.
+    CHECKPOINT: GET "/checkpoints/{*model}", Route<Query<CheckpointQuery>, CheckpointFiles, ModelName>;
     /// Opens a new generation of a model that has lost its quorum permanently.
     REOPEN: POST "/reopen/{*model}", Route<(), Reopened, ModelName>;
     /// The agents that are deployed to a model's clients, with their results.

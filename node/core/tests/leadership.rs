@@ -375,6 +375,51 @@ async fn a_new_leader_goes_on_with_the_adapters_of_the_old_one_bit_by_bit() {
     assert_ne!(train(TrainerSpec::default(), 1, false).await[0], whole[0]);
 }
 
+/// A device that is taken for 40 s from the start of each trainer, so that the next one takes long to load.
+struct SlowToFree(Arc<dyn Compute>);
+
+impl Compute for SlowToFree {
+    fn start_engine(
+        &self,
+        config: &[u8],
+        weights: &[u8],
+        version: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
+        self.0.start_engine(config, weights, version)
+    }
+    fn start_trainer(
+        &self,
+        config: &[u8],
+        start: TrainerStart,
+        spec: &TrainerSpec,
+    ) -> Result<Box<dyn StepTrainer>, ComputeError> {
+        let place = start.place.clone();
+        drop(spawn(async move {
+            sleep(40 * SECOND).await;
+            drop(place);
+        }));
+        self.0.start_trainer(config, start, spec)
+    }
+    fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        self.0.training_memory(config, spec)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_after_adapters_hands_out_episodes_while_its_trainer_loads() {
+    let devices = (1..=3).map(|n| Arc::new(SlowToFree(real_device(n))) as Arc<dyn Compute>).collect();
+    let w = world_that_trains(lora(), devices, 1, MaintenanceConfig::default()).await;
+    run_group(&w).await;
+    replace_job(&w, lora(), JobId([9; 16])).await;
+    let leads = w.core(leader(&w).unwrap()).leader(&model()).unwrap();
+    let doing = leads.activity().doing;
+    assert!(doing.starts_with("collecting") && doing.contains("the trainer is loading"), "{doing}");
+    // The batch is complete long before the trainer is there, and waits for it.
+    run_group(&w).await;
+    assert_eq!(state(&w, id(1)).version, PolicyVersion(2));
+    assert!(!leads.activity().doing.contains("loading"), "{}", leads.activity().doing);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_deposed_leaders_step_is_discarded_and_its_rollouts_train_again() {
     let config = MaintenanceConfig { orphans_kept: 20 * SECOND, ..MaintenanceConfig::default() };

@@ -13,7 +13,7 @@ pub fn gist(cause: &str) -> String {
     let (reason, written) = cause.split_once(STDERR_FOLLOWS).unwrap_or((cause, ""));
     let (reason, written) = (one_line(reason.lines()), error_in(written));
     let is_code = reason.rsplit_once("exit code ").is_some_and(|(_, code)| code.parse::<i32>().is_ok());
-    cut(&match (written.is_empty(), is_code) {
+    cut(&match (reason.contains(&written), is_code) {
         (true, _) => reason,
         (false, true) => written,
         (false, false) => format!("{reason}; {written}"),
@@ -66,6 +66,8 @@ mod tests {
         assert_eq!(gist("agent exited with exit code 3"), "agent exited with exit code 3");
         let limit = format!("agent ran past its time limit of 120s{STDERR_FOLLOWS}one\nwaiting for docker\n");
         assert_eq!(gist(&limit), "agent ran past its time limit of 120s; waiting for docker");
+        let both = format!("agent reported an error: KeyError: 'x' (agent.py, line 3){STDERR_FOLLOWS}KeyError: 'x'");
+        assert_eq!(gist(&both), "agent reported an error: KeyError: 'x' (agent.py, line 3)");
         let killed = format!("agent exited with signal 9 (SIGKILL){STDERR_FOLLOWS}FutureWarning: old");
         assert_eq!(gist(&killed), "agent exited with signal 9 (SIGKILL); FutureWarning: old");
     }

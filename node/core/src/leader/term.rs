@@ -142,7 +142,11 @@ async fn run_term(
         let wait = match state.running_job() {
             Some(job) => match memory_shortage(leader, &state, &job.spec).await? {
                 None => {
-                    JobRun::start(leader, term, &state, job.clone()).await?.run(intake).await?;
+                    let mut loading = Box::pin(load_trainer(leader, &state, job));
+                    // Merging the previous job's adapters and storing the result takes as long as importing a model.
+                    // Servers sample from those weights already, so episodes run meanwhile.
+                    let trainer = if base_is_new(&state, job) { None } else { Some(loading.as_mut().await?) };
+                    JobRun::start(leader, term, &state, job.clone(), trainer).await?.run(intake, loading).await?;
                     continue;
                 }
                 Some(why) => why,
@@ -179,8 +183,8 @@ struct JobRun<'a> {
     leader: &'a Arc<Leader>,
     term: Term,
     job: JobState,
-    trainer: Box<dyn StepTrainer>,
-    _place: DevicePermit,
+    /// `None` while it is loading.
+    trainer: Option<LoadedTrainer>,
     /// The model's state at the start; consumed rollouts of later steps are in the ledger.
     state: Arc<ModelState>,
     /// Weights of the newest committed version.
@@ -225,105 +229,110 @@ struct Training {
     since: Instant,
 }
 
+/// A job's trainer, with its place on the device.
+type LoadedTrainer = (Box<dyn StepTrainer>, DevicePermit);
+
+/// Whether the job begins on weights that another job's adapters made.
+fn base_is_new(state: &ModelState, job: &JobState) -> bool {
+    let made = |d: &DeltaManifest| state.reference.as_ref().is_some_and(|r| r.weights == d.base);
+    job.steps == 0 && state.weights_delta.as_ref().is_some_and(made)
+}
+
+async fn load_trainer(leader: &Leader, state: &ModelState, job: &JobState) -> Result<LoadedTrainer, TermError> {
+    let context = &leader.context;
+    let loading = format!("loading job {}", job.spec.name);
+    leader.doing(&loading);
+    let sources = context.services.models.sources_of(&leader.model);
+    let manifest = state.weights.as_ref().ok_or(TermError::NoWeights)?;
+    // A holder need not serve the model, so the log knows more than the mesh says.
+    let with_holders = |holders: &[NodeId]| -> Vec<NodeId> {
+        let live = holders.iter().filter(|n| context.services.membership.is_live(**n));
+        live.chain(&sources).copied().collect::<BTreeSet<_>>().into_iter().collect()
+    };
+    let holders = with_holders(&state.weights_holders);
+    let has_adapters = job.spec.trainer.lora.is_some();
+    let adapters = match &state.weights_delta {
+        Some(delta) if has_adapters && job.steps > 0 => {
+            match context.services.blobs.fetch_adapters(&delta.patch, &holders).await {
+                Ok(found) => found,
+                // Steps of former releases have whole weights, and a delta that may be lost.
+                Err(_) if state.made_by_adapters().is_none() => None,
+                Err(cause) => return Err(TermError::Adapters { version: state.version, cause }),
+            }
+        }
+        _ => None,
+    };
+    let weights = async {
+        if adapters.is_some() {
+            return Ok(Vec::new()); // they lie on the reference
+        }
+        let (blobs, delta) = (&context.services.blobs, state.weights_delta.as_ref());
+        // The job's steps lead on from these weights, so they are stored even if another job's adapters made them.
+        blobs.hold_either_way(manifest, delta, &holders).await?;
+        blobs.fetch(manifest, &holders).await.map_err(TermError::Blob)
+    };
+    let before_job = state.version.steps().saturating_sub(job.steps);
+    let optimizer_state = async {
+        let of_job = |version: &PolicyVersion| !has_adapters || version.steps() > before_job;
+        let found = state.optimizer_state.as_ref().filter(|(version, _)| of_job(version));
+        let Some((version, m)) = found else { return Ok(None) };
+        // Moments some versions old are better than none; they must not keep a model from training.
+        Ok(match context.services.blobs.fetch(m, &with_holders(&state.optimizer_holders)).await {
+            Ok(bytes) => Some(bytes),
+            // Steps of former releases have their adapters there alone.
+            Err(cause) if has_adapters && adapters.is_none() => {
+                return Err(TermError::Adapters { version: *version, cause });
+            }
+            Err(e) => {
+                tracing::warn!(model = %leader.model, %version, error = %e, "optimizer starts without its moments");
+                None
+            }
+        })
+    };
+    // The weights before the job's first step: the current ones until there was one.
+    let first = state.reference.as_ref().filter(|r| r.job == job.job);
+    let reference = async {
+        match first {
+            Some(r) if job.spec.trainer.needs_first_weights() => {
+                let found = context.services.blobs.fetch(&r.weights, &with_holders(&r.holders)).await;
+                found.map(Some).map_err(TermError::ReferenceWeights)
+            }
+            _ => Ok(None),
+        }
+    };
+    let (weights, config, optimizer_state, reference) =
+        futures::try_join!(weights, load_config(leader, state), optimizer_state, reference)?;
+    let needs_first = job.spec.trainer.needs_first_weights();
+    let reference = reference.or_else(|| needs_first.then(|| weights.clone()));
+    let place = leader.place_for_trainer().await;
+    leader.doing(loading);
+    let start =
+        TrainerStart { weights, adapters, optimizer_state, reference, seed: job.spec.seed, place: Some(place.clone()) };
+    let trainer = context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;
+    Ok((trainer, place))
+}
+
 impl<'a> JobRun<'a> {
     async fn start(
         leader: &'a Arc<Leader>,
         term: Term,
         state: &Arc<ModelState>,
         job: JobState,
+        trainer: Option<LoadedTrainer>,
     ) -> Result<Self, TermError> {
         let context = &leader.context;
-        let loading = format!("loading job {}", job.spec.name);
-        leader.doing(&loading);
-        let sources = context.services.models.sources_of(&leader.model);
-        let tasks = async {
-            let mut tasks = Vec::new();
-            for set in &job.spec.tasks {
-                let train = load_tasks(leader, &set.train).await?;
-                let heldout = match &set.heldout {
-                    Some(m) => load_tasks(leader, m).await?,
-                    None => Vec::new(),
-                };
-                tasks.push(LoadedTasks { train, heldout });
-            }
-            Ok::<_, TermError>(tasks)
-        };
+        let mut tasks = Vec::new();
+        for set in &job.spec.tasks {
+            let train = load_tasks(leader, &set.train).await?;
+            let heldout = match &set.heldout {
+                Some(m) => load_tasks(leader, m).await?,
+                None => Vec::new(),
+            };
+            tasks.push(LoadedTasks { train, heldout });
+        }
         let manifest = state.weights.as_ref().ok_or(TermError::NoWeights)?;
-        // A holder need not serve the model, so the log knows more than the mesh says.
-        let with_holders = |holders: &[NodeId]| -> Vec<NodeId> {
-            let live = holders.iter().filter(|n| context.services.membership.is_live(**n));
-            live.chain(&sources).copied().collect::<BTreeSet<_>>().into_iter().collect()
-        };
-        let holders = with_holders(&state.weights_holders);
-        let has_adapters = job.spec.trainer.lora.is_some();
-        let made = |d: &DeltaManifest| state.reference.as_ref().is_some_and(|r| r.weights == d.base);
-        let base_is_new = job.steps == 0 && state.weights_delta.as_ref().is_some_and(made);
-        let adapters = match &state.weights_delta {
-            Some(delta) if has_adapters && job.steps > 0 => {
-                match context.services.blobs.fetch_adapters(&delta.patch, &holders).await {
-                    Ok(found) => found,
-                    // Steps of former releases have whole weights, and a delta that may be lost.
-                    Err(_) if state.made_by_adapters().is_none() => None,
-                    Err(cause) => return Err(TermError::Adapters { version: state.version, cause }),
-                }
-            }
-            _ => None,
-        };
-        let weights = async {
-            if adapters.is_some() {
-                return Ok(Vec::new()); // they lie on the reference
-            }
-            let (blobs, delta) = (&context.services.blobs, state.weights_delta.as_ref());
-            // The job's steps lead on from these weights, so they are stored even if another job's adapters made them.
-            blobs.hold_either_way(manifest, delta, &holders).await?;
-            blobs.fetch(manifest, &holders).await.map_err(TermError::Blob)
-        };
-        let before_job = state.version.steps().saturating_sub(job.steps);
-        let optimizer_state = async {
-            let of_job = |version: &PolicyVersion| !has_adapters || version.steps() > before_job;
-            let found = state.optimizer_state.as_ref().filter(|(version, _)| of_job(version));
-            let Some((version, m)) = found else { return Ok(None) };
-            // Moments some versions old are better than none; they must not keep a model from training.
-            Ok(match context.services.blobs.fetch(m, &with_holders(&state.optimizer_holders)).await {
-                Ok(bytes) => Some(bytes),
-                // Steps of former releases have their adapters there alone.
-                Err(cause) if has_adapters && adapters.is_none() => {
-                    return Err(TermError::Adapters { version: *version, cause });
-                }
-                Err(e) => {
-                    tracing::warn!(model = %leader.model, %version, error = %e, "optimizer starts without its moments");
-                    None
-                }
-            })
-        };
-        // The weights before the job's first step: the current ones until there was one.
         let first = state.reference.as_ref().filter(|r| r.job == job.job);
-        let base = first.map_or(manifest, |r| &r.weights).clone();
-        let reference = async {
-            match first {
-                Some(r) if job.spec.trainer.needs_first_weights() => {
-                    let found = context.services.blobs.fetch(&r.weights, &with_holders(&r.holders)).await;
-                    found.map(Some).map_err(TermError::ReferenceWeights)
-                }
-                _ => Ok(None),
-            }
-        };
-        let (tasks, weights, config, optimizer_state, reference) =
-            futures::try_join!(tasks, weights, load_config(leader, state), optimizer_state, reference)?;
-        let needs_first = job.spec.trainer.needs_first_weights();
-        let reference = reference.or_else(|| needs_first.then(|| weights.clone()));
-        let place = leader.place_for_trainer().await;
-        leader.doing(loading);
-        let start = TrainerStart {
-            weights,
-            adapters,
-            optimizer_state,
-            reference,
-            seed: job.spec.seed,
-            place: Some(place.clone()),
-        };
-        let trainer =
-            context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;
+        let (base, base_is_new) = (first.map_or(manifest, |r| &r.weights).clone(), base_is_new(state, &job));
         // This node may have led the same term before: numbers from the clock do not repeat its episodes' ids (I9). No
         // start leases a million episodes in a millisecond.
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
@@ -338,7 +347,6 @@ impl<'a> JobRun<'a> {
             term,
             job,
             trainer,
-            _place: place,
             state: state.clone(),
             weights: manifest.clone(),
             base,
@@ -392,7 +400,11 @@ impl<'a> JobRun<'a> {
         }
     }
 
-    async fn run(mut self, announcements: &mut mpsc::Receiver<RolloutAnnouncement>) -> Result<(), TermError> {
+    async fn run(
+        mut self,
+        announcements: &mut mpsc::Receiver<RolloutAnnouncement>,
+        mut loading: impl Future<Output = Result<LoadedTrainer, TermError>> + Unpin,
+    ) -> Result<(), TermError> {
         let mut beat = tokio::time::interval(BEAT);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut announced = Vec::with_capacity(INTAKE_BATCH);
@@ -421,6 +433,7 @@ impl<'a> JobRun<'a> {
                         Err(why) => self.on_failed(training, why)?,
                     }
                 }
+                loaded = &mut loading, if self.trainer.is_none() => self.trainer = Some(loaded?),
                 n = announcements.recv_many(&mut announced, INTAKE_BATCH), if self.intake.has_room() => {
                     if n == 0 { return Err(Stopped.into()); }
                     self.heard = Instant::now();
@@ -484,6 +497,7 @@ impl<'a> JobRun<'a> {
             return Ok(ControlFlow::Continue(()));
         }
         if self.training.is_none()
+            && self.trainer.is_some()
             && let Some(batch) = self.leader.with_ledger(Ledger::take_batch).flatten()
         {
             if planted::has(Bug::ConsumeBeforeCommit) {
@@ -496,6 +510,7 @@ impl<'a> JobRun<'a> {
     }
 
     fn train(&mut self, batch: TrainingBatch, attempt: Attempt, collect_ms: u64) {
+        let Some((trainer, _place)) = &self.trainer else { return };
         let state = self.leader.context.services.groups.state(&self.leader.model);
         let with_optimizer_state = state.is_some_and(|s| self.leader.copying.is_due(batch.next, &s.get()));
         let spec = &self.job.spec;
@@ -504,7 +519,7 @@ impl<'a> JobRun<'a> {
             Attempt::First | Attempt::Second => samples_of(&batch, &spec.trainer.algorithm),
             Attempt::Skip => Vec::new(),
         };
-        let done = self.trainer.step(StepInput {
+        let done = trainer.step(StepInput {
             samples,
             learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
             with_optimizer_state,
@@ -544,6 +559,7 @@ impl<'a> JobRun<'a> {
             .iter()
             .map(ToString::to_string)
             .chain(self.alarm.clone())
+            .chain(self.trainer.is_none().then(|| "the trainer is loading the previous job's result".into()))
             .map(|notice| format!("; {notice}"))
             .collect();
         let sentence = |ledger: &Ledger, quotes| {

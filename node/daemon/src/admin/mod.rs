@@ -7,6 +7,7 @@ pub(crate) mod jobs;
 mod members;
 pub(crate) mod models;
 mod nearest;
+mod paths;
 mod pause;
 pub mod reach;
 pub(crate) mod rollouts;
@@ -64,6 +65,7 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::MODEL, async |node, model, query| Ok(models::details(&node, model, &query).await))
         .add(routes::CHANGE_MODEL, models::change)
         .add(routes::EXPORT, |node, model, request| to_the_end(models::export(node, model, request)))
+        .add(routes::CHECKPOINT, async |node, model, query| export::files(&node.core, &model, query).await)
         .add(routes::REOPEN, |node, model, ()| models::reopen(node, model))
         .add(routes::AGENTS, |node, (), query| agents::list(node, query))
         .add(routes::CHANGE_AGENTS, |node, (), request| agents::change(node, request))

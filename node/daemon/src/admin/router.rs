@@ -5,9 +5,10 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequest, RawPathParams, Request, State};
 use axum::http::Method;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_api::output::{Output, ResponseBody};
 use starling_api::routes::{Archive, Body, Input, PREFIX, Query, Route};
 use starling_api::types::rollouts::RolloutPrefix;
 use starling_api::units::shortened;
@@ -24,7 +25,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         Self(axum::Router::new())
     }
 
-    pub(crate) fn add<I: Extract, O: Serialize + 'static, P: PathParameter, F>(
+    pub(crate) fn add<I: Extract, O: Output + 'static, P: PathParameter, F>(
         self,
         route: Route<I, O, P>,
         handler: impl Fn(S, P, I::Value) -> F + Clone + Send + Sync + 'static,
@@ -36,8 +37,10 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
             let parameter = P::parse(path.iter().next().map_or("", |(_name, value)| value))?;
             let input = I::extract(request).await?;
             let response = handler(state, parameter, input).await?;
-            let json = serde_json::to_value(response).map_err(AdminError::failed)?;
-            Ok::<Response, AdminError>(Json(shortened(json)).into_response())
+            match response.into_body().map_err(AdminError::failed)? {
+                ResponseBody::Json(json) => Ok(Json(shortened(json)).into_response()),
+                ResponseBody::Checkpoint(files) => super::export::download(files),
+            }
         };
         let method = if route.method == Method::GET { axum::routing::get(serve) } else { axum::routing::post(serve) };
         Self(self.0.route(&format!("{PREFIX}{}", route.path), method))

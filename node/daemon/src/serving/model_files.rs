@@ -4,10 +4,9 @@ use anyhow::{Context, bail};
 use starling_core::NodeCore;
 use starling_engine::{Checkpoint, Device, LlamaConfig, Weights};
 use starling_gateway::text::{ChatFormat, FormatError, ModelFiles as FormatFiles};
-use starling_protocol::manifest::Manifest;
+use starling_protocol::ModelName;
 use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::{Ask, LeaderReply};
-use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -82,43 +81,6 @@ pub async fn create(
     .await
     .map_err(|e| e.to_string())??;
     core.create_model(model, weights, files).await.map_err(|e| e.to_string())
-}
-
-/// The newest weights of a model, as safetensors, from wherever the mesh has them.
-///
-/// # Errors
-/// The failure, in words, with the node that was asked.
-pub async fn weights(core: &NodeCore, model: &ModelName) -> Result<Vec<u8>, String> {
-    let status = status(core, model).await?;
-    let weights = status.weights.ok_or_else(|| format!("model {model} has no weights yet"))?;
-    let sources = core.models().sources_of(model);
-    core.blobs().fetch_either_way(&weights, status.weights_delta.as_ref(), &sources).await.map_err(|e| e.to_string())
-}
-
-/// The newest adapters of a model, if its last step published some, from wherever the mesh has them.
-///
-/// # Errors
-/// The failure, in words, with the node that was asked.
-pub async fn adapters(core: &NodeCore, model: &ModelName) -> Result<Option<Vec<u8>>, String> {
-    let Some(delta) = status(core, model).await?.weights_delta else { return Ok(None) };
-    let sources = core.models().sources_of(model);
-    core.blobs().fetch_adapters(&delta.patch, &sources).await.map_err(|e| e.to_string())
-}
-
-/// Manifest of a model's newest optimizer state, with its version, from this node's group or from a node that is in it.
-///
-/// # Errors
-/// The failure, in words, with the node that was asked.
-pub async fn optimizer_state(core: &NodeCore, model: &ModelName) -> Result<Option<(PolicyVersion, Manifest)>, String> {
-    Ok(status(core, model).await?.optimizer_state)
-}
-
-/// Manifest of the weights that a model's adapters lie on, from this node's group or from a node that is in it.
-///
-/// # Errors
-/// The failure, in words, with the node that was asked.
-pub async fn reference(core: &NodeCore, model: &ModelName) -> Result<Option<Manifest>, String> {
-    Ok(status(core, model).await?.reference)
 }
 
 /// The model's status, from this node's group or from a node that is in it.

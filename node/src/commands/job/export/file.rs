@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 /// What a job's figures are written as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// A TensorBoard log directory, which Weights & Biases can also read.
+    /// A TensorBoard log directory.
     Tensorboard,
     /// A table with a row for each step.
     Csv,
