@@ -19,6 +19,7 @@ mod memory;
 mod outside;
 mod ports;
 mod processor;
+mod quorum;
 mod reach;
 mod redactor;
 mod store;
@@ -70,6 +71,7 @@ pub async fn check(target: &Target) -> Report {
         ("clock", clock::look(target).boxed()),
         ("ports", ports::look(target).boxed()),
         ("reach", reach::look(target).boxed()),
+        ("quorum", aside(target, quorum::look)),
         ("from outside", aside(target, outside::look)),
         ("link", link::look(target).boxed()),
         ("disk", aside(target, disk::look)),
@@ -117,7 +119,7 @@ pub(crate) mod tests {
     pub(crate) fn ids(outcomes: &[Outcome]) -> Vec<String> {
         let id = |outcome: &Outcome| match outcome {
             Outcome::Fault(finding) => Some(finding.id.clone()),
-            Outcome::Fine(_) | Outcome::NotMeasured(_) => None,
+            Outcome::Fine(_) | Outcome::NotMeasured(_) | Outcome::Advice(_) => None,
         };
         outcomes.iter().filter_map(id).collect()
     }
