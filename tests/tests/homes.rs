@@ -233,6 +233,18 @@ async fn a_port_of_the_router_lets_others_in_and_is_given_back() -> anyhow::Resu
     homes.0.add("public", Role::Witness).await?;
     homes.0 = homes.0.with_arguments(&LISTEN);
     homes.0.add("open", Role::Witness).await?;
+    // A firewall might be behind the router's port, so a relay stays until somebody has come in.
+    let has_both = async || {
+        let addresses = homes.0[open].admin("/status").await.map_err(|e| format!("{e:#}"))?["addresses"].to_string();
+        if addresses.contains("/ip4/1.2.3.102/") && addresses.contains("/p2p-circuit") {
+            Ok(())
+        } else {
+            Err(addresses)
+        }
+    };
+    until("the home has a port and a relay", JOIN_LIMIT, has_both).await?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    has_both().await.map_err(anyhow::Error::msg)?;
     homes.0.add("closed", Role::Witness).await?;
     until("the home relays for the other one", JOIN_LIMIT, async || {
         let status = homes.0[open].admin("/status").await.map_err(|e| format!("{e:#}"))?;

@@ -36,4 +36,4 @@ pub use config::{Limits, MeshConfig};
 pub use error::MeshError;
 pub use mesh::{ConnectionReport, Mesh};
 pub use reach::{Reach, is_loopback, is_relayed};
-pub use relay::{RelayReport, Relaying};
+pub use relay::{IsInvited, RelayReport, Relaying};

@@ -6,7 +6,7 @@ use crate::error::MeshError;
 use crate::links::Link;
 use crate::nat::relay_of;
 use crate::reach::Reach;
-use crate::relay::RelayReport;
+use crate::relay::{IsInvited, RelayReport};
 use crate::shared::{COMMANDS_BOUND, Command, Shared};
 use crate::upload::Upload;
 use crate::{behaviour, calls, streams};
@@ -50,7 +50,7 @@ pub struct ConnectionReport {
 
 /// A node's part of the mesh. It ends when the last handle is dropped, or in order with [`Mesh::shutdown`].
 pub struct Mesh {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     commands: mpsc::Sender<Command>,
 }
 
@@ -103,6 +103,11 @@ impl Mesh {
     /// Sets the node's services, once. Returns `false`, changing nothing, when there are some or the mesh is closed.
     pub fn serve(&self, logic: Arc<dyn Inbound>) -> bool {
         self.shared.set_inbound(logic)
+    }
+
+    /// Tells the relay who is invited; strangers get only a share of it. Until then, everybody is a stranger.
+    pub fn set_invited(&self, is_invited: IsInvited) {
+        self.shared.relay.set_invited(is_invited);
     }
 
     /// Addresses that could not be dialled, with causes, of peers without a connection.

@@ -15,8 +15,9 @@ use libp2p::{Multiaddr, dcutr, identify, relay};
 use starling_bootstrap::identity::peer_id_of_known;
 use starling_bootstrap::node_id_of;
 use starling_protocol::NodeId;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,9 +27,10 @@ const RELAYS_MAX: usize = 2;
 const REFUSED_FOR: Duration = Duration::from_secs(5);
 /// A relay that has not answered by then gets company.
 const RESERVE_LIMIT: Duration = Duration::from_secs(5);
-/// See [`Reservation::may_end`]. Places are renewed after 45 minutes.
-const SETTLED: Duration = Duration::from_secs(2);
-const RENEWED_AFTER: Duration = Duration::from_secs(40 * 60);
+/// Ages at which a reservation is not being renewed, see [`Reservation::may_end`]. Renewal comes after 45 minutes at a
+/// relay of an older release, and else after 18 hours or more, depending on the two clocks.
+const UNTOUCHED: [Range<Duration>; 2] =
+    [Duration::from_secs(2)..Duration::from_mins(40), Duration::from_hours(1)..Duration::from_hours(17)];
 /// A node says that it lacks a relay after this time: it takes a moment to hear from its peers who relays.
 const LACK_AFTER: Duration = Duration::from_secs(3);
 /// A connected peer is not dialled at its own addresses more often than this.
@@ -45,6 +47,9 @@ const ASKED_MAX: usize = 4096;
 pub(crate) struct Nat {
     /// Whether this node is to be reached from other networks.
     is_wanted: bool,
+    /// Addresses that the router says it forwards, and through which no member has come in yet. A firewall on this
+    /// machine or at the provider may still be in the way.
+    unproven: BTreeSet<Multiaddr>,
     /// Members that relay, each with the address that others are told.
     relays: BTreeMap<NodeId, Multiaddr>,
     /// Listeners at relays.
@@ -79,7 +84,7 @@ impl Reservation {
     /// Whether it may be given back. libp2p's client panics if the relay agrees to what was given back meanwhile
     /// (libp2p-relay 0.22, `priv_client.rs`), so it must not be asked for or renewed at that time.
     fn may_end(&self, now: Instant) -> bool {
-        self.given.is_some_and(|at| (SETTLED..RENEWED_AFTER).contains(&now.saturating_duration_since(at)))
+        self.given.is_some_and(|at| UNTOUCHED.iter().any(|ages| ages.contains(&now.saturating_duration_since(at))))
     }
 }
 
@@ -101,6 +106,23 @@ impl Nat {
     fn may_answer(&self, address: &Multiaddr, now: Instant) -> bool {
         let asked = ip_of(address).and_then(|ip| self.asked.get(&ip));
         asked.is_some_and(|at| now.saturating_duration_since(*at) < ANSWERS_FOR)
+    }
+
+    /// How many relays a node with these `external` addresses needs.
+    fn relays_needed(&self, external: &[Multiaddr]) -> usize {
+        if !self.is_wanted || external.iter().any(|address| !self.unproven.contains(address)) {
+            0
+        } else if external.is_empty() {
+            RELAYS_MAX
+        } else {
+            1
+        }
+    }
+
+    /// Whether a connection from `from` to this node's address `dialled` shows that others can dial it, too. It does
+    /// not if this node sent something there before, as firewalls let replies in.
+    fn is_proof(&self, from: &Multiaddr, dialled: &Multiaddr, now: Instant) -> bool {
+        Reach::of(from) == Reach::Outside && Reach::of(dialled) == Reach::Outside && !self.may_answer(from, now)
     }
 
     /// Whether others reach this node through `relay`, or soon will.
@@ -173,7 +195,7 @@ impl Driver {
             address.map(|address| self.nat.relays.insert(node, address));
         } else if !self.nat.is_proven(node, &listed) {
             self.nat.relays.remove(&node);
-            if self.needs_relays() {
+            if self.relays_needed() > 0 {
                 self.dial_straight(node, info);
             }
         }
@@ -202,14 +224,14 @@ impl Driver {
         }
     }
 
-    /// A member from another network has dialled a public address of this machine: so others can, too. It proves nothing
-    /// if this node sent something there before, as firewalls let answers in.
+    /// Notes that a member has dialled an address of this machine, or one that its router forwards.
     fn on_came_in(&mut self, from: &Multiaddr, dialled: &Multiaddr) {
-        let is_proof = Reach::of(from) == Reach::Outside
-            && Reach::of(dialled) == Reach::Outside
-            && self.shared.listens_on(dialled)
-            && !self.nat.may_answer(from, Instant::now());
-        if is_proof && self.nat.is_wanted && !self.shared.external().contains(dialled) {
+        if !self.nat.is_wanted || !self.nat.is_proof(from, dialled, Instant::now()) {
+            return;
+        }
+        if self.nat.unproven.remove(dialled) {
+            tracing::info!(address = %dialled, %from, "reached through the router's port");
+        } else if self.shared.listens_on(dialled) && !self.shared.external().contains(dialled) {
             tracing::info!(address = %dialled, %from, "reached from outside");
             self.swarm.add_external_address(dialled.clone());
             self.shared.add_external(dialled);
@@ -264,11 +286,13 @@ impl Driver {
                     tracing::info!(%address, "the router forwards a port");
                     self.swarm.add_external_address(address.clone());
                     self.shared.add_external(&address);
+                    self.nat.unproven.insert(address);
                 }
                 Change::Taken(address) => {
                     tracing::info!(%address, "the router no longer forwards a port");
                     self.swarm.remove_external_address(&address);
                     self.shared.remove_external(&address);
+                    self.nat.unproven.remove(&address);
                 }
                 Change::Useless(address) => {
                     tracing::info!(%address, "the router forwards a port, but has no public address itself");
@@ -278,20 +302,22 @@ impl Driver {
         }
     }
 
-    fn needs_relays(&self) -> bool {
-        self.nat.is_wanted && self.shared.external().is_empty()
+    fn relays_needed(&self) -> usize {
+        self.nat.relays_needed(&self.shared.external())
     }
 
-    /// Finds relays for a node that cannot be dialled, so that others can reach it and then try a direct connection.
+    /// Finds relays for a node that may not be dialled, so that others can reach it and then try a direct connection.
     pub(crate) fn renew_relays(&mut self, now: Instant) {
-        if !self.needs_relays() {
-            // Who can be dialled needs no relay.
-            let ends = self.nat.places.iter().filter(|(_, place)| place.may_end(now)).map(|(id, _)| *id);
-            for id in ends.collect::<Vec<_>>() {
-                self.swarm.remove_listener(id);
+        let needed = self.relays_needed();
+        if needed < RELAYS_MAX {
+            let mut given: Vec<_> = self.nat.places.iter().filter(|(_, place)| place.given.is_some()).collect();
+            given.sort_by_key(|(_, place)| place.relay);
+            for (id, _) in given.into_iter().skip(needed).filter(|(_, place)| place.may_end(now)) {
+                self.swarm.remove_listener(*id);
             }
-            self.note_lack(false, now);
-            return;
+        }
+        if needed == 0 {
+            return self.note_lack(false, now);
         }
         let is_near = |node: &NodeId| {
             let link = self.shared.link(*node).filter(|link| link.is_confirmed());
@@ -303,10 +329,10 @@ impl Driver {
         let local = self.shared.local;
         free.sort_by_key(|node| std::array::from_fn::<u8, 8, _>(|i| node.0[i] ^ local.0[i]));
         let places = self.nat.places.values().filter(|place| place.counts(now)).count();
-        if places + free.len() < RELAYS_MAX {
+        if places + free.len() < needed {
             self.meet_relay(now);
         }
-        for node in free.into_iter().take(RELAYS_MAX.saturating_sub(places)) {
+        for node in free.into_iter().take(needed.saturating_sub(places)) {
             let Some(address) = self.nat.relays.get(&node).cloned() else { continue };
             let at = address.with(Protocol::P2p(peer_id_of_known(node))).with(Protocol::P2pCircuit);
             match self.swarm.listen_on(at) {
@@ -321,8 +347,8 @@ impl Driver {
             let is_outside = |link: &Arc<Link>| link.is_confirmed() && link.leads_outside();
             self.nat.has_met_outside = self.shared.links().iter().any(is_outside);
         }
-        let lacks = self.nat.has_met_outside && !self.nat.places.values().any(|place| place.given.is_some());
-        self.note_lack(lacks, now);
+        let has_way_in = needed < RELAYS_MAX || self.nat.places.values().any(|place| place.given.is_some());
+        self.note_lack(self.nat.has_met_outside && !has_way_in, now);
     }
 
     /// Connects to a member with a public address that nobody here had to call yet: it may relay.
@@ -396,6 +422,25 @@ mod tests {
         assert!(nat.may_answer(&"/ip4/203.0.113.7/udp/9/quic-v1".parse().unwrap(), now));
         assert!(!nat.may_answer(&other, now));
         assert!(!nat.may_answer(&peer, now + ANSWERS_FOR), "the firewall has forgotten it");
+    }
+
+    #[test]
+    fn a_routers_port_replaces_the_last_relay_only_once_it_is_proven() {
+        let mut nat = Nat::new(true);
+        let mapped: [Multiaddr; 1] = ["/ip4/1.2.3.4/udp/4001/quic-v1".parse().unwrap()];
+        nat.unproven.extend(mapped.clone());
+        assert_eq!((nat.relays_needed(&[]), nat.relays_needed(&mapped)), (2, 1));
+        nat.unproven.clear();
+        assert_eq!(nat.relays_needed(&mapped), 0);
+    }
+
+    #[test]
+    fn a_reservation_is_not_given_back_while_it_may_be_renewed() {
+        let now = Instant::now();
+        let reservation = Reservation { relay: NodeId([1; 32]), since: now, given: Some(now) };
+        let may_end = |minutes| reservation.may_end(now + Duration::from_mins(minutes));
+        assert_eq!([0, 45, 18 * 60, 36 * 60].map(may_end), [false; 4]);
+        assert_eq!([1, 3 * 60].map(may_end), [true; 2]);
     }
 
     #[test]

@@ -176,6 +176,8 @@ impl Shared {
         self.tasks.wait().await;
         let logic = self.inbound.lock().take();
         drop(logic);
+        // The function holds a part of the node's services, which hold the mesh.
+        self.relay.set_invited(Arc::new(|_| false));
         self.links.lock().clear();
     }
 

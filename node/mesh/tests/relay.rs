@@ -10,10 +10,15 @@ use starling_core::transport::Transport;
 use starling_mesh::{MeshConfig, Relaying};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use std::cell::OnceCell;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A node that can be dialled, as far as it knows.
 async fn relay_with(relaying: Relaying, over: Over) -> Node {
+    start(relay_config(relaying, over)).await
+}
+
+fn relay_config(relaying: Relaying, over: Over) -> MeshConfig {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let of_port = |part| match part {
         Protocol::Tcp(0) => Protocol::Tcp(port),
@@ -22,14 +27,19 @@ async fn relay_with(relaying: Relaying, over: Over) -> Node {
     };
     let address: Multiaddr = over.listen()[0].iter().map(of_port).collect();
     let config = MeshConfig { external: vec![address.clone()], relay: relaying, ..config(1, over) };
-    start(MeshConfig { listen: vec![address], ..config }).await
+    MeshConfig { listen: vec![address], ..config }
 }
 
 /// A node that listens nowhere, and so is reached through a relay or not at all.
-async fn hidden(seed: u8, relay: &Node) -> Node {
+async fn start_hidden(seed: u8, relay: &Node) -> Node {
     let addresses = relay.mesh.addresses().iter().map(|a| a.parse().unwrap()).collect();
     let config = MeshConfig { listen: Vec::new(), nat: Some(true), ..config(seed, Over::Tcp) };
-    let node = start(MeshConfig { bootstrap: vec![(relay.id(), addresses)], ..config }).await;
+    start(MeshConfig { bootstrap: vec![(relay.id(), addresses)], ..config }).await
+}
+
+/// Such a node, once it has a reservation.
+async fn hidden(seed: u8, relay: &Node) -> Node {
+    let node = start_hidden(seed, relay).await;
     until("it is reached through the relay", || !node.mesh.addresses().is_empty()).await;
     node
 }
@@ -108,9 +118,7 @@ async fn hidden_members_find_each_other_over_each_transport() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_not_to_relay_offers_nothing() {
     let relay = relay_with(Relaying::Off, Over::Tcp).await;
-    let addresses = relay.mesh.addresses().iter().map(|a| a.parse().unwrap()).collect();
-    let config = MeshConfig { listen: Vec::new(), nat: Some(true), ..config(2, Over::Tcp) };
-    let node = start(MeshConfig { bootstrap: vec![(relay.id(), addresses)], ..config }).await;
+    let node = start_hidden(2, &relay).await;
     until("both are connected", || node.mesh.is_connected(relay.id()) && relay.mesh.is_connected(node.id())).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!((node.mesh.addresses(), relay.mesh.relayed()), (vec![], None));
@@ -145,4 +153,55 @@ async fn who_is_no_member_gets_no_relay() {
     assert!(why.contains("PERMISSION_DENIED"), "{why}");
     assert_eq!(relay.mesh.relayed().unwrap().members, []);
     stop(vec![relay]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strangers_get_half_of_the_reservations_and_invited_nodes_the_rest() {
+    let mut config = relay_config(Relaying::Share, Over::Tcp);
+    config.limits.connections = 7;
+    let mut nodes = vec![start(config).await];
+    for seed in 2..=4 {
+        nodes.push(hidden(seed, &nodes[0]).await);
+    }
+    let (relay, late) = (&nodes[0], start_hidden(5, &nodes[0]).await);
+    until("it is connected", || relay.mesh.is_connected(late.id())).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!((late.mesh.addresses(), relay.mesh.relayed().unwrap().members.len()), (vec![], 3));
+    let invited = late.id();
+    relay.mesh.set_invited(Arc::new(move |node| node == invited));
+    until("it has a reservation once it is invited", || !late.mesh.addresses().is_empty()).await;
+    nodes.push(late);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stranger_gets_eight_circuits_until_it_is_invited() {
+    let relay = relay_with(Relaying::Share, Over::Tcp).await;
+    let stranger = hidden(2, &relay).await;
+    let uninvited = stranger.id();
+    relay.mesh.set_invited(Arc::new(move |node| node != uninvited));
+    let mut members = Vec::new();
+    for seed in 3..12 {
+        members.push(hidden(seed, &relay).await);
+    }
+    let reached = async || {
+        let mut reached = 0;
+        for member in &members {
+            stranger.mesh.add_addresses(member.id(), &member.mesh.addresses());
+            let answer = stranger.mesh.call(member.id(), Service::Blobs, Bytes::from_static(b"hello"), LIMIT).await;
+            reached += usize::from(answer.is_ok());
+        }
+        reached
+    };
+    // Two nodes that dial each other at the same time have two circuits.
+    let as_stranger = reached().await;
+    assert!((4..=8).contains(&as_stranger), "it reached {as_stranger} of 9");
+    relay.mesh.set_invited(Arc::new(|_| true));
+    let begun = Instant::now();
+    while reached().await < 9 {
+        assert!(begun.elapsed() < 3 * LIMIT, "an invited node reaches all");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    members.extend([relay, stranger]);
+    stop(members).await;
 }

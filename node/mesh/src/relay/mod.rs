@@ -6,6 +6,7 @@
 
 mod message;
 mod pace;
+mod shares;
 
 use crate::links::Hold;
 use crate::shared::Shared;
@@ -17,6 +18,7 @@ use libp2p::{PeerId, Stream};
 use message::{Hop, HopKind, Peer, Reservation, Status, Stop, StopKind};
 use pace::Pace;
 use parking_lot::{Mutex, MutexGuard};
+use shares::{Ends, has_room_for_circuit, has_room_for_reservation};
 use starling_bootstrap::identity::peer_id_of_known;
 use starling_bootstrap::node_id_of;
 use starling_protocol::NodeId;
@@ -27,12 +29,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::timeout;
 
-/// Circuits at a time. Each has two buffers, and its share of the rate: 256 × 2 × 16 KiB = 8 MiB.
-const CIRCUITS_MAX: usize = 256;
 /// Bytes passed on at a time: 30 ms of the default rate.
 const PIECE_LEN_BYTES: usize = 16 << 10;
-/// A node asks again after three quarters of it.
-const RESERVED_FOR: Duration = Duration::from_secs(3600);
+/// A reservation lasts as long as its connection, but its end has to be named. libp2p's client refuses one that has
+/// ended by its own clock, which may be a day ahead; it renews after three quarters of the rest.
+const RESERVED_FOR: Duration = Duration::from_hours(48);
 /// Limit for each side's part in making a circuit.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 
@@ -61,6 +62,9 @@ impl Relaying {
     }
 }
 
+/// Tells invited nodes from strangers.
+pub type IsInvited = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
+
 /// What a node relays, as `starling status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayReport {
@@ -72,12 +76,14 @@ pub struct RelayReport {
 }
 
 /// The relay of this node.
-#[derive(Debug)]
 pub(crate) struct Relay {
     relaying: Relaying,
     /// Whether this node can be dialled from outside, as far as it knows.
     is_open: AtomicBool,
     pace: Pace,
+    /// Locked while a circuit or reservation is admitted. `state` is not: the driver takes it under other locks, and
+    /// the function takes the node's own.
+    is_invited: Mutex<IsInvited>,
     state: Mutex<State>,
 }
 
@@ -85,13 +91,33 @@ pub(crate) struct Relay {
 struct State {
     /// The connection on which each member that cannot be dialled waits for calls.
     members: BTreeMap<NodeId, (ConnectionId, Arc<AtomicU64>)>,
-    circuits: usize,
+    circuits: Vec<Ends>,
 }
 
 impl Relay {
     pub(crate) fn new(relaying: Relaying) -> Self {
         let pace = Pace::new(relaying.bytes_per_s(0));
-        Self { relaying, is_open: AtomicBool::new(false), pace, state: Mutex::default() }
+        let is_invited = Mutex::<IsInvited>::new(Arc::new(|_| false));
+        Self { relaying, is_open: AtomicBool::new(false), pace, is_invited, state: Mutex::default() }
+    }
+
+    pub(crate) fn set_invited(&self, is_invited: IsInvited) {
+        *self.is_invited.lock() = is_invited;
+    }
+
+    /// Notes that `node` waits for calls on `connection`; `false` if there is no room for it.
+    fn reserve(&self, node: NodeId, connection: ConnectionId, connections_max: usize) -> bool {
+        let is_invited = self.is_invited.lock();
+        let holders: Vec<NodeId> = self.lock().members.keys().copied().collect();
+        if !has_room_for_reservation(&holders, node, connections_max, &**is_invited) {
+            return false;
+        }
+        // A member that asks again, or anew on another connection, keeps its count.
+        self.lock().members.entry(node).or_insert_with(|| (connection, Arc::default())).0 = connection;
+        if !holders.contains(&node) {
+            tracing::info!(peer = %node.short(), "relays for a member that cannot be dialled");
+        }
+        true
     }
 
     /// Whether members may ask this node to relay.
@@ -131,7 +157,7 @@ impl Relay {
     pub(crate) fn report(&self) -> Option<RelayReport> {
         let state = self.lock();
         let members = state.members.iter().map(|(node, (_, bytes))| (*node, bytes.load(Ordering::Relaxed))).collect();
-        let report = RelayReport { members, circuits: state.circuits, bytes_per_s_max: self.pace.bytes_per_s() };
+        let report = RelayReport { members, circuits: state.circuits.len(), bytes_per_s_max: self.pace.bytes_per_s() };
         (self.is_open() || report.circuits > 0).then_some(report)
     }
 
@@ -141,21 +167,25 @@ impl Relay {
 }
 
 /// Counts a circuit while it lasts.
-struct Counted<'a>(&'a Relay);
+struct Counted<'a>(&'a Relay, Ends);
 
 impl<'a> Counted<'a> {
-    fn new(relay: &'a Relay) -> Option<Self> {
-        let mut state = relay.lock();
-        (state.circuits < CIRCUITS_MAX).then(|| {
-            state.circuits += 1;
-            Self(relay)
+    fn new(relay: &'a Relay, ends: Ends) -> Option<Self> {
+        let is_invited = relay.is_invited.lock();
+        let open = relay.lock().circuits.clone();
+        has_room_for_circuit(&open, ends, &**is_invited).then(|| {
+            relay.lock().circuits.push(ends);
+            Self(relay, ends)
         })
     }
 }
 
 impl Drop for Counted<'_> {
     fn drop(&mut self) {
-        self.0.lock().circuits -= 1;
+        let circuits = &mut self.0.lock().circuits;
+        if let Some(at) = circuits.iter().position(|ends| *ends == self.1) {
+            circuits.swap_remove(at);
+        }
     }
 }
 
@@ -198,16 +228,8 @@ async fn reserve(shared: &Shared, node: NodeId, connection: ConnectionId, stream
     let addresses = shared.offered().into_iter().map(|a| a.with(Protocol::P2p(this)).to_vec()).collect();
     let expire = SystemTime::now() + RESERVED_FOR;
     let expire = expire.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    // A member that asks again, or anew on another connection, keeps its count.
-    let is_new = {
-        let mut state = shared.relay.lock();
-        let carried = state.members.get(&node).map(|(_, bytes)| Arc::clone(bytes));
-        let is_new = carried.is_none();
-        state.members.insert(node, (connection, carried.unwrap_or_default()));
-        is_new
-    };
-    if is_new {
-        tracing::info!(peer = %node.short(), "relays for a member that cannot be dialled");
+    if !shared.relay.reserve(node, connection, shared.limits.connections) {
+        return refuse(stream, Status::ResourceLimitExceeded).await;
     }
     answer(stream, Status::Ok, Some(Reservation { expire, addresses })).await?;
     stream.close().await
@@ -216,7 +238,7 @@ async fn reserve(shared: &Shared, node: NodeId, connection: ConnectionId, stream
 async fn connect(shared: &Shared, from: NodeId, to: Option<Peer>, mut caller: Stream) -> io::Result<()> {
     let to = to.and_then(|peer| PeerId::from_bytes(&peer.id).ok()).and_then(|peer| node_id_of(&peer));
     let Some(to) = to else { return refuse(&mut caller, Status::MalformedMessage).await };
-    let Some(_circuit) = Counted::new(&shared.relay) else {
+    let Some(_circuit) = Counted::new(&shared.relay, Ends { caller: from, called: to }) else {
         return refuse(&mut caller, Status::ResourceLimitExceeded).await;
     };
     let found = shared.relay.lock().members.get(&to).cloned();
@@ -273,5 +295,32 @@ async fn carry(
         to.write_all(&piece[..len]).await?;
         to.flush().await?;
         count(len);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Mesh, MeshConfig};
+    use starling_bootstrap::Identity;
+    use starling_core::transport::Transport;
+    use starling_protocol::Hash;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_reservation_has_not_ended_by_a_clock_that_is_a_day_ahead() {
+        let config = |seed| MeshConfig::new(Identity::from_seed([seed; 32]), Hash::of(b"test"));
+        let external = vec!["/ip4/127.0.0.1/tcp/1".parse().unwrap()];
+        let relay = Mesh::start(MeshConfig { external, ..config(1) }).await.unwrap();
+        let member = Mesh::start(config(2)).await.unwrap();
+        member.add_addresses(relay.local(), &relay.addresses());
+        let link = member.shared.connect(relay.local()).await.unwrap();
+        relay.shared.connect(member.local()).await.unwrap();
+        let mut opened = member.shared.open(&link, Kind::Relay).await.unwrap();
+        let request = Hop { kind: HopKind::Reserve.into(), peer: None, reservation: None, status: None };
+        message::write(&mut opened.stream, &request).await.unwrap();
+        let response: Hop = message::read(&mut opened.stream).await.unwrap();
+        let end = UNIX_EPOCH + Duration::from_secs(response.reservation.unwrap().expire);
+        let left = end.duration_since(SystemTime::now() + Duration::from_hours(24)).unwrap();
+        assert!(left > Duration::from_hours(23), "it would be renewed soon: {left:?}");
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! It is asked for QUIC alone, since one way in is enough.
 
+mod upnp;
+
 use crate::reach::Reach;
 use crab_nat::{InternetProtocol, PortMapping, PortMappingOptions, PortMappingType, TimeoutConfig, natpmp};
-use igd_next::{Gateway, PortMappingProtocol, SearchOptions};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::num::NonZeroU16;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -16,12 +17,16 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// A port is given for two hours, as RFC 6886 recommends, and renewed after half of them.
-const GIVEN_FOR_SECONDS: u32 = 7200;
-const RENEW_AFTER: Duration = Duration::from_secs(3600);
+/// The lifetime that is asked for: two hours, as RFC 6886 recommends.
+const LIFETIME_SECONDS: u32 = 7200;
+/// A mapping is renewed after half of the lifetime that the router granted, but at least this often: a router forgets
+/// its mappings when it restarts, and its provider may change its address at any time.
+const RENEW_AFTER_MAX: Duration = Duration::from_secs(180);
+/// RFC 6887 allows no shorter pause between renewals.
+const RENEW_AFTER_MIN: Duration = Duration::from_secs(4);
 /// A router that refused or was silent is asked again after this time: it may have been restarted, or replaced.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// Limit for a router to answer by UPnP: it is searched for, and then asked three times.
+/// Limit for a router to answer by UPnP: it is searched for, and then gets a few requests.
 const UPNP_LIMIT: Duration = Duration::from_secs(5);
 /// Limit for the router to take its port back.
 const GIVE_BACK_LIMIT: Duration = Duration::from_secs(2);
@@ -59,7 +64,7 @@ impl RouterPorts {
         let Some(port) = NonZeroU16::new(port).filter(|_| Reach::of_ip(ip.into()) == Reach::Network) else { return };
         self.0.entry(port).or_insert_with(|| {
             let ((tell, found), stop) = (watch::channel(None), CancellationToken::new());
-            let task = tokio::spawn(keep(port, tell, stop.clone()));
+            let task = tokio::spawn(keep(move || Lease::ask(port), tell, stop.clone()));
             ForwardedPort { found, reported: None, stop, task }
         });
     }
@@ -95,19 +100,24 @@ fn multiaddr(at: SocketAddrV4) -> Multiaddr {
     Multiaddr::from(*at.ip()).with(Protocol::Udp(at.port())).with(Protocol::QuicV1)
 }
 
-/// Holds a port of the router until `stop`.
-async fn keep(port: NonZeroU16, tell: watch::Sender<Option<SocketAddrV4>>, stop: CancellationToken) {
-    let mut lease = None;
+/// Holds a port of the router until `stop`. `ask` requests a new one.
+async fn keep<Asked: Future<Output = Option<Lease>>>(
+    ask: impl Fn() -> Asked,
+    tell: watch::Sender<Option<SocketAddrV4>>,
+    stop: CancellationToken,
+) {
+    let mut lease: Option<Lease> = None;
     loop {
-        lease = match lease {
-            Some(lease) => Lease::renew(lease).await,
-            None => tokio::select! {
-                lease = Lease::ask(port) => lease,
-                () = stop.cancelled() => return,
-            },
-        };
+        if let Some(held) = lease {
+            lease = held.renew().await;
+        }
+        // After a failed renewal too: a router that has restarted may give another port, or by another protocol.
+        if lease.is_none() {
+            let Some(asked) = stop.run_until_cancelled(ask()).await else { return };
+            lease = asked;
+        }
         tell.send_replace(lease.as_ref().map(Lease::outside));
-        let pause = if lease.is_some() { RENEW_AFTER } else { AGAIN_AFTER };
+        let pause = lease.as_ref().map_or(AGAIN_AFTER, Lease::renew_after);
         if timeout(pause, stop.cancelled()).await.is_ok() {
             break;
         }
@@ -121,11 +131,7 @@ async fn keep(port: NonZeroU16, tell: watch::Sender<Option<SocketAddrV4>>, stop:
 enum Lease {
     /// By PCP or NAT-PMP, with the router's public address.
     Mapped(PortMapping, Ipv4Addr),
-    Upnp {
-        router: Gateway,
-        inside: SocketAddrV4,
-        outside: SocketAddrV4,
-    },
+    Upnp(upnp::Mapping),
 }
 
 impl Lease {
@@ -140,7 +146,7 @@ impl Lease {
         {
             return Some(lease);
         }
-        in_thread(move || Self::ask_by_upnp(port)).await
+        in_thread(move || upnp::Mapping::ask(upnp::find_router()?, port)).await.map(Self::Upnp)
     }
 
     async fn map(gateway: Ipv4Addr, port: NonZeroU16) -> Option<Self> {
@@ -155,45 +161,43 @@ impl Lease {
                 mapped.inspect_err(|error| tracing::debug!(%error, "nor by NAT-PMP")).ok()?
             }
         };
-        let outside = match mapping.mapping_type() {
-            PortMappingType::Pcp { external_ip: IpAddr::V4(ip), .. } => ip,
-            _ => natpmp::external_address(gateway.into(), Some(PATIENCE)).await.ok()?,
-        };
-        Some(Self::Mapped(mapping, outside))
+        Self::with_address(mapping).await
     }
 
-    fn ask_by_upnp(port: NonZeroU16) -> Option<Self> {
-        let search = SearchOptions { timeout: Some(UPNP_LIMIT / 2), ..SearchOptions::default() };
-        let router = igd_next::search_gateway(search).ok()?;
-        let SocketAddr::V4(at) = router.addr else { return None };
-        let inside = SocketAddrV4::new(address_towards(*at.ip())?, port.get());
-        let IpAddr::V4(ip) = router.get_external_ip().ok()? else { return None };
-        let given = add_port(&router, port.get(), inside).map(|()| port.get());
-        let given = given.or_else(|_taken| {
-            router.add_any_port(PortMappingProtocol::UDP, inside.into(), GIVEN_FOR_SECONDS, "starling")
-        });
-        let given = given.inspect_err(|error| tracing::debug!(%error, "the router gives no port by UPnP")).ok()?;
-        Some(Self::Upnp { router, inside, outside: SocketAddrV4::new(ip, given) })
+    /// Adds the router's present public address, which PCP names in each response and NAT-PMP tells on request.
+    async fn with_address(mapping: PortMapping) -> Option<Self> {
+        let outside = match mapping.mapping_type() {
+            PortMappingType::Pcp { external_ip: IpAddr::V4(ip), .. } => ip,
+            _ => natpmp::external_address(mapping.gateway(), Some(PATIENCE)).await.ok()?,
+        };
+        Some(Self::Mapped(mapping, outside))
     }
 
     /// `None` if the router no longer gives it.
     async fn renew(self) -> Option<Self> {
         match self {
-            Self::Mapped(mut mapping, outside) => mapping.renew().await.ok().map(|()| Self::Mapped(mapping, outside)),
-            Self::Upnp { router, inside, outside } => {
-                in_thread(move || {
-                    add_port(&router, outside.port(), inside).ok()?;
-                    Some(Self::Upnp { router, inside, outside })
-                })
-                .await
+            Self::Mapped(mut mapping, _) => {
+                mapping.renew().await.inspect_err(|error| tracing::debug!(%error, "the port was not renewed")).ok()?;
+                Self::with_address(mapping).await
             }
+            Self::Upnp(mapping) => in_thread(move || mapping.renew()).await.map(Self::Upnp),
+        }
+    }
+
+    fn renew_after(&self) -> Duration {
+        match self {
+            Self::Mapped(mapping, _) => {
+                (Duration::from_secs(mapping.lifetime().into()) / 2).clamp(RENEW_AFTER_MIN, RENEW_AFTER_MAX)
+            }
+            // UPnP's response does not say what was granted.
+            Self::Upnp(_) => RENEW_AFTER_MAX,
         }
     }
 
     fn outside(&self) -> SocketAddrV4 {
         match self {
             Self::Mapped(mapping, outside) => SocketAddrV4::new(*outside, mapping.external_port().get()),
-            Self::Upnp { outside, .. } => *outside,
+            Self::Upnp(mapping) => mapping.outside(),
         }
     }
 
@@ -204,8 +208,8 @@ impl Lease {
                     tracing::debug!(%error, "the router did not take its port back");
                 }
             }
-            Self::Upnp { router, outside, .. } => {
-                in_thread(move || router.remove_port(PortMappingProtocol::UDP, outside.port()).ok()).await;
+            Self::Upnp(mapping) => {
+                in_thread(move || mapping.remove()).await;
             }
         }
     }
@@ -214,13 +218,9 @@ impl Lease {
 fn options(port: NonZeroU16) -> PortMappingOptions {
     PortMappingOptions {
         external_port: Some(port),
-        lifetime_seconds: Some(GIVEN_FOR_SECONDS),
+        lifetime_seconds: Some(LIFETIME_SECONDS),
         timeout_config: Some(PATIENCE),
     }
-}
-
-fn add_port(router: &Gateway, outside: u16, inside: SocketAddrV4) -> Result<(), igd_next::AddPortError> {
-    router.add_port(PortMappingProtocol::UDP, outside, inside.into(), GIVEN_FOR_SECONDS, "starling")
 }
 
 /// Runs blocking requests in a thread of their own: the runtime's would hold up the end of the process.
@@ -255,16 +255,4 @@ fn gateway_in(routes: &str) -> Option<Ipv4Addr> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[cfg(target_endian = "little")]
-    fn the_gateway_is_that_of_the_default_route() {
-        let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
-                      docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n\
-                      eth0\t00000000\t0102A8C0\t0003\t0\t0\t100\t00000000\t0\t0\t0\n";
-        assert_eq!(gateway_in(routes), Some(Ipv4Addr::new(192, 168, 2, 1)));
-        assert_eq!(gateway_in(routes.rsplit_once("eth0").unwrap().0), None);
-    }
-}
+mod tests;
