@@ -1,28 +1,82 @@
 //! The mesh that a node belongs to: a ticket's, that of its last run, or one that it begins.
 
+use super::clocks::Clocks;
 use crate::node::Node;
 use anyhow::anyhow;
 use starling_api::BadInput;
 use starling_api::data_dir::{DataDir, MeshFile};
 use starling_api::wall_clock;
 use starling_bootstrap::ticket::Ticket;
+use starling_mesh::Mesh;
 use starling_protocol::roster::RosterError;
 use starling_protocol::{Hash, NodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The mesh of `node`, which is then written into its folder.
-///
-/// # Errors
-/// [`BadInput`] if the ticket is of no use for this folder; it stays as it is.
-pub(crate) fn mesh_of(data: &DataDir, node: NodeId, ticket: Option<Ticket>) -> anyhow::Result<MeshFile> {
-    let mesh = match (ticket, data.mesh()?) {
-        (Some(ticket), known) => joined(node, ticket, known, wall_clock()).map_err(BadInput::wrap)?,
-        (None, Some(known)) => known,
-        (None, None) => begun_by(node),
-    };
-    data.write_mesh(&mesh)?;
-    Ok(mesh)
+/// Limit for the inviting node to tell its time when the ticket seems to have expired: a refusal comes within 5 s.
+const ASK_BEFORE_REFUSAL: Duration = Duration::from_secs(4);
+/// The same limit for a ticket that seems valid, where a silent node only delays the start.
+const ASK_BEFORE_START: Duration = Duration::from_secs(1);
+
+/// A node on its way into a mesh. Its network has to run before its ticket can be judged.
+pub(crate) struct Joining {
+    node: NodeId,
+    ticket: Option<Ticket>,
+    /// The mesh of the last run.
+    known: Option<MeshFile>,
+}
+
+impl Joining {
+    /// # Errors
+    /// When the data directory cannot be read.
+    pub(crate) fn new(data: &DataDir, node: NodeId, ticket: Option<Ticket>) -> anyhow::Result<Self> {
+        Ok(Self { node, ticket, known: data.mesh()? })
+    }
+
+    /// The mesh, supposing that the ticket has not expired.
+    ///
+    /// # Errors
+    /// [`BadInput`] if the ticket is for another mesh than the data directory's.
+    pub(crate) fn planned(&self) -> anyhow::Result<MeshFile> {
+        self.mesh_at(Clocks::local(Timestamp(0)))
+    }
+
+    /// Judges the ticket by the inviting node's clock, and writes the mesh into the data directory.
+    ///
+    /// # Errors
+    /// [`BadInput`] if the ticket has expired; then nothing is written.
+    pub(crate) async fn finish(self, data: &DataDir, mesh: &Mesh) -> anyhow::Result<MeshFile> {
+        let mut clocks = Clocks::local(wall_clock());
+        if let Some((ticket, end)) = self.ticket.as_ref().zip(self.deadline()) {
+            let limit = if end < clocks.here { ASK_BEFORE_REFUSAL } else { ASK_BEFORE_START };
+            clocks = Clocks::read(mesh, ticket, limit).await;
+        }
+        let joined = self.mesh_at(clocks)?;
+        if let Some(difference) = clocks.difference() {
+            tracing::warn!(
+                "{difference}: set the wrong one, as with `timedatectl set-ntp true`; nodes whose clocks are more than \
+                 a day apart ignore each other until then"
+            );
+        }
+        data.write_mesh(&joined)?;
+        Ok(joined)
+    }
+
+    /// The ticket's first end that still matters: that of an invitation which this node already has does not.
+    fn deadline(&self) -> Option<Timestamp> {
+        let ticket = self.ticket.as_ref()?;
+        let shown = self.known.as_ref().and_then(|mesh| Some(mesh.credential.as_ref()?.grant.grant.id()));
+        let new = ticket.invite.as_ref().map(|invite| &invite.grant.grant).filter(|grant| Some(grant.id()) != shown);
+        new.map(|grant| grant.expires).into_iter().chain(ticket.expires_ms.map(Timestamp)).min()
+    }
+
+    fn mesh_at(&self, clocks: Clocks) -> anyhow::Result<MeshFile> {
+        match (self.ticket.clone(), self.known.clone()) {
+            (Some(ticket), known) => joined(self.node, ticket, known, clocks).map_err(BadInput::wrap),
+            (None, known) => Ok(known.unwrap_or_else(|| begun_by(self.node))),
+        }
+    }
 }
 
 /// A new mesh. Its id is the hash of its first owner's key, so that nobody else can claim to have begun it.
@@ -32,9 +86,13 @@ fn begun_by(node: NodeId) -> MeshFile {
 }
 
 /// The mesh of `ticket`, which this folder may have `known` from an earlier run.
-fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, now: Timestamp) -> anyhow::Result<MeshFile> {
+fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, clocks: Clocks) -> anyhow::Result<MeshFile> {
+    let now = clocks.now();
     if ticket.is_expired(now.0) {
-        return Err(anyhow!("ticket: it is no longer valid; ask for a new one with `starling ticket`"));
+        return Err(anyhow!(
+            "ticket: it is no longer valid; ask for a new one with `starling ticket`{}",
+            clocks.caveat()
+        ));
     }
     if let Some(known) = known.as_ref().filter(|known| known.network != ticket.network) {
         let (theirs, ours) = (ticket.network.short(), known.network.short());
@@ -44,7 +102,7 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, now: Timestamp)
     }
     let expires = ticket.invite.as_ref().map(|invite| invite.grant.grant.expires);
     if let Some(expired) = expires.filter(|expires| known.is_none() && *expires < now) {
-        return Err(anyhow!("ticket: {}", RosterError::Expired { expired, now }));
+        return Err(anyhow!("ticket: {}{}", RosterError::Expired { expired, now }, clocks.caveat()));
     }
     let named: BTreeSet<NodeId> = match ticket.trusted.is_empty() {
         true => ticket.nodes.iter().map(|(node, _)| *node).collect(),
@@ -98,6 +156,74 @@ mod tests {
     use super::*;
     use starling_bootstrap::{Identity, Invite};
     use starling_core::authorization::Invitation;
+    use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
+    use starling_mesh::MeshConfig;
+    use starling_protocol::codec::encode;
+    use starling_protocol::wire::{ModelsReply, Service, Topic};
+    use std::sync::Arc;
+
+    const HOUR_MS: i64 = 3_600_000;
+
+    /// [`super::joined`] where both clocks show `now`.
+    fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, now: Timestamp) -> anyhow::Result<MeshFile> {
+        super::joined(node, ticket, known, Clocks { here: now, inviter: Some((id(2), now)) })
+    }
+
+    /// A node whose clock shows this time.
+    struct Inviter(Timestamp);
+
+    #[async_trait::async_trait]
+    impl Inbound for Inviter {
+        async fn on_call(&self, _: NodeId, _: Service, _: bytes::Bytes) -> Result<bytes::Bytes, InboundError> {
+            Ok(encode(&ModelsReply { now: self.0, ..ModelsReply::default() }).into())
+        }
+        async fn on_generate(&self, _: NodeId, _: FrameStream) {}
+        fn on_gossip(&self, _: NodeId, _: &Topic, _: &[u8]) -> Verdict {
+            Verdict::Ignore
+        }
+        fn on_connection(&self, _: NodeId, _: bool) {}
+    }
+
+    /// Joins on a machine whose clock is `ahead_hours` ahead of the inviting node's, by which the ticket has
+    /// `left_hours` left. Returns how the clocks differ, or the refusal.
+    async fn join(ahead_hours: i64, left_hours: i64, is_inviter_up: bool) -> Result<Option<String>, String> {
+        let there = Timestamp(wall_clock().0.strict_add_signed(-ahead_hours * HOUR_MS));
+        let mut ticket = ticket(2, Some(there.0.strict_add_signed(left_hours * HOUR_MS)));
+        let config = |seed| MeshConfig::new(Identity::from_seed([seed; 32]), ticket.network);
+        let (inviter, mesh) = (Mesh::start(config(2)).await.unwrap(), Mesh::start(config(9)).await.unwrap());
+        inviter.serve(Arc::new(Inviter(there)));
+        ticket.nodes = vec![(id(2), inviter.addresses())];
+        mesh.add_addresses(id(2), &inviter.addresses());
+        if !is_inviter_up {
+            inviter.shutdown().await;
+        }
+        // It also connects the two, which on a busy machine may take longer than a start waits.
+        let difference = Clocks::read(&mesh, &ticket, Duration::from_secs(60)).await.difference();
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(Some(dir.path())).unwrap();
+        let finished = Joining::new(&data, id(9), Some(ticket)).unwrap().finish(&data, &mesh).await;
+        assert_eq!(data.mesh().unwrap().and_then(|mesh| grant(&mesh)), finished.is_ok().then(|| id(2)));
+        finished.map(|_| difference).map_err(|e| format!("{e:#}"))
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_inviting_nodes_clock_decides_and_a_difference_is_named() {
+        assert_eq!(join(0, 24, true).await, Ok(None));
+        assert_eq!(join(0, 24, false).await, Ok(None));
+        let ahead = join(72, 24, true).await.unwrap().unwrap();
+        assert!(
+            ahead.contains(&format!("is 72 hours ahead of that of the inviting node {}", id(2).short())),
+            "{ahead}"
+        );
+        assert!(join(-1, 24, true).await.unwrap().unwrap().contains("is 60 minutes behind"));
+
+        let ended = "ticket: the invitation ended 3 h ago: ask for a new `starling ticket`";
+        assert_eq!(join(0, -3, true).await, Err(ended.into()));
+        let behind = join(-10, -3, true).await.unwrap_err();
+        assert!(behind.starts_with(ended) && behind.contains("is 10 hours behind"), "{behind}");
+        let unasked = join(72, 24, false).await.unwrap_err();
+        assert!(unasked.contains("ended 48 h ago") && unasked.contains("this machine's clock decided"), "{unasked}");
+    }
 
     fn id(n: u8) -> NodeId {
         Identity::from_seed([n; 32]).node_id()
@@ -123,9 +249,11 @@ mod tests {
     fn a_mesh_trusts_who_began_it_and_a_newcomer_whom_its_ticket_names() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(Some(dir.path())).unwrap();
-        let begun = mesh_of(&data, id(1), None).unwrap();
+        let mesh_of = |node| Joining::new(&data, node, None).unwrap().planned().unwrap();
+        let begun = mesh_of(id(1));
+        data.write_mesh(&begun).unwrap();
         assert_eq!((begun.network, begun.trusted.clone()), (Hash::of(&id(1).0), Some(BTreeSet::from([id(1)]))));
-        assert_eq!(mesh_of(&data, id(1), None).unwrap(), begun, "it outlives a restart");
+        assert_eq!(mesh_of(id(2)), begun, "it outlives a restart");
         assert_eq!(Invitation::from(&begun).founder, Some(id(1)));
 
         let invited = joined(id(9), ticket(2, Some(50)), None, Timestamp(50)).unwrap();

@@ -10,7 +10,7 @@ use crate::dashboard;
 use crate::http;
 use crate::lifecycle::allocator;
 use crate::lifecycle::gpu_preemption::GpuMemory;
-use crate::lifecycle::joining::{mesh_of, tell_standing};
+use crate::lifecycle::joining::{Joining, tell_standing};
 use crate::lifecycle::open_files;
 use crate::lifecycle::pauses::Pauses;
 use crate::lifecycle::peers::{drop_the_gone, remember_peers};
@@ -114,7 +114,8 @@ async fn start(
     let shutdown = CancellationToken::new();
     open_files::warn_if_few(&settings);
     let identity = Identity::load_or_create(data.path())?;
-    let mesh_file = mesh_of(data, identity.node_id(), ticket)?;
+    let joining = Joining::new(data, identity.node_id(), ticket)?;
+    let planned = joining.planned()?;
     let options =
         RocksOptions { quota_bytes: settings.store_quota_bytes, ..RocksOptions::within(settings.store_memory_bytes) };
     let folder = data.store();
@@ -135,16 +136,17 @@ async fn start(
     tracing::info!("computes on {}", describe_device(&device.probe.record));
     let token = data.admin_token()?;
 
-    let mut config = MeshConfig::new(identity.clone(), mesh_file.network);
+    let mut config = MeshConfig::new(identity.clone(), planned.network);
     config.mdns = settings.mdns;
     config.relay = settings.relay;
     config.ask_router = settings.port_mapping;
     config.upload = settings.upload;
-    config.bootstrap = bootstrap_list(&mesh_file.nodes)?;
+    config.bootstrap = bootstrap_list(&planned.nodes)?;
     if let Some(listen) = listening::beyond_loopback(&config.bootstrap) {
         config.listen = listen;
     }
     let mesh = listening::start(data, &settings.listen, &settings.external, config).await?;
+    let mesh_file = joining.finish(data, &mesh).await?;
 
     let signer: Arc<Identity> = Arc::new(identity);
     let verifier = Arc::new(Ed25519Verifier);
@@ -155,6 +157,8 @@ async fn start(
         .await
         .context("cannot start the node")?;
     let pauses = Pauses::new(core.clone(), data.clone(), settings.hours.clone(), gpu)?;
+    let invited = core.invited().clone();
+    mesh.set_invited(Arc::new(move |node| invited.has(node)));
     let logic = (Dispatch(core.clone()), core.node());
     mesh.serve(Arc::new(CountedTransport::new(logic, metrics.traffic.clone())));
 
