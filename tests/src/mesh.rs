@@ -29,6 +29,8 @@ pub struct TestMesh {
     ticket: Option<String>,
     /// Arguments of every node, besides its role.
     arguments: Vec<String>,
+    /// Environment variables of the nodes that are added from now on.
+    environment: Vec<(String, String)>,
     /// The network is dropped after the nodes, so that their processes end first.
     network: Option<Network>,
     passed: bool,
@@ -56,8 +58,17 @@ impl TestMesh {
     /// When it cannot be made.
     pub fn new_in(parent: &Path, name: &str) -> anyhow::Result<Self> {
         let root = tempfile::Builder::new().prefix(&format!("starling-{name}-")).tempdir_in(parent)?;
-        let (nodes, arguments) = (Vec::new(), Vec::new());
-        Ok(Self { root: Some(root), seed: None, nodes, ticket: None, arguments, network: None, passed: false })
+        let (nodes, arguments, environment) = (Vec::new(), Vec::new(), Vec::new());
+        Ok(Self {
+            root: Some(root),
+            seed: None,
+            nodes,
+            ticket: None,
+            arguments,
+            environment,
+            network: None,
+            passed: false,
+        })
     }
 
     /// Sets the seed that a failure must show.
@@ -71,6 +82,13 @@ impl TestMesh {
     #[must_use]
     pub fn with_arguments(mut self, arguments: &[&str]) -> Self {
         self.arguments = arguments.iter().map(|a| (*a).to_owned()).collect();
+        self
+    }
+
+    /// Sets an environment variable for the nodes that are added from now on.
+    #[must_use]
+    pub fn with_variable(mut self, name: &str, value: &str) -> Self {
+        self.environment.push((name.into(), value.into()));
         self
     }
 
@@ -118,7 +136,8 @@ impl TestMesh {
         let space = self.network.as_ref().map(|n| n.space(self.nodes.len()).clone());
         // A node that others let in may not invite.
         let asked = if ticket.is_none() { format!("/ticket?uses={NODES_MAX}") } else { "/ticket".into() };
-        let node = TestNode::new(self.root(), name, role, ticket, self.arguments.clone(), space)?;
+        let mut node = TestNode::new(self.root(), name, role, ticket, self.arguments.clone(), space)?;
+        node.environment.clone_from(&self.environment);
         self.nodes.push(node);
         let i = self.nodes.len() - 1;
         self.start(i).await?;

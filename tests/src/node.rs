@@ -175,6 +175,8 @@ pub struct TestNode {
     ticket: Option<String>,
     /// Arguments of every start.
     arguments: Vec<String>,
+    /// Environment variables of every start.
+    pub(crate) environment: Vec<(String, String)>,
     /// Whether its next start plays the next release, see `starling_protocol::next_release`.
     plays_next: bool,
     child: Option<Child>,
@@ -203,6 +205,7 @@ impl TestNode {
             log: root.join(format!("{name}.log")),
             ticket,
             arguments,
+            environment: Vec::new(),
             plays_next: false,
             child: None,
             http: String::new(),
@@ -287,6 +290,7 @@ impl TestNode {
             command.args(["--listen", &format!("/ip4/{ip}/tcp/{PORT_IN_SPACE}")]);
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.envs(self.environment.iter().cloned());
         if self.plays_next {
             command.env("STARLING_TEST_RELEASE", "next");
         }

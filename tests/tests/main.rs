@@ -10,6 +10,7 @@ mod gpu;
 mod helpers;
 mod homes;
 mod hot_swap;
+mod https;
 mod judges;
 mod kill_anything;
 mod liar;

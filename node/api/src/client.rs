@@ -17,6 +17,12 @@ const LONG_LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// How often a node that has not answered yet is asked what it does.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
+/// Settings for plain HTTP to this machine. They load no CA certificates, which takes time and fails where there are
+/// none.
+pub fn local_http() -> reqwest::ClientBuilder {
+    reqwest::Client::builder().no_proxy().tls_certs_only([])
+}
+
 /// Talks to the node that runs on a data folder.
 #[derive(Debug, Clone)]
 pub struct AdminClient {
@@ -49,7 +55,7 @@ impl AdminClient {
     /// # Errors
     /// When no HTTP client can be made.
     pub fn new(http: &str, token: String) -> anyhow::Result<Self> {
-        let client = reqwest::Client::builder().no_proxy().build()?;
+        let client = local_http().build()?;
         Ok(Self { http: client, base: format!("{http}{PREFIX}"), token })
     }
 

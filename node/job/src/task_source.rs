@@ -8,8 +8,8 @@ mod program;
 mod rows;
 mod table;
 
-use crate::http_client::client_for;
-use anyhow::{Context, ensure};
+use crate::http_client::{client_for, explain};
+use anyhow::{Context, anyhow, ensure};
 use reqwest::Url;
 use reqwest::header::CONTENT_TYPE;
 use rows::{Kind, TaskLines};
@@ -19,6 +19,7 @@ use serde::{Deserialize, Deserializer};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tracing::Instrument;
 
 /// Limit for a service's answer with its tasks.
 const SERVICE_TIME_MAX: Duration = Duration::from_secs(300);
@@ -96,11 +97,11 @@ impl TaskSource {
     /// # Errors
     /// Names the file, program or address.
     pub async fn read(&self, base: &Path, splits: &[&str]) -> anyhow::Result<String> {
+        // The span names the source, as its warnings name lines only.
+        let about = tracing::warn_span!("tasks", from = %self);
         match self {
             Self::Path { path, subset, split } => {
                 let path = base.join(path);
-                // The span names the file, as its warnings name lines only.
-                let about = tracing::info_span!("tasks", from = %path.display());
                 let read = about.in_scope(|| read_path(&path, subset.as_deref(), split.as_deref(), splits));
                 read.with_context(|| path.display().to_string())
             }
@@ -108,7 +109,7 @@ impl TaskSource {
                 let read = program::output(command, base).await.and_then(|message| rows::read(message, Kind::Any));
                 read.with_context(|| format!("tasks of {command:?}"))
             }
-            Self::Url(url) => fetch(url).await.with_context(|| format!("tasks of {url}")),
+            Self::Url(url) => fetch(url).instrument(about).await.with_context(|| format!("tasks of {url}")),
         }
     }
 
@@ -135,11 +136,16 @@ impl std::fmt::Display for TaskSource {
 fn read_path(path: &Path, subset: Option<&str>, split: Option<&str>, usual: &[&str]) -> anyhow::Result<String> {
     if !path.is_dir() {
         ensure!(subset.is_none(), "expected a dataset's directory, as `subset` is set, got a file");
+        ensure!(!dataset::is_arrow(path), dataset::ARROW_REFUSED);
+        ensure!(!dataset::is_metadata(path), "expected tasks, got a file that only describes a dataset");
         return rows::read(bytes_of(path)?, Kind::of_name(&path.to_string_lossy()));
     }
     let mut tasks = TaskLines::default();
-    for file in dataset::files(path, subset, split, usual)? {
-        let added = bytes_of(&file).and_then(|b| rows::add_file(b, Kind::of_name(&file.to_string_lossy()), &mut tasks));
+    let files = dataset::files(path, subset, split, usual)?;
+    for file in &files {
+        let _about = tracing::warn_span!("file", name = %file.strip_prefix(path).unwrap_or(file).display()).entered();
+        let kind = Kind::of_name(&file.to_string_lossy());
+        let added = bytes_of(file).and_then(|bytes| rows::add_file(bytes, kind, files.len() == 1, &mut tasks));
         added.with_context(|| file.display().to_string())?;
     }
     Ok(tasks.into_text())
@@ -161,12 +167,15 @@ fn ensure_len(len: u64) -> anyhow::Result<()> {
 
 async fn fetch(url: &str) -> anyhow::Result<String> {
     let url: Url = url.parse()?;
-    let mut answer = client_for(&url, SERVICE_TIME_MAX)?.get(url).send().await?.error_for_status()?;
+    ensure!(matches!(url.scheme(), "http" | "https"), "expected an http or https address, got {}", url.scheme());
+    let failed = |error| anyhow!(explain(error));
+    let sent = client_for(&url, SERVICE_TIME_MAX)?.get(url).send().await;
+    let mut answer = sent.and_then(reqwest::Response::error_for_status).map_err(failed)?;
     let kind = answer.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let is_table = ["text/csv", "text/tab-separated-values"].iter().any(|table| kind.starts_with(table));
     let kind = if is_table { Kind::Table } else { Kind::of_name(answer.url().path()) };
     let mut bytes = Vec::new();
-    while let Some(more) = answer.chunk().await? {
+    while let Some(more) = answer.chunk().await.map_err(failed)? {
         bytes.extend_from_slice(&more);
         ensure_len(bytes.len() as u64)?;
     }
@@ -225,6 +234,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn what_describes_or_wraps_the_rows_never_becomes_a_task() {
+        let read_from = async |source: &str, files: &[(&str, &str)]| {
+            let dir = tempfile::tempdir().unwrap();
+            for (name, text) in files {
+                std::fs::write(dir.path().join(name), text).unwrap();
+            }
+            read(source, dir.path()).await.map_err(|e| format!("{e:#}"))
+        };
+        let (rows, about) = ("[{\"id\":\"a\"}]", "{\n\"rows\": 1\n}");
+        let task = Ok("{\"id\":\"a\"}\n".to_owned());
+        for name in ["test_stats.json", "test.meta.json", "test-metadata.json"] {
+            assert_eq!(read_from("'.'", &[("test.json", rows), (name, about)]).await, task, "{name}");
+        }
+        assert_eq!(read_from("'.'", &[("test_stats.json", rows)]).await, task, "a list has rows, whatever its name");
+        assert_eq!(read_from("'state.json'", &[("state.json", rows)]).await, task);
+        for (source, file, wanted) in [
+            ("'state.json'", ("state.json", about), "got a file that only describes a dataset"),
+            ("'.'", ("test.json", "{\"version\":1,\"data\":[{\"q\":1},{\"q\":2}]}"), "all of them in \"data\""),
+            ("'data.arrow'", ("data.arrow", ""), "to_parquet"),
+        ] {
+            let error = read_from(source, &[file]).await.unwrap_err();
+            assert!(error.contains(wanted), "{error}");
+        }
+    }
+
+    #[tokio::test]
     async fn tasks_are_read_as_windows_and_spreadsheets_save_them() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), format!("\u{feff}{text}")).unwrap();
@@ -259,6 +294,8 @@ mod tests {
             (r#"{ path = "a", url = "b" }"#, "expected one of `path`"),
             (r#"{ file = "a" }"#, "unknown field `file`"),
             (r#"{ url = "http://127.0.0.1:1/tasks" }"#, "http://127.0.0.1:1/tasks"),
+            (r#"{ url = "http://127.0.0.1:1/tasks" }"#, "Connection refused"),
+            (r#"{ url = "s3://bucket/tasks" }"#, "expected an http or https address, got s3"),
             ("'none.jsonl'", "none.jsonl"),
         ] {
             let e = format!("{:#}", read(source, dir.path()).await.unwrap_err());

@@ -404,7 +404,7 @@ async fn a_report_has_no_secret_and_replaces_no_file() -> anyhow::Result<()> {
         "--http-keys",
         &root.join("keys.toml").display().to_string(),
         "--service",
-        "SECRETJUDGE=http://secret.example.org:9/v1",
+        "SECRETJUDGE=http://127.0.0.1:9/secret/v1",
         "--service-key",
         &format!("SECRETJUDGE={}", root.join("service.key").display()),
         "--agent-env",

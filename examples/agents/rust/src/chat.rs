@@ -41,7 +41,8 @@ pub(crate) struct Function {
 
 /// A client that keeps its connection. The gateway is on this machine, so a proxy has no business in between.
 pub(crate) fn client() -> Result<reqwest::Client> {
-    Ok(reqwest::Client::builder().no_proxy().tcp_nodelay(true).build()?)
+    // The node is on this machine and speaks plain HTTP, so no CA certificates are loaded.
+    Ok(reqwest::Client::builder().no_proxy().tls_certs_only([]).tcp_nodelay(true).build()?)
 }
 
 /// Tries of a call that the server could not take: it was not started, so trying again changes nothing.

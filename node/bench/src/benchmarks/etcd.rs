@@ -62,7 +62,7 @@ impl Etcd {
             let child = spawn(&program, &arguments)?;
             nodes.push(Node { arguments, url: url(clients[i]), child });
         }
-        let http = reqwest::Client::builder().no_proxy().timeout(REQUEST_LIMIT).build()?;
+        let http = starling_api::client::local_http().timeout(REQUEST_LIMIT).build()?;
         let this = Self { nodes, http };
         this.steady().await?;
         Ok(Some(this))

@@ -64,7 +64,7 @@ impl Agent {
     /// When the client cannot be built.
     pub(super) fn new() -> anyhow::Result<Self> {
         // The environment's proxy is ignored, as the servers are in this process.
-        Ok(Self(reqwest::Client::builder().no_proxy().build()?))
+        Ok(Self(starling_api::client::local_http().build()?))
     }
 
     /// # Errors

@@ -50,7 +50,7 @@ impl LiteLlm {
         let child = command.kill_on_drop(true).spawn();
         let child = child.with_context(|| format!("--litellm {}: cannot be started", program.display()))?;
         let mut this = Self { base: format!("http://127.0.0.1:{port}"), child, _dir: dir };
-        let (http, begin) = (reqwest::Client::builder().no_proxy().build()?, Instant::now());
+        let (http, begin) = (starling_api::client::local_http().build()?, Instant::now());
         while !http.get(format!("{}/health/liveliness", this.base)).send().await.is_ok_and(|r| r.status().is_success())
         {
             if let Some(status) = this.child.try_wait()? {

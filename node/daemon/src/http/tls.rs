@@ -72,7 +72,8 @@ fn read(certificate: &Path, key: &Path) -> anyhow::Result<ServerConfig> {
     ensure!(!chain.is_empty(), "{}: expected certificates in PEM, got none", of("--tls-cert", certificate));
     let secret = PrivateKeyDer::from_pem_file(key).with_context(|| of("--tls-key", key))?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    // TLS 1.2 is compiled in only for the servers that this node calls.
+    let config = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13])?;
     let config = config.with_no_client_auth().with_single_cert(chain, secret);
     let mut config =
         config.with_context(|| format!("{} with {}", of("--tls-cert", certificate), of("--tls-key", key)))?;

@@ -1,7 +1,8 @@
 //! Folders laid out as Hugging Face datasets: finds the files of a split, and of a subset.
 
-use anyhow::{Context, bail};
-use std::collections::BTreeSet;
+use anyhow::{Context, bail, ensure};
+use serde::de::IgnoredAny;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Depth to which a dataset's folders are searched.
@@ -15,9 +16,12 @@ pub(crate) const HELDOUT: &[&str] = &["validation", "valid", "val", "dev", "test
 const KINDS: [&[&str]; 3] =
     [&["parquet", "jsonl"], &["json", "csv", "tsv"], &["gz", "zst", "xz", "bz2", "zip", "arrow"]];
 
-/// Files that describe a dataset and have none of its rows.
-const METADATA: [&str; 5] =
-    ["dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json", "metadata.json"];
+/// Last words of the names of JSON files that describe a dataset: `dataset_info.json`, `train_stats.json`.
+const METADATA: [&str; 11] =
+    ["info", "infos", "dict", "state", "metadata", "meta", "stats", "statistics", "config", "schema", "manifest"];
+
+pub(super) const ARROW_REFUSED: &str = "expected files of Parquet, JSON or CSV, got Arrow files as `save_to_disk` \
+    writes them: write each split with `to_parquet`, as in `load_from_disk(path)[\"train\"].to_parquet(\"train.parquet\")`";
 
 /// Number of files that an error names if none can be read.
 const NAMED_MAX: usize = 5;
@@ -83,6 +87,18 @@ fn begins_with_word(text: &str, word: &str) -> bool {
     text.strip_prefix(word).is_some_and(|rest| !rest.starts_with(char::is_alphanumeric))
 }
 
+/// Whether `path` describes a dataset and has none of its rows: it has such a name, and is a single JSON object.
+pub(super) fn is_metadata(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let last_word = name.strip_suffix(".json").and_then(|stem| stem.rsplit(['_', '-', '.']).next());
+    let is_one_object = |bytes: Vec<u8>| serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(&bytes).is_ok();
+    last_word.is_some_and(|word| METADATA.contains(&word)) && super::bytes_of(path).is_ok_and(is_one_object)
+}
+
+pub(super) fn is_arrow(path: &Path) -> bool {
+    path.extension().is_some_and(|end| end == "arrow")
+}
+
 /// Files with rows below `dir`, ordered by name.
 ///
 /// # Errors
@@ -93,11 +109,11 @@ fn all_files(dir: &Path) -> anyhow::Result<Vec<DataFile>> {
         for entry in std::fs::read_dir(folder)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // Files that systems and download tools leave beside the data, and files that only describe it.
-            if name.starts_with(['.', '_']) || METADATA.contains(&name.as_str()) {
+            let path = entry.path();
+            // Systems and download tools leave hidden files beside the data.
+            if name.starts_with(['.', '_']) || is_metadata(&path) {
                 continue;
             }
-            let path = entry.path();
             if !path.is_dir() {
                 paths.push(path);
             } else if depth < DEPTH_MAX {
@@ -116,12 +132,7 @@ fn all_files(dir: &Path) -> anyhow::Result<Vec<DataFile>> {
         bail!("expected files of Parquet, JSON or CSV, got {:?}", names.collect::<Vec<_>>());
     };
     paths.retain(|path| kind_of(path) == Some(first));
-    if paths.iter().all(|path| path.extension().is_some_and(|end| end == "arrow")) {
-        bail!(
-            "expected files of Parquet, JSON or CSV, got Arrow files as `save_to_disk` writes them: write each split with \
-             `to_parquet`, as in `load_from_disk(path)[\"train\"].to_parquet(\"train.parquet\")`"
-        );
-    }
+    ensure!(!paths.iter().all(|path| is_arrow(path)), ARROW_REFUSED);
     // `train.jsonl` beside `train.parquet` has the same rows, so one of them is left out.
     paths.dedup_by_key(|path| path.with_extension(""));
     Ok(paths.into_iter().map(|path| DataFile::new(dir, path)).collect())
@@ -190,7 +201,7 @@ mod tests {
         for name in names {
             let path = dir.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, "").unwrap();
+            std::fs::write(path, "{}").unwrap();
         }
         let files = files(dir.path(), subset, split, usual).map_err(|e| e.to_string())?;
         let inside = files.iter().map(|f| f.strip_prefix(dir.path()).unwrap().display().to_string());

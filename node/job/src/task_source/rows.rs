@@ -116,11 +116,11 @@ pub(super) fn read(bytes: Vec<u8>, kind: Kind) -> anyhow::Result<String> {
     Ok(tasks.into_text())
 }
 
-/// Adds the rows of one of a dataset's files.
+/// Adds the rows of one of a dataset's files. `is_alone` says that its split has no other.
 ///
 /// # Errors
 /// Names the line.
-pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, tasks: &mut TaskLines) -> anyhow::Result<()> {
+pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, is_alone: bool, tasks: &mut TaskLines) -> anyhow::Result<()> {
     if bytes.starts_with(parquet::MAGIC) {
         return read_parquet(bytes, tasks);
     }
@@ -128,7 +128,14 @@ pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, tasks: &mut TaskLines) -> any
     if kind.is_table(&text) {
         return table::read(&text, tasks);
     }
-    for (line, object) in objects(&text)? {
+    let objects = objects(&text)?;
+    // Among several files, each may well be one task.
+    if let (true, [(_, only)]) = (is_alone, &objects[..])
+        && has_id(only).is_ok_and(|has_id| !has_id)
+    {
+        ensure_one_task(only)?;
+    }
+    for (line, object) in objects {
         let row = serde_json::from_str(&object).with_context(|| format!("line {line}: expected a JSON object"))?;
         // Line numbers are only meaningful within one file.
         tasks.add_row(0, row);

@@ -1,5 +1,7 @@
 //! Tables as spreadsheets and scripts write them: the column names first, cells between commas, semicolons or tabs.
 
+mod preamble;
+
 use super::rows::TaskLines;
 use anyhow::{Context, bail, ensure};
 use csv::{Reader, ReaderBuilder, StringRecord};
@@ -21,11 +23,28 @@ pub(super) fn read(text: &str, tasks: &mut TaskLines) -> anyhow::Result<()> {
     // Excel declares the separator in this line. The line stays, as an empty one, so that the others keep their
     // numbers.
     let message = text.strip_prefix("sep=").and_then(|rest| rest.split_once('\n'));
-    let (table, before, separator) = match message.map(|(separator, table)| (separator.as_bytes(), table)) {
-        Some(([separator], table)) => (table, 1, *separator),
-        _ => (text, 0, separator_of(text)?),
+    let (text, before, declared) = match message.map(|(separator, table)| (separator.as_bytes(), table)) {
+        Some(([separator], table)) => (table, 1, Some(*separator)),
+        _ => (text, 0, None),
     };
-    let table = Table { text: table, before, separator };
+    let separators = declared.as_ref().map_or(&SEPARATORS[..], std::slice::from_ref);
+    let table = match preamble::find(text, separators) {
+        Some((len, separator)) => {
+            let (skipped, text) = text.split_at(len);
+            let before = before + skipped.matches('\n').count();
+            let start =
+                |text: &str| text.trim_start().lines().next().unwrap_or_default().chars().take(60).collect::<String>();
+            tracing::warn!(
+                "line {} is read as the header, {:?}; the title or notes above it are skipped: {:?}",
+                before + 1,
+                start(text),
+                start(skipped)
+            );
+            Table { text, before, separator }
+        }
+        None => Table { text, before, separator: declared.map_or_else(|| separator_of(text), Ok)? },
+    };
+    let separator = table.separator;
     table.check_quotes()?;
     let mut header: Option<Header> = None;
     let mut doubts = Doubts::default();
@@ -132,7 +151,15 @@ fn separator_of(text: &str) -> anyhow::Result<u8> {
     let mut fitting: Vec<(u8, Vec<usize>)> = SEPARATORS.map(|s| (s, widths(s))).into();
     fitting.retain(|(_, widths)| widths.first().is_some_and(|first| *first > 1));
     if fitting.is_empty() {
-        // The table has one column.
+        // The table has one column, unless a title is above it.
+        let is_split = |widths: Vec<usize>| widths.len() > 2 && widths[1..].iter().all(|w| *w > 1 && *w == widths[1]);
+        if let Some(other) = SEPARATORS[1..].iter().find(|separator| is_split(widths(**separator))) {
+            tracing::warn!(
+                "the table is read as one column, though all rows below the first have {:?} in them: remove the first \
+                 if it is a title",
+                char::from(*other)
+            );
+        }
         return Ok(b',');
     }
     if fitting.len() > 1 {
@@ -195,8 +222,8 @@ impl Header {
                 }
                 _ if cell.is_empty() || i == 0 && cell.parse() == Ok(self.rows) => {}
                 _ => bail!(
-                    "got {cell:?} in column {}, which has no name: the first row has to name the columns, and says {:?}; a text \
-                     with {separator:?} in it needs quotation marks around it",
+                    "got {cell:?} in column {}, which has no name: the first row has to name the columns, and says {:?}; remove \
+                     it if it is a title or a note, and put quotation marks around a text with {separator:?} in it",
                     i + 1,
                     self.names.join(&separator.to_string())
                 ),
@@ -305,6 +332,57 @@ mod tests {
         }
         assert_eq!(tasks("question\n2+2\n").as_deref(), Ok(r#"{"id":"row-000000","question":"2+2"}"#));
         assert_eq!(tasks("id,a,b\n1,x\n").as_deref(), Ok(r#"{"id":"1","a":"x","b":""}"#), "the end may be left out");
+    }
+
+    #[test]
+    fn a_title_and_notes_above_an_unambiguous_header_are_skipped() {
+        let (with_id, words) =
+            ("id,question,answer\na,Why?,So\nb,How?,Thus\n", "question,answer\nWhy?,So\nHow?,Thus\n");
+        let (phrases, numbers) = ("The question,Right answer\nWhy?,So\n", "The question,Right answer\n1+1,2\n2+2,4\n");
+        for (above, table) in [
+            ("Tasks of March\n", with_id),
+            ("Tasks of March\n", words),
+            ("Tasks of March\n", numbers),
+            ("Tasks of March,\n", phrases),
+            ("Tasks of March\n\n", phrases),
+            ("\nTasks of March,,\nAuthor,Ann,\n,,\n", with_id),
+            ("# Tasks\n# made by a script\n", phrases),
+            ("# Tasks, second try, by Ann, in March\n", with_id),
+            ("Source,Ann,2024\n\n", with_id),
+            ("The \"best\" tasks\n\"Two\nlines\"\n", with_id),
+        ] {
+            for separator in [",", ";", "\t"] {
+                let text = format!("{above}{table}").replace(',', separator);
+                assert_eq!(tasks(&text), Ok(tasks(table).unwrap()), "{text}");
+                assert_eq!(tasks(&format!("sep={separator}\n{text}")), tasks(table), "{text}");
+            }
+        }
+        assert_eq!(tasks("Tasks, March\nid;answer\na;1,5\n").as_deref(), Ok(r#"{"id":"a","answer":"1,5"}"#));
+        let error = tasks("Tasks\n\nid,answer\na,1\n ,2\n").unwrap_err();
+        assert!(error.starts_with("line 5: "), "lines keep their numbers: {error}");
+    }
+
+    #[test]
+    fn a_header_is_never_skipped_as_a_title() {
+        for (text, count) in [
+            ("question\nfoo; bar\nbaz; qux\n", 2),
+            ("code\nx=1;y=2\na=1;b=2\n", 2),
+            ("word,language\nid,Indonesian\nde,German\n", 2),
+            ("id;q\nx;a,b\ny;c,5\n", 2),
+            ("id,code\n1,\"x\n\nfoo;bar\nbaz;qux\na;b\nc;d\"\n", 1),
+        ] {
+            assert_eq!(tasks(text).unwrap().lines().count(), count, "{text}");
+        }
+        for text in [
+            "question\nHello, world\nGoodbye, moon\n",
+            "question,answer\nred,green,blue\ncyan,pink,grey\n",
+            "question,answer\n\nred,green,blue\n\ncyan,pink,grey\n",
+            "Tasks\nThe question,Right answer\nWhy?,So\n",
+            "Tasks\n\nWhat is 2+2?,four\nWhat is 1+1?,two\n",
+        ] {
+            let error = tasks(text).unwrap_err();
+            assert!(error.contains("which has no name") && error.contains("if it is a title"), "{text}: {error}");
+        }
     }
 
     #[test]

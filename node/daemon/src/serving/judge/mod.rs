@@ -26,6 +26,10 @@ const PROCESSES: usize = 8;
 /// Time limit for scoring one episode.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
+/// Variables of the node's environment that a judge program needs to call HTTPS services as the node does. `HTTP_PROXY`
+/// is left out: the program's calls to the node's own port would go there.
+const HTTPS_ENV: [&str; 6] = ["SSL_CERT_FILE", "SSL_CERT_DIR", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"];
+
 /// Who scores episodes.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Judges")]
@@ -140,6 +144,7 @@ fn program(command: &str, data: &Path) -> anyhow::Result<RunnerConfig> {
     ensure!(!command.trim().is_empty(), "expected a program and its arguments, got nothing");
     let mut config = RunnerConfig::new(command_words(command), AgentMode::Worker);
     (config.slots, config.time_limit) = (PROCESSES, TIME_LIMIT);
+    config.pass_env = HTTPS_ENV.map(str::to_owned).into();
     config.scratch_dir = data.join("scratch");
     std::fs::create_dir_all(&config.scratch_dir)
         .with_context(|| format!("cannot make {}", config.scratch_dir.display()))?;
