@@ -88,7 +88,7 @@ pub(super) fn read(bytes: Vec<u8>, kind: Kind) -> anyhow::Result<String> {
         read_parquet(bytes, &mut tasks)?;
         return Ok(tasks.into_text());
     }
-    let text = text_file::read(bytes)?;
+    let text = without_fence(text_file::read(bytes)?);
     if kind.is_table(&text) {
         table::read(&text, &mut tasks)?;
         return Ok(tasks.into_text());
@@ -124,7 +124,7 @@ pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, is_alone: bool, tasks: &mut T
     if bytes.starts_with(parquet::MAGIC) {
         return read_parquet(bytes, tasks);
     }
-    let text = text_file::read(bytes)?;
+    let text = without_fence(text_file::read(bytes)?);
     if kind.is_table(&text) {
         return table::read(&text, tasks);
     }
@@ -141,6 +141,14 @@ pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, is_alone: bool, tasks: &mut T
         tasks.add_row(0, row);
     }
     Ok(())
+}
+
+/// `text` without a Markdown code fence around all of it, as chat assistants write one. Lines keep their numbers.
+fn without_fence(text: String) -> String {
+    let Some(fenced) = text.trim().strip_prefix("```").and_then(|rest| rest.strip_suffix("\n```")) else { return text };
+    let Some((_language, inside)) = fenced.split_once('\n') else { return text };
+    let lines_above = text.lines().take_while(|line| line.trim().is_empty()).count() + 1;
+    "\n".repeat(lines_above) + inside
 }
 
 fn read_parquet(bytes: Vec<u8>, tasks: &mut TaskLines) -> anyhow::Result<()> {
@@ -168,6 +176,14 @@ mod tests {
         assert_eq!(tasks(named).unwrap(), named.replace('\r', ""));
         let error = tasks("{\"a\":1}\n{\"id\":2}\n").unwrap_err();
         assert_eq!(error, "line 2: field `id`: expected none, as the tasks above have none");
+    }
+
+    #[test]
+    fn a_code_fence_around_the_tasks_is_no_task() {
+        let task = "{\"id\":\"a\",\"q\":\"```\"}";
+        assert_eq!(tasks(&format!("\n```jsonl\n{task}\n```\n")), Ok(format!("\n\n{task}")));
+        let table = read("```csv\r\nid,q\r\na,```\r\n```\r\n".into(), Kind::Table).unwrap();
+        assert_eq!(table, format!("\n\n{task}\n"));
     }
 
     #[test]

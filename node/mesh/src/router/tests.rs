@@ -133,7 +133,8 @@ impl UpnpRouter {
 
     fn respond(&mut self, request: &str) -> Result<String, u16> {
         let field = |name: &str| request.split_once(&format!("<{name}>")).unwrap().1.split_once('<').unwrap().0;
-        let action = request.split_once("<u:").unwrap().1.split_once(' ').unwrap().0;
+        let action =
+            request.split_once("<u:").or_else(|| request.split_once("<m:")).unwrap().1.split_once(' ').unwrap().0;
         let fields = match action {
             "GetExternalIPAddress" => vec![("ExternalIPAddress", self.address.to_string())],
             "AddPortMapping" => {
