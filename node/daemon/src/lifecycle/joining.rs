@@ -18,6 +18,9 @@ use tokio_util::sync::CancellationToken;
 const ASK_BEFORE_REFUSAL: Duration = Duration::from_secs(4);
 /// The same limit for a ticket that seems valid, where a silent node only delays the start.
 const ASK_BEFORE_START: Duration = Duration::from_secs(1);
+/// Time after the start within which a newcomer is admitted, or learns that its clock is too far off. Until then, a
+/// clock that is ahead makes its invitation seem to have ended.
+const STANDING_SETTLES: Duration = Duration::from_secs(3);
 
 /// A node on its way into a mesh. Its network has to run before its ticket can be judged.
 pub(crate) struct Joining {
@@ -135,6 +138,9 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, clocks: Clocks)
 
 /// Says in the log why this node has no say for a model, whenever that changes: `starling join` shows it.
 pub(crate) async fn tell_standing(node: Node, shutdown: CancellationToken) {
+    if shutdown.run_until_cancelled(tokio::time::sleep(STANDING_SETTLES)).await.is_none() {
+        return;
+    }
     let mut changes = node.core.authorization().watch();
     let mut reported = BTreeMap::new();
     loop {
