@@ -67,6 +67,8 @@ pub enum Blocker {
     SoundAgents,
     /// Somebody who asks for episodes.
     Clients,
+    /// Judges that give scores: one cannot be reached, or fails group after group.
+    Judges,
     /// Something that only newer releases know.
     #[serde(other)]
     Newer,

@@ -10,7 +10,7 @@ use starling_protocol::words::count;
 use std::time::Duration;
 
 /// Waits that need a look, the most urgent first, each in a few words. All others are as they should be.
-const URGENT: [(Reason, &str); 17] = [
+const URGENT: [(Reason, &str); 18] = [
     (Reason::DiskFailing, "Writes to the disk fail."),
     (Reason::DiskFull, "The disk is full."),
     (Reason::IdentityDoubled, "Two processes run as this node."),
@@ -19,6 +19,7 @@ const URGENT: [(Reason, &str); 17] = [
     (Reason::NoInvitation, "This node is not authorized."),
     (Reason::NoLeader, "A model has no leader."),
     (Reason::AgentsFail, "Agents fail their episodes."),
+    (Reason::JudgeFails, "A judge gives no scores."),
     (Reason::NoServer, "No server runs inference for a model."),
     (Reason::NoClient, "No client runs episodes."),
     (Reason::NoAgent, "No agent is deployed to the clients."),

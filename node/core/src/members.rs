@@ -69,7 +69,9 @@ impl NodeCore {
     #[must_use]
     pub fn why_unauthorized(&self, model: &ModelName) -> Option<String> {
         let roster = self.authorization().roster(model)?;
-        why_stranger(&roster, self.node(), self.invitation(), (self.clock())())
+        // While clocks are days apart, this one cannot tell whether the invitation has ended.
+        let now = if self.membership().clocks_apart().is_some() { Timestamp(0) } else { (self.clock())() };
+        why_stranger(&roster, self.node(), self.invitation(), now)
     }
 
     /// The invitation that this node's record shows: none once every model's roster has the node.

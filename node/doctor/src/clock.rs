@@ -12,6 +12,8 @@ use std::time::Duration;
 const LEASE: Duration = Duration::from_secs(60);
 /// Members whose clocks are compared: half of them may be wrong.
 const PEERS_MAX: usize = 5;
+pub(super) const EFFECT: &str = "leases, invitations and the ages of steps and rollouts are judged wrongly";
+pub(super) const REMEDY: &str = "Set it right: `sudo timedatectl set-ntp true`.";
 
 #[derive(Debug, Default)]
 struct Facts {
@@ -39,8 +41,7 @@ async fn read(node: &Node) -> Facts {
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
-    let effect = "leases, invitations and the ages of steps and rollouts are judged wrongly";
-    let remedy = "Set it right: `sudo timedatectl set-ntp true`.";
+    let (effect, remedy) = (EFFECT, REMEDY);
     if let Some(trouble) = &facts.trouble {
         return vec![Outcome::Fault(Finding::new(Fault::Clock, trouble, effect, remedy))];
     }

@@ -2,7 +2,10 @@
 
 use libp2p::Multiaddr;
 use starling_bootstrap::Identity;
+use starling_bootstrap::PeerSource;
+use starling_bootstrap::ticket::Ticket;
 use starling_core::transport::Transport;
+use starling_daemon::lifecycle::clocks::Clocks;
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::wire::Unreached;
 use starling_protocol::{Hash, NodeId};
@@ -58,4 +61,15 @@ pub(super) async fn dial(
     };
     let _closed = timeout(GOODBYE, mesh.shutdown()).await;
     Ok(outcome)
+}
+
+/// This machine's clock and that of the node that gave `ticket`, if that responds within `limit`.
+pub(super) async fn clocks(ticket: &Ticket, limit: Duration) -> Clocks {
+    let config = MeshConfig::new(Identity::generate(), ticket.network);
+    let Ok(mesh) = Mesh::start(MeshConfig { listen: Vec::new(), bootstrap: ticket.peers(), ..config }).await else {
+        return Clocks::local(starling_api::wall_clock());
+    };
+    let clocks = Clocks::read(&mesh, ticket, limit).await;
+    let _closed = timeout(GOODBYE, mesh.shutdown()).await;
+    clocks
 }

@@ -21,6 +21,7 @@ mod ports;
 mod processor;
 mod reach;
 mod redactor;
+mod services;
 mod store;
 pub mod target;
 pub mod trial;
@@ -63,7 +64,7 @@ async fn examine(node: Node, data: DataDir, args: RunArgs) -> anyhow::Result<Dia
 
 /// Runs all checks at once.
 pub async fn check(target: &Target) -> Report {
-    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 15] = [
+    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 16] = [
         ("version", aside(target, version::look)),
         ("identity", aside(target, identity::look)),
         ("clock", clock::look(target).boxed()),
@@ -77,6 +78,7 @@ pub async fn check(target: &Target) -> Report {
         ("processor", aside(target, processor::look)),
         ("limits", aside(target, limits::look)),
         ("agent", agent::look(target).boxed()),
+        ("services", services::look(target).boxed()),
         ("store", aside(target, store::look)),
         ("HTTP", aside(target, http::look)),
     ];

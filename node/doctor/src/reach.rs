@@ -1,10 +1,10 @@
 //! Whether this node reaches others: before a start those of its ticket or its last run, later the ones that it misses.
 
-use super::dialling::{Dialled, dial};
+use super::clock;
+use super::dialling::{Dialled, clocks, dial};
 use super::target::Target;
 use libp2p::Multiaddr;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
-use starling_api::wall_clock;
 use starling_bootstrap::PeerSource;
 use starling_bootstrap::ticket::{Ticket, parse_address};
 use starling_daemon::node::Node;
@@ -31,20 +31,30 @@ pub(super) async fn look(target: &Target) -> Vec<Outcome> {
             found.push(Finding::new(Fault::KeyBroken, format!("{e:#}"), "the node will not start", remedy));
         }
     }
+    let own = known.as_ref().map(|(network, _)| *network);
     if let Some(ticket) = &target.ticket {
-        found.extend(judge_ticket(ticket, known.as_ref().map(|(network, _)| *network), wall_clock().0));
         known = Some((ticket.network, ticket.peers()));
     }
-    let mut outcomes: Vec<Outcome> = found.into_iter().map(Outcome::Fault).collect();
-    outcomes.push(match known {
-        Some((_, nodes)) if nodes.is_empty() => Outcome::Fine("no other node of its mesh is known".into()),
-        Some((network, nodes)) => match dial(network, nodes.into_iter().take(PEERS_MAX).collect(), DIAL_LIMIT).await {
-            Ok(dialled) => judge_known(&dialled),
-            Err(why) => Outcome::NotMeasured(why),
-        },
-        None => Outcome::NotMeasured("this node is in no mesh yet: --ticket tries one".into()),
-    });
-    outcomes
+    let of_ticket = async {
+        let Some(ticket) = &target.ticket else { return Vec::new() };
+        let clocks = clocks(ticket, DIAL_LIMIT).await;
+        let wrong = clocks.difference().map(|what| Finding::new(Fault::Clock, what, clock::EFFECT, clock::REMEDY));
+        judge_ticket(ticket, own, clocks.now().0).into_iter().chain(wrong).collect()
+    };
+    let dialled = async {
+        match known {
+            Some((_, nodes)) if nodes.is_empty() => Outcome::Fine("no other node of its mesh is known".into()),
+            Some((network, nodes)) => {
+                match dial(network, nodes.into_iter().take(PEERS_MAX).collect(), DIAL_LIMIT).await {
+                    Ok(dialled) => judge_known(&dialled),
+                    Err(why) => Outcome::NotMeasured(why),
+                }
+            }
+            None => Outcome::NotMeasured("this node is in no mesh yet: --ticket tries one".into()),
+        }
+    };
+    let (of_ticket, dialled) = tokio::join!(of_ticket, dialled);
+    found.into_iter().chain(of_ticket).map(Outcome::Fault).chain([dialled]).collect()
 }
 
 fn parsed(node: NodeId, addresses: &[String]) -> Vec<Multiaddr> {

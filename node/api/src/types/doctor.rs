@@ -65,6 +65,7 @@ faults! {
     StoreUnchecked = "store-unchecked",
     HttpOpen = "http-open",
     Certificate = "certificate",
+    Service = "service",
     JobFile = "job-file",
     JobClients = "job-clients",
     JobJudge = "job-judge",

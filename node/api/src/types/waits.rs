@@ -62,6 +62,8 @@ pub enum Reason {
     IdentityDoubled,
     /// This node's clock and those of others are hours apart.
     ClockWrong,
+    /// A judge of the job cannot be reached, or fails group after group.
+    JudgeFails,
     /// A reason that has no name here.
     #[serde(other)]
     Other,
@@ -107,6 +109,9 @@ impl Reason {
             Self::DiskFailing => "Check the disk and the system log; the node continues once writes succeed.",
             Self::IdentityDoubled => "Stop one of the two processes, and give it its own `--data` directory.",
             Self::ClockWrong => "Set the clock: `timedatectl set-ntp true`.",
+            Self::JudgeFails => {
+                "`starling job watch` shows the judge's failure; the job continues once it scores again."
+            }
             Self::Draining | Self::QuotaFull | Self::Other => return None,
         })
     }
@@ -124,6 +129,7 @@ impl From<Blocker> for Reason {
             Blocker::Trainer => Self::Trainer,
             Blocker::SoundAgents => Self::AgentsFail,
             Blocker::Clients => Self::NoClient,
+            Blocker::Judges => Self::JudgeFails,
             Blocker::Newer => Self::Other,
         }
     }

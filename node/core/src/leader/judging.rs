@@ -11,6 +11,7 @@ use starling_protocol::judge::Scores;
 use starling_protocol::ledger::{JudgedPlace, Ledger, Unjudged};
 use starling_protocol::words::{Quotes, count};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Groups that judges see at a time. Each may be many questions.
@@ -51,11 +52,14 @@ pub(super) struct PendingScores {
     open: usize,
     /// The failure of the last question, if it failed.
     trouble: Option<String>,
+    /// Whether the last question found a judge that the job has to wait for.
+    awaits_judge: bool,
 }
 
 impl PendingScores {
     /// Asks about waiting groups, as far as there is room.
     pub(super) fn ask_next(&mut self, leader: &Leader, job: &Arc<JobSpec>) {
+        leader.awaits_judge.store(self.awaits_judge, Ordering::Relaxed);
         while self.open < AT_ONCE_MAX
             && let Some(unjudged) = leader.with_ledger(Ledger::take_unjudged).flatten()
         {
@@ -91,6 +95,7 @@ impl PendingScores {
 
     pub(super) fn on_heard(&mut self, leader: &Leader, job: &Arc<JobSpec>, (unjudged, failures, message): Heard) {
         self.open -= 1;
+        self.awaits_judge = matches!(message, Err(JudgeFailure::NotNow(_)));
         let failures = match message {
             Ok(scores) => {
                 self.trouble = None;

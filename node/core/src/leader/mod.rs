@@ -41,7 +41,7 @@ use starling_protocol::status::{Activity, Blocker};
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, RwLock, mpsc};
@@ -107,6 +107,8 @@ pub struct Leader {
     copying: optimizer_state::Copying,
     /// Whether the last batch that was trained here was left out, since its step failed twice.
     skipped: AtomicBool,
+    /// Whether the running job waits for a judge that gives no scores.
+    awaits_judge: AtomicBool,
 }
 
 impl std::fmt::Debug for Leader {
@@ -133,6 +135,7 @@ impl Leader {
             claimed: Mutex::new(Instant::now()),
             copying: optimizer_state::Copying::default(),
             skipped: AtomicBool::new(false),
+            awaits_judge: AtomicBool::new(false),
         });
         spawn(term::lead_always(leader.clone(), queue));
         leader
@@ -202,6 +205,7 @@ impl Leader {
         match ledger {
             None => Some(Blocker::Trainer),
             Some((true, _)) => Some(Blocker::SoundAgents),
+            Some(_) if self.awaits_judge.load(Ordering::Relaxed) => Some(Blocker::Judges),
             Some((false, 0)) if self.is_unclaimed() => Some(Blocker::Clients),
             Some(_) => None,
         }

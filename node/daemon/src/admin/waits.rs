@@ -339,6 +339,7 @@ fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Dete
         Blocker::Trainer => "the job's trainer is not ready",
         Blocker::SoundAgents => "agents fail one episode after the other",
         Blocker::Clients => "no client asks for the job's episodes",
+        Blocker::Judges => "a judge of the job gives no scores",
         Blocker::Newer => "the job waits for something that this release does not know",
     };
     let message = format!("{message}, reports {}, which leads {}", leader.short(), announced.model);
