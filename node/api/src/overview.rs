@@ -20,6 +20,7 @@ const URGENT: [(Reason, &str); 18] = [
     (Reason::NoLeader, "A model has no leader."),
     (Reason::ServerPaused, "The servers are paused."),
     (Reason::AgentsFail, "Agents fail their episodes."),
+    (Reason::JudgeFails, "A judge gives no scores."),
     (Reason::NoServer, "No server runs inference for a model."),
     (Reason::NoClient, "No client runs episodes."),
     (Reason::NoAgent, "No agent is deployed to the clients."),

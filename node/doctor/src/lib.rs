@@ -22,6 +22,7 @@ mod processor;
 mod quorum;
 mod reach;
 mod redactor;
+mod services;
 mod store;
 pub mod target;
 mod template;
@@ -81,6 +82,7 @@ pub async fn check(target: &Target) -> Report {
         ("processor", aside(target, processor::look)),
         ("limits", aside(target, limits::look)),
         ("agent", agent::look(target).boxed()),
+        ("services", services::look(target).boxed()),
         ("store", aside(target, store::look)),
         ("HTTP", aside(target, http::look)),
     ];

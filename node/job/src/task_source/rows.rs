@@ -88,7 +88,7 @@ pub(super) fn read(bytes: Vec<u8>, kind: Kind) -> anyhow::Result<String> {
         read_parquet(bytes, &mut tasks)?;
         return Ok(tasks.into_text());
     }
-    let text = text_file::read(bytes)?;
+    let text = without_fence(text_file::read(bytes)?);
     if kind.is_table(&text) {
         table::read(&text, &mut tasks)?;
         return Ok(tasks.into_text());
@@ -116,24 +116,39 @@ pub(super) fn read(bytes: Vec<u8>, kind: Kind) -> anyhow::Result<String> {
     Ok(tasks.into_text())
 }
 
-/// Adds the rows of one of a dataset's files.
+/// Adds the rows of one of a dataset's files. `is_alone` says that its split has no other.
 ///
 /// # Errors
 /// Names the line.
-pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, tasks: &mut TaskLines) -> anyhow::Result<()> {
+pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, is_alone: bool, tasks: &mut TaskLines) -> anyhow::Result<()> {
     if bytes.starts_with(parquet::MAGIC) {
         return read_parquet(bytes, tasks);
     }
-    let text = text_file::read(bytes)?;
+    let text = without_fence(text_file::read(bytes)?);
     if kind.is_table(&text) {
         return table::read(&text, tasks);
     }
-    for (line, object) in objects(&text)? {
+    let objects = objects(&text)?;
+    // Among several files, each may well be one task.
+    if let (true, [(_, only)]) = (is_alone, &objects[..])
+        && has_id(only).is_ok_and(|has_id| !has_id)
+    {
+        ensure_one_task(only)?;
+    }
+    for (line, object) in objects {
         let row = serde_json::from_str(&object).with_context(|| format!("line {line}: expected a JSON object"))?;
         // Line numbers are only meaningful within one file.
         tasks.add_row(0, row);
     }
     Ok(())
+}
+
+/// `text` without a Markdown code fence around all of it, as chat assistants write one. Lines keep their numbers.
+fn without_fence(text: String) -> String {
+    let Some(fenced) = text.trim().strip_prefix("```").and_then(|rest| rest.strip_suffix("\n```")) else { return text };
+    let Some((_language, inside)) = fenced.split_once('\n') else { return text };
+    let lines_above = text.lines().take_while(|line| line.trim().is_empty()).count() + 1;
+    "\n".repeat(lines_above) + inside
 }
 
 fn read_parquet(bytes: Vec<u8>, tasks: &mut TaskLines) -> anyhow::Result<()> {
@@ -161,6 +176,14 @@ mod tests {
         assert_eq!(tasks(named).unwrap(), named.replace('\r', ""));
         let error = tasks("{\"a\":1}\n{\"id\":2}\n").unwrap_err();
         assert_eq!(error, "line 2: field `id`: expected none, as the tasks above have none");
+    }
+
+    #[test]
+    fn a_code_fence_around_the_tasks_is_no_task() {
+        let task = "{\"id\":\"a\",\"q\":\"```\"}";
+        assert_eq!(tasks(&format!("\n```jsonl\n{task}\n```\n")), Ok(format!("\n\n{task}")));
+        let table = read("```csv\r\nid,q\r\na,```\r\n```\r\n".into(), Kind::Table).unwrap();
+        assert_eq!(table, format!("\n\n{task}\n"));
     }
 
     #[test]
