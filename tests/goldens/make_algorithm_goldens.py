@@ -231,8 +231,11 @@ def softmax(x):
     return e / e.sum(-1, keepdims=True)
 
 
-def forward(w, c, tokens):
-    """Log-probability of each token but the first, and the entropy of the distribution that it is drawn from."""
+def forward(w, c, tokens, temperatures=1.0):
+    """Log-probability of each token but the first, and the entropy of the distribution that it is drawn from.
+
+    `temperatures` is one number, or one for each token.
+    """
     n, d, heads = len(tokens), c["head_dim"], c["num_attention_heads"]
     freq = (1.0 / c["rope_theta"] ** (np.arange(0, d, 2) / d)).astype(np.float32)
     angle = (np.arange(n, dtype=np.float32)[:, None] * freq[None, :]).astype(np.float64)
@@ -257,7 +260,7 @@ def forward(w, c, tokens):
         y = norm(x, f"model.layers.{l}.post_attention_layernorm.weight")
         gate = y @ of("mlp.gate_proj").T
         x = x + (gate / (1 + np.exp(-gate)) * (y @ of("mlp.up_proj").T)) @ of("mlp.down_proj").T
-    p = softmax(norm(x, "model.norm.weight") @ w["lm_head.weight"].T)[:-1]
+    p = softmax(norm(x, "model.norm.weight") @ w["lm_head.weight"].T / np.roll(np.broadcast_to(temperatures, n), -1)[:, None])[:-1]
     return np.log(p[np.arange(n - 1), tokens[1:]]), -(p * np.log(p)).sum(-1)
 
 

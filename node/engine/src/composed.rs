@@ -8,6 +8,7 @@ use candle_core::{D, DType, Result, Tensor};
 use crate::config::{Architecture, LlamaConfig};
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
+use crate::packing::Target;
 
 /// `x / sqrt(mean(x²) + eps) · w` over rows.
 pub(crate) fn rms_norm(x: &Tensor, w: &Tensor, eps: f32) -> Result<Tensor> {
@@ -141,15 +142,16 @@ pub(crate) fn repeat_heads(x: &Tensor, shape: AttentionShape) -> Result<Tensor> 
     x.unsqueeze(2)?.broadcast_as((b, kv, group, l, d))?.reshape((b, shape.heads, l, d))
 }
 
-/// `[rows, 2]`: log-probability of each target and entropy of `softmax(x · Wᵀ)`, nats.
-pub(crate) fn linear_logprob(x: &Tensor, w: &Tensor, targets: &[u32]) -> Result<Tensor> {
+/// `[rows, 2]`: log-probability of each target and entropy of `softmax(scale · x · Wᵀ)`, nats.
+pub(crate) fn linear_logprob(x: &Tensor, w: &Tensor, targets: &[Target]) -> Result<Tensor> {
     let logits = x.matmul(&w.t()?)?;
     let max = logits.max_keepdim(D::Minus1)?.detach();
-    let centred = logits.broadcast_sub(&max)?;
+    let scales = Tensor::from_iter(targets.iter().map(|t| t.scale), x.device())?.to_dtype(logits.dtype())?;
+    let centred = logits.broadcast_sub(&max)?.broadcast_mul(&scales.unsqueeze(1)?)?;
     let exp = centred.exp()?;
     let sum = exp.sum_keepdim(D::Minus1)?;
     let log_sum = sum.log()?;
-    let ids = Tensor::from_slice(targets, (targets.len(), 1), x.device())?;
+    let ids = Tensor::from_iter(targets.iter().map(|t| t.id), x.device())?.unsqueeze(1)?;
     let logprob = centred.gather(&ids, 1)?.sub(&log_sum)?;
     let mean = exp.mul(&centred)?.sum_keepdim(D::Minus1)?.div(&sum)?;
     Tensor::cat(&[logprob, log_sum.sub(&mean)?], 1)?.to_dtype(DType::F32)

@@ -242,9 +242,20 @@ fn whatever_shapes_the_draw_the_unmodified_logprob_is_the_trainers_bit_for_bit()
     let scored = sequence_logprobs(&config(), &weights(), &Device::Cpu, &ids).unwrap();
     let sampled: Vec<f32> = tokens.iter().map(|t| t.logprob).collect();
     assert_eq!(sampled, scored[scored.len() - sampled.len()..]);
-    // With fewer tokens to draw from, each is likelier.
-    assert!(tokens.iter().all(|t| t.sampling_logprob <= 1e-6 && t.sampling_logprob > t.logprob - 8.0));
-    assert!(tokens.iter().map(|t| t.sampling_logprob - t.logprob).sum::<f32>() > 0.0);
+    // Of all these settings, only the temperature reaches the log-probabilities that the trainer compares with.
+    let context = ids.len() - tokens.len();
+    let sample = crate::Sample {
+        loss_mask: (0..ids.len()).map(|t| t >= context).collect(),
+        behaviour_logprobs: std::iter::repeat_n(0.0, context)
+            .chain(tokens.iter().map(|t| t.sampling_logprob))
+            .collect(),
+        temperatures: vec![0.7; ids.len()],
+        tokens: ids,
+        ..crate::Sample::default()
+    };
+    let mut trainer = crate::Trainer::new(config(), &weights(), crate::TrainerConfig::default(), Device::Cpu).unwrap();
+    let report = trainer.step(&[sample]).unwrap();
+    assert!(report.mismatch_kl.abs() < 1e-12, "{report:?}");
 }
 
 #[test]

@@ -24,6 +24,14 @@ impl Segment {
     }
 }
 
+/// A token whose log-probability is asked for.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Target {
+    pub(crate) id: u32,
+    /// The factor of the logits that predict it: one over the temperature.
+    pub(crate) scale: f32,
+}
+
 /// Sequences for one forward pass, and the tokens whose log-probability is asked for.
 ///
 /// The sequences form a forest: a token's result depends on the tokens before it only, so a prefix that several
@@ -37,17 +45,17 @@ pub(crate) struct PackedSequences {
     /// Rows of the hidden states that predict a target.
     pub(crate) rows: Vec<u32>,
     /// The token after each of `rows`.
-    pub(crate) targets: Arc<Vec<u32>>,
+    pub(crate) targets: Arc<Vec<Target>>,
     /// Number of tokens that were not added, as an earlier sequence had them.
     pub(crate) shared: usize,
 }
 
 impl PackedSequences {
-    /// Packs `(tokens, wanted)` one by one without sharing: see [`Packer::push`].
+    /// Packs `(tokens, wanted)` one by one, without sharing and at temperature 1: see [`Packer::push`].
     pub(crate) fn new<'a>(sequences: impl IntoIterator<Item = (&'a [u32], &'a [bool])>) -> Self {
         let mut packer = Packer::new(false);
         for (tokens, wanted) in sequences {
-            packer.push(tokens, wanted);
+            packer.push(tokens, wanted, &[]);
         }
         packer.finish()
     }
@@ -65,7 +73,7 @@ pub(crate) struct Packer {
     share: bool,
     packed: PackedSequences,
     segments: Vec<Segment>,
-    targets: Vec<u32>,
+    targets: Vec<Target>,
     /// Rows of each packed sequence.
     paths: Vec<Vec<Range<usize>>>,
 }
@@ -88,10 +96,11 @@ impl Packer {
         (used.len() - shared, shared)
     }
 
-    /// Adds a sequence: `wanted[t]` asks for the log-probability of token `t` (t > 0) given those before.
+    /// Adds a sequence: `wanted[t]` asks for the log-probability of token `t` (t > 0) given those before, at
+    /// `temperatures[t]`, or at 1 if that list is empty.
     ///
     /// The last wanted token, and all after it, predict no wanted token and are left out.
-    pub(crate) fn push(&mut self, tokens: &[u32], wanted: &[bool]) {
+    pub(crate) fn push(&mut self, tokens: &[u32], wanted: &[bool], temperatures: &[f32]) {
         let used = used(wanted);
         if used == 0 {
             return;
@@ -104,7 +113,7 @@ impl Packer {
         let path: Vec<usize> = prefix.iter().cloned().flatten().chain(rows.clone()).collect();
         for t in (1..=used).filter(|t| wanted[*t]) {
             self.packed.rows.push(u32::try_from(path[t - 1]).unwrap_or(u32::MAX));
-            self.targets.push(tokens[t]);
+            self.targets.push(Target { id: tokens[t], scale: temperatures.get(t).map_or(1.0, |t| t.recip()) });
         }
         let ranges = prefix.iter().chain(std::iter::once(&rows)).filter(|r| !r.is_empty());
         self.paths.push(ranges.cloned().collect());
@@ -160,7 +169,7 @@ mod tests {
         assert_eq!(p.tokens, [5, 6, 2, 3]);
         assert_eq!(p.offsets().unwrap(), [0, 2, 4]);
         assert_eq!(p.rows, [1, 2, 3]);
-        assert_eq!(*p.targets, [7, 3, 4]);
+        assert_eq!(*p.targets, [7, 3, 4].map(|id| Target { id, scale: 1.0 }));
     }
 
     /// A trunk, a fork from it, a fork from the fork, one that is all shared, and one that shares nothing.
@@ -179,7 +188,7 @@ mod tests {
         for s in sequences {
             let wanted: Vec<bool> = (0..s.len()).map(|t| t > 1).collect();
             costs.push(packer.cost(s, &wanted).0);
-            packer.push(s, &wanted);
+            packer.push(s, &wanted, &[]);
         }
         let p = packer.finish();
         assert_eq!(costs, [5, 2, 2, 0, 2, 2]);
@@ -192,7 +201,7 @@ mod tests {
         for s in sequences {
             for t in 2..s.len() {
                 let (&row, &target) = at.next().unwrap();
-                assert_eq!(target, s[t]);
+                assert_eq!(target.id, s[t]);
                 let segment = p.segments.iter().find(|x| x.rows.contains(&(row as usize))).unwrap();
                 let path: Vec<u32> = segment.path().take_while(|r| *r != row as usize).map(|r| p.tokens[r]).collect();
                 assert_eq!((path.as_slice(), p.tokens[row as usize]), (&s[..t - 1], s[t - 1]));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! logits ─▶ bias, penalties ─▶ grammar ─▶ temperature ─▶ min-p, top-k, top-p ─▶ draw
-//!    └──▶ log-probability under the unmodified distribution                  └──▶ under the one that was drawn from
+//!    └──▶ log-probabilities over the whole vocabulary: at temperature 1 for the API, at the request's for the trainer
 //! ```
 
 use std::collections::{HashMap, HashSet};
@@ -210,8 +210,7 @@ impl Sampler {
         if !max.is_finite() {
             return None;
         }
-        let (index, sampling_logprob) = if allowed.is_none() && self.seen.is_none() && self.params.logit_bias.is_empty()
-        {
+        let index = if allowed.is_none() && self.seen.is_none() && self.params.logit_bias.is_empty() {
             self.choose(logits, max)
         } else {
             let mut shaped = std::mem::take(&mut self.shaped);
@@ -223,7 +222,11 @@ impl Sampler {
         if let Some(seen) = &mut self.seen {
             seen.count(id(index));
         }
-        let logprob = logprob_entropy(logits, index).0;
+        let logprob = logprob_entropy(logits, index, 1.0).0;
+        let sampling_logprob = match self.params.temperature {
+            1.0 | ..GREEDY_BELOW => logprob,
+            temperature => logprob_entropy(logits, index, temperature.recip()).0,
+        };
         Some(Draw { id: id(index), logprob, sampling_logprob, top: self.top(logits) })
     }
 
@@ -259,16 +262,16 @@ impl Sampler {
         }
     }
 
-    /// Index of the drawn token, and its log-probability under the distribution that it was drawn from.
-    fn choose(&mut self, logits: &[f32], max: f32) -> (usize, f32) {
+    /// Index of the drawn token.
+    fn choose(&mut self, logits: &[f32], max: f32) -> usize {
         if self.params.temperature < GREEDY_BELOW {
-            (position_of_max(logits, max), 0.0)
+            position_of_max(logits, max)
         } else {
             self.draw_tempered(logits, max)
         }
     }
 
-    fn draw_tempered(&mut self, logits: &[f32], max: f32) -> (usize, f32) {
+    fn draw_tempered(&mut self, logits: &[f32], max: f32) -> usize {
         self.weights.resize(logits.len(), 0.0);
         tempered(logits, max, 1.0 / self.params.temperature, &mut self.weights);
         // The likeliest token's weight is 1. The exponential saturates at e^-87 instead of 0.
@@ -293,10 +296,7 @@ impl Sampler {
                 }
             }
         }
-        let index = chosen.unwrap_or_else(|| position_of_max(logits, max));
-        #[expect(clippy::cast_possible_truncation, reason = "f32 is the interface")]
-        let logprob = (f64::from(self.weights[index]) / mass).ln() as f32;
-        (index, logprob)
+        chosen.unwrap_or_else(|| position_of_max(logits, max))
     }
 
     /// Zeroes all weights outside the top k and the top p; ties go to the lower id.
@@ -428,8 +428,8 @@ mod tests {
         let logits = [0.0f32, 1.0, 2.0, -1.0];
         let f = frequencies(SamplingParams { min_p: 0.1, ..params(1.0, 0, 1.0) }, &logits, 2000);
         assert!(f[3] == 0.0 && f[0] > 0.05 && f[1] > 0.2);
-        let d = Sampler::new(SamplingParams { min_p: 0.5, ..params(1.0, 0, 1.0) }, &[]).draw(&logits, None).unwrap();
-        assert!(d.id == 2 && d.sampling_logprob.abs() < 1e-6);
+        let f = frequencies(SamplingParams { min_p: 0.5, ..params(1.0, 0, 1.0) }, &logits, 200);
+        assert!((f[2] - 1.0).abs() < 1e-6);
     }
 
     #[test]
@@ -457,7 +457,7 @@ mod tests {
             for _ in 0..50 {
                 let d = sampler.draw(&logits, Some(&allowed)).unwrap();
                 assert!(d.id == 1 || d.id == 3, "{d:?}");
-                assert!(d.sampling_logprob > -5.0 && d.logprob < -100.0, "{d:?}");
+                assert!(d.sampling_logprob < -50.0 && d.logprob < -100.0, "{d:?}");
             }
         }
         // The mask of a vocabulary that is smaller than the model's.
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_keeps_the_likeliest_and_reports_the_renormalised_probability() {
+    fn truncation_keeps_the_likeliest_and_changes_no_logprob() {
         let logits = [0.0f32, 1.0, 2.0, -1.0];
         let f = frequencies(params(1.0, 2, 1.0), &logits, 2000);
         assert!(f[0] == 0.0 && f[3] == 0.0 && f[1] > 0.2 && f[2] > 0.6);
@@ -475,14 +475,18 @@ mod tests {
         assert!(f[0] == 0.0 && f[3] == 0.0 && f[1] > 0.2);
         let f = frequencies(params(1.0, 0, 0.6), &logits, 200);
         assert!((f[2] - 1.0).abs() < 1e-6);
-        let d = Sampler::new(params(1.0, 1, 1.0), &[]).draw(&logits, None).unwrap();
-        assert!(d.id == 2 && d.sampling_logprob.abs() < 1e-6 && d.logprob < -0.4);
+        // The likeliest token has the probability 0.644 at temperature 1, and 0.865 at 0.5.
+        let d = Sampler::new(params(0.5, 1, 1.0), &[]).draw(&logits, None).unwrap();
+        assert!(
+            d.id == 2 && (d.logprob + 0.440_19).abs() < 1e-5 && (d.sampling_logprob + 0.145_078).abs() < 1e-5,
+            "{d:?}"
+        );
     }
 
     #[test]
     fn greedy_takes_the_first_maximum_and_broken_logits_are_refused() {
         let d = Sampler::new(params(0.0, 0, 1.0), &[]).draw(&[1.0, 3.0, 3.0], None).unwrap();
-        assert_eq!((d.id, d.sampling_logprob.to_bits()), (1, 0f32.to_bits()));
+        assert_eq!((d.id, d.sampling_logprob.to_bits()), (1, d.logprob.to_bits()));
         assert!(Sampler::new(params(1.0, 0, 1.0), &[]).draw(&[1.0, f32::NAN], None).is_none());
         assert!(Sampler::new(params(0.0, 0, 1.0), &[]).draw(&[1.0, f32::INFINITY], None).is_none());
     }

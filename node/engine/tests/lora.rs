@@ -43,7 +43,7 @@ fn file(entries: &Entries, info: Option<HashMap<String, String>>) -> Vec<u8> {
     safetensors::serialize(views, info).unwrap()
 }
 
-fn weights(cfg: &LlamaConfig, shift: f64) -> Weights {
+pub(crate) fn weights(cfg: &LlamaConfig, shift: f64) -> Weights {
     let template = Weights::random(cfg, &Device::Cpu, 0).unwrap();
     let numbers = (0u32..).map(|t| f64::from(t) + shift);
     let entry = |((name, tensor), number): ((&str, &candle_core::Tensor), f64)| {
@@ -54,7 +54,7 @@ fn weights(cfg: &LlamaConfig, shift: f64) -> Weights {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the script rounded these to f32")]
-fn samples(root: &Value) -> Vec<Sample> {
+pub(crate) fn samples(root: &Value) -> Vec<Sample> {
     let sample = |s: &Value| Sample {
         tokens: serde_json::from_value(s["tokens"].clone()).unwrap(),
         loss_mask: serde_json::from_value(s["loss_mask"].clone()).unwrap(),
@@ -66,13 +66,14 @@ fn samples(root: &Value) -> Vec<Sample> {
             .collect(),
         advantage: s["advantage"].as_f64().unwrap() as f32,
         staleness: serde_json::from_value(s["staleness"].clone()).unwrap(),
+        temperatures: s.get("temperatures").map(|t| serde_json::from_value(t.clone()).unwrap()).unwrap_or_default(),
         episode: s["episode"].as_u64(),
         ..Sample::default()
     };
     root["samples"].as_array().unwrap().iter().map(sample).collect()
 }
 
-fn entries(state: &[u8]) -> Entries {
+pub(crate) fn entries(state: &[u8]) -> Entries {
     let file = SafeTensors::deserialize(state).unwrap();
     let floats = |b: &[u8]| b.chunks_exact(4).map(|b| f32::from_le_bytes(b.try_into().unwrap())).collect();
     let f32s = file.tensors().into_iter().filter(|(_, t)| t.dtype() == Dtype::F32);
@@ -84,7 +85,7 @@ fn info(spec: &LoraSpec) -> Option<HashMap<String, String>> {
 }
 
 /// The golden's adapters as state before the first update. PEFT's names come from the golden, shapes from the trainer.
-fn golden_state(fresh: &[u8], names: &[&String], spec: &LoraSpec) -> Vec<u8> {
+pub(crate) fn golden_state(fresh: &[u8], names: &[&String], spec: &LoraSpec) -> Vec<u8> {
     let mut all = entries(fresh);
     let mut number = 100.0;
     // In the order of the model's tensors, as the script numbers them.
@@ -106,7 +107,7 @@ fn golden_state(fresh: &[u8], names: &[&String], spec: &LoraSpec) -> Vec<u8> {
     file(&all, info(spec))
 }
 
-fn close(what: &str, got: f64, want: f64, tolerance: f64) {
+pub(crate) fn close(what: &str, got: f64, want: f64, tolerance: f64) {
     assert!((got - want).abs() <= tolerance, "{what}: expected {want}, got {got}");
 }
 

@@ -8,3 +8,4 @@ mod goldens;
 mod learning;
 mod lora;
 mod smollm2;
+mod temperature;

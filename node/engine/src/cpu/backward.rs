@@ -113,8 +113,8 @@ impl CpuModel {
                 logits
             };
             par::chunks_mut(logits, vocab, |i, row| {
-                let g = &g[2 * (first + i)..2 * (first + i) + 2];
-                logprob_entropy_grad(row, batch.targets[first + i] as usize, g[0], g[1]);
+                let (target, g) = (batch.targets[first + i], g.as_chunks::<2>().0[first + i]);
+                logprob_entropy_grad(row, target.id as usize, target.scale, g);
             });
             let d_picked = &mut d_picked[first * h..(first + here) * h];
             weights.mul(weights.head_index, logits, &mut s.weight, d_picked)?;

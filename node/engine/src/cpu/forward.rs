@@ -5,7 +5,7 @@ use crate::kernels::attention_grad::packed_forward;
 use crate::kernels::logprob::logprob_entropy;
 use crate::kernels::matmul::Lhs;
 use crate::kernels::{elementwise, norm};
-use crate::packing::PackedSequences;
+use crate::packing::{PackedSequences, Target};
 use crate::par;
 
 /// Most logits alive at a time: 512 KiB, a quarter of a second-level cache.
@@ -100,7 +100,7 @@ impl CpuModel {
             let first = i * LOGIT_ROWS_TASK;
             let rows = logits[first * self.vocab..].chunks_exact(self.vocab).zip(&batch.targets[first..]);
             for ((logits, &target), out) in rows.zip(out.chunks_exact_mut(2)) {
-                (out[0], out[1]) = logprob_entropy(logits, target as usize);
+                (out[0], out[1]) = logprob_entropy(logits, target.id as usize, target.scale);
             }
         });
         out
@@ -157,7 +157,7 @@ impl CpuModel {
     }
 
     /// Output layer, log-softmax and choice of the targets; logits exist for a few rows at a time only.
-    fn target_logprobs(&self, normed: &[f32], targets: &[u32]) -> Vec<f32> {
+    fn target_logprobs(&self, normed: &[f32], targets: &[Target]) -> Vec<f32> {
         let (h, vocab) = (self.hidden, self.vocab);
         let mut out = vec![0f32; targets.len() * 2];
         let step = logit_rows(vocab).min(targets.len().div_ceil(par::workers()).max(8));
@@ -168,7 +168,7 @@ impl CpuModel {
             self.head.mul(Lhs::rows(part, h), &mut logits, false);
             let rows = logits.chunks_exact(vocab).zip(&targets[first..]);
             for ((logits, &target), out) in rows.zip(out.chunks_exact_mut(2)) {
-                (out[0], out[1]) = logprob_entropy(logits, target as usize);
+                (out[0], out[1]) = logprob_entropy(logits, target.id as usize, target.scale);
             }
         });
         out

@@ -83,8 +83,14 @@ pub(super) fn weights(operand: usize, rows: usize, width: usize, layout: Layout)
 }
 
 /// Numbers below `end`.
-pub(super) fn numbers(len: usize, end: usize) -> Vec<u32> {
+fn numbers(len: usize, end: usize) -> Vec<u32> {
     (0..len).map(|i| u32::try_from((i * 7 + 3) % end).unwrap_or_default()).collect()
+}
+
+/// Tokens below `vocab`, each with one over a temperature.
+pub(super) fn targets(rows: usize, vocab: usize) -> Vec<u32> {
+    let scales = [1.0f32, 1.25, 0.75].into_iter().cycle();
+    numbers(rows, vocab).into_iter().zip(scales).flat_map(|(id, scale)| [id, scale.to_bits()]).collect()
 }
 
 fn paths(sequences: &[(usize, usize)], shape: AttentionShape) -> Paths {
@@ -131,7 +137,7 @@ impl Case {
             }
             Self::Swiglu { rows, inner } => vec![floats(0, 2 * rows * inner, 8.0), vec![0; rows * inner]],
             Self::Logprob { rows, vocab } => {
-                vec![floats(0, rows * vocab, 9.0), numbers(*rows, *vocab), vec![0; 2 * rows]]
+                vec![floats(0, rows * vocab, 9.0), targets(*rows, *vocab), vec![0; 2 * rows]]
             }
             Self::Draw { rows, vocab } => {
                 // Each second row at temperature 0; places are positive.

@@ -1,6 +1,6 @@
 //! The backward operators with operands.
 
-use super::cases::{floats, numbers, weights};
+use super::cases::{floats, targets, weights};
 use super::ops::{Layout, Op, SQUARES_PER_SUM, Table};
 use super::paths::{KeyVisibility, Paths};
 use super::reference::{self, HostMemory};
@@ -111,7 +111,7 @@ impl BackCase {
                 vec![floats(0, 2 * len, 4.0), floats(1, len, 1.0), vec![0; 2 * len], vec![0; len]]
             }
             Self::Logprob { rows, vocab } => {
-                vec![numbers(*rows, *vocab), floats(1, 2 * rows, 1.0), floats(0, rows * vocab, 5.0)]
+                vec![targets(*rows, *vocab), floats(1, 2 * rows, 1.0), floats(0, rows * vocab, 5.0)]
             }
             Self::Columns { rows, width } => vec![floats(0, 3 + rows * width, 1.0), floats(1, 2 + width, 1.0)],
             // The first half of the rows goes to row 1, the rest to row 3.

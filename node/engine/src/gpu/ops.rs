@@ -82,6 +82,7 @@ pub(crate) enum Op<'a, B> {
     /// `out = silu(gate) · up` for rows `[gate | up]`.
     Swiglu { x: &'a B, rows: usize, inner: usize, out: &'a B },
     /// Log-probability of each row's target, and the entropy of the row; both are NaN if a logit is not finite.
+    /// `targets [rows, 2]`: the token, and one over the temperature.
     Logprob { logits: &'a B, targets: &'a B, rows: usize, vocab: usize, out: &'a B },
     /// Draws a token from each row. `draws [rows, 2]`: one over the temperature, 0 for the likeliest token, and a number
     /// from 0 to 1. `out [rows, 3]`: the token, its log-probability, and that under the tempered distribution.

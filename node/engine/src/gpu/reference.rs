@@ -166,9 +166,9 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
         Op::Logprob { logits, targets, rows, vocab, out } => {
             let (logits, targets) = (logits.floats(), targets.0.borrow());
             out.fill(|out| {
-                let rows = logits.chunks_exact(vocab).zip(&targets[..rows]);
-                for ((logits, target), out) in rows.zip(out.as_chunks_mut::<2>().0) {
-                    (out[0], out[1]) = logprob_entropy(logits, *target as usize);
+                let rows = logits.chunks_exact(vocab).zip(&targets.as_chunks::<2>().0[..rows]);
+                for ((logits, &[id, scale]), out) in rows.zip(out.as_chunks_mut::<2>().0) {
+                    (out[0], out[1]) = logprob_entropy(logits, id as usize, f32::from_bits(scale));
                 }
             });
         }
@@ -198,10 +198,8 @@ fn drawn(logits: &[f32], [inverse, place]: [f32; 2]) -> [f32; 3] {
         left < 0.0
     });
     let token = token.unwrap_or(logits.len() - 1);
-    let tempered = if inverse > 0.0 { (weight(&logits[token]) / mass).ln() } else { 0.0 };
-    #[expect(clippy::cast_possible_truncation, reason = "f32 is the interface")]
-    let tempered = tempered as f32;
-    [token as f32, logprob_entropy(logits, token).0, tempered]
+    let logprob = |scale| logprob_entropy(logits, token, scale).0;
+    [token as f32, logprob(1.0), logprob(if inverse > 0.0 { inverse } else { 1.0 })]
 }
 
 /// Place of a value in a table's memory.

@@ -11,7 +11,7 @@ use super::ops::{Layout, Op, Table};
 use super::paths::Paths;
 use super::train_back::Back;
 use crate::error::GpuError;
-use crate::packing::PackedSequences;
+use crate::packing::{PackedSequences, Target};
 
 /// Most logits at a time: 128 MiB of them.
 pub(super) const LOGITS_MAX: usize = 32 << 20;
@@ -85,7 +85,7 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
     }
 
     /// Rows that predict a target with these targets, in parts whose logits fit.
-    pub(super) fn head_parts<'b>(&self, batch: &'b PackedSequences) -> Vec<(&'b [u32], &'b [u32])> {
+    pub(super) fn head_parts<'b>(&self, batch: &'b PackedSequences) -> Vec<(&'b [u32], &'b [Target])> {
         let most = (LOGITS_MAX.min(self.gpu.longest()) / self.model.vocab).max(1);
         batch.rows.chunks(most).zip(batch.targets.chunks(most)).collect()
     }
@@ -134,11 +134,11 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
     }
 
     /// Leaves the logits of some rows after the last layer in `head.logits`.
-    pub(super) fn logits(&mut self, rows: &[u32], targets: &[u32]) -> Result<(), GpuError> {
+    pub(super) fn logits(&mut self, rows: &[u32], targets: &[Target]) -> Result<(), GpuError> {
         let (gpu, model, head) = (self.gpu, &self.model, &mut self.head);
         let (n, width) = (rows.len(), model.hidden);
         list(gpu, &mut head.rows, rows)?;
-        list(gpu, &mut head.targets, targets)?;
+        list(gpu, &mut head.targets, &targets.iter().flat_map(|t| [t.id, t.scale.to_bits()]).collect::<Vec<_>>())?;
         fit(gpu, &mut head.picked, n * width)?;
         fit(gpu, &mut head.normed, n * width)?;
         fit(gpu, &mut head.logits, n * model.vocab)?;

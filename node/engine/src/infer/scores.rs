@@ -84,7 +84,7 @@ impl TokenPosition {
         }
         // The likeliest token's distance to the maximum is exactly 0, so the sum's logarithm is exact.
         let best = logits.iter().position(|&x| x >= max).unwrap_or(0);
-        let log_sum = -logprob_entropy(logits, best).0;
+        let log_sum = -logprob_entropy(logits, best, 1.0).0;
         let logprob = |x: f32| x - max - log_sum;
         self.logprob = self.token.and_then(|t| logits.get(t as usize)).map_or(0.0, |&x| logprob(x));
         let n = self.wanted.min(logits.len());

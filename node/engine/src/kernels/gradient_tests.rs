@@ -128,11 +128,11 @@ fn products_have_the_gradients_that_the_backward_pass_takes() {
 #[test]
 fn logprob_and_entropy_have_the_gradients_of_their_forward() {
     let (logits, g) = (wave(37, 0.2), wave(2, 0.4));
-    for target in [0, 16, 36] {
+    for (target, scale) in [(0, 1.0), (16, 1.0), (36, 1.0), (16, 1.0 / 0.6), (36, 1.0 / 1.3)] {
         let mut dx = logits.clone();
-        logprob_entropy_grad(&mut dx, target, g[0], g[1]);
+        logprob_entropy_grad(&mut dx, target, scale, [g[0], g[1]]);
         check("logits", &logits, &dx, |x| {
-            let (logprob, entropy) = logprob_entropy(x, target);
+            let (logprob, entropy) = logprob_entropy(x, target, scale);
             vec![logprob, entropy]
         });
     }
@@ -178,7 +178,7 @@ fn every_instruction_set_computes_the_same_within_rounding() {
         Packed::from_weight(&wave(70 * 48, 0.2), 70, 48).mul(Lhs::rows(&y, 48), &mut product, false);
         let mut transposed = vec![1f32; 48 * 70];
         Packed::from_rows(&product, 20, 70).mul(Lhs::transposed(&y, 48), &mut transposed, true);
-        let (logprob, entropy) = logprob_entropy(&product[..70], 3);
+        let (logprob, entropy) = logprob_entropy(&product[..70], 3, 1.0);
         out.extend(y.into_iter().chain(dx).chain(product).chain(transposed).chain([logprob, entropy]));
         out
     };

@@ -16,8 +16,11 @@ pub struct Sample {
     /// Same length as `tokens`; true = this token was sampled and trains. The first token has no context and cannot
     /// train.
     pub loss_mask: Vec<bool>,
-    /// Same length as `tokens`: natural-log probability under the sampling policy; 0 where `loss_mask` is false.
+    /// Same length as `tokens`: natural-log probability under the sampling policy, at the token's temperature; 0 where
+    /// `loss_mask` is false.
     pub behaviour_logprobs: Vec<f32>,
+    /// Same length as `tokens`: the loss divides the logits that predict the token by this, under every policy. Empty: 1.
+    pub temperatures: Vec<f32>,
     /// Advantage of every trained token of this sample.
     pub advantage: f32,
     /// Same length as `tokens`: an advantage for each, in place of `advantage`. Empty: `advantage` holds for all.
@@ -57,6 +60,12 @@ pub(crate) fn check_samples(cfg: &LlamaConfig, batch: &[Sample], has_behaviour: 
         }
         if !s.staleness.is_empty() && s.staleness.len() != len {
             return wrong("staleness", format!("none, or {len} entries"), s.staleness.len().to_string());
+        }
+        if !s.temperatures.is_empty() && s.temperatures.len() != len {
+            return wrong("temperatures", format!("none, or {len} entries"), s.temperatures.len().to_string());
+        }
+        if let Some(t) = s.temperatures.iter().find(|t| !(t.is_normal() && **t > 0.0)) {
+            return wrong("temperatures", "finite values above 0".into(), t.to_string());
         }
         let goes_on = sample > 0 && s.episode.is_some() && batch[sample - 1].episode == s.episode;
         if let Some(episode) = s.episode.filter(|e| !goes_on && !seen.insert(*e)) {
@@ -141,7 +150,7 @@ pub(crate) fn micro_batches(
             let packed = std::mem::replace(&mut packer, Packer::new(share)).finish();
             out.push(MicroBatch { packed, terms: std::mem::take(&mut packed_terms) });
         }
-        packer.push(&s.tokens, &s.loss_mask);
+        packer.push(&s.tokens, &s.loss_mask, &s.temperatures);
         packed_terms.extend_from_slice(terms);
     }
     if packer.tokens() > 0 {

@@ -19,6 +19,7 @@ fn samples() -> Vec<Sample> {
                 tokens: (0..len).map(|t| u32::try_from((t * 7 + usize::from(i) * 13) % 64).unwrap()).collect(),
                 loss_mask: (0..len).map(|t| t > 2 && t % 3 != 0).collect(),
                 behaviour_logprobs: (0u16..).take(len).map(|t| -4.2 + f32::from(t % 5) * 0.05).collect(),
+                temperatures: (0..len).map(|t| [1.0, 0.6, 1.3][(t / 4 + usize::from(i)) % 3]).collect(),
                 advantage: if i % 2 == 0 { 1.0 } else { -0.5 },
                 ..Sample::default()
             }

@@ -14,6 +14,7 @@ mod resident;
 #[cfg(test)]
 mod resident_tests;
 mod state;
+mod utilization;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -33,6 +34,7 @@ pub use options::TrainerConfig;
 use options::check_options;
 pub use published_adapters::merge;
 use resident::Resident;
+use utilization::Peak;
 
 use crate::config::LlamaConfig;
 use crate::device::{ComputeDevice, flops_per_s};
@@ -67,13 +69,12 @@ pub struct StepReport {
     pub mismatch_kl: f64,
     /// Mean of the algorithm's own estimate of the divergence from the reference weights, in nats; 0 without one.
     pub reference_kl: f64,
-    /// Mean entropy of the distributions that trained tokens were drawn from, in nats.
+    /// Mean entropy of the policy at the trained tokens' positions and temperatures, in nats.
     pub entropy: f64,
     /// Learning rate of the updates.
     pub learning_rate: f64,
-    /// Arithmetic of the updates, `6 · parameters · tokens` of forward and backward (recomputing and adapters not
-    /// counted; 4 with frozen weights; shared prefixes once), over wall-clock time, as a share of the speed of the same
-    /// threads in a large product; 0 where it was not measured.
+    /// Model FLOPs utilization: the operations of the forward and backward passes over wall-clock time, as a share of
+    /// the speed of the same threads in a large product; 0 where it was not measured.
     pub mfu: f64,
     /// Wall-clock time in milliseconds.
     pub step_ms: f64,
@@ -107,8 +108,8 @@ pub struct Trainer {
     reference: Option<Vec<Tensor>>,
     updates: u64,
     pool: rayon::ThreadPool,
-    /// Floating-point operations a second of the pool in a large product; 0 = not measured.
-    peak_flops: f64,
+    /// The speed of the pool in a large product, if it was measured.
+    peak: Option<Peak>,
     stop: Arc<AtomicBool>,
 }
 
@@ -169,7 +170,7 @@ impl Trainer {
             reference: None,
             updates: 0,
             pool,
-            peak_flops: 0.0,
+            peak: None,
             stop: Arc::default(),
         })
     }
@@ -196,7 +197,7 @@ impl Trainer {
     /// # Errors
     /// `Tensor` or `Gpu` when the device does not compute.
     pub fn measure_peak(&mut self) -> Result<(), TrainError> {
-        self.peak_flops = self.pool.install(|| flops_per_s(&self.compute))?;
+        self.peak = Some(Peak::new(self.pool.install(|| flops_per_s(&self.compute))?));
         Ok(())
     }
 
@@ -296,7 +297,7 @@ impl Trainer {
         let mut moved: Option<Vec<Slot>> = None;
         let mut updates = self.updates;
         let mut total = LossSums::default();
-        let (mut norms, mut tokens_shared) = (0.0, 0);
+        let (mut norms, mut tokens_shared, mut computed) = (0.0, 0, 0);
         for part in parts {
             let (samples, terms) = (&batch[part.clone()], &mut terms[part]);
             let found = {
@@ -309,6 +310,7 @@ impl Trainer {
             total.add(&found.sums);
             norms += found.norm;
             tokens_shared += found.shared;
+            computed += found.computed;
             let former = match moved.take() {
                 Some(slots) => slots,
                 None if sole => std::mem::take(&mut self.slots),
@@ -332,8 +334,9 @@ impl Trainer {
         let trained = to_f64(total.tokens);
         let tokens: u64 = batch.iter().map(|s| s.tokens.len() as u64).sum();
         let seconds = start.elapsed().as_secs_f64();
-        let per_parameter = if self.adapters.is_some() { 4.0 } else { 6.0 };
-        let flops = per_parameter * to_f64(self.cfg.parameter_count()) * to_f64(tokens - tokens_shared);
+        let flops = utilization::flops(&self.cfg, self.adapters.is_some(), computed, total.tokens);
+        let measure = || self.pool.install(|| flops_per_s(&self.compute)).ok();
+        let mfu = self.peak.as_mut().map_or(0.0, |peak| peak.share(flops / seconds, measure));
         Ok(StepReport {
             loss: total.loss / trained,
             grad_norm: norms / made,
@@ -348,7 +351,7 @@ impl Trainer {
             reference_kl: total.reference_kl / trained,
             entropy: total.entropy / trained,
             learning_rate: self.options.learning_rate,
-            mfu: if self.peak_flops > 0.0 { flops / (seconds * self.peak_flops) } else { 0.0 },
+            mfu,
             step_ms: seconds * 1e3,
         })
     }

@@ -33,6 +33,8 @@ pub(super) struct Gradients {
     pub(super) scale: f64,
     /// Number of tokens that were not computed, as they are shared.
     pub(super) shared: u64,
+    /// Number of tokens that went through the layers.
+    pub(super) computed: u64,
 }
 
 impl Trainer {
@@ -142,6 +144,7 @@ impl Trainer {
         loss.aggregate(&episodes, terms);
         let micro = batch::micro_batches(part, terms, self.token_limits(), self.shares_prefixes());
         let shared = micro.iter().map(|m| m.packed.shared as u64).sum();
+        let computed = micro.iter().map(|m| m.packed.tokens.len() as u64).sum();
         if micro.is_empty() {
             return Ok(None);
         }
@@ -166,7 +169,7 @@ impl Trainer {
                 None => optimizer.check(slots, &grads, update, scale)?,
             }
         }
-        Ok(Some(Gradients { grads, sums, norm, scale, shared }))
+        Ok(Some(Gradients { grads, sums, norm, scale, shared, computed }))
     }
 
     pub(super) fn plan(&self) -> GradientPlan<'_> {

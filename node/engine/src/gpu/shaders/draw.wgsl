@@ -6,7 +6,7 @@ var<immediate> params: Params;
 @group(0) @binding(0) var<storage, read> logits: array<f32>;
 // One over the temperature, 0 for the likeliest token; and a number from 0 to 1.
 @group(0) @binding(1) var<storage, read> draws: array<vec2<f32>>;
-// The token, its log-probability, and that under the distribution that was drawn from.
+// The token, its log-probability, and that at the temperature, which is 1 for the likeliest token.
 @group(0) @binding(2) var<storage, read_write> out: array<f32>;
 
 var<workgroup> weights: array<f32, THREADS>;
@@ -24,10 +24,14 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
     let begin = row * params.vocab;
     look_for_broken(begin, thread);
     let top = row_largest(begin, thread);
-    let log_sum = log(row_sums(begin, thread, top).x);
+    let log_sum = log(row_sums(begin, thread, top, 1.0).x);
+    let inverse = draws[row].x;
+    // The trainer's own sum, so that both find the same bits. All threads have read the first one behind the barrier.
+    let scale = select(1.0, inverse, inverse > 0.0);
+    workgroupBarrier();
+    let tempered_log_sum = log(row_sums(begin, thread, top, scale).x);
 
     // Each thread has neighbouring tokens, so that the sums lie in the tokens' order.
-    let inverse = draws[row].x;
     let share = (params.vocab + THREADS - 1u) / THREADS;
     var sum = 0.0;
     for (var i = thread * share; i < min((thread + 1u) * share, params.vocab); i++) {
@@ -49,17 +53,15 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
         }
     }
     var token = 0u;
-    var own = 0.0;
     for (var i = chosen * share; i < min((chosen + 1u) * share, params.vocab); i++) {
         let w = weight(logits[begin + i], top, inverse);
         if w > 0.0 {
             token = i;
-            own = w;
             left -= w;
             if left < 0.0 { break; }
         }
     }
     out[3u * row] = f32(token);
     out[3u * row + 1u] = bitcast<f32>(heed_broken(logits[begin + token] - top - log_sum));
-    out[3u * row + 2u] = select(0.0, log(own / mass), inverse > 0.0);
+    out[3u * row + 2u] = (logits[begin + token] - top) * scale - tempered_log_sum;
 }

@@ -4,7 +4,7 @@ struct Params { rows: u32, vocab: u32 }
 var<immediate> params: Params;
 
 @group(0) @binding(0) var<storage, read> logits: array<f32>;
-@group(0) @binding(1) var<storage, read> targets: array<u32>;
+@group(0) @binding(1) var<storage, read> targets: array<Target>;
 // Bits of f32: WGSL has no way to write NaN as a number.
 @group(0) @binding(2) var<storage, read_write> out: array<u32>;
 
@@ -16,9 +16,10 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
     let begin = row * params.vocab;
     look_for_broken(begin, thread);
     let top = row_largest(begin, thread);
-    let total = row_sums(begin, thread, top);
+    let scale = targets[row].scale;
+    let total = row_sums(begin, thread, top, scale);
     if thread > 0u { return; }
     let log_sum = log(total.x);
-    out[2u * row] = heed_broken(logits[begin + targets[row]] - top - log_sum);
+    out[2u * row] = heed_broken((logits[begin + targets[row].id] - top) * scale - log_sum);
     out[2u * row + 1u] = heed_broken(log_sum - total.y / total.x);
 }

@@ -5,6 +5,9 @@ const THREADS = 256u;
 var<workgroup> largest: array<f32, THREADS>;
 var<workgroup> sums: array<vec2<f32>, THREADS>;
 
+// A token whose log-probability is asked for, with one over its temperature.
+struct Target { id: u32, scale: f32 }
+
 // A driver may take for granted that no number is NaN or infinite, but not what bits it has.
 const EXPONENT = 0x7f800000u;
 const NOT_A_NUMBER = 0x7fc00000u;
@@ -35,11 +38,11 @@ fn row_largest(begin: u32, thread: u32) -> f32 {
     return largest[0];
 }
 
-// Sum of the exponentials of the distances to the largest, and of these times the distance.
-fn row_sums(begin: u32, thread: u32, top: f32) -> vec2<f32> {
+// Sum of the exponentials of the scaled distances to the largest, and of these times the scaled distance.
+fn row_sums(begin: u32, thread: u32, top: f32, scale: f32) -> vec2<f32> {
     var sum = vec2(0.0);
     for (var i = thread; i < params.vocab; i += THREADS) {
-        let x = logits[begin + i] - top;
+        let x = (logits[begin + i] - top) * scale;
         let e = exp(x);
         sum = vec2(sum.x + e, fma(e, x, sum.y));
     }
