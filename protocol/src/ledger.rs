@@ -26,12 +26,13 @@ mod sets;
 mod stragglers;
 mod strangers;
 
-pub use admission::{Admission, Surplus};
+pub use admission::{Admission, ModelLimits, Surplus};
 pub use batch::{RolloutGroup, TrainingBatch};
 pub use callers::CLIENT_ACTIVE_METRIC;
 pub use failures::{CANNOT_BE_RUN, ENVIRONMENT_UNAVAILABLE, FailedEpisode, FailingShare, Failures};
 pub use gist::{STDERR_FOLLOWS, gist};
 pub use judging::{JudgedPlace, Unjudged};
+pub use order::continuing;
 
 use crate::collection::CollectionRule;
 use crate::control::JobState;
@@ -52,7 +53,7 @@ use callers::Callers;
 use evaluation::Evaluation;
 use failures::Outcomes;
 use leases::Lease;
-use order::Places;
+use order::{Places, order_seed};
 use stragglers::Pace;
 use strangers::Merits;
 
@@ -157,6 +158,7 @@ pub struct Ledger {
     term: Term,
     version: PolicyVersion,
     lineage: Lineage,
+    limits: ModelLimits,
     tasks: Vec<LoadedTasks>,
     orders: Vec<Places>,
     /// The longest training task, in bytes.
@@ -215,6 +217,7 @@ impl Ledger {
             term,
             version,
             lineage: Lineage::default(),
+            limits: ModelLimits::default(),
             longest_task: tasks.iter().flat_map(|t| &t.train).map(|t| t.line.len()).max().unwrap_or(0),
             tasks,
             orders: Vec::new(),
@@ -245,7 +248,7 @@ impl Ledger {
         };
         let order = |(i, tasks): (usize, &LoadedTasks)| {
             let len = u32::try_from(tasks.train.len()).unwrap_or(u32::MAX);
-            let order = TaskOrder::new(ledger.job.spec.seed.wrapping_add(i as u64), len);
+            let order = TaskOrder::new(order_seed(&ledger.job.spec, i), len);
             let untrained = untrained.as_mut().map(|of_sets| of_sets.pop_front().unwrap_or_default());
             Places::new(order, ledger.sets[i].opened, untrained, ledger.most_open(i))
         };
@@ -268,6 +271,13 @@ impl Ledger {
     #[must_use]
     pub fn of_branch(mut self, lineage: Lineage) -> Self {
         self.lineage = lineage;
+        self
+    }
+
+    /// Sets the limits of the model, beyond which a rollout is invalid; by default there are none.
+    #[must_use]
+    pub fn within(mut self, limits: ModelLimits) -> Self {
+        self.limits = limits;
         self
     }
 

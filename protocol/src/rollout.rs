@@ -6,9 +6,10 @@ use crate::assignment::{Assignment, Lease, Purpose};
 use crate::codec::{DecodeError, bare, decode, encode};
 use crate::collection::{CALLERS_SET, no_task};
 use crate::ids::BundleId;
-use crate::ids::{EpisodeId, GroupId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
+use crate::ids::{EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
 use crate::planted::{self, Bug};
 use crate::reward::Reward;
+use crate::sampling::is_tempered;
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
 use schemars::JsonSchema;
@@ -52,7 +53,8 @@ pub struct Timeline {
     /// several timelines share is true in one of them only; one that a grammar forced is true in none.
     pub loss_mask: Vec<bool>,
     /// Same length; natural logarithm of the probability under the weights that sampled the token, at
-    /// temperature 1 and without truncation; 0 where the mask is false.
+    /// temperature 1 and without truncation; 0 where the mask is false. A turn's [`Receipt::tempered`] takes their place
+    /// in training.
     pub behaviour_logprobs: Vec<f32>,
     /// Same length; the version that sampled the token, 0 where the mask is false.
     pub policy_versions: Vec<PolicyVersion>,
@@ -79,6 +81,34 @@ pub struct Receipt {
     pub signature: Signature,
     /// How the tokens were drawn. Nothing in rollouts of former releases.
     pub draw: Draw,
+    /// The behaviour logprobs at the temperature of `draw`. `None` at temperature 1, for a greedy completion, and if the
+    /// server or the gateway runs a release that does not know them: the tokens then train at temperature 1.
+    pub tempered: Option<Box<TemperedLogprobs>>,
+}
+
+/// Behaviour logprobs at the sampling temperature. They have a signature of their own, because older releases drop them
+/// and must still be able to verify the rest of the receipt.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct TemperedLogprobs {
+    /// For each token that the receipt covers, the natural logarithm of its probability with the logits divided by the
+    /// temperature, without penalties, grammar or truncation.
+    pub logprobs: Vec<f32>,
+    /// The signature of the receipt's signer over these and all that the receipt covers.
+    #[serde(with = "serde_bytes")]
+    #[schemars(with = "Vec<u8>")]
+    pub signature: Vec<u8>,
+}
+
+impl TemperedLogprobs {
+    /// The bytes that are signed for `logprobs` in a receipt with the body `of_receipt`.
+    fn message(of_receipt: &[u8], logprobs: &[f32]) -> Vec<u8> {
+        Domain::TemperedLogprobs.message(&encode(&(Hash::of(of_receipt), logprobs)))
+    }
+}
+
+/// Whether a number can be the logarithm of a probability, allowing for rounding.
+fn is_logprob(logprob: f32) -> bool {
+    logprob.is_finite() && logprob <= 1e-3
 }
 
 impl Receipt {
@@ -86,12 +116,36 @@ impl Receipt {
     #[must_use]
     pub fn new(signer: &dyn Signer, episode: EpisodeId, draw: Draw, sampled: &Sampled<'_>) -> Self {
         let signature = Signature::new(signer, Domain::Receipt, &sampled.body(episode, &draw));
-        Self { signature, draw }
+        Self { signature, draw, tempered: None }
     }
-    /// Whether the signer signed for this, in this episode.
+    /// As [`Receipt::new`], and with the tokens' `logprobs` at the temperature of `draw` if the trainer needs those.
+    #[must_use]
+    pub fn with_tempered(
+        signer: &dyn Signer,
+        episode: EpisodeId,
+        draw: Draw,
+        sampled: &Sampled<'_>,
+        logprobs: &[f32],
+    ) -> Self {
+        let tempered = is_tempered(draw.temperature).then(|| {
+            Box::new(TemperedLogprobs {
+                logprobs: logprobs.to_vec(),
+                signature: signer.sign(&TemperedLogprobs::message(&sampled.body(episode, &draw), logprobs)),
+            })
+        });
+        Self { tempered, ..Self::new(signer, episode, draw, sampled) }
+    }
+    /// Whether the signer signed for this, in this episode, and for tempered logprobs that a trainer can use.
     #[must_use]
     pub fn covers(&self, verifier: &dyn Verifier, episode: EpisodeId, sampled: &Sampled<'_>) -> bool {
-        self.signature.verifies(verifier, Domain::Receipt, &sampled.body(episode, &self.draw))
+        let body = sampled.body(episode, &self.draw);
+        let is_sound = |TemperedLogprobs { logprobs, signature }: &TemperedLogprobs| {
+            is_tempered(self.draw.temperature)
+                && logprobs.len() == sampled.tokens.len()
+                && logprobs.iter().all(|l| is_logprob(*l))
+                && verifier.verify(self.signature.signer, &TemperedLogprobs::message(&body, logprobs), signature)
+        };
+        self.signature.verifies(verifier, Domain::Receipt, &body) && self.tempered.as_deref().is_none_or(is_sound)
     }
 }
 
@@ -176,6 +230,14 @@ impl Turn {
         let end = self.prompt_len as usize + self.completion_len as usize;
         let unreceipted = self.receipt.as_ref().map_or(self.completion_len, |r| r.unreceipted_len);
         self.prompt_len as usize + unreceipted as usize..end
+    }
+
+    /// The temperature that the server signed for, and the behaviour logprobs of [`Turn::receipted`] at it. `None` if
+    /// the turn trains at temperature 1.
+    #[must_use]
+    pub fn tempered(&self) -> Option<(f32, &[f32])> {
+        let receipt = &self.receipt.as_ref()?.receipt;
+        Some((receipt.draw.temperature, &receipt.tempered.as_ref()?.logprobs))
     }
 }
 
@@ -476,7 +538,7 @@ impl Rollout {
                 return Err(self.field(format!("timelines[{i}]"), "four lists of one length", got));
             }
             // I5: a server's own figures may be wrong, and a NaN or a probability above 1 would spoil the loss.
-            if let Some(j) = t.behaviour_logprobs.iter().position(|l| !l.is_finite() || *l > 1e-3) {
+            if let Some(j) = t.behaviour_logprobs.iter().position(|l| !is_logprob(*l)) {
                 let got = t.behaviour_logprobs[j];
                 return Err(self.field(format!("timelines[{i}].behaviour_logprobs[{j}]"), "finite, at most 0", got));
             }

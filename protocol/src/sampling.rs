@@ -21,3 +21,14 @@ impl Default for Sampling {
         Self { temperature: 1.0, top_p: 1.0, top_k: 0, max_tokens: 256 }
     }
 }
+
+/// Completions below this temperature count as greedy in training. The gradient grows with the inverse of the
+/// temperature, so the few near ties in such a completion would outweigh the rest of its batch.
+pub const GREEDY_BELOW: f32 = 0.01;
+
+/// Whether the loss divides the logits of a completion by its sampling temperature. Greedy completions train at
+/// temperature 1.
+#[must_use]
+pub fn is_tempered(temperature: f32) -> bool {
+    temperature.is_finite() && !matches!(temperature, ..GREEDY_BELOW | 1.0)
+}

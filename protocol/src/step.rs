@@ -1,5 +1,11 @@
 //! What a model's log keeps of each optimizer step and each evaluation.
 
+mod equal_rewards;
+mod stats;
+
+pub use equal_rewards::EqualRewardsCause;
+pub use stats::{NAMES_MAX, RolloutFigures, RolloutStats, most_frequent};
+
 use crate::alarm::MismatchAlarm;
 use crate::assignment::EvalPhase;
 use crate::deployment::{BundleId, Trained};
@@ -88,8 +94,8 @@ pub struct StepMetrics {
     pub tokens_saved: u64,
     /// Part of [`StepMetrics::tokens`] that was not computed, as a sequence beside it has the same prefix.
     pub tokens_shared: u64,
-    /// Arithmetic of the optimizer per second of its time, 6 · parameters · tokens, as a share of what the same threads
-    /// reach in a large product; 0 where it was not measured.
+    /// Model FLOPs utilization: the operations of the forward and backward passes per second, as a share of what the
+    /// same threads reach in a large matrix multiplication; 0 where it was not measured.
     #[serde(deserialize_with = "not_finite::number")]
     #[schemars(with = "Option<f64>")]
     pub mfu: f64,
@@ -99,6 +105,10 @@ pub struct StepMetrics {
     pub train_ms: u64,
     /// Time until a second node held the new weights, milliseconds.
     pub replicate_ms: u64,
+    /// Completion lengths and agents' metrics of the consumed episodes; null while a voter runs an older release.
+    pub rollout_stats: Option<RolloutStats>,
+    /// The cause that most of the groups with equal rewards share, if one is known.
+    pub equal_rewards_cause: Option<EqualRewardsCause>,
 }
 
 /// A committed optimizer step: the only thing that moves a model's version.
@@ -131,6 +141,21 @@ pub struct StepCommitted {
     pub at: Timestamp,
     /// Figures for people and plots.
     pub metrics: StepMetrics,
+}
+
+impl StepCommitted {
+    /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this step.
+    #[must_use]
+    pub fn revision(&self) -> u32 {
+        u32::from(self.metrics.rollout_stats.is_some() || self.metrics.equal_rewards_cause.is_some())
+    }
+
+    /// The step without the figures that revision 0 does not know.
+    #[must_use]
+    pub fn for_older_voters(mut self) -> Self {
+        (self.metrics.rollout_stats, self.metrics.equal_rewards_cause) = (None, None);
+        self
+    }
 }
 
 /// A committed step for people and plots, without its manifests and lists.
@@ -195,6 +220,9 @@ pub struct EvalScore {
     #[serde(deserialize_with = "not_finite::numbers")]
     #[schemars(with = "BTreeMap<u32, Option<f64>>")]
     pub pass_at: BTreeMap<u32, f64>,
+    /// Completion lengths and agents' metrics of the sampled episodes, or of the greedy ones if there are no others;
+    /// null while a voter runs an older release.
+    pub rollout_stats: Option<RolloutStats>,
 }
 
 /// A finished evaluation.
@@ -208,4 +236,19 @@ pub struct EvaluationCompleted {
     pub version: PolicyVersion,
     /// By the name of the task set.
     pub scores: BTreeMap<String, EvalScore>,
+}
+
+impl EvaluationCompleted {
+    /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this evaluation.
+    #[must_use]
+    pub fn revision(&self) -> u32 {
+        u32::from(self.scores.values().any(|score| score.rollout_stats.is_some()))
+    }
+
+    /// The evaluation without the figures that revision 0 does not know.
+    #[must_use]
+    pub fn for_older_voters(mut self) -> Self {
+        self.scores.values_mut().for_each(|score| score.rollout_stats = None);
+        self
+    }
 }

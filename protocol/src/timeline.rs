@@ -249,6 +249,13 @@ impl TimelineTree {
         self.leaf_tokens
     }
 
+    /// Number of tempered logprobs in the receipts of all calls.
+    #[must_use]
+    pub fn tempered_tokens(&self) -> usize {
+        let tempered = self.calls.iter().filter_map(|call| call.info.receipt.as_ref()?.receipt.tempered.as_ref());
+        tempered.map(|tempered| tempered.logprobs.len()).sum()
+    }
+
     /// The place at which a conversation departs from all known ones, in words.
     fn why_new(&self, found: KnownPrefix, messages: &[CanonicalMessage<'_>]) -> String {
         let Some(at) = found.at else { return "tools changed".into() };

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 pub const WIRE_VERSION: u32 = 8;
 /// Number of the newest addition to the messages that nodes ask for before they use it, as leaders do before they put
 /// something new into a model's log. See `docs/internals/development.md`.
-pub const WIRE_REVISION: u32 = 0;
+pub const WIRE_REVISION: u32 = 1;
 
 /// The revision of the messages that the running node knows.
 #[must_use]

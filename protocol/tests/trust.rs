@@ -3,7 +3,7 @@
 use serde_bytes::Bytes;
 use starling_fixtures::TestKey;
 use starling_protocol::assignment::{EvalPhase, Lease, Purpose};
-use starling_protocol::codec::bare;
+use starling_protocol::codec::{bare, decode, encode};
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::{
     Draw, ENVELOPE_MAGIC, FinishReason, Receipt, Rollout, RolloutError, Sampled, Timeline, Turn, TurnReceipt,
@@ -115,7 +115,11 @@ fn former_envelope(mut rollout: Rollout) -> Vec<u8> {
         let receipt = &mut turn.receipt.as_mut().unwrap().receipt;
         let signer = TestKey(receipt.signature.signer);
         let body = with_sampled(&rollout.model, |sampled| sampled.former_body());
-        *receipt = Receipt { signature: Signature::new(&signer, Domain::Receipt, &body), draw: Draw::default() };
+        *receipt = Receipt {
+            signature: Signature::new(&signer, Domain::Receipt, &body),
+            draw: Draw::default(),
+            tempered: None,
+        };
     }
     let body = bare::encode(&rollout);
     let signature = Signature::new(&TestKey(rollout.gateway), Domain::Rollout, &body);
@@ -166,6 +170,52 @@ fn a_receipt_counts_in_its_episode_once() {
     assert!(matches!(&got, Err(RolloutError::Field { field, .. }) if field == "turns[1].receipt.draw.call"), "{got:?}");
     twice.turns[1] = Turn { timeline: 1, ..turn(receipt(SERVER, twice.episode, 1, &twice.model)) };
     assert!(verified(&twice).is_ok(), "the same answer, drawn twice");
+}
+
+/// [`episode`] sampled at `temperature`, by a server that found `logprobs` there.
+fn tempered(temperature: f32, logprobs: &[f32]) -> Rollout {
+    let mut rollout = episode();
+    let draw = Draw { temperature, ..Draw::default() };
+    let receipt = with_sampled(&rollout.model, |s| Receipt::with_tempered(&SERVER, rollout.episode, draw, s, logprobs));
+    rollout.turns = vec![turn(receipt)];
+    rollout
+}
+
+fn receipt_of(rollout: &mut Rollout) -> &mut Receipt {
+    &mut rollout.turns[0].receipt.as_mut().unwrap().receipt
+}
+
+#[test]
+fn tempered_logprobs_count_only_as_their_server_signed_them() {
+    let honest = tempered(0.6, &[-0.25, -0.125]);
+    assert_eq!(verified(&honest).unwrap().rollout.turns[0].tempered(), Some((0.6, [-0.25, -0.125].as_slice())));
+    let mut changed = honest.clone();
+    receipt_of(&mut changed).tempered.as_mut().unwrap().logprobs[0] = -0.5;
+    let mut moved = tempered(1.3, &[-0.75, -0.5]);
+    receipt_of(&mut moved).tempered = receipt_of(&mut honest.clone()).tempered.take();
+    let signed = [&[-0.25][..], &[-0.25, f32::NAN], &[-0.25, 0.5]].map(|logprobs| tempered(0.6, logprobs));
+    for rollout in [changed, moved].into_iter().chain(signed) {
+        let got = verified(&rollout);
+        assert!(matches!(got, Err(RolloutError::BadReceipt { turn: 0, .. })), "{got:?}");
+    }
+    for temperature in [0.0, 0.001, 1.0] {
+        assert_eq!(tempered(temperature, &[-0.5, -0.25]).turns[0].tempered(), None, "it trains at temperature 1");
+    }
+}
+
+#[test]
+fn a_receipt_still_verifies_after_an_older_release_dropped_its_tempered_logprobs() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct OlderReceipt {
+        signature: Signature,
+        draw: Draw,
+    }
+    let mut rollout = tempered(0.6, &[-0.25, -0.125]);
+    let (older,): (OlderReceipt,) = decode("receipt", &encode(&(&*receipt_of(&mut rollout),)), 1000).unwrap();
+    let body = with_sampled(&rollout.model, |sampled| sampled.body(rollout.episode, &older.draw));
+    assert!(older.signature.verifies(&GATEWAY, Domain::Receipt, &body));
+    *receipt_of(&mut rollout) = decode("receipt", &encode(&older), 1000).unwrap();
+    assert_eq!(verified(&rollout).unwrap().rollout.turns[0].tempered(), None);
 }
 
 #[test]

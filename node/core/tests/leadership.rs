@@ -16,7 +16,7 @@ use starling_protocol::assignment::Assignment;
 use starling_protocol::control::{ControlEntry, JobEnd, ModelState};
 use starling_protocol::job::{JobSpec, TrainerSpec, WeightDtype};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
-use starling_protocol::record::{Fitness, Pause, Role};
+use starling_protocol::record::{Fitness, NodeRecord, Pause, Role, SignedRecord};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, Sampled, Timeline, Turn, TurnReceipt};
 
 use parking_lot::Mutex;
@@ -236,10 +236,19 @@ fn state(w: &World, node: NodeId) -> Arc<ModelState> {
 
 /// The record of `assignment`; its id is above `above`, so that the order of a batch does not depend on chance.
 fn seal(assignment: &Assignment, reward: f32, above: RolloutId) -> starling_protocol::rollout::SealedRollout {
+    seal_with_first_token(1, assignment, reward, above)
+}
+
+fn seal_with_first_token(
+    first: u32,
+    assignment: &Assignment,
+    reward: f32,
+    above: RolloutId,
+) -> starling_protocol::rollout::SealedRollout {
     let (key, version) = (TestKey(id(99)), assignment.policy_version);
     let step = u32::try_from(version.0 % 8).unwrap();
     let timeline = Timeline {
-        tokens: vec![1, 2, 3 + step, 4 + u32::from(reward > 0.5)],
+        tokens: vec![first, 2, 3 + step, 4 + u32::from(reward > 0.5)],
         loss_mask: vec![false, false, true, true],
         behaviour_logprobs: vec![0.0, 0.0, -2.5, -2.5],
         policy_versions: vec![PolicyVersion(0), PolicyVersion(0), version, version],
@@ -293,25 +302,31 @@ fn lora() -> TrainerSpec {
     TrainerSpec { lora, ..TrainerSpec::default() }
 }
 
-/// Runs one group's two episodes, one rewarded, as the client, until all servers know of the step that consumed them;
-/// returns one of their rollouts.
-async fn run_group(w: &World) -> RolloutId {
+/// Leases `count` episodes as the client.
+async fn lease(w: &World, count: usize) -> Vec<Assignment> {
     let client = w.core(id(99));
     let mut given: Vec<Assignment> = Vec::new();
     for _ in 0..600 {
-        let want = u32::try_from(2 - given.len()).unwrap();
+        let want = u32::try_from(count - given.len()).unwrap();
         let claim = JobAsk::Claim { want, ahead: 0, stocked: 0, running: Vec::new(), deployed: false };
         if let Ok(LeaderReply::Assigned { assignments, .. }) =
             w.as_node(id(99), client.ask_leader(&model(), Ask::Job(claim))).await
         {
             given.extend(assignments);
         }
-        if given.len() == 2 {
+        if given.len() == count {
             break;
         }
         sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(given.len(), 2, "no episodes within a minute");
+    assert_eq!(given.len(), count, "no episodes within a minute");
+    given
+}
+
+/// Runs one group's two episodes, one rewarded, as the client, until all servers know of the step that consumed them;
+/// returns one of their rollouts.
+async fn run_group(w: &World) -> RolloutId {
+    let (client, given) = (w.core(id(99)), lease(w, 2).await);
     let mut last = Hash([0; 32]);
     for (assignment, reward) in given.iter().zip([0.0, 1.0]) {
         let sealed = seal(assignment, reward, last);
@@ -665,4 +680,43 @@ async fn a_device_that_is_too_small_votes_and_does_not_lead() {
         w.settle().await;
     }
     assert!(w.core(leader(&w).unwrap()).groups().voters(&model()).contains(&id(3)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_beyond_the_vocabulary_costs_its_rollout_and_not_the_step() {
+    let w = world(vec![real_device(1), real_device(2)], 1, MaintenanceConfig::default()).await;
+    let first = state(&w, id(1)).weights.clone();
+    let assignment = lease(&w, 1).await.remove(0);
+    let sealed = seal_with_first_token(16, &assignment, 1.0, Hash([0; 32]));
+    w.as_node(id(99), w.core(id(99)).rollouts().replicate(&model(), JOB, sealed, 2)).await.unwrap();
+    let invalid = |w: &World| Some(w.core(leader(w)?).leader(&model())?.ledger_counts()?.invalid);
+    w.until("it is refused", 20 * SECOND, |w| invalid(w) == Some(1)).await;
+    run_group(&w).await;
+    let now = state(&w, id(1));
+    assert!(now.version == PolicyVersion(1) && now.consumed.len() == 2 && now.weights != first);
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_go_without_their_newer_figures_while_a_voter_runs_an_older_release() {
+    let w = world((1..=3).map(|n| device(n, SECOND)).collect(), 1, MaintenanceConfig::default()).await;
+    let voters = |w: &World| Some(w.core(leader(w)?).groups().voters(&model()).len());
+    w.until("all vote", 60 * SECOND, |w| voters(w) == Some(3)).await;
+    let older = servers(&w).into_iter().find(|n| Some(*n) != leader(&w)).unwrap();
+    for (step, revision) in [(1, 0), (2, 1)] {
+        for node in servers(&w).into_iter().filter(|n| *n != older) {
+            let core = w.core(node);
+            let membership = core.membership();
+            let record = membership.record(older).unwrap();
+            // The voter's own records stay behind this one for the rest of the test.
+            let record = NodeRecord { revision, sequence: record.sequence + 1_000_000_000, ..record };
+            let _verdict = w
+                .as_node(node, async {
+                    membership.on_record(&SignedRecord::seal(&record, &TestKey(older)), &TestKey(node))
+                })
+                .await;
+        }
+        run_group(&w).await;
+        let steps = w.as_node(older, w.core(older).steps(&model(), PolicyVersion(step))).await.unwrap();
+        assert_eq!(steps[0].metrics.rollout_stats.is_some(), revision == 1, "step {step}");
+    }
 }

@@ -19,6 +19,7 @@ use futures::{FutureExt, Stream};
 use starling_protocol::assignment::Purpose;
 use starling_protocol::job::Sampling;
 use starling_protocol::rollout::TIMELINES_MAX;
+use starling_protocol::sampling::is_tempered;
 use starling_protocol::timeline::{CallPlan, CanonicalMessage, TurnInfo};
 use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, Hash, ModelName};
@@ -29,10 +30,12 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Instant;
 
-/// Most calls recorded in an episode. Its part of a sealed rollout: 4096 × about 200 bytes < 1 MiB.
+/// Most calls recorded in an episode. Its part of a sealed rollout: 4096 × about 240 bytes < 1 MiB.
 const TURNS_MAX: usize = 4096;
 /// Most tokens of an episode's timelines together: 3 MiB / (5 bytes id and mask + 4 logprob + 2 version).
 const EPISODE_TOKENS_MAX: usize = 280_000;
+/// Bytes of a token in a rollout, and of a sampled one whose receipt has a tempered logprob too.
+const TOKEN_LEN_BYTES: (usize, usize) = (11, 15);
 
 /// Root of the timelines of prompts that are no conversation.
 const RAW_ROOT: &[u8] = b"starling: a prompt without a chat template";
@@ -58,19 +61,22 @@ struct Recording {
 impl Recording {
     /// Reserves room for the call's answers in the episode's sealed rollout. Returns the length that each of them may
     /// have, `max_tokens` at most.
-    fn reserve(&mut self, choices: u32, prompt_len: usize, max_tokens: u32) -> Result<u32, ApiError> {
+    fn reserve(&mut self, choices: u32, prompt_len: usize, max_tokens: u32, temperature: f32) -> Result<u32, ApiError> {
         let n = choices as usize;
+        let (plain, tempered) = TOKEN_LEN_BYTES;
+        let sampled = if is_tempered(temperature) { tempered } else { plain };
         // A call that continues a timeline adds to it rather than starting one; its other answers do start one.
         let continues = self.plan.known_messages > 0 && self.plan.fork_cause.is_none();
         let new_timelines = n - usize::from(continues);
         let (turns, leaves, tokens) = {
             let state = self.in_flight.episode().state();
             let (reserved, tree) = (&state.reserved, &state.tree);
-            let tokens = tree.leaf_tokens() + reserved.tokens + new_timelines * prompt_len;
+            let tokens = tree.leaf_tokens() + (tree.tempered_tokens() * (tempered - plain)).div_ceil(plain);
+            let tokens = tokens + reserved.tokens + new_timelines * prompt_len;
             let tokens = tokens + if continues { self.new_prompt.len() } else { 0 };
             (tree.turns() + reserved.answers + n, tree.leaves() + reserved.answers + new_timelines, tokens)
         };
-        let room = EPISODE_TOKENS_MAX.saturating_sub(tokens) / n;
+        let room = EPISODE_TOKENS_MAX.saturating_sub(tokens) * plain / sampled / n;
         if turns > TURNS_MAX || leaves > TIMELINES_MAX || room == 0 {
             let message = format!(
                 "the episode would have {turns} completions (at most {TURNS_MAX}), {leaves} timelines (at most \
@@ -79,7 +85,7 @@ impl Recording {
             return Err(ApiError::new(StatusCode::BAD_REQUEST, "episode_too_long", message));
         }
         let max_tokens = max_tokens.min(u32::try_from(room).unwrap_or(u32::MAX));
-        self.in_flight.reserve(n, new_timelines * prompt_len + n * max_tokens as usize);
+        self.in_flight.reserve(n, new_timelines * prompt_len + (n * max_tokens as usize * sampled).div_ceil(plain));
         Ok(max_tokens)
     }
 }
@@ -422,7 +428,9 @@ impl Call {
         let max_tokens = asked.min(room);
         self.request.max_tokens = match &mut self.recording {
             None => max_tokens,
-            Some(recording) => recording.reserve(self.settings.choices, self.prompt_len, max_tokens)?,
+            Some(recording) => {
+                recording.reserve(self.settings.choices, self.prompt_len, max_tokens, self.request.temperature)?
+            }
         };
         self.shortened = self.request.max_tokens < asked;
         Ok(())

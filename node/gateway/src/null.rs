@@ -299,7 +299,8 @@ impl Stream for NullFrames {
             logprobs: &logprobs,
             versions: &versions,
         };
-        let receipt = Receipt::new(&*this.signer, this.request.episode, this.request.draw(String::new()), &sampled);
+        let draw = this.request.draw(String::new());
+        let receipt = Receipt::with_tempered(&*this.signer, this.request.episode, draw, &sampled, &logprobs);
         let receipt = Some(TurnReceipt { unreceipted_len: 0, receipt });
         Poll::Ready(Some(Ok(CompletionEvent::End { finish, receipt })))
     }

@@ -5,7 +5,44 @@ use super::{AcceptedRollout, Ledger};
 use crate::assignment::Purpose;
 use crate::ids::{EpisodeId, GroupId, PolicyVersion};
 use crate::planted::{self, Bug};
-use crate::rollout::VerifiedRollout;
+use crate::rollout::{Rollout, VerifiedRollout};
+
+/// The token sequences that a model can be trained on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ModelLimits {
+    /// Token ids are below this.
+    pub vocab_size: usize,
+    /// Most tokens of a timeline.
+    pub context_len: usize,
+}
+
+impl Default for ModelLimits {
+    fn default() -> Self {
+        Self { vocab_size: usize::MAX, context_len: usize::MAX }
+    }
+}
+
+impl ModelLimits {
+    /// Finds what the trainer would refuse, together with the rest of its batch.
+    fn check(self, rollout: &Rollout) -> Result<(), String> {
+        let Self { vocab_size, context_len } = self;
+        for (i, timeline) in rollout.timelines.iter().enumerate() {
+            let wrong = |field: &str, expected: &str, got: &dyn std::fmt::Display| {
+                Err(format!("field `timelines[{i}].{field}`: expected {expected}, got {got}"))
+            };
+            if let Some((at, id)) = timeline.tokens.iter().enumerate().find(|(_, id)| **id as usize >= vocab_size) {
+                return wrong(&format!("tokens[{at}]"), &format!("an id below {vocab_size}"), id);
+            }
+            if timeline.tokens.len() > context_len {
+                return wrong("tokens", &format!("at most {context_len} tokens"), &timeline.tokens.len());
+            }
+            if timeline.loss_mask.first() == Some(&true) {
+                return wrong("loss_mask[0]", "false, as nothing predicts the first token", &true);
+            }
+        }
+        Ok(())
+    }
+}
 
 /// The ledger's decision on a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +133,9 @@ impl Ledger {
         }
         // Only this run's lease ends here. Another run of the episode goes on until this one is found to count.
         let lease = self.release(r.episode);
+        if let Err(why) = self.limits.check(r) {
+            return Admission::Invalid(why);
+        }
         if let Some(lease) = &lease {
             self.note_pace(lease, r);
         }

@@ -8,9 +8,14 @@ use crate::control::{EvalScore, EvaluationCompleted};
 use crate::ids::EpisodeId;
 use crate::reward::Reward;
 use crate::rollout::VerifiedRollout;
+use crate::step::{RolloutFigures, RolloutStats};
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// Most names in each table of a set's [`RolloutStats`]: fewer than a step has, because all evaluations stay in the
+/// model's state and travel with each status.
+const EVAL_NAMES_MAX: usize = 16;
 
 #[derive(Clone, Debug)]
 pub(super) struct EvalSlot {
@@ -22,6 +27,8 @@ pub(super) struct EvalSlot {
     /// The agent's own reward, while judges are heard.
     pub(super) judging: Option<Reward>,
     pub(super) reward: Option<f32>,
+    /// The figures of the episode that took the place last.
+    figures: RolloutFigures,
 }
 
 impl EvalSlot {
@@ -79,6 +86,7 @@ impl Ledger {
                     running: None,
                     judging: None,
                     reward: None,
+                    figures: RolloutFigures::default(),
                 }));
             }
         }
@@ -99,6 +107,7 @@ impl Ledger {
             return Admission::Ignored(Surplus::Stale);
         }
         e.since.get_or_insert(self.now);
+        s.figures = (&v.rollout).into();
         if let Some(other) = s.running.take() {
             self.release_place(other);
         }
@@ -128,6 +137,7 @@ impl Ledger {
             let m = mean(&sampled);
             let n = sampled.len() as f64;
             let var = if n > 1.0 { sampled.iter().map(|r| (r - m).powi(2)).sum::<f64>() / (n - 1.0) } else { 0.0 };
+            let counted = e.slots.iter().filter(|s| s.set == set && s.greedy == sampled.is_empty());
             EvalScore {
                 samples: u32::try_from(sampled.len()).unwrap_or(u32::MAX),
                 mean: m,
@@ -135,6 +145,7 @@ impl Ledger {
                 greedy_samples: u32::try_from(greedy.len()).unwrap_or(u32::MAX),
                 greedy_mean: mean(&greedy),
                 pass_at: pass_at(&self.tried(e, set)),
+                rollout_stats: Some(RolloutStats::of(counted.map(|s| &s.figures), EVAL_NAMES_MAX)),
             }
         };
         let scores = self.job.spec.tasks.iter().enumerate().map(|(i, t)| (t.name.clone(), score(i))).collect();

@@ -4,10 +4,42 @@
 //! then and are not trained. Places that the leader of that step opened later come back with their episodes, whose task
 //! tells the place. Places that do not come back are opened again.
 
+use crate::control::JobState;
+use crate::job::JobSpec;
+use crate::mix::{SetProgress, untrained, with_untrained};
 use crate::planted::{self, Bug};
 use crate::task::TaskOrder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+
+/// The seed of the order of a job's set with this index.
+pub(super) fn order_seed(spec: &JobSpec, set: usize) -> u64 {
+    spec.seed.wrapping_add(set as u64)
+}
+
+/// `job` as its leader takes it up. Before its first step, each set stands at the first untrained place of the newest
+/// of the model's `jobs` that trained on the same tasks in the same order. Steps log places, so later leaders go on from
+/// there, whatever their release.
+#[must_use]
+pub fn continuing(mut job: JobState, jobs: &[JobState]) -> JobState {
+    let start = |set: usize| {
+        jobs.iter().rev().filter(|earlier| earlier.steps > 0).find_map(|earlier| {
+            let sets = &earlier.spec.tasks;
+            let same = (0..sets.len()).find(|i| {
+                sets[*i].train == job.spec.tasks[set].train
+                    && order_seed(&earlier.spec, *i) == order_seed(&job.spec, set)
+            })?;
+            let open = untrained(&earlier.sets, sets.len()).and_then(|of_sets| of_sets[same].first().copied());
+            open.or(earlier.sets.get(same).map(|progress| progress.opened))
+        })
+    };
+    if job.steps == 0 {
+        let count = job.spec.tasks.len();
+        let sets = (0..count).map(|set| SetProgress { opened: start(set).unwrap_or(0), ..SetProgress::default() });
+        job.sets = with_untrained(sets.collect(), &vec![BTreeSet::new(); count]);
+    }
+    job
+}
 
 /// The order of one set.
 #[derive(Debug)]

@@ -4,7 +4,8 @@ use super::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec
 use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::credit::Credit;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec};
-use starling_protocol::ledger::{Admission, Surplus};
+use starling_protocol::ledger::{Admission, ModelLimits, Surplus};
+use starling_protocol::rollout::{FinishReason, Timeline, Turn};
 use starling_protocol::wire::WaitReason;
 use starling_protocol::{JobId, PolicyVersion, Timestamp};
 
@@ -178,4 +179,60 @@ fn a_batch_waits_for_the_replacement_of_an_aborted_episode_even_if_the_quota_is_
     assert_eq!(l.handle_rollout(rollout_by(BOB, &again[0], 1.0)), Admission::Accepted);
     let batch = l.take_batch().expect("two whole groups");
     assert_eq!(batch.consumed().len(), 4);
+}
+
+#[test]
+fn a_rollout_that_the_trainer_would_refuse_is_refused_alone_and_its_episode_is_run_again() {
+    type Fault = fn(&mut Timeline);
+    let faults: [(Fault, &str); 3] = [
+        (|t| t.tokens[0] = 16, "field `timelines[0].tokens[0]`: expected an id below 16, got 16"),
+        (|t| t.tokens.push(15), "field `timelines[0].tokens`: expected at most 2 tokens, got 3"),
+        (
+            |t| t.loss_mask[0] = true,
+            "field `timelines[0].loss_mask[0]`: expected false, as nothing predicts the first token, got true",
+        ),
+    ];
+    for (fault, message) in faults {
+        let limits = ModelLimits { vocab_size: 16, context_len: 2 };
+        let mut l = ledger(JobSpec { staleness_max: 0, ..spec() }).within(limits);
+        let episodes = claim(&mut l, ALICE, 4);
+        let mut wrong = rollout(&episodes[0], 1.0);
+        fault(&mut wrong.rollout.timelines[0]);
+        let id = wrong.id;
+        assert_eq!(l.handle_rollout(wrong), Admission::Invalid(message.into()));
+        for a in episodes[1..].iter().chain(&claim(&mut l, ALICE, 4)) {
+            assert_eq!(l.handle_rollout(rollout(a, 0.5)), Admission::Accepted);
+        }
+        let consumed = l.take_batch().expect("two whole groups").consumed();
+        assert!(consumed.len() == 4 && !consumed.contains(&id));
+    }
+}
+
+#[test]
+fn an_evaluation_has_the_completion_lengths_and_metrics_of_its_sampled_episodes_or_else_of_the_greedy_ones() {
+    for (samples, want) in [(4, (4, 10.0, 0.0, 0.25)), (0, (2, 30.0, 1.0, 1.0))] {
+        let evaluate = EvaluateSpec { at_start: true, samples, greedy: 2, ..EvaluateSpec::default() };
+        let mut l = ledger(JobSpec { evaluate, ..spec() });
+        for a in claim(&mut l, ALICE, 100) {
+            let is_greedy = a.sampling.temperature == 0.0;
+            let mut v = rollout(&a, 1.0);
+            v.rollout.metrics.insert("format_ok".into(), if is_greedy { 1.0 } else { 0.25 });
+            v.rollout.turns.push(Turn {
+                timeline: 0,
+                prompt_len: 1,
+                completion_len: if is_greedy { 30 } else { 10 },
+                finish: if is_greedy { FinishReason::Length } else { FinishReason::Stop },
+                temperature: a.sampling.temperature,
+                duration_ms: 1,
+                receipt: None,
+                fork_cause: None,
+                agent: "main".into(),
+            });
+            assert_eq!(l.handle_rollout(v), Admission::Accepted);
+        }
+        let done = l.finished_evaluation().unwrap();
+        let s = done.scores["a"].rollout_stats.as_ref().unwrap();
+        assert_eq!((s.completions, s.completion_length_mean, s.truncated_fraction, s.metrics["format_ok"]), want);
+        assert_eq!((done.revision(), done.for_older_voters().revision()), (1, 0));
+    }
 }

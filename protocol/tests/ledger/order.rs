@@ -4,7 +4,8 @@ use super::support::{ALICE, BOB, claim, renew, rollout, spec};
 use starling_protocol::assignment::{Assignment, HeldLease};
 use starling_protocol::control::JobState;
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, Surplus, TrainingBatch};
+use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, Surplus, TrainingBatch, continuing};
+use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::SetProgress;
 use starling_protocol::rollout::VerifiedRollout;
 use starling_protocol::task::{Task, TaskOrder};
@@ -65,6 +66,39 @@ fn step_on(job: &mut Job, ledger: &mut Ledger, group: &[Assignment]) {
     }
     let batch = ledger.take_batch().expect("a whole group");
     job.commit(ledger, &batch);
+}
+
+#[test]
+fn the_next_job_on_the_same_tasks_goes_on_where_the_last_one_stopped() {
+    let spec = JobSpec { steps: 10, groups_per_step: 1, staleness_max: 1, ..spec() };
+    let mut earlier: Vec<JobState> = Vec::new();
+    // Each job is stopped after three steps, while another group is open.
+    let mut run = |spec: &JobSpec| {
+        let mut job = Job::new(spec.clone(), &[1000]);
+        job.state = continuing(job.state, &earlier);
+        let mut ledger = job.lead(0);
+        let mut given = Vec::new();
+        for _ in 0..3 {
+            given.extend(claim(&mut ledger, ALICE, 4));
+            step_on(&mut job, &mut ledger, &given.drain(..2).collect::<Vec<_>>());
+        }
+        assert!(!given.is_empty());
+        assert_eq!(continuing(job.state.clone(), &earlier), job.state, "a job that has begun keeps its own progress");
+        earlier.push(job.state.clone());
+        (job.trained_of(0), job.order(0, 9))
+    };
+    for start in [0, 3] {
+        let (trained, order) = run(&spec);
+        assert_eq!(trained, order[start..start + 3]);
+    }
+    let mut other_tasks = spec.clone();
+    other_tasks.tasks[0].train = Manifest::of(b"other tasks");
+    for other in [JobSpec { seed: 2, ..spec.clone() }, other_tasks] {
+        let (trained, order) = run(&other);
+        assert_eq!(trained, order[..3], "another order starts at its beginning");
+    }
+    let (trained, order) = run(&spec);
+    assert_eq!(trained, order[6..]);
 }
 
 #[test]

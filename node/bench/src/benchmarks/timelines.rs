@@ -150,7 +150,10 @@ fn record(calls: &[Arriving<'_>]) -> TimelineTree {
             finish: FinishReason::Stop,
             temperature: 1.0,
             duration_ms: 1,
-            receipt: Some(TurnReceipt { unreceipted_len: 0, receipt: Receipt { signature, draw: Default::default() } }),
+            receipt: Some(TurnReceipt {
+                unreceipted_len: 0,
+                receipt: Receipt { signature, draw: Default::default(), tempered: None },
+            }),
             agent: "main".into(),
         };
         tree.end_call(&plan, new, completion, &call.answer, info);

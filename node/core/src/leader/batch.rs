@@ -11,6 +11,8 @@ use starling_protocol::deployment::{BundleId, Trained};
 use starling_protocol::judge::Judging;
 use starling_protocol::ledger::{AcceptedRollout, TrainingBatch};
 use starling_protocol::rollout::Rollout;
+use starling_protocol::sampling::is_tempered;
+use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, most_frequent};
 use starling_protocol::timeline::fork_causes;
 use std::collections::BTreeMap;
 
@@ -28,18 +30,21 @@ pub(crate) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec) -> Ve
                 let better = |at: usize| token_advantages.get(at).copied().unwrap_or(advantage) > 0.0;
                 loss_mask.iter_mut().enumerate().for_each(|(at, trains)| *trains &= better(at));
             }
-            // Tokens behind the last trained one have no gradient, and no receipt: a client may have put anything
-            // there.
+            // Tokens behind the last trained one have no gradient.
             let Some(last) = loss_mask.iter().rposition(|trains| *trains) else { continue };
             let len = last + 1;
             loss_mask.truncate(len);
             let behind = |v: &PolicyVersion| u32::try_from(version.saturating_sub(v.steps())).unwrap_or(u32::MAX);
             let staleness = t.policy_versions.iter().zip(&loss_mask).map(|(v, m)| if *m { behind(v) } else { 0 });
+            let (mut behaviour_logprobs, mut temperatures) = behaviour(&rollout.rollout, i);
+            behaviour_logprobs.truncate(len);
+            temperatures.truncate(len);
             samples.push(Sample {
                 tokens: t.tokens[..len].to_vec(),
                 staleness: staleness.collect(),
                 loss_mask,
-                behaviour_logprobs: t.behaviour_logprobs[..len].to_vec(),
+                behaviour_logprobs,
+                temperatures,
                 advantage,
                 token_advantages: token_advantages.into_iter().take(len).collect(),
                 episode: Some(episode),
@@ -47,6 +52,26 @@ pub(crate) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec) -> Ve
         }
     }
     samples
+}
+
+/// The behaviour logprob of each token of a timeline, and the temperature at which it holds. The loss takes every policy
+/// at that temperature, so that no ratio compares two.
+fn behaviour(rollout: &Rollout, timeline: usize) -> (Vec<f32>, Vec<f32>) {
+    let mut logprobs = rollout.timelines[timeline].behaviour_logprobs.clone();
+    let mut temperatures = vec![1.0; logprobs.len()];
+    for turn in rollout.turns.iter().filter(|turn| turn.timeline as usize == timeline) {
+        let Some((temperature, tempered)) = turn.tempered() else { continue };
+        for (at, logprob) in turn.receipted().zip(tempered) {
+            (logprobs[at], temperatures[at]) = (*logprob, temperature);
+        }
+    }
+    (logprobs, temperatures)
+}
+
+/// Whether a completion trains at temperature 1 only because its server or gateway runs an older release.
+pub(crate) fn lacks_tempered_logprobs(batch: &TrainingBatch) -> bool {
+    let mut turns = scored(batch).flat_map(|(r, _)| &r.rollout.turns);
+    turns.any(|turn| turn.receipt.is_some() && is_tempered(turn.temperature) && turn.tempered().is_none())
 }
 
 /// The advantage of all trained tokens of a timeline, or of each.
@@ -79,8 +104,8 @@ pub(crate) fn judged_means(batch: &TrainingBatch, judging: &Judging) -> BTreeMap
     judges.map(|(i, judge)| (judge.name.clone(), mean(i))).collect()
 }
 
-/// The figures of the batch and its step; times and the alarm are added by the caller.
-pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport) -> StepMetrics {
+/// The figures of the batch and its step; times and the alarm are added by the caller. `context_len` is the model's.
+pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usize) -> StepMetrics {
     let mut sums: BTreeMap<String, (f64, u64)> = BTreeMap::new();
     // The ledger admits only rollouts of the history that is trained, so counts of steps compare.
     let steps_since = |v: PolicyVersion| batch.version.steps().saturating_sub(v.steps());
@@ -113,11 +138,16 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport) -> StepMetrics {
         tokens += r.rollout.timelines.iter().map(|t| t.tokens.len() as u64).sum::<u64>();
         alone += r.rollout.turns.iter().map(|t| u64::from(t.prompt_len) + u64::from(t.completion_len)).sum::<u64>();
     }
+    let figures: Vec<RolloutFigures> =
+        batch.groups.iter().flat_map(|g| &g.rollouts).map(|r| (&r.rollout).into()).collect();
+    let uninformative = batch.groups.iter().filter(|g| g.advantages.is_none());
+    let uninformative: Vec<Vec<&Rollout>> =
+        uninformative.map(|g| g.rollouts.iter().map(|r| &r.rollout).collect()).collect();
     StepMetrics {
         reward: sums.iter().map(|(k, (s, n))| (k.clone(), s / (*n as f64))).collect(),
         episodes: sums.into_iter().map(|(k, (_, n))| (k, n)).collect(),
         agents,
-        groups_uninformative: batch.groups.iter().filter(|g| g.advantages.is_none()).count() as u64,
+        groups_uninformative: uninformative.len() as u64,
         trained_tokens: r.trained_tokens,
         loss: r.loss,
         grad_norm: r.grad_norm,
@@ -132,11 +162,13 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport) -> StepMetrics {
         staleness_max,
         staleness_mean: staleness_sum as f64 / sampled.max(1) as f64,
         timelines,
-        fork_causes: forks,
+        fork_causes: most_frequent(forks, NAMES_MAX, |count| *count),
         tokens,
         tokens_saved: alone.saturating_sub(tokens),
         tokens_shared: r.tokens_shared,
         mfu: r.mfu,
+        rollout_stats: Some(RolloutStats::of(figures.iter(), NAMES_MAX)),
+        equal_rewards_cause: EqualRewardsCause::of(&uninformative, context_len),
         ..StepMetrics::default()
     }
 }
@@ -151,7 +183,7 @@ pub(crate) struct Idle {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Why {
     NoCalls,
-    EqualRewards { groups: usize },
+    EqualRewards { groups: usize, cause: Option<EqualRewardsCause> },
 }
 
 impl Idle {
@@ -162,7 +194,7 @@ impl Idle {
         } else if step.timelines == 0 {
             Why::NoCalls
         } else if step.groups_uninformative == groups as u64 {
-            Why::EqualRewards { groups }
+            Why::EqualRewards { groups, cause: step.equal_rewards_cause }
         } else {
             return None;
         };
@@ -181,8 +213,11 @@ impl std::fmt::Display for Idle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.why {
             Why::NoCalls => f.write_str("the last step trained nothing: the agent never asked the model"),
-            Why::EqualRewards { groups } => {
+            Why::EqualRewards { groups, cause } => {
                 write!(f, "{groups} of {} had equal rewards: nothing to learn from", count(groups, "group"))?;
+                if let Some(cause) = cause {
+                    return write!(f, "; {}", cause.advice());
+                }
                 if self.steps < 2 {
                     return Ok(());
                 }

@@ -4,7 +4,7 @@ use starling_protocol::assignment::Purpose;
 use starling_protocol::credit::credits;
 use starling_protocol::ledger::RolloutGroup;
 use starling_protocol::reward::Reward;
-use starling_protocol::rollout::{FinishReason, Receipt, Rollout, Timeline, Turn, TurnReceipt};
+use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, TemperedLogprobs, Timeline, Turn, TurnReceipt};
 use starling_protocol::signed::Signature;
 use starling_protocol::{EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, TaskRef, Term, Timestamp};
 
@@ -30,6 +30,16 @@ fn turn(timeline: u32, prompt_len: u32, completion_len: u32) -> Turn {
         fork_cause: None,
         agent: "main".into(),
     }
+}
+
+/// `turn` with a receipt for this seed and these tempered logprobs.
+fn signed(turn: Turn, seed: u64, tempered: Option<Vec<f32>>) -> Turn {
+    let receipt = Receipt {
+        signature: Signature { signer: NodeId([0; 32]), bytes: vec![] },
+        draw: Draw { seed, temperature: turn.temperature, ..Draw::default() },
+        tempered: tempered.map(|logprobs| Box::new(TemperedLogprobs { logprobs, signature: vec![] })),
+    };
+    Turn { receipt: Some(TurnReceipt { unreceipted_len: 0, receipt }), ..turn }
 }
 
 fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> AcceptedRollout {
@@ -95,7 +105,6 @@ fn samples_carry_their_episode_and_how_old_each_token_is() {
     assert_eq!(samples[2].staleness, [0; 5]);
 }
 
-/// No receipt covers it, so a client may have put a token there that no vocabulary has.
 #[test]
 fn what_follows_the_last_trained_token_is_left_out() {
     let mut groups = vec![
@@ -118,12 +127,8 @@ fn what_follows_the_last_trained_token_is_left_out() {
 
 #[test]
 fn rewards_of_turns_reach_the_tokens_that_each_of_them_sampled() {
-    let receipt = || {
-        let signature = Signature { signer: NodeId([0; 32]), bytes: vec![] };
-        Some(TurnReceipt { unreceipted_len: 0, receipt: Receipt { signature, draw: Default::default() } })
-    };
     let episode = |n, rewards: [f32; 2]| {
-        let turns = [turn(0, 3, 2), turn(0, 7, 2)].map(|t| Turn { receipt: receipt(), ..t });
+        let turns = [turn(0, 3, 2), turn(0, 7, 2)].map(|t| signed(t, 0, None));
         let mut t = timeline(9, 6, 4);
         t.loss_mask = vec![false, false, false, true, true, false, false, true, true];
         let mut r = rollout(n, 0.0, vec![t], turns.into());
@@ -151,7 +156,7 @@ fn supervised_training_sees_only_what_beats_its_group() {
 
 #[test]
 fn metrics_count_what_merging_saved_and_how_old_tokens_are() {
-    let m = metrics_of(&batch(Preset::Grpo.spec(24).advantage), &StepReport { mfu: 0.5, ..StepReport::default() });
+    let m = metrics_of(&batch(Preset::Grpo.spec(24).advantage), &StepReport { mfu: 0.5, ..StepReport::default() }, 64);
     assert_eq!((m.groups_uninformative, m.staleness_max), (1, 2));
     assert_eq!((m.timelines, m.fork_causes), (6, BTreeMap::from([("history edited".to_owned(), 1)])));
     // Timelines hold 16 + 5 + 5 tokens; call by call it would be (6 + 10 + 6) + 5 + 5.
@@ -177,4 +182,95 @@ fn a_step_that_trained_nothing_has_a_reason() {
     assert!(second.to_string().contains(hint) && second.is_news(), "{second}");
     assert!(!after(Some(&second), 0, 8, 4).expect("nothing trained").is_news(), "the log has said it");
     assert_eq!(after(Some(&second), 7, 8, 3), None);
+}
+
+fn metrics(groups: Vec<Vec<AcceptedRollout>>) -> StepMetrics {
+    metrics_of(&batch_of(Preset::Grpo.spec(24).advantage, groups), &StepReport::default(), 64)
+}
+
+#[test]
+fn each_turn_trains_at_the_temperature_of_its_signed_logprobs() {
+    let algorithm = Preset::Grpo.spec(24);
+    let batch = |last: f32| {
+        let at = |temperature, prompt_len| Turn { temperature, ..turn(0, prompt_len, 2) };
+        let turns = vec![
+            signed(at(0.6, 1), 0, Some(vec![-0.5, -0.25])),
+            // The gateway's word on the temperature does not count.
+            Turn { temperature: 0.2, ..signed(at(1.3, 3), 0, Some(vec![-2.0, -3.0])) },
+            signed(at(last, 5), 0, None),
+        ];
+        let episode = |n: u8| rollout(n, n.into(), vec![timeline(7, 6, 5)], turns.clone());
+        batch_of(algorithm.advantage, vec![vec![episode(0), episode(1)]])
+    };
+    // The last turn is greedy, at temperature 1, or from an older release.
+    for (last, lacks) in [(0.0, false), (1.0, false), (0.6, true)] {
+        let sample = samples_of(&batch(last), &algorithm).remove(0);
+        assert_eq!(sample.temperatures, [1.0, 0.6, 0.6, 1.3, 1.3, 1.0, 1.0]);
+        assert_eq!(sample.behaviour_logprobs, [0.0, -0.5, -0.25, -2.0, -3.0, -1.0, -1.0]);
+        assert_eq!(lacks_tempered_logprobs(&batch(last)), lacks);
+    }
+}
+
+#[test]
+fn a_step_has_the_means_of_completions_metrics_and_the_parts_of_rewards() {
+    let episode = |n, reward, metrics: &[(&str, f32)], turns| {
+        let mut r = rollout(n, 0.0, vec![timeline(9, 2, 5)], turns);
+        r.rollout.reward = reward;
+        r.rollout.metrics = metrics.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
+        r
+    };
+    let cut = Turn { finish: FinishReason::Length, ..turn(0, 3, 6) };
+    let group = vec![
+        episode(1, Reward::Turns(vec![1.0, 0.5]), &[("ok", 1.0), ("calls", 3.0)], vec![turn(0, 1, 2), cut]),
+        episode(2, Reward::Turns(vec![0.0]), &[("ok", 0.0), ("declare_client_active", 0.0)], vec![turn(0, 1, 1)]),
+        episode(3, Reward::Agents([("main".into(), 0.25)].into()), &[], vec![turn(0, 1, 1)]),
+    ];
+    let want = RolloutStats {
+        completions: 4,
+        completion_length_mean: 2.5,
+        truncated_fraction: 0.25,
+        metrics: [("ok".into(), 0.5), ("calls".into(), 3.0)].into(),
+        agent_rewards: [("main".into(), 0.25)].into(),
+        turn_rewards: vec![0.5, 0.5],
+    };
+    assert_eq!(metrics(vec![group]).rollout_stats, Some(want));
+}
+
+/// A step that outgrew an entry of the log could never be committed.
+#[test]
+fn names_that_rollouts_invent_are_bounded_and_the_common_ones_stay() {
+    let forked = |cause: String| Turn { fork_cause: Some(cause), ..turn(0, 3, 2) };
+    let episode = |n: u8| {
+        let names = || (0..63).map(|i| format!("{n} {i}")).chain(["x".repeat(129), "zeal".into()]);
+        let mut r = rollout(n, 0.0, vec![timeline(5, 2, 5)], names().map(forked).collect());
+        r.rollout.metrics = names().map(|name| (name, 1.0)).collect();
+        r
+    };
+    let m = metrics(vec![(0..4).map(episode).collect()]);
+    let means = m.rollout_stats.unwrap().metrics;
+    assert!(means.len() == 64 && means.contains_key("zeal") && means.keys().all(|name| name.len() <= 128));
+    assert_eq!((m.fork_causes.len(), m.fork_causes["zeal"]), (64, 4));
+}
+
+#[test]
+fn equal_rewards_are_traced_to_the_setting_that_causes_them() {
+    let group = |turn_of: &dyn Fn(u8) -> Turn| -> Vec<AcceptedRollout> {
+        (0..4).map(|n| rollout(n, 0.0, vec![timeline(5, 2, 5)], vec![turn_of(n)])).collect()
+    };
+    let cut = |prompt_len| Turn { finish: FinishReason::Length, ..turn(0, prompt_len, 2) };
+    let plain = || group(&|n| signed(turn(0, 3, 2), n.into(), None));
+    let cases = [
+        (group(&|_| Turn { temperature: 0.0, ..cut(3) }), "raise `sampling.temperature`"),
+        (group(&|_| signed(turn(0, 3, 2), 7, None)), "remove `seed`"),
+        (group(&|n| if n > 0 { cut(3) } else { turn(0, 3, 2) }), "raise `sampling.max_tokens`"),
+        (group(&|_| cut(62)), "filled the model's context"),
+    ];
+    for (group, advice) in cases {
+        let step = metrics(vec![group.clone(), group.clone(), plain()]);
+        let told = Idle::of(&step, 3, None).expect("nothing trained").to_string();
+        assert!(told.starts_with("3 of 3 groups had equal rewards") && told.contains(advice), "{told}");
+        assert_eq!(metrics(vec![group, plain()]).equal_rewards_cause, None, "half of the groups are not most");
+    }
+    let few_cut = group(&|n| if n > 1 { cut(3) } else { turn(0, 3, 2) });
+    assert_eq!(metrics(vec![few_cut]).equal_rewards_cause, None);
 }

@@ -1,6 +1,6 @@
 //! One term of leadership, from the barrier at its start to the loss of the quorum.
 
-use super::batch::{Idle, judged_means, metrics_of, samples_of};
+use super::batch::{Idle, judged_means, lacks_tempered_logprobs, metrics_of, samples_of};
 use super::errors::TermError;
 use super::intake::{Came, Intake};
 use super::judging::PendingScores;
@@ -13,11 +13,12 @@ use crate::consensus::ProposeError;
 use crate::runtime::{NodeScope, Stopped};
 use crate::watch;
 use futures::FutureExt;
+use starling_engine::LlamaConfig;
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, JobState, ModelState, StepCommitted};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, TrainingBatch};
+use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, ModelLimits, TrainingBatch, continuing};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::task::{Task, read_task_set};
@@ -195,6 +196,9 @@ struct JobRun<'a> {
     alarm: Option<String>,
     /// The reasons why the last steps trained nothing, if they did not.
     idle: Option<Idle>,
+    /// Whether the log has the warning that completions of older releases train at temperature 1.
+    warned_of_temperature: bool,
+    limits: ModelLimits,
     spec: Arc<JobSpec>,
     pending_scores: PendingScores,
     intake: Intake,
@@ -327,7 +331,11 @@ impl<'a> JobRun<'a> {
         // This node may have led the same term before: numbers from the clock do not repeat its episodes' ids (I9). No
         // start leases a million episodes in a millisecond.
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
-        let ledger = Ledger::new(job.clone(), term, state.version, tasks);
+        // Errors of the configuration are reported by the trainer.
+        let limits = LlamaConfig::from_json(&config)
+            .map(|c| ModelLimits { vocab_size: c.vocab_size, context_len: c.max_position_embeddings })
+            .unwrap_or_default();
+        let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
         *leader.open.lock() =
             Some(OpenJob { term, ledger, trials: Trials::default(), jobless_partners: BTreeSet::new() });
@@ -346,6 +354,8 @@ impl<'a> JobRun<'a> {
             mismatch: MismatchWatch::new(mismatch_limit),
             alarm: None,
             idle: None,
+            warned_of_temperature: false,
+            limits,
             spec: Arc::new(run_spec),
             pending_scores: PendingScores::default(),
             intake: Intake::new(context.services.rollouts.clone()),
@@ -468,7 +478,8 @@ impl<'a> JobRun<'a> {
         if let Some(e) = self.leader.with_ledger(|l| l.finished_evaluation()).flatten() {
             let (when, scores) = (words::when(e.phase), words::scores(&e.scores));
             tracing::info!(model = %self.leader.model, version = %e.version, "evaluated {when}: {scores}");
-            self.propose(ControlEntry::EvaluationCompleted(e.clone())).await?;
+            let entry = ControlEntry::EvaluationCompleted;
+            self.propose_or(entry(e.clone()), || entry(e.clone().for_older_voters())).await?;
             self.leader.with_ledger(|l| l.handle_evaluated(e));
             self.collecting_since = Instant::now();
         }
@@ -577,7 +588,15 @@ impl<'a> JobRun<'a> {
         let holders = self.place(needed, shortcut).await?;
         let version = t.batch.next;
         let consumed = t.batch.consumed();
-        let mut metrics = metrics_of(&t.batch, &stepped.report);
+        let mut metrics = metrics_of(&t.batch, &stepped.report, self.limits.context_len);
+        if !self.warned_of_temperature && lacks_tempered_logprobs(&t.batch) {
+            self.warned_of_temperature = true;
+            tracing::warn!(
+                model = %self.leader.model, %version,
+                "some completions train at temperature 1 instead of their sampling temperature: update the servers and clients \
+                 that run an older release"
+            );
+        }
         if metrics.trained_tokens > 0 {
             metrics.mismatch_alarm = self.mismatch.observe(metrics.mismatch_kl);
             self.alarm = metrics.mismatch_alarm.map(|alarm| {
@@ -634,7 +653,8 @@ impl<'a> JobRun<'a> {
                 format!(", forks: {}", words::by_name(&m.fork_causes, u64::to_string))
             }
         );
-        self.propose(ControlEntry::StepCommitted(Box::new(step))).await?;
+        let entry = |step| ControlEntry::StepCommitted(Box::new(step));
+        self.propose_or(entry(step.clone()), || entry(step.for_older_voters())).await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
         self.weights = weights;
         self.base_is_new = false;
@@ -665,6 +685,14 @@ impl<'a> JobRun<'a> {
         let servers = services.models.servers_of(&self.leader.model);
         let placed = place_on_second(services, (manifests, delta), &servers, || true, refused).await;
         placed.map_err(|e| TermError::StepLost(Box::new(e)))
+    }
+
+    /// Proposes `entry`, or what `older` makes while a voter does not know all of it.
+    async fn propose_or(&self, entry: ControlEntry, older: impl FnOnce() -> ControlEntry) -> Result<(), TermError> {
+        match self.propose(entry).await {
+            Err(TermError::Propose(ProposeError::Outdated(_))) => self.propose(older()).await,
+            outcome => outcome,
+        }
     }
 
     async fn propose(&self, entry: ControlEntry) -> Result<(), TermError> {

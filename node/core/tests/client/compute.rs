@@ -119,7 +119,7 @@ impl Engine for FakeEngine {
                 let token = SampledToken {
                     id,
                     logprob: -0.5,
-                    sampling_logprob: -0.5,
+                    sampling_logprob: -0.25,
                     policy_version: version,
                     forced: false,
                     top,

@@ -279,3 +279,16 @@ async fn what_no_server_could_answer_is_refused_at_once() {
     assert!(got.contains("262145 tokens"), "{got}");
     assert_eq!(world.nodes[&CLIENT].core.models().get(&model()).unwrap().model, model());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_receipt_has_the_tempered_logprobs_of_the_tokens_that_its_server_sampled() {
+    let world = World::start().await;
+    let mut answer = world.generate(Generate { temperature: 0.6, ..request(6, 20) }).await;
+    answer.read(&world, 8).await;
+    world.kill(1);
+    answer.read_all(&world).await;
+    let covered = 20 - answer.unreceipted(20);
+    assert!((1..=12).contains(&covered) && answer.frames.iter().all(|t| t.logprob.total_cmp(&-0.5).is_eq()));
+    let receipt = answer.end.unwrap().1.unwrap().receipt;
+    assert_eq!(receipt.tempered.unwrap().logprobs, vec![-0.25; covered]);
+}

@@ -236,3 +236,24 @@ async fn a_refusal_says_what_came() {
     let (_, _, text) = world.post("/v1/messages", &[("anthropic-version", "1999-01-01")], &body).await;
     assert!(text.contains("got \\\"1999-01-01\\\""), "{text}");
 }
+
+/// A completion at another temperature than 1 has a second logprob for each token, for which the rollout must have room.
+#[tokio::test]
+async fn tempered_completions_get_the_room_that_their_rollout_has() {
+    // Two choices share 280,000 tokens less their prompts of 4; the second call has less by the first one's timelines.
+    for (temperature, first, second) in [(1.0, 139_996, 138_992), (0.6, 102_663, 101_660)] {
+        let sampling = Sampling { temperature, max_tokens: 200_000, ..Sampling::default() };
+        let world =
+            World::with_format(GatewayConfig::default(), Purpose::Train, sampling, byte_format(1 << 18).unwrap());
+        let agent = world.begin().await;
+        let mut rooms = Vec::new();
+        for question in ["a", "b"] {
+            world.script([say(&"x".repeat(999)), say(&"y".repeat(999))]);
+            agent.ask(json!([user(question)]), json!({ "n": 2 })).await;
+            rooms.push(world.last_request().max_tokens);
+        }
+        assert_eq!(rooms, [first, second], "at temperature {temperature}");
+        let tempered = agent.done().await.rollout.turns[0].tempered().map(|(at, logprobs)| (at, logprobs.len()));
+        assert_eq!(tempered, (temperature < 1.0).then_some((temperature, 1000)));
+    }
+}
