@@ -73,6 +73,8 @@ export class Episode {
   /**
    * One chat completion. Returns the answer's message; append it to `messages` as it is, so that the next call continues its tokens.
    * `fields` are the request's other ones, such as `tools`. Sampling is best left to the job.
+   * The message's `finish_reason` is 'stop', 'tool_calls', or 'length' if the completion was truncated. It is not enumerable, so it
+   * is not sent back with the message.
    * @param {Message[]} messages
    * @param {Record<string, any>} fields
    * @returns {Promise<Message>}
@@ -88,7 +90,8 @@ export class Episode {
       },
       body: JSON.stringify({ model: this.model, messages, ...fields }),
     });
-    return answer.choices[0].message;
+    const [{ message, finish_reason }] = answer.choices;
+    return Object.defineProperty(message, 'finish_reason', { value: finish_reason });
   }
 }
 

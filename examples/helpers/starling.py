@@ -10,8 +10,8 @@
 
 The program then runs an episode as a process of its own or many as a worker, whichever the node asks for. `solve` returns
 what docs/training/agents.md calls a reward: a number, a list with one for each turn, or a dict with one for each agent; or a pair of
-it and a dict of metrics. An exception costs the episode, which is then run again; `starling.Unavailable` says that the
-environment is to blame. What `solve` prints is kept with the episode.
+it and a dict of metrics, which are numbers or booleans. An exception costs the episode, which is then run again;
+`starling.Unavailable` says that the environment is to blame. What `solve` prints is kept with the episode.
 
 OpenAI's and Anthropic's SDKs, and coding agents like Claude Code, find the episode's model in their environment.
 """
@@ -48,6 +48,15 @@ class ModelError(Exception):
         self.status = status
 
 
+class Message(dict):
+    """The model's message. `finish_reason` is "stop", "tool_calls", or "length" if the completion was truncated.
+
+    It is an attribute and not a key, so the message can be sent back as it is.
+    """
+
+    finish_reason: str = ""
+
+
 @dataclasses.dataclass(frozen=True)
 class Episode:
     """A task, and the way to the model. `base_url`, `api_key` and `model` are what any OpenAI SDK takes.
@@ -71,7 +80,7 @@ class Episode:
         """The same episode for an agent of this name, which may have a reward of its own."""
         return dataclasses.replace(self, api_key=f"{self.api_key.split('/')[0]}/{name}")
 
-    def chat(self, messages: list[dict], **fields: Any) -> dict:
+    def chat(self, messages: list[dict], **fields: Any) -> Message:
         """One chat completion. Returns the answer's message; append it to `messages` as it is, so that the next call continues its tokens.
 
         `fields` are the request's other ones, such as `tools`. Sampling is best left to the job.
@@ -86,7 +95,10 @@ class Episode:
                 "Idempotency-Key": str(uuid.uuid4()),
             },
         )
-        return json.loads(_post(request))["choices"][0]["message"]
+        choice = json.loads(_post(request))["choices"][0]
+        message = Message(choice["message"])
+        message.finish_reason = choice.get("finish_reason", "")
+        return message
 
 
 def _post(request: urllib.request.Request) -> bytes:

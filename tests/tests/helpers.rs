@@ -1,6 +1,7 @@
 //! Agents without any package, in Python and Node.js, as a process for each episode and as workers.
 
 use anyhow::ensure;
+use serde_json::{Value, json};
 use starling_tests::{Job, Role, TestMesh, repository, until};
 use std::process::Command;
 use std::time::Duration;
@@ -39,6 +40,38 @@ async fn an_agent_needs_one_file_and_no_package() -> anyhow::Result<()> {
             mesh.stop(client).await?;
         }
     }
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_tempered_job_trains_on_policy_and_has_the_means_of_what_its_agent_reports() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("reported")?;
+    mesh.add("server", Role::Server).await?;
+    let agent = format!("python3 {}", repository().join("tests/python/reporting_agent.py").display());
+    mesh.add("client", Role::Client { agent, worker: true, slots: 2 }).await?;
+    let job = Job { group_size: 4, ..Job::tiny("reported", 2) }
+        .toml()
+        .replace("max_tokens = 24", "max_tokens = 1\ntemperature = 0.6");
+    let file = mesh.root().join("reported.toml");
+    std::fs::write(&file, format!("staleness_max = 0\n{job}"))?;
+    mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
+    mesh.reach(2, LIMIT).await?;
+    let watched = mesh[0].cli(&["job", "watch", "reported", "--json"]).await?.stdout;
+    ensure!(watched.lines().count() == 2, "{watched}");
+    for line in watched.lines() {
+        let metrics = &serde_json::from_str::<Value>(line)?["metrics"];
+        ensure!(
+            metrics["trained_tokens"] == 4 && metrics["mismatch_kl"].as_f64().is_some_and(|kl| kl.abs() < 1e-9),
+            "{metrics}"
+        );
+        let want = json!({
+            "completions": 4, "completion_length_mean": 1.0, "truncated_fraction": 1.0,
+            "metrics": { "cut": 1.0, "sent_back": 0.0 }, "agent_rewards": {}, "turn_rewards": [],
+        });
+        ensure!(metrics["rollout_stats"] == want, "{metrics}");
+    }
+    ensure!(!std::fs::read_to_string(mesh[0].log())?.contains("train at temperature 1"), "tempered logprobs were lost");
     mesh.passed();
     Ok(())
 }

@@ -1,9 +1,8 @@
-//! The reward of each step as a picture.
+//! The reward of each step, or another of its means, as a picture.
 
 use super::frame::{Frame, Mark, escape, short, text_width};
-use super::history::JobHistory;
+use super::history::{JobHistory, Means};
 use super::series::{Sample, Scale, bins, ranges, show, smoothed};
-use starling_protocol::assignment::EvalPhase;
 use std::fmt::Write;
 
 /// Largest number of steps with a point each and a line through all of them; a line through more steps is smoothed.
@@ -32,11 +31,7 @@ pub(super) struct HeldOut {
 /// The evaluations of a set; sampled episodes go first, greedy ones count where there are no others.
 pub(super) fn held_out(history: &JobHistory, set: &str) -> Vec<HeldOut> {
     let of = |e: &starling_protocol::control::EvaluationCompleted| {
-        let step = match e.phase {
-            EvalPhase::Start => 0,
-            EvalPhase::Step(step) => step,
-            EvalPhase::End => history.last(),
-        };
+        let step = history.step_of(e);
         let score = e.scores.get(set)?;
         match (score.samples, score.greedy_samples) {
             (0, 0) => None,
@@ -58,12 +53,11 @@ struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    fn new(history: &JobHistory, set: &'a str, colour: usize) -> Self {
-        let raw = history.rewards(set);
+    fn new(set: &'a str, colour: usize, raw: Vec<Sample>, held_out: Vec<HeldOut>) -> Self {
         // Some 25 windows side by side: wide enough for a trend, narrow enough for a collapse.
         let reach = if raw.len() > FEW_STEPS { (raw.len() / 50).max(2) } else { 0 };
         let curve = smoothed(&raw, reach);
-        Self { set, class: format!("c{}", colour % COLOURS), raw, curve, held_out: held_out(history, set) }
+        Self { set, class: format!("c{}", colour % COLOURS), raw, curve, held_out }
     }
 
     /// The label at the line's right end.
@@ -119,14 +113,14 @@ impl<'a> Line<'a> {
 }
 
 /// The mean training reward of `sets` over the steps, with their held-out scores. Empty if no step is committed.
-pub(super) fn reward_curve(
+pub(super) fn reward_curve<'a>(
     history: &JobHistory,
-    sets: &[(usize, &str)],
+    sets: &[(usize, &'a str)],
     marks: &[Mark],
-    (width, height): (f64, f64),
+    size: (f64, f64),
 ) -> String {
-    let lines: Vec<Line<'_>> = sets.iter().map(|(colour, set)| Line::new(history, set, *colour)).collect();
-    let evaluated = lines.iter().any(|l| !l.held_out.is_empty());
+    let line = |(colour, set): &(usize, &'a str)| Line::new(set, *colour, history.rewards(set), held_out(history, set));
+    let lines: Vec<Line<'_>> = sets.iter().map(line).collect();
     let values = lines.iter().flat_map(|l| {
         let held_out = l.held_out.iter().flat_map(|h| [h.mean - h.ci95, h.mean + h.ci95]);
         l.raw.iter().map(|s| s.value).chain(held_out)
@@ -136,6 +130,25 @@ pub(super) fn reward_curve(
     if lines.iter().all(|l| l.raw.iter().all(|s| (0.0..=1.0).contains(&s.value))) && scale.high > 1.0 {
         scale = Scale::of([0.0, 1.0], 5);
     }
+    chart(history, &lines, (scale, "Mean training reward", "mean reward"), marks, size)
+}
+
+/// One of the means over each step's rollouts, with those of evaluations.
+pub(super) fn mean_curve(history: &JobHistory, name: &str, means: Means, size: (f64, f64)) -> String {
+    let Means { steps, held_out } = means;
+    let scale = Scale::of(steps.iter().chain(&held_out).map(|s| s.value), 4);
+    let held_out = held_out.iter().map(|s| HeldOut { step: s.step, mean: s.value, ci95: 0.0 }).collect();
+    chart(history, &[Line::new("mean", 0, steps, held_out)], (scale, name, "mean"), &[], size)
+}
+
+fn chart(
+    history: &JobHistory,
+    lines: &[Line<'_>],
+    (scale, subject, unit): (Scale, &str, &str),
+    marks: &[Mark],
+    (width, height): (f64, f64),
+) -> String {
+    let evaluated = lines.iter().any(|l| !l.held_out.is_empty());
     let letters = if width > 800.0 { 24 } else { 13 };
     let labels: Vec<Option<String>> = lines.iter().map(|l| l.label(letters)).collect();
     let room = labels.iter().flatten().map(|l| text_width(l)).fold(0.0, f64::max);
@@ -145,16 +158,16 @@ pub(super) fn reward_curve(
         frame.aside = ASIDE * (lines.len() as f64 / 2.0 + 1.0);
     }
 
-    let mut out = frame.open(&in_words(&lines), "mean reward");
+    let mut out = frame.open(&in_words(subject, lines), unit);
     out += &frame.marks(marks);
-    for line in &lines {
+    for line in lines {
         line.draw(&frame, &mut out);
     }
     for (i, line) in lines.iter().enumerate() {
         let aside = (i as f64 - (lines.len() as f64 - 1.0) / 2.0) * ASIDE;
         line.draw_held_out(&frame, aside, &mut out);
     }
-    hovers(history, &frame, sets, &mut out);
+    hovers(&frame, lines, &mut out);
     let ends =
         lines.iter().zip(labels).filter_map(|(line, label)| Some((frame.y(line.curve.last()?.value), line, label?)));
     let mut ends: Vec<(f64, &Line<'_>, String)> = ends.collect();
@@ -187,7 +200,7 @@ fn spread(wanted: impl Iterator<Item = f64>, apart: f64, end: f64) -> Vec<f64> {
 }
 
 /// The chart in words, for readers who do not see it.
-fn in_words(lines: &[Line<'_>]) -> String {
+fn in_words(subject: &str, lines: &[Line<'_>]) -> String {
     let of = |line: &Line<'_>| {
         let (first, last) = (line.curve.first()?, line.curve.last()?);
         let span = if line.curve.len() > FEW_STEPS { "smoothed, " } else { "" };
@@ -200,14 +213,13 @@ fn in_words(lines: &[Line<'_>]) -> String {
             last.step
         ))
     };
-    format!("Mean training reward. {}", lines.iter().filter_map(of).collect::<Vec<_>>().join("; "))
+    format!("{subject}. {}", lines.iter().filter_map(of).collect::<Vec<_>>().join("; "))
 }
 
 /// The numbers of each step, or of a few together, shown under the pointer.
-fn hovers(history: &JobHistory, frame: &Frame, sets: &[(usize, &str)], out: &mut String) {
+fn hovers(frame: &Frame, lines: &[Line<'_>], out: &mut String) {
     let whole = (1, frame.steps.1);
-    let of_sets: Vec<_> =
-        sets.iter().map(|(_, set)| (set, bins(&history.rewards(set), &ranges(whole, HOVERS_MAX)))).collect();
+    let of_sets: Vec<_> = lines.iter().map(|line| (line.set, bins(&line.raw, &ranges(whole, HOVERS_MAX)))).collect();
     for (i, (from, to)) in ranges(whole, HOVERS_MAX).into_iter().enumerate() {
         let message: Vec<String> = of_sets
             .iter()

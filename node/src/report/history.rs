@@ -3,8 +3,9 @@
 use super::series::Sample;
 use serde::Serialize;
 use starling_api::types::jobs::Job;
+use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
-use starling_protocol::step::{StepMetrics, StepSummary};
+use starling_protocol::step::{RolloutStats, StepMetrics, StepSummary};
 use starling_protocol::{Term, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,6 +73,14 @@ impl Step {
     }
 }
 
+/// One of the means of [`RolloutStats`] over a job.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Means {
+    pub(crate) steps: Vec<Sample>,
+    /// One for each evaluation of each task set.
+    pub(crate) held_out: Vec<Sample>,
+}
+
 /// A job's course.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobHistory {
@@ -112,6 +121,35 @@ impl JobHistory {
             s.reward.get(set).map(|value| Sample { step: s.step, value: *value, episodes })
         };
         self.steps.iter().filter_map(of).collect()
+    }
+
+    /// The means over the rollouts of steps and evaluations, by the tags that `job export` gives them.
+    pub(crate) fn means(&self) -> BTreeMap<String, Means> {
+        let samples = |step: u64, stats: &Option<RolloutStats>| {
+            let series = stats.as_ref().map(RolloutStats::series).unwrap_or_default();
+            series
+                .into_iter()
+                .map(move |(group, name, value)| (format!("{group}/{name}"), Sample { step, value, episodes: 1 }))
+        };
+        let mut all = BTreeMap::<String, Means>::new();
+        for (tag, sample) in self.steps.iter().flat_map(|s| samples(s.step, &s.metrics.rollout_stats)) {
+            all.entry(tag).or_default().steps.push(sample);
+        }
+        for e in &self.evaluations {
+            for (tag, sample) in e.scores.values().flat_map(|score| samples(self.step_of(e), &score.rollout_stats)) {
+                all.entry(tag).or_default().held_out.push(sample);
+            }
+        }
+        all
+    }
+
+    /// The step after which an evaluation took place.
+    pub(crate) fn step_of(&self, evaluation: &EvaluationCompleted) -> u64 {
+        match evaluation.phase {
+            EvalPhase::Start => 0,
+            EvalPhase::Step(step) => step,
+            EvalPhase::End => self.last(),
+        }
     }
 
     /// The number of the last committed step; 0 before the first.

@@ -5,7 +5,7 @@ mod bars;
 mod curve;
 mod frame;
 pub(crate) mod history;
-mod notes;
+pub(crate) mod notes;
 mod page;
 pub(crate) mod series;
 mod tables;

@@ -2,6 +2,10 @@
 
 use super::history::{JobHistory, Learned, Step};
 use super::series::show;
+use starling_protocol::step::RolloutStats;
+
+/// The smallest share of truncated completions that a line of text mentions.
+const TRUNCATED_SHOWN_FROM: f64 = 0.1;
 
 /// Tone of a note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,10 +38,15 @@ pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
     let equal = like(Learned::AllEqual);
     // A few such steps are normal in every job.
     if equal * 10 >= all && equal > 0 {
+        let newest = history.steps.iter().rfind(|s| s.learned(history.group_size) == Learned::AllEqual);
+        let advice =
+            newest.and_then(|s| Some(format!("In step {}, {}.", s.step, s.metrics.equal_rewards_cause?.advice())));
         notes.push(look(
             format!("{equal} of {} trained nothing: the rewards of each group were all equal.", steps(all)),
-            "A model learns from tasks on which some of its episodes do better than others. Where all fail, easier tasks or a reward \
-             for a part of the way help; where all succeed, harder tasks.",
+            advice.as_deref().unwrap_or(
+                "A model learns from tasks on which some of its episodes do better than others. Where all fail, easier tasks or a \
+                 reward for a part of the way help; where all succeed, harder tasks.",
+            ),
         ));
     }
     let without_calls = like(Learned::NoCalls);
@@ -67,6 +76,12 @@ pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
         ));
     }
     notes
+}
+
+/// The share of truncated completions in words, if it is large enough to matter.
+pub(crate) fn truncated(stats: Option<&RolloutStats>) -> Option<String> {
+    let share = stats?.truncated_fraction;
+    (share >= TRUNCATED_SHOWN_FROM).then(|| format!("{:.0} % truncated", 100.0 * share))
 }
 
 /// `1 step`, `7 steps`.

@@ -1,12 +1,13 @@
 //! The page: one HTML file without scripts, in the reader's colour scheme.
 
 use super::bars::{Bars, Part};
-use super::curve::reward_curve;
+use super::curve::{mean_curve, reward_curve};
 use super::frame::{Mark, escape};
 use super::history::{JobHistory, Step};
 use super::notes::{Note, Tone, of_steps};
 use super::series::show_seconds;
 use super::tables;
+use starling_protocol::step::{NAMES_MAX, most_frequent};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -102,6 +103,7 @@ impl Page<'_> {
             section(&mut out, "Training reward", "<p>No step is committed yet.</p>", "");
         } else {
             self.curves(&mut out);
+            self.means(&mut out);
             self.time(&mut out);
             self.groups(&mut out);
         }
@@ -150,6 +152,29 @@ impl Page<'_> {
             message += " Diamonds: held-out tasks, with their 95 % interval.";
         }
         section(out, "Training reward", &body, message.trim());
+    }
+
+    fn means(&self, out: &mut String) {
+        let all = self.history.means();
+        let count = all.len();
+        let shown = most_frequent(all, NAMES_MAX, |means| means.steps.len() as u64);
+        let mut caption = "Means over the episodes of each step. Diamonds: held-out tasks.".to_owned();
+        if count > shown.len() {
+            caption +=
+                &format!(" {} of {count} curves are shown; `starling job export` writes all of them.", shown.len());
+        }
+        let chart = |(tag, means): (String, _)| {
+            format!("<div><h3>{}</h3>{}</div>", escape(&tag), mean_curve(self.history, &tag, means, SIZE_OF_MANY))
+        };
+        let charts: String = shown.into_iter().map(chart).collect();
+        if !charts.is_empty() {
+            section(
+                out,
+                "Completions and the agent's metrics",
+                &format!("<div class=\"many\">{charts}</div>"),
+                &caption,
+            );
+        }
     }
 
     fn time(&self, out: &mut String) {
@@ -212,6 +237,7 @@ fn tiles(all: &[(&'static str, String)]) -> String {
 mod tests {
     use super::super::history::tests::history;
     use super::*;
+    use starling_protocol::step::{EqualRewardsCause, RolloutStats};
 
     fn page(history: &JobHistory) -> Page<'_> {
         let (title, about) = ("<i>sums</i>".to_owned(), "job \"a\"".to_owned());
@@ -237,5 +263,26 @@ mod tests {
     fn a_job_without_a_step_has_a_page_too() {
         assert!(page(&JobHistory::default()).render().contains("No step is committed yet"));
         assert!(page(&JobHistory::default()).picture().starts_with("<svg"));
+    }
+
+    #[test]
+    fn each_metric_of_the_agent_has_a_curve_and_equal_rewards_have_their_cause() {
+        let mut history = history(4, &[("a", |_| 0.0)]);
+        assert!(!page(&history).render().contains("Means over the episodes"), "steps of older releases have none");
+        for step in &mut history.steps {
+            let metrics = [("<ok>".to_owned(), step.step as f64 / 8.0)].into();
+            let stats =
+                RolloutStats { completions: 64, completion_length_mean: 256.0, metrics, ..RolloutStats::default() };
+            step.metrics.rollout_stats = Some(stats);
+            (step.metrics.trained_tokens, step.metrics.groups_uninformative) = (0, 8);
+            step.metrics.equal_rewards_cause = Some(EqualRewardsCause::MaxTokens);
+        }
+        let html = page(&history).render();
+        assert!(
+            html.contains("metrics/&lt;ok&gt;. mean: from 0.125 at step 1 to 0.500 at step 4")
+                && !html.contains("<ok>")
+        );
+        assert!(html.contains("completions/mean_length. mean: from 256"));
+        assert!(html.contains("In step 4, most episodes had a truncated completion: raise `sampling.max_tokens`"));
     }
 }

@@ -6,6 +6,7 @@ use crate::node::Node;
 use starling_core::consensus::LeaderView;
 use starling_protocol::control::{EvalScore, JobState, ModelState, StepMetrics};
 use starling_protocol::ledger::LedgerCounts;
+use starling_protocol::step::RolloutStats;
 use starling_protocol::{ModelName, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,18 +127,72 @@ fn show_newest(page: &mut Part<'_>, led: &[Led]) {
         page.gauges(name, help, values);
     }
     let newest = led.iter().filter_map(|led| Some((&led.model, led.totals.newest.as_ref()?)));
+    let stats = newest.clone().filter_map(|(model, step)| Some((labels(model), step.metrics.rollout_stats.as_ref()?)));
+    show_stats(page, ("", "step"), &stats.collect::<Vec<_>>());
     let rewards = newest.flat_map(|(model, step)| {
         step.metrics.reward.iter().map(move |(set, reward)| (with(model, "set", set), *reward))
     });
     page.gauges("reward", "Mean reward of the newest step's episodes", rewards);
-    let heldout = led.iter().flat_map(|led| {
+    let scores = led.iter().flat_map(|led| {
         let scores = led.state.jobs.iter().rev().find_map(|job: &JobState| Some(&job.evaluations.last()?.scores));
-        scores.into_iter().flatten().map(move |(set, score)| (with(&led.model, "set", set), mean(score)))
+        scores.into_iter().flatten().map(move |(set, score)| (with(&led.model, "set", set), score))
     });
+    let heldout = scores.clone().map(|(labels, score)| (labels, mean(score)));
     page.gauges("heldout_reward", "Mean reward of the newest evaluation", heldout);
+    let stats = scores.filter_map(|(labels, score)| Some((labels, score.rollout_stats.as_ref()?)));
+    show_stats(page, ("heldout_", "evaluation"), &stats.collect::<Vec<_>>());
+}
+
+/// The means over the rollouts of the newest step or evaluation. Agents choose the names, so those are labels.
+fn show_stats(page: &mut Part<'_>, (prefix, of): (&str, &str), all: &[(Labels, &RolloutStats)]) {
+    let mut gauges = |name: &str, help: &str, values: fn(&RolloutStats) -> Vec<(Labels, f64)>| {
+        let samples = all.iter().flat_map(|(labels, stats)| {
+            values(stats).into_iter().map(move |(more, value)| ([labels.clone(), more].concat(), value))
+        });
+        page.gauges(&format!("{prefix}{name}"), &format!("{help} in the newest {of}"), samples);
+    };
+    fn by<'a, K: ToString>(label: &'static str, means: impl IntoIterator<Item = (K, &'a f64)>) -> Vec<(Labels, f64)> {
+        means.into_iter().map(|(key, mean)| (vec![(label, key.to_string())], *mean)).collect()
+    }
+    gauges("completion_length_tokens", "Mean length of a completion", |s| vec![(Vec::new(), s.completion_length_mean)]);
+    gauges("truncated_ratio", "Share of truncated completions", |s| vec![(Vec::new(), s.truncated_fraction)]);
+    gauges("agent_metric", "Mean of a metric that agents reported", |s| by("name", &s.metrics));
+    gauges("agent_reward", "Mean reward of an agent", |s| by("agent", &s.agent_rewards));
+    gauges("turn_reward", "Mean reward of a turn", |s| by("turn", (1_u32..).zip(&s.turn_rewards)));
 }
 
 /// The mean over sampled episodes, or over greedy ones if there are no others.
 fn mean(score: &EvalScore) -> f64 {
     if score.samples > 0 { score.mean } else { score.greedy_mean }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::page::{Format, Page};
+    use super::*;
+
+    #[test]
+    fn completion_lengths_and_the_agents_metrics_are_gauges() {
+        let stats = RolloutStats {
+            completions: 8,
+            completion_length_mean: 12.5,
+            truncated_fraction: 0.25,
+            metrics: [("format \"ok\"".into(), 0.75)].into(),
+            agent_rewards: [("critic".into(), 0.5)].into(),
+            turn_rewards: vec![0.125],
+        };
+        let mut page = Page::default();
+        show_stats(&mut page.ours(), ("", "step"), &[(labels(&ModelName::new("m").unwrap()), &stats)]);
+        let text = page.text(Format::Plain).unwrap();
+        assert_eq!(
+            text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
+            [
+                r#"starling_completion_length_tokens{model="m"} 12.5"#,
+                r#"starling_truncated_ratio{model="m"} 0.25"#,
+                r#"starling_agent_metric{model="m",name="format \"ok\""} 0.75"#,
+                r#"starling_agent_reward{model="m",agent="critic"} 0.5"#,
+                r#"starling_turn_reward{model="m",turn="1"} 0.125"#,
+            ]
+        );
+    }
 }

@@ -93,8 +93,22 @@ fn own(gateway: &Gateway, id: &str, headers: &HeaderMap) -> Result<Arc<Episode>,
 #[serde(deny_unknown_fields)]
 struct End {
     reward: Reward,
-    metrics: Option<BTreeMap<String, f64>>,
+    metrics: Option<BTreeMap<String, Metric>>,
     task_id: Option<String>,
+}
+
+/// A number, or a boolean as 0 or 1.
+#[derive(Deserialize)]
+#[serde(try_from = "Value")]
+struct Metric(f64);
+
+impl TryFrom<Value> for Metric {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        let number = value.as_f64().or(value.as_bool().map(f64::from));
+        number.map(Self).ok_or_else(|| format!("expected a number or a boolean, got {:.40}", value.to_string()))
+    }
 }
 
 pub(super) async fn end(
@@ -106,7 +120,7 @@ pub(super) async fn end(
     let episode = own(&gateway, &id, &headers)?;
     let body = gateway.body(body).await?;
     let end: End = parse(&body)?;
-    let metrics = end.metrics.unwrap_or_default();
+    let metrics = end.metrics.into_iter().flatten().map(|(name, Metric(value))| (name, value)).collect();
     let rollout = gateway.end_task(episode.id(), end.reward, metrics, end.task_id.as_deref()).await?;
     Ok(Json(json!({ "episode": episode.id(), "rollout": rollout })))
 }

@@ -166,7 +166,7 @@ fn end(client: &str, episode: &str, reward: Value) -> Value {
         "client_uuid": client, "episode_uuid": episode, "task_id": "a", "declare_client_active": false,
         "workflow_output": {
             "reward": reward, "is_success": true, "metadata": { "task_id": "a", "any": "thing" },
-            "log_metrics": { "steps": [1, 2], "tool_stats": { "calls": 3 }, "note": "text" },
+            "log_metrics": { "steps": [1, 2], "tool_stats": { "calls": 3 }, "note": "text", "valid": [true, false] },
         },
     })
 }
@@ -196,7 +196,13 @@ async fn an_episode_is_claimed_called_and_ended_once() {
     let rollout = swarm.world.rollout().rollout;
     assert_eq!((rollout.task.id.as_str(), rollout.agent.as_str(), rollout.reward.value()), ("a", ALICE, 0.5));
     let metrics: Vec<_> = rollout.metrics.iter().map(|(name, v)| (name.as_str(), *v)).collect();
-    let wanted = [("declare_client_active", 0.0), ("is_success", 1.0), ("steps", 1.5), ("tool_stats/calls", 3.0)];
+    let wanted = [
+        ("declare_client_active", 0.0),
+        ("is_success", 1.0),
+        ("steps", 1.5),
+        ("tool_stats/calls", 3.0),
+        ("valid", 0.5),
+    ];
     assert_eq!(metrics, wanted);
     assert_eq!(swarm.world.node.null_sealed(), 1);
     assert_eq!(swarm.post("/can_continue_episode", named.clone()).await.1, json!({ "can_continue": false }));

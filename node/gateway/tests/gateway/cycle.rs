@@ -55,13 +55,14 @@ async fn an_episode_with_a_tool_reuses_exact_tokens_and_seals_a_rollout_that_ver
     world.script([say("Welcome.")]);
     agent.ask(json!(messages), json!({ "tools": calc() })).await;
 
-    let (status, end) = agent.end(r#"{"reward": 0.5, "metrics": {"steps": 2}, "task_id": "null"}"#).await;
+    let (status, end) =
+        agent.end(r#"{"reward": 0.5, "metrics": {"steps": 2, "right": true, "late": false}, "task_id": "null"}"#).await;
     assert_eq!(status, 200, "{end}");
     let verified = world.rollout();
     assert_eq!(end["rollout"], verified.id.to_string());
     let rollout = &verified.rollout;
     assert_eq!((&rollout.reward, rollout.agent.as_str()), (&0.5.into(), "tester"));
-    assert_eq!(rollout.metrics, BTreeMap::from([("steps".to_owned(), 2.0)]));
+    assert_eq!(rollout.metrics, BTreeMap::from([("steps".into(), 2.0), ("right".into(), 1.0), ("late".into(), 0.0)]));
     assert_eq!(rollout.timelines.len(), 1);
     let finishes: Vec<_> = rollout.turns.iter().map(|t| (t.finish, t.fork_cause.clone())).collect();
     let stop = (FinishReason::Stop, None);
@@ -94,7 +95,7 @@ async fn a_wrong_end_leaves_the_episode_open_for_a_right_one() {
         (r#"{"reward": [0, 1e300]}"#, "not_finite", "reward[1]"),
         (r#"{"reward": [0, "1"]}"#, "invalid_value", "reward[1]"),
         (r#"{"reward": 1, "metrics": {"a": -1e300}}"#, "not_finite", "metrics.a"),
-        (r#"{"reward": 1, "metrics": {"a": true}}"#, "invalid_value", "metrics.a"),
+        (r#"{"reward": 1, "metrics": {"a": "1"}}"#, "invalid_value", "metrics.a"),
         (r#"{"reward": 1, "task_id": "another"}"#, "wrong_task", "task_id"),
         (r#"{"reward": 1, "task": "null"}"#, "unknown_parameter", "task"),
     ] {

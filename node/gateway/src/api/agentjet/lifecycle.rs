@@ -199,18 +199,20 @@ impl EndEpisode {
     }
 }
 
-/// Flattens metrics: numbers by name, a list as its mean, an object's fields below its name. Other values are dropped.
+/// Flattens metrics: numbers by name, a list as its mean, an object's fields below its name. Booleans count as 0 and 1,
+/// and other values are dropped.
 fn flatten(name: &str, value: &Value, metrics: &mut BTreeMap<String, f64>) {
+    let number = |value: &Value| value.as_f64().or(value.as_bool().map(f64::from));
     match value {
-        Value::Number(n) => metrics.extend(n.as_f64().map(|n| (name.to_owned(), n))),
+        Value::Number(_) | Value::Bool(_) => metrics.extend(number(value).map(|n| (name.to_owned(), n))),
         Value::Array(list) => {
-            let numbers: Vec<f64> = list.iter().filter_map(Value::as_f64).collect();
+            let numbers: Vec<f64> = list.iter().filter_map(number).collect();
             if !numbers.is_empty() {
                 metrics.insert(name.to_owned(), numbers.iter().sum::<f64>() / numbers.len() as f64);
             }
         }
         Value::Object(fields) => fields.iter().for_each(|(field, v)| flatten(&format!("{name}/{field}"), v, metrics)),
-        Value::Null | Value::Bool(_) | Value::String(_) => {}
+        Value::Null | Value::String(_) => {}
     }
 }
 

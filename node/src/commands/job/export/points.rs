@@ -3,7 +3,7 @@
 use starling_protocol::Timestamp;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
-use starling_protocol::step::StepSummary;
+use starling_protocol::step::{RolloutStats, StepSummary};
 use std::collections::BTreeMap;
 
 /// The figures of a step, or of an evaluation after it.
@@ -64,6 +64,8 @@ impl Point {
         for (group, counts) in [("episodes", &m.episodes), ("forks", &m.fork_causes)] {
             values.extend(counts.iter().map(|(name, count)| (format!("{group}/{name}"), *count as f64)));
         }
+        let series = m.rollout_stats.iter().flat_map(RolloutStats::series);
+        values.extend(series.map(|(group, name, mean)| (format!("{group}/{name}"), mean)));
         values.retain(|_, value| value.is_finite());
         Self { step, time: seconds(summary.at), values }
     }
@@ -79,6 +81,8 @@ impl Point {
                 values.insert(format!("heldout_greedy/{set}"), score.greedy_mean);
             }
             values.extend(score.pass_at.iter().map(|(k, share)| (format!("heldout_pass_at_{k}/{set}"), *share)));
+            let series = score.rollout_stats.iter().flat_map(RolloutStats::series);
+            values.extend(series.map(|(group, name, mean)| (format!("heldout_{group}/{set}/{name}"), mean)));
         }
         Self { step, time, values }
     }
@@ -97,7 +101,7 @@ pub(super) fn step_of(evaluation: &EvaluationCompleted, last: u64) -> u64 {
 mod tests {
     use super::*;
     use starling_api::examples;
-    use starling_protocol::step::StepMetrics;
+    use starling_protocol::step::{EqualRewardsCause, EvalScore, StepMetrics};
 
     fn point(metrics: StepMetrics) -> Point {
         Point::of_step(3, &StepSummary { at: Timestamp(1_700_000_000_500), metrics, ..examples::step(1, 3) })
@@ -122,9 +126,16 @@ mod tests {
 
     #[test]
     fn every_number_of_a_step_is_exported() {
-        let metrics = StepMetrics { trained_tokens: 9, ..StepMetrics::default() };
+        let metrics = StepMetrics {
+            trained_tokens: 9,
+            rollout_stats: Some(RolloutStats::default()),
+            equal_rewards_cause: Some(EqualRewardsCause::Greedy),
+            ..StepMetrics::default()
+        };
         let (fields, tags) = (serde_json::to_value(&metrics).unwrap(), point(metrics).values);
-        for (name, _) in fields.as_object().unwrap().iter().filter(|(_, value)| !value.is_object()) {
+        for (name, _) in
+            fields.as_object().unwrap().iter().filter(|(_, value)| !value.is_object() && !value.is_string())
+        {
             let tag = name.strip_suffix("_ms").map_or(format!("train/{name}"), |phase| format!("time/{phase}_seconds"));
             assert!(tags.contains_key(&tag), "{tag}");
         }
@@ -136,5 +147,33 @@ mod tests {
         let has =
             ["reward/sums", "train/trained_tokens", "train/loss", "train/entropy"].map(|tag| tags.contains_key(tag));
         assert_eq!(has, [true, true, false, false]);
+    }
+
+    #[test]
+    fn completion_lengths_and_the_agents_metrics_are_exported_for_steps_and_evaluations() {
+        let rollout_stats = Some(RolloutStats {
+            completions: 8,
+            completion_length_mean: 12.5,
+            truncated_fraction: 0.25,
+            metrics: [("format_ok".into(), 0.75)].into(),
+            agent_rewards: [("critic".into(), 0.5)].into(),
+            turn_rewards: vec![0.0, 1.0],
+        });
+        let scores =
+            [("sums".into(), EvalScore { rollout_stats: rollout_stats.clone(), ..EvalScore::default() })].into();
+        let StepSummary { job, version, .. } = examples::step(1, 3);
+        let evaluated =
+            Point::of_evaluation(&EvaluationCompleted { job, phase: EvalPhase::End, version, scores }, 3, 0.0);
+        let step = point(StepMetrics { rollout_stats, ..StepMetrics::default() });
+        for (group, name, mean) in [
+            ("completions", "mean_length", 12.5),
+            ("completions", "truncated_fraction", 0.25),
+            ("metrics", "format_ok", 0.75),
+            ("agent_reward", "critic", 0.5),
+            ("turn_reward", "2", 1.0),
+        ] {
+            assert_eq!(step.values.get(&format!("{group}/{name}")), Some(&mean));
+            assert_eq!(evaluated.values.get(&format!("heldout_{group}/sums/{name}")), Some(&mean));
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! A committed step as a line.
 
 use crate::report::history::{JobHistory, Learned, Step};
+use crate::report::notes::truncated;
 use crate::report::series::{Sample, Scale, bins, parts, show, show_seconds};
 use starling_api::terminal::{Colour, Terminal, plain};
 use starling_protocol::alarm::MismatchAlarm;
@@ -65,7 +66,11 @@ impl Lines {
         let seconds = |ms: u64| show_seconds(ms as f64 / 1000.0);
         let times = format!("collect {}  train {}", seconds(step.metrics.collect_ms), seconds(step.metrics.train_ms));
         parts.push(Part::new(times, Colour::Soft));
+        parts.extend(truncated(step.metrics.rollout_stats.as_ref()).map(|message| Part::new(message, Colour::Look)));
         parts.extend(nothing(step, history).map(|message| Part::new(message, Colour::Look)));
+        if let (Learned::AllEqual, Some(cause)) = (step.learned(history.group_size), step.metrics.equal_rewards_cause) {
+            parts.push(Part::new(format!("({})", cause.advice()), Colour::Look));
+        }
         parts.extend(alarm(step).map(|message| Part::new(message, Colour::Alarm)));
         laid_out(&head, &parts, out)
     }
@@ -129,6 +134,7 @@ mod tests {
     use super::*;
     use crate::report::history::tests::step;
     use serde_json::{Value, json};
+    use starling_protocol::step::RolloutStats;
 
     fn lines(steps: &[Value], out: Terminal) -> Vec<String> {
         let history = JobHistory { of: 20, group_size: Some(8), ..JobHistory::default() };
@@ -174,5 +180,20 @@ mod tests {
             ["maze 0.500 ▅", "sums 0.500 ▅", "collect 0.0 s  train 0.0 s"].iter().all(|part| seen.contains(part)),
             "{seen}"
         );
+    }
+
+    #[test]
+    fn truncated_completions_are_named_with_the_key_that_limits_them() {
+        let stats =
+            |truncated_fraction| RolloutStats { completions: 128, truncated_fraction, ..RolloutStats::default() };
+        let all = json!({ "episodes": { "sums": 128 }, "groups_uninformative": 16, "timelines": 128,
+                          "rollout_stats": stats(1.0), "equal_rewards_cause": "max_tokens" });
+        let some = json!({ "trained_tokens": 9, "rollout_stats": stats(0.25), "equal_rewards_cause": "max_tokens" });
+        let few = json!({ "trained_tokens": 9, "rollout_stats": stats(0.02) });
+        let got = lines(&[all, some, few], Terminal::default());
+        let told = "100 % truncated  16 of 16 groups had equal rewards: nothing trained  (most episodes had a truncated \
+                    completion: raise `sampling.max_tokens`";
+        assert!(got[0].contains(told), "{}", got[0]);
+        assert!(got[1].ends_with("  25 % truncated") && !got[2].contains("truncated"), "{got:?}");
     }
 }
