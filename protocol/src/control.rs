@@ -147,6 +147,8 @@ impl ControlEntry {
     pub fn revision(&self) -> u32 {
         match self {
             Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
+            Self::StepCommitted(step) => step.revision(),
+            Self::EvaluationCompleted(evaluation) => evaluation.revision(),
             _ => 0,
         }
     }

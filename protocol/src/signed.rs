@@ -45,6 +45,8 @@ pub enum Domain {
     Rollout,
     /// A server's receipt for one turn.
     Receipt,
+    /// The log-probabilities at the sampling temperature that go with a receipt.
+    TemperedLogprobs,
     /// A node record.
     NodeRecord,
     /// A deployer's order to the clients of a model.
@@ -64,6 +66,7 @@ impl Domain {
         match self {
             Self::Rollout => b"starling/rollout/1\0",
             Self::Receipt => b"starling/receipt/1\0",
+            Self::TemperedLogprobs => b"starling/tempered-logprobs/1\0",
             Self::NodeRecord => b"starling/node-record/1\0",
             Self::AgentOrder => b"starling/agent-order/1\0",
             Self::Lease => b"starling/lease/1\0",

@@ -119,7 +119,10 @@ pub(crate) fn read_report(object: &Object) -> Result<EpisodeReport, ReportError>
                 if name.is_empty() || name.len() > METRIC_NAME_LEN_BYTES_MAX {
                     return Err(field("metrics", "names of 1 to 128 bytes", &shown(name)));
                 }
-                let value = finite(&format!("metrics.{name}"), "a finite number", Some(value))?;
+                let value = match value {
+                    Value::Bool(is) => f64::from(*is),
+                    _ => finite(&format!("metrics.{name}"), "a finite number or a boolean", Some(value))?,
+                };
                 metrics.insert(name.clone(), value);
             }
         }
@@ -224,6 +227,8 @@ mod tests {
     fn reward_and_metrics_are_read_and_other_fields_ignored() {
         let r = report(r#"{"reward": 1, "metrics": {"turns": 3}, "answer": "4"}"#).unwrap();
         assert_eq!((r.reward, r.metrics), (1.0.into(), BTreeMap::from([("turns".into(), 3.0)])));
+        let r = report(r#"{"reward": 1, "metrics": {"right": true, "late": false}}"#).unwrap();
+        assert_eq!(r.metrics, BTreeMap::from([("right".into(), 1.0), ("late".into(), 0.0)]));
         assert!(report(r#"{"reward": -0.5, "metrics": null}"#).unwrap().metrics.is_empty());
         assert_eq!(report(r#"{"reward": [0, 0.5]}"#).unwrap().reward, Reward::Turns(vec![0.0, 0.5]));
         let agents = Reward::Agents(BTreeMap::from([("critic".into(), 1.0)]));
@@ -240,7 +245,7 @@ mod tests {
         assert_eq!(refused(r#"{"reward": 1e300}"#), "field `reward`: expected a number within ±3.4e38, got 1e+300");
         assert_eq!(
             refused(r#"{"reward": 0, "metrics": {"\"NaN": -Infinity}}"#),
-            "field `metrics.\"NaN`: expected a finite number, got -Infinity"
+            "field `metrics.\"NaN`: expected a finite number or a boolean, got -Infinity"
         );
         assert_eq!(
             refused(r#"{"reward": 0, "metrics": [1]}"#),

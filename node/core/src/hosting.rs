@@ -542,18 +542,21 @@ struct TurnSoFar {
     prompt: Vec<u32>,
     tokens: Vec<u32>,
     logprobs: Vec<f32>,
+    tempered: Vec<f32>,
     versions: Vec<PolicyVersion>,
 }
 
 impl TurnSoFar {
     fn new(model: ModelName, episode: EpisodeId, prompt: Vec<u32>, draw: Draw) -> Self {
-        Self { model, episode, draw, prompt, tokens: Vec::new(), logprobs: Vec::new(), versions: Vec::new() }
+        let (tokens, logprobs, tempered, versions) = Default::default();
+        Self { model, episode, draw, prompt, tokens, logprobs, tempered, versions }
     }
 
     fn push(&mut self, t: SampledToken) -> TokenFrame {
         let version = PolicyVersion(t.policy_version);
         self.tokens.push(t.id);
         self.logprobs.push(t.logprob);
+        self.tempered.push(t.sampling_logprob);
         self.versions.push(version);
         TokenFrame { id: t.id, logprob: t.logprob, version, forced: t.forced, top: t.top }
     }
@@ -568,6 +571,7 @@ impl TurnSoFar {
             versions: &self.versions[..n],
         };
         let tokens = u32::try_from(n).unwrap_or(u32::MAX);
-        GenerateFrame::End { finish, tokens, receipt: Receipt::new(signer, self.episode, self.draw.clone(), &sampled) }
+        let receipt = Receipt::with_tempered(signer, self.episode, self.draw.clone(), &sampled, &self.tempered[..n]);
+        GenerateFrame::End { finish, tokens, receipt }
     }
 }

@@ -112,7 +112,7 @@ async fn a_reward_that_is_not_finite_is_refused_by_name() {
     let cause = cause_of_abort("echo '{\"reward\": NaN}'", unchanged).await;
     assert_eq!(cause, "agent's result: field `reward`: expected a finite number, got NaN");
     let cause = cause_of_abort("echo '{\"reward\": 0, \"metrics\": {\"kl\": \"x\"}}'", unchanged).await;
-    assert_eq!(cause, "agent's result: field `metrics.kl`: expected a finite number, got \"x\"");
+    assert_eq!(cause, "agent's result: field `metrics.kl`: expected a finite number or a boolean, got \"x\"");
 }
 
 #[tokio::test]

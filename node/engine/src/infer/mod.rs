@@ -147,7 +147,7 @@ pub struct SampledToken {
     pub id: u32,
     /// Natural-log probability under the model's unmodified distribution (temperature 1, nothing truncated).
     pub logprob: f32,
-    /// Natural-log probability under the tempered, truncated distribution it was drawn from; 0 if greedy.
+    /// The same at the request's temperature, which the trainer compares with; at temperature 1 if greedy.
     pub sampling_logprob: f32,
     /// Version of the weights that produced it.
     pub policy_version: u64,

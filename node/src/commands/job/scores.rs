@@ -1,5 +1,6 @@
 //! Held-out scores as text.
 
+use crate::report::notes::truncated;
 use crate::report::series::show;
 use starling_api::terminal::plain;
 use starling_protocol::assignment::EvalPhase;
@@ -16,7 +17,7 @@ pub(super) fn brief(evaluations: &[EvaluationCompleted]) -> String {
     let shown = |score: &EvalScore| {
         let sampled = (score.samples > 0).then(|| format!("{} ± {}", show(score.mean), show(score.ci95)));
         let greedy = (score.greedy_samples > 0).then(|| format!("greedy {}", show(score.greedy_mean)));
-        [sampled, greedy].into_iter().flatten().collect::<Vec<_>>().join(", ")
+        [sampled, greedy, truncated(score.rollout_stats.as_ref())].into_iter().flatten().collect::<Vec<_>>().join(", ")
     };
     let of_set = |(set, score): (&String, &EvalScore)| {
         let before = first.scores.get(set).filter(|_| evaluations.len() > 1);
@@ -38,6 +39,7 @@ pub(super) fn scores(evaluation: &EvaluationCompleted) -> String {
             figures.push(format!("greedy {:.3} of {}", score.greedy_mean, score.greedy_samples));
         }
         figures.extend(score.pass_at.iter().map(|(k, chance)| format!("pass@{k} {chance:.3}")));
+        figures.extend(truncated(score.rollout_stats.as_ref()));
         lines.push(format!("{set}: {}", figures.join(", ")));
     }
     lines.join("\n")

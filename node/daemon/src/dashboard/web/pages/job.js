@@ -90,6 +90,7 @@ function view(view) {
       isCurrent && led?.ledger && ledger(led.ledger),
     ),
     own.length > 1 && section("How does training go?", h("div", { class: "small-charts" }, health(own))),
+    own.length > 1 && means(own),
   ];
 }
 
@@ -184,6 +185,38 @@ const HEALTH = [
   ["staleness_mean", "Staleness", "Versions between sampling and training."],
   ["loss", "Loss", "Not very informative by itself in reinforcement learning."],
 ];
+
+/** Curves of the completions' lengths, of the agent's metrics and of the parts of its rewards. @param {any[]} own */
+function means(own) {
+  const x = own.map((_, i) => i + 1);
+  /** @type {Map<string, (number | null)[]>} */
+  const all = new Map();
+  own.forEach(({ metrics }, step) => {
+    const stats = metrics?.rollout_stats;
+    if (!stats) return;
+    const named = [
+      ["Completion length in tokens", stats.completion_length_mean],
+      ["Share of truncated completions", stats.truncated_fraction],
+      ...Object.entries(stats.metrics).map(([name, mean]) => [`Metric ${name}`, mean]),
+      ...Object.entries(stats.agent_rewards).map(([name, mean]) => [`Reward of agent ${name}`, mean]),
+      ...Object.entries(stats.turn_rewards).map(([turn, mean]) => [`Reward of turn ${Number(turn) + 1}`, mean]),
+    ];
+    for (const [title, mean] of named) {
+      // Agents may invent names without end, and each chart costs memory.
+      if (!all.has(title) && all.size < 64) all.set(title, Array(own.length).fill(null));
+      all.get(title)?.splice(step, 1, mean);
+    }
+  });
+  const figures = [...all].map(([title, values]) =>
+    h(
+      "figure",
+      { key: title },
+      h("figcaption", null, h("strong", null, title)),
+      chart({ name: title, x, height: 130, curves: [{ label: title, values }] }),
+    ),
+  );
+  return all.size > 0 && section("What do the episodes report?", h("div", { class: "small-charts" }, figures));
+}
 
 /** @param {any[]} own */
 function health(own) {
