@@ -150,6 +150,8 @@ impl ControlEntry {
         match self {
             Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
             Self::DecidedLate(_) => 1,
+            Self::StepCommitted(step) => step.revision(),
+            Self::EvaluationCompleted(evaluation) => evaluation.revision(),
             _ => 0,
         }
     }
