@@ -1,9 +1,7 @@
 //! What a client is given to run: one episode under a lease.
 
 use crate::codec::encode;
-use crate::ids::BundleId;
-use crate::ids::Hash;
-use crate::ids::{EpisodeId, GroupId, JobId, ModelName, NodeId, PolicyVersion, TaskRef, Term};
+use crate::ids::{BundleId, EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, TaskRef, Term};
 use crate::role::Roles;
 use crate::sampling::Sampling;
 use crate::signed::{Domain, Signature, SignedMessage, Verifier};

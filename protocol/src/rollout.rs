@@ -5,8 +5,9 @@
 use crate::assignment::{Assignment, Lease, Purpose};
 use crate::codec::{DecodeError, bare, decode, encode};
 use crate::collection::{CALLERS_SET, no_task};
-use crate::ids::BundleId;
-use crate::ids::{EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
+use crate::ids::{
+    BundleId, EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term,
+};
 use crate::planted::{self, Bug};
 use crate::reward::Reward;
 use crate::sampling::is_tempered;

@@ -10,7 +10,7 @@ use starling_protocol::words::count;
 use std::time::Duration;
 
 /// Waits that need a look, the most urgent first, each in a few words. All others are as they should be.
-const URGENT: [(Reason, &str); 18] = [
+const URGENT: [(Reason, &str); 19] = [
     (Reason::DiskFailing, "Writes to the disk fail."),
     (Reason::DiskFull, "The disk is full."),
     (Reason::IdentityDoubled, "Two processes run as this node."),

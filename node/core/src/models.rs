@@ -13,8 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rosters::Wanted;
 use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::ControlEntry;
-use starling_protocol::permission::Permission;
-use starling_protocol::permission::Unauthorized;
+use starling_protocol::permission::{Permission, Unauthorized};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Level;
 use starling_protocol::wire::{

@@ -49,9 +49,9 @@ impl Inbound for Peer {
     fn on_connection(&self, _: NodeId, _: bool) {}
 }
 
-/// Two holders of 24 MiB, and an empty node's blobs on the same network.
+/// Two holders of 24 MiB, and an empty, invited node's blobs on the same network.
 async fn world(bytes: &[u8]) -> (World, Manifest, Blobs, SharedStore) {
-    let world = World::with_holders(2, Role::Witness).await;
+    let world = World::new().naming(id(50)).with(2, Role::Witness).await;
     let mut manifest = None;
     for n in 1..=2 {
         manifest = Some(world.as_node(id(n), world.core(id(n)).blobs().put(bytes.to_vec())).await.unwrap());

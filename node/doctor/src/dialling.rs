@@ -1,9 +1,8 @@
 //! Tries addresses as a node does, under an identity that is made for it and thrown away.
 
 use libp2p::Multiaddr;
-use starling_bootstrap::Identity;
-use starling_bootstrap::PeerSource;
 use starling_bootstrap::ticket::Ticket;
+use starling_bootstrap::{Identity, PeerSource};
 use starling_core::transport::Transport;
 use starling_daemon::lifecycle::clocks::Clocks;
 use starling_mesh::{Mesh, MeshConfig};

@@ -66,7 +66,7 @@ async fn examine(node: Node, data: DataDir, args: RunArgs) -> anyhow::Result<Dia
 
 /// Runs all checks at once.
 pub async fn check(target: &Target) -> Report {
-    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); 16] = [
+    let checks: [(&str, BoxFuture<'_, Vec<Outcome>>); _] = [
         ("version", aside(target, version::look)),
         ("identity", aside(target, identity::look)),
         ("clock", clock::look(target).boxed()),

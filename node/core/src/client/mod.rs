@@ -27,7 +27,7 @@ pub use starling_protocol::answer::CompletionEvent;
 pub use starling_protocol::rollout::SealError;
 
 use crate::NodeCore;
-use crate::rollouts::Ended;
+use crate::rollouts::{Ended, ReplicateError};
 use agents::Agents;
 use block::Blocks;
 use leases::Leases;
@@ -48,7 +48,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::rollouts::ReplicateError;
 use crate::runtime::spawn;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};

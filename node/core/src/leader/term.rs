@@ -343,7 +343,7 @@ impl<'a> JobRun<'a> {
         // start leases a million episodes in a millisecond.
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
         // Errors of the configuration are reported by the trainer.
-        let limits = LlamaConfig::from_json(&config)
+        let limits = LlamaConfig::from_json(&load_config(leader, state).await?)
             .map(|c| ModelLimits { vocab_size: c.vocab_size, context_len: c.max_position_embeddings })
             .unwrap_or_default();
         let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);

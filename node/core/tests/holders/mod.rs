@@ -130,13 +130,23 @@ impl World {
 
     /// Holders 1 to `holders`, and node 99, a client that is the gateway.
     pub(crate) async fn with_holders(holders: u8, role: Role) -> Self {
-        let mut world = Self::new();
+        Self::new().with(holders, role).await
+    }
+
+    /// Has every ticket name `node` as invited.
+    pub(crate) fn naming(mut self, node: NodeId) -> Self {
+        self.invited.insert(node);
+        self
+    }
+
+    /// See [`World::with_holders`].
+    pub(crate) async fn with(mut self, holders: u8, role: Role) -> Self {
         for n in 1..=holders {
-            world.start(id(n), role).await;
+            self.start(id(n), role).await;
         }
-        world.start(id(99), Role::Client).await;
-        world.settle().await;
-        world
+        self.start(id(99), Role::Client).await;
+        self.settle().await;
+        self
     }
 
     pub(crate) async fn start(&mut self, node: NodeId, role: Role) {

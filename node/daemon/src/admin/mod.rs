@@ -23,7 +23,6 @@ pub(crate) use error::{AdminError, JsonBody, QueryParams};
 pub(crate) use router::Routes;
 
 use crate::node::Node;
-use axum::response::IntoResponse;
 use futures::future::BoxFuture;
 use starling_api::routes;
 use starling_api::types::doctor::Diagnosis;

@@ -62,7 +62,11 @@ const RULES: &[Rule] = &[
     Rule {
         credential: Credential::AdminToken,
         permission: Permission::Work,
-        routes: &["GET /starling/v1/agents", "GET /starling/v1/checkpoints/{*model}", "POST /starling/v1/checkpoints/{*model}"],
+        routes: &[
+            "GET /starling/v1/agents",
+            "GET /starling/v1/checkpoints/{*model}",
+            "POST /starling/v1/checkpoints/{*model}",
+        ],
     },
     Rule {
         credential: Credential::AdminToken,

@@ -224,9 +224,11 @@ async fn start(
     };
     let training = Arc::new(NodeTraining::new(node.clone(), data.clone()));
     let routes = gateway.router().merge(agentjet::router(&gateway, training));
-    let own = metrics::router(node.clone())
-        .merge(admin::router(node.clone(), doctor))
-        .merge(dashboard::router(node.clone(), data, &settings.http.cors));
+    let own = metrics::router(node.clone()).merge(admin::router(node.clone(), doctor)).merge(dashboard::router(
+        node.clone(),
+        data,
+        &settings.http.cors,
+    ));
     let routes = metrics.count_requests(routes.merge(http::protect(&gateway, own)));
     let app = http::guard(routes, &settings.http);
     let running = Running {

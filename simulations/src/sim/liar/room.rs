@@ -6,7 +6,6 @@ use crate::scenario::StrangersWork;
 use crate::sim::setup::task_file;
 use rand::RngExt;
 use serde_bytes::ByteBuf;
-use starling_protocol::ModelName;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::rollout::{Rollout, read_rollout};
@@ -14,7 +13,7 @@ use starling_protocol::wire::{
     ANNOUNCED_MAX, Ask, BlobCall, BlobReply, JobAsk, LeaderCall, LeaderReply, RolloutAnnouncement, RolloutCall,
     RolloutReply, Service,
 };
-use starling_protocol::{Hash, Timestamp};
+use starling_protocol::{Hash, ModelName, Timestamp};
 
 /// Leases that it asks for at a time.
 const CLAIMED: u32 = 64;

@@ -1,8 +1,10 @@
 //! The formats in which models write tool calls: their names, their parsers, and calls written in them.
 
 use super::xml::{self, Dialect};
-use super::{CALL_CLOSE, CALL_OPEN, CALL_TOKEN, MISTRAL_TAG, PYTHON_TAG};
-use super::{EmbeddedFormat, HermesFormat, JsonFormat, ToolCallParser, XmlFormat};
+use super::{
+    CALL_CLOSE, CALL_OPEN, CALL_TOKEN, EmbeddedFormat, HermesFormat, JsonFormat, MISTRAL_TAG, PYTHON_TAG,
+    ToolCallParser, XmlFormat,
+};
 use crate::text::python::{self, JsonStyle};
 use crate::text::{FormatError, Function, TemplateValue};
 use serde_json::Value;
