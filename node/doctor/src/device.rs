@@ -102,9 +102,9 @@ fn try_out(target: &Target) -> Vec<Outcome> {
     outcomes
 }
 
-/// The remedy for an NVIDIA driver that is too old for this build's CUDA.
+/// The remedy for an NVIDIA driver that is too old for CUDA.
 fn driver_update(facts: &Facts) -> Option<String> {
-    let driver = facts.hardware.nvidia_driver.as_ref().filter(|_| facts.has_cuda)?;
+    let driver = facts.hardware.nvidia_driver.as_ref()?;
     (driver.split('.').next()?.parse::<u32>().ok()? < DRIVER_MIN)
         .then(|| format!("Update NVIDIA's driver: it is {driver}, and CUDA 12 needs {DRIVER_MIN}, CUDA 13 580."))
 }
@@ -112,7 +112,7 @@ fn driver_update(facts: &Facts) -> Option<String> {
 /// A GPU that the kernel shows and the engine does not reach, and the remedy.
 fn unreached(facts: &Facts) -> Option<(String, String)> {
     let Hardware { nvidia_driver, wsl, render_nodes } = &facts.hardware;
-    if let Some(update) = driver_update(facts) {
+    if let Some(update) = driver_update(facts).filter(|_| facts.has_cuda) {
         return Some(("this machine's NVIDIA GPU stays unused: its driver is too old".into(), update));
     }
     let closed = render_nodes.iter().find_map(|node| Some((node, node.error.as_ref()?)));
@@ -150,7 +150,9 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         Err(why) => {
             let remedy = match unreached(facts) {
                 Some((_, remedy)) if !matches!(facts.asked, DeviceChoice::Cuda(_)) && !(facts.vulkan_finds_gpu)() => {
-                    remedy
+                    // With CUDA the remedy is this update already.
+                    let update = driver_update(facts).filter(|_| !facts.has_cuda);
+                    update.into_iter().chain([remedy]).collect::<Vec<_>>().join(" ")
                 }
                 _ => driver_update(facts)
                     .unwrap_or_else(|| "Start with --device cpu, or update the GPU's driver.".into()),

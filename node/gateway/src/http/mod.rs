@@ -54,13 +54,10 @@ fn finished(routes: Router<Gateway>, gateway: Gateway) -> Router {
         .route("/detokenize", post(tokenizer::detokenize))
         .route("/v1/models", get(models::list))
         // Names of models may contain slashes.
-        .route("/v1/models/{*id}", get(models::show))
-        .layer(axum::middleware::from_fn_with_state(gateway.clone(), arrive));
-    with_request_ids(gateway.protect(
-        routes.with_state(gateway.clone()),
-        permissions::RULES,
-        permissions::Denied::in_format_of,
-    ))
+        .route("/v1/models/{*id}", get(models::show));
+    // A known key's requests count against its limits even if they are denied.
+    let routes = gateway.protect(routes, permissions::RULES, permissions::Denied::in_format_of);
+    with_request_ids(routes.layer(axum::middleware::from_fn_with_state(gateway.clone(), arrive)).with_state(gateway))
 }
 
 fn calls(gateway: &Gateway) -> Router<Gateway> {

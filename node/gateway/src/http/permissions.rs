@@ -123,7 +123,12 @@ impl Denied {
 
 impl Gateway {
     /// Puts `routes` behind the check of `rules`. `refuse` gives a denial the error format of their API.
-    pub fn protect(&self, routes: Router, rules: &'static [Rule], refuse: fn(Denied, &Request) -> Response) -> Router {
+    pub fn protect<S: Clone + Send + Sync + 'static>(
+        &self,
+        routes: Router<S>,
+        rules: &'static [Rule],
+        refuse: fn(Denied, &Request) -> Response,
+    ) -> Router<S> {
         let gateway = self.clone();
         routes.route_layer(from_fn(move |request: Request, next: Next| {
             let refused = gateway.check(rules, &request).err().map(|denied| refuse(denied, &request));

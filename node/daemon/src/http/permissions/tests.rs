@@ -107,9 +107,10 @@ async fn the_table_in_the_documentation_is_what_the_routes_do() {
 async fn a_route_without_a_rule_is_refused_and_every_documented_route_has_one() {
     assert_eq!(call(&node(RULES, Level::Owner), "GET /new", "admin token").await.0, StatusCode::METHOD_NOT_ALLOWED);
     let declared = TABLES.into_iter().flatten().flat_map(|rule| rule.routes).map(|route| route.replace("{*", "{"));
-    // The OpenAPI document has neither the dashboard nor the prefix with a token.
-    let declared: BTreeSet<String> =
-        declared.filter(|route| !route.contains(" /dashboard") && !route.starts_with("ANY")).collect();
+    // The OpenAPI document leaves out the dashboard, the metrics and the prefix with a token.
+    let declared: BTreeSet<String> = declared
+        .filter(|route| ![" /dashboard", " /metrics", "ANY "].iter().any(|part| route.contains(part)))
+        .collect();
     let document: serde_json::Value = serde_json::from_str(crate::http::openapi::OPENAPI).unwrap();
     let mut documented = BTreeSet::new();
     for (path, operations) in document["paths"].as_object().unwrap() {
