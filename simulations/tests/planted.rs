@@ -32,7 +32,7 @@ const CASES: [(Bug, &str, &str); 17] = [
     (Bug::RepeatTasks, "leader-isolated", "every task once"),
     (Bug::KeepLeases, CLIENTS_LOST, "steps go on"),
     (Bug::TrustEverybody, GUEST_SERVER, "I13"),
-    (Bug::TrustInvited, "false-members", "steps go on"),
+    (Bug::TrustInvited, "false-members", "I7"),
     (Bug::ServeStrangers, GUEST_SERVER, "I13"),
 ];
 

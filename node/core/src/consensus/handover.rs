@@ -1,5 +1,6 @@
 //! Handing leadership over at a step boundary, and the order in which voters stand when there is none.
 
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Level;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -77,7 +78,7 @@ impl Groups {
     /// Whether `node` is to host the model: it may, and the model was moved to it, or no node that it was moved to is
     /// alive.
     pub(crate) fn serves(&self, node: NodeId, state: &ModelState) -> bool {
-        let is_invited = |model| self.level_for(model, node) >= Level::Invited;
+        let is_invited = |model| self.level_for(model, node) >= Level::Invited || planted::has(Bug::ServeStrangers);
         self.is_chosen(node, &state.servers) && state.model.as_ref().is_none_or(is_invited)
     }
 

@@ -62,9 +62,13 @@ impl Liar {
     }
 
     async fn false_episode(&mut self, model: &ModelName) -> Option<Rollout> {
-        let leased = if self.lie == Lie::OpenGroups { None } else { self.lease(model).await };
+        let leased = self.lease(model).await;
         // Whoever gets no lease can still guess what the leader gave to others.
         let mut episode = leased.or_else(|| self.guess(model))?;
+        if self.lie == Lie::OpenGroups {
+            // It keeps the task, since a group is opened again only for a task whose turn it is.
+            episode.group = self.guess(model)?.group;
+        }
         // Any person has as many keys as he likes.
         let friend = SimKey::named(&format!("a friend of {}", self.core.node()));
         let answer = match self.lie {
