@@ -47,6 +47,8 @@ pub(crate) struct Attempt {
     pub(crate) dialled: Vec<Multiaddr>,
     /// The addresses of all its dials.
     pub(crate) tried: BTreeSet<Multiaddr>,
+    /// Whether it dials from a new port instead of the listening one.
+    pub(crate) from_new_port: bool,
     /// Addresses tried, each with the cause of its failure, in order.
     pub(crate) failures: Vec<(String, String)>,
     waiters: Vec<Waiter>,
@@ -122,6 +124,7 @@ impl Dials {
             dial: None,
             dialled: Vec::new(),
             tried: BTreeSet::new(),
+            from_new_port: false,
             failures: Vec::new(),
             waiters: Vec::new(),
         });

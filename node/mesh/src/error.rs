@@ -35,6 +35,11 @@ impl Failure {
     pub(crate) fn other(message: impl Into<String>) -> Self {
         Self::new(DialFailure::Other, message)
     }
+
+    /// Whether TCP connected and the TLS handshake failed. libp2p hides the error's type, so its text has to tell.
+    pub(crate) fn is_of_tls_handshake(&self) -> bool {
+        self.message == libp2p::tls::UpgradeError::ClientUpgrade(io::ErrorKind::Other.into()).to_string()
+    }
 }
 
 /// The deepest cause of a dial error, without the names of the layers above it.

@@ -68,7 +68,9 @@ impl Driver {
         addresses.iter().for_each(|address| self.nat.on_asked(address, now));
         let dialled = addresses.clone();
         // An old connection may still be closing.
-        let options = DialOpts::peer_id(peer).addresses(addresses).condition(PeerCondition::Always).build();
+        let options = DialOpts::peer_id(peer).addresses(addresses).condition(PeerCondition::Always);
+        let from_new_port = self.dials.get_mut(node).is_some_and(|attempt| attempt.from_new_port);
+        let options = if from_new_port { options.allocate_new_port() } else { options }.build();
         let id = options.connection_id();
         if let Some(attempt) = self.dials.get_mut(node) {
             attempt.dial = Some(id);
@@ -92,18 +94,25 @@ impl Driver {
         let Some(node) = node_id_of(&peer) else { return };
         // One wrong answer ends the whole dial; the other addresses are still worth a try.
         let cut_short = matches!(error, DialError::WrongPeerId { .. } | DialError::LocalPeerId { .. });
+        let mut collided = Vec::new();
         for (address, why) in self.explain(error) {
             // Kademlia and hole punching dial, too. Who came through a relay is seen at an address without a host.
             if address.as_ref().is_some_and(|address| without_peer(address).is_empty()) {
                 continue;
             }
             address.iter().for_each(|address| self.nat.on_asked(address, Instant::now()));
+            collided.extend(address.as_ref().filter(|_| why.is_of_tls_handshake()).map(without_peer));
             self.note_failure(node, address, why);
         }
         if self.shared.link(node).is_some() {
             return; // connected otherwise
         }
         let Some(attempt) = self.dials.get_mut(node).filter(|a| a.dial == Some(dial)) else { return };
+        // Two nodes that dial each other from their listening ports share one TCP connection (a simultaneous open), on
+        // which both speak as TLS clients.
+        if !collided.is_empty() && !std::mem::replace(&mut attempt.from_new_port, true) {
+            return self.dial(node, collided);
+        }
         let rest = attempt.untried(&attempt.dialled);
         if cut_short && !rest.is_empty() && rest.len() < attempt.dialled.len() {
             return self.dial(node, rest);
