@@ -25,6 +25,7 @@ pub mod control;
 pub mod credit;
 pub mod deployment;
 pub mod field;
+pub mod files;
 pub mod ids;
 pub mod job;
 pub mod judge;
