@@ -1,41 +1,29 @@
-//! Models that this node serves: weights follow the committed version, generation streams are answered.
+//! Models that this node serves: their weights follow the committed version.
 
 mod following;
+mod generation;
 mod scoring;
 mod strangers;
 
 use crate::blobs::{BlobError, Blobs};
 use crate::compute::{Compute, ComputeError, DevicePermit, Engine, measure};
 use crate::constraints::Constraints;
-use crate::pause::PAUSED;
 use crate::runtime::{Stopped, blocking, spawn};
-use crate::services::Services;
-use crate::transport::{FrameRecv, FrameSend};
 use crate::watch;
 use following::Duty;
 use parking_lot::Mutex;
+use starling_engine::InferenceStats;
 use starling_engine::device::UnusedGpu;
-use starling_engine::{
-    EngineError, FinishReason as EngineFinish, GenerateRequest, InferenceStats, SampledToken, SamplingParams, TokenSink,
-};
-use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::ModelState;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::{Fitness, HostedModel};
-use starling_protocol::rollout::{Draw, FinishReason, Receipt, Sampled};
 use starling_protocol::signed::Signer;
-use starling_protocol::wire::{Generate, GenerateControl, GenerateFrame, TokenFrame};
-use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
+use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
-use tokio::sync::{RwLock, mpsc};
+use tokio::sync::RwLock;
 
-/// How long after the last token a caller may still cut the turn short.
-const STOP_AFTER_END: std::time::Duration = std::time::Duration::from_secs(5);
-/// Most alternatives reported for one token.
-const TOP_LOGPROBS_MAX: u8 = 20;
 /// How often a node that may or may not have to serve a model looks at the live nodes.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -380,113 +368,6 @@ impl Hosting {
         let manifest = state.files.get(file).ok_or(HostError::File { file, reason: "missing".into() })?;
         Ok(self.blobs.fetch(manifest, peers).await?)
     }
-
-    /// Serves the generation stream of `from`, which began with `req`, to its end.
-    ///
-    /// # Errors
-    /// The frame that tells the caller why the stream ends early.
-    pub(crate) async fn generate(
-        &self,
-        services: &Services,
-        from: NodeId,
-        mut req: Generate,
-        (send, recv): (&mut dyn FrameSend, &mut dyn FrameRecv),
-    ) -> Result<(), GenerateFrame> {
-        let refuse = |retryable, reason: String| GenerateFrame::Failed { retryable, reason };
-        let _place = match strangers::limit(services, from, &mut req).await? {
-            true => tokio::select! {
-                biased;
-                _gone = recv.recv() => return Ok(()),
-                place = self.places.take(from) => place,
-            },
-            false => None,
-        };
-        let hosted =
-            self.get(&req.model).ok_or_else(|| refuse(true, format!("model {} is not served here yet", req.model)))?;
-        let constraint = hosted.constraints.of(&req, &self.blobs).await?;
-        let draw = req.draw(hosted.engine.numeric_class().to_owned());
-        let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
-        let sampling = SamplingParams {
-            temperature: req.temperature,
-            top_p: req.top_p,
-            top_k: req.top_k,
-            min_p: req.min_p,
-            penalties: req.penalties,
-            logit_bias: req.logit_bias,
-            seed: req.seed,
-            drawn: req.drawn,
-            max_tokens: req.max_tokens,
-            stop_token_ids: req.stop_token_ids,
-            top_logprobs: req.top_logprobs.min(TOP_LOGPROBS_MAX),
-        };
-        let prompt = req.prompt.clone();
-        hosted
-            .engine
-            .generate(GenerateRequest { prompt, sampling, constraint }, Box::new(Sink { tokens }))
-            .map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
-        drop(hosted);
-        let mut turn = TurnSoFar::new(req.model, req.episode, req.prompt, draw);
-        let mut paused = pin!(until_paused(self.paused.receiver()));
-        loop {
-            tokio::select! {
-                biased;
-                () = &mut paused => return Err(refuse(true, PAUSED.into())),
-                control = recv.recv() => {
-                    // Without a frame the caller is gone: dropping `sampled` stops the engine.
-                    let Ok(Some(frame)) = control else { return Ok(()) };
-                    drop(sampled);
-                    return self.stop(&turn, &frame, send).await;
-                }
-                event = sampled.recv() => {
-                    let mut frame = Vec::new();
-                    let mut finished = None;
-                    let mut event = event;
-                    // All waiting tokens go into one frame: few at a time while the engine is slow, many when the
-                    // network is.
-                    loop {
-                        match event {
-                            Some(Event::Token(t)) => frame.push(turn.push(t)),
-                            Some(Event::Finished(f)) => finished = Some(f),
-                            None => finished = Some(Err(Box::new(ComputeError::EngineStopped))),
-                        }
-                        match (&finished, sampled.try_recv()) {
-                            (None, Ok(next)) => event = Some(next),
-                            _ => break,
-                        }
-                    }
-                    if !frame.is_empty() && send.send(encode(&GenerateFrame::Tokens(frame)).into()).await.is_err() {
-                        return Ok(());
-                    }
-                    match finished {
-                        None => {}
-                        Some(Ok(finish)) => {
-                            let end = turn.end(&*self.signer, usize::MAX, finish);
-                            let _ = send.send(encode(&end).into()).await;
-                            break;
-                        }
-                        Some(Err(error)) => {
-                            self.replace_failed();
-                            return Err(refuse(true, error.to_string()));
-                        }
-                    }
-                }
-            }
-        }
-        // A stop text may lie in the last tokens: until the caller closes the stream, it may still ask for a receipt
-        // over fewer.
-        match tokio::time::timeout(STOP_AFTER_END, recv.recv()).await {
-            Ok(Ok(Some(frame))) => self.stop(&turn, &frame, send).await,
-            _ => Ok(()),
-        }
-    }
-
-    async fn stop(&self, turn: &TurnSoFar, frame: &[u8], send: &mut dyn FrameSend) -> Result<(), GenerateFrame> {
-        let GenerateControl::Stop { keep } = decode("generate control", frame, 64)
-            .map_err(|e| GenerateFrame::Failed { retryable: false, reason: e.to_string() })?;
-        let end = turn.end(&*self.signer, keep as usize, FinishReason::Stop);
-        let _ = send.send(encode(&end).into()).await;
-        Ok(())
-    }
 }
 
 /// Returns once the node is paused.
@@ -501,71 +382,4 @@ async fn until_paused(mut pauses: watch::Receiver<bool>) {
 /// The trainer's settings of the running job, or of the newest.
 fn trainer_of(state: &ModelState) -> TrainerSpec {
     state.running_job().or(state.jobs.last()).map_or_else(TrainerSpec::default, |job| job.spec.trainer.clone())
-}
-
-enum Event {
-    Token(SampledToken),
-    /// The error is boxed because every queued token would otherwise take its size.
-    Finished(Result<FinishReason, Box<ComputeError>>),
-}
-
-struct Sink {
-    tokens: mpsc::Sender<Event>,
-}
-
-impl TokenSink for Sink {
-    fn token(&mut self, t: SampledToken) -> bool {
-        // A full queue means that the caller reads slower than the engine samples for 1024 tokens: the engine
-        // must not wait for it, so the turn ends.
-        self.tokens.try_send(Event::Token(t)).is_ok()
-    }
-    fn finish(self: Box<Self>, r: Result<EngineFinish, EngineError>) {
-        let r = r.map_err(|e| Box::new(e.into())).map(|f| match f {
-            EngineFinish::Stop => FinishReason::Stop,
-            EngineFinish::Length => FinishReason::Length,
-        });
-        let _ = self.tokens.try_send(Event::Finished(r));
-    }
-}
-
-/// The tokens that a turn's receipt will cover.
-struct TurnSoFar {
-    model: ModelName,
-    episode: EpisodeId,
-    draw: Draw,
-    prompt: Vec<u32>,
-    tokens: Vec<u32>,
-    logprobs: Vec<f32>,
-    tempered: Vec<f32>,
-    versions: Vec<PolicyVersion>,
-}
-
-impl TurnSoFar {
-    fn new(model: ModelName, episode: EpisodeId, prompt: Vec<u32>, draw: Draw) -> Self {
-        let (tokens, logprobs, tempered, versions) = Default::default();
-        Self { model, episode, draw, prompt, tokens, logprobs, tempered, versions }
-    }
-
-    fn push(&mut self, t: SampledToken) -> TokenFrame {
-        let version = PolicyVersion(t.policy_version);
-        self.tokens.push(t.id);
-        self.logprobs.push(t.logprob);
-        self.tempered.push(t.sampling_logprob);
-        self.versions.push(version);
-        TokenFrame { id: t.id, logprob: t.logprob, version, forced: t.forced, top: t.top }
-    }
-
-    fn end(&self, signer: &dyn Signer, keep: usize, finish: FinishReason) -> GenerateFrame {
-        let n = keep.min(self.tokens.len());
-        let sampled = Sampled {
-            model: &self.model,
-            prompt: &self.prompt,
-            tokens: &self.tokens[..n],
-            logprobs: &self.logprobs[..n],
-            versions: &self.versions[..n],
-        };
-        let tokens = u32::try_from(n).unwrap_or(u32::MAX);
-        let receipt = Receipt::with_tempered(signer, self.episode, self.draw.clone(), &sampled, &self.tempered[..n]);
-        GenerateFrame::End { finish, tokens, receipt }
-    }
 }
