@@ -15,6 +15,16 @@ pub enum CheckpointError {
         #[source]
         source: std::io::Error,
     },
+    /// A file of weights changed or shrank while it was read. Nothing that was read from it may be used.
+    #[error("a file of weights changed while it was read")]
+    Changed(#[source] std::io::Error),
+    /// A file could not be written to its sink.
+    #[error("{file}: could not be written")]
+    Write {
+        file: String,
+        #[source]
+        source: std::io::Error,
+    },
     /// A folder does not hold one whole model in safetensors.
     #[error("{path}: expected {expected}, got {got}")]
     Folder {

@@ -25,6 +25,7 @@ mod par;
 mod params;
 pub mod sampling;
 pub mod score;
+pub mod tensor_files;
 mod tensors;
 #[cfg(test)]
 mod testing;
