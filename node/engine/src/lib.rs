@@ -20,6 +20,7 @@ mod gpu;
 pub mod grammar;
 pub mod infer;
 mod kernels;
+pub mod memory;
 mod packing;
 mod par;
 mod params;

@@ -47,6 +47,7 @@ impl TrainerOptions {
             algorithm: spec.algorithm.clone(),
             minibatches: spec.minibatches as usize,
             micro_batch_tokens: self.micro_batch_tokens,
+            activation_bytes: None,
             threads: self.threads,
             nice: self.nice,
             lora: spec.lora.clone(),

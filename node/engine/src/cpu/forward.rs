@@ -18,7 +18,7 @@ const LOGIT_ROWS_MIN: usize = 96;
 const LOGIT_ROWS_TASK: usize = 8;
 /// Logits that are kept from the forward pass for the backward pass, at most: 128 MiB, 682 rows of a vocabulary of
 /// 49152. Computed twice they would be a quarter of the output layer's work.
-const LOGITS_KEPT_MAX: usize = 1 << 25;
+pub(crate) const LOGITS_KEPT_MAX: usize = 1 << 25;
 
 /// Activations of one pass, kept between passes to spare the allocator.
 ///

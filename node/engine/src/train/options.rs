@@ -26,10 +26,13 @@ pub struct TrainerConfig {
     pub algorithm: AlgorithmSpec,
     /// Optimizer updates per `step()`: the batch is cut into this many consecutive parts, between episodes.
     pub minibatches: usize,
-    /// Most tokens that one forward and backward pass computes, which bounds memory; a longer sample goes alone. The
-    /// gradients of an update's passes are accumulated. On the CPU 512 suffice, unless samples share more than they
-    /// add.
+    /// Most tokens that one forward and backward pass computes; a longer sample goes alone. The gradients of an
+    /// update's passes are accumulated. On the CPU 512 suffice, unless samples share long prefixes.
     pub micro_batch_tokens: usize,
+    /// Memory for the passes, from [`MemoryPlan::activation_bytes`](crate::memory::MemoryPlan::activation_bytes).
+    /// Within it samples that share long prefixes may exceed `micro_batch_tokens`, checkpointing is turned on where a
+    /// pass needs it, and a sample that does not fit even so is left out. `None`: only `micro_batch_tokens` bounds it.
+    pub activation_bytes: Option<u64>,
     /// Threads of the trainer's own pool.
     pub threads: usize,
     /// Niceness of those threads, 0 to 19; above 0 they yield to the rest of the process.
@@ -64,6 +67,7 @@ impl Default for TrainerConfig {
             algorithm: Preset::Dapo.spec(256),
             minibatches: 1,
             micro_batch_tokens: 4096,
+            activation_bytes: None,
             threads: 2,
             nice: 0,
             lora: None,
