@@ -1,5 +1,6 @@
 //! Token sequences packed one after another without padding, with common prefixes stored once.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -16,6 +17,11 @@ impl Segment {
     /// Position in its sequence of the segment's first token.
     pub(crate) fn start(&self) -> usize {
         self.prefix.iter().map(ExactSizeIterator::len).sum()
+    }
+
+    /// Length of its sequence up to the segment's last token.
+    pub(crate) fn end(&self) -> usize {
+        self.start() + self.rows.len()
     }
 
     /// The row of each position, from the sequence's begin.
@@ -67,15 +73,15 @@ impl PackedSequences {
     }
 }
 
-/// Packs sequences one by one.
+/// Packs sequences one by one, each in a time that is linear in its tokens.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Packer {
     share: bool,
     packed: PackedSequences,
     segments: Vec<Segment>,
     targets: Vec<Target>,
-    /// Rows of each packed sequence.
-    paths: Vec<Vec<Range<usize>>>,
+    /// The rows of each segment, by the row before it (none at a sequence's begin) and its first token.
+    branches: HashMap<(Option<usize>, u32), Range<usize>>,
 }
 
 impl Packer {
@@ -87,6 +93,11 @@ impl Packer {
     /// Number of packed tokens.
     pub(crate) fn tokens(&self) -> usize {
         self.packed.tokens.len()
+    }
+
+    /// Number of packed targets.
+    pub(crate) fn targets(&self) -> usize {
+        self.targets.len()
     }
 
     /// Number of tokens that [`Packer::push`] would add, and of those that it would share.
@@ -115,9 +126,10 @@ impl Packer {
             self.packed.rows.push(u32::try_from(path[t - 1]).unwrap_or(u32::MAX));
             self.targets.push(Target { id: tokens[t], scale: temperatures.get(t).map_or(1.0, |t| t.recip()) });
         }
-        let ranges = prefix.iter().chain(std::iter::once(&rows)).filter(|r| !r.is_empty());
-        self.paths.push(ranges.cloned().collect());
         if !rows.is_empty() {
+            if self.share {
+                self.branches.insert((prefix.last().map(|r| r.end - 1), tokens[known]), rows.clone());
+            }
             self.segments.push(Segment { prefix, rows });
         }
     }
@@ -128,30 +140,19 @@ impl Packer {
 
     /// Rows of the longest prefix of `tokens` that a former sequence has, and its length.
     fn longest_prefix(&self, tokens: &[u32]) -> (Vec<Range<usize>>, usize) {
-        let mut best = (Vec::new(), 0);
-        for path in self.paths.iter().filter(|_| self.share) {
-            let (mut ranges, mut known) = (Vec::new(), 0);
-            for range in path {
-                let there = &self.packed.tokens[range.clone()];
-                let same = there.iter().zip(&tokens[known..]).take_while(|(a, b)| a == b).count();
-                if same > 0 {
-                    ranges.push(range.start..range.start + same);
-                }
-                known += same;
-                if same < there.len() {
-                    break;
-                }
-            }
-            if known > best.1 {
-                best = (ranges, known);
-            }
+        let (mut ranges, mut known, mut last) = (Vec::new(), 0, None);
+        while let Some(rows) = tokens.get(known).and_then(|next| self.branches.get(&(last, *next))) {
+            let there = &self.packed.tokens[rows.clone()];
+            let same = there.iter().zip(&tokens[known..]).take_while(|(a, b)| a == b).count();
+            ranges.push(rows.start..rows.start + same);
+            (known, last) = (known + same, Some(rows.start + same - 1));
         }
-        best
+        (ranges, known)
     }
 }
 
 /// Number of tokens that predict a wanted one: those before the last wanted one.
-fn used(wanted: &[bool]) -> usize {
+pub(crate) fn used(wanted: &[bool]) -> usize {
     wanted.iter().rposition(|&w| w).unwrap_or(0)
 }
 

@@ -3,6 +3,9 @@
 //! Sequences may share prefixes ([`Segment`]): each token is stored once, and attends to its own path from the root.
 //! Keys and values are gathered along that path into blocks by position, so a token's sums are those of its sequence
 //! alone.
+//!
+//! A task is one key head of one segment. Memory is linear in the tokens, however many segments share a long prefix:
+//! `memory/activations.rs` counts it.
 
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -16,7 +19,37 @@ use super::simd_fn;
 use crate::packing::Segment;
 use crate::par;
 
-/// Scratch of one segment: its rotated queries, and blocked keys and values from position 0.
+/// Positions that the segments in progress may have together, if the batch has fewer tokens: short segments with a
+/// common prompt still keep many threads busy.
+const WAVE_POSITIONS_MIN: usize = 2048;
+
+/// One key head with the query heads that read it.
+struct KeyHead {
+    /// The shape of this head alone.
+    shape: AttentionShape,
+    /// Length of a row `q | k | v` of all heads.
+    width: usize,
+    /// The head's columns in such a row.
+    q: Range<usize>,
+    k: Range<usize>,
+    v: Range<usize>,
+}
+
+impl KeyHead {
+    fn new(all: AttentionShape, index: usize) -> Self {
+        let shape = AttentionShape { heads: all.heads / all.kv_heads, kv_heads: 1, head_dim: all.head_dim };
+        let columns = |first: usize, len: usize| first + index * len..first + (index + 1) * len;
+        Self {
+            shape,
+            width: all.qkv_len(),
+            q: columns(0, shape.q_len()),
+            k: columns(all.q_len(), shape.head_dim),
+            v: columns(all.q_len() + all.kv_len(), shape.head_dim),
+        }
+    }
+}
+
+/// Scratch of one key head of a segment: its rotated queries, and blocked keys and values from position 0.
 struct Blocked {
     q: Vec<f32>,
     k_t: Vec<f32>,
@@ -26,29 +59,27 @@ struct Blocked {
 
 impl Blocked {
     /// Rotates and stores rows of `qkv [tokens, q | k | v]` by their positions.
-    fn new(qkv: &[f32], segment: &Segment, shape: AttentionShape, rope: &RopeTable) -> Self {
-        let (ql, kl, width) = (shape.q_len(), shape.kv_len(), shape.qkv_len());
+    fn new(qkv: &[f32], segment: &Segment, head: &KeyHead, rope: &RopeTable) -> Self {
+        let (ql, d, block_len) = (head.shape.q_len(), head.shape.head_dim, head.shape.block_len());
         let start = segment.start();
-        let len = start + segment.rows.len();
-        let block_len = shape.block_len();
-        let blocks = len.div_ceil(BLOCK);
+        let blocks = segment.end().div_ceil(BLOCK);
         let mut q = vec![0f32; segment.rows.len() * ql];
         let mut k_t = vec![0f32; blocks * block_len];
         let mut v = vec![0f32; blocks * block_len];
-        let mut k_row = vec![0f32; kl];
+        let mut k_row = vec![0f32; d];
         for (t, row) in segment.path().enumerate() {
-            let row = &qkv[row * width..(row + 1) * width];
+            let row = &qkv[row * head.width..(row + 1) * head.width];
             let (cos, sin) = rope.row(t);
             let (b, slot) = (t / BLOCK * block_len, t % BLOCK);
             if let Some(own) = t.checked_sub(start) {
                 let q_row = &mut q[own * ql..(own + 1) * ql];
-                q_row.copy_from_slice(&row[..ql]);
-                rotate(q_row, shape.head_dim, cos, sin, false);
+                q_row.copy_from_slice(&row[head.q.clone()]);
+                rotate(q_row, d, cos, sin, false);
             }
-            k_row.copy_from_slice(&row[ql..ql + kl]);
-            rotate(&mut k_row, shape.head_dim, cos, sin, false);
+            k_row.copy_from_slice(&row[head.k.clone()]);
+            rotate(&mut k_row, d, cos, sin, false);
             store_transposed(&k_row, slot, &mut k_t[b..b + block_len]);
-            store_rows(&row[ql + kl..], slot, shape.head_dim, &mut v[b..b + block_len]);
+            store_rows(&row[head.v.clone()], slot, d, &mut v[b..b + block_len]);
         }
         Self { q, k_t, v, block_len }
     }
@@ -72,8 +103,6 @@ struct Tile {
     position: usize,
     /// First column of the head in a row of queries.
     column: usize,
-    /// Offset of the head in a block of keys or values.
-    at: usize,
 }
 
 impl Tile {
@@ -105,7 +134,7 @@ fn tile_dots<const FMA: bool>(
     for b in 0..tile.blocks(tile.count - 1) {
         for i in (0..tile.count).filter(|i| b < tile.blocks(*i)) {
             let scores = &mut scores[i * row_len + b * BLOCK..][..BLOCK];
-            block_dots::<FMA>(&q[tile.range(i, width, head_dim)], &blocks[b..=b], tile.at, scale, scores);
+            block_dots::<FMA>(&q[tile.range(i, width, head_dim)], &blocks[b..=b], 0, scale, scores);
         }
     }
 }
@@ -125,7 +154,7 @@ fn tile_sums<const FMA: bool>(
     for b in 0..tile.blocks(tile.count - 1) {
         for (i, sums) in sums.chunks_exact_mut(2 * head_dim).enumerate().take(tile.count) {
             if b < tile.blocks(i) {
-                weighted_block::<FMA>(&p[i * row_len + b * BLOCK..][..BLOCK], blocks[b], tile.at, sums);
+                weighted_block::<FMA>(&p[i * row_len + b * BLOCK..][..BLOCK], blocks[b], 0, sums);
             }
         }
     }
@@ -162,29 +191,31 @@ fn attend_tile_body<const FMA: bool>(
     tile_sums::<FMA>(scores, values, (tile, factors), sums, (out, width));
 }
 
-/// The tiles of a segment of `own` queries, the first of which is at `start`, for one head after the other.
-fn tiles(own: usize, start: usize, shape: AttentionShape) -> impl Iterator<Item = Tile> {
-    let (d, group) = (shape.head_dim, shape.heads / shape.kv_heads);
+/// The tiles of a segment's queries, for one query head of a key head after the other.
+fn tiles(segment: &Segment, shape: AttentionShape) -> impl Iterator<Item = Tile> {
+    let (start, own) = (segment.start(), segment.rows.len());
     (0..shape.heads).flat_map(move |head| {
         (0..own).step_by(TILE).map(move |first| Tile {
             first,
             count: TILE.min(own - first),
             position: start + first,
-            column: head * d,
-            at: head / group * d * BLOCK,
+            column: head * shape.head_dim,
         })
     })
 }
 
-/// Self-attention of one segment: `qkv [tokens, q | k | v]` of the batch, unrotated; `out [own, heads · head_dim]`.
-fn segment_forward(qkv: &[f32], segment: &Segment, shape: AttentionShape, rope: &RopeTable, out: &mut [f32]) {
-    let blocked = Blocked::new(qkv, segment, shape, rope);
+/// Self-attention of one key head of a segment, `[own, its queries]`, from the batch's unrotated `qkv [tokens, q | k |
+/// v]`.
+fn head_forward(qkv: &[f32], segment: &Segment, head: &KeyHead, rope: &RopeTable) -> Vec<f32> {
+    let blocked = Blocked::new(qkv, segment, head, rope);
     let (keys, values) = (blocked.blocks(&blocked.k_t), blocked.blocks(&blocked.v));
     let mut scores = vec![0f32; TILE * keys.len() * BLOCK];
-    let mut sums = vec![0f32; TILE * 2 * shape.head_dim];
-    for tile in tiles(segment.rows.len(), segment.start(), shape) {
-        attend_tile(&blocked.q, &keys, &values, tile, shape, [&mut scores, &mut sums], out);
+    let mut sums = vec![0f32; TILE * 2 * head.shape.head_dim];
+    let mut out = vec![0f32; blocked.q.len()];
+    for tile in tiles(segment, head.shape) {
+        attend_tile(&blocked.q, &keys, &values, tile, head.shape, [&mut scores, &mut sums], &mut out);
     }
+    out
 }
 
 /// The segment's tensors that the backward pass of one head reads.
@@ -306,80 +337,74 @@ fn add_outer_columns<const FMA: bool, const N: usize, const W: usize>(
     }
 }
 
-/// Gradient of [`segment_forward`] from `g [tokens, heads · head_dim]` of the batch: fills `dqkv [own, q | k | v]`, and
-/// returns what the keys and values of the prefix get, `[prefix, k | v]`.
-fn segment_backward(
-    qkv: &[f32],
-    g: &[f32],
-    segment: &Segment,
-    shape: AttentionShape,
-    rope: &RopeTable,
-    dqkv: &mut [f32],
-) -> Vec<f32> {
-    let (ql, kl, width, d) = (shape.q_len(), shape.kv_len(), shape.qkv_len(), shape.head_dim);
-    let (start, own) = (segment.start(), segment.rows.len());
-    let len = start + own;
-    let blocked = Blocked::new(qkv, segment, shape, rope);
-    let mut v_t = vec![0f32; blocked.v.len()];
-    let mut k = vec![0f32; blocked.v.len()];
-    let mut k_row = vec![0f32; kl];
+/// Gradients of one key head of a segment, with the rotation turned back.
+struct HeadGradients {
+    /// `[own, its queries]`.
+    dq: Vec<f32>,
+    /// `[positions, head_dim]`, from position 0.
+    dk: Vec<f32>,
+    dv: Vec<f32>,
+}
+
+/// Gradient of [`head_forward`] from that of its result, `g`.
+fn head_backward(qkv: &[f32], g: &[f32], segment: &Segment, head: &KeyHead, rope: &RopeTable) -> HeadGradients {
+    let (shape, d) = (head.shape, head.shape.head_dim);
+    let mut blocked = Blocked::new(qkv, segment, head, rope);
+    // The backward pass reads keys in both layouts, and values only transposed.
+    let mut k = std::mem::take(&mut blocked.v);
+    let mut v_t = vec![0f32; k.len()];
     for (t, row) in segment.path().enumerate() {
-        let row = &qkv[row * width..(row + 1) * width];
+        let row = &qkv[row * head.width..(row + 1) * head.width];
         let (b, slot) = (t / BLOCK * blocked.block_len, t % BLOCK);
-        store_transposed(&row[ql + kl..], slot, &mut v_t[b..b + blocked.block_len]);
-        let (cos, sin) = rope.row(t);
-        k_row.copy_from_slice(&row[ql..ql + kl]);
-        rotate(&mut k_row, d, cos, sin, false);
-        store_rows(&k_row, slot, d, &mut k[b..b + blocked.block_len]);
+        store_transposed(&row[head.v.clone()], slot, &mut v_t[b..b + blocked.block_len]);
+        let (k_row, (cos, sin)) = (&mut k[t * d..(t + 1) * d], rope.row(t));
+        k_row.copy_from_slice(&row[head.k.clone()]);
+        rotate(k_row, d, cos, sin, false);
     }
     let (keys_t, values_t, keys) = (blocked.blocks(&blocked.k_t), blocked.blocks(&v_t), blocked.blocks(&k));
     let mut p = vec![0f32; TILE * keys.len() * BLOCK];
     let mut dp = vec![0f32; p.len()];
     let mut sums = vec![0f32; TILE * 2 * d];
-    let mut dq = vec![0f32; own * ql];
-    let mut dk = vec![0f32; len * kl];
-    let mut dv = vec![0f32; len * kl];
-    let g = &g[segment.rows.start * ql..segment.rows.end * ql];
-    let (keys_t, values_t, keys) = (&keys_t[..], &values_t[..], &keys[..]);
-    let inputs = HeadInputs { q: &blocked.q, g, keys_t, values_t, keys, shape };
-    for tile in tiles(own, start, shape) {
-        let kv_head = tile.at / (d * BLOCK);
-        let of = kv_head * len * d..(kv_head + 1) * len * d;
-        tile_backward(inputs, tile, [&mut p, &mut dp, &mut sums], &mut dq, &mut dk[of.clone()], &mut dv[of]);
+    let mut dq = vec![0f32; g.len()];
+    let mut dk = vec![0f32; segment.end() * d];
+    let mut dv = vec![0f32; dk.len()];
+    let inputs = HeadInputs { q: &blocked.q, g, keys_t: &keys_t, values_t: &values_t, keys: &keys, shape };
+    for tile in tiles(segment, shape) {
+        tile_backward(inputs, tile, [&mut p, &mut dp, &mut sums], &mut dq, &mut dk, &mut dv);
     }
-    // Moves a position's gradients from heads to rows, and turns the rotation back.
-    let keys_and_values = |t: usize, row: &mut [f32]| {
+    let queries = (segment.start()..).zip(dq.chunks_exact_mut(shape.q_len()));
+    for (t, row) in queries.chain(dk.chunks_exact_mut(d).enumerate()) {
         let (cos, sin) = rope.row(t);
-        for h in 0..shape.kv_heads {
-            let from = (h * len + t) * d;
-            row[h * d..(h + 1) * d].copy_from_slice(&dk[from..from + d]);
-            row[kl + h * d..kl + (h + 1) * d].copy_from_slice(&dv[from..from + d]);
-        }
-        rotate(&mut row[..kl], d, cos, sin, true);
-    };
-    for (t, row) in dqkv.chunks_exact_mut(width).enumerate() {
-        let (cos, sin) = rope.row(start + t);
-        row[..ql].copy_from_slice(&dq[t * ql..(t + 1) * ql]);
-        rotate(&mut row[..ql], d, cos, sin, true);
-        keys_and_values(start + t, &mut row[ql..]);
+        rotate(row, d, cos, sin, true);
     }
-    let mut of_prefix = vec![0f32; start * 2 * kl];
-    for (t, row) in of_prefix.chunks_exact_mut(2 * kl).enumerate() {
-        keys_and_values(t, row);
-    }
-    of_prefix
+    HeadGradients { dq, dk, dv }
 }
 
-/// Calls `f(index, rows of this segment)` for each segment of a packed `[tokens, width]`, in parallel.
-fn each_segment(segments: &[Segment], width: usize, out: &mut [f32], f: impl Fn(usize, &mut [f32]) + Sync + Send) {
-    let mut parts = Vec::with_capacity(segments.len());
-    let mut rest = out;
-    for s in segments {
-        let (part, tail) = rest.split_at_mut(s.rows.len() * width);
-        parts.push(Mutex::new(part));
-        rest = tail;
+/// Cuts segments into runs that are computed in parallel. The paths of a run are together no longer than the batch has
+/// tokens, which bounds its scratch.
+fn waves(segments: &[Segment]) -> impl Iterator<Item = &[Segment]> {
+    let most = segments.last().map_or(0, |s| s.rows.end).max(WAVE_POSITIONS_MIN);
+    let mut rest = segments;
+    std::iter::from_fn(move || {
+        let positions = rest.iter().scan(0, |sum, segment| {
+            *sum += segment.end();
+            Some(*sum)
+        });
+        rest.split_off(..positions.take_while(|sum| *sum <= most).count().max(1))
+    })
+}
+
+/// Calls `f(index, segment, head)` for each key head of each segment, in parallel.
+fn each_head(segments: &[Segment], shape: AttentionShape, f: impl Fn(usize, &Segment, &KeyHead) + Sync + Send) {
+    let heads = shape.kv_heads;
+    par::for_each(segments.len() * heads, |i| f(i, &segments[i / heads], &KeyHead::new(shape, i % heads)));
+}
+
+/// Copies the rows of `from` into `columns` of consecutive rows of `to [.., width]`.
+fn put_columns(from: &[f32], to: &mut [f32], width: usize, columns: &Range<usize>) {
+    for (from, to) in from.chunks_exact(columns.len()).zip(to.chunks_exact_mut(width)) {
+        to[columns.clone()].copy_from_slice(from);
     }
-    par::for_each(parts.len(), |i| f(i, &mut parts[i].lock()));
 }
 
 /// Self-attention of packed sequences: `qkv [tokens, q | k | v]` unrotated, to `out [tokens, heads · head_dim]`.
@@ -390,7 +415,13 @@ pub(crate) fn packed_forward(
     rope: &RopeTable,
     out: &mut [f32],
 ) {
-    each_segment(segments, shape.q_len(), out, |i, out| segment_forward(qkv, &segments[i], shape, rope, out));
+    let (ql, out) = (shape.q_len(), Mutex::new(out));
+    for wave in waves(segments) {
+        each_head(wave, shape, |_, segment, head| {
+            let mixed = head_forward(qkv, segment, head, rope);
+            put_columns(&mixed, &mut out.lock()[segment.rows.start * ql..], ql, &head.q);
+        });
+    }
 }
 
 /// Gradient of [`packed_forward`]: `dqkv [tokens, q | k | v]` from `g [tokens, heads · head_dim]`.
@@ -404,17 +435,29 @@ pub(crate) fn packed_backward(
     rope: &RopeTable,
     dqkv: &mut [f32],
 ) {
-    let (ql, kl, width) = (shape.q_len(), shape.kv_len(), shape.qkv_len());
-    let of_prefixes: Vec<Mutex<Vec<f32>>> = segments.iter().map(|_| Mutex::default()).collect();
-    each_segment(segments, width, dqkv, |i, dqkv| {
-        let of_prefix = segment_backward(qkv, g, &segments[i], shape, rope, dqkv);
-        *of_prefixes[i].lock() = of_prefix;
-    });
-    for (segment, of_prefix) in segments.iter().zip(of_prefixes) {
-        let of_prefix = of_prefix.into_inner();
-        for (row, add) in segment.path().zip(of_prefix.chunks_exact(2 * kl)) {
-            let row = &mut dqkv[row * width + ql..(row + 1) * width];
-            row.iter_mut().zip(add).for_each(|(r, &a)| *r += a);
+    let (ql, d, width, dqkv) = (shape.q_len(), shape.head_dim, shape.qkv_len(), Mutex::new(dqkv));
+    for wave in waves(segments) {
+        let of_prefixes: Vec<Mutex<[Vec<f32>; 2]>> =
+            (0..wave.len() * shape.kv_heads).map(|_| Mutex::default()).collect();
+        each_head(wave, shape, |i, segment, head| {
+            let rows = g[segment.rows.start * ql..segment.rows.end * ql].chunks_exact(ql);
+            let g = rows.map(|row| &row[head.q.clone()]).collect::<Vec<_>>().concat();
+            let HeadGradients { dq, dk, dv } = head_backward(qkv, &g, segment, head, rope);
+            let before = segment.start() * d;
+            *of_prefixes[i].lock() = [dk[..before].to_vec(), dv[..before].to_vec()];
+            let own = &mut dqkv.lock()[segment.rows.start * width..];
+            for (from, columns) in [(&dq[..], &head.q), (&dk[before..], &head.k), (&dv[before..], &head.v)] {
+                put_columns(from, own, width, columns);
+            }
+        });
+        let mut dqkv = dqkv.lock();
+        for (i, of_prefix) in of_prefixes.into_iter().enumerate() {
+            let (segment, head) = (&wave[i / shape.kv_heads], KeyHead::new(shape, i % shape.kv_heads));
+            for (of_prefix, columns) in of_prefix.into_inner().iter().zip([head.k, head.v]) {
+                for (row, add) in segment.path().zip(of_prefix.chunks_exact(d)) {
+                    dqkv[row * width..][columns.clone()].iter_mut().zip(add).for_each(|(r, &a)| *r += a);
+                }
+            }
         }
     }
 }

@@ -72,9 +72,9 @@ impl<'a> Activations<'a> {
         let forward = hidden + normed_heads + inner;
         // The last summand is the packed input of the widest matrix.
         let backward = 3 * hidden + 4 * inner + queries + projected + normed_heads + inner.max(queries).max(hidden);
-        // Each thread has one key head: its keys and values in both layouts with their gradients, its queries with
-        // two gradients, and the scores of a tile. What prefixes get waits beside these.
-        let head = 6 * shape.head_dim + 3 * queries / shape.kv_heads + 16;
+        // Each thread has one key head: its values and twice its keys, their gradients, its queries with two
+        // gradients, and the scores of a tile. What prefixes get waits beside these.
+        let head = 5 * shape.head_dim + 3 * queries / shape.kv_heads + 16;
         let attention = self.threads.min(shape.kv_heads) * head + 2 * shape.kv_len();
         kept + forward + backward + attention + 3 * self.rank
     }

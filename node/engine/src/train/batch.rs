@@ -118,19 +118,32 @@ pub(crate) fn minibatches(batch: &[Sample], parts: usize) -> Vec<Range<usize>> {
 pub(crate) struct TokenLimits {
     /// Most tokens, unless a single sample is longer.
     pub(crate) usual: usize,
-    /// Most tokens where joining samples share twice as many as they add: else a long prompt that fills the usual
-    /// length would be computed for each sample again. Activations take as much memory as there are tokens.
+    /// Most tokens, and most trained ones, of samples that share long prefixes: what the memory holds.
     pub(crate) shared: usize,
     /// Most samples times the longest one's length squared, unless a single one has more: the memory of attention where
     /// it is computed for all samples at once, each padded to the longest.
     pub(crate) squares: Option<usize>,
 }
 
+/// A cut computes a shared prefix again. That is accepted once the micro-batch is so many times as long as the prefix,
+/// so that a system prompt that all samples have does not make one pass of the whole batch.
+const TOKENS_PER_RECOMPUTED: usize = 16;
+/// A prefix of so many tokens is worth a longer pass, however many follow it.
+const LONG_PREFIX: usize = 512;
+
+impl TokenLimits {
+    /// Most tokens of a micro-batch that a sample joins with `own` tokens after a prefix of `shared` ones.
+    fn joining(self, own: usize, shared: usize) -> usize {
+        let is_worth_it = shared >= LONG_PREFIX.min(2 * own);
+        if is_worth_it { self.shared.min(TOKENS_PER_RECOMPUTED * shared).max(self.usual) } else { self.usual }
+    }
+}
+
 /// Cuts a batch into micro-batches within `limits`, in order. `terms` are those of each sample.
 ///
 /// With `share` a prefix that samples of one micro-batch have in common, such as the prompt of a group or the tokens
-/// before a fork, is computed once. The cut depends on the batch only, so that sums have one order on any number of
-/// threads.
+/// before a fork, is computed once. The cut depends on the batch and the limits only, so that sums have one order on
+/// any number of threads.
 pub(crate) fn micro_batches(
     batch: &[Sample],
     terms: &[Vec<TokenTerm>],
@@ -142,10 +155,11 @@ pub(crate) fn micro_batches(
     let (mut samples, mut longest) = (0, 0);
     for (s, terms) in batch.iter().zip(terms) {
         let (own, shared) = packer.cost(&s.tokens, &s.loss_mask);
-        let most = if shared >= 2 * own { limits.shared.max(limits.usual) } else { limits.usual };
+        let fits = packer.tokens() + own <= limits.joining(own, shared)
+            && packer.targets() + terms.len() <= limits.shared.max(limits.usual);
         (samples, longest) = (samples + 1, longest.max(s.tokens.len()));
         let has_room = limits.squares.is_none_or(|squares| samples * longest * longest <= squares);
-        if packer.tokens() > 0 && (packer.tokens() + own > most || !has_room) {
+        if packer.tokens() > 0 && !(fits && has_room) {
             (samples, longest) = (1, s.tokens.len());
             let packed = std::mem::replace(&mut packer, Packer::new(share)).finish();
             out.push(MicroBatch { packed, terms: std::mem::take(&mut packed_terms) });
@@ -213,6 +227,39 @@ mod tests {
         assert_eq!(cut(1, true), [(31, 0); 8]);
         // The prompt alone is longer than the usual bound.
         assert_eq!(cut(20, true), [(37, 6 * 30), (31, 0)]);
+    }
+
+    /// Each turn's timeline is the history with a tail of its own, as when a template drops former thoughts.
+    #[test]
+    fn a_long_episode_is_computed_once_as_far_as_the_limit_allows() {
+        let turn = |n: u32| {
+            let tokens: Vec<u32> = (0..n * 540).chain(100_000 + n * 100..100_100 + n * 100).collect();
+            let loss_mask = tokens.iter().map(|t| *t >= 100_000).collect();
+            Sample { tokens, loss_mask, ..Sample::default() }
+        };
+        let batch: Vec<Sample> = (1..=50).map(turn).collect();
+        let passes = |shared| {
+            let micro = micro_batches(&batch, &terms(&batch), TokenLimits { usual: 512, shared, squares: None }, true);
+            micro.iter().map(|m| m.packed.tokens.len()).collect::<Vec<_>>()
+        };
+        assert_eq!(passes(40_000), [50 * (540 + 99)]);
+        assert_eq!(passes(30_000), [46 * (540 + 99), 50 * 540 + 4 * 99]);
+    }
+
+    /// A packer that compares each sample with all before it takes 5 · 10^9 steps for this.
+    #[test]
+    fn many_samples_with_one_prompt_are_cut_into_passes_of_which_it_is_a_small_part() {
+        let sample = |last: u32| Sample {
+            tokens: (0..40).chain([last, 0]).collect(),
+            loss_mask: (0..42).map(|t| t == 41).collect(),
+            ..Sample::default()
+        };
+        let batch: Vec<Sample> = (0..100_000).map(sample).collect();
+        let passes = |usual| {
+            let limits = TokenLimits { usual, shared: 1 << 20, squares: None };
+            micro_batches(&batch, &terms(&batch), limits, true).iter().map(|m| m.packed.tokens.len()).max()
+        };
+        assert_eq!([passes(512), passes(1 << 20)], [Some(16 * 40), Some(100_040)]);
     }
 
     #[test]

@@ -45,7 +45,8 @@ pub struct TrainerConfig {
     /// Seed of fresh adapters.
     pub seed: u64,
     /// Whether the backward pass computes activations again and only the ones between layers are kept: a third more
-    /// arithmetic (no weight gradients: a half), the same bits. CPU only.
+    /// arithmetic (no weight gradients: a half), the same bits. CPU only. Without this it is turned on where
+    /// `activation_bytes` call for it.
     pub gradient_checkpointing: bool,
     /// Number format of the weights that the model computes with and that [`super::Trainer::weights`] gives.
     pub dtype: WeightDtype,
@@ -112,12 +113,6 @@ impl TrainerConfig {
 /// Most memory of attention for its backward pass on other devices than the CPU; a longer sample, which goes alone,
 /// takes more.
 pub(super) const DEVICE_ATTENTION_BYTES: u64 = 4 << 30;
-
-/// Bytes that candle's autograd keeps of attention for each pair of tokens of a sequence: six tensors of `[heads,
-/// length, length]` a layer.
-pub(super) fn attention_bytes(model: &LlamaConfig) -> u64 {
-    4 * 6 * (model.num_hidden_layers * model.num_attention_heads) as u64
-}
 
 /// Refuses options that are out of range.
 pub(super) fn check_options(tc: &TrainerConfig) -> Result<(), TrainError> {

@@ -7,10 +7,12 @@ use super::batch::{self, MicroBatch, Sample, TokenLimits};
 use super::gradients::{GradientPlan, global_norm};
 use super::loss::{Loss, LossSums, TokenTerm};
 use super::optim::Slot;
-use super::options::{self, DEVICE_ATTENTION_BYTES};
+use super::options::DEVICE_ATTENTION_BYTES;
 use super::resident::Resident;
 use crate::error::TrainError;
 use crate::gpu::Gpu as _;
+use crate::memory::Pass;
+use crate::memory::activations::Activations;
 
 /// Parameters up to which each thread works on micro-batches of its own; above, all threads share one.
 ///
@@ -100,7 +102,7 @@ impl Trainer {
         logprobs: impl FnOnce(&GradientPlan<'_>, &[MicroBatch]) -> Result<Vec<f32>, TrainError>,
     ) -> Result<Vec<Vec<f32>>, TrainError> {
         let micro = batch::micro_batches(batch, terms, self.token_limits(), self.shares_prefixes());
-        let mut flat = logprobs(&self.plan(), &micro)?.into_iter();
+        let mut flat = logprobs(&self.plan_for(&micro), &micro)?.into_iter();
         Ok(terms.iter().map(|t| flat.by_ref().take(t.len()).collect()).collect())
     }
 
@@ -109,19 +111,29 @@ impl Trainer {
         self.options.share_prefixes && self.device.is_cpu()
     }
 
+    pub(super) fn activations(&self) -> Activations<'_> {
+        Activations::new(&self.cfg, &self.options, &self.device)
+    }
+
     pub(super) fn token_limits(&self) -> TokenLimits {
-        let shared = self.options.micro_batch_tokens;
-        if let Some(gpu) = self.compute.gpu() {
-            // The widest activations have to fit into one buffer.
-            let usual = shared.min(gpu.vulkan.longest() / (2 * self.cfg.intermediate_size)).max(1);
-            let usual = self.gpu_tokens.map_or(usual, |tokens| tokens.min(usual));
-            return TokenLimits { usual, shared: usual, squares: None };
+        let (wanted, budget) = (self.options.micro_batch_tokens, self.options.activation_bytes);
+        let activations = self.activations();
+        if !self.device.is_cpu() {
+            let attention = budget.map_or(DEVICE_ATTENTION_BYTES, |bytes| DEVICE_ATTENTION_BYTES.min(bytes / 2));
+            let fitting = budget.map(|bytes| (bytes - attention) / activations.autograd_token_bytes());
+            let usual = fitting.and_then(|tokens| usize::try_from(tokens).ok()).map_or(wanted, |t| t.min(wanted));
+            let squares = usize::try_from(attention / activations.autograd_pair_bytes()).ok();
+            return TokenLimits { usual, shared: usual, squares };
         }
-        if self.device.is_cpu() {
-            return TokenLimits { usual: shared.min(CPU_MICRO_BATCH_TOKENS), shared, squares: None };
-        }
-        let squares = DEVICE_ATTENTION_BYTES / options::attention_bytes(&self.cfg);
-        TokenLimits { usual: shared, shared, squares: usize::try_from(squares).ok() }
+        // The budget holds for a GPU's passes too: the processor computes them if the GPU fails.
+        let shared = budget.map_or(wanted, |bytes| activations.most_tokens(bytes));
+        let Some(gpu) = self.compute.gpu() else {
+            return TokenLimits { usual: wanted.min(shared).min(CPU_MICRO_BATCH_TOKENS), shared, squares: None };
+        };
+        // The widest activations have to fit into one buffer.
+        let shared = shared.min(gpu.vulkan.longest() / (2 * self.cfg.intermediate_size)).max(1);
+        let shared = self.gpu_tokens.map_or(shared, |tokens| tokens.min(shared));
+        TokenLimits { usual: wanted.min(shared), shared, squares: None }
     }
 
     /// The checked gradients of update number `update`; `None` if no token of `part` trains.
@@ -148,7 +160,7 @@ impl Trainer {
         if micro.is_empty() {
             return Ok(None);
         }
-        let (plan, mut grads) = (self.plan(), Vec::new());
+        let (plan, mut grads) = (self.plan_for(&micro), Vec::new());
         let (sums, norm) = match &mut there {
             Some(there) => there.gradients(&plan, &params, &micro, loss)?,
             None => {
@@ -170,6 +182,22 @@ impl Trainer {
             }
         }
         Ok(Some(Gradients { grads, sums, norm, scale, shared, computed }))
+    }
+
+    /// [`Trainer::plan`] within the memory for passes: first without lanes, then with checkpointing.
+    fn plan_for(&self, micro: &[MicroBatch]) -> GradientPlan<'_> {
+        let plan = self.plan();
+        let Some(budget) = self.options.activation_bytes else { return plan };
+        // Buffers are kept from pass to pass, so each is as long as its longest use.
+        let most = |len: fn(&MicroBatch) -> usize| micro.iter().map(len).max().unwrap_or(0);
+        let (tokens, trained_tokens) = (most(|m| m.packed.tokens.len()), most(|m| m.terms.len()));
+        let pass = self.activations().bytes(Pass { tokens, trained_tokens, checkpointing: plan.checkpointing });
+        let lanes = plan.lanes.min(micro.len()).max(1);
+        let gradients = 4 * self.slots.iter().map(|slot| slot.m.elem_count() as u64).sum::<u64>();
+        if pass * lanes.min(self.options.threads) as u64 + gradients * (lanes as u64 - 1) <= budget {
+            return plan;
+        }
+        GradientPlan { lanes: 1, checkpointing: plan.checkpointing || pass > budget, ..plan }
     }
 
     pub(super) fn plan(&self) -> GradientPlan<'_> {
