@@ -3,7 +3,7 @@
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_daemon::serving::model_files::chat_format;
-use starling_engine::Checkpoint;
+use starling_engine::{Import, ImportLayout};
 use starling_gateway::text::{ChatFormat, FormatError, TemplateProblem};
 use starling_protocol::ModelName;
 use std::path::PathBuf;
@@ -14,8 +14,8 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
     if target.settings.bring.is_empty() {
         return vec![Outcome::Fine("no model is given with --model".into())];
     }
-    let check = |(model, path): &(ModelName, PathBuf)| match Checkpoint::load_files(path) {
-        Ok(files) => judge(model, chat_format(&files)),
+    let check = |(model, path): &(ModelName, PathBuf)| match Import::inspect(path) {
+        Ok(import) => judge(model, chat_format(&import.small_files(ImportLayout::Original))),
         Err(_) => vec![unreadable(model)],
     };
     target.settings.bring.iter().flat_map(check).collect()

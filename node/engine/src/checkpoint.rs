@@ -1,19 +1,15 @@
-//! A model on disk, a Hugging Face folder or a GGUF file: configuration, weights, and the small files that travel
-//! along.
+//! A small model as a whole in memory, for tests and benchmarks. Nodes stream theirs: see [`Import`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
 
 use candle_core::{DType, Device};
-use safetensors::SafeTensors;
 
 use crate::config::LlamaConfig;
-use crate::counted::Counted;
 use crate::error::CheckpointError;
-use crate::folder::{self, WeightFiles};
-use crate::weights::{Stored, Weights};
-use crate::{companions, gguf};
+use crate::folder;
+use crate::import::Import;
+use crate::weights::Weights;
 
 /// Element type of saved weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,53 +37,9 @@ impl Checkpoint {
     /// Reads a Hugging Face folder, or a GGUF file whose blocks are dequantized to f32.
     ///
     /// # Errors
-    /// `Io` and `Text` with the path; `Folder` where that is no model, or two; `GgufFormat`; `Field` or `Metadata`
-    /// naming a key, and `MissingTensor`, `UnexpectedTensor`, `Shape`, `Dtype`, `Quantization` or `NonFinite` naming a
-    /// tensor, that is wrong.
+    /// Those of [`Import::inspect`] and [`Import::write`].
     pub fn load(path: &Path, device: &Device) -> Result<Self, CheckpointError> {
-        Self::load_counted(path, device, &AtomicU64::new(0))
-    }
-
-    /// [`Checkpoint::load`], which adds to `read` the bytes of the weights that are read so far.
-    ///
-    /// # Errors
-    /// As [`Checkpoint::load`].
-    pub fn load_counted(path: &Path, device: &Device, read: &AtomicU64) -> Result<Self, CheckpointError> {
-        if path.is_file() { gguf::load(path, device, read) } else { Self::load_folder(path, device, read) }
-    }
-
-    /// Reads [`Checkpoint::files`] and `config.json` without the weights.
-    ///
-    /// # Errors
-    /// As [`Checkpoint::load`], for these files.
-    pub fn load_files(path: &Path) -> Result<BTreeMap<String, Vec<u8>>, CheckpointError> {
-        let (config, mut files) = if path.is_file() {
-            gguf::load_files(path)?
-        } else {
-            (LlamaConfig::from_json(folder::read_text(&path.join("config.json"))?.as_bytes())?, companions::read(path)?)
-        };
-        files.insert("config.json".into(), config.to_json().into_bytes());
-        Ok(files)
-    }
-
-    fn load_folder(dir: &Path, device: &Device, read: &AtomicU64) -> Result<Self, CheckpointError> {
-        if !dir.join("config.json").is_file() {
-            return Err(folder::without(dir, "config.json"));
-        }
-        let mut config = LlamaConfig::from_json(folder::read_text(&dir.join("config.json"))?.as_bytes())?;
-        let WeightFiles { names, places } = folder::weights(dir)?;
-        folder::refuse_adapter(dir)?;
-        let shards = names.iter().map(|name| read_safetensors(&dir.join(name), read));
-        let shards = shards.collect::<Result<Vec<_>, CheckpointError>>()?;
-        let shards: Vec<_> = names.iter().map(String::as_str).zip(shards.iter().map(Vec::as_slice)).collect();
-        let stored = Stored::read(&shards, &places)?;
-        if config.tie_word_embeddings && stored.has_own_output()? {
-            tracing::info!(folder = %dir.display(), "lm_head.weight is no copy of the embeddings: it is kept, untied");
-            config.tie_word_embeddings = false;
-        }
-        let weights = Weights::from_stored(&config, stored, device)?;
-        weights.check_finite()?;
-        Ok(Self { config, weights, files: companions::read(dir)? })
+        Import::inspect(path)?.into_checkpoint(device)
     }
 
     /// Writes a folder that `transformers` loads: `config.json`, `model.safetensors`, and `files`.
@@ -109,17 +61,6 @@ impl Checkpoint {
         let config =
             self.config.to_json().replace("\"torch_dtype\": \"float32\"", &format!("\"torch_dtype\": \"{label}\""));
         write(&dir.join("config.json"), config.as_bytes())
-    }
-}
-
-/// A safetensors file whose header fits its length.
-fn read_safetensors(path: &Path, read: &AtomicU64) -> Result<Vec<u8>, CheckpointError> {
-    let bytes = Counted::open(path, read).and_then(Counted::read_all);
-    let bytes = bytes.map_err(|source| CheckpointError::Io { path: path.to_owned(), source })?;
-    folder::refuse_pointer(path, &bytes)?;
-    match SafeTensors::deserialize(&bytes) {
-        Ok(_) => Ok(bytes),
-        Err(source) => Err(CheckpointError::SafetensorsFile { path: path.to_owned(), source }),
     }
 }
 
@@ -146,6 +87,7 @@ mod tests {
     use crate::score::sequence_logprobs;
     use crate::testing::{scratch_dir, tiny_config, tiny_configs, varied_weights};
     use candle_core::Tensor;
+    use safetensors::SafeTensors;
 
     #[test]
     fn a_saved_folder_loads_back_with_its_companions() {

@@ -1,8 +1,10 @@
 //! The shape of a model, read from and written as a Hugging Face `config.json`.
 
 use serde_json::{Map, Value, json};
+use starling_protocol::files::NamedFiles;
 
 use crate::error::CheckpointError;
+use crate::tensor_files::TensorFiles;
 
 mod rope;
 
@@ -42,6 +44,16 @@ impl Architecture {
             Self::Qwen3 => "Qwen3ForCausalLM",
         }
     }
+}
+
+/// A `model_type` that is no [`Architecture`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "config field `model_type`: expected an architecture that the built-in engine knows ({}), got {model_type:?}",
+    Architecture::ALL.map(Architecture::name).join(" or ")
+)]
+pub struct UnknownArchitecture {
+    pub model_type: String,
 }
 
 /// Shape of a Llama-family decoder: RMSNorm, rotary positions, grouped queries, SwiGLU, and an [`Architecture`]'s
@@ -87,9 +99,9 @@ impl LlamaConfig {
     /// Reads a Hugging Face `config.json`; absent optional fields take the architecture's defaults in `transformers`.
     ///
     /// # Errors
-    /// `Json` if it does not parse, `Field` for a missing or unsupported field (other model types, activations other
-    /// than SiLU, biases where the architecture has none, sliding windows, experts, quantized weights, rotary positions
-    /// other than `default` and `llama3`).
+    /// `Json` if it does not parse, `Architecture` for other model types, `Field` for a missing or unsupported field
+    /// (activations other than SiLU, biases where the architecture has none, sliding windows, experts, quantized
+    /// weights, rotary positions other than `default` and `llama3`).
     pub fn from_json(bytes: &[u8]) -> Result<Self, CheckpointError> {
         let root: Map<String, Value> =
             serde_json::from_slice(bytes).map_err(|source| CheckpointError::Json { file: "config.json", source })?;
@@ -121,6 +133,23 @@ impl LlamaConfig {
         };
         config.validate()?;
         Ok(config)
+    }
+
+    /// The configuration with which these weights are computed: [`LlamaConfig::from_json`], but untied if they have an
+    /// output layer that is no copy of the embeddings.
+    ///
+    /// # Errors
+    /// As [`LlamaConfig::from_json`] and [`TensorFiles::open`].
+    pub fn of_files(config_json: &[u8], files: &NamedFiles) -> Result<Self, CheckpointError> {
+        Self::from_json(config_json)?.for_tensors(&TensorFiles::open(files)?)
+    }
+
+    /// [`LlamaConfig::of_files`] for files that are open, which remember the comparison of the two matrices.
+    ///
+    /// # Errors
+    /// `Dtype`, `Changed`.
+    pub fn for_tensors(self, tensors: &TensorFiles) -> Result<Self, CheckpointError> {
+        Ok(Self { tie_word_embeddings: self.tie_word_embeddings && !tensors.has_own_output()?, ..self })
     }
 
     /// The Hugging Face `config.json` of this model; `transformers` loads it as the architecture's class.
@@ -315,8 +344,9 @@ fn token_ids(root: &Map<String, Value>, name: &'static str) -> Result<Vec<u32>, 
 /// The architecture that `model_type` names; Llama without one.
 fn architecture(root: &Map<String, Value>) -> Result<Architecture, CheckpointError> {
     let Some(v) = present(root, "model_type") else { return Ok(Architecture::Llama) };
-    let known = Architecture::ALL.into_iter().find(|a| v.as_str() == Some(a.name()));
-    known.ok_or_else(|| field("model_type", Architecture::ALL.map(Architecture::name).join(" or "), v))
+    let name = v.as_str().ok_or_else(|| field("model_type", "a text".into(), v))?;
+    let known = Architecture::ALL.into_iter().find(|a| a.name() == name);
+    Ok(known.ok_or_else(|| UnknownArchitecture { model_type: name.to_owned() })?)
 }
 
 fn refuse_unsupported(root: &Map<String, Value>, architecture: Architecture) -> Result<(), CheckpointError> {

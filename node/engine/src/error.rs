@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use starling_protocol::text_file::NotText;
 
+use crate::config::UnknownArchitecture;
+
 /// Reading, checking or writing a model's configuration and weights failed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -51,6 +53,9 @@ pub enum CheckpointError {
     /// A configuration field is missing, has the wrong kind, or asks for a feature that this engine does not have.
     #[error("config field `{field}`: expected {expected}, got {got}")]
     Field { field: &'static str, expected: String, got: String },
+    /// The model may be stored and exported, and the built-in engine neither serves nor trains it.
+    #[error(transparent)]
+    Architecture(#[from] UnknownArchitecture),
     /// A tensor that the configuration asks for is absent.
     #[error("tensor `{name}`: expected shape {expected:?}, got none")]
     MissingTensor {

@@ -7,11 +7,8 @@ use serde_json::Value;
 use starling_protocol::text_file;
 
 use crate::error::CheckpointError;
+use crate::tensor_files::{INDEX_FILE as INDEX, SINGLE_FILE as WHOLE};
 
-/// File with all weights.
-const WHOLE: &str = "model.safetensors";
-/// File that names the shard of each tensor of a larger model.
-const INDEX: &str = "model.safetensors.index.json";
 const ADAPTER: &str = "adapter_config.json";
 /// Names that a message lists before "and others".
 const LISTED: usize = 4;
@@ -192,6 +189,12 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CheckpointError> {
 /// Reads a text file, whichever program saved it: people edit `config.json` and templates on any system.
 pub(crate) fn read_text(path: &Path) -> Result<String, CheckpointError> {
     text_file::read(read(path)?).map_err(|source| CheckpointError::Text { path: PathBuf::from(path), source })
+}
+
+/// Reads a JSON file byte for byte, unless parsers would stumble over its encoding.
+pub(crate) fn read_json(path: &Path) -> Result<Vec<u8>, CheckpointError> {
+    let bytes = read(path)?;
+    if serde_json::from_slice::<Value>(&bytes).is_ok() { Ok(bytes) } else { read_text(path).map(String::into_bytes) }
 }
 
 /// Refuses the pointer that `git clone` leaves in place of a large file where Git LFS is missing.

@@ -9,7 +9,7 @@ pub mod checkpoint;
 mod companions;
 mod composed;
 pub mod config;
-mod counted;
+pub mod convert;
 mod cpu;
 pub mod device;
 mod device_model;
@@ -18,6 +18,7 @@ mod folder;
 mod gguf;
 mod gpu;
 pub mod grammar;
+pub mod import;
 pub mod infer;
 mod kernels;
 pub mod memory;
@@ -35,11 +36,13 @@ pub mod weights;
 
 pub use candle_core::Device;
 pub use checkpoint::{Checkpoint, SaveDtype};
-pub use config::{Architecture, Llama3Scaling, LlamaConfig};
+pub use config::{Architecture, Llama3Scaling, LlamaConfig, UnknownArchitecture};
+pub use convert::{Conversion, Precision};
 pub use device::{ComputeDevice, DeviceChoice};
 pub use error::{CheckpointError, DeviceError, EngineError, GpuError, TrainError};
 pub use gpu::plan::GpuPlan;
 pub use grammar::{Constraint, Grammars};
+pub use import::{Import, ImportLayout};
 pub use infer::{
     FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, InferenceStats, SampledToken, ScoreRequest,
     ScoreSink, TokenScores, TokenSink, WeightFormat,
@@ -51,5 +54,7 @@ pub use weights::Weights;
 
 /// Adapters in files: published ones, those in optimizer state, and PEFT's.
 pub mod lora {
+    pub use crate::convert::merge_files;
+    pub use crate::train::merging::MergePrecision;
     pub use crate::train::{has_adapters, merge, peft_adapter};
 }

@@ -163,29 +163,40 @@ impl TensorFiles {
     /// `Field` for an inconsistent configuration; `MissingTensor`, `UnexpectedTensor`, `Shape` or `Dtype` naming a
     /// tensor that does not fit it.
     pub fn model_tensors(&self, cfg: &LlamaConfig) -> Result<Vec<StoredTensor>, CheckpointError> {
-        cfg.validate()?;
-        let tied = cfg.tie_word_embeddings;
-        if tied && self.has_own_output()? {
+        if cfg.tie_word_embeddings && self.has_own_output()? {
             return Err(CheckpointError::UnexpectedTensor { name: OUTPUT.into() });
         }
-        let mut left: BTreeMap<&str, &StoredTensor> = self.iter().map(|t| (t.name.as_str(), t)).collect();
-        let mut tensors = Vec::new();
-        for (name, expected) in cfg.tensor_shapes() {
-            let other = if tied && name == EMBEDDINGS { left.remove(OUTPUT) } else { None };
-            let Some(tensor) = left.remove(name.as_str()).or(other) else {
-                return Err(CheckpointError::MissingTensor { name, expected });
-            };
-            if tensor.shape != expected {
-                return Err(CheckpointError::Shape { name, expected, got: tensor.shape.clone() });
-            }
-            float_width(&tensor.name, tensor.dtype)?;
-            tensors.push(tensor.clone());
+        fit(cfg, &self.0.tensors, |tensor| (tensor.dtype, &tensor.shape))
+    }
+}
+
+/// Picks the tensors of a model from those that were `found`, by name, type and shape. Where the configuration says
+/// tied, an output layer is taken to be a copy of the embeddings.
+pub(crate) fn fit<T: Clone>(
+    cfg: &LlamaConfig,
+    found: &BTreeMap<String, T>,
+    about: fn(&T) -> (Dtype, &Vec<usize>),
+) -> Result<Vec<T>, CheckpointError> {
+    cfg.validate()?;
+    let mut left: BTreeMap<&str, &T> = found.iter().map(|(name, tensor)| (name.as_str(), tensor)).collect();
+    let mut tensors = Vec::new();
+    for (name, expected) in cfg.tensor_shapes() {
+        // A tied matrix has two names, and some programs save it under the other one.
+        let other = if cfg.tie_word_embeddings && name == EMBEDDINGS { left.remove_entry(OUTPUT) } else { None };
+        let Some((its_name, tensor)) = left.remove_entry(name.as_str()).or(other) else {
+            return Err(CheckpointError::MissingTensor { name, expected });
+        };
+        let (dtype, shape) = about(tensor);
+        if *shape != expected {
+            return Err(CheckpointError::Shape { name, expected, got: shape.clone() });
         }
-        // Older exports carry the rotary frequencies.
-        match left.into_keys().find(|name| !name.ends_with(".rotary_emb.inv_freq")) {
-            Some(name) => Err(CheckpointError::UnexpectedTensor { name: name.to_owned() }),
-            None => Ok(tensors),
-        }
+        float_width(its_name, dtype)?;
+        tensors.push(tensor.clone());
+    }
+    // Older exports carry the rotary frequencies.
+    match left.into_keys().find(|name| !name.ends_with(".rotary_emb.inv_freq")) {
+        Some(name) => Err(CheckpointError::UnexpectedTensor { name: name.to_owned() }),
+        None => Ok(tensors),
     }
 }
 
@@ -230,13 +241,15 @@ pub(crate) fn blocks(count: usize, len: usize) -> impl Iterator<Item = Range<usi
     (0..count).step_by(len).map(move |start| start..count.min(start + len))
 }
 
-/// The bytes of one value, if weights may have this type.
+/// Whether the built-in engine computes with this type.
+pub(crate) fn is_float(dtype: Dtype) -> bool {
+    matches!(dtype, Dtype::F32 | Dtype::F16 | Dtype::BF16)
+}
+
+/// The bytes of one value, if the built-in engine computes with this type.
 pub(crate) fn float_width(name: &str, dtype: Dtype) -> Result<usize, CheckpointError> {
-    match dtype {
-        Dtype::F32 => Ok(4),
-        Dtype::F16 | Dtype::BF16 => Ok(2),
-        other => Err(CheckpointError::Dtype { name: name.to_owned(), got: format!("{other:?}") }),
-    }
+    let refused = || CheckpointError::Dtype { name: name.to_owned(), got: format!("{dtype:?}") };
+    is_float(dtype).then(|| dtype.bitsize() / 8).ok_or_else(refused)
 }
 
 /// Widens values of a type that [`float_width`] accepts.
@@ -258,8 +271,12 @@ pub struct TensorSpec {
 }
 
 impl TensorSpec {
-    fn len_bytes(&self) -> u64 {
-        self.shape.iter().product::<usize>() as u64 * self.dtype.bitsize() as u64 / 8
+    pub(crate) fn count(&self) -> u64 {
+        self.shape.iter().product::<usize>() as u64
+    }
+
+    pub(crate) fn len_bytes(&self) -> u64 {
+        self.count() * self.dtype.bitsize() as u64 / 8
     }
 }
 

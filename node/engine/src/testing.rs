@@ -1,5 +1,6 @@
 //! Shared helpers of the crate's own tests.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use candle_core::{Device, Tensor};
@@ -7,6 +8,7 @@ use candle_core::{Device, Tensor};
 use crate::config::{Architecture, Llama3Scaling, LlamaConfig};
 use crate::device::{ComputeDevice, DeviceChoice};
 use crate::error::DeviceError;
+use crate::tensor_files::{Dtype, INDEX_FILE, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec};
 use crate::weights::Weights;
 
 /// A model small enough for finite differences.
@@ -96,4 +98,23 @@ pub(crate) fn varied_weights(cfg: &LlamaConfig, seed: u64) -> Weights {
         (name.to_owned(), Tensor::from_vec(wave.collect(), dims, &Device::Cpu).unwrap())
     };
     Weights::from_ordered(random.iter().enumerate().map(vary).collect())
+}
+
+/// The files of `weights` in `dtype`, as `transformers` saves them: one file, or `parts` shards with an index.
+pub(crate) fn sharded(weights: &Weights, dtype: Dtype, parts: usize) -> BTreeMap<String, Vec<u8>> {
+    let tensors: Vec<_> = weights.iter().collect();
+    let (mut files, mut places) = (BTreeMap::new(), serde_json::Map::new());
+    for (n, part) in tensors.chunks(tensors.len().div_ceil(parts)).enumerate() {
+        let file =
+            if parts == 1 { SINGLE_FILE.into() } else { format!("model-{:05}-of-{parts:05}.safetensors", n + 1) };
+        places.extend(part.iter().map(|(name, _)| ((*name).to_owned(), file.clone().into())));
+        let specs =
+            part.iter().map(|(name, t)| TensorSpec { name: (*name).to_owned(), dtype, shape: t.dims().to_vec() });
+        let writer = SafetensorsWriter::new(specs, PYTORCH_METADATA);
+        writer.write(&mut files, &file, |i, out| out.write_f32(&part[i].1.flatten_all()?.to_vec1()?)).unwrap();
+    }
+    if parts > 1 {
+        files.insert(INDEX_FILE.into(), serde_json::json!({ "weight_map": places }).to_string().into_bytes());
+    }
+    files
 }

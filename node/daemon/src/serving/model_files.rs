@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail};
 use starling_core::NodeCore;
-use starling_engine::{Checkpoint, Device, LlamaConfig, Weights};
+use starling_engine::{Device, Import, ImportLayout, LlamaConfig, Weights};
 use starling_gateway::text::{ChatFormat, FormatError, ModelFiles as FormatFiles};
 use starling_protocol::ModelName;
 use starling_protocol::status::ModelStatus;
@@ -18,14 +18,15 @@ use std::sync::atomic::AtomicU64;
 /// # Errors
 /// Names the file, config key or tensor at fault; also for a tokenizer or chat template that does not work.
 pub fn read_model(path: &Path, read: &AtomicU64) -> anyhow::Result<BTreeMap<String, Vec<u8>>> {
-    let checkpoint = Checkpoint::load_counted(path, &Device::Cpu, read).map_err(|e| {
+    let import = Import::inspect(path).and_then(|import| {
+        let mut files = import.small_files(ImportLayout::SingleF32);
+        import.write(ImportLayout::SingleF32, &mut files, read).map(|()| files)
+    });
+    let files = import.map_err(|e| {
         let path = path.display().to_string();
         // Some errors name the folder, or the file in it, themselves.
         if e.to_string().starts_with(&path) { anyhow::Error::new(e) } else { anyhow::Error::new(e).context(path) }
     })?;
-    let mut files = checkpoint.files;
-    files.insert("config.json".into(), checkpoint.config.to_json().into_bytes());
-    files.insert("model.safetensors".into(), checkpoint.weights.to_safetensors()?);
     if !files.contains_key("tokenizer.json") {
         bail!(
             "{}: expected a tokenizer.json in it, which `save_pretrained()` of transformers' tokenizers writes, or a tokenizer \
@@ -50,13 +51,16 @@ pub fn read_model(path: &Path, read: &AtomicU64) -> anyhow::Result<BTreeMap<Stri
 /// [`FormatError`] naming the file.
 pub fn chat_format(files: &BTreeMap<String, Vec<u8>>) -> Result<ChatFormat, FormatError> {
     let file = |name: &str| files.get(name).map(Vec::as_slice);
+    let config = file("config.json").unwrap_or_default();
+    // A key that the file leaves out has the architecture's default, which only the engine knows.
+    let completed = LlamaConfig::from_json(config).map(|config| config.to_json());
     ChatFormat::apart(
         crate::serving::template_worker::program(),
         &FormatFiles {
             tokenizer: file("tokenizer.json").unwrap_or_default(),
             tokenizer_config: file("tokenizer_config.json"),
             chat_template: file("chat_template.jinja"),
-            config: file("config.json").unwrap_or_default(),
+            config: completed.as_ref().map_or(config, String::as_bytes),
             generation_config: file("generation_config.json"),
         },
     )

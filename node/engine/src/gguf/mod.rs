@@ -1,4 +1,4 @@
-//! GGUF files, llama.cpp's format: configuration, weights as f32, and the tokenizer as the files of a Hugging Face
+//! GGUF files, llama.cpp's format: configuration, the places of the tensors, and the tokenizer as the files of a Hugging Face
 //! folder.
 //!
 //! Format: <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>. Header and blocks are read by candle.
@@ -12,49 +12,38 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
 
+use candle_core::quantized::GgmlDType;
 use candle_core::quantized::gguf_file::{Content, TensorInfo};
-use candle_core::{Device, Tensor};
 
-use crate::checkpoint::Checkpoint;
 use crate::config::{Architecture, Llama3Scaling, LlamaConfig};
-use crate::counted::Counted;
 use crate::error::CheckpointError;
 use crate::folder;
-use crate::weights::Weights;
+use crate::import::KnownModel;
+use crate::import::source::{SourceFile, SourceTensor};
+use crate::tensor_files::{Dtype, TensorSpec};
 use metadata::Metadata;
 
 /// Llama 3's frequency factors, the only tensor that is not a parameter.
 const ROPE_FACTORS: &str = "rope_freqs.weight";
 
-/// Reads a whole model from one file.
+/// Reads the header: the model without its values, and the tokenizer's files.
 ///
 /// # Errors
 /// `Io`, `Gguf`, `GgufFormat` and `Folder` with the path; `Metadata` with a key that is missing or asks for a feature
-/// that this engine does not have; `MissingTensor`, `UnexpectedTensor`, `Shape`, `Quantization` and `NonFinite` with a
-/// tensor's name in the file.
-pub(crate) fn load(path: &Path, device: &Device, read: &AtomicU64) -> Result<Checkpoint, CheckpointError> {
-    let mut source = open(path, read)?;
+/// that this engine does not have; `MissingTensor`, `UnexpectedTensor`, `Shape` and `Quantization` with a tensor's
+/// name in the file.
+pub(crate) fn inspect(path: &Path) -> Result<(KnownModel, Files), CheckpointError> {
+    let mut source = open(path)?;
     let config = source.config()?;
     let files = tokenizer::files(&Metadata::new(&source.content.metadata), &config)?;
-    let weights = source.weights(&config, device)?;
-    Ok(Checkpoint { config, weights, files })
+    Ok((KnownModel { tensors: source.tensors(&config)?, config }, files))
 }
 
-/// Reads the configuration and the tokenizer's files, without the weights.
-pub(crate) fn load_files(path: &Path) -> Result<(LlamaConfig, BTreeMap<String, Vec<u8>>), CheckpointError> {
-    let read = AtomicU64::new(0);
-    let mut source = open(path, &read)?;
-    let config = source.config()?;
-    let files = tokenizer::files(&Metadata::new(&source.content.metadata), &config)?;
-    Ok((config, files))
-}
-
-/// Reads the header.
-fn open<'a>(path: &'a Path, read: &'a AtomicU64) -> Result<Source<'a>, CheckpointError> {
-    let file = Counted::open(path, read).map_err(|source| CheckpointError::Io { path: path.to_owned(), source })?;
-    let mut reader = BufReader::new(file);
+fn open(path: &Path) -> Result<Source, CheckpointError> {
+    let file = SourceFile::open(path)?;
+    let mut reader = BufReader::new(&file.file);
     let start = reader.fill_buf().map_err(|source| CheckpointError::Io { path: path.to_owned(), source })?;
     folder::refuse_pointer(path, start)?;
     let broken = |reason: String| CheckpointError::Gguf { path: path.to_owned(), reason };
@@ -71,7 +60,7 @@ fn open<'a>(path: &'a Path, read: &'a AtomicU64) -> Result<Source<'a>, Checkpoin
                 None => broken(reason),
             }
         })?;
-    Ok(Source { path, reader, content })
+    Ok(Source { file, content })
 }
 
 /// candle's message in one line: with `RUST_BACKTRACE` a backtrace follows it.
@@ -79,13 +68,12 @@ fn message(e: &candle_core::Error) -> String {
     e.to_string().lines().next().unwrap_or_default().to_owned()
 }
 
-struct Source<'a> {
-    path: &'a Path,
-    reader: BufReader<Counted<'a>>,
+struct Source {
+    file: Arc<SourceFile>,
     content: Content,
 }
 
-impl Source<'_> {
+impl Source {
     fn config(&mut self) -> Result<LlamaConfig, CheckpointError> {
         let meta = Metadata::new(&self.content.metadata);
         refuse_parts(&meta)?;
@@ -136,38 +124,33 @@ impl Source<'_> {
     /// Llama 3's scaling, of which the file holds only the resulting factor of each frequency.
     fn rope_scaling(&mut self, config: &LlamaConfig) -> Result<Option<Llama3Scaling>, CheckpointError> {
         let Some(info) = self.content.tensor_infos.remove(ROPE_FACTORS) else { return Ok(None) };
-        let factors = self.read(ROPE_FACTORS, &info, &[config.head_dim / 2])?;
+        let factors = self.tensor(ROPE_FACTORS, &info, &[config.head_dim / 2])?.values()?;
         scaling_of(&factors, config.head_dim, config.rope_theta).ok_or_else(|| {
             let expected = "factors of rope_type \"llama3\" with low 1, high 4, original length 8192";
             metadata::refused(ROPE_FACTORS, expected, format!("{factors:?}"))
         })
     }
 
-    fn weights(&mut self, config: &LlamaConfig, device: &Device) -> Result<Weights, CheckpointError> {
+    fn tensors(&mut self, config: &LlamaConfig) -> Result<Vec<SourceTensor>, CheckpointError> {
         let mut tensors = Vec::new();
         for (name, shape) in config.tensor_shapes() {
             let stored = stored_name(&name);
             let Some(info) = self.content.tensor_infos.remove(&stored) else {
                 return Err(CheckpointError::MissingTensor { name: stored, expected: shape });
             };
-            let mut values = self.read(&stored, &info, &shape)?;
-            if config.architecture == Architecture::Llama {
-                if name.ends_with("q_proj.weight") {
-                    values = half_split(&values, config.num_attention_heads, config.head_dim);
-                } else if name.ends_with("k_proj.weight") {
-                    values = half_split(&values, config.num_key_value_heads, config.head_dim);
-                }
-            }
-            tensors.push((name, Tensor::from_vec(values, shape, device)?));
+            let is_paired = config.architecture == Architecture::Llama
+                && (name.ends_with("q_proj.weight") || name.ends_with("k_proj.weight"));
+            let paired_rows = is_paired.then_some(config.head_dim);
+            tensors.push(SourceTensor { paired_rows, ..self.tensor(&stored, &info, &shape)? });
         }
         match self.content.tensor_infos.keys().min() {
             Some(name) => Err(CheckpointError::UnexpectedTensor { name: name.clone() }),
-            None => Ok(Weights::from_ordered(tensors)),
+            None => Ok(tensors),
         }
     }
 
-    /// A tensor's values as f32, checked.
-    fn read(&mut self, name: &str, info: &TensorInfo, expected: &[usize]) -> Result<Vec<f32>, CheckpointError> {
+    /// A tensor of this shape, in a format that is read, that lies within the file.
+    fn tensor(&self, name: &str, info: &TensorInfo, expected: &[usize]) -> Result<SourceTensor, CheckpointError> {
         // The shape is checked before anything is allocated, as a file may claim any size.
         if info.shape.dims() != expected {
             let (expected, got) = (expected.to_vec(), info.shape.dims().to_vec());
@@ -182,19 +165,23 @@ impl Source<'_> {
             let got = format!("{:?} in rows of {:?} values, no multiple of {block}", info.ggml_dtype, expected.last());
             return Err(CheckpointError::Quantization { name: name.to_owned(), got });
         }
-        let broken = |e: candle_core::Error| CheckpointError::Gguf {
-            path: self.path.to_owned(),
-            reason: format!("{name}: {}", message(&e)),
+        let (dtype, quantized) = match info.ggml_dtype {
+            GgmlDType::F32 => (Dtype::F32, None),
+            GgmlDType::F16 => (Dtype::F16, None),
+            GgmlDType::BF16 => (Dtype::BF16, None),
+            format => (Dtype::F32, Some(format)),
         };
-        let values = info
-            .read(&mut self.reader, self.content.tensor_data_offset, &Device::Cpu)
-            .and_then(|t| t.dequantize(&Device::Cpu)?.flatten_all()?.to_vec1::<f32>())
-            .map_err(broken)?;
-        if values.iter().all(|v| v.is_finite()) {
-            Ok(values)
-        } else {
-            Err(CheckpointError::NonFinite { name: name.to_owned() })
+        let spec = TensorSpec { name: name.to_owned(), dtype, shape: expected.to_vec() };
+        let offset = self.content.tensor_data_offset.saturating_add(info.offset);
+        let tensor = SourceTensor { spec, file: Arc::clone(&self.file), offset, quantized, paired_rows: None };
+        // The sum cannot overflow in 128 bits, whatever sizes the file claims.
+        let count = expected.iter().map(|size| *size as u128).product::<u128>();
+        let end = u128::from(offset) + count / block as u128 * info.ggml_dtype.type_size() as u128;
+        if end > u128::from(self.file.len_bytes) {
+            let reason = format!("{name} ends at byte {end}, and the file has {}", self.file.len_bytes);
+            return Err(CheckpointError::Gguf { path: self.file.path.clone(), reason });
         }
+        Ok(tensor)
     }
 }
 
@@ -277,21 +264,6 @@ fn stored_name(name: &str) -> String {
     renamed.unwrap_or_else(|| name.to_owned())
 }
 
-/// Reorders the rows of a q or k matrix `[heads · head_dim, columns]`. llama.cpp's converter pairs neighbours for
-/// Llama, and Hugging Face pairs halves: within a head, row `2i + s` becomes row `i + s · head_dim / 2`.
-fn half_split(values: &[f32], heads: usize, head_dim: usize) -> Vec<f32> {
-    let columns = values.len() / (heads * head_dim).max(1);
-    let mut out = Vec::with_capacity(values.len());
-    for head in values.chunks_exact((head_dim * columns).max(1)) {
-        for s in 0..2 {
-            for i in 0..head_dim / 2 {
-                out.extend_from_slice(&head[(2 * i + s) * columns..(2 * i + s + 1) * columns]);
-            }
-        }
-    }
-    out
-}
-
 /// The scaling with these frequency factors, if Meta published it: the low, high and original values are the same in
 /// Llama 3.1, 3.2 and 3.3, and `factor` is the largest of the factors.
 ///
@@ -311,7 +283,7 @@ fn scaling_of(factors: &[f32], head_dim: usize, theta: f64) -> Option<Option<Lla
     fits.then_some(Some(scaling))
 }
 
-/// Files by name, as [`Checkpoint::files`] has them.
+/// Files by name.
 type Files = BTreeMap<String, Vec<u8>>;
 
 #[cfg(test)]

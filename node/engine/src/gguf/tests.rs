@@ -6,11 +6,16 @@ use std::path::PathBuf;
 use candle_core::quantized::ggml_file::qtensor_from_ggml;
 use candle_core::quantized::gguf_file::{self, Value};
 use candle_core::quantized::{GgmlDType, QTensor};
+use candle_core::{Device, Tensor};
 use rand::{Rng as _, RngExt as _, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
+use crate::checkpoint::Checkpoint;
+use crate::import::{Import, ImportLayout};
+use crate::tensor_files::{TensorFiles, named_files};
 use crate::testing::{scratch_dir, tiny_config, tiny_configs, varied_weights};
+use crate::weights::Weights;
 
 const BLOCKS: &str = include_str!("../../../../tests/goldens/gguf_blocks.json");
 
@@ -173,11 +178,8 @@ fn blocks_of_every_format_have_ggmls_values() {
         let scratch = Scratch::new(&format!("gguf-blocks-{name}"));
         let path = scratch.0.join("t.gguf");
         std::fs::write(&path, p.bytes()).unwrap();
-        let read = AtomicU64::new(0);
-        let mut reader = BufReader::new(Counted::open(&path, &read).unwrap());
-        let mut content = Content::read(&mut reader).unwrap();
-        let info = content.tensor_infos.remove("t").unwrap();
-        let got = Source { path: &path, reader, content }.read("t", &info, &[2, 256]).unwrap();
+        let source = open(&path).unwrap();
+        let got = source.tensor("t", &source.content.tensor_infos["t"], &[2, 256]).unwrap().values().unwrap();
         let want: Vec<f64> = golden["values"].as_array().unwrap().iter().map(|v| v.as_f64().unwrap()).collect();
         let largest = want.iter().fold(0f64, |m, v| m.max(v.abs()));
         for (i, (got, want)) in got.iter().zip(&want).enumerate() {
@@ -215,6 +217,37 @@ fn quantized_models_load_within_the_formats_error() {
             assert!(off <= bound * largest, "{dtype:?}: {name} is off by {off}");
             assert!(a.dims().len() == 1 || off > 0.0, "{dtype:?}: {name} was not quantized");
         }
+    }
+}
+
+#[test]
+fn an_import_keeps_the_precision_of_tensors_that_are_not_quantized() {
+    let cfg = LlamaConfig { intermediate_size: 64, ..tiny_config() };
+    let scratch = Scratch::new("gguf-import");
+    for (format, dtype, label) in [
+        (GgmlDType::F16, Dtype::F16, "float16"),
+        (GgmlDType::BF16, Dtype::BF16, "bfloat16"),
+        (GgmlDType::Q8_0, Dtype::F32, "float32"),
+    ] {
+        let mut p = parts(&cfg, &varied_weights(&cfg, 4));
+        for t in p.tensors.values_mut().filter(|t| t.shape().dims().len() > 1) {
+            *t = quantized(&t.dequantize(&Device::Cpu).unwrap(), format);
+        }
+        let loaded = scratch.load(&p.bytes()).unwrap().weights;
+        let import = Import::inspect(&scratch.0.join("model.gguf")).unwrap();
+        let mut sink = BTreeMap::new();
+        import.write(ImportLayout::Original, &mut sink, &0.into()).unwrap();
+        let stored = TensorFiles::open(&named_files(sink)).unwrap();
+        for (name, t) in loaded.iter() {
+            let tensor = stored.get(name).unwrap();
+            assert_eq!(tensor.dtype, if t.rank() > 1 { dtype } else { Dtype::F32 }, "{name}");
+            assert_eq!(tensor.to_f32().unwrap(), t.flatten_all().unwrap().to_vec1::<f32>().unwrap(), "{name}");
+        }
+        let by_candle = p.tensors["token_embd.weight"].dequantize(&Device::Cpu).unwrap().flatten_all().unwrap();
+        let embeddings = stored.get("model.embed_tokens.weight").unwrap();
+        assert_eq!(embeddings.to_f32().unwrap(), by_candle.to_vec1::<f32>().unwrap());
+        let config = import.small_files(ImportLayout::Original).remove("config.json").unwrap();
+        assert_eq!(String::from_utf8(config).unwrap(), cfg.to_json().replace("float32", label));
     }
 }
 

@@ -6,6 +6,7 @@ mod dtype;
 pub(crate) mod gradients;
 pub(crate) mod lora;
 pub(crate) mod loss;
+pub(crate) mod merging;
 pub(crate) mod optim;
 mod options;
 mod passes;

@@ -25,7 +25,7 @@ const ADAPTERS: &str = "adapters";
 pub(super) struct Description {
     pub(super) lora: LoraSpec,
     /// Format of the weights that they make.
-    merged: WeightDtype,
+    pub(super) merged: WeightDtype,
 }
 
 fn refused(field: &str, expected: impl Into<String>, got: impl Into<String>) -> TrainError {

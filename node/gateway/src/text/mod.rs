@@ -183,7 +183,8 @@ impl ChatFormat {
                 reason: "max_position_embeddings: expected a number".into(),
             })?;
         let mut stop_ids = Vec::new();
-        let eos = [&generation_config, &config].into_iter().map(|c| &c["eos_token_id"]).find(|e| !e.is_null());
+        let configs = [&generation_config, &config, &config["text_config"]];
+        let eos = configs.into_iter().map(|c| &c["eos_token_id"]).find(|e| !e.is_null());
         for id in eos.into_iter().flat_map(|e| e.as_array().map_or(std::slice::from_ref(e), Vec::as_slice)) {
             stop_ids.extend(id.as_u64().and_then(|id| u32::try_from(id).ok()));
         }

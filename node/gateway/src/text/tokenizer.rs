@@ -58,7 +58,8 @@ fn is_cut(tokenizer: &Tokenizer, text: &str) -> bool {
 
 /// Refuses a tokenizer with ids without an embedding in the model.
 fn check_vocabulary(tokenizer: &Tokenizer, config: &Value) -> Result<(), FormatError> {
-    let Some(size) = config["vocab_size"].as_u64() else { return Ok(()) };
+    let size = [config, &config["text_config"]].into_iter().find_map(|c| c["vocab_size"].as_u64());
+    let Some(size) = size else { return Ok(()) };
     match tokenizer.get_vocab(true).into_iter().max_by_key(|(_, id)| *id) {
         Some((text, id)) if u64::from(id) >= size => Err(FormatError::File {
             file: FILE,

@@ -6,7 +6,7 @@
 mod episodes;
 
 use serde_json::{Value, json};
-use starling_engine::{Checkpoint, Device};
+use starling_engine::{Import, ImportLayout};
 use starling_fixtures::models;
 use starling_gateway::text::{ChatFormat, ModelFiles, TemplateContext, TemplateValue};
 use std::collections::BTreeMap;
@@ -93,10 +93,7 @@ fn llama3() {
 #[test]
 fn smollm2_from_its_gguf() {
     let Some(models) = models("smollm2") else { return };
-    let checkpoint = Checkpoint::load(&models.join("smollm2.gguf"), &Device::Cpu).unwrap();
-    let mut files = checkpoint.files;
-    files.insert("config.json".into(), checkpoint.config.to_json().into_bytes());
-    assert!(Checkpoint::load_files(&models.join("smollm2.gguf")).unwrap() == files, "the same without the weights");
+    let files = Import::inspect(&models.join("smollm2.gguf")).unwrap().small_files(ImportLayout::Original);
     let format = format(&files);
     // The end of the turn, which the file names, and the ends of a text and of a repository, at which llama.cpp stops
     // too.
