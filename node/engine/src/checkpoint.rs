@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn an_output_layer_of_its_own_is_kept_whatever_the_configuration_says() {
         let dir = scratch_dir("untied");
-        let embeddings = varied_weights(&tiny_config(), 3).at(0).unwrap().clone();
+        let embeddings = varied_weights(&tiny_config(), 3).iter().next().unwrap().1.clone();
         let output = (&embeddings * 1.5).unwrap();
         save_with_output(&dir, &output, true);
         let loaded = Checkpoint::load(&dir, &Device::Cpu).unwrap();

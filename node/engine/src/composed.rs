@@ -6,6 +6,7 @@
 use candle_core::{D, DType, Result, Tensor};
 
 use crate::config::{Architecture, LlamaConfig};
+use crate::device_model::DeviceWeights;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
 use crate::packing::Target;
@@ -18,15 +19,15 @@ pub(crate) fn rms_norm(x: &Tensor, w: &Tensor, eps: f32) -> Result<Tensor> {
 
 /// q, k and v of normed rows `x [tokens, hidden]`, before the rotation: `[tokens, q | k | v]`.
 ///
-/// `p` are the layer's parameters in the order of [`crate::params::fused_spans`].
+/// The layer's parameters begin at `first`.
 pub(crate) fn project_qkv(
     cfg: &LlamaConfig,
     shape: AttentionShape,
     eps: f32,
-    p: &[Tensor],
+    (weights, first): (&DeviceWeights, usize),
     x: &Tensor,
 ) -> Result<Tensor> {
-    let qkv = x.matmul(&p[1].t()?)?;
+    let (qkv, p) = (weights.product(first + 1, x)?, &weights.params[first..]);
     match cfg.architecture {
         Architecture::Llama => Ok(qkv),
         Architecture::Qwen2 => qkv.broadcast_add(&p[6]),

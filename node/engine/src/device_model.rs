@@ -2,14 +2,76 @@
 
 use std::sync::Arc;
 
-use candle_core::{Result, Tensor};
+use candle_core::{Device, Result, Tensor};
 
 use crate::composed::{linear_logprob, project_qkv, rms_norm, self_attention, swiglu};
 use crate::config::LlamaConfig;
+use crate::error::CheckpointError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
 use crate::packing::PackedSequences;
-use crate::params::{attention_shape, check_count, head_index, last_norm_index, layer_params, norm_eps};
+use crate::params::{attention_shape, fuse, head_index, last_norm_index, layer_starts, norm_eps};
+use crate::weights::{Form, Weights};
+
+/// Fused parameters in f32 on one of candle's devices, with their adapters.
+pub(crate) struct DeviceWeights {
+    /// In the order of [`crate::params::fused_spans`].
+    pub(crate) params: Arc<Vec<Tensor>>,
+    /// For each parameter, [`crate::train::lora::Adapters::factors`]; empty without adapters.
+    factors: Vec<Option<[Tensor; 2]>>,
+}
+
+impl DeviceWeights {
+    /// Copies the base to the device, unless a clone of `weights` has it there already.
+    pub(crate) fn new(
+        cfg: &LlamaConfig,
+        weights: &Weights,
+        device: &Device,
+    ) -> std::result::Result<Self, CheckpointError> {
+        let params = weights.shared(cfg, Form::Candle(device.clone()), || fuse(cfg, weights, device))?;
+        let mut factors = Vec::new();
+        if let Some(adapters) = weights.adapters() {
+            for (i, param) in params.iter().enumerate() {
+                factors.push(adapters.factors_composed(i, param.dim(0)?, device)?);
+            }
+        }
+        Ok(Self { params, factors })
+    }
+
+    /// Fused parameters without adapters.
+    pub(crate) fn of_params(params: Vec<Tensor>) -> Self {
+        Self { params: Arc::new(params), factors: Vec::new() }
+    }
+
+    pub(crate) fn device(&self) -> &Device {
+        self.params[0].device()
+    }
+
+    /// `x · Wᵀ` for the matrix at `param`, with its adapters.
+    pub(crate) fn product(&self, param: usize, x: &Tensor) -> Result<Tensor> {
+        let out = x.matmul(&self.params[param].t()?)?;
+        match self.factors.get(param) {
+            Some(Some([down, up])) => out.add(&x.matmul(&down.t()?)?.matmul(&up.t()?)?),
+            Some(None) | None => Ok(out),
+        }
+    }
+
+    /// The residual stream `x` after the layer whose parameters begin at `first`. `attend` makes attention's result of
+    /// `[tokens, q | k | v]`.
+    pub(crate) fn layer(
+        &self,
+        cfg: &LlamaConfig,
+        first: usize,
+        x: &Tensor,
+        attend: impl FnOnce(&Tensor) -> Result<Tensor>,
+    ) -> Result<Tensor> {
+        let (p, eps) = (&self.params[first..], norm_eps(cfg));
+        let qkv = project_qkv(cfg, attention_shape(cfg), eps, (self, first), &rms_norm(x, &p[0], eps)?)?;
+        let x = x.add(&self.product(first + 2, &attend(&qkv)?)?)?;
+        let gate_up = self.product(first + 4, &rms_norm(&x, &p[3], eps)?)?;
+        x.add(&self.product(first + 5, &swiglu(&gate_up)?)?)
+    }
+}
 
 /// A decoder whose fused parameters are variables in training and plain tensors in scoring.
 pub(crate) struct DeviceModel {
@@ -17,37 +79,29 @@ pub(crate) struct DeviceModel {
     eps: f32,
     rope: Arc<RopeTable>,
     cfg: LlamaConfig,
-    params: Vec<Tensor>,
+    weights: DeviceWeights,
 }
 
 impl DeviceModel {
-    /// A model of fused parameters in the order of [`crate::params::fused_spans`].
-    pub(crate) fn new(cfg: &LlamaConfig, params: Vec<Tensor>, rope: Arc<RopeTable>) -> Result<Self> {
-        check_count(cfg, &params)?;
-        Ok(Self { shape: attention_shape(cfg), eps: norm_eps(cfg), rope, cfg: cfg.clone(), params })
+    pub(crate) fn new(cfg: &LlamaConfig, weights: DeviceWeights, rope: Arc<RopeTable>) -> Self {
+        Self { shape: attention_shape(cfg), eps: norm_eps(cfg), rope, cfg: cfg.clone(), weights }
     }
 
     /// `[rows, 2]`: log-probability of each target and entropy of its distribution, nats.
     pub(crate) fn logprobs(&self, batch: &PackedSequences) -> Result<Tensor> {
-        let device = self.params[0].device();
+        let (params, device) = (&self.weights.params, self.weights.device());
         let ids = Tensor::from_slice(&batch.tokens, batch.tokens.len(), device)?;
         let Some(offsets) = batch.offsets() else {
             candle_core::bail!("sequences that share prefixes are for the CPU's kernels");
         };
-        let mut x = self.params[0].index_select(&ids, 0)?;
-        for p in layer_params(&self.cfg, &self.params) {
-            x = self.layer(p, &x, &offsets)?;
+        let mut x = params[0].index_select(&ids, 0)?;
+        for first in layer_starts(&self.cfg) {
+            x = self
+                .weights
+                .layer(&self.cfg, first, &x, |qkv| self_attention(qkv, &offsets, self.shape, &self.rope))?;
         }
         let rows = Tensor::from_slice(&batch.rows, batch.rows.len(), device)?;
-        let picked = rms_norm(&x.index_select(&rows, 0)?, &self.params[last_norm_index(&self.cfg)], self.eps)?;
-        linear_logprob(&picked, &self.params[head_index(&self.cfg)], &batch.targets)
-    }
-
-    fn layer(&self, p: &[Tensor], x: &Tensor, offsets: &[usize]) -> Result<Tensor> {
-        let qkv = project_qkv(&self.cfg, self.shape, self.eps, p, &rms_norm(x, &p[0], self.eps)?)?;
-        let mixed = self_attention(&qkv, offsets, self.shape, &self.rope)?;
-        let x = x.add(&mixed.matmul(&p[2].t()?)?)?;
-        let gate_up = rms_norm(&x, &p[3], self.eps)?.matmul(&p[4].t()?)?;
-        x.add(&swiglu(&gate_up)?.matmul(&p[5].t()?)?)
+        let picked = rms_norm(&x.index_select(&rows, 0)?, &params[last_norm_index(&self.cfg)], self.eps)?;
+        linear_logprob(&picked, &params[head_index(&self.cfg)], &batch.targets)
     }
 }

@@ -108,7 +108,7 @@ fn a_tensor_is_taken_from_the_file_that_the_index_names() {
     let former = varied_weights(&tiny_config(), 2);
     folder.file("model-00002-of-00002.safetensors", former.to_safetensors().unwrap());
     let loaded = folder.load().unwrap().weights;
-    let first = |w: &Weights| w.at(0).unwrap().flatten_all().unwrap().to_vec1::<f32>().unwrap();
+    let first = |w: &Weights| w.iter().next().unwrap().1.flatten_all().unwrap().to_vec1::<f32>().unwrap();
     assert_eq!(first(&loaded), first(&weights));
 }
 

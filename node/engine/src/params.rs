@@ -46,56 +46,34 @@ pub(crate) fn head_index(cfg: &LlamaConfig) -> usize {
     if cfg.tie_word_embeddings { 0 } else { last_norm_index(cfg) + 1 }
 }
 
-/// Refuses a list of parameters that is not [`fused_spans`] long.
-pub(crate) fn check_count(cfg: &LlamaConfig, params: &[Tensor]) -> Result<()> {
-    let expected = fused_spans(cfg).len();
-    if params.len() != expected {
-        candle_core::bail!("expected {expected} parameters, got {}", params.len());
-    }
-    Ok(())
+/// Index of the first fused parameter of each layer.
+pub(crate) fn layer_starts(cfg: &LlamaConfig) -> impl Iterator<Item = usize> + use<> {
+    (1..last_norm_index(cfg)).step_by(params_per_layer(cfg))
 }
 
-/// The parameters of each layer; `check_count` has run.
-pub(crate) fn layer_params<'a>(cfg: &LlamaConfig, params: &'a [Tensor]) -> std::slice::ChunksExact<'a, Tensor> {
-    params[1..last_norm_index(cfg)].chunks_exact(params_per_layer(cfg))
-}
-
-/// The fused parameters of checked weights.
+/// Copies of the base's fused parameters in f32.
 ///
 /// # Errors
-/// The weights do not fit `cfg`, or the device has no room.
+/// The weights do not fit `cfg`, their files have changed, or the device has no room.
 pub(crate) fn fuse(
     cfg: &LlamaConfig,
     weights: &Weights,
     device: &Device,
 ) -> std::result::Result<Vec<Tensor>, CheckpointError> {
-    weights.check(cfg)?;
-    let mut at = 0;
-    let mut out = Vec::new();
-    for span in fused_spans(cfg) {
-        let parts = (at..at + span).map(|i| weights.at(i)).collect::<std::result::Result<Vec<_>, _>>()?;
-        let fused = if span == 1 { parts[0].clone() } else { Tensor::cat(&parts, 0)? };
-        out.push(fused.detach().to_device(device)?.contiguous()?);
-        at += span;
-    }
-    Ok(out)
+    let fused = weights.params(cfg)?.iter().map(|param| param.to_tensor(device)).collect::<Result<_>>()?;
+    weights.check_files()?;
+    Ok(fused)
 }
 
-/// Splits fused tensors (parameters, or moments of the same shapes) into Hugging Face tensors. Each gets its own
-/// memory: `copy` would keep the memory of the whole fused tensor for each.
+/// Splits fused tensors (parameters, or moments of the same shapes) into Hugging Face tensors, which share their memory.
 pub(crate) fn split(cfg: &LlamaConfig, fused: &[Tensor]) -> Result<Vec<(String, Tensor)>> {
     let mut shapes = cfg.tensor_shapes().into_iter();
     let mut out = Vec::new();
     for (tensor, span) in fused.iter().zip(fused_spans(cfg)) {
         let mut row = 0;
         for (name, shape) in shapes.by_ref().take(span) {
-            let part = if span == 1 {
-                tensor.detach()
-            } else {
-                tensor.detach().narrow(0, row, shape[0])?.force_contiguous()?
-            };
+            out.push((name, tensor.detach().narrow(0, row, shape[0])?));
             row += shape[0];
-            out.push((name, part));
         }
     }
     Ok(out)

@@ -5,13 +5,15 @@ use candle_core::Device;
 use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
 use crate::cpu::forward::Tape;
+use crate::cpu::model::Holding;
 use crate::device::ComputeDevice;
-use crate::device_model::DeviceModel;
+use crate::device_model::{DeviceModel, DeviceWeights};
 use crate::error::EngineError;
+use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::model::GpuModel;
 use crate::gpu::train::GpuPass;
 use crate::packing::PackedSequences;
-use crate::params::{fuse, rope_table};
+use crate::params::rope_table;
 use crate::tensors::to_host;
 use crate::weights::Weights;
 
@@ -40,17 +42,22 @@ pub(crate) fn logprobs_on(
 ) -> Result<Vec<f32>, EngineError> {
     let device = compute.tensors();
     check_tokens(cfg, "tokens", tokens, cfg.max_position_embeddings)?;
-    let params = fuse(cfg, weights, device)?;
+    weights.check(cfg)?;
     if tokens.len() == 1 {
         return Ok(vec![0.0]);
     }
     let batch = PackedSequences::new([(tokens, vec![true; tokens.len()].as_slice())]);
     let rows = if let Some(gpu) = compute.gpu() {
-        GpuPass::new(&*gpu.vulkan, GpuModel::new(&*gpu.vulkan, cfg, &params)?)?.logprobs(&batch)?
+        let gpu = &*gpu.vulkan;
+        let mut pass = GpuPass::new(gpu, GpuModel::new(gpu, cfg, &weights.params(cfg)?, Holding::Exact)?)?;
+        weights.check_files()?;
+        pass.adapters = GpuAdapters::new(gpu, &pass.model, weights.adapters())?;
+        pass.logprobs(&batch)?
     } else if device.is_cpu() {
-        CpuModel::new(cfg, &params, rope_table(cfg))?.logprobs(&batch, &mut Tape::new(true))
+        CpuModel::of(cfg, weights, Holding::Exact, || rope_table(cfg))?.logprobs(&batch, &mut Tape::new(true))
     } else {
-        to_host(&DeviceModel::new(cfg, params, rope_table(cfg))?.logprobs(&batch)?, "score")?
+        let model = DeviceModel::new(cfg, DeviceWeights::new(cfg, weights, device)?, rope_table(cfg));
+        to_host(&model.logprobs(&batch)?, "score")?
     };
     let logprobs: Vec<f32> = std::iter::once(0.0).chain(rows.chunks_exact(2).map(|r| r[0])).collect();
     if logprobs.iter().all(|l| l.is_finite()) {

@@ -1,6 +1,8 @@
 //! Access to the values of candle tensors on the host.
 
-use candle_core::{CpuStorage, Result, Storage, Tensor};
+use std::cell::RefCell;
+
+use candle_core::{CpuStorage, InplaceOp1, Layout, Result, Storage, Tensor};
 
 /// Calls `f` with a CPU tensor's f32 values, without a copy if they are contiguous.
 pub(crate) fn with_f32<R>(t: &Tensor, what: &str, f: impl FnOnce(&[f32]) -> Result<R>) -> Result<R> {
@@ -13,6 +15,24 @@ pub(crate) fn with_f32<R>(t: &Tensor, what: &str, f: impl FnOnce(&[f32]) -> Resu
         Some((from, to)) => f(&data[from..to]),
         None => candle_core::bail!("{what}: expected contiguous values, got strides {:?}", layout.stride()),
     }
+}
+
+/// Lets `f` change the values of a contiguous f32 tensor on the CPU. All its clones and views change with it.
+pub(crate) fn with_f32_mut(t: &Tensor, f: impl FnMut(&mut [f32]) -> Result<()>) -> Result<()> {
+    struct Change<F>(RefCell<F>);
+    impl<F: FnMut(&mut [f32]) -> Result<()>> InplaceOp1 for Change<F> {
+        fn name(&self) -> &'static str {
+            "change"
+        }
+
+        fn cpu_fwd(&self, storage: &mut CpuStorage, layout: &Layout) -> Result<()> {
+            match (storage, layout.contiguous_offsets()) {
+                (CpuStorage::F32(data), Some((from, to))) => self.0.borrow_mut()(&mut data[from..to]),
+                _ => candle_core::bail!("change in place: expected contiguous f32 values"),
+            }
+        }
+    }
+    t.inplace_op1(&Change(RefCell::new(f)))
 }
 
 /// A copy of a tensor's values, from whatever device.

@@ -1,30 +1,39 @@
-//! A model's weights: named f32 tensors in a fixed order, cheap to clone, with deterministic bytes.
+//! A model's weights: named tensors in a fixed order, in memory or in files, and the adapters on them. Cheap to clone.
 
-use std::collections::{BTreeMap, HashMap};
+mod layout;
+mod param;
+mod shared;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use candle_core::{DType, Device, Tensor};
 use candle_nn::VarBuilder;
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use safetensors::tensor::{Dtype, SafeTensors, TensorView};
+use starling_protocol::files::NamedFiles;
+use starling_protocol::job::WeightDtype;
+
+pub(crate) use layout::FileLayout;
+pub(crate) use param::{Param, Part};
+pub(crate) use shared::{Form, interned};
+use shared::{Made, Shared};
 
 use crate::config::LlamaConfig;
-use crate::error::CheckpointError;
-use crate::tensors::with_f32;
-
-/// The matrix that turns ids into vectors.
-const EMBEDDINGS: &str = "model.embed_tokens.weight";
-/// The matrix that turns vectors into logits.
-const OUTPUT: &str = "lm_head.weight";
+use crate::error::{CheckpointError, TrainError};
+use crate::params::{fused_spans, split};
+use crate::tensor_files::{EMBEDDINGS, OUTPUT, SINGLE_FILE, StoredTensor, TensorFiles};
+use crate::train::lora::Adapters;
 
 /// Tensors in a model's files by name, before they are compared with the model's configuration.
 pub(crate) struct Stored<'a> {
     files: Vec<VarBuilder<'a>>,
-    tensors: BTreeMap<String, StoredTensor<'a>>,
+    tensors: BTreeMap<String, Viewed<'a>>,
 }
 
-struct StoredTensor<'a> {
+struct Viewed<'a> {
     /// Index of its file.
     file: usize,
     view: TensorView<'a>,
@@ -39,7 +48,7 @@ impl<'a> Stored<'a> {
             for (name, view) in SafeTensors::deserialize(bytes)?.tensors() {
                 let elsewhere = places.get(&name).is_some_and(|place| place.as_str() != *file);
                 if !(elsewhere && stored.tensors.contains_key(&name)) {
-                    stored.tensors.insert(name, StoredTensor { file: i, view });
+                    stored.tensors.insert(name, Viewed { file: i, view });
                 }
             }
             stored.files.push(VarBuilder::from_slice_safetensors(bytes, DType::F32, &Device::Cpu)?);
@@ -48,7 +57,7 @@ impl<'a> Stored<'a> {
     }
 
     /// The f32 values of a tensor.
-    fn load(&self, name: &str, tensor: &StoredTensor<'_>) -> Result<Tensor, CheckpointError> {
+    fn load(&self, name: &str, tensor: &Viewed<'_>) -> Result<Tensor, CheckpointError> {
         // The builder would also read integers.
         float_type(name, &tensor.view)?;
         Ok(self.files[tensor.file].get(tensor.view.shape(), name)?)
@@ -64,17 +73,38 @@ impl<'a> Stored<'a> {
         if a.view.dtype() == b.view.dtype() {
             return Ok(a.view.data() != b.view.data());
         }
-        let values = |name: &str, tensor: &StoredTensor<'_>| -> Result<Vec<f32>, CheckpointError> {
+        let values = |name: &str, tensor: &Viewed<'_>| -> Result<Vec<f32>, CheckpointError> {
             Ok(self.load(name, tensor)?.flatten_all()?.to_vec1()?)
         };
         Ok(values(EMBEDDINGS, a)? != values(OUTPUT, b)?)
     }
 }
 
-/// Ordered Hugging Face-named f32 tensors; clones share them.
+/// A base of tensors by their Hugging Face names, with or without adapters, which stay unmerged.
+///
+/// Clones share the base, and what engines and trainers have packed or uploaded from it, as long as one of them holds
+/// that.
 #[derive(Clone, Debug)]
 pub struct Weights {
-    tensors: Arc<Vec<(String, Tensor)>>,
+    base: Arc<Base>,
+    adapters: Option<Arc<Adapters>>,
+    /// See [`Weights::keeping`].
+    kept: Option<Arc<Mutex<Vec<Arc<Made>>>>>,
+}
+
+#[derive(Debug)]
+struct Base {
+    source: Source,
+    /// Whether values count as rounded to bf16.
+    rounds: bool,
+    shared: Shared,
+}
+
+/// The tensors in the order of [`LlamaConfig::tensor_shapes`].
+#[derive(Debug)]
+enum Source {
+    Memory(Vec<(String, Tensor)>),
+    Files { files: TensorFiles, tensors: Vec<(String, StoredTensor)> },
 }
 
 impl Weights {
@@ -98,7 +128,30 @@ impl Weights {
             };
             tensors.push((name, Tensor::from_vec(data, shape, device)?));
         }
-        Ok(Self { tensors: Arc::new(tensors) })
+        Ok(Self::from_ordered(tensors))
+    }
+
+    /// Weights that stay in their files, in F32, F16 or BF16. Only names and shapes are checked here: values are read
+    /// when an engine or a trainer packs them.
+    ///
+    /// # Errors
+    /// `SafetensorsFile` or `Json` for a broken file, `Changed`; `MissingTensor`, `UnexpectedTensor`, `Shape`, `Dtype`
+    /// for what does not fit.
+    pub fn from_files(cfg: &LlamaConfig, files: &NamedFiles) -> Result<Self, CheckpointError> {
+        cfg.validate()?;
+        let files = TensorFiles::open(files)?;
+        let names = cfg.tensor_shapes().into_iter().map(|(name, _)| name);
+        let tensors = names.zip(files.model_tensors(cfg)?).collect();
+        Ok(Self::new(Source::Files { files, tensors }, false))
+    }
+
+    /// The same base with the adapters that [`crate::Trainer::published_adapters`] wrote, in place of any that it has.
+    ///
+    /// # Errors
+    /// `Adapters` if they do not fit the model, `Safetensors` for broken bytes, `Weights` if the base does not fit `cfg`.
+    pub fn with_adapters(&self, cfg: &LlamaConfig, published_adapters: &[u8]) -> Result<Self, TrainError> {
+        self.check(cfg)?;
+        Ok(self.adapted(Some(Adapters::read(cfg, published_adapters)?)))
     }
 
     /// Reads one safetensors file with F32, F16 or BF16 tensors; every tensor of the model must be there.
@@ -137,98 +190,127 @@ impl Weights {
         // Older exports carry the rotary frequencies.
         match stored.tensors.into_keys().find(|name| !name.ends_with(".rotary_emb.inv_freq")) {
             Some(name) => Err(CheckpointError::UnexpectedTensor { name }),
-            None => Ok(Self { tensors: Arc::new(tensors) }),
+            None => Ok(Self::from_ordered(tensors)),
         }
+    }
+
+    fn new(source: Source, rounds: bool) -> Self {
+        Self { base: Arc::new(Base { source, rounds, shared: Shared::default() }), adapters: None, kept: None }
     }
 
     /// Puts tensors that match `cfg.tensor_shapes()` in name and order together.
     pub(crate) fn from_ordered(tensors: Vec<(String, Tensor)>) -> Self {
-        Self { tensors: Arc::new(tensors) }
+        Self::new(Source::Memory(tensors), false)
     }
 
-    /// The safetensors file of these weights in F32: equal weights give equal bytes, so equal hashes.
+    /// A view of a trainer's fused master weights as rounded to `dtype`. It copies nothing, and so must be dropped
+    /// before the next update.
+    pub(crate) fn of_masters(cfg: &LlamaConfig, fused: &[Tensor], dtype: WeightDtype) -> candle_core::Result<Self> {
+        Ok(Self::new(Source::Memory(split(cfg, fused)?), dtype == WeightDtype::Bf16))
+    }
+
+    /// The same base with other adapters, or with none.
+    pub(crate) fn adapted(&self, adapters: Option<Adapters>) -> Self {
+        Self { adapters: adapters.map(Arc::new), ..self.clone() }
+    }
+
+    pub(crate) fn adapters(&self) -> Option<&Adapters> {
+        self.adapters.as_deref()
+    }
+
+    /// The same weights, which no later update of a trainer changes, and which hold no packed copy.
+    pub(crate) fn snapshot(&self) -> Result<Self, CheckpointError> {
+        let Some(adapters) = self.adapters() else { return Ok(Self::from_ordered(self.tensors()?)) };
+        Ok(Self { kept: None, ..self.adapted(Some(adapters.copy()?)) })
+    }
+
+    /// The safetensors file of these weights in F32, with adapters merged: equal weights give equal bytes.
     ///
     /// # Errors
-    /// `Tensor` if the values cannot be read from the device.
+    /// `Tensor` if the values cannot be read from the device, `Changed` if not from their files.
     pub fn to_safetensors(&self) -> Result<Vec<u8>, CheckpointError> {
         self.serialize(DType::F32)
     }
 
     /// The safetensors file in F32 or BF16 (rounded to nearest even).
     pub(crate) fn serialize(&self, dtype: DType) -> Result<Vec<u8>, CheckpointError> {
-        let mut parts = Vec::with_capacity(self.tensors.len());
-        for (name, t) in self.tensors.iter() {
-            let flat = t.flatten_all()?.to_device(&Device::Cpu)?;
-            let mut bytes = Vec::with_capacity(t.elem_count() * dtype.size_in_bytes());
-            let (kind, bytes) = if dtype == DType::BF16 {
-                for v in flat.to_vec1::<f32>()? {
-                    bytes.extend_from_slice(&bf16_bits(v).to_le_bytes());
-                }
-                (Dtype::BF16, bytes)
-            } else {
-                for v in flat.to_vec1::<f32>()? {
-                    bytes.extend_from_slice(&v.to_le_bytes());
-                }
-                (Dtype::F32, bytes)
-            };
-            parts.push((name.as_str(), kind, t.dims().to_vec(), bytes));
-        }
-        let views = parts
-            .iter()
-            .map(|(name, kind, shape, bytes)| Ok((*name, TensorView::new(*kind, shape.clone(), bytes)?)))
-            .collect::<Result<Vec<_>, safetensors::SafeTensorError>>()?;
-        // `transformers` refuses files without this entry. One entry only: the map's order cannot vary.
-        let info = HashMap::from([("format".to_owned(), "pt".to_owned())]);
-        Ok(safetensors::serialize(views, Some(info))?)
+        let mut files = BTreeMap::new();
+        let dtype = if dtype == DType::BF16 { Dtype::BF16 } else { Dtype::F32 };
+        self.write(&FileLayout::single(self.shapes().len()), dtype, &mut files)?;
+        Ok(files.remove(SINGLE_FILE).unwrap_or_default())
     }
 
-    /// All tensors in the order of the forward pass.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Tensor)> {
-        self.tensors.iter().map(|(n, t)| (n.as_str(), t))
-    }
-
-    /// Refuses weights with a NaN or an infinity.
+    /// Copies of all tensors in f32 on the CPU, in the order of the forward pass, with adapters merged.
     ///
     /// # Errors
-    /// `NonFinite` naming the first such tensor, `Tensor` if the values cannot be read from the device.
-    pub(crate) fn check_finite(&self) -> Result<(), CheckpointError> {
-        for (name, t) in self.tensors.iter() {
-            let values = t.flatten_all()?.to_device(&Device::Cpu)?;
-            if !with_f32(&values, "weights", |v| Ok(v.iter().all(|v| v.is_finite())))? {
-                return Err(CheckpointError::NonFinite { name: name.clone() });
-            }
+    /// As [`Weights::to_safetensors`].
+    pub fn tensors(&self) -> Result<Vec<(String, Tensor)>, CheckpointError> {
+        let mut tensors = Vec::new();
+        for (i, (name, _)) in self.shapes().into_iter().enumerate() {
+            tensors.push((name.to_owned(), self.merged(i)?.to_tensor(&Device::Cpu)?));
         }
-        Ok(())
+        self.check_files()?;
+        Ok(tensors)
+    }
+
+    /// The tensors of a base that lies in memory, in the order of the forward pass.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Tensor)> {
+        let tensors = if let Source::Memory(tensors) = &self.base.source { tensors.as_slice() } else { &[] };
+        tensors.iter().map(|(n, t)| (n.as_str(), t))
+    }
+
+    /// Names and shapes of the base's tensors.
+    fn shapes(&self) -> Vec<(&str, &[usize])> {
+        match &self.base.source {
+            Source::Memory(tensors) => tensors.iter().map(|(name, t)| (name.as_str(), t.dims())).collect(),
+            Source::Files { tensors, .. } => tensors.iter().map(|(name, t)| (name.as_str(), &*t.shape)).collect(),
+        }
     }
 
     /// Checks names, order and shapes against a configuration.
     pub(crate) fn check(&self, cfg: &LlamaConfig) -> Result<(), CheckpointError> {
-        let shapes = cfg.tensor_shapes();
-        for (i, (name, expected)) in shapes.iter().enumerate() {
-            match self.tensors.get(i) {
-                Some((n, t)) if n == name && t.dims() == expected.as_slice() => {}
-                Some((n, t)) if n == name => {
-                    return Err(CheckpointError::Shape {
-                        name: name.clone(),
-                        expected: expected.clone(),
-                        got: t.dims().to_vec(),
-                    });
-                }
-                _ => return Err(CheckpointError::MissingTensor { name: name.clone(), expected: expected.clone() }),
+        let mut own = self.shapes().into_iter();
+        for (name, expected) in cfg.tensor_shapes() {
+            match own.next().filter(|(its_name, _)| *its_name == name) {
+                Some((_, got)) if got == expected => {}
+                Some((_, got)) => return Err(CheckpointError::Shape { name, expected, got: got.to_vec() }),
+                None => return Err(CheckpointError::MissingTensor { name, expected }),
             }
         }
-        match self.tensors.get(shapes.len()) {
-            Some((name, _)) => Err(CheckpointError::UnexpectedTensor { name: name.clone() }),
-            None => Ok(()),
+        own.next().map_or(Ok(()), |(name, _)| Err(CheckpointError::UnexpectedTensor { name: name.to_owned() }))
+    }
+
+    /// Checks that no file has changed. Call it after reading values, and before using them.
+    pub(crate) fn check_files(&self) -> Result<(), CheckpointError> {
+        match &self.base.source {
+            Source::Memory(_) => Ok(()),
+            Source::Files { files, .. } => files.check(),
         }
     }
 
-    /// The tensor at a place of the fixed order; `check` has run.
-    pub(crate) fn at(&self, index: usize) -> Result<&Tensor, CheckpointError> {
-        self.tensors
-            .get(index)
-            .map(|(_, t)| t)
-            .ok_or_else(|| CheckpointError::MissingTensor { name: format!("#{index}"), expected: Vec::new() })
+    /// The base's fused parameters, in the order of [`fused_spans`].
+    pub(crate) fn params(&self, cfg: &LlamaConfig) -> Result<Vec<Param>, CheckpointError> {
+        self.check(cfg)?;
+        let mut places = 0..;
+        fused_spans(cfg).into_iter().map(|span| self.stacked(places.by_ref().take(span))).collect()
+    }
+
+    /// The base's tensors at some places of the fixed order as one parameter.
+    fn stacked(&self, places: impl IntoIterator<Item = usize>) -> Result<Param, CheckpointError> {
+        let part = |i: usize| match &self.base.source {
+            Source::Memory(tensors) => Part::host(&tensors[i].1),
+            Source::Files { tensors, .. } => Ok(Part::Stored(tensors[i].1.clone())),
+        };
+        Ok(Param::new(places.into_iter().map(part).collect::<candle_core::Result<_>>()?, self.base.rounds))
+    }
+
+    /// The tensor at a place of the fixed order, with its adapter merged.
+    fn merged(&self, place: usize) -> Result<Param, CheckpointError> {
+        let base = self.stacked([place])?;
+        Ok(match self.adapters() {
+            Some(adapters) => adapters.merge(self.shapes()[place].0, base)?,
+            None => base,
+        })
     }
 }
 
@@ -288,6 +370,11 @@ pub(crate) fn bf16_bits(v: f32) -> u16 {
     }
     let round = 0x7fff + ((bits >> 16) & 1);
     (bits.wrapping_add(round) >> 16) as u16
+}
+
+/// `v` rounded to bf16, as f32.
+pub(crate) fn round_to_bf16(v: f32) -> f32 {
+    f32::from_bits(u32::from(bf16_bits(v)) << 16)
 }
 
 #[cfg(test)]

@@ -277,7 +277,7 @@ fn only_adapted_matrices_change_and_the_loss_falls() {
     let first = t.supervised_step(&samples).unwrap().loss;
     let last = (0..40).map(|_| t.supervised_step(&samples).unwrap().loss).last().unwrap();
     assert!(last < 0.6 * first, "the loss went from {first} to {last}");
-    for ((name, new), (_, old)) in t.weights().unwrap().iter().zip(base.iter()) {
+    for ((name, new), (_, old)) in t.weights().unwrap().tensors().unwrap().iter().zip(base.iter()) {
         let host = |t: &candle_core::Tensor| t.flatten_all().unwrap().to_vec1::<f32>().unwrap();
         let adapted = name.contains("q_proj") || name.contains("down_proj");
         assert_eq!(adapted, host(new) != host(old), "{name}");

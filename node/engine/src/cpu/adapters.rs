@@ -33,8 +33,8 @@ struct ModulePacks {
 }
 
 impl AdapterPacks {
-    /// Packs `values`, `A` and `B` of each module in turn, for a model of `params` fused parameters.
-    pub(crate) fn new(layout: &LoraLayout, values: &[Tensor], params: usize) -> Result<Self> {
+    /// Packs `values`, `A` and `B` of each module in turn.
+    pub(crate) fn new(layout: &LoraLayout, values: &[Tensor]) -> Result<Self> {
         let rank = layout.rank();
         let pack = |(m, v): (&crate::train::lora::AdaptedModule, &[Tensor])| {
             Ok(ModulePacks {
@@ -45,11 +45,7 @@ impl AdapterPacks {
             })
         };
         let modules = layout.modules.iter().zip(values.chunks_exact(2)).map(pack).collect::<Result<_>>()?;
-        let mut by_param = vec![0..0; params];
-        for (param, range) in layout.by_param() {
-            by_param[param] = range;
-        }
-        Ok(Self { scale: layout.scale(), rank, modules, by_param })
+        Ok(Self { scale: layout.scale(), rank, modules, by_param: layout.by_param.clone() })
     }
 }
 

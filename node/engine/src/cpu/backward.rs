@@ -1,12 +1,10 @@
 //! The backward pass: gradients of the trained parameters, from the loss's derivatives by the rows' log-probabilities
 //! and entropies.
 
-use candle_core::Result;
-
 use super::CpuModel;
 use super::adapters::{AdapterScratch, GradientSink};
 use super::forward::{Tape, logit_rows, sized};
-use super::model::{BackwardWeights, QkvExtra};
+use super::model::QkvExtra;
 use crate::kernels::attention_grad::packed_backward;
 use crate::kernels::logprob::logprob_entropy_grad;
 use crate::kernels::matmul::{Lhs, Packed};
@@ -44,27 +42,23 @@ impl CpuModel {
     /// entropy.
     ///
     /// `tape` comes from [`CpuModel::logprobs`] on the same batch.
-    ///
-    /// # Errors
-    /// Weights that are not f32 on the CPU.
     pub(crate) fn gradients(
         &self,
-        weights: &BackwardWeights,
         batch: &PackedSequences,
         tape: &mut Tape,
         g: &[f32],
         s: &mut BackwardScratch,
         sink: &mut GradientSink<'_>,
-    ) -> Result<()> {
+    ) {
         let (h, layers) = (self.hidden, self.layers.len());
         let (tokens, rows) = (batch.tokens.len(), batch.rows.len());
-        self.head_gradients(weights, batch, tape, g, s, sink.vocabulary(weights.head_index))?;
+        self.head_gradients(batch, tape, g, s, sink.vocabulary(self.head_index));
         // The rows' gradients pass the last norm and are added to those of their tokens.
         let d_rows = sized(&mut s.dh, rows * h);
         d_rows.fill(0.0);
         let (picked, d_picked) = (&tape.picked[..rows * h], &s.d_picked[..rows * h]);
         let normed = sized(&mut s.h, rows * h);
-        let d_norm = sink.vector(weights.last_norm_index, h, &mut s.adapters);
+        let d_norm = sink.vector(self.last_norm_index, h, &mut s.adapters);
         norm::backward(picked, &self.norm, d_picked, self.eps, d_rows, d_norm, normed);
         let dx = sized(&mut s.dx, tokens * h);
         dx.fill(0.0);
@@ -72,17 +66,15 @@ impl CpuModel {
             let target = &mut dx[row as usize * h..(row as usize + 1) * h];
             target.iter_mut().zip(d).for_each(|(t, &v)| *t += v);
         }
-        let per_layer = (weights.last_norm_index - 1) / layers;
         for l in (0..layers).rev() {
             self.recompute(l, batch, tape);
-            self.layer_gradients(l, weights, batch, tape, s, (1 + l * per_layer, sink))?;
+            self.layer_gradients(l, batch, tape, s, sink);
         }
-        let Some(d_embed) = sink.vocabulary(0) else { return Ok(()) };
+        let Some(d_embed) = sink.vocabulary(0) else { return };
         for (d, &id) in s.dx[..tokens * h].chunks_exact(h).zip(&batch.tokens) {
             let row = &mut d_embed[id as usize * h..(id as usize + 1) * h];
             row.iter_mut().zip(d).for_each(|(t, &v)| *t += v);
         }
-        Ok(())
     }
 
     /// Adds the output layer's gradient to `d_head`, if the layer is trained, and leaves the gradient of its input rows
@@ -91,13 +83,12 @@ impl CpuModel {
     /// Logits that were not kept are computed again, a few rows at a time.
     fn head_gradients(
         &self,
-        weights: &BackwardWeights,
         batch: &PackedSequences,
         tape: &mut Tape,
         g: &[f32],
         s: &mut BackwardScratch,
         mut d_head: Option<&mut [f32]>,
-    ) -> Result<()> {
+    ) {
         let (h, vocab, rows) = (self.hidden, self.vocab, batch.rows.len());
         let d_picked = sized(&mut s.d_picked, rows * h);
         let kept = !tape.logits.is_empty();
@@ -117,27 +108,25 @@ impl CpuModel {
                 logprob_entropy_grad(row, target.id as usize, target.scale, g);
             });
             let d_picked = &mut d_picked[first * h..(first + here) * h];
-            weights.mul(weights.head_index, logits, &mut s.weight, d_picked)?;
+            self.head.mul_back(logits, &mut s.weight, d_picked, false);
             if let Some(d_head) = &mut d_head {
                 add_weight_gradient(logits, vocab, part, h, &mut s.pack, d_head);
             }
         }
-        Ok(())
     }
 
-    /// Adds the gradients of one layer's parameters, which begin at `first`. `s.dx` is the residual stream's gradient
+    /// Adds the gradients of one layer's parameters. `s.dx` is the residual stream's gradient
     /// after the layer, and becomes the one before it.
     fn layer_gradients(
         &self,
         l: usize,
-        weights: &BackwardWeights,
         batch: &PackedSequences,
         tape: &Tape,
         s: &mut BackwardScratch,
-        (first, sink): (usize, &mut GradientSink<'_>),
-    ) -> Result<()> {
+        sink: &mut GradientSink<'_>,
+    ) {
         let at = tape.place(l);
-        let [norm1, qkv, output, norm2, gate_up, down, extra] = std::array::from_fn(|i| first + i);
+        let [norm1, qkv, output, norm2, gate_up, down, extra] = std::array::from_fn(|i| self.layers[l].first + i);
         let (layer, tokens, h, inner) = (&self.layers[l], batch.tokens.len(), self.hidden, self.inner);
         let (ql, width) = (self.shape.q_len(), self.shape.qkv_len());
         let dx = &mut s.dx[..tokens * h];
@@ -145,18 +134,18 @@ impl CpuModel {
         let normed = sized(&mut s.h, tokens * h);
 
         let dinner = sized(&mut s.dinner, tokens * inner);
-        weights.mul(down, dx, &mut s.weight, dinner)?;
+        layer.down.mul_back(dx, &mut s.weight, dinner, false);
         let dgate_up = sized(&mut s.dgate_up, tokens * 2 * inner);
         let activated = sized(&mut s.inner, tokens * inner);
         elementwise::swiglu_grad(&tape.gate_up[at][..tokens * 2 * inner], dinner, inner, dgate_up, activated);
         sink.matrix(down, (dx, h), (activated, inner), &mut s.pack, &mut s.adapters);
-        weights.mul(gate_up, dgate_up, &mut s.weight, dh)?;
+        layer.gate_up.mul_back(dgate_up, &mut s.weight, dh, false);
         let d_norm2 = sink.vector(norm2, h, &mut s.adapters);
         norm::backward(&tape.middle[at][..tokens * h], &layer.norm2, dh, self.eps, dx, d_norm2, normed);
         sink.matrix(gate_up, (dgate_up, 2 * inner), (normed, h), &mut s.pack, &mut s.adapters);
 
         let dmixed = sized(&mut s.dmixed, tokens * ql);
-        weights.mul(output, dx, &mut s.weight, dmixed)?;
+        layer.output.mul_back(dx, &mut s.weight, dmixed, false);
         sink.matrix(output, (dx, h), (&tape.mixed[at][..tokens * ql], ql), &mut s.pack, &mut s.adapters);
         let dqkv = sized(&mut s.dqkv, tokens * width);
         let projected = &tape.qkv[at][..tokens * width];
@@ -172,10 +161,9 @@ impl CpuModel {
             }
             QkvExtra::None => {}
         }
-        weights.mul(qkv, dqkv, &mut s.weight, dh)?;
+        layer.qkv.mul_back(dqkv, &mut s.weight, dh, false);
         let d_norm1 = sink.vector(norm1, h, &mut s.adapters);
         norm::backward(&tape.x[l][..tokens * h], &layer.norm1, dh, self.eps, dx, d_norm1, normed);
         sink.matrix(qkv, (dqkv, width), (normed, h), &mut s.pack, &mut s.adapters);
-        Ok(())
     }
 }

@@ -2,22 +2,22 @@
 
 use std::sync::Arc;
 
-use candle_core::{Result, Tensor};
 use half::bf16;
 
 use super::forward::sized;
 use crate::config::{Architecture, LlamaConfig};
+use crate::error::CheckpointError;
 use crate::infer::WeightFormat;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::matmul::{Lhs, Packed, reduction_blocks};
 use crate::kernels::rope::RopeTable;
 use crate::kernels::rounded::Rounded;
 use crate::kernels::{elementwise, norm};
-use crate::params::{attention_shape, check_count, head_index, last_norm_index, layer_params, norm_eps};
-use crate::tensors::with_f32;
+use crate::params::{attention_shape, head_index, last_norm_index, layer_starts, norm_eps};
+use crate::weights::{Form, Param, Weights, interned};
 
 /// Extras of the q, k and v projections besides their matrix.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum QkvExtra {
     /// No extras (Llama).
     None,
@@ -32,17 +32,25 @@ pub(crate) enum QkvExtra {
 pub(crate) enum Matrix {
     /// The weights unchanged.
     F32(Arc<Packed>),
-    /// The weights unchanged in half the memory, as each is a bf16 number. For generation, which reads all weights for
-    /// each token.
+    /// The weights unchanged in half the memory, as each is a bf16 number.
     Bf16(Arc<Rounded<bf16>>),
     /// Rounded weights; for generation only.
     Q8(Arc<Rounded<i8>>),
+    Adapted(Arc<Adapted>),
+}
+
+/// `W + up · down`, which is never formed: see [`crate::train::lora::Adapters::factors`].
+#[derive(Debug)]
+pub(crate) struct Adapted {
+    base: Matrix,
+    down: Matrix,
+    up: Matrix,
 }
 
 /// The form in which matrices are held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holding {
-    /// For products with many rows.
+    /// For weights that are updated where they lie.
     F32,
     /// bf16 if every weight is a bf16 number, as in most published checkpoints; else f32.
     Exact,
@@ -63,18 +71,69 @@ impl From<WeightFormat> for Holding {
 
 impl Holding {
     /// Whether these weights are held in bf16.
-    pub(crate) fn is_bf16(self, weights: &[f32]) -> bool {
-        self == Self::Bf16 || self == Self::Exact && weights.iter().all(|v| v.to_bits() & 0xffff == 0)
+    pub(crate) fn is_bf16(self, param: &Param) -> bool {
+        self == Self::Bf16 || self == Self::Exact && param.is_bf16()
     }
 }
 
 impl Matrix {
+    /// Packs a matrix. Rows are rounded one by one, so fusing changes nothing.
+    fn new(param: &Param, holding: Holding) -> Self {
+        let (n, k) = (param.dims()[0], param.dims()[1]);
+        let read = |start: usize, out: &mut [f32]| param.read(start, out);
+        match holding {
+            Holding::Q8 => Self::Q8(Rounded::from_reader(n, k, read).into()),
+            _ if holding.is_bf16(param) => Self::Bf16(interned(Rounded::from_reader(n, k, read))),
+            _ => Self::F32(interned(Packed::from_reader(n, k, read))),
+        }
+    }
+
+    /// `(n, k)`.
+    fn dims(&self) -> (usize, usize) {
+        match self {
+            Self::F32(w) => w.weight_dims(),
+            Self::Bf16(w) => w.weight_dims(),
+            Self::Q8(w) => w.weight_dims(),
+            Self::Adapted(w) => w.base.dims(),
+        }
+    }
+
     /// `out [m, n] = lhs [m, k] · W^T`, or `out += …` if `accumulate`.
     pub(crate) fn mul(&self, lhs: Lhs<'_>, out: &mut [f32], accumulate: bool) {
         match self {
             Self::F32(w) => w.mul(lhs, out, accumulate),
             Self::Bf16(w) => w.mul(lhs, out, accumulate),
             Self::Q8(w) => w.mul(lhs, out, accumulate),
+            Self::Adapted(w) => {
+                w.base.mul(lhs, out, accumulate);
+                let (n, rank) = w.up.dims();
+                let mut projected = vec![0f32; out.len() / n * rank];
+                w.down.mul(lhs, &mut projected, false);
+                w.up.mul(Lhs::rows(&projected, rank), out, true);
+            }
+        }
+    }
+
+    /// The gradient of a product's input: `out [m, k] = g [m, n] · W`, or `out += …` if `accumulate`.
+    ///
+    /// `W` is transposed into `pack` when its turn comes: transposed beforehand it would be another copy of the model.
+    pub(crate) fn mul_back(&self, g: &[f32], pack: &mut Packed, out: &mut [f32], accumulate: bool) {
+        let (n, k) = self.dims();
+        if let Self::Adapted(w) = self {
+            w.base.mul_back(g, pack, out, accumulate);
+            let mut returned = vec![0f32; out.len() / k * w.down.dims().0];
+            w.up.mul_back(g, pack, &mut returned, false);
+            return w.down.mul_back(&returned, pack, out, true);
+        }
+        for block @ (first, _) in reduction_blocks(n) {
+            match self {
+                Self::F32(w) => pack.repack_transposed((w.panels(), k), block, |v| v),
+                Self::Bf16(w) => {
+                    pack.repack_transposed((w.codes(), k), block, |v| f32::from_bits(u32::from(v.to_bits()) << 16));
+                }
+                Self::Q8(_) | Self::Adapted(_) => unreachable!("a trainer holds its weights exactly"),
+            }
+            pack.mul(Lhs { data: &g[first..], row_stride: n, k_stride: 1 }, out, accumulate || first > 0);
         }
     }
 
@@ -84,13 +143,16 @@ impl Matrix {
             Self::F32(w) => w.column(row, out),
             Self::Bf16(w) => w.row(row, out),
             Self::Q8(w) => w.row(row, out),
+            Self::Adapted(_) => unreachable!("embeddings have no adapters"),
         }
     }
 }
 
 /// One decoder layer; `qkv` and `gate_up` are the fused matrices.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CpuLayer {
+    /// Index of its first fused parameter.
+    pub(crate) first: usize,
     pub(crate) norm1: Vec<f32>,
     pub(crate) qkv: Matrix,
     pub(crate) output: Matrix,
@@ -136,7 +198,7 @@ impl CpuLayer {
 }
 
 /// A model that the CPU kernels can run; generation, scoring and training share it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CpuModel {
     pub(crate) shape: AttentionShape,
     pub(crate) rope: Arc<RopeTable>,
@@ -149,111 +211,75 @@ pub(crate) struct CpuModel {
     pub(crate) layers: Vec<CpuLayer>,
     pub(crate) norm: Vec<f32>,
     pub(crate) head: Matrix,
-}
-
-/// The weights for products with gradients, `g [rows, out] · W [out, in]`. A matrix is packed when its turn comes, into
-/// a buffer that a cache holds: packed beforehand they would be another copy of the model.
-#[derive(Debug)]
-pub(crate) struct BackwardWeights {
-    params: Vec<Tensor>,
-    /// Index of the last norm among them.
+    /// Index of the last norm among the fused parameters.
     pub(crate) last_norm_index: usize,
     /// Index of the output layer: 0, the embeddings, if tied.
     pub(crate) head_index: usize,
-}
-
-/// A fused matrix packed for the forward product. Rows are rounded one by one, so fusing changes nothing.
-fn forward_pack(t: &Tensor, holding: Holding) -> Result<Matrix> {
-    let (n, k) = t.dims2()?;
-    with_f32(t, "weights", |w| {
-        Ok(match holding {
-            Holding::Q8 => Matrix::Q8(Rounded::from_weight(w, n, k).into()),
-            _ if holding.is_bf16(w) => Matrix::Bf16(Rounded::from_weight(w, n, k).into()),
-            _ => Matrix::F32(Packed::from_weight(w, n, k).into()),
-        })
-    })
-}
-
-fn vector(t: &Tensor) -> Result<Vec<f32>> {
-    with_f32(t, "weights", |w| Ok(w.to_vec()))
+    /// The model without the adapters, which others find through [`Weights::shared`] as long as it is held.
+    _base: Option<Arc<Self>>,
 }
 
 impl CpuModel {
-    /// Packs fused parameters, in the order of [`crate::params::fused_spans`]; about one copy of the model.
-    pub(crate) fn new(cfg: &LlamaConfig, params: &[Tensor], rope: Arc<RopeTable>) -> Result<Self> {
-        Self::holding(cfg, params, rope, Holding::F32)
-    }
-
-    /// Packs the parameters for generation, with matrices and embeddings in `format`. In Q8_0 they take a bit more than
-    /// a quarter of a copy, in bf16 half of one, as in f32 if every weight is a bf16 number.
-    pub(crate) fn for_generation(
+    /// The model of `weights`. The base is packed unless a clone of `weights` has that already, and only then is `rope`
+    /// called. Adapters are held exactly, whatever `holding` says.
+    pub(crate) fn of(
         cfg: &LlamaConfig,
-        params: &[Tensor],
-        rope: Arc<RopeTable>,
-        format: WeightFormat,
-    ) -> Result<Self> {
-        Self::holding(cfg, params, rope, format.into())
+        weights: &Weights,
+        holding: Holding,
+        rope: impl FnOnce() -> Arc<RopeTable>,
+    ) -> Result<Arc<Self>, CheckpointError> {
+        let pack = || Ok(Self::pack(cfg, &weights.params(cfg)?, holding, rope()));
+        let base = weights.shared(cfg, Form::Cpu(holding), pack)?;
+        let Some(adapters) = weights.adapters() else { return Ok(base) };
+        let mut model = Self { _base: Some(Arc::clone(&base)), ..(*base).clone() };
+        for layer in &mut model.layers {
+            let CpuLayer { first, qkv, output, gate_up, down, .. } = layer;
+            for (place, matrix) in [(1, qkv), (2, output), (4, gate_up), (5, down)] {
+                let Some(factors) = adapters.factors(*first + place, matrix.dims().0)? else { continue };
+                let [down, up] = factors.map(|factor| Matrix::new(&factor, Holding::Exact));
+                *matrix = Matrix::Adapted(Arc::new(Adapted { base: matrix.clone(), down, up }));
+            }
+        }
+        Ok(Arc::new(model))
     }
 
-    fn holding(cfg: &LlamaConfig, params: &[Tensor], rope: Arc<RopeTable>, holding: Holding) -> Result<Self> {
-        check_count(cfg, params)?;
-        let layers = layer_params(cfg, params)
-            .map(|p| {
-                Ok(CpuLayer {
-                    norm1: vector(&p[0])?,
-                    qkv: forward_pack(&p[1], holding)?,
-                    output: forward_pack(&p[2], holding)?,
-                    norm2: vector(&p[3])?,
-                    gate_up: forward_pack(&p[4], holding)?,
-                    down: forward_pack(&p[5], holding)?,
-                    extra: match cfg.architecture {
-                        Architecture::Llama => QkvExtra::None,
-                        Architecture::Qwen2 => QkvExtra::Bias(vector(&p[6])?),
-                        Architecture::Qwen3 => QkvExtra::HeadNorms(vector(&p[6])?),
-                    },
-                })
-            })
-            .collect::<Result<_>>()?;
-        let head = forward_pack(&params[head_index(cfg)], holding)?;
-        let embeddings = if head_index(cfg) == 0 { head.clone() } else { forward_pack(&params[0], holding)? };
-        Ok(Self {
+    /// Packs fused parameters, in the order of [`crate::params::fused_spans`].
+    fn pack(cfg: &LlamaConfig, params: &[Param], holding: Holding, rope: Arc<RopeTable>) -> Self {
+        let matrix = |i: usize| Matrix::new(&params[i], holding);
+        let layer = |first: usize| CpuLayer {
+            first,
+            norm1: params[first].to_vec(),
+            qkv: matrix(first + 1),
+            output: matrix(first + 2),
+            norm2: params[first + 3].to_vec(),
+            gate_up: matrix(first + 4),
+            down: matrix(first + 5),
+            extra: match cfg.architecture {
+                Architecture::Llama => QkvExtra::None,
+                Architecture::Qwen2 => QkvExtra::Bias(params[first + 6].to_vec()),
+                Architecture::Qwen3 => QkvExtra::HeadNorms(params[first + 6].to_vec()),
+            },
+        };
+        let (embeddings, last_norm_index, head_index) = (matrix(0), last_norm_index(cfg), head_index(cfg));
+        Self {
             shape: attention_shape(cfg),
             rope,
             eps: norm_eps(cfg),
             hidden: cfg.hidden_size,
             inner: cfg.intermediate_size,
             vocab: cfg.vocab_size,
+            head: if head_index == 0 { embeddings.clone() } else { matrix(head_index) },
             embeddings,
-            layers,
-            norm: vector(&params[last_norm_index(cfg)])?,
-            head,
-        })
+            layers: layer_starts(cfg).map(layer).collect(),
+            norm: params[last_norm_index].to_vec(),
+            last_norm_index,
+            head_index,
+            _base: None,
+        }
     }
-}
 
-impl CpuModel {
     /// The embedding of a token into `out [hidden]`.
     pub(crate) fn embed(&self, token: u32, out: &mut [f32]) {
         self.embeddings.row(token as usize, out);
-    }
-}
-
-impl BackwardWeights {
-    /// Shares the fused parameters `params`.
-    pub(crate) fn new(cfg: &LlamaConfig, params: Vec<Tensor>) -> Result<Self> {
-        check_count(cfg, &params)?;
-        Ok(Self { params, last_norm_index: last_norm_index(cfg), head_index: head_index(cfg) })
-    }
-
-    /// `out [rows, in] = g [rows, out] · W` for the matrix at `param`.
-    pub(crate) fn mul(&self, param: usize, g: &[f32], pack: &mut Packed, out: &mut [f32]) -> Result<()> {
-        let (n, k) = self.params[param].dims2()?;
-        with_f32(&self.params[param], "weights", |w| {
-            for (first, rows) in reduction_blocks(n) {
-                pack.repack_rows(&w[first * k..(first + rows) * k], rows, k);
-                pack.mul(Lhs { data: &g[first..], row_stride: n, k_stride: 1 }, out, first > 0);
-            }
-            Ok(())
-        })
     }
 }

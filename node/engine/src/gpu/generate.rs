@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 use super::Gpu;
+use super::adapters::GpuAdapters;
 use super::layer::{Activations, Lists, fit, list};
 use super::matrix::written;
 use super::model::GpuModel;
@@ -64,6 +65,8 @@ impl Blocks for Pages {
 pub(crate) struct GpuRunner<G: Gpu> {
     gpu: Arc<G>,
     pub(crate) model: Arc<GpuModel<G::Memory>>,
+    /// None at first. Replace them together with the model, as remembered prefixes depend on both.
+    pub(crate) adapters: GpuAdapters<G::Memory>,
     pub(crate) slots: Slots<Pages>,
     /// Each layer's keys and values, `[pages · 16, k | v]`.
     caches: Vec<G::Memory>,
@@ -93,6 +96,7 @@ impl<G: Gpu> GpuRunner<G> {
         room: Room,
     ) -> Result<Self, GpuError> {
         Ok(Self {
+            adapters: GpuAdapters::new(&*gpu, &model, None)?,
             model,
             slots: Slots::new(Pages::default(), slots, room),
             caches: Vec::new(),
@@ -245,11 +249,12 @@ impl<G: Gpu> GpuRunner<G> {
         let (gpu, model, lists) = (&*self.gpu, &*self.model, &self.lists);
         fit(gpu, &mut self.x, lists.rows * model.hidden)?;
         self.activations.fit(gpu, model, lists.rows)?;
+        self.adapters.fit(gpu, lists.rows)?;
         let (x, a, rows) = (&self.x, &self.activations, lists.rows);
         let mut ops = Vec::with_capacity(12 * model.layers);
         model.embed(&lists.ids, rows, x, &mut ops);
         for (l, cache) in self.caches.iter().enumerate() {
-            let layer = model.layer(l);
+            let layer = model.layer(l, &self.adapters);
             model.attend(&layer, x, lists, a, cache, &mut ops);
             layer.output.product(&a.mixed, None, rows, true, x, &mut ops);
             model.feed_forward(&layer, x, rows, a, &mut ops);

@@ -4,15 +4,14 @@
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::{Arc, Weak};
 
-use candle_core::Tensor;
 use starling_protocol::Hash;
 
 use super::model::GpuModel;
 use super::vulkan::{Vulkan, VulkanMemory};
 use crate::config::LlamaConfig;
-use crate::error::GpuError;
-use crate::par;
-use crate::tensors::with_f32;
+use crate::cpu::model::Holding;
+use crate::error::{CheckpointError, GpuError};
+use crate::weights::Weights;
 
 type Model = GpuModel<VulkanMemory>;
 
@@ -21,7 +20,7 @@ static MODELS: Mutex<Vec<ResidentModel>> = Mutex::new(Vec::new());
 struct ResidentModel {
     /// [`Vulkan::shared`]: sampler and trainer are two users of one GPU.
     gpu: Weak<Mutex<Option<GpuError>>>,
-    /// Of the configuration and all values.
+    /// Of the configuration, all values and their rounding.
     hash: Hash,
     model: Weak<Model>,
 }
@@ -33,19 +32,11 @@ fn models() -> MutexGuard<'static, Vec<ResidentModel>> {
     models
 }
 
-/// What a model with these fused parameters is known by. Runs in the caller's pool.
-pub(crate) fn hash(cfg: &LlamaConfig, params: &[Tensor]) -> Result<Hash, GpuError> {
-    let hashes: Vec<Mutex<candle_core::Result<Hash>>> =
-        params.iter().map(|_| Mutex::new(Ok(Hash::default()))).collect();
-    par::for_each(params.len(), |i| {
-        let hash = with_f32(&params[i], "weights", |w| Ok(Hash::of(bytemuck::cast_slice(w))));
-        *hashes[i].lock() = hash;
-    });
-    let mut all = format!("{cfg:?}").into_bytes();
-    for hash in hashes {
-        all.extend_from_slice(hash.into_inner()?.as_bytes());
-    }
-    Ok(Hash::of(&all))
+/// What the base of `weights` is known by when it is held this way. Runs in the caller's pool.
+pub(crate) fn hash(cfg: &LlamaConfig, weights: &Weights, holding: Holding) -> Result<Hash, CheckpointError> {
+    // Both compute with the same values.
+    let holding = if holding == Holding::F32 { Holding::Exact } else { holding };
+    Ok(Hash::of(&[format!("{cfg:?} {holding:?}").as_bytes(), weights.base_hash(cfg)?.as_bytes()].concat()))
 }
 
 /// Whether a GPU has any model that others may share.

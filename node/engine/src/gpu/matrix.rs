@@ -1,6 +1,5 @@
 //! Weight matrices, and numbers of their shape, in a device's memory.
 
-use candle_core::Tensor;
 use half::bf16;
 
 use super::Gpu;
@@ -10,19 +9,19 @@ use crate::cpu::model::Holding;
 use crate::error::GpuError;
 use crate::kernels::matmul::{PANEL, Packed};
 use crate::kernels::rounded::Rounded;
-use crate::tensors::with_f32;
+use crate::weights::Param;
 
 /// Most words that are read at once: 64 MiB.
 const READ_WORDS: usize = 16 << 20;
 
 /// The layout in which a device holds a tensor.
-fn layout_of(t: &Tensor, holding: Holding) -> Result<Layout, GpuError> {
-    Ok(match holding {
-        _ if t.rank() != 2 => Layout::Rows,
+fn layout_of(t: &Param, holding: Holding) -> Layout {
+    match holding {
+        _ if t.dims().len() != 2 => Layout::Rows,
         Holding::Q8 => Layout::Q8,
-        _ if with_f32(t, "weights", |w| Ok(holding.is_bf16(w)))? => Layout::Bf16,
+        _ if holding.is_bf16(t) => Layout::Bf16,
         _ => Layout::F32,
-    })
+    }
 }
 
 /// New memory with these words.
@@ -33,17 +32,14 @@ pub(crate) fn written<G: Gpu>(gpu: &G, words: &[u32]) -> Result<G::Memory, GpuEr
 }
 
 /// The words of some rows, or of a vector.
-fn words_of(t: &Tensor, first: usize, rows: usize, inner: usize, layout: Layout) -> Result<Vec<u32>, GpuError> {
-    let part = if layout == Layout::Rows { t.clone() } else { t.narrow(0, first, rows)? };
-    let words = with_f32(&part, "weights", |w| {
-        Ok(match layout {
-            Layout::Rows => bytemuck::cast_slice(w).to_vec(),
-            Layout::F32 => bytemuck::cast_slice(Packed::from_weight(w, rows, inner).panels()).to_vec(),
-            Layout::Bf16 => Rounded::<bf16>::from_weight(w, rows, inner).to_words(),
-            Layout::Q8 => Rounded::<i8>::from_weight(w, rows, inner).to_words(),
-        })
-    })?;
-    Ok(words)
+fn words_of(t: &Param, first: usize, rows: usize, inner: usize, layout: Layout) -> Vec<u32> {
+    let read = |start: usize, out: &mut [f32]| t.read(first * inner + start, out);
+    match layout {
+        Layout::Rows => bytemuck::cast_slice(&t.to_vec()).to_vec(),
+        Layout::F32 => bytemuck::cast_slice(Packed::from_reader(rows, inner, read).panels()).to_vec(),
+        Layout::Bf16 => Rounded::<bf16>::from_reader(rows, inner, read).to_words(),
+        Layout::Q8 => Rounded::<i8>::from_reader(rows, inner, read).to_words(),
+    }
 }
 
 /// A weight matrix `W [columns, inner]`, or a vector as its single row, in parts that the device's buffers can hold.
@@ -58,9 +54,9 @@ pub(crate) struct Matrix<M> {
 
 impl Matrix<Vec<u32>> {
     /// Packs a matrix or a vector in main memory, for a device with buffers of up to `longest` words.
-    pub(crate) fn pack(longest: usize, t: &Tensor, holding: Holding) -> Result<Self, GpuError> {
-        let layout = layout_of(t, holding)?;
-        Self::made(longest, t.dims(), layout, |first, rows, inner| words_of(t, first, rows, inner, layout))
+    pub(crate) fn pack(longest: usize, t: &Param, holding: Holding) -> Result<Self, GpuError> {
+        let layout = layout_of(t, holding);
+        Self::made(longest, t.dims(), layout, |first, rows, inner| Ok(words_of(t, first, rows, inner, layout)))
     }
 }
 
@@ -72,10 +68,10 @@ impl<M> Matrix<M> {
     }
 
     /// Copies a matrix or a vector to the device.
-    pub(crate) fn load<G: Gpu<Memory = M>>(gpu: &G, t: &Tensor, holding: Holding) -> Result<Self, GpuError> {
-        let layout = layout_of(t, holding)?;
+    pub(crate) fn load<G: Gpu<Memory = M>>(gpu: &G, t: &Param, holding: Holding) -> Result<Self, GpuError> {
+        let layout = layout_of(t, holding);
         Self::made(gpu.longest(), t.dims(), layout, |first, rows, inner| {
-            written(gpu, &words_of(t, first, rows, inner, layout)?)
+            written(gpu, &words_of(t, first, rows, inner, layout))
         })
     }
 
@@ -194,17 +190,18 @@ impl<M> Matrix<M> {
         ops.extend(self.tables().map(|weight| Op::Product { x, weight, bias, rows, columns, add, out }));
     }
 
-    /// Adds the gradient of a product's input, `out [rows, inner] = g · W`, to `ops`. `g [rows, columns]` may be wider than
-    /// `W` has rows; theirs begin at `first`.
+    /// Adds the gradient of a product's input, `out [rows, inner] = g · W`, or `out += …` if `add`, to `ops`.
+    /// `g [rows, columns]` may be wider than `W` has rows; theirs begin at `first`.
     pub(crate) fn inputs_back<'a>(
         &'a self,
         (g, columns, first): (&'a M, usize, usize),
         rows: usize,
+        add: bool,
         out: &'a M,
         ops: &mut Vec<Op<'a, M>>,
     ) {
         ops.extend(self.tables().map(|weight| {
-            let (add, weight) = (weight.first > 0, Table { first: first + weight.first, ..weight });
+            let (add, weight) = (add || weight.first > 0, Table { first: first + weight.first, ..weight });
             Op::InputsBack { g, columns, weight, rows, add, out }
         }));
     }

@@ -10,6 +10,7 @@
 //!
 //! A back end implements [`Gpu`]. It knows rows, places and paths, and nothing of requests.
 
+pub(crate) mod adapters;
 pub(crate) mod cases;
 mod cases_back;
 pub(crate) mod generate;

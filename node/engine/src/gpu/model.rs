@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use candle_core::Tensor;
-
 use super::Gpu;
+use super::adapters::{GpuAdapters, Linear};
 use super::matrix::Matrix;
 use super::ops::{Memory, Op};
 use crate::config::{Architecture, LlamaConfig};
@@ -12,24 +11,23 @@ use crate::cpu::model::Holding;
 use crate::error::GpuError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
-use crate::params::{
-    attention_shape, check_count, head_index, last_norm_index, norm_eps, params_per_layer, rope_table,
-};
+use crate::params::{attention_shape, head_index, last_norm_index, norm_eps, params_per_layer, rope_table};
+use crate::weights::Param;
 
 /// One decoder layer; `qkv` and `gate_up` are the fused matrices.
 pub(crate) struct Layer<'a, M> {
     /// Index of its first parameter.
     pub(crate) first: usize,
     pub(crate) norm1: &'a M,
-    pub(crate) qkv: &'a Matrix<M>,
+    pub(crate) qkv: Linear<'a, M>,
     /// Of q, k and v (Qwen2).
     pub(crate) bias: Option<&'a M>,
     /// Of q's heads and of k's (Qwen3).
     pub(crate) head_norms: Option<&'a M>,
-    pub(crate) output: &'a Matrix<M>,
+    pub(crate) output: Linear<'a, M>,
     pub(crate) norm2: &'a M,
-    pub(crate) gate_up: &'a Matrix<M>,
-    pub(crate) down: &'a Matrix<M>,
+    pub(crate) gate_up: Linear<'a, M>,
+    pub(crate) down: Linear<'a, M>,
 }
 
 /// All weights, with what else a pass needs to know.
@@ -57,7 +55,7 @@ impl GpuModel<Vec<u32>> {
     pub(crate) fn pack(
         longest: usize,
         cfg: &LlamaConfig,
-        params: &[Tensor],
+        params: &[Param],
         holding: Holding,
     ) -> Result<Self, GpuError> {
         Self::made(cfg, params, |t| Matrix::pack(longest, t, holding))
@@ -65,16 +63,11 @@ impl GpuModel<Vec<u32>> {
 }
 
 impl<M> GpuModel<M> {
-    /// Copies fused parameters to the device. A matrix whose values are all bf16 numbers takes half the memory.
-    pub(crate) fn new<G: Gpu<Memory = M>>(gpu: &G, cfg: &LlamaConfig, params: &[Tensor]) -> Result<Self, GpuError> {
-        Self::holding(gpu, cfg, params, Holding::Exact)
-    }
-
-    /// [`GpuModel::new`] in another format.
-    pub(crate) fn holding<G: Gpu<Memory = M>>(
+    /// Copies fused parameters to the device, one after the other.
+    pub(crate) fn new<G: Gpu<Memory = M>>(
         gpu: &G,
         cfg: &LlamaConfig,
-        params: &[Tensor],
+        params: &[Param],
         holding: Holding,
     ) -> Result<Self, GpuError> {
         Self::made(cfg, params, |t| Matrix::load(gpu, t, holding))
@@ -82,10 +75,9 @@ impl<M> GpuModel<M> {
 
     fn made(
         cfg: &LlamaConfig,
-        params: &[Tensor],
-        matrix: impl Fn(&Tensor) -> Result<Matrix<M>, GpuError>,
+        params: &[Param],
+        matrix: impl Fn(&Param) -> Result<Matrix<M>, GpuError>,
     ) -> Result<Self, GpuError> {
-        check_count(cfg, params)?;
         Ok(Self {
             shape: attention_shape(cfg),
             rope: rope_table(cfg),
@@ -136,20 +128,20 @@ impl<M> GpuModel<M> {
         self.params.iter_mut().zip(new.params).try_for_each(|(old, new)| old.take(gpu, new))
     }
 
-    pub(crate) fn layer(&self, l: usize) -> Layer<'_, M> {
+    pub(crate) fn layer<'a>(&'a self, l: usize, adapters: &'a GpuAdapters<M>) -> Layer<'a, M> {
         let first = 1 + l * self.params_per_layer;
         let param = |i: usize| &self.params[first + i];
         let extra = |architecture| (self.architecture == architecture).then(|| param(6).vector());
         Layer {
             first,
             norm1: param(0).vector(),
-            qkv: param(1),
+            qkv: adapters.on(self, first + 1),
             bias: extra(Architecture::Qwen2),
             head_norms: extra(Architecture::Qwen3),
-            output: param(2),
+            output: adapters.on(self, first + 2),
             norm2: param(3).vector(),
-            gate_up: param(4),
-            down: param(5),
+            gate_up: adapters.on(self, first + 4),
+            down: adapters.on(self, first + 5),
         }
     }
 

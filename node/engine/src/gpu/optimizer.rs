@@ -13,6 +13,7 @@ use crate::cpu::model::Holding;
 use crate::error::GpuError;
 use crate::train::gradients::Trained;
 use crate::train::optim::Scalars;
+use crate::weights::Param;
 
 /// Fused parameters in f32 with their gradients and AdamW's moments, all in one layout.
 pub(crate) struct Optimizer<M> {
@@ -34,12 +35,12 @@ impl<M: Memory> Optimizer<M> {
         moments: [&[Tensor]; 2],
     ) -> Result<Self, GpuError> {
         let load = |tensors: &[Tensor]| {
-            tensors.iter().map(|t| Matrix::load(gpu, t, Holding::F32)).collect::<Result<Vec<_>, _>>()
+            tensors.iter().map(|t| Matrix::load(gpu, &Param::of(t)?, Holding::F32)).collect::<Result<Vec<_>, _>>()
         };
         let [first, second] = moments;
         let mut optimizer = Self {
             model,
-            sink: Sink::new(gpu, Trained::Full(values), values.len())?,
+            sink: Sink::new(gpu, Trained::Full(values))?,
             moments: [load(first)?, load(second)?],
             squares: gpu.alloc(0)?,
         };

@@ -104,7 +104,8 @@ fn assert_planned(planned: usize, gpu: &Counting) {
 fn training_takes_what_is_planned_for_weights_optimizer_and_one_pass() {
     let (gpu, cfg) = (Counting::default(), config());
     let params = params(&cfg);
-    let model = Arc::new(GpuModel::holding(&gpu, &cfg, &params, Holding::F32).unwrap());
+    let model =
+        Arc::new(GpuModel::new(&gpu, &cfg, &varied_weights(&cfg, 5).params(&cfg).unwrap(), Holding::F32).unwrap());
     let mut optimizer = Optimizer::new(&gpu, Arc::clone(&model), &params, [&params, &params]).unwrap();
     assert_planned(plan::weights(&cfg) + plan::optimizer(&cfg), &gpu);
     let mut pass = GpuPass::new(&gpu, model).unwrap();
@@ -122,7 +123,7 @@ fn training_takes_what_is_planned_for_weights_optimizer_and_one_pass() {
 #[test]
 fn generation_takes_what_is_planned_for_weights_a_pass_and_pages() {
     let (gpu, cfg) = (Arc::new(Counting::default()), config());
-    let model = GpuModel::holding(&*gpu, &cfg, &params(&cfg), Holding::F32).unwrap();
+    let model = GpuModel::new(&*gpu, &cfg, &varied_weights(&cfg, 5).params(&cfg).unwrap(), Holding::F32).unwrap();
     let room = Room { running: 90, prefixes: 10 };
     let mut runner = GpuRunner::new(Arc::clone(&gpu), Arc::new(model), 12, room).unwrap();
     let tokens: Vec<u32> = (0..128).collect();

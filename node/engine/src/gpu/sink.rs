@@ -11,6 +11,7 @@ use super::ops::{Layout, Memory, Op, Table};
 use crate::cpu::model::Holding;
 use crate::error::GpuError;
 use crate::train::gradients::Trained;
+use crate::weights::Param;
 
 /// An adapter's factors with their gradients.
 pub(crate) struct Module<M> {
@@ -42,8 +43,8 @@ pub(crate) enum Sink<M> {
 }
 
 impl<M: Memory> Sink<M> {
-    /// Sums of zero for `subject`, whose model has `params` fused parameters.
-    pub(crate) fn new<G: Gpu<Memory = M>>(gpu: &G, subject: Trained<'_>, params: usize) -> Result<Self, GpuError> {
+    /// Sums of zero for `subject`.
+    pub(crate) fn new<G: Gpu<Memory = M>>(gpu: &G, subject: Trained<'_>) -> Result<Self, GpuError> {
         let Trained::Adapters { layout, values, .. } = subject else {
             let zeros = subject.values().iter().map(|p| Matrix::zeros(gpu, p.dims()));
             return Ok(Self::Full(zeros.collect::<Result<_, _>>()?));
@@ -53,20 +54,16 @@ impl<M: Memory> Sink<M> {
                 row: m.row,
                 outputs: m.outputs,
                 inputs: m.inputs,
-                down: Matrix::load(gpu, &v[0], Holding::F32)?,
-                up: Matrix::load(gpu, &v[1], Holding::F32)?,
+                down: Matrix::load(gpu, &Param::of(&v[0])?, Holding::F32)?,
+                up: Matrix::load(gpu, &Param::of(&v[1])?, Holding::F32)?,
                 d_down: gpu.alloc(v[0].elem_count())?,
                 d_up: gpu.alloc(v[1].elem_count())?,
             })
         };
         let modules = layout.modules.iter().zip(values.chunks_exact(2)).map(module);
-        let mut by_param = vec![0..0; params];
-        for (param, range) in layout.by_param() {
-            by_param[param] = range;
-        }
         Ok(Self::Adapters {
             modules: modules.collect::<Result<_, GpuError>>()?,
-            by_param,
+            by_param: layout.by_param.clone(),
             scale: layout.scale(),
             rank: layout.rank(),
             projected: gpu.alloc(0)?,
@@ -99,7 +96,7 @@ impl<M: Memory> Sink<M> {
             Self::Adapters { modules, by_param, rank, projected, returned, .. } => {
                 for m in &modules[by_param[param].clone()] {
                     m.down.product(x, None, rows, false, projected, ops);
-                    m.up.inputs_back((g, columns, m.row), rows, returned, ops);
+                    m.up.inputs_back((g, columns, m.row), rows, false, returned, ops);
                     let out = Table { data: &m.d_down, first: 0, rows: *rank, width: m.inputs, layout: Layout::Rows };
                     ops.push(Op::WeightsBack { g: returned, columns: *rank, x, rows, out });
                     let out =

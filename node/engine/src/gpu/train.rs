@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::Gpu;
+use super::adapters::GpuAdapters;
 use super::layer::{Activations, Lists, fit, list};
 use super::model::GpuModel;
 use super::ops::{Layout, Op, Table};
@@ -19,7 +20,9 @@ pub(super) const LOGITS_MAX: usize = 32 << 20;
 /// A model that is trained or asked for log-probabilities.
 pub(crate) struct GpuPass<'a, G: Gpu> {
     pub(super) gpu: &'a G,
-    pub(super) model: Arc<GpuModel<G::Memory>>,
+    pub(crate) model: Arc<GpuModel<G::Memory>>,
+    /// None at first.
+    pub(crate) adapters: GpuAdapters<G::Memory>,
     pub(super) lists: Lists<G::Memory>,
     pub(super) a: Activations<G::Memory>,
     /// The residual stream before each layer, and after the last.
@@ -49,9 +52,10 @@ pub(super) fn word(n: usize) -> u32 {
 
 impl<'a, G: Gpu> GpuPass<'a, G> {
     pub(crate) fn new(gpu: &'a G, model: impl Into<Arc<GpuModel<G::Memory>>>) -> Result<Self, GpuError> {
-        let (model, none) = (model.into(), || gpu.alloc(0));
+        let (model, none): (Arc<GpuModel<_>>, _) = (model.into(), || gpu.alloc(0));
         Ok(Self {
             gpu,
+            adapters: GpuAdapters::new(gpu, &model, None)?,
             lists: Lists::new(gpu, 1)?,
             a: Activations::new(gpu)?,
             x: (0..=model.layers).map(|_| none()).collect::<Result<_, _>>()?,
@@ -103,6 +107,7 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
         let places: Vec<u32> = (0..word(rows)).collect();
         self.lists.fill(gpu, &model.rope, (&batch.tokens, &positions, &places), &paths)?;
         self.a.fit(gpu, model, rows)?;
+        self.adapters.fit(gpu, rows)?;
         for memory in self.x.iter_mut().chain([&mut self.middle]) {
             fit(gpu, memory, rows * model.hidden)?;
         }
@@ -112,14 +117,14 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
         for l in 0..model.layers {
             self.activations(l, &mut ops);
             ops.push(self.copy(&self.middle, &self.x[l + 1]));
-            model.layer(l).down.product(&self.a.inner, None, rows, true, &self.x[l + 1], &mut ops);
+            model.layer(l, &self.adapters).down.product(&self.a.inner, None, rows, true, &self.x[l + 1], &mut ops);
         }
         gpu.run(&ops)
     }
 
     /// Adds a layer's operators up to the input of its last product.
     pub(super) fn activations<'b>(&'b self, l: usize, ops: &mut Vec<Op<'b, G::Memory>>) {
-        let (model, layer, x, rows) = (&self.model, self.model.layer(l), &self.x[l], self.lists.rows);
+        let (model, layer, x, rows) = (&self.model, self.model.layer(l, &self.adapters), &self.x[l], self.lists.rows);
         model.attend(&layer, x, &self.lists, &self.a, &self.cache, ops);
         ops.push(self.copy(x, &self.middle));
         layer.output.product(&self.a.mixed, None, rows, true, &self.middle, ops);

@@ -140,7 +140,7 @@ impl<G: Gpu> GpuPass<'_, G> {
         let (vocab, width, eps) = (model.vocab, model.hidden, model.eps);
         let mut ops =
             vec![Op::LogprobBack { logits: &head.logits, targets: &head.targets, g: &head.out, rows: n, vocab }];
-        model.head().inputs_back((&head.logits, vocab, 0), n, &b.normed, &mut ops);
+        model.head().inputs_back((&head.logits, vocab, 0), n, false, &b.normed, &mut ops);
         sink.matrix(model.head_index, (&head.logits, vocab), &head.normed, n, &mut ops);
         let (x, weight, g, dx, shares) = (&head.picked, model.norm(), &b.normed, &b.picked, &b.shares);
         ops.push(Op::NormBack { x, weight, g, eps, rows: n, width, dx, shares });
@@ -153,7 +153,8 @@ impl<G: Gpu> GpuPass<'_, G> {
     /// Adds the operators of one layer's gradients, whose activations are there. `dx` is the residual stream's gradient
     /// after the layer, and becomes the one before it.
     fn layer_back<'a>(&'a self, l: usize, sink: &'a Sink<G::Memory>, ops: &mut Vec<Op<'a, G::Memory>>) {
-        let (model, layer, a, b, rows) = (&self.model, self.model.layer(l), &self.a, &self.back, self.lists.rows);
+        let (model, a, b, rows) = (&self.model, &self.a, &self.back, self.lists.rows);
+        let layer = model.layer(l, &self.adapters);
         let (shape, width, eps, inner) = (model.shape, model.hidden, model.eps, model.inner);
         let [norm1, qkv, output, norm2, gate_up, down, extra] = std::array::from_fn(|i| layer.first + i);
         let norm_back = |x, weight, ops: &mut Vec<Op<'a, G::Memory>>, param| {
@@ -161,14 +162,14 @@ impl<G: Gpu> GpuPass<'_, G> {
             sink.vector(param, (&b.shares, 0), (rows, width), 0, ops);
         };
 
-        layer.down.inputs_back((&b.dx, width, 0), rows, &b.inner, ops);
+        layer.down.inputs_back(&b.dx, rows, &b.inner, ops);
         ops.push(Op::SwigluBack { x: &a.gate_up, g: &b.inner, rows, inner, dx: &b.gate_up, out: &a.inner });
         sink.matrix(down, (&b.dx, width), &a.inner, rows, ops);
-        layer.gate_up.inputs_back((&b.gate_up, 2 * inner, 0), rows, &b.normed, ops);
+        layer.gate_up.inputs_back(&b.gate_up, rows, &b.normed, ops);
         sink.matrix(gate_up, (&b.gate_up, 2 * inner), &a.normed, rows, ops);
         norm_back(&self.middle, layer.norm2, ops, norm2);
 
-        layer.output.inputs_back((&b.dx, width, 0), rows, &b.mixed, ops);
+        layer.output.inputs_back(&b.dx, rows, &b.mixed, ops);
         sink.matrix(output, (&b.dx, width), &a.mixed, rows, ops);
         ops.push(Op::AttendBack {
             queries: &a.queries,
@@ -199,7 +200,7 @@ impl<G: Gpu> GpuPass<'_, G> {
         } else if layer.bias.is_some() {
             sink.vector(extra, (dqkv, 0), (rows, columns), 0, ops);
         }
-        layer.qkv.inputs_back((dqkv, columns, 0), rows, &b.normed, ops);
+        layer.qkv.inputs_back(dqkv, rows, &b.normed, ops);
         // The feed-forward part has overwritten this norm's result.
         ops.push(model.normed(&self.x[l], layer.norm1, rows, &a.normed));
         sink.matrix(qkv, (dqkv, columns), &a.normed, rows, ops);

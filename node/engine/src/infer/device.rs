@@ -5,36 +5,18 @@
 
 use std::sync::Arc;
 
-use candle_core::{D, DType, Device, Result, Tensor};
+use candle_core::{D, DType, Result, Tensor};
 
 use super::runner::Segment;
-use crate::composed::{index, project_qkv, repeat_heads, rms_norm, rotate, softmax, swiglu};
+use crate::composed::{index, repeat_heads, rms_norm, rotate, softmax};
 use crate::config::LlamaConfig;
-use crate::error::CheckpointError;
+pub(super) use crate::device_model::DeviceWeights;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
-use crate::params::{attention_shape, fuse, head_index, last_norm_index, layer_params, norm_eps};
-use crate::weights::Weights;
+use crate::params::{attention_shape, head_index, last_norm_index, layer_starts, norm_eps};
 
 /// Positions per slot to start with; doubled when a sequence outgrows them.
 const FIRST_LENGTH: usize = 256;
-
-/// Fused weights on the device.
-pub(crate) struct DeviceWeights {
-    params: Vec<Tensor>,
-    device: Device,
-}
-
-impl DeviceWeights {
-    /// Moves checked weights to the device.
-    pub(crate) fn new(
-        cfg: &LlamaConfig,
-        weights: &Weights,
-        device: &Device,
-    ) -> std::result::Result<Self, CheckpointError> {
-        Ok(Self { params: fuse(cfg, weights, device)?, device: device.clone() })
-    }
-}
 
 /// Generation on any device that candle knows.
 pub(crate) struct DeviceRunner {
@@ -105,7 +87,7 @@ impl DeviceRunner {
         }
         let new = length.max(FIRST_LENGTH).next_power_of_two().min(self.rope.positions().max(length));
         let (slots, width, old) = (self.lengths.len(), self.shape.kv_len(), self.slab_length);
-        let device = &self.weights.device;
+        let device = self.weights.device();
         let widen = |slab: Option<&Tensor>| -> Result<Tensor> {
             let Some(slab) = slab else { return Tensor::zeros((slots * new, width), DType::F32, device) };
             let more = Tensor::zeros((slots, new - old, width), DType::F32, device)?;
@@ -146,7 +128,7 @@ impl DeviceRunner {
                 mask.extend((0..keys).map(|k| if k <= start + q.min(n - 1) { 0f32 } else { -1e30 }));
             }
         }
-        let device = &self.weights.device;
+        let device = self.weights.device();
         let (rows, half, sequences) = (ids.len(), self.shape.head_dim / 2, segments.len());
         let width = self.shape.kv_len();
         let vec = |v: Vec<u32>| {
@@ -176,14 +158,9 @@ impl DeviceRunner {
         }
         self.grow(longest)?;
         let plan = self.plan(segments)?;
-        let params = &self.weights.params;
-        let mut x = params[0].index_select(&plan.ids, 0)?;
-        for (p, slab) in layer_params(&self.cfg, params).zip(&self.slabs) {
-            let qkv = project_qkv(&self.cfg, self.shape, self.eps, p, &rms_norm(&x, &p[0], self.eps)?)?;
-            let mixed = self.attention(&plan, &qkv, slab)?;
-            x = x.add(&mixed.matmul(&p[2].t()?)?)?;
-            let inner = swiglu(&rms_norm(&x, &p[3], self.eps)?.matmul(&p[4].t()?)?)?;
-            x = x.add(&inner.matmul(&p[5].t()?)?)?;
+        let mut x = self.weights.params[0].index_select(&plan.ids, 0)?;
+        for (first, slab) in layer_starts(&self.cfg).zip(&self.slabs) {
+            x = self.weights.layer(&self.cfg, first, &x, |qkv| self.attention(&plan, qkv, slab))?;
         }
         for s in segments {
             self.lengths[s.slot] += s.tokens.len();
@@ -203,7 +180,7 @@ impl DeviceRunner {
     /// The logits `[rows, vocab]` of rows of the residual stream.
     pub(crate) fn logits(&self, residual: &[f32], logits: &mut Vec<f32>) -> Result<()> {
         let hidden = self.cfg.hidden_size;
-        let rows = Tensor::from_slice(residual, (residual.len() / hidden, hidden), &self.weights.device)?;
+        let rows = Tensor::from_slice(residual, (residual.len() / hidden, hidden), self.weights.device())?;
         *logits = self.head(&rows)?;
         Ok(())
     }
@@ -231,7 +208,7 @@ impl DeviceRunner {
             return Ok(());
         }
         let n = rows.len();
-        *logits = self.head(&x.index_select(&Tensor::from_vec(rows, n, &self.weights.device)?, 0)?)?;
+        *logits = self.head(&x.index_select(&Tensor::from_vec(rows, n, self.weights.device())?, 0)?)?;
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! One forward pass over several sequences, on any device.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
-use candle_core::{Device, Tensor};
 use starling_protocol::Hash;
 
 use super::cpu::CpuRunner;
@@ -13,13 +13,14 @@ use crate::cpu::CpuModel;
 use crate::device::{ComputeDevice, OpenGpu};
 use crate::error::EngineError;
 use crate::gpu::Gpu as _;
+use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::generate::GpuRunner;
 use crate::gpu::known;
 use crate::gpu::matrix::written;
 use crate::gpu::model::GpuModel;
 use crate::gpu::vulkan::{Vulkan, VulkanMemory};
 use crate::infer::WeightFormat;
-use crate::params::{fuse, rope_table};
+use crate::params::rope_table;
 use crate::sampling::{Draw, PlainDraw};
 use crate::weights::Weights;
 
@@ -45,18 +46,32 @@ pub(crate) struct PassOutput {
     pub(crate) logits: Vec<f32>,
 }
 
+/// A base for a GPU, and the adapters that are there already.
+pub(crate) struct OnGpu<B> {
+    base: B,
+    adapters: Box<GpuAdapters<VulkanMemory>>,
+}
+
+impl<M, B: Deref<Target = GpuModel<M>>> OnGpu<B> {
+    fn new(gpu: &Vulkan, base: B, weights: &Weights) -> Result<Self, EngineError> {
+        let adapters = GpuAdapters::new(gpu, &base, weights.adapters()).inspect_err(|why| gpu.give_up(why))?;
+        Ok(Self { base, adapters: adapters.into() })
+    }
+}
+
 /// Weights in the layout that a runner reads.
 pub(crate) enum Prepared {
     Cpu(Arc<CpuModel>),
-    Gpu(Arc<OpenGpu>, Arc<GpuModel<VulkanMemory>>),
+    Gpu(Arc<OpenGpu>, OnGpu<Arc<GpuModel<VulkanMemory>>>),
     /// For a GPU that has other weights of this model: they lie in main memory until they take the place of those. The
     /// hash is what others find them by.
-    Words(Arc<OpenGpu>, Box<GpuModel<Vec<u32>>>, Option<Hash>),
+    Words(Arc<OpenGpu>, OnGpu<Box<GpuModel<Vec<u32>>>>, Hash),
     Device(Arc<DeviceWeights>),
 }
 
 impl Prepared {
-    /// Checks weights and copies them into the device's layout, on the calling thread.
+    /// Checks weights and copies them into the device's layout, on the calling thread. A base that someone has in this
+    /// layout already is shared.
     pub(crate) fn new(
         cfg: &LlamaConfig,
         weights: &Weights,
@@ -64,22 +79,20 @@ impl Prepared {
         format: WeightFormat,
     ) -> Result<Self, EngineError> {
         if device.is_cpu() {
-            let params = fuse(cfg, weights, device.tensors())?;
-            return Ok(Self::Cpu(Arc::new(CpuModel::for_generation(cfg, &params, rope_table(cfg), format)?)));
+            return Ok(Self::Cpu(CpuModel::of(cfg, weights, format.into(), || rope_table(cfg))?));
         }
         match device.gpu() {
             Some(gpu) => {
-                let (params, hash, known) = look_up(cfg, weights, gpu, format)?;
-                let model = match known {
+                let hash = known::hash(cfg, weights, format.into())?;
+                let model = match known::find(&gpu.vulkan, &hash) {
                     Some(model) => model,
-                    None => GpuModel::holding(&*gpu.vulkan, cfg, &params, format.into())
+                    None => GpuModel::new(&*gpu.vulkan, cfg, &weights.params(cfg)?, format.into())
                         .inspect_err(|why| gpu.vulkan.give_up(why))?
                         .into(),
                 };
-                if let Some(hash) = hash {
-                    known::offer(&gpu.vulkan, hash, &model);
-                }
-                Ok(Self::Gpu(Arc::clone(gpu), model))
+                weights.check_files()?;
+                known::offer(&gpu.vulkan, hash, &model);
+                Ok(Self::Gpu(Arc::clone(gpu), OnGpu::new(&gpu.vulkan, model, weights)?))
             }
             None if format != WeightFormat::F32 => {
                 let (field, expected) = ("weight_format", "f32 with CUDA");
@@ -97,30 +110,14 @@ impl Prepared {
         format: WeightFormat,
     ) -> Result<Self, EngineError> {
         let Some(gpu) = device.gpu() else { return Self::new(cfg, weights, device, format) };
-        let (params, hash, known) = look_up(cfg, weights, gpu, format)?;
-        if let Some(model) = known {
-            return Ok(Self::Gpu(Arc::clone(gpu), model));
+        let hash = known::hash(cfg, weights, format.into())?;
+        if let Some(model) = known::find(&gpu.vulkan, &hash) {
+            return Ok(Self::Gpu(Arc::clone(gpu), OnGpu::new(&gpu.vulkan, model, weights)?));
         }
-        let words = GpuModel::pack(gpu.vulkan.longest(), cfg, &params, format.into())?;
-        Ok(Self::Words(Arc::clone(gpu), words.into(), hash))
+        let words = GpuModel::pack(gpu.vulkan.longest(), cfg, &weights.params(cfg)?, format.into())?;
+        weights.check_files()?;
+        Ok(Self::Words(Arc::clone(gpu), OnGpu::new(&gpu.vulkan, Box::new(words), weights)?, hash))
     }
-}
-
-/// The fused parameters; in f32 also what they are known by on a GPU, and the model there that has them.
-#[expect(clippy::type_complexity, reason = "three results of one look")]
-fn look_up(
-    cfg: &LlamaConfig,
-    weights: &Weights,
-    gpu: &OpenGpu,
-    format: WeightFormat,
-) -> Result<(Vec<Tensor>, Option<Hash>, Option<Arc<GpuModel<VulkanMemory>>>), EngineError> {
-    let params = fuse(cfg, weights, &Device::Cpu)?;
-    if format != WeightFormat::F32 {
-        return Ok((params, None, None));
-    }
-    let hash = known::hash(cfg, &params)?;
-    let known = known::find(&gpu.vulkan, &hash);
-    Ok((params, Some(hash), known))
 }
 
 /// The forward pass and the caches of all slots.
@@ -135,15 +132,16 @@ impl Runner {
     pub(crate) fn new(cfg: &LlamaConfig, prepared: Prepared, slots: usize, room: Room) -> Result<Self, EngineError> {
         Ok(match prepared {
             Prepared::Cpu(w) => Self::Cpu(CpuRunner::new(cfg, w, slots, room)),
-            Prepared::Gpu(gpu, w) => {
-                let runner = GpuRunner::new(Arc::clone(&gpu.vulkan), w, slots, room);
-                let runner = runner.inspect_err(|why| gpu.vulkan.give_up(why))?;
+            Prepared::Gpu(gpu, OnGpu { base, adapters }) => {
+                let runner = GpuRunner::new(Arc::clone(&gpu.vulkan), base, slots, room);
+                let mut runner = runner.inspect_err(|why| gpu.vulkan.give_up(why))?;
+                runner.adapters = *adapters;
                 Self::Gpu(gpu, Box::new(runner))
             }
             Prepared::Device(w) => Self::Device(DeviceRunner::new(cfg, w, rope_table(cfg), slots)),
-            Prepared::Words(gpu, words, _) => {
-                let model = words.with(|words| written(&*gpu.vulkan, words))?;
-                return Self::new(cfg, Prepared::Gpu(gpu, model.into()), slots, room);
+            Prepared::Words(gpu, OnGpu { base, adapters }, _) => {
+                let base = base.with(|words| written(&*gpu.vulkan, words))?.into();
+                return Self::new(cfg, Prepared::Gpu(gpu, OnGpu { base, adapters }), slots, room);
             }
         })
     }
@@ -152,14 +150,17 @@ impl Runner {
     pub(crate) fn swap(&mut self, prepared: Prepared) {
         match (self, prepared) {
             (Self::Cpu(r), Prepared::Cpu(w)) => r.swap(w),
-            (Self::Gpu(_, r), Prepared::Gpu(_, w)) => r.swap(w),
-            (Self::Gpu(gpu, r), Prepared::Words(_, words, hash)) => {
+            (Self::Gpu(_, r), Prepared::Gpu(_, OnGpu { base, adapters })) => {
+                r.adapters = *adapters;
+                r.swap(base);
+            }
+            (Self::Gpu(gpu, r), Prepared::Words(_, OnGpu { base, adapters }, hash)) => {
                 known::claim(&r.model);
-                match (r.take(*words), hash) {
-                    (Ok(()), Some(hash)) => known::offer(&gpu.vulkan, hash, &r.model),
-                    (Ok(()), None) => {}
+                r.adapters = *adapters;
+                match r.take(*base) {
+                    Ok(()) => known::offer(&gpu.vulkan, hash, &r.model),
                     // The next pass tells of it.
-                    (Err(why), _) => gpu.vulkan.give_up(&why),
+                    Err(why) => gpu.vulkan.give_up(&why),
                 }
             }
             (Self::Device(r), Prepared::Device(w)) => r.swap(w),

@@ -1,6 +1,6 @@
 //! Products of two thin matrices added to a large one, with the same bits on every processor.
 //!
-//! A trainer and every server merge adapters for themselves and must get equal weights, so nothing here may depend on
+//! Nodes merge adapters for themselves and must get equal weights, so nothing here may depend on
 //! the instruction set: each element is a sum in one order, without fused multiply-add.
 
 use super::simd_fn;

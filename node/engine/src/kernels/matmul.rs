@@ -17,10 +17,10 @@ const BLOCK_K: usize = 1024;
 /// Length of the reduction blocks of a transposed left-hand side: 16 KiB of it, and 32 KiB of a panel.
 const GATHER_K: usize = 256;
 /// Bytes of left-hand side that stay in a cache while all panels are read: a quarter of a 2 MiB second-level cache.
-const HOT_BYTES: usize = 512 * 1024;
+pub(crate) const HOT_BYTES: usize = 512 * 1024;
 
 /// A right-hand side `B [k, n]` stored as column panels `[ceil(n/32)][k][32]`, zero-padded.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Packed {
     k: usize,
     n: usize,
@@ -66,24 +66,58 @@ impl Packed {
     /// Packs `B = W^T` for a row-major `W [n, k]` (a Hugging Face linear weight).
     pub(crate) fn from_weight(w: &[f32], n: usize, k: usize) -> Self {
         assert_eq!(w.len(), n * k, "weight length");
+        Self::from_reader(n, k, |start, out| out.copy_from_slice(&w[start..start + out.len()]))
+    }
+
+    /// [`Packed::from_weight`] for a weight of which `read` gives the values from an index on, a panel at a time.
+    pub(crate) fn from_reader(n: usize, k: usize, read: impl Fn(usize, &mut [f32]) + Sync) -> Self {
         let mut data = vec![0f32; n.div_ceil(PANEL) * k * PANEL];
-        if k > 0 {
-            par::chunks_mut(&mut data, k * PANEL, |panel, out| {
-                let first = panel * PANEL;
-                let cols = PANEL.min(n - first);
-                // Sixteen by sixteen blocks: both sides stay within a few cache lines.
-                for p0 in (0..k).step_by(16) {
-                    let p1 = (p0 + 16).min(k);
-                    for c in 0..cols {
-                        let row = &w[(first + c) * k + p0..(first + c) * k + p1];
-                        for (p, &v) in row.iter().enumerate() {
-                            out[(p0 + p) * PANEL + c] = v;
-                        }
+        par::chunks_mut(&mut data, k * PANEL, |panel, out| {
+            let mut rows = vec![0f32; PANEL.min(n - panel * PANEL) * k];
+            read(panel * PANEL * k, &mut rows);
+            // In square blocks both sides stay within a few cache lines.
+            for (block, out) in out.as_chunks_mut::<PANEL>().0.chunks_mut(PANEL).enumerate() {
+                for (c, row) in rows.chunks_exact(k).enumerate().take(PANEL) {
+                    out.iter_mut().zip(&row[block * PANEL..]).for_each(|(out, v)| out[c] = *v);
+                }
+            }
+        });
+        Self { k, n, data }
+    }
+
+    /// Rows and columns of the weight that it was packed from.
+    pub(crate) fn weight_dims(&self) -> (usize, usize) {
+        (self.n, self.k)
+    }
+
+    /// Replaces the content by `B = W[first..first + rows]`, keeping the allocation. `W` has `width` columns and lies in
+    /// `panels` as for the forward product; `first` is a multiple of 32.
+    pub(crate) fn repack_transposed<T: Copy + Sync>(
+        &mut self,
+        (panels, width): (&[T], usize),
+        (first, rows): (usize, usize),
+        value: impl Fn(T) -> f32 + Sync,
+    ) {
+        assert!(first.is_multiple_of(PANEL), "first row of a panel");
+        (self.k, self.n) = (rows, width);
+        let len = width.div_ceil(PANEL) * rows * PANEL;
+        self.data.truncate(len);
+        self.data.resize(len, 0.0);
+        let lines = panels.as_chunks::<PANEL>().0;
+        par::chunks_mut(&mut self.data, rows * PANEL, |panel, out| {
+            let cols = PANEL.min(width - panel * PANEL);
+            for (block, out) in out.as_chunks_mut::<PANEL>().0.chunks_mut(PANEL).enumerate() {
+                let from = &lines[(first / PANEL + block) * width + panel * PANEL..][..cols];
+                for (r, out) in out.iter_mut().enumerate().take(PANEL) {
+                    // A length that the compiler knows leaves a loop without checks.
+                    if let Some(from) = from.first_chunk::<PANEL>() {
+                        *out = std::array::from_fn(|c| value(from[c][r]));
+                    } else {
+                        *out = std::array::from_fn(|c| from.get(c).map_or(0.0, |line| value(line[r])));
                     }
                 }
-            });
-        }
-        Self { k, n, data }
+            }
+        });
     }
 
     /// Takes panels as [`Packed::panels`] gives them.
@@ -222,7 +256,7 @@ impl Packed {
                 for r in (0..m).step_by(tile_rows) {
                     let rest = Lhs { data: &lhs.data[r * lhs.row_stride + p0 * lhs.k_stride..], ..lhs };
                     let out = &mut part[r * PANEL..];
-                    let mut target = Target { out, stride: PANEL, cols: PANEL, accumulate: p0 > 0 };
+                    let mut target = Target { out, stride: PANEL, cols: PANEL, accumulate: accumulate || p0 > 0 };
                     tile(tile_rows.min(m - r), k, rest, &panel[p0 * PANEL..], &mut target);
                 }
             }
@@ -237,7 +271,8 @@ pub(crate) fn reduction_blocks(k: usize) -> impl Iterator<Item = (usize, usize)>
 }
 
 /// Calls `product(i, part)`, which computes `part [m, 32]`, for each panel of `n` columns, and copies the parts to `out
-/// [m, n]`.
+/// [m, n]`. If `accumulate`, a part begins with the values of `out`, so that the blocks of a long reduction are added to
+/// them in the same order as for many rows.
 pub(crate) fn scatter_panels(
     m: usize,
     n: usize,
@@ -251,6 +286,13 @@ pub(crate) fn scatter_panels(
     let each = par::rows_per_chunk(panels);
     par::chunks_mut(&mut by_panel, each * m * PANEL, |task, parts| {
         for (i, part) in parts.chunks_exact_mut(m * PANEL).enumerate() {
+            let first = (task * each + i) * PANEL;
+            if accumulate {
+                let cols = PANEL.min(n - first);
+                for (row, old) in part.chunks_exact_mut(PANEL).zip(out.chunks_exact(n)) {
+                    row[..cols].copy_from_slice(&old[first..first + cols]);
+                }
+            }
             product(task * each + i, part);
         }
     });
@@ -258,12 +300,7 @@ pub(crate) fn scatter_panels(
         let first = i * PANEL;
         let cols = PANEL.min(n - first);
         for (r, row) in part.chunks_exact(PANEL).enumerate() {
-            let target = &mut out[r * n + first..r * n + first + cols];
-            if accumulate {
-                target.iter_mut().zip(row).for_each(|(t, &v)| *t += v);
-            } else {
-                target.copy_from_slice(&row[..cols]);
-            }
+            out[r * n + first..r * n + first + cols].copy_from_slice(&row[..cols]);
         }
     }
 }

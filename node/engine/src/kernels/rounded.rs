@@ -1,4 +1,4 @@
-//! A right-hand side in fewer bits than f32, for generation: ggml's Q8_0 (blocks of 32 values along the reduction, one
+//! A right-hand side in fewer bits than f32: ggml's Q8_0 (blocks of 32 values along the reduction, one
 //! scale each), or bf16.
 //!
 //! A weight counts as one f32 (of Q8_0 `quant · scale`, rounded), whichever way a product is computed, and the sums
@@ -11,13 +11,16 @@ use std::cell::RefCell;
 
 use half::bf16;
 
-use super::matmul::{Lhs, PANEL, Target, reduction_blocks, scatter_panels, tile, tile_rows};
+use super::matmul::{HOT_BYTES, Lhs, PANEL, Target, reduction_blocks, scatter_panels, tile, tile_rows};
 use super::simd_fn;
 use crate::par;
+use crate::weights::bf16_bits;
 pub(crate) use words::InWord;
 
 /// Number of values that share a scale.
 pub(crate) const BLOCK: usize = 32;
+/// Rows of a left-hand side for which unpacking a panel takes a few percent of the product's time.
+const HOT_ROWS_MIN: usize = 120;
 
 /// The stored form of a weight.
 pub(crate) trait Code: Copy + Default + Send + Sync + 'static {
@@ -91,7 +94,7 @@ impl Code for bf16 {
     const SCALED: bool = false;
 
     fn round(block: &[f32], codes: &mut [Self; BLOCK]) -> f32 {
-        codes.iter_mut().zip(block).for_each(|(c, &v)| *c = Self::from_f32(v));
+        codes.iter_mut().zip(block).for_each(|(c, &v)| *c = Self::from_bits(bf16_bits(v)));
         1.0
     }
 
@@ -122,7 +125,7 @@ impl Code for bf16 {
 
 /// `B = W^T [k, n]` in column panels: codes `[ceil(n/32)][k][32]`, and scales `[ceil(n/32)][ceil(k/32)][32]` if the
 /// code has them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Rounded<C> {
     k: usize,
     n: usize,
@@ -151,23 +154,46 @@ impl<C: Code> Rounded<C> {
     /// Rounds and packs a row-major `W [n, k]` (a Hugging Face linear weight).
     pub(crate) fn from_weight(w: &[f32], n: usize, k: usize) -> Self {
         assert_eq!(w.len(), n * k, "weight length");
+        Self::from_reader(n, k, |start, out| out.copy_from_slice(&w[start..start + out.len()]))
+    }
+
+    /// [`Rounded::from_weight`] for a weight of which `read` gives the values from an index on, a panel at a time.
+    pub(crate) fn from_reader(n: usize, k: usize, read: impl Fn(usize, &mut [f32]) + Sync) -> Self {
         let (panels, blocks) = (n.div_ceil(PANEL), k.div_ceil(BLOCK));
         let mut codes = vec![C::default(); panels * k * PANEL];
         let mut scales = vec![0f32; if C::SCALED { panels * blocks * PANEL } else { 0 }];
-        for (row, values) in w.chunks_exact(k.max(1)).enumerate() {
-            let (panel, c) = (row / PANEL, row % PANEL);
-            for (b, block) in values.chunks(BLOCK).enumerate() {
-                let mut rounded = [C::default(); BLOCK];
-                let scale = C::round(block, &mut rounded);
-                if C::SCALED {
-                    scales[(panel * blocks + b) * PANEL + c] = scale;
-                }
-                for (i, &code) in rounded.iter().enumerate().take(block.len()) {
-                    codes[(panel * k + b * BLOCK + i) * PANEL + c] = code;
+        let mut scales_by_panel = scales.chunks_mut((blocks * PANEL).max(1));
+        let with_scales = |codes| (codes, scales_by_panel.next().unwrap_or_default());
+        let mut parts: Vec<(&mut [C], &mut [f32])> = codes.chunks_mut((k * PANEL).max(1)).map(with_scales).collect();
+        let each = par::rows_per_chunk(panels);
+        par::chunks_mut(&mut parts, each, |task, parts| {
+            let mut buffer = vec![0f32; PANEL * k];
+            for (panel, (codes, scales)) in (task * each..).zip(parts) {
+                let rows = &mut buffer[..PANEL.min(n - panel * PANEL) * k];
+                read(panel * PANEL * k, rows);
+                for (b, lines) in codes.as_chunks_mut::<PANEL>().0.chunks_mut(BLOCK).enumerate() {
+                    for (c, row) in rows.chunks_exact(k).enumerate().take(PANEL) {
+                        let mut rounded = [C::default(); BLOCK];
+                        let scale = C::round(&row[b * BLOCK..][..lines.len()], &mut rounded);
+                        if C::SCALED {
+                            scales[b * PANEL + c] = scale;
+                        }
+                        lines.iter_mut().zip(rounded).for_each(|(line, code)| line[c] = code);
+                    }
                 }
             }
-        }
+        });
         Self { k, n, codes, scales }
+    }
+
+    /// Rows and columns of the weight.
+    pub(crate) fn weight_dims(&self) -> (usize, usize) {
+        (self.n, self.k)
+    }
+
+    /// The column panels `[ceil(n/32)][k][32]`.
+    pub(crate) fn codes(&self) -> &[C] {
+        &self.codes
     }
 
     /// Row `row` of `W`, rounded, into `out [k]`.
@@ -199,7 +225,9 @@ impl<C: Code> Rounded<C> {
         assert!(last < lhs.data.len(), "left-hand side too short");
         let (workers, tile_rows) = (par::workers(), tile_rows());
         if m >= 2 * tile_rows * workers {
-            let rows = m.div_ceil(workers * 2).next_multiple_of(tile_rows);
+            // A task's rows are read once for each panel, so a cache should hold them.
+            let hot = (HOT_BYTES / (4 * self.k)).max(HOT_ROWS_MIN);
+            let rows = m.div_ceil(m.div_ceil(hot).next_multiple_of(workers)).next_multiple_of(tile_rows);
             par::chunks_mut(out, rows * self.n, |block, out| {
                 let lhs = Lhs { data: &lhs.data[block * rows * lhs.row_stride..], ..lhs };
                 for i in 0..self.n.div_ceil(PANEL) {
@@ -210,7 +238,7 @@ impl<C: Code> Rounded<C> {
             });
         } else {
             scatter_panels(m, self.n, out, accumulate, |i, out| {
-                self.panel_product(i, lhs, m, Target { out, stride: PANEL, cols: PANEL, accumulate: false });
+                self.panel_product(i, lhs, m, Target { out, stride: PANEL, cols: PANEL, accumulate });
             });
         }
     }
@@ -490,6 +518,24 @@ mod tests {
             packed.mul(lhs, &mut one, false);
             pool.install(|| packed.mul(lhs, &mut three, false));
             assert_eq!(one, three, "{m} {k} {n}");
+        }
+    }
+
+    /// The feed-forward part of Qwen3-14B is that wide.
+    #[test]
+    fn a_long_reduction_is_added_to_the_output_with_the_same_bits_for_few_rows_and_for_many() {
+        let (m, k, n) = (40, 17_408, 3);
+        let (a, w) = (wave(k, 0.37).repeat(m), wave(n * k, 0.11));
+        let rounded = Rounded::<bf16>::from_weight(&w, n, k);
+        let exact = Packed::from_weight(&unrounded(&rounded), n, k);
+        let mut want = vec![0.3f32; m * n];
+        exact.mul(Lhs::rows(&a, k), &mut want, true);
+        let pool = par::pool(2, 0, "test").unwrap();
+        for rows in [1, m] {
+            let (mut first, mut second) = (vec![0.3f32; rows * n], vec![0.3f32; rows * n]);
+            pool.install(|| exact.mul(Lhs::rows(&a, k), &mut first, true));
+            pool.install(|| rounded.mul(Lhs::rows(&a, k), &mut second, true));
+            assert!(first == want[..rows * n] && second == first, "{rows} rows");
         }
     }
 

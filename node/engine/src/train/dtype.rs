@@ -9,12 +9,7 @@ use starling_protocol::job::WeightDtype;
 
 use crate::par;
 use crate::tensors::with_f32;
-use crate::weights::bf16_bits;
-
-/// `v` rounded to bf16, to nearest even, as f32.
-fn rounded(v: f32) -> f32 {
-    f32::from_bits(u32::from(bf16_bits(v)) << 16)
-}
+use crate::weights::round_to_bf16 as rounded;
 
 /// The parameters that the model computes with: `params` rounded to `dtype`, as f32. Runs in the caller's pool.
 pub(super) fn published(params: Vec<Tensor>, dtype: WeightDtype) -> Result<Vec<Tensor>> {

@@ -8,17 +8,18 @@ use candle_core::{Device, Tensor, Var};
 use starling_protocol::job::WeightDtype;
 
 use super::batch::MicroBatch;
-use super::dtype::{published, published_composed};
-use super::lora::LoraLayout;
+use super::dtype::published_composed;
+use super::lora::{Adapters, LoraLayout};
 use super::loss::{Loss, LossSums};
 use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
 use crate::cpu::adapters::{AdapterPacks, GradientSink};
 use crate::cpu::backward::BackwardScratch;
 use crate::cpu::forward::Tape;
-use crate::cpu::model::BackwardWeights;
-use crate::device_model::DeviceModel;
+use crate::cpu::model::Holding;
+use crate::device_model::{DeviceModel, DeviceWeights};
 use crate::error::{GpuError, TrainError};
+use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::model::GpuModel;
 use crate::gpu::sink::Sink;
 use crate::gpu::train::GpuPass;
@@ -28,6 +29,7 @@ use crate::kernels::elementwise::{add_assign, sum_squares};
 use crate::kernels::rope::RopeTable;
 use crate::par;
 use crate::tensors::{to_host, with_f32};
+use crate::weights::Weights;
 
 /// The result of a set of micro-batches.
 #[derive(Debug)]
@@ -50,8 +52,10 @@ pub(crate) struct GradientPlan<'a> {
     pub(crate) lanes: usize,
     /// Whether the backward pass computes activations again. CPU only.
     pub(crate) checkpointing: bool,
-    /// Number format of the weights that the model computes with.
+    /// Number format of the weights that the model computes with, if all are trained.
     pub(crate) dtype: WeightDtype,
+    /// The device of candle's tensors.
+    pub(crate) device: &'a Device,
     /// Computes in place of the processor, as long as it can.
     pub(crate) gpu: Option<&'a Arc<Vulkan>>,
     /// Once this is set, no further micro-batch begins.
@@ -63,12 +67,11 @@ pub(crate) struct GradientPlan<'a> {
 pub(crate) enum Trained<'a> {
     /// The model's fused parameters.
     Full(&'a [Tensor]),
-    /// Adapters on frozen fused parameters.
+    /// Adapters on a frozen base.
     Adapters {
         /// Places of the adapters in the parameters.
         layout: &'a LoraLayout,
-        /// The frozen fused parameters.
-        base: &'a [Tensor],
+        base: &'a Weights,
         /// The factors of the adapters, which are trained.
         values: &'a [Tensor],
     },
@@ -82,19 +85,13 @@ impl<'a> Trained<'a> {
         }
     }
 
-    /// The fused parameters that the model computes with.
-    pub(crate) fn params(self) -> candle_core::Result<Vec<Tensor>> {
+    /// The weights that the model computes with. They share the memory of the trained tensors.
+    pub(crate) fn weights(self, cfg: &LlamaConfig, dtype: WeightDtype) -> candle_core::Result<Weights> {
         match self {
-            Self::Full(params) => Ok(params.to_vec()),
-            Self::Adapters { layout, base, values } => layout.merge(base, values),
-        }
-    }
-
-    /// [`Trained::params`] for the given values, by operators that candle's autograd sees.
-    fn composed_params(self, values: &[Tensor]) -> candle_core::Result<Vec<Tensor>> {
-        match self {
-            Self::Full(_) => Ok(values.to_vec()),
-            Self::Adapters { layout, base, .. } => layout.merge_composed(base, values),
+            Self::Full(params) => Weights::of_masters(cfg, params, dtype),
+            Self::Adapters { layout, base, values } => {
+                Ok(base.adapted(Some(Adapters { layout: layout.clone(), values: values.to_vec() })))
+            }
         }
     }
 }
@@ -135,7 +132,7 @@ impl GradientPlan<'_> {
                 other => return other,
             }
         }
-        if subject.values().iter().all(|p| p.device().is_cpu()) {
+        if self.device.is_cpu() {
             self.compute_cpu(subject, micro, loss, trained)
         } else {
             self.compute_device(subject, micro, loss, trained)
@@ -146,17 +143,17 @@ impl GradientPlan<'_> {
     ///
     /// # Errors
     /// `NonFinite` if one is not a number; `Stopped`; `Tensor` if the device fails.
-    pub(crate) fn logprobs(&self, params: &[Tensor], micro: &[MicroBatch]) -> Result<Vec<f32>, TrainError> {
-        let by_gpu = self.gpu.map(|gpu| self.logprobs_gpu(gpu, self.model(gpu, params, 0, longest(micro))?, micro));
+    pub(crate) fn logprobs(&self, weights: &Weights, micro: &[MicroBatch]) -> Result<Vec<f32>, TrainError> {
+        let by_gpu = self.gpu.map(|gpu| self.logprobs_gpu(self.pass(gpu, weights, 0, longest(micro))?, micro));
         let rows = if let Some(Ok(rows)) = by_gpu {
             rows
-        } else if params.iter().all(|p| p.device().is_cpu()) {
+        } else if self.device.is_cpu() {
             match by_gpu {
                 Some(Err(TrainError::Gpu(why))) => tell(&why),
                 Some(Err(e)) => return Err(e),
                 Some(Ok(_)) | None => {}
             }
-            let model = CpuModel::new(self.cfg, params, Arc::clone(self.rope))?;
+            let model = self.cpu_model(weights)?;
             let lanes = self.lanes.clamp(1, micro.len().max(1));
             let results: Vec<Mutex<Vec<f32>>> = (0..lanes).map(|_| Mutex::default()).collect();
             let run = |lane: usize| {
@@ -173,7 +170,8 @@ impl GradientPlan<'_> {
             }
             results.into_iter().flat_map(|r| r.into_inner()).collect()
         } else {
-            let model = DeviceModel::new(self.cfg, params.to_vec(), Arc::clone(self.rope))?;
+            let model =
+                DeviceModel::new(self.cfg, DeviceWeights::new(self.cfg, weights, self.device)?, Arc::clone(self.rope));
             let mut rows = Vec::new();
             for part in micro {
                 self.go_on()?;
@@ -194,55 +192,63 @@ impl GradientPlan<'_> {
         loss: &Loss,
         trained: usize,
     ) -> Result<BatchGradients, TrainError> {
-        let params = published(subject.params()?, self.dtype)?;
         let values = subject.values();
-        let model = self.model(gpu, &params, count(values), longest(micro))?;
-        let mut sink = Sink::new(&**gpu, subject, params.len())?;
-        drop(params);
-        let sums = self.accumulate(gpu, model, micro, (loss, trained), &mut sink)?;
+        let pass = self.pass(gpu, &subject.weights(self.cfg, self.dtype)?, count(values), longest(micro))?;
+        let mut sink = Sink::new(&**gpu, subject)?;
+        let sums = self.accumulate(pass, micro, (loss, trained), &mut sink)?;
         Ok(BatchGradients { grads: tensors_like(sink.read(&**gpu)?, values)?, sums })
     }
 
-    /// The model of `params` on a GPU, the sampler's if that serves the same weights, once a pass of `tokens` tokens and
+    /// The base of `weights` on a GPU, the sampler's if that serves the same one, once a pass of `tokens` tokens and
     /// `more` numbers fit beside it.
     pub(super) fn model(
         &self,
-        gpu: &Arc<Vulkan>,
-        params: &[Tensor],
+        gpu: &Vulkan,
+        weights: &Weights,
         more: usize,
         tokens: usize,
     ) -> Result<Arc<GpuModel<VulkanMemory>>, TrainError> {
-        let shared = self.served(gpu, || Ok(params.to_vec()))?;
-        let own = if shared.is_some() { 0 } else { count(params) };
-        plan::check(gpu, self.cfg, own + more, tokens)?;
-        match shared {
-            Some(model) => Ok(model),
-            None => Ok(GpuModel::new(&**gpu, self.cfg, params)?.into()),
+        let hash = known::hash(self.cfg, weights, Holding::Exact)?;
+        let model = if let Some(model) = known::find(gpu, &hash) {
+            plan::check(gpu, self.cfg, more, tokens)?;
+            model
+        } else {
+            let params = weights.params(self.cfg)?;
+            let own: usize = params.iter().map(|p| if p.is_bf16() { p.count() / 2 } else { p.count() }).sum();
+            plan::check(gpu, self.cfg, own + more, tokens)?;
+            let model = Arc::new(GpuModel::new(gpu, self.cfg, &params, Holding::Exact)?);
+            weights.check_files()?;
+            known::offer(gpu, hash, &model);
+            model
+        };
+        // The plan of a GPU's memory has room for a frozen base between steps, and none for a reference.
+        if weights.adapters().is_some() {
+            weights.keep(&model);
         }
+        Ok(model)
     }
 
-    /// The model that others have on a GPU with the weights that `params` gives.
-    pub(super) fn served(
+    /// A pass with [`GradientPlan::model`] and the adapters of `weights`.
+    fn pass<'g>(
         &self,
-        gpu: &Arc<Vulkan>,
-        params: impl FnOnce() -> candle_core::Result<Vec<Tensor>>,
-    ) -> Result<Option<Arc<GpuModel<VulkanMemory>>>, TrainError> {
-        if !known::has_any(gpu) {
-            return Ok(None);
-        }
-        Ok(known::find(gpu, &known::hash(self.cfg, &params()?)?))
+        gpu: &'g Vulkan,
+        weights: &Weights,
+        more: usize,
+        tokens: usize,
+    ) -> Result<GpuPass<'g, Vulkan>, TrainError> {
+        let mut pass = GpuPass::new(gpu, self.model(gpu, weights, more, tokens)?)?;
+        pass.adapters = GpuAdapters::new(gpu, &pass.model, weights.adapters())?;
+        Ok(pass)
     }
 
     /// Adds the gradients of the mean over `trained` tokens to `sink`, which lies on a GPU as the model does.
     pub(super) fn accumulate(
         &self,
-        gpu: &Vulkan,
-        model: Arc<GpuModel<VulkanMemory>>,
+        mut pass: GpuPass<'_, Vulkan>,
         micro: &[MicroBatch],
         (loss, trained): (&Loss, usize),
         sink: &mut Sink<VulkanMemory>,
     ) -> Result<LossSums, TrainError> {
-        let mut pass = GpuPass::new(gpu, model)?;
         let mut total = LossSums::default();
         for part in micro {
             self.go_on()?;
@@ -256,17 +262,19 @@ impl GradientPlan<'_> {
     /// Log-probability and entropy of every row, `[rows, 2]`, by a model on a GPU.
     pub(super) fn logprobs_gpu(
         &self,
-        gpu: &Vulkan,
-        model: Arc<GpuModel<VulkanMemory>>,
+        mut pass: GpuPass<'_, Vulkan>,
         micro: &[MicroBatch],
     ) -> Result<Vec<f32>, TrainError> {
-        let mut pass = GpuPass::new(gpu, model)?;
         let mut rows = Vec::new();
         for part in micro {
             self.go_on()?;
             rows.extend(pass.logprobs(&part.packed)?);
         }
         Ok(rows)
+    }
+
+    fn cpu_model(&self, weights: &Weights) -> Result<Arc<CpuModel>, TrainError> {
+        Ok(CpuModel::of(self.cfg, weights, Holding::Exact, || Arc::clone(self.rope))?)
     }
 
     /// [`GradientPlan::compute`] by this crate's kernels.
@@ -277,13 +285,10 @@ impl GradientPlan<'_> {
         loss: &Loss,
         trained: usize,
     ) -> Result<BatchGradients, TrainError> {
-        let params = published(subject.params()?, self.dtype)?;
-        let model = CpuModel::new(self.cfg, &params, Arc::clone(self.rope))?;
-        let count = params.len();
-        let weights = BackwardWeights::new(self.cfg, params)?;
+        let model = self.cpu_model(&subject.weights(self.cfg, self.dtype)?)?;
         let adapters = match subject {
             Trained::Full(_) => None,
-            Trained::Adapters { layout, values, .. } => Some(AdapterPacks::new(layout, values, count)?),
+            Trained::Adapters { layout, values, .. } => Some(AdapterPacks::new(layout, values)?),
         };
         let values = subject.values();
         let lanes = self.lanes.clamp(1, micro.len().max(1));
@@ -294,7 +299,7 @@ impl GradientPlan<'_> {
             let buffer = buffers.lock().pop();
             let mut buffer = buffer.unwrap_or_else(|| (Tape::new(self.checkpointing), BackwardScratch::default()));
             let derive = |rows: &[f32], m: &MicroBatch| self.go_on().and_then(|()| derivatives(rows, m, loss, trained));
-            let done = run_lane(&model, (&weights, adapters.as_ref()), part, &mut buffer, derive, values);
+            let done = run_lane(&model, adapters.as_ref(), part, &mut buffer, derive, values);
             buffers.lock().push(buffer);
             *results[lane].lock() = done;
         };
@@ -333,9 +338,15 @@ impl GradientPlan<'_> {
         let mut sum: Vec<Option<Tensor>> = vec![None; tensors.len()];
         for part in micro {
             self.go_on()?;
-            // The parameters are merged again for each graph, as candle's backward pass ends at the variables.
-            let params = published_composed(subject.composed_params(&tensors)?, self.dtype)?;
-            let model = DeviceModel::new(self.cfg, params, Arc::clone(self.rope))?;
+            // Each graph begins at the variables, as candle's backward pass ends there.
+            let weights = match subject {
+                Trained::Full(_) => DeviceWeights::of_params(published_composed(tensors.clone(), self.dtype)?),
+                Trained::Adapters { layout, base, .. } => {
+                    let adapters = Adapters { layout: layout.clone(), values: tensors.clone() };
+                    DeviceWeights::new(self.cfg, &base.adapted(Some(adapters)), tensors[0].device())?
+                }
+            };
+            let model = DeviceModel::new(self.cfg, weights, Arc::clone(self.rope));
             let out = model.logprobs(&part.packed)?;
             let (g, sums) = derivatives(&to_host(&out, "loss")?, part, loss, trained)?;
             total.add(&sums);
@@ -395,7 +406,7 @@ fn written_zeros(len: usize) -> Vec<f32> {
 /// Adds up the gradients of consecutive micro-batches: forward, loss and backward.
 fn run_lane(
     model: &CpuModel,
-    (weights, adapters): (&BackwardWeights, Option<&AdapterPacks>),
+    adapters: Option<&AdapterPacks>,
     micro: &[MicroBatch],
     (tape, scratch): &mut (Tape, BackwardScratch),
     derivatives: impl Fn(&[f32], &MicroBatch) -> Result<(Vec<f32>, LossSums), TrainError>,
@@ -412,10 +423,7 @@ fn run_lane(
                     None => GradientSink::Full(&mut lane.grads),
                     Some(adapters) => GradientSink::Adapters(adapters, &mut lane.grads),
                 };
-                if let Err(e) = model.gradients(weights, &part.packed, tape, &g, scratch, &mut sink) {
-                    lane.failed = Some(e.into());
-                    break;
-                }
+                model.gradients(&part.packed, tape, &g, scratch, &mut sink);
             }
             Err(e) => {
                 lane.failed = Some(e);

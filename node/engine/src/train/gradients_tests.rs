@@ -43,6 +43,7 @@ fn own_kernels_and_candles_autograd_agree_and_reach_every_parameter() {
             lanes: 4,
             checkpointing: false,
             dtype: WeightDtype::F32,
+            device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
         };
@@ -63,18 +64,19 @@ fn own_kernels_and_candles_autograd_agree_and_reach_every_parameter() {
     }
 }
 
-/// The low-rank gradients against candle's autograd through `W + s·B·A`, and the same bits with recomputing.
+/// The low-rank gradients against candle's autograd through `W·x + s·B·(A·x)`, and the same bits with recomputing.
 #[test]
 fn adapters_have_the_gradients_that_candles_autograd_finds_and_checkpointing_leaves_every_bit() {
     for cfg in tiny_configs() {
-        let base = fuse(&cfg, &varied_weights(&cfg, 5), &Device::Cpu).unwrap();
+        let frozen = varied_weights(&cfg, 5);
+        let base = fuse(&cfg, &frozen, &Device::Cpu).unwrap();
         let spec = LoraSpec { rank: 3, alpha: 1.5, targets: LoraTarget::ALL.to_vec() };
         let layout = LoraLayout::new(&cfg, &spec);
         let start = layout.start(3, &Device::Cpu).unwrap();
         let values: Vec<Tensor> = start.iter().map(|t| (t + 0.02).unwrap()).collect();
-        let adapters = Trained::Adapters { layout: &layout, base: &base, values: &values };
+        let adapters = Trained::Adapters { layout: &layout, base: &frozen, values: &values };
         let (base_there, values_there) = (moved(&base), moved(&values));
-        let adapters_there = Trained::Adapters { layout: &layout, base: &base_there, values: &values_there };
+        let adapters_there = Trained::Adapters { layout: &layout, base: &frozen, values: &values_there };
         let micro =
             micro_batches(&samples(), &terms(&samples()), TokenLimits { usual: 60, shared: 60, squares: None }, false);
         let trained = micro.iter().map(|m| m.terms.len()).sum();
@@ -85,6 +87,7 @@ fn adapters_have_the_gradients_that_candles_autograd_finds_and_checkpointing_lea
             lanes: 4,
             checkpointing,
             dtype: WeightDtype::F32,
+            device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
         };
@@ -113,11 +116,12 @@ fn a_gpu_finds_the_gradients_of_the_processor_and_the_same_bits_twice() {
     let devices = testing::devices();
     let Some(gpu) = devices.get(1).and_then(|device| device.gpu()) else { return };
     for cfg in tiny_configs() {
-        let base = fuse(&cfg, &varied_weights(&cfg, 5), &Device::Cpu).unwrap();
+        let frozen = varied_weights(&cfg, 5);
+        let base = fuse(&cfg, &frozen, &Device::Cpu).unwrap();
         let layout = LoraLayout::new(&cfg, &LoraSpec { rank: 3, alpha: 1.5, targets: LoraTarget::ALL.to_vec() });
         let start = layout.start(3, &Device::Cpu).unwrap();
         let values: Vec<Tensor> = start.iter().map(|t| (t + 0.02).unwrap()).collect();
-        let adapters = Trained::Adapters { layout: &layout, base: &base, values: &values };
+        let adapters = Trained::Adapters { layout: &layout, base: &frozen, values: &values };
         let rope = rope_table(&cfg);
         let plan = |gpu| GradientPlan {
             cfg: &cfg,
@@ -125,6 +129,7 @@ fn a_gpu_finds_the_gradients_of_the_processor_and_the_same_bits_twice() {
             lanes: 1,
             checkpointing: false,
             dtype: WeightDtype::F32,
+            device: &Device::Cpu,
             gpu,
             stop: &GOES_ON,
         };
@@ -186,6 +191,7 @@ fn shared_prefixes_leave_log_probabilities_alone_and_gradients_within_rounding()
             lanes: 1,
             checkpointing: true,
             dtype: WeightDtype::F32,
+            device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
         };
@@ -197,7 +203,7 @@ fn shared_prefixes_leave_log_probabilities_alone_and_gradients_within_rounding()
         let tokens = |share| micro(share).iter().map(|m| m.packed.tokens.len()).sum::<usize>();
         assert_eq!((tokens(false), tokens(true)), (26 + 39 + 33 + 35 + 19, 26 + 19 + 4 + 2));
         let run = |share| {
-            let logprobs = plan.logprobs(&params, &micro(share)).unwrap();
+            let logprobs = plan.logprobs(&varied_weights(&cfg, 5), &micro(share)).unwrap();
             (logprobs, plan.compute(Trained::Full(&params), &micro(share), &loss).unwrap())
         };
         let ((flat_logprobs, flat), (tree_logprobs, tree)) = (run(false), run(true));
@@ -227,6 +233,7 @@ fn sums_have_the_same_bits_on_one_thread_and_on_three() {
             lanes: 3,
             checkpointing: false,
             dtype: WeightDtype::F32,
+            device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
         };
@@ -250,6 +257,7 @@ fn one_lane_on_three_threads_agrees_with_its_own_run_on_one() {
             lanes: 1,
             checkpointing: false,
             dtype: WeightDtype::F32,
+            device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
         };

@@ -1,8 +1,7 @@
 //! Low-rank adapters (Hu et al., arXiv:2106.09685): their places, their first values, and the weights that they make.
 //!
-//! Everything computes with merged weights `W + (alpha / rank) · B · A`, as the servers do, so that a trainer's
-//! log-probabilities are the sampler's bit for bit. Only the gradients know of the two factors
-//! ([`crate::cpu::adapters`]).
+//! They stay unmerged: sampler, scorer and trainer compute `W·x + (alpha / rank) · B · (A·x)` with the same kernels, on
+//! one frozen base.
 
 use std::ops::Range;
 
@@ -14,15 +13,14 @@ use starling_protocol::lora::LoraSpec;
 use crate::config::LlamaConfig;
 use crate::kernels::low_rank::add_low_rank;
 use crate::params::fused_spans;
-use crate::tensors::with_f32;
+use crate::tensors::to_host;
+use crate::weights::Param;
 
 /// One adapted matrix: a Hugging Face tensor, which is a range of rows in a fused parameter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AdaptedModule {
     /// Name of the tensor's module, such as `model.layers.N.self_attn.q_proj`.
     pub(crate) name: String,
-    /// Index of the fused parameter.
-    pub(crate) param: usize,
     /// First row in the fused parameter.
     pub(crate) row: usize,
     /// Rows of the matrix.
@@ -36,31 +34,36 @@ pub(crate) struct AdaptedModule {
 pub(crate) struct LoraLayout {
     pub(crate) spec: LoraSpec,
     pub(crate) modules: Vec<AdaptedModule>,
+    /// For each fused parameter, the range of its modules.
+    pub(crate) by_param: Vec<Range<usize>>,
+}
+
+/// Adapters with their values.
+#[derive(Debug)]
+pub(crate) struct Adapters {
+    pub(crate) layout: LoraLayout,
+    /// `A, B, A, B, …` in f32.
+    pub(crate) values: Vec<Tensor>,
 }
 
 impl LoraLayout {
     /// The modules that `spec` names.
     pub(crate) fn new(cfg: &LlamaConfig, spec: &LoraSpec) -> Self {
         let mut shapes = cfg.tensor_shapes().into_iter();
-        let mut modules = Vec::new();
-        for (param, span) in fused_spans(cfg).into_iter().enumerate() {
-            let mut row = 0;
+        let (mut modules, mut by_param) = (Vec::new(), Vec::new());
+        for span in fused_spans(cfg) {
+            let (mut row, first) = (0, modules.len());
             for (name, shape) in shapes.by_ref().take(span) {
                 let module = name.strip_suffix(".weight").filter(|_| shape.len() == 2);
                 let wanted = |m: &&str| spec.targets.iter().any(|t| m.rsplit('.').next() == Some(t.name()));
                 if let Some(name) = module.filter(wanted) {
-                    modules.push(AdaptedModule {
-                        name: name.to_owned(),
-                        param,
-                        row,
-                        outputs: shape[0],
-                        inputs: shape[1],
-                    });
+                    modules.push(AdaptedModule { name: name.to_owned(), row, outputs: shape[0], inputs: shape[1] });
                 }
                 row += shape[0];
             }
+            by_param.push(first..modules.len());
         }
-        Self { spec: spec.clone(), modules }
+        Self { spec: spec.clone(), modules, by_param }
     }
 
     /// [`scale`] of these adapters.
@@ -87,18 +90,6 @@ impl LoraLayout {
         self.modules.iter().map(|m| (self.rank() * (m.inputs + m.outputs)) as u64).sum()
     }
 
-    /// Each parameter with the range of its modules.
-    pub(crate) fn by_param(&self) -> Vec<(usize, Range<usize>)> {
-        let mut out: Vec<(usize, Range<usize>)> = Vec::new();
-        for (i, m) in self.modules.iter().enumerate() {
-            match out.last_mut() {
-                Some((param, range)) if *param == m.param => range.end = i + 1,
-                _ => out.push((m.param, i..i + 1)),
-            }
-        }
-        out
-    }
-
     /// `A` uniform in ±1/√in (Kaiming with a slope of √5, as PEFT has it), `B` zero: the model starts as it was. Equal
     /// seeds give equal bits everywhere.
     pub(crate) fn start(&self, seed: u64, device: &Device) -> Result<Vec<Tensor>> {
@@ -111,62 +102,55 @@ impl LoraLayout {
         }
         Ok(out)
     }
+}
 
-    /// The fused parameters that the model computes with; those without adapters are shared with `base`. On the CPU
-    /// these are the bits that [`super::merge`] gives everywhere.
-    pub(crate) fn merge(&self, base: &[Tensor], values: &[Tensor]) -> Result<Vec<Tensor>> {
-        if !base.iter().all(|b| b.device().is_cpu()) {
-            return self.merge_composed(base, values);
-        }
-        let mut out = base.to_vec();
-        for (param, modules) in self.by_param() {
-            out[param] = self.merge_by_kernels(&base[param], modules, values)?;
-        }
-        Ok(out)
+impl Adapters {
+    /// The same values in memory of their own.
+    pub(crate) fn copy(&self) -> Result<Self> {
+        Ok(Self { layout: self.layout.clone(), values: self.values.iter().map(Tensor::copy).collect::<Result<_>>()? })
     }
 
-    /// [`LoraLayout::merge`] by candle's operators, for its autograd.
-    pub(crate) fn merge_composed(&self, base: &[Tensor], values: &[Tensor]) -> Result<Vec<Tensor>> {
-        let mut out = base.to_vec();
-        for (param, modules) in self.by_param() {
-            out[param] = self.merge_by_operators(&base[param], modules, values)?;
-        }
-        Ok(out)
-    }
-
-    fn merge_by_kernels(&self, base: &Tensor, modules: Range<usize>, values: &[Tensor]) -> Result<Tensor> {
-        let mut data = with_f32(base, "weights", |w| Ok(w.to_vec()))?;
-        let (rank, scale) = (self.rank(), self.scale());
-        for i in modules {
-            let m = &self.modules[i];
-            let rows = &mut data[m.row * m.inputs..(m.row + m.outputs) * m.inputs];
-            with_f32(&values[2 * i], "adapter", |a| {
-                with_f32(&values[2 * i + 1], "adapter", |b| {
-                    add_low_rank(rows, a, b, rank, scale);
-                    Ok(())
-                })
-            })?;
-        }
-        Tensor::from_vec(data, base.dims(), &Device::Cpu)
-    }
-
-    fn merge_by_operators(&self, base: &Tensor, modules: Range<usize>, values: &[Tensor]) -> Result<Tensor> {
-        let mut parts = Vec::new();
-        let mut row = 0;
-        for i in modules {
-            let m = &self.modules[i];
-            if m.row > row {
-                parts.push(base.narrow(0, row, m.row - row)?);
+    /// All adapters of a fused parameter of `rows` rows as one pair `[down, up]`, so that two products apply them;
+    /// `None` if it has none. `down` stacks their `A`, and `up` has their scaled `B` in its diagonal blocks.
+    pub(crate) fn factors(&self, param: usize, rows: usize) -> Result<Option<[Param; 2]>> {
+        let (range, rank, scale) = (self.layout.by_param[param].clone(), self.layout.rank(), self.layout.scale());
+        let Some(first) = self.layout.modules[range.clone()].first() else { return Ok(None) };
+        let width = range.len() * rank;
+        let (mut down, mut up) = (Vec::new(), vec![0f32; rows * width]);
+        for (block, i) in range.enumerate() {
+            down.extend(to_host(&self.values[2 * i], "adapter")?);
+            let own_rows = up[self.layout.modules[i].row * width..].chunks_exact_mut(width);
+            for (out, b) in own_rows.zip(to_host(&self.values[2 * i + 1], "adapter")?.chunks_exact(rank)) {
+                out[block * rank..].iter_mut().zip(b).for_each(|(out, b)| *out = scale * b);
             }
-            let product = (values[2 * i + 1].matmul(&values[2 * i])? * f64::from(self.scale()))?;
-            parts.push(base.narrow(0, m.row, m.outputs)?.add(&product)?);
-            row = m.row + m.outputs;
         }
-        let rows = base.dim(0)?;
-        if row < rows {
-            parts.push(base.narrow(0, row, rows - row)?);
+        let param = |values, dims| Param::of(&Tensor::from_vec(values, dims, &Device::Cpu)?);
+        Ok(Some([param(down, (width, first.inputs))?, param(up, (rows, width))?]))
+    }
+
+    /// [`Adapters::factors`] by operators that candle's autograd sees.
+    pub(crate) fn factors_composed(&self, param: usize, rows: usize, device: &Device) -> Result<Option<[Tensor; 2]>> {
+        let (mut down, mut up) = (Vec::new(), Vec::new());
+        for i in self.layout.by_param[param].clone() {
+            let m = &self.layout.modules[i];
+            down.push(self.values[2 * i].to_device(device)?);
+            let scaled = (self.values[2 * i + 1].to_device(device)? * f64::from(self.layout.scale()))?;
+            up.push(scaled.pad_with_zeros(0, m.row, rows - m.row - m.outputs)?);
         }
-        Tensor::cat(&parts, 0)
+        if down.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some([Tensor::cat(&down, 0)?, Tensor::cat(&up, 1)?.contiguous()?]))
+    }
+
+    /// The tensor `name` of a base with its adapter merged, if it has one.
+    pub(crate) fn merge(&self, name: &str, base: Param) -> Result<Param> {
+        let is_its = |m: &AdaptedModule| name.strip_suffix(".weight") == Some(&m.name);
+        let Some(i) = self.layout.modules.iter().position(is_its) else { return Ok(base) };
+        let (a, b) = (to_host(&self.values[2 * i], "adapter")?, to_host(&self.values[2 * i + 1], "adapter")?);
+        let mut values = base.to_vec();
+        add_low_rank(&mut values, &a, &b, self.layout.rank(), self.layout.scale());
+        Param::of(&Tensor::from_vec(values, base.dims(), &Device::Cpu)?)
     }
 }
 
@@ -196,8 +180,6 @@ fn uniform(rng: &mut ChaCha8Rng, count: usize, inputs: usize) -> Vec<f32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::params::fuse;
-    use crate::tensors::to_host;
     use crate::testing::{tiny_config, tiny_configs, varied_weights};
     use starling_protocol::lora::LoraTarget;
 
@@ -217,19 +199,19 @@ mod tests {
         assert_eq!(names[3], (name("0.mlp.down_proj.lora_B"), 32, 3));
         assert_eq!(l.modules.len(), 4);
         // q has 32 rows, k has 16.
-        assert_eq!((l.modules[0].param, l.modules[0].row), (2, 48));
-        assert_eq!(l.by_param(), [(2, 0..1), (6, 1..2), (8, 2..3), (12, 3..4)]);
+        assert_eq!(l.modules[0].row, 48);
+        let adapted: Vec<_> = l.by_param.into_iter().enumerate().filter(|(_, range)| !range.is_empty()).collect();
+        assert_eq!(adapted, [(2, 0..1), (6, 1..2), (8, 2..3), (12, 3..4)]);
     }
 
     #[test]
     fn fresh_adapters_change_nothing_are_bounded_and_follow_from_the_seed() {
         let (l, cfg) = (layout(&LoraTarget::ALL), tiny_config());
-        let base = fuse(&cfg, &varied_weights(&cfg, 5), &Device::Cpu).unwrap();
+        let base = varied_weights(&cfg, 5);
         let start = |seed| l.start(seed, &Device::Cpu).unwrap();
         let host = |t: &Tensor| to_host(t, "").unwrap();
-        for (a, b) in l.merge(&base, &start(1)).unwrap().iter().zip(&base) {
-            assert_eq!(host(a), host(b));
-        }
+        let adapted = base.adapted(Some(Adapters { layout: l.clone(), values: start(1) }));
+        assert!(adapted.to_safetensors().unwrap() == base.to_safetensors().unwrap());
         let a = host(&start(1)[0]);
         let bound = 1.0 / 32f32.sqrt();
         assert!(a.iter().all(|v| v.abs() <= bound) && a.iter().any(|v| v.abs() > 0.8 * bound));
@@ -238,20 +220,18 @@ mod tests {
         assert_ne!(a, host(&start(1)[2]));
     }
 
-    /// Own products against candle's: sums of three terms, so a few roundings of values below 2.
     #[test]
-    fn merging_by_own_kernels_and_by_candle_agrees() {
+    fn the_factors_of_a_fused_parameter_are_the_same_by_own_code_and_by_candle() {
         for cfg in tiny_configs() {
-            let spec = LoraSpec { rank: 3, alpha: 6.0, targets: vec![LoraTarget::KProj, LoraTarget::UpProj] };
-            let l = LoraLayout::new(&cfg, &spec);
-            let base = fuse(&cfg, &varied_weights(&cfg, 5), &Device::Cpu).unwrap();
-            let values: Vec<Tensor> = l.start(1, &Device::Cpu).unwrap().iter().map(|t| (t + 0.25).unwrap()).collect();
-            let (own, other) = (l.merge(&base, &values).unwrap(), l.merge_composed(&base, &values).unwrap());
-            for (param, (own, other)) in own.iter().zip(&other).enumerate() {
-                let (own, other) = (to_host(own, "").unwrap(), to_host(other, "").unwrap());
-                assert!(own.iter().zip(&other).all(|(a, b)| (a - b).abs() < 1e-6));
-                let adapted = l.modules.iter().any(|m| m.param == param);
-                assert_eq!(adapted, own != to_host(&base[param], "").unwrap());
+            let targets = vec![LoraTarget::QProj, LoraTarget::VProj, LoraTarget::UpProj];
+            let layout = LoraLayout::new(&cfg, &LoraSpec { rank: 3, alpha: 5.0, targets });
+            let values = layout.start(1, &Device::Cpu).unwrap().iter().map(|t| (t + 0.25).unwrap()).collect();
+            let adapters = Adapters { layout, values };
+            for (i, param) in varied_weights(&cfg, 5).params(&cfg).unwrap().iter().enumerate() {
+                let own = adapters.factors(i, param.dims()[0]).unwrap();
+                let other = adapters.factors_composed(i, param.dims()[0], &Device::Cpu).unwrap();
+                assert_eq!(own.is_some(), !adapters.layout.by_param[i].is_empty());
+                assert_eq!(own.map(|f| f.map(|f| f.to_vec())), other.map(|f| f.map(|f| to_host(&f, "").unwrap())));
             }
         }
     }

@@ -14,6 +14,8 @@ mod published_adapters;
 mod resident;
 #[cfg(test)]
 mod resident_tests;
+#[cfg(test)]
+mod sharing_tests;
 mod state;
 mod utilization;
 
@@ -22,6 +24,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use candle_core::{DType, Device, Tensor};
+use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 
 pub use adapter_file::{PeftAdapter, has_adapters, peft_adapter};
@@ -42,15 +45,19 @@ use crate::device::{ComputeDevice, flops_per_s};
 use crate::error::TrainError;
 use crate::kernels::rope::RopeTable;
 use crate::par;
-use crate::params::{fuse, rope_table, split};
-use crate::weights::Weights;
+use crate::params::{fuse, rope_table};
+use crate::tensor_files::Dtype;
+use crate::weights::{FileLayout, Weights};
 
 /// Figures of one call of [`Trainer::step`].
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StepReport {
+    /// Whether the optimizer made an update. It makes none for a gradient that is exactly zero: weights and moments
+    /// stay as they were.
+    pub changed: bool,
     /// Mean loss per trained token, each minibatch under the weights it met.
     pub loss: f64,
-    /// Euclidean norm of the gradient before clipping, averaged over the updates.
+    /// Euclidean norm of the gradient before clipping, averaged over the minibatches.
     pub grad_norm: f64,
     /// Tokens of all samples.
     pub tokens: u64,
@@ -82,9 +89,9 @@ pub struct StepReport {
 }
 
 /// The frozen side of adapters.
-struct Adapters {
+struct Frozen {
     layout: LoraLayout,
-    base: Vec<Tensor>,
+    base: Weights,
 }
 
 /// Holds f32 master weights and AdamW's moments, and updates them batch by batch.
@@ -104,9 +111,11 @@ pub struct Trainer {
     resident: Option<Resident>,
     /// Most tokens of a pass on the GPU, once it is known how many fit.
     gpu_tokens: Option<usize>,
-    adapters: Option<Adapters>,
-    /// Fused parameters of the reference policy, if the algorithm has one.
-    reference: Option<Vec<Tensor>>,
+    adapters: Option<Frozen>,
+    /// The files that the trainer started from, after which it writes its own.
+    files: FileLayout,
+    /// The reference policy, for an algorithm that has one.
+    reference: Option<Weights>,
     updates: u64,
     pool: rayon::ThreadPool,
     /// The speed of the pool in a large product, if it was measured.
@@ -125,7 +134,8 @@ impl std::fmt::Debug for Trainer {
 }
 
 impl Trainer {
-    /// A trainer that starts from `weights` with empty moments.
+    /// A trainer that starts from `weights` with empty moments. With `tc.lora` they are the frozen base, which it shares
+    /// with engines that got a clone of them.
     ///
     /// # Errors
     /// `InvalidOption`, `Weights` if they do not fit `cfg`, `Threads`, `Tensor` for want of memory.
@@ -143,13 +153,14 @@ impl Trainer {
             let (field, expected) = ("gradient_checkpointing", "false on other devices than the CPU");
             return Err(TrainError::InvalidOption { field, expected, got: "true".into() });
         }
-        let mut values = fuse(&cfg, weights, &device)?;
-        let mut adapters = None;
-        if let Some(spec) = &tc.lora {
-            let layout = LoraLayout::new(&cfg, spec);
-            let base = std::mem::replace(&mut values, layout.start(tc.seed, &device)?);
-            adapters = Some(Adapters { layout, base });
-        }
+        refuse_adapters(weights)?;
+        weights.check(&cfg)?;
+        let frozen = |spec| Frozen { layout: LoraLayout::new(&cfg, spec), base: weights.keeping() };
+        let adapters = tc.lora.as_ref().map(frozen);
+        let values = match &adapters {
+            Some(frozen) => frozen.layout.start(tc.seed, &device)?,
+            None => fuse(&cfg, weights, &device)?,
+        };
         let slots = values
             .into_iter()
             .map(|value| Ok(Slot { m: value.zeros_like()?, v: value.zeros_like()?, value }))
@@ -167,8 +178,9 @@ impl Trainer {
             moments_at: 0,
             resident: None,
             gpu_tokens: None,
+            reference: adapters.as_ref().map(|frozen| frozen.base.clone()),
             adapters,
-            reference: None,
+            files: weights.layout(),
             updates: 0,
             pool,
             peak: None,
@@ -176,13 +188,14 @@ impl Trainer {
         })
     }
 
-    /// Sets the weights that [`AlgorithmSpec::kl`](starling_protocol::algorithm::AlgorithmSpec::kl) compares with; they
-    /// take as much memory as the model again.
+    /// Sets the weights that [`AlgorithmSpec::kl`](starling_protocol::algorithm::AlgorithmSpec::kl) compares with. They
+    /// are packed at the next step, and stay so. With adapters the base is the reference until another one is set.
     ///
     /// # Errors
-    /// `Weights` if they do not fit the configuration, `Tensor` for want of memory; nothing has changed then.
+    /// `Weights` if they do not fit the configuration; nothing has changed then.
     pub fn set_reference(&mut self, weights: &Weights) -> Result<(), TrainError> {
-        self.reference = Some(fuse(&self.cfg, weights, &self.device)?);
+        weights.check(&self.cfg)?;
+        self.reference = Some(weights.keeping());
         Ok(())
     }
 
@@ -229,25 +242,26 @@ impl Trainer {
         }
     }
 
-    /// The current weights, adapters merged into them: f32 tensors that later training does not change.
+    /// The weights that the model computes with now, which later training does not change: the base with the adapters,
+    /// or else a copy of all weights in f32.
     ///
     /// # Errors
-    /// `Tensor` if the device has no room for the split matrices.
+    /// `Tensor` or `Weights` if the values cannot be read from the device.
     pub fn weights(&self) -> Result<Weights, TrainError> {
-        let params = self.pool.install(|| {
-            let values = self.values(&self.slots)?;
-            match &self.adapters {
-                // Servers merge on their processors, and must get the same bits.
-                Some(Adapters { layout, base }) if !self.device.is_cpu() => {
-                    let there = |tensors: &[Tensor]| tensors.iter().map(|t| t.to_device(&Device::Cpu)).collect();
-                    let (base, values): (candle_core::Result<Vec<_>>, candle_core::Result<Vec<_>>) =
-                        (there(base), there(&values));
-                    published(layout.merge(&base?, &values?)?, self.options.dtype)
-                }
-                _ => self.params(&values),
-            }
-        })?;
-        Ok(Weights::from_ordered(split(&self.cfg, &params)?))
+        Ok(self.params(&self.values(&self.slots)?)?.snapshot()?)
+    }
+
+    /// Writes the current weights as they are published: in the configured `dtype`, with adapters merged, and divided
+    /// among files as the weights that the trainer started from were. Equal weights give equal bytes.
+    ///
+    /// # Errors
+    /// `Weights` if the sink fails; otherwise as [`Trainer::weights`].
+    pub fn write_weights(&self, sink: &mut dyn FileSink) -> Result<(), TrainError> {
+        let dtype = match self.options.dtype {
+            WeightDtype::F32 => Dtype::F32,
+            WeightDtype::Bf16 => Dtype::BF16,
+        };
+        Ok(self.params(&self.values(&self.slots)?)?.write(&self.files, dtype, sink)?)
     }
 
     /// The current weights as they are published: safetensors in F32, or in BF16 if the model computes with that. Equal
@@ -260,7 +274,7 @@ impl Trainer {
             WeightDtype::F32 => DType::F32,
             WeightDtype::Bf16 => DType::BF16,
         };
-        Ok(self.weights()?.serialize(dtype)?)
+        Ok(self.params(&self.values(&self.slots)?)?.serialize(dtype)?)
     }
 
     /// Number of optimizer updates since the moments were empty.
@@ -292,13 +306,13 @@ impl Trainer {
         let parts = batch::minibatches(batch, self.options.minibatches);
         let mut terms = batch::terms(batch);
         self.pool.install(|| self.look_back(batch, loss, parts.len(), there.as_deref(), &mut terms))?;
-        // After its check a single update on the CPU cannot fail, so the former state is freed piece by piece. Else it
-        // is kept until all parts have succeeded.
+        // After its check a single update on the CPU cannot fail, so it changes the state in place. Else the former
+        // state is kept until all parts have succeeded.
         let sole = parts.len() == 1 && self.device.is_cpu() && there.is_none();
         let mut moved: Option<Vec<Slot>> = None;
         let mut updates = self.updates;
         let mut total = LossSums::default();
-        let (mut norms, mut tokens_shared, mut computed) = (0.0, 0, 0);
+        let (mut norms, mut tokens_shared, mut computed) = (Vec::new(), 0, 0);
         for part in parts {
             let (samples, terms) = (&batch[part.clone()], &mut terms[part]);
             let found = {
@@ -307,15 +321,19 @@ impl Trainer {
                 self.pool.install(|| self.gradients(slots, there, samples, terms, loss, updates + 1))?
             };
             let Some(found) = found else { continue };
-            updates += 1;
             total.add(&found.sums);
-            norms += found.norm;
+            norms.push(found.norm);
             tokens_shared += found.shared;
             computed += found.computed;
+            if found.norm == 0.0 {
+                continue;
+            }
+            updates += 1;
             let former = match moved.take() {
                 Some(slots) => slots,
                 None if sole => std::mem::take(&mut self.slots),
-                None => self.slots.clone(),
+                None if there.is_some() => self.slots.clone(),
+                None => self.slots.iter().map(Slot::for_update).collect::<candle_core::Result<_>>()?,
             };
             let optimizer = self.optimizer();
             moved = Some(match &mut there {
@@ -325,9 +343,13 @@ impl Trainer {
                 None => self.pool.install(|| optimizer.update(former, found.grads, updates, found.scale))?,
             });
         }
-        let Some(slots) = moved else { return Err(TrainError::NothingToTrain { samples: batch.len() }) };
-        let made = to_f64(updates - self.updates);
-        self.slots = slots;
+        if norms.is_empty() {
+            return Err(TrainError::NothingToTrain { samples: batch.len() });
+        }
+        let changed = moved.is_some();
+        if let Some(slots) = moved {
+            self.slots = slots;
+        }
         self.updates = updates;
         if there.is_none() {
             self.moments_at = updates;
@@ -339,8 +361,9 @@ impl Trainer {
         let measure = || self.pool.install(|| flops_per_s(&self.compute)).ok();
         let mfu = self.peak.as_mut().map_or(0.0, |peak| peak.share(flops / seconds, measure));
         Ok(StepReport {
+            changed,
             loss: total.loss / trained,
-            grad_norm: norms / made,
+            grad_norm: norms.iter().sum::<f64>() / to_f64(norms.len() as u64),
             tokens,
             tokens_shared,
             trained_tokens: total.tokens,
@@ -365,7 +388,7 @@ impl Trainer {
     fn trained<'a>(&'a self, values: &'a [Tensor]) -> Trained<'a> {
         match &self.adapters {
             None => Trained::Full(values),
-            Some(Adapters { layout, base }) => Trained::Adapters { layout, base, values },
+            Some(Frozen { layout, base }) => Trained::Adapters { layout, base, values },
         }
     }
 
@@ -375,10 +398,17 @@ impl Trainer {
         if self.adapters.is_some() { published(values, self.options.adapter_dtype) } else { Ok(values) }
     }
 
-    /// The parameters that the model computes with when `values` are trained.
-    fn params(&self, values: &[Tensor]) -> candle_core::Result<Vec<Tensor>> {
-        published(self.trained(values).params()?, self.options.dtype)
+    /// The weights that the model computes with when `values` are trained; they share the memory of `values`.
+    fn params(&self, values: &[Tensor]) -> candle_core::Result<Weights> {
+        self.trained(values).weights(&self.cfg, self.options.dtype)
     }
+}
+
+/// A trainer would drop the adapters of the weights that it starts from.
+fn refuse_adapters(weights: &Weights) -> Result<(), TrainError> {
+    let Some(adapters) = weights.adapters() else { return Ok(()) };
+    let got = format!("one with adapters of rank {}", adapters.layout.rank());
+    Err(TrainError::InvalidOption { field: "weights", expected: "a base without adapters", got })
 }
 
 fn values(slots: &[Slot]) -> Vec<Tensor> {

@@ -1,12 +1,12 @@
-//! AdamW with f32 master weights; every update yields new tensors, so that old snapshots never change.
+//! AdamW with f32 master weights, which the CPU updates in place.
 
 use parking_lot::Mutex;
 
-use candle_core::{Device, Result, Tensor};
+use candle_core::{Result, Tensor};
 
 use crate::kernels::simd_fn;
 use crate::par;
-use crate::tensors::with_f32;
+use crate::tensors::{with_f32, with_f32_mut};
 
 /// Hyper-parameters of one update.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -29,6 +29,16 @@ pub(crate) struct Slot {
     pub(crate) m: Tensor,
     /// Second moment.
     pub(crate) v: Tensor,
+}
+
+impl Slot {
+    /// A slot that an update can change without changing this one.
+    pub(crate) fn for_update(&self) -> Result<Self> {
+        if !self.value.device().is_cpu() {
+            return Ok(self.clone());
+        }
+        Ok(Self { value: self.value.copy()?, m: self.m.copy()?, v: self.v.copy()? })
+    }
 }
 
 /// The scalars of one update, folded in f64.
@@ -106,8 +116,7 @@ impl AdamW {
     /// The state after update number `update` (from 1) with gradients scaled by `grad_scale`.
     ///
     /// Loshchilov and Hutter, arXiv:1711.05101, with bias correction as in `torch.optim.AdamW`; vectors (norms) do not
-    /// decay. Tensors are not changed in place, since snapshots share them. Each slot and gradient is dropped once its
-    /// successor is there, so without snapshots there is never a second copy of everything.
+    /// decay. On the CPU the tensors are changed in place, and their clones with them: see [`Slot::for_update`].
     ///
     /// # Errors
     /// The device's. After [`AdamW::check`] there is none on the CPU.
@@ -188,34 +197,18 @@ fn u64_to_f64(n: u64) -> f64 {
     n as f64
 }
 
-/// Copies piece by piece, so that each is changed while a cache has it.
 fn update_cpu(s: Scalars, slot: Slot, grad: &Tensor) -> Result<Slot> {
-    const PIECE: usize = 4096;
-    let Slot { value, m, v } = slot;
-    let dims = value.dims().to_vec();
-    let len = value.elem_count();
-    let mut new = [Vec::with_capacity(len), Vec::with_capacity(len), Vec::with_capacity(len)];
     with_f32(grad, "adamw", |g| {
-        with_f32(&value, "adamw", |old_p| {
-            with_f32(&m, "adamw", |old_m| {
-                with_f32(&v, "adamw", |old_v| {
-                    let [p, m, v] = &mut new;
-                    for (i, g) in g.chunks(PIECE).enumerate() {
-                        let piece = i * PIECE..i * PIECE + g.len();
-                        p.extend_from_slice(&old_p[piece.clone()]);
-                        m.extend_from_slice(&old_m[piece.clone()]);
-                        v.extend_from_slice(&old_v[piece.clone()]);
-                        update_slice(s, g, &mut p[piece.clone()], &mut m[piece.clone()], &mut v[piece]);
-                    }
+        with_f32_mut(&slot.value, |p| {
+            with_f32_mut(&slot.m, |m| {
+                with_f32_mut(&slot.v, |v| {
+                    update_slice(s, g, p, m, v);
                     Ok(())
                 })
             })
         })
     })?;
-    drop((value, m, v));
-    let tensor = |data| Tensor::from_vec(data, dims.as_slice(), &Device::Cpu);
-    let [p, m, v] = new;
-    Ok(Slot { value: tensor(p)?, m: tensor(m)?, v: tensor(v)? })
+    Ok(slot)
 }
 
 fn update_device(s: Scalars, slot: &Slot, grad: &Tensor) -> Result<Slot> {
@@ -230,6 +223,7 @@ fn update_device(s: Scalars, slot: &Slot, grad: &Tensor) -> Result<Slot> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use candle_core::Device;
 
     /// Python: torch.optim.AdamW([p], lr=0.1, betas=(0.9, 0.99), eps=1e-8, weight_decay=0.5), p = [[1, -2]],
     /// grads [[0.5, 0.1]] then [[-0.25, 0.3]]; each step by hand in f64:
@@ -242,7 +236,7 @@ mod tests {
         let one = opt.update(vec![start], vec![t([0.5, 0.1])], 1, 1.0).unwrap();
         let got = one[0].value.flatten_all().unwrap().to_vec1::<f32>().unwrap();
         assert!((got[0] - 0.85).abs() < 1e-6 && (got[1] + 2.0).abs() < 1e-6, "{got:?}");
-        let two = opt.update(one.clone(), vec![t([-0.5, 0.6])], 2, 0.5).unwrap();
+        let two = opt.update(vec![one[0].for_update().unwrap()], vec![t([-0.5, 0.6])], 2, 0.5).unwrap();
         let got = two[0].value.flatten_all().unwrap().to_vec1::<f32>().unwrap();
         for (i, (g1, g2)) in [(0.5f64, -0.25f64), (0.1, 0.3)].into_iter().enumerate() {
             let m = 0.9 * 0.1 * g1 + 0.1 * g2;

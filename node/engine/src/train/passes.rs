@@ -13,6 +13,7 @@ use crate::error::TrainError;
 use crate::gpu::Gpu as _;
 use crate::memory::Pass;
 use crate::memory::activations::Activations;
+use crate::weights::Weights;
 
 /// Parameters up to which each thread works on micro-batches of its own; above, all threads share one.
 ///
@@ -73,7 +74,7 @@ impl Trainer {
     /// Log-probability of each sample's trained tokens under `params`.
     fn logprobs(
         &self,
-        params: &[Tensor],
+        params: &Weights,
         batch: &[Sample],
         terms: &[Vec<TokenTerm>],
     ) -> Result<Vec<Vec<f32>>, TrainError> {
@@ -210,6 +211,7 @@ impl Trainer {
             lanes,
             checkpointing,
             dtype: self.options.dtype,
+            device: &self.device,
             gpu: self.compute.gpu().map(|gpu| &gpu.vulkan),
             stop: &self.stop,
         }

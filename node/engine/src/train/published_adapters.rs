@@ -1,7 +1,4 @@
 //! Adapters as a step publishes them, and the weights that they make on those from before their job.
-//!
-//! Everyone who serves a model merges for himself, so [`merge`] gives equal bytes on every processor, and a trainer
-//! computes with the same weights.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,6 +10,8 @@ use starling_protocol::lora::LoraSpec;
 
 use super::Trainer;
 use super::dtype::masters;
+use super::lora::{Adapters, LoraLayout};
+use crate::config::LlamaConfig;
 use crate::error::TrainError;
 use crate::kernels::low_rank::add_low_rank;
 use crate::tensors::{to_host, with_f32};
@@ -73,9 +72,22 @@ impl Published {
     }
 }
 
+impl Adapters {
+    /// Reads published adapters of a model.
+    pub(crate) fn read(cfg: &LlamaConfig, bytes: &[u8]) -> Result<Self, TrainError> {
+        let mut published = Published::read(bytes)?;
+        let layout = LoraLayout::new(cfg, &published.description.lora);
+        let values = layout.tensors().into_iter().map(|(name, shape)| published.take(&name, shape));
+        let values = values.collect::<Result<_, _>>()?;
+        match published.factors.into_keys().next() {
+            Some(name) => Err(refused(&name, "a matrix of the weights that it belongs to", "none")),
+            None => Ok(Self { layout, values }),
+        }
+    }
+}
+
 impl Trainer {
-    /// The adapters as they are published, with which [`merge`] makes the bytes of [`Trainer::published`]; `None`
-    /// without adapters. Equal adapters give equal bytes.
+    /// The adapters as they are published, for [`Weights::with_adapters`]; `None` without adapters. Equal adapters give equal bytes.
     ///
     /// # Errors
     /// `Tensor` if the values cannot be read from the device.
@@ -107,15 +119,15 @@ impl Trainer {
     /// # Errors
     /// `Adapters` or `Safetensors`; nothing has changed then.
     pub fn load_adapters(&mut self, bytes: &[u8]) -> Result<(), TrainError> {
-        let mut published = Published::read(bytes)?;
+        let published = Adapters::read(&self.cfg, bytes)?;
         let own = self.adapters.as_ref().map(|a| &a.layout);
-        if own.map(|l| &l.spec) != Some(&published.description.lora) {
+        if own.map(|l| &l.spec) != Some(&published.layout.spec) {
             let text = |spec: Option<&LoraSpec>| serde_json::to_string(&spec).unwrap_or_default();
-            return Err(refused("lora", text(own.map(|l| &l.spec)), text(Some(&published.description.lora))));
+            return Err(refused("lora", text(own.map(|l| &l.spec)), text(Some(&published.layout.spec))));
         }
         let mut values = Vec::new();
-        for ((name, shape), slot) in own.iter().flat_map(|l| l.tensors()).zip(&self.slots) {
-            let value = published.take(&name, shape)?.to_device(&self.device)?;
+        for (value, slot) in published.values.iter().zip(&self.slots) {
+            let value = value.to_device(&self.device)?;
             let rounds = self.options.adapter_dtype == WeightDtype::Bf16;
             values.push(if rounds { masters(&value, &slot.value)? } else { value });
         }

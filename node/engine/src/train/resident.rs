@@ -9,20 +9,21 @@ use candle_core::Tensor;
 use starling_protocol::job::WeightDtype;
 
 use super::batch::MicroBatch;
-use super::dtype::published;
 use super::gradients::{GradientPlan, finite_logprobs, longest, tell, tensors_like};
 use super::loss::{Loss, LossSums};
 use super::optim::{AdamW, Slot};
 use super::{Trainer, values};
 use crate::cpu::model::Holding;
 use crate::device::OpenGpu;
-use crate::error::{GpuError, TrainError};
+use crate::error::TrainError;
 use crate::gpu::matrix::Matrix;
 use crate::gpu::model::GpuModel;
 use crate::gpu::optimizer::Optimizer;
 use crate::gpu::plan::Trained;
+use crate::gpu::train::GpuPass;
 use crate::gpu::vulkan::VulkanMemory;
 use crate::gpu::{known, plan};
+use crate::weights::Weights;
 
 /// Updates after which the host gets the moments, twice the weights' bytes.
 const MOMENTS_EVERY: u64 = 16;
@@ -54,7 +55,11 @@ impl Resident {
         let gpu = &self.gpu.vulkan;
         let shared = match plan.dtype {
             WeightDtype::F32 => Some(Arc::clone(&self.optimizer.model)),
-            WeightDtype::Bf16 => plan.served(gpu, || published(params.to_vec(), plan.dtype))?,
+            WeightDtype::Bf16 if known::has_any(gpu) => {
+                let rounded = Weights::of_masters(plan.cfg, params, plan.dtype)?;
+                known::find(gpu, &known::hash(plan.cfg, &rounded, Holding::Exact)?)
+            }
+            WeightDtype::Bf16 => None,
         };
         let own = if shared.is_some() { 0 } else { plan::weights(plan.cfg) / 2 };
         plan::check(gpu, plan.cfg, own, longest(micro))?;
@@ -71,7 +76,8 @@ impl Resident {
         params: &[Tensor],
         micro: &[MicroBatch],
     ) -> Result<Vec<f32>, TrainError> {
-        finite_logprobs(&plan.logprobs_gpu(&self.gpu.vulkan, self.model(plan, params, micro)?, micro)?)
+        let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?)?;
+        finite_logprobs(&plan.logprobs_gpu(pass, micro)?)
     }
 
     /// Computes the gradients of the mean over all trained tokens, which stay on the GPU, and their norm.
@@ -85,8 +91,8 @@ impl Resident {
         let gpu = &*self.gpu.vulkan;
         let trained = micro.iter().map(|m| m.terms.len()).sum();
         self.optimizer.clear(gpu)?;
-        let model = self.model(plan, params, micro)?;
-        let sums = plan.accumulate(gpu, model, micro, (loss, trained), &mut self.optimizer.sink)?;
+        let pass = GpuPass::new(gpu, self.model(plan, params, micro)?)?;
+        let sums = plan.accumulate(pass, micro, (loss, trained), &mut self.optimizer.sink)?;
         Ok((sums, self.optimizer.norm(gpu)?))
     }
 
@@ -113,7 +119,8 @@ impl Resident {
         let new = tensors_like(self.optimizer.values(gpu)?, &values(slots))?;
         // Samplers get rounded weights otherwise.
         if plan.dtype == WeightDtype::F32 {
-            known::offer(&self.gpu.vulkan, known::hash(plan.cfg, &new)?, &self.optimizer.model);
+            let hash = known::hash(plan.cfg, &Weights::of_masters(plan.cfg, &new, plan.dtype)?, Holding::F32)?;
+            known::offer(&self.gpu.vulkan, hash, &self.optimizer.model);
         }
         Ok(new.into_iter().zip(slots).map(|(value, old)| Slot { value, ..old.clone() }).collect())
     }
@@ -154,15 +161,16 @@ impl Trainer {
         plan::trainer(&self.cfg, if self.adapters.is_some() { Trained::Adapters } else { Trained::Weights }, tokens)
     }
 
-    fn copy_to(&self, gpu: &Arc<OpenGpu>) -> Result<Resident, GpuError> {
+    fn copy_to(&self, gpu: &Arc<OpenGpu>) -> Result<Resident, TrainError> {
         let tokens = self.token_limits().usual;
         plan::check(&gpu.vulkan, &self.cfg, self.gpu_words(tokens), tokens)?;
         let of = |pick: fn(&Slot) -> &Tensor| self.slots.iter().map(|s| pick(s).clone()).collect::<Vec<_>>();
         let (values, moments) = (of(|s| &s.value), [&*of(|s| &s.m), &*of(|s| &s.v)]);
-        let hash = known::hash(&self.cfg, &values)?;
+        let weights = Weights::of_masters(&self.cfg, &values, WeightDtype::F32)?;
+        let hash = known::hash(&self.cfg, &weights, Holding::F32)?;
         let model = match known::find(&gpu.vulkan, &hash).filter(|model| model.params.iter().all(Matrix::is_f32)) {
             Some(model) => model,
-            None => GpuModel::holding(&*gpu.vulkan, &self.cfg, &values, Holding::F32)?.into(),
+            None => GpuModel::new(&*gpu.vulkan, &self.cfg, &weights.params(&self.cfg)?, Holding::F32)?.into(),
         };
         let optimizer = Optimizer::new(&*gpu.vulkan, model, &values, moments)?;
         Ok(Resident { gpu: Arc::clone(gpu), optimizer, updates: self.updates })

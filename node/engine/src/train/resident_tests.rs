@@ -12,13 +12,13 @@ use starling_protocol::lora::{LoraSpec, LoraTarget};
 
 use super::{Sample, StepReport, Trainer, TrainerConfig};
 use crate::config::LlamaConfig;
+use crate::cpu::model::Holding;
 use crate::device::{ComputeDevice, DeviceChoice};
 use crate::error::{EngineError, TrainError};
 use crate::gpu::known;
 use crate::gpu::model::GpuModel;
 use crate::gpu::vulkan::VulkanMemory;
 use crate::infer::{FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, TokenSink};
-use crate::params::fuse;
 use crate::sampling::SamplingParams;
 use crate::score::logprobs_on;
 use crate::testing::{devices, tiny_config, tiny_configs, varied_weights};
@@ -199,7 +199,7 @@ fn serves(engine: &InferenceEngine, weights: &Weights, device: &ComputeDevice) -
 
 /// The model that the GPU has with these weights.
 fn known_model(cfg: &LlamaConfig, weights: &Weights, device: &ComputeDevice) -> Arc<GpuModel<VulkanMemory>> {
-    let hash = known::hash(cfg, &fuse(cfg, weights, &Device::Cpu).unwrap()).unwrap();
+    let hash = known::hash(cfg, weights, Holding::Exact).unwrap();
     known::find(&device.gpu().unwrap().vulkan, &hash).unwrap()
 }
 
@@ -255,7 +255,7 @@ fn adapters_are_trained_on_the_sampler_s_copy_of_the_weights() {
     for version in 2..4 {
         let params = trainer.params(&trainer.values(&trainer.slots).unwrap()).unwrap();
         let model = trainer.plan().model(&gpu.gpu().unwrap().vulkan, &params, 0, 1).unwrap();
-        assert!(Arc::ptr_eq(&model, &known_model(&cfg, &trainer.weights().unwrap(), &gpu)));
+        assert!(Arc::ptr_eq(&model, &known_model(&cfg, &base, &gpu)));
         drop(model);
         trainer.step(&samples).unwrap();
         let weights = trainer.weights().unwrap();

@@ -1,9 +1,10 @@
 //! Optimizer state as bytes, so that another node continues with the same moments, and with the same adapters.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
-use candle_core::{DType, Device, Tensor};
-use safetensors::tensor::{Dtype, SafeTensors, TensorView};
+use candle_core::{Device, Tensor};
+use safetensors::tensor::{Dtype, SafeTensors};
+use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 
 use super::Trainer;
@@ -12,17 +13,18 @@ use super::dtype::masters;
 use super::optim::Slot;
 use crate::error::TrainError;
 use crate::params::{fused_spans, split};
-use crate::tensors::{to_host, with_f32};
+use crate::tensor_files::{EMBEDDINGS, SafetensorsWriter, TensorSpec, widen};
+use crate::tensors::with_f32;
 
 /// The root of the largest f32: a gradient beyond it has no finite square.
 const MEAN_MAX: f32 = 1.844_674_3e19;
-/// A tensor that every model has. Optimizer state has it if it includes the trained weights.
-const EMBEDDINGS: &str = "model.embed_tokens.weight";
+/// Name of the file.
+const FILE: &str = "optimizer.safetensors";
 /// Name of the update counter.
 const STEP: &str = "step";
 
 impl Trainer {
-    /// AdamW's moments and update count as safetensors: `m.<tensor>`, `v.<tensor>` (F32) and `step` (U64). With
+    /// Writes AdamW's moments and update count as `optimizer.safetensors`: `m.<tensor>`, `v.<tensor>` (F32) and `step` (U64). With
     /// adapters these are the moments of their tensors, by PEFT's names; the tensors themselves are there too, and the
     /// metadata entry `lora` describes them. Where published weights are rounded, the trained ones are there as
     /// `<tensor>`.
@@ -31,41 +33,46 @@ impl Trainer {
     /// Equal states give equal bytes.
     ///
     /// # Errors
-    /// `Tensor` if the values cannot be read from the device.
-    pub fn optimizer_state(&self) -> Result<Vec<u8>, TrainError> {
+    /// `Tensor` if the values cannot be read from the device, `Weights` if the sink fails.
+    pub fn write_optimizer_state(&self, sink: &mut dyn FileSink) -> Result<(), TrainError> {
         let (slots, updates) = self.pool.install(|| self.state());
-        let mut entries = vec![(STEP.to_owned(), Dtype::U64, vec![1], updates.to_le_bytes().to_vec())];
-        let mut add = |prefix: &str, tensors: Vec<(String, Tensor)>| -> Result<(), TrainError> {
-            for (name, t) in tensors {
-                let bytes = to_host(&t, "state")?.iter().flat_map(|v| v.to_le_bytes()).collect();
-                entries.push((format!("{prefix}{name}"), Dtype::F32, t.dims().to_vec(), bytes));
-            }
-            Ok(())
-        };
-        for (prefix, pick) in [("m.", (|s: &Slot| s.m.clone()) as fn(&Slot) -> Tensor), ("v.", |s| s.v.clone())] {
-            add(prefix, self.named(&slots.iter().map(pick).collect::<Vec<_>>())?)?;
-        }
-        let mut info = None;
+        let mut kinds = vec![("m.", (|s: &Slot| s.m.clone()) as fn(&Slot) -> Tensor), ("v.", |s| s.v.clone())];
         if self.adapters.is_some() || self.options.dtype != WeightDtype::F32 {
-            add("", self.named(&super::values(&slots))?)?;
+            kinds.push(("", |s| s.value.clone()));
         }
-        if let Some(adapters) = &self.adapters {
-            // With a single entry the map's order cannot vary.
-            let spec = serde_json::to_string(&adapters.layout.spec).map_err(|e| TrainError::OptimizerState {
-                field: LORA.into(),
-                expected: "a description that JSON can hold".into(),
-                got: e.to_string(),
-            })?;
-            info = Some(HashMap::from([(LORA.to_owned(), spec)]));
+        let mut tensors = Vec::new();
+        for (prefix, pick) in kinds {
+            let named = self.named(&slots.iter().map(pick).collect::<Vec<_>>())?;
+            tensors.extend(named.into_iter().map(|(name, tensor)| (format!("{prefix}{name}"), tensor)));
         }
-        let views = entries
+        let spec = self.adapters.as_ref().map(|a| serde_json::to_string(&a.layout.spec)).transpose();
+        let spec = spec.map_err(|e| TrainError::OptimizerState {
+            field: LORA.into(),
+            expected: "a description that JSON can hold".into(),
+            got: e.to_string(),
+        })?;
+        let specs = tensors
             .iter()
-            .map(|(name, dtype, shape, bytes)| Ok((name.as_str(), TensorView::new(*dtype, shape.clone(), bytes)?)))
-            .collect::<Result<Vec<_>, safetensors::SafeTensorError>>()?;
-        Ok(safetensors::serialize(views, info)?)
+            .map(|(name, t)| TensorSpec { name: name.clone(), dtype: Dtype::F32, shape: t.dims().to_vec() })
+            .chain([TensorSpec { name: STEP.into(), dtype: Dtype::U64, shape: vec![1] }]);
+        let metadata = spec.as_deref().map(|spec| (LORA, spec));
+        SafetensorsWriter::new(specs, metadata.as_slice()).write(sink, FILE, |i, out| match tensors.get(i) {
+            Some((_, t)) => Ok(with_f32(&t.to_device(&Device::Cpu)?, "state", |values| Ok(out.write_f32(values)))??),
+            None => Ok(out.write_bytes(&updates.to_le_bytes())?),
+        })
     }
 
-    /// Continues from the state that [`Trainer::optimizer_state`] wrote for a model of this shape, with the same
+    /// The bytes of [`Trainer::write_optimizer_state`] in memory.
+    ///
+    /// # Errors
+    /// `Tensor` if the values cannot be read from the device.
+    pub fn optimizer_state(&self) -> Result<Vec<u8>, TrainError> {
+        let mut files = BTreeMap::new();
+        self.write_optimizer_state(&mut files)?;
+        Ok(files.remove(FILE).unwrap_or_default())
+    }
+
+    /// Continues from the state that [`Trainer::write_optimizer_state`] wrote for a model of this shape, with the same
     /// adapters or none.
     ///
     /// # Errors
@@ -86,17 +93,17 @@ impl Trainer {
                 got: "none".into(),
             });
         };
-        let m = self.tensors(&file, "m.")?;
-        let v = self.tensors(&file, "v.")?;
-        let mut values = super::values(&self.slots);
-        if self.adapters.is_some() {
-            values = self.tensors(&file, "")?;
-        } else if self.options.dtype != WeightDtype::F32 && file.tensor(EMBEDDINGS).is_ok() {
-            let remembered = self.tensors(&file, "")?;
-            let pairs = values.iter().zip(&remembered);
-            values = pairs.map(|(weights, remembered)| masters(weights, remembered)).collect::<Result<_, _>>()?;
+        // Everything is checked first, so that tensors can be replaced one by one.
+        let (m, v) = (self.checked(&file, "m.")?, self.checked(&file, "v.")?);
+        let has_masters = self.options.dtype != WeightDtype::F32 && file.tensor(EMBEDDINGS).is_ok();
+        let values = if self.adapters.is_some() || has_masters { self.checked(&file, "")? } else { Vec::new() };
+        for (i, slot) in self.slots.iter_mut().enumerate() {
+            (slot.m, slot.v) = (fused(&m[i], &slot.m)?, fused(&v[i], &slot.v)?);
+            if let Some(parts) = values.get(i) {
+                let remembered = fused(parts, &slot.value)?;
+                slot.value = if self.adapters.is_some() { remembered } else { masters(&slot.value, &remembered)? };
+            }
         }
-        self.slots = values.into_iter().zip(m.into_iter().zip(v)).map(|(value, (m, v))| Slot { value, m, v }).collect();
         (self.updates, self.moments_at, self.resident) = (updates, updates, None);
         Ok(())
     }
@@ -109,8 +116,8 @@ impl Trainer {
         }
     }
 
-    /// The checked tensors of one kind, one for each slot.
-    fn tensors(&self, file: &SafeTensors<'_>, prefix: &str) -> Result<Vec<Tensor>, TrainError> {
+    /// For each slot, the bytes of its tensors of one kind.
+    fn checked<'a>(&self, file: &SafeTensors<'a>, prefix: &str) -> Result<Vec<Vec<&'a [u8]>>, TrainError> {
         let (mut shapes, spans) = match &self.adapters {
             None => (self.cfg.tensor_shapes(), fused_spans(&self.cfg)),
             Some(a) => {
@@ -135,19 +142,28 @@ impl Trainer {
                 let view = file.tensor(&field).ok();
                 let found = view.as_ref().map_or_else(|| "none".into(), |t| format!("{:?} {:?}", t.dtype(), t.shape()));
                 match view.filter(|t| t.dtype() == Dtype::F32 && t.shape() == shape.as_slice()) {
-                    Some(t) => parts.push(Tensor::from_raw_buffer(t.data(), DType::F32, &shape, &Device::Cpu)?),
+                    Some(t) => parts.push(t.data()),
                     None => return Err(TrainError::OptimizerState { field, expected, got: found }),
                 }
             }
-            let fused = if span == 1 { parts[0].clone() } else { Tensor::cat(&parts, 0)? };
-            let found = with_f32(&fused, "state", |x| Ok(x.iter().copied().find(|v| !is_right(*v))))?;
-            if let Some(found) = found {
+            let mut values = parts.iter().flat_map(|part| part.as_chunks().0).map(|word| f32::from_le_bytes(*word));
+            if let Some(found) = values.find(|v| !is_right(*v)) {
                 let field = if prefix.is_empty() { LORA } else { prefix.trim_end_matches('.') };
                 let (expected, got) = (expected.to_owned(), found.to_string());
                 return Err(TrainError::OptimizerState { field: field.into(), expected, got });
             }
-            out.push(fused.to_device(&self.device)?);
+            out.push(parts);
         }
         Ok(out)
     }
+}
+
+/// The f32 values in `parts` as one tensor, with the shape and the device of `like`.
+fn fused(parts: &[&[u8]], like: &Tensor) -> candle_core::Result<Tensor> {
+    let (mut values, mut at) = (vec![0f32; like.elem_count()], 0);
+    for part in parts {
+        widen(Dtype::F32, part, &mut values[at..]);
+        at += part.len() / 4;
+    }
+    Tensor::from_vec(values, like.dims(), like.device())
 }
