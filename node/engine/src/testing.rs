@@ -118,3 +118,10 @@ pub(crate) fn sharded(weights: &Weights, dtype: Dtype, parts: usize) -> BTreeMap
     }
     files
 }
+
+/// The file that a trainer of weights from memory publishes.
+pub(crate) fn published(trainer: &crate::Trainer) -> Vec<u8> {
+    let mut files = BTreeMap::new();
+    trainer.write_weights(&mut files).unwrap();
+    files.remove("model.safetensors").unwrap()
+}

@@ -8,11 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use candle_core::{DType, Device, Tensor};
-use candle_nn::VarBuilder;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use safetensors::tensor::{Dtype, SafeTensors, TensorView};
+use safetensors::tensor::{Dtype, TensorView};
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
 
@@ -26,59 +25,6 @@ use crate::error::{CheckpointError, TrainError};
 use crate::params::{fused_spans, split};
 use crate::tensor_files::{EMBEDDINGS, OUTPUT, SINGLE_FILE, StoredTensor, TensorFiles};
 use crate::train::lora::Adapters;
-
-/// Tensors in a model's files by name, before they are compared with the model's configuration.
-pub(crate) struct Stored<'a> {
-    files: Vec<VarBuilder<'a>>,
-    tensors: BTreeMap<String, Viewed<'a>>,
-}
-
-struct Viewed<'a> {
-    /// Index of its file.
-    file: usize,
-    view: TensorView<'a>,
-}
-
-impl<'a> Stored<'a> {
-    /// Reads the bytes of each file, given with its name. If two files have a tensor of the same name, the one in the
-    /// file that `places` names for it counts.
-    pub(crate) fn read(files: &[(&str, &'a [u8])], places: &BTreeMap<String, String>) -> Result<Self, CheckpointError> {
-        let mut stored = Self { files: Vec::new(), tensors: BTreeMap::new() };
-        for (i, (file, bytes)) in files.iter().enumerate() {
-            for (name, view) in SafeTensors::deserialize(bytes)?.tensors() {
-                let elsewhere = places.get(&name).is_some_and(|place| place.as_str() != *file);
-                if !(elsewhere && stored.tensors.contains_key(&name)) {
-                    stored.tensors.insert(name, Viewed { file: i, view });
-                }
-            }
-            stored.files.push(VarBuilder::from_slice_safetensors(bytes, DType::F32, &Device::Cpu)?);
-        }
-        Ok(stored)
-    }
-
-    /// The f32 values of a tensor.
-    fn load(&self, name: &str, tensor: &Viewed<'_>) -> Result<Tensor, CheckpointError> {
-        // The builder would also read integers.
-        float_type(name, &tensor.view)?;
-        Ok(self.files[tensor.file].get(tensor.view.shape(), name)?)
-    }
-
-    /// Whether there is an output layer that is no copy of the embeddings. Programs that hold the two as separate
-    /// matrices train them apart, and `config.json` may still say that they are one.
-    pub(crate) fn has_own_output(&self) -> Result<bool, CheckpointError> {
-        let (Some(a), Some(b)) = (self.tensors.get(EMBEDDINGS), self.tensors.get(OUTPUT)) else { return Ok(false) };
-        if a.view.shape() != b.view.shape() {
-            return Ok(true);
-        }
-        if a.view.dtype() == b.view.dtype() {
-            return Ok(a.view.data() != b.view.data());
-        }
-        let values = |name: &str, tensor: &Viewed<'_>| -> Result<Vec<f32>, CheckpointError> {
-            Ok(self.load(name, tensor)?.flatten_all()?.to_vec1()?)
-        };
-        Ok(values(EMBEDDINGS, a)? != values(OUTPUT, b)?)
-    }
-}
 
 /// A base of tensors by their Hugging Face names, with or without adapters, which stay unmerged.
 ///
@@ -154,44 +100,20 @@ impl Weights {
         Ok(self.adapted(Some(Adapters::read(cfg, published_adapters)?)))
     }
 
-    /// Reads one safetensors file with F32, F16 or BF16 tensors; every tensor of the model must be there.
+    /// Reads one safetensors file with F32, F16 or BF16 tensors into memory, as f32; every tensor of the model must be there.
     ///
     /// # Errors
     /// `Safetensors` for broken bytes; `MissingTensor`, `UnexpectedTensor`, `Shape`, `Dtype` for what does not fit.
     pub fn from_safetensors(cfg: &LlamaConfig, bytes: &[u8], device: &Device) -> Result<Self, CheckpointError> {
-        Self::from_stored(cfg, Stored::read(&[("", bytes)], &BTreeMap::new())?, device)
-    }
-
-    /// Like [`Weights::from_safetensors`] for a model split over several files.
-    pub(crate) fn from_stored(
-        cfg: &LlamaConfig,
-        mut stored: Stored<'_>,
-        device: &Device,
-    ) -> Result<Self, CheckpointError> {
-        cfg.validate()?;
-        let tied = cfg.tie_word_embeddings;
-        if tied && stored.has_own_output()? {
-            return Err(CheckpointError::UnexpectedTensor { name: OUTPUT.into() });
-        }
+        let file = TensorFiles::from_bytes(bytes.to_vec()).map_err(|e| match e {
+            CheckpointError::SafetensorsFile { source, .. } => source.into(),
+            other => other,
+        })?;
         let mut tensors = Vec::new();
-        for (name, shape) in cfg.tensor_shapes() {
-            // A tied matrix has two names, and some programs save it under the other one.
-            let other = if tied && name == EMBEDDINGS { stored.tensors.remove_entry(OUTPUT) } else { None };
-            let Some((its_name, tensor)) = stored.tensors.remove_entry(name.as_str()).or(other) else {
-                return Err(CheckpointError::MissingTensor { name, expected: shape });
-            };
-            let got = tensor.view.shape();
-            if got != shape.as_slice() {
-                return Err(CheckpointError::Shape { name, expected: shape, got: got.to_vec() });
-            }
-            let tensor = stored.load(&its_name, &tensor)?.to_device(device)?;
-            tensors.push((name, tensor));
+        for (stored, (name, shape)) in file.model_tensors(cfg)?.into_iter().zip(cfg.tensor_shapes()) {
+            tensors.push((name, Tensor::from_vec(stored.to_f32()?, shape, device)?));
         }
-        // Older exports carry the rotary frequencies.
-        match stored.tensors.into_keys().find(|name| !name.ends_with(".rotary_emb.inv_freq")) {
-            Some(name) => Err(CheckpointError::UnexpectedTensor { name }),
-            None => Ok(Self::from_ordered(tensors)),
-        }
+        Ok(Self::from_ordered(tensors))
     }
 
     fn new(source: Source, rounds: bool) -> Self {
@@ -253,7 +175,8 @@ impl Weights {
         Ok(tensors)
     }
 
-    /// The tensors of a base that lies in memory, in the order of the forward pass.
+    /// The tensors of a base that lies in memory, in the order of the forward pass; none if it lies in files.
+    /// [`Weights::tensors`] reads any weights.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Tensor)> {
         let tensors = if let Source::Memory(tensors) = &self.base.source { tensors.as_slice() } else { &[] };
         tensors.iter().map(|(n, t)| (n.as_str(), t))
@@ -381,6 +304,7 @@ pub(crate) fn round_to_bf16(v: f32) -> f32 {
 mod tests {
     use super::*;
     use crate::testing::tiny_config;
+    use safetensors::SafeTensors;
 
     #[test]
     fn equal_weights_have_equal_bytes_and_come_back_bit_for_bit() {

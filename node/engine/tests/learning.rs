@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use crate::common::device;
+use crate::common::{device, published_file};
 use starling_engine::{
     Architecture, Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig,
     Sample, SampledToken, SamplingParams, TokenSink, TrainError, Trainer, TrainerConfig, Weights, sequence_logprobs,
@@ -176,10 +176,10 @@ fn weights_in_bf16_are_sampled_from_and_trained_without_a_mismatch() {
     let new = |weights: &Weights| Trainer::new(cfg.clone(), weights, tc.clone(), device()).unwrap();
     let read = |bytes: &[u8]| Weights::from_safetensors(&cfg, bytes, &Device::Cpu).unwrap();
     let mut trainer = new(&start);
-    let first = trainer.published().unwrap();
+    let first = published_file(&trainer);
     assert!(first.len() * 2 < start.to_safetensors().unwrap().len() + 20_000);
     for step in 0..4 {
-        let weights = read(&trainer.published().unwrap());
+        let weights = read(&published_file(&trainer));
         let mut batch = copy_batch(step);
         for (i, s) in batch.iter_mut().enumerate() {
             s.behaviour_logprobs = sequence_logprobs(&cfg, &weights, &device(), &s.tokens).unwrap();
@@ -189,18 +189,18 @@ fn weights_in_bf16_are_sampled_from_and_trained_without_a_mismatch() {
         assert!(report.mismatch_kl.abs() < 1e-12, "step {step}: {}", report.mismatch_kl);
     }
     // Another node continues from the published weights and the state with the same trained weights, to the bit.
-    let (published, state) = (trainer.published().unwrap(), trainer.optimizer_state().unwrap());
+    let (published, state) = (published_file(&trainer), trainer.optimizer_state().unwrap());
     let mut resumed = new(&read(&published));
     resumed.load_optimizer_state(&state).unwrap();
     assert_eq!(resumed.optimizer_state().unwrap(), state);
     for t in [&mut trainer, &mut resumed] {
         t.supervised_step(&copy_batch(9)).unwrap();
     }
-    assert_eq!(resumed.published().unwrap(), trainer.published().unwrap());
+    assert_eq!(published_file(&resumed), published_file(&trainer));
     // If the state belongs to other weights, the weights count.
     let mut other = new(&start);
     other.load_optimizer_state(&state).unwrap();
-    assert_eq!(other.published().unwrap(), first);
+    assert_eq!(published_file(&other), first);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::common::device;
+use crate::common::{device, published_file};
 use safetensors::SafeTensors;
 use safetensors::tensor::{Dtype, TensorView};
 use serde_json::Value;
@@ -111,11 +111,11 @@ pub(crate) fn close(what: &str, got: f64, want: f64, tolerance: f64) {
     assert!((got - want).abs() <= tolerance, "{what}: expected {want}, got {got}");
 }
 
-/// Tolerances as in `algorithms.rs`, whose forward and backward passes these are. For log-probabilities: merging rounds
-/// each weight once more, by half of 2^-24 of it, which is less than the products' own rounding: 2e-5 as in
-/// `goldens.rs`.
+/// Tolerances as in `algorithms.rs`, whose forward and backward passes these are. For log-probabilities: 2e-5 as in
+/// `goldens.rs`. Merging rounds each weight once more, by half of 2^-24 of it, which is less than the products' own
+/// rounding.
 #[test]
-fn gradients_and_merged_logprobs_match_adapters_that_were_never_merged() {
+fn gradients_and_logprobs_with_adapters_merged_or_not_match_numpy() {
     let (goldens, model): (Value, Value) =
         (serde_json::from_str(GOLDENS).unwrap(), serde_json::from_str(MODEL).unwrap());
     let model = &model["model"];
@@ -139,11 +139,14 @@ fn gradients_and_merged_logprobs_match_adapters_that_were_never_merged() {
             assert_eq!(entries(&fresh).len(), 3 * tensors.len(), "moments of adapters only");
             let names: Vec<&String> = tensors.keys().collect();
             trainer.load_optimizer_state(&golden_state(&fresh, &names, &spec)).unwrap();
-            let merged = trainer.weights().unwrap();
+            let unmerged = trainer.weights().unwrap();
+            let merged = Weights::from_safetensors(&cfg, &unmerged.to_safetensors().unwrap(), &Device::Cpu).unwrap();
             for (s, want) in samples.iter().zip(golden["logprobs"].as_array().unwrap()) {
-                let got = sequence_logprobs(&cfg, &merged, &device(), &s.tokens).unwrap();
-                for (got, want) in got[1..].iter().zip(want.as_array().unwrap()) {
-                    close("log-probability", f64::from(*got), want.as_f64().unwrap(), 2e-5);
+                for weights in [&unmerged, &merged] {
+                    let got = sequence_logprobs(&cfg, weights, &device(), &s.tokens).unwrap();
+                    for (got, want) in got[1..].iter().zip(want.as_array().unwrap()) {
+                        close("log-probability", f64::from(*got), want.as_f64().unwrap(), 2e-5);
+                    }
                 }
             }
             let report = trainer.step(&samples).unwrap();
@@ -208,7 +211,7 @@ fn another_leader_continues_bit_for_bit_from_the_first_weights_and_the_state() {
     assert_ne!(bytes(&other_seed), published);
 }
 
-/// Servers merge for themselves what a step published, and the next leader goes on from it.
+/// An export merges what a step published, and the next leader goes on from it.
 #[test]
 fn published_adapters_make_the_published_weights_and_carry_on_without_or_with_the_state() {
     let model: Value = serde_json::from_str(MODEL).unwrap();
@@ -227,7 +230,7 @@ fn published_adapters_make_the_published_weights_and_carry_on_without_or_with_th
         };
         let mut first = start(1);
         (0..3).for_each(|_| _ = first.step(&samples).unwrap());
-        let (published, adapters) = (first.published().unwrap(), first.published_adapters().unwrap().unwrap());
+        let (published, adapters) = (published_file(&first), first.published_adapters().unwrap().unwrap());
         assert!(lora::merge(&base.to_safetensors().unwrap(), &adapters).unwrap() == published);
 
         let mut next = start(2);
@@ -236,15 +239,15 @@ fn published_adapters_make_the_published_weights_and_carry_on_without_or_with_th
         assert_eq!(next.optimizer_state().unwrap(), first.optimizer_state().unwrap(), "nothing is lost by rounding");
         let mut without = start(2);
         without.load_adapters(&adapters).unwrap();
-        assert!(without.published().unwrap() == published);
+        assert!(published_file(&without) == published);
 
         // The state of an earlier step has other values, of which those count that round to the published ones.
         let earlier = first.optimizer_state().unwrap();
         first.step(&samples).unwrap();
-        let (published, adapters) = (first.published().unwrap(), first.published_adapters().unwrap().unwrap());
+        let (published, adapters) = (published_file(&first), first.published_adapters().unwrap().unwrap());
         next.load_optimizer_state(&earlier).unwrap();
         next.load_adapters(&adapters).unwrap();
-        assert!(next.published().unwrap() == published);
+        assert!(published_file(&next) == published);
     }
 }
 

@@ -43,14 +43,21 @@ pub(super) fn measure() -> anyhow::Result<Vec<Row>> {
         let threads = super::machine::cores();
         let options = TrainerConfig { learning_rate, dtype, threads, ..TrainerConfig::default() };
         let mut trainer = Trainer::new(cfg.clone(), &weights, options, Device::Cpu)?;
-        let old = trainer.published()?;
+        let old = published(&trainer)?;
         trainer.step(&samples)?;
-        let patch = delta::encode(&old, &trainer.published()?)?;
+        let patch = delta::encode(&old, &published(&trainer)?)?;
         #[expect(clippy::cast_precision_loss, reason = "lengths are far below 2^53")]
         let percent = 100.0 * patch.len() as f64 / bf16_len as f64;
         rows.push(Row::new(what, "% of bf16", Better::Less, &[percent], None));
     }
     Ok(rows)
+}
+
+/// The file that a trainer of weights from memory publishes.
+pub(super) fn published(trainer: &Trainer) -> anyhow::Result<Vec<u8>> {
+    let mut files = std::collections::BTreeMap::new();
+    trainer.write_weights(&mut files)?;
+    files.into_values().next().context("a trainer writes a file")
 }
 
 struct Completion {

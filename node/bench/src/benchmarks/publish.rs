@@ -72,11 +72,11 @@ fn sizes(path: &Path) -> anyhow::Result<Vec<Row>> {
     drop(model.weights);
     let mut trainer = Trainer::new(config.clone(), &weights, whole, Device::Cpu)?;
     drop(weights);
-    let mut former = trainer.published()?;
+    let mut former = super::delta::published(&trainer)?;
     let mut percents = Vec::new();
     for step in 0..STEPS {
         train(&mut trainer, &config, step)?;
-        let new = trainer.published()?;
+        let new = super::delta::published(&trainer)?;
         percents.push(100.0 * length(&delta::encode(&former, &new)?) / length(&new));
         tracing::info!(step, percent = percents[step], "whole weights");
         former = new;

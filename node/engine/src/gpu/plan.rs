@@ -27,6 +27,12 @@ pub(crate) fn weights(cfg: &LlamaConfig) -> usize {
     usize::try_from(cfg.parameter_count()).unwrap_or(usize::MAX)
 }
 
+/// Words that training adapters takes beside the base, which is the sampler's: their copies and gradients. Those of rank
+/// 16 on all matrices of Qwen3-0.6B take a tenth of its parameters, and less of a larger model's.
+fn adapters(cfg: &LlamaConfig) -> usize {
+    weights(cfg) / 8
+}
+
 /// Words of gradients and moments of all weights.
 pub(crate) fn optimizer(cfg: &LlamaConfig) -> usize {
     weights(cfg).saturating_mul(3)
@@ -36,7 +42,7 @@ pub(crate) fn optimizer(cfg: &LlamaConfig) -> usize {
 pub(crate) fn trainer(cfg: &LlamaConfig, trained: Trained, tokens: usize) -> usize {
     let weights = weights(cfg);
     match trained {
-        Trained::Adapters => weights,
+        Trained::Adapters => adapters(cfg),
         Trained::Weights => {
             // While a sampler has the old weights, an update needs room for new ones, in place of a pass's activations.
             let copy = weights.saturating_sub(trains(cfg, tokens, tokens));
@@ -45,21 +51,20 @@ pub(crate) fn trainer(cfg: &LlamaConfig, trained: Trained, tokens: usize) -> usi
     }
 }
 
-/// Bytes that a trainer keeps on the host wherever it computes: [`crate::TrainerConfig::memory_bytes`] without a pass.
+/// Bytes that a trainer keeps on the host wherever it computes, without a pass.
 fn host_bytes(cfg: &LlamaConfig, trained: Trained) -> u64 {
-    let copies = if trained == Trained::Weights { 5 } else { 3 };
-    4 * copies * cfg.parameter_count()
+    4 * if trained == Trained::Weights { 5 * cfg.parameter_count() } else { adapters(cfg) as u64 }
 }
 
-/// Bytes of main memory that a GPU takes to serve and train a model: the served weights, the trained ones, and in full
-/// fine-tuning gradients and moments. A GPU with memory of its own takes none.
+/// Bytes of main memory that a GPU takes to serve and train a model: the served weights, and the adapters or else the
+/// trained weights with their gradients and moments. A GPU with memory of its own takes none.
 pub(crate) fn main_memory_bytes(gpu: &Vulkan, cfg: &LlamaConfig, trained: Trained) -> u64 {
     if !gpu.uses_main_memory() {
         return 0;
     }
-    let state = if trained == Trained::Weights { optimizer(cfg) } else { 0 };
+    let state = if trained == Trained::Weights { weights(cfg) + optimizer(cfg) } else { adapters(cfg) };
     // What exceeds the GPU's heap stays on the host, where it is counted already.
-    (4 * (2 * weights(cfg) + state) as u64).min(gpu.memory().total)
+    (4 * (weights(cfg) + state) as u64).min(gpu.memory().total)
 }
 
 /// Words of a layer's activations for `rows` tokens.

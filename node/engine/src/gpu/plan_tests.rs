@@ -168,7 +168,8 @@ fn an_integrated_gpu_leaves_main_memory_for_the_copies_on_the_host() {
     assert_eq!(trained(None), Ok(Some(Trained::Weights)));
     assert_eq!(trained(Some(40)), Ok(Some(Trained::Weights)));
     assert_eq!(trained(Some(21)), Ok(Some(Trained::Adapters)));
-    assert_eq!(trained(Some(10)), Ok(None));
+    assert_eq!(trained(Some(10)), Ok(Some(Trained::Adapters)));
+    assert_eq!(trained(Some(5)), Ok(None));
     assert!(matches!(trained(Some(3)), Err(GpuError::OutOfMemory { .. })));
 }
 
@@ -180,7 +181,7 @@ fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
     let (layout, weights) = (KvLayout::new(&cfg), 4 * cfg.parameter_count());
     let within = |gib: u64| GpuPlan::within(&cfg, card(gib), 1 << 29, Room::new(layout, 1 << 20), weights);
     assert!(matches!(within(3), Err(GpuError::OutOfMemory { .. })));
-    let cards = [(6, None), (10, Some(Trained::Adapters)), (21, Some(Trained::Weights)), (70, Some(Trained::Weights))];
+    let cards = [(5, None), (6, Some(Trained::Adapters)), (21, Some(Trained::Weights)), (70, Some(Trained::Weights))];
     for (gib, trained) in cards {
         let plan = within(gib).unwrap();
         assert_eq!(plan.trained, trained, "{gib} GiB: {plan}");

@@ -14,6 +14,7 @@ pub(crate) mod slots;
 mod tests;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::config::LlamaConfig;
 use crate::device::{ComputeDevice, numeric_class};
@@ -210,7 +211,9 @@ struct Handle {
     waiting_max: usize,
     /// Whether it began on a GPU.
     on_gpu: bool,
-    class: String,
+    /// The numeric class without adapters, and with them.
+    classes: [String; 2],
+    has_adapters: AtomicBool,
     /// Tokens of the longest sequence: the model's context, or what a GPU has room for.
     sequence_tokens: usize,
 }
@@ -269,6 +272,7 @@ impl InferenceEngine {
         let prepared = Prepared::new(&cfg, &weights, &device, opts.weight_format)?;
         let on_gpu = matches!(prepared, Prepared::Gpu(..));
         let class = numeric_class(&device, opts.weight_format);
+        let (classes, has_adapters) = ([class.clone(), format!("lora-{class}")], weights.adapters().is_some().into());
         if let Prepared::Gpu(gpu, _) = &prepared {
             let plan = GpuPlan::new(&gpu.vulkan, &cfg, room, 0).inspect_err(|why| gpu.vulkan.give_up(why))?;
             tracing::info!(parameters = cfg.parameter_count(), "{plan}");
@@ -284,7 +288,8 @@ impl InferenceEngine {
             .name("starling-infer".into())
             .spawn(move || scheduler.run())
             .map_err(|e| EngineError::Threads { what: e.to_string() })?;
-        let handle = Handle { shared, cfg, device, format, waiting_max, on_gpu, class, sequence_tokens };
+        let handle =
+            Handle { shared, cfg, device, format, waiting_max, on_gpu, classes, has_adapters, sequence_tokens };
         Ok(Self { handle: Arc::new(handle) })
     }
 
@@ -329,7 +334,7 @@ impl InferenceEngine {
 
     /// Replaces the weights between two decoding steps; running sequences continue with the keys and values they have.
     ///
-    /// The copy into the kernels' layout happens on the calling thread (about 1 ms per million parameters), the
+    /// The copy into the kernels' layout happens on the calling thread (only of the adapters if the base is the same), the
     /// exchange before the engine's next step, and with it the copy to a GPU; requests queued after this call run under
     /// the new weights only.
     ///
@@ -341,6 +346,7 @@ impl InferenceEngine {
             return Err(why.into());
         }
         let prepared = Prepared::next(cfg, &weights, device, *format)?;
+        self.handle.has_adapters.store(weights.adapters().is_some(), Ordering::Relaxed);
         self.handle.shared.swap(prepared, policy_version)
     }
 
@@ -357,10 +363,11 @@ impl InferenceEngine {
         self.handle.shared.stats()
     }
 
-    /// Its numeric class: engines of one class draw the same tokens from the same weights and seeds.
+    /// Its numeric class: engines of one class draw the same tokens from the same weights and seeds. With adapters it
+    /// begins with `lora-`, as engines that merge them round differently.
     #[must_use]
     pub fn numeric_class(&self) -> &str {
-        &self.handle.class
+        &self.handle.classes[usize::from(self.handle.has_adapters.load(Ordering::Relaxed))]
     }
 
     /// The model's shape.

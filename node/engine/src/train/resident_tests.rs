@@ -21,7 +21,7 @@ use crate::gpu::vulkan::VulkanMemory;
 use crate::infer::{FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, TokenSink};
 use crate::sampling::SamplingParams;
 use crate::score::logprobs_on;
-use crate::testing::{devices, tiny_config, tiny_configs, varied_weights};
+use crate::testing::{devices, published, tiny_config, tiny_configs, varied_weights};
 use crate::weights::Weights;
 
 const GOLDENS: &str = include_str!("../../../../tests/goldens/engine.json");
@@ -114,7 +114,7 @@ fn a_step_gives_the_weights_and_moments_of_the_processor_and_the_same_bits_twice
             let [want, got, again] = trainers;
             assert!(want.resident.is_none() && got.resident.is_some());
             assert_close(&got, &want);
-            assert_eq!(got.published().unwrap(), again.published().unwrap());
+            assert_eq!(published(&got), published(&again));
             assert_eq!(got.optimizer_state().unwrap(), again.optimizer_state().unwrap());
         }
     }
@@ -143,14 +143,14 @@ fn a_step_that_fails_in_its_second_minibatch_changes_nothing() {
     let options = TrainerConfig { minibatches: 2, ..options() };
     let mut trainer = trainer(&cfg, &options, &gpu);
     trainer.step(&samples).unwrap();
-    let (weights, state) = (trainer.published().unwrap(), trainer.optimizer_state().unwrap());
+    let (weights, state) = (published(&trainer), trainer.optimizer_state().unwrap());
     let mut broken = samples.clone();
     broken.last_mut().unwrap().advantage = f32::MAX;
     assert!(matches!(trainer.step(&broken), Err(TrainError::NonFinite { .. })));
-    assert_eq!(trainer.published().unwrap(), weights);
+    assert_eq!(published(&trainer), weights);
     assert_eq!(trainer.optimizer_state().unwrap(), state);
     trainer.step(&samples).unwrap();
-    assert_ne!(trainer.published().unwrap(), weights);
+    assert_ne!(published(&trainer), weights);
 }
 
 /// Its own device, as others use the tests' one.
@@ -169,7 +169,7 @@ fn after_the_loss_of_its_gpu_a_trainer_goes_on_from_its_last_weights() {
     // The host had no moments yet.
     let mut fresh = Trainer::new(cfg, &weights, options(), Device::Cpu).unwrap();
     fresh.step(&samples).unwrap();
-    assert_eq!(trainer.published().unwrap(), fresh.published().unwrap());
+    assert_eq!(published(&trainer), published(&fresh));
     assert_eq!(trainer.optimizer_state().unwrap(), fresh.optimizer_state().unwrap());
 }
 

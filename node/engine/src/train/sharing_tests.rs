@@ -102,7 +102,7 @@ fn spawn(cfg: &LlamaConfig, weights: &Weights, options: InferenceOptions, device
     InferenceEngine::spawn(cfg.clone(), weights.clone(), 0, options, device).unwrap()
 }
 
-fn published(trainer: &Trainer, base: &Weights) -> Weights {
+fn with_its_adapters(trainer: &Trainer, base: &Weights) -> Weights {
     base.with_adapters(&trainer.cfg, &trainer.published_adapters().unwrap().unwrap()).unwrap()
 }
 
@@ -115,6 +115,7 @@ fn sampler_scorer_and_trainer_compute_the_same_bits_with_adapters_on_a_base_that
             let options = InferenceOptions { threads: threads.0, ..InferenceOptions::default() };
             let engine = spawn(&cfg, &base, options, device);
             let reads = file.reads.load(Ordering::Relaxed);
+            let class = engine.numeric_class().to_owned();
             let options = TrainerConfig { threads: threads.1, dtype: WeightDtype::Bf16, ..lora() };
             let mut trainer = Trainer::new(cfg.clone(), &base, options, device).unwrap();
             let mut last = Vec::new();
@@ -127,17 +128,37 @@ fn sampler_scorer_and_trainer_compute_the_same_bits_with_adapters_on_a_base_that
                 }
                 if version < 3 {
                     assert!(trainer.step(&last).unwrap().changed);
-                    engine.swap_weights(published(&trainer, &base), version).unwrap();
+                    engine.swap_weights(with_its_adapters(&trainer, &base), version).unwrap();
                 }
             }
             assert_eq!(file.reads.load(Ordering::Relaxed), reads, "{name:?}");
+            assert_eq!(engine.numeric_class(), format!("lora-{class}"));
             let scored =
                 |weights| logprobs_on(&cfg, weights, device, &last[0].tokens).unwrap().split_off(PROMPT_TOKENS);
-            let adapted = published(&trainer, &base);
+            let adapted = with_its_adapters(&trainer, &base);
             assert_eq!(scored(&adapted), last[0].behaviour_logprobs[PROMPT_TOKENS..], "{name:?}");
             assert_ne!(scored(&adapted), scored(&base), "{name:?}");
         }
     }
+}
+
+/// A reference that is set replaces the base.
+#[test]
+fn the_reference_of_adapters_is_their_base() {
+    let (cfg, cpu) = (tiny_config(), Device::Cpu.into());
+    let base = varied_weights(&cfg, 87);
+    let samples = sampled(&spawn(&cfg, &base, InferenceOptions::default(), &cpu), 4);
+    let mut options = lora();
+    options.algorithm.kl.coefficient = 0.1;
+    let divergences = |reference: Option<Weights>| {
+        let mut trainer = Trainer::new(cfg.clone(), &base, options.clone(), &cpu).unwrap();
+        reference.inspect(|reference| trainer.set_reference(reference).unwrap());
+        [(); 2].map(|()| trainer.step(&samples).unwrap().reference_kl.to_bits())
+    };
+    let [first, second] = divergences(None);
+    assert!(first == 0 && second != 0);
+    assert_eq!(divergences(Some(varied_weights(&cfg, 87))), [first, second]);
+    assert_ne!(divergences(Some(varied_weights(&cfg, 88)))[0], first);
 }
 
 #[test]
@@ -172,9 +193,9 @@ fn a_server_that_rounds_its_weights_applies_adapters_on_the_rounded_base() {
         let engine = spawn(&cfg, &exact, options, &device);
         let mut trainer = Trainer::new(cfg.clone(), &exact, lora(), &device).unwrap();
         trainer.step(&sampled(&engine, 4)).unwrap();
-        engine.swap_weights(published(&trainer, &exact), 1).unwrap();
+        engine.swap_weights(with_its_adapters(&trainer, &exact), 1).unwrap();
         let sample = sampled(&engine, 1).remove(0);
-        let scored = logprobs_on(&cfg, &published(&trainer, &rounded), &device, &sample.tokens).unwrap();
+        let scored = logprobs_on(&cfg, &with_its_adapters(&trainer, &rounded), &device, &sample.tokens).unwrap();
         assert_eq!(scored[PROMPT_TOKENS..], sample.behaviour_logprobs[PROMPT_TOKENS..]);
     }
 }
@@ -277,6 +298,6 @@ fn adapters_of_another_model_are_refused_and_so_are_adapters_under_a_trainer() {
         let error = varied_weights(&other, 1).with_adapters(&other, &adapters).unwrap_err().to_string();
         assert!(error.contains(wanted), "{error}");
     }
-    let error = Trainer::new(cfg, &published(&trainer, &base), lora(), Device::Cpu).unwrap_err().to_string();
+    let error = Trainer::new(cfg, &with_its_adapters(&trainer, &base), lora(), Device::Cpu).unwrap_err().to_string();
     assert!(error.contains("expected a base without adapters"), "{error}");
 }

@@ -7,3 +7,10 @@ use starling_engine::{Device, DeviceChoice};
 pub(crate) fn device() -> Device {
     DeviceChoice::Auto.open().unwrap().tensors().clone()
 }
+
+/// The file that a trainer of weights from memory publishes.
+pub(crate) fn published_file(trainer: &starling_engine::Trainer) -> Vec<u8> {
+    let mut files = std::collections::BTreeMap::new();
+    trainer.write_weights(&mut files).unwrap();
+    files.remove("model.safetensors").unwrap()
+}

@@ -17,7 +17,7 @@ use crate::gpu::ops::Layout;
 use crate::gpu::{Gpu, plan};
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
-use crate::testing::{tiny_config, varied_weights};
+use crate::testing::{published, tiny_config, varied_weights};
 use crate::train::{Sample, Trainer, TrainerConfig};
 
 const MIB_WORDS: usize = 1 << 18;
@@ -193,7 +193,7 @@ fn a_step_during_which_the_driver_loses_the_device_is_computed_again_on_the_cpu(
     on_gpu.step(&samples).unwrap();
     on_cpu.step(&samples).unwrap();
     assert!(matches!(device.fault(), Some(GpuError::Lost { .. })) && device.is_cpu());
-    assert_eq!(on_gpu.published().unwrap(), on_cpu.published().unwrap());
+    assert_eq!(published(&on_gpu), published(&on_cpu));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn only_an_integrated_gpu_is_limited_by_main_memory_and_takes_from_it() {
         let gpu = Vulkan::open(&driver.adapter).unwrap();
         assert_eq!(plan::check(&gpu, &cfg, more_than_main_memory, 1).is_err(), integrated);
         let per_parameter = |trained| plan::main_memory_bytes(&gpu, &cfg, trained) / cfg.parameter_count();
-        let expected = if integrated { [20, 8] } else { [0, 0] };
+        let expected = if integrated { [20, 4] } else { [0, 0] };
         assert_eq!([plan::Trained::Weights, plan::Trained::Adapters].map(per_parameter), expected);
     }
 }
