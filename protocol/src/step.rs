@@ -1,9 +1,11 @@
 //! What a model's log keeps of each optimizer step and each evaluation.
 
 mod equal_rewards;
+mod left_out;
 mod stats;
 
 pub use equal_rewards::EqualRewardsCause;
+pub use left_out::LeftOutSamples;
 pub use stats::{NAMES_MAX, RolloutFigures, RolloutStats, most_frequent};
 
 use crate::alarm::MismatchAlarm;

@@ -15,7 +15,8 @@ struct Interface {
     /// Files with limits, of which the lowest one holds.
     limits: &'static [&'static str],
     used: &'static str,
-    /// Lines for copies of files, which count as used memory.
+    /// Lines for copies of files, mapped ones among them, which count as used memory. Files in a tmpfs are not in these
+    /// lines, and cannot be given up.
     caches: [&'static str; 2],
 }
 
@@ -140,6 +141,20 @@ mod tests {
             ("sys/fs/cgroup/memory.stat", "anon 536870912\ninactive_file 805306368\nactive_file 268435456\n"),
         ];
         assert_eq!(tightest(&files), Some((2048, 1536)));
+    }
+
+    #[test]
+    fn mapped_weights_are_free_and_files_in_a_tmpfs_are_not() {
+        let stat = "anon 1073741824\nfile 3221225472\nfile_mapped 2147483648\nshmem 1073741824\n\
+                    inactive_file 0\nactive_file 2147483648\n";
+        let files = [
+            ("proc/self/cgroup", "0::/\n"),
+            ("proc/self/mountinfo", V2_MOUNT),
+            ("sys/fs/cgroup/memory.max", "4294967296\n"),
+            ("sys/fs/cgroup/memory.current", "4294967296\n"),
+            ("sys/fs/cgroup/memory.stat", stat),
+        ];
+        assert_eq!(tightest(&files), Some((4096, 2048)));
     }
 
     #[test]

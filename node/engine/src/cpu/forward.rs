@@ -51,6 +51,8 @@ pub(crate) struct Tape {
 /// Makes a buffer `len` long; old values stay where they were, as every user overwrites them.
 pub(crate) fn sized(buffer: &mut Vec<f32>, len: usize) -> &mut [f32] {
     if buffer.len() < len {
+        // The memory plan counts no spare capacity.
+        buffer.reserve_exact(len - buffer.len());
         buffer.resize(len, 0.0);
     }
     &mut buffer[..len]

@@ -6,6 +6,8 @@
 
 pub(crate) mod activations;
 mod shortage;
+#[cfg(test)]
+mod tests;
 
 use starling_protocol::job::WeightDtype;
 
@@ -17,6 +19,7 @@ use crate::device::ComputeDevice;
 use crate::infer::kv::KvLayout;
 use crate::infer::{InferenceOptions, WeightFormat};
 use crate::kernels::attention::BLOCK;
+use crate::kernels::matmul::PANEL;
 use crate::params::attention_shape;
 use crate::train::TrainerConfig;
 use crate::train::lora::LoraLayout;
@@ -24,8 +27,8 @@ use activations::Activations;
 
 /// Tokens of the sequence that a device must be able to serve, and of the sample that it must be able to train on.
 const LEAST_TOKENS: usize = 512;
-/// The KV cache's default part of the memory that the weights leave.
-const CACHE_SHARE: u64 = 4;
+/// The part of the memory for passes that stays free for the rest of the node, such as the rollouts of a batch.
+const SPARE_SHARE: u64 = 16;
 
 /// A model on a device.
 #[derive(Clone, Copy, Debug)]
@@ -143,11 +146,12 @@ impl MemoryPlan<'_> {
         Shortage::check(self, Some(trainer), free_bytes)
     }
 
-    /// [`TrainerConfig::activation_bytes`]: what engine and trainer leave of `free_bytes`, which were free before the
+    /// [`TrainerConfig::activation_bytes`]: most of what engine and trainer leave of `free_bytes`, which were free before the
     /// model was loaded.
     #[must_use]
     pub fn activation_bytes(&self, trainer: &TrainerConfig, free_bytes: u64) -> u64 {
-        free_bytes.saturating_sub(MemoryUse { activations: 0, ..self.least_training(trainer) }.total())
+        let left = free_bytes.saturating_sub(MemoryUse { activations: 0, ..self.least_training(trainer) }.total());
+        left - left / SPARE_SHARE
     }
 
     /// Tokens of the longest sample that can be trained on in `free_bytes`, at most the model's context.
@@ -158,10 +162,11 @@ impl MemoryPlan<'_> {
     }
 
     /// [`InferenceOptions::cache_bytes`] where the operator has set none: a quarter of what the weights leave of
-    /// `free_bytes`.
+    /// `free_bytes`, or a sixth if they take more than half, so that a trainer of adapters still has room.
     #[must_use]
     pub fn default_cache_bytes(&self, free_bytes: u64) -> u64 {
-        free_bytes.saturating_sub(self.serving(Load::IDLE).weights) / CACHE_SHARE
+        let left = free_bytes.saturating_sub(self.serving(Load::IDLE).weights);
+        left / if left < free_bytes / 2 { 6 } else { 4 }
     }
 
     /// [`MemoryPlan::serving`] of weights that have `exact_bytes` a parameter unless the format rounds them.
@@ -200,16 +205,24 @@ impl MemoryPlan<'_> {
     /// What a trainer holds beside the served weights and a pass.
     fn trainer_state(&self, trainer: &TrainerConfig, published_bytes: u64) -> u64 {
         let parameters = self.model.parameter_count();
-        let trained = match &trainer.lora {
-            None => parameters,
-            Some(spec) => LoraLayout::new(self.model, spec).parameter_count(),
+        // Values, gradients and two moments. Several updates keep the state before them, as any of them may fail, and
+        // compute with weights that no engine has.
+        let each = if trainer.minibatches > 1 { 28 + published_bytes } else { 16 };
+        let state = match &trainer.lora {
+            None => each * parameters,
+            Some(spec) => {
+                // Adapters are also held as published, packed for the forward pass, and in whole panels for their
+                // gradients.
+                let (rank, count) = (u64::from(spec.rank.max(1)), LoraLayout::new(self.model, spec).parameter_count());
+                (each + 8) * count + 4 * count / rank * rank.next_multiple_of(PANEL as u64)
+            }
         };
-        // Values, gradients and two moments. Several updates keep the state before them, as any of them may fail.
-        let state = trained * if trainer.minibatches > 1 { 28 } else { 16 };
         let own_weights = match (&trainer.lora, self.inference.weight_format) {
-            // Autograd has the base, the merged weights and their gradients.
-            (Some(_), _) if !self.device.tensors().is_cpu() => 12 * parameters,
+            // Autograd computes gradients of the frozen base too.
+            (Some(_), _) if !self.device.tensors().is_cpu() => 4 * parameters,
             (_, WeightFormat::F32) => 0,
+            (_, WeightFormat::Bf16) if published_bytes == 2 => 0,
+            _ if self.is_in_gpu_memory(published_bytes * parameters) => 0,
             _ => published_bytes * parameters,
         };
         let has_reference = trainer.algorithm.needs_reference() && trainer.lora.is_none();

@@ -2,8 +2,11 @@
 
 mod adapter_file;
 pub(crate) mod batch;
+#[cfg(test)]
+mod budget_tests;
 mod dtype;
 pub(crate) mod gradients;
+mod left_out;
 pub(crate) mod lora;
 pub(crate) mod loss;
 pub(crate) mod merging;
@@ -26,6 +29,7 @@ use std::time::Instant;
 use candle_core::{DType, Device, Tensor};
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
+use starling_protocol::step::LeftOutSamples;
 
 pub use adapter_file::{PeftAdapter, has_adapters, peft_adapter};
 pub use batch::Sample;
@@ -86,6 +90,8 @@ pub struct StepReport {
     pub mfu: f64,
     /// Wall-clock time in milliseconds.
     pub step_ms: f64,
+    /// Samples that did not fit into [`TrainerConfig::activation_bytes`]. No other figure counts them.
+    pub left_out: Option<LeftOutSamples>,
 }
 
 /// The frozen side of adapters.
@@ -222,7 +228,7 @@ impl Trainer {
     /// algorithm has a KL and no reference was set, `Stopped`: nothing has changed then.
     pub fn step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
         let loss = Loss { spec: self.options.algorithm.clone(), has_behaviour: true };
-        self.run(batch, &loss)
+        self.run_fitting(batch, &loss)
     }
 
     /// One step of cross-entropy on the trained tokens; advantages and behaviour log-probabilities are not read.
@@ -230,7 +236,7 @@ impl Trainer {
     /// # Errors
     /// As [`Trainer::step`].
     pub fn supervised_step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
-        self.run(batch, &Loss::cross_entropy())
+        self.run_fitting(batch, &Loss::cross_entropy())
     }
 
     /// Learning rate of later updates. A value that is not finite and above 0 is ignored with a warning.
@@ -302,7 +308,6 @@ impl Trainer {
         mut there: Option<&mut Resident>,
     ) -> Result<StepReport, TrainError> {
         let start = Instant::now();
-        batch::check_samples(&self.cfg, batch, loss.has_behaviour)?;
         let parts = batch::minibatches(batch, self.options.minibatches);
         let mut terms = batch::terms(batch);
         self.pool.install(|| self.look_back(batch, loss, parts.len(), there.as_deref(), &mut terms))?;
@@ -377,6 +382,7 @@ impl Trainer {
             learning_rate: self.options.learning_rate,
             mfu,
             step_ms: seconds * 1e3,
+            left_out: None,
         })
     }
 

@@ -186,7 +186,7 @@ impl Trainer {
     }
 
     /// [`Trainer::plan`] within the memory for passes: first without lanes, then with checkpointing.
-    fn plan_for(&self, micro: &[MicroBatch]) -> GradientPlan<'_> {
+    pub(super) fn plan_for(&self, micro: &[MicroBatch]) -> GradientPlan<'_> {
         let plan = self.plan();
         let Some(budget) = self.options.activation_bytes else { return plan };
         // Buffers are kept from pass to pass, so each is as long as its longest use.
