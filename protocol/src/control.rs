@@ -10,7 +10,7 @@ use crate::deployment::{BundleId, Deployments, Offer, OrderError, SignedOrder, W
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
 use crate::lineage::{Branch, Lineage};
-use crate::manifest::{DeltaManifest, Manifest};
+use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
 use crate::mix::SetProgress;
 use crate::next_release;
 use crate::planted::{self, Bug};
@@ -127,6 +127,8 @@ pub enum ControlEntry {
     Decided(Box<SignedDecision>),
     /// An owner's decision before which invited nodes revoked invitations of their own. Only the leader logs it.
     DecidedLate(Box<SignedDecision>),
+    /// Later steps name their weights as files, which nodes of former releases can neither hold nor serve.
+    ModelUpgraded,
     /// An entry that only newer releases know.
     #[serde(other)]
     Newer,
@@ -149,7 +151,8 @@ impl ControlEntry {
     pub fn revision(&self) -> u32 {
         match self {
             Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
-            Self::DecidedLate(_) => 1,
+            Self::DecidedLate(_) | Self::ModelUpgraded => 1,
+            Self::ModelCreated { weights, .. } => weights.layout().revision(),
             Self::StepCommitted(step) => step.revision(),
             Self::EvaluationCompleted(evaluation) => evaluation.revision(),
             _ => 0,
@@ -355,6 +358,8 @@ pub struct ModelState {
     pub dropped: bool,
     /// Who may do what for the model.
     pub roster: Roster,
+    /// The form in which steps name their weights.
+    pub layout: Layout,
 }
 
 impl ModelState {
@@ -392,10 +397,13 @@ impl ModelState {
         Some(Offer { canary: offer.canary.filter(|(order, _)| is_trusted(order)), ..offer })
     }
 
-    /// The adapters that make the current weights, if nobody need store those: as long as no other job is to begin on
-    /// them, whose own steps would lead on from these very bytes.
+    /// The adapters that make the current weights with their base, if nobody need store the merged weights. In the
+    /// layout of former releases that ends when another job is to begin, whose steps lead on from these very bytes.
     #[must_use]
     pub fn made_by_adapters(&self) -> Option<&DeltaManifest> {
+        if self.weights.as_ref()?.content == Content::Adapted {
+            return self.weights_delta.as_ref();
+        }
         let reference = self.reference.as_ref()?;
         let delta = self.weights_delta.as_ref().filter(|d| d.base == reference.weights)?;
         let job = self.jobs.iter().find(|j| j.job == reference.job)?;
@@ -417,11 +425,11 @@ impl ModelState {
     /// reference, files, agents, and the task sets of jobs that are not over. The difference to former weights can be
     /// lost, as the weights themselves remain.
     pub fn needed_manifests(&self) -> impl Iterator<Item = &Manifest> {
-        let adapters = self.made_by_adapters().map(|delta| &delta.patch);
-        let weights = adapters.or(self.weights.as_ref()).into_iter();
+        let weights = self.served_manifests();
         let tasks = self.task_sets();
         let optimizer = self.optimizer_state.iter().map(|(_, m)| m);
         let reference = self.reference.iter().map(|r| &r.weights);
+        let reference = reference.filter(|first| self.served_manifests().all(|served| served != *first));
         let agents = self.agents.manifests();
         weights.chain(optimizer).chain(reference).chain(self.files.values()).chain(agents).chain(tasks)
     }
@@ -490,6 +498,7 @@ impl ModelState {
                 self.roster = roster.clone();
                 self.model = Some(model.clone());
                 self.weights = Some(weights.clone());
+                self.layout = weights.layout();
                 self.files = files.clone();
             }
             ControlEntry::JobSubmitted { job, spec, at } => {
@@ -580,6 +589,9 @@ impl ModelState {
             }
             ControlEntry::Decided(signed) => return Ok(done(self.roster.apply(signed, signed.decision.number)?)),
             ControlEntry::DecidedLate(signed) => return Ok(done(self.roster.decide(signed)?)),
+            ControlEntry::ModelUpgraded => {
+                return Ok(done(std::mem::replace(&mut self.layout, Layout::Files) != Layout::Files));
+            }
             ControlEntry::Newer => return Err(Refusal::Newer),
         }
         Ok(Applied::Yes)
@@ -624,8 +636,10 @@ impl ModelState {
         if running != Some(step.job) {
             return Err(Refusal::NoSuchJob(step.job));
         }
-        let former = self.weights.clone();
-        let former_holders = self.weights_holders.clone();
+        let (former, former_holders) = match &step.merged {
+            Some(merged) => (Some(merged.clone()), step.holders.clone()),
+            None => (self.weights.clone(), self.weights_holders.clone()),
+        };
         let job = self.job_mut(step.job)?;
         let (starts, needs_first) = (job.steps == 0, job.spec.trainer.needs_first_weights());
         job.steps += 1;

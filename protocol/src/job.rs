@@ -254,6 +254,9 @@ pub struct JobSpec {
     /// Whether strangers' episodes and answers train.
     #[serde(default)]
     pub strangers: Strangers,
+    /// Whether copies of the optimizer's state are left out so that they take at most a tenth of the job's time.
+    #[serde(default)]
+    pub optimizer_state_paced: bool,
 }
 
 /// Most deployers of a job.

@@ -5,7 +5,7 @@ use crate::deployment::DeploymentsReport;
 use crate::ids::{JobId, NodeId, PolicyVersion, Term};
 use crate::ledger::{FailingShare, Failures, Ledger};
 use crate::lineage::Lineage;
-use crate::manifest::{DeltaManifest, Manifest};
+use crate::manifest::{DeltaManifest, Layout, Manifest};
 use crate::record::Fitness;
 use crate::time::Timestamp;
 use schemars::JsonSchema;
@@ -58,6 +58,9 @@ pub struct ModelStatus {
     /// The servers that the model was moved to; empty if it was not moved.
     #[serde(default)]
     pub servers: BTreeSet<NodeId>,
+    /// The form of the model's weights; `starling model upgrade` leaves that of former releases.
+    #[serde(default)]
+    pub layout: Layout,
 }
 
 /// What a running job lacks so that its next step comes.

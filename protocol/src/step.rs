@@ -124,7 +124,7 @@ pub struct StepCommitted {
     pub parent: PolicyVersion,
     /// The new version; must follow the current one in the group's branch.
     pub version: PolicyVersion,
-    /// The new weights, a safetensors file.
+    /// The new weights.
     pub weights: Manifest,
     /// The way to `weights` from others: from the former ones, for nodes that have those, or from the job's first ones
     /// by its adapters. `weights` decides.
@@ -143,6 +143,9 @@ pub struct StepCommitted {
     pub at: Timestamp,
     /// Figures for people and plots.
     pub metrics: StepMetrics,
+    /// In a job's first step: the weights that it began on, if it merged the previous job's adapters for that and the
+    /// log does not name the result yet.
+    pub merged: Option<Manifest>,
 }
 
 impl StepCommitted {

@@ -5,6 +5,7 @@
 
 use crate::acknowledged::all_acknowledged;
 use crate::error::StoreError;
+use crate::files;
 use crate::given_up::all_given_up;
 use crate::rollouts::get_rollout;
 use crate::schema::{hash_at_end, hex, successor};
@@ -109,6 +110,7 @@ pub fn audit(
             }
         })?;
         hash_all(at, store, Family::Blobs, &mut report.corrupt, |_, _| {})?;
+        hash_files(at, store, &mut report.corrupt)?;
         for (model, row) in tolerate(at, all_steps(store), &mut report.corrupt)?.unwrap_or_default() {
             let StoredStep { step, logged } = row;
             // I6: `apply` refuses such a step, so its row shows a replica that took the step of a deposed leader.
@@ -224,6 +226,19 @@ fn held_by_any(stores: &[SharedStore], id: RolloutId) -> Result<bool, StoreError
         }
     }
     Ok(false)
+}
+
+fn hash_files(at: usize, store: &dyn Store, corrupt: &mut Vec<CorruptValue>) -> Result<(), StoreError> {
+    for manifest in tolerate(at, files::indexed(store), corrupt)?.unwrap_or_default() {
+        let key = manifest.hash.to_string();
+        let reason = match store.map_file(&key)?.map(|file| Hash::of(file.bytes())) {
+            Some(got) if got == manifest.hash => continue,
+            Some(got) => format!("a file with hash {got}"),
+            None => "the index names a file that is missing".to_owned(),
+        };
+        corrupt.push(CorruptValue { store: at, family: Family::Blobs, key, reason });
+    }
+    Ok(())
 }
 
 fn hash_all(

@@ -1,10 +1,12 @@
-//! Content-addressed chunks of weights and files. Every read checks the hash (I10).
+//! Content-addressed chunks, which are written into the database and read from there or from [files]. Every read checks
+//! the hash (I10).
 
 use crate::error::StoreError;
+use crate::files;
 use crate::schema::{hash_at_end, successor};
 use crate::store::{Batch, Durability, Family, KeyValue, Store};
 use starling_protocol::Hash;
-use starling_protocol::manifest::{Manifest, ManifestError};
+use starling_protocol::manifest::{Content, Manifest, ManifestError};
 use std::collections::BTreeSet;
 
 /// Chunks in one write: 4 × 1 MiB bounds the memory of a write whatever the length of the file.
@@ -42,36 +44,12 @@ pub fn put_new_blobs<B: AsRef<[u8]>>(
     store.write(batch, durability)
 }
 
-/// As [`put_new_blobs`], but past the log: for many chunks, which are then written once and not twice. They count as
-/// missing until [`settle_blobs`] adds them to the index, and may be lost when the process ends before.
-///
-/// # Errors
-/// As [`Store::write`].
-pub fn put_unsettled_blobs<B: AsRef<[u8]>>(store: &dyn Store, blobs: &[(Hash, B)]) -> Result<(), StoreError> {
-    let pairs: Vec<_> = blobs.iter().map(|(hash, bytes)| (hash.0.as_slice(), bytes.as_ref())).collect();
-    store.put_unlogged(Family::Blobs, &pairs)
-}
-
-/// Makes blobs durable that [`put_unsettled_blobs`] took, each with its length in bytes, and adds them to the index.
-///
-/// # Errors
-/// As [`Store::write`]; the call may be repeated.
-pub fn settle_blobs(store: &dyn Store, blobs: &[(Hash, u64)]) -> Result<(), StoreError> {
-    // The index comes last: it must not name blobs that a crash may take away.
-    store.settle(Family::Blobs)?;
-    let mut batch = Batch::new();
-    for (hash, len_bytes) in blobs {
-        batch.put(Family::BlobIndex, hash.0, len_bytes.to_be_bytes());
-    }
-    store.write(batch, Durability::Synced)
-}
-
 /// The blob, whose hash was checked just now.
 ///
 /// # Errors
 /// [`StoreError::Corrupt`] when the stored bytes have another hash; else as [`Store::get`].
 pub fn get_blob(store: &dyn Store, hash: Hash) -> Result<Option<Vec<u8>>, StoreError> {
-    get_checked(store, Family::Blobs, hash)
+    get_checked(store, Family::Blobs, hash)?.map_or_else(|| files::get_chunk(store, hash), |bytes| Ok(Some(bytes)))
 }
 
 /// Whether a blob is here, by the index; does not read it.
@@ -79,10 +57,14 @@ pub fn get_blob(store: &dyn Store, hash: Hash) -> Result<Option<Vec<u8>>, StoreE
 /// # Errors
 /// As [`Store::get`].
 pub fn has_blob(store: &dyn Store, hash: Hash) -> Result<bool, StoreError> {
+    Ok(is_in_database(store, hash)? || files::has_chunk(store, hash)?)
+}
+
+fn is_in_database(store: &dyn Store, hash: Hash) -> Result<bool, StoreError> {
     Ok(store.get(Family::BlobIndex, &hash.0)?.is_some())
 }
 
-/// Hashes and lengths of the blobs here, by the index: ascending, at most `limit`, after `after`.
+/// Hashes and lengths of the blobs in the database, by the index: ascending, at most `limit`, after `after`.
 ///
 /// # Errors
 /// [`StoreError::Corrupt`] for a row that is none; else as [`Store::get`].
@@ -142,19 +124,35 @@ pub fn read_manifest(store: &dyn Store, manifest: &Manifest) -> Result<Option<Ve
     Ok(Some(bytes))
 }
 
-/// The chunks that are not here, each once, in the manifest's order.
+/// The chunks of `manifest` that are not here, each once and in order. Of files without their list, these are the
+/// list's.
+///
+/// A chunk that only another value's file has counts as missing, since it goes when that file does.
 ///
 /// # Errors
 /// As [`Store::get`].
 pub fn missing_chunks(store: &dyn Store, manifest: &Manifest) -> Result<Vec<Hash>, StoreError> {
     let mut seen = BTreeSet::new();
     let mut missing = Vec::new();
-    for hash in &manifest.chunks {
-        if seen.insert(*hash) && !has_blob(store, *hash)? {
-            missing.push(*hash);
+    for part in files::parts_of(store, manifest)? {
+        if files::has_file(store, &part)? {
+            continue;
+        }
+        for hash in part.chunks {
+            if seen.insert(hash) && !is_in_database(store, hash)? {
+                missing.push(hash);
+            }
         }
     }
     Ok(missing)
+}
+
+/// Whether all that `manifest` describes is here. Adapted weights never are: their base and their adapters may be.
+///
+/// # Errors
+/// As [`Store::get`].
+pub fn is_held(store: &dyn Store, manifest: &Manifest) -> Result<bool, StoreError> {
+    Ok(manifest.content != Content::Adapted && missing_chunks(store, manifest)?.is_empty())
 }
 
 /// Deletes blobs and their index rows. The caller knows that no manifest needs them: equal chunks are stored once.
@@ -173,7 +171,7 @@ pub fn delete_blobs(store: &dyn Store, hashes: impl IntoIterator<Item = Hash>) -
 /// Adds a blob and its index row; tells whether the blob was not here.
 fn add_blob(store: &dyn Store, batch: &mut Batch, hash: Hash, bytes: &[u8]) -> Result<bool, StoreError> {
     let new = put_if_new(store, batch, Family::Blobs, hash, bytes)?;
-    if new || !has_blob(store, hash)? {
+    if new || !is_in_database(store, hash)? {
         batch.put(Family::BlobIndex, hash.0, (bytes.len() as u64).to_be_bytes());
     }
     Ok(new)

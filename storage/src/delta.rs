@@ -135,25 +135,33 @@ pub fn apply(base: &Manifest, base_bytes: &[u8], patch: &[u8], full: &Manifest) 
         return Err(DeltaError::WrongBase { expected: base.hash, got });
     }
     full.check()?;
-    let bad = |reason: String| DeltaError::BadPatch { expected: full.len_bytes, reason };
-    let changes = patch.strip_prefix(&[CHANGES]);
-    // A false length would make this node allocate for nothing. Places and differences take three bytes a change, and
-    // the places of a few never more than the weights.
-    let len = content_len(changes.unwrap_or(patch)).map_err(bad)?;
-    let is_right = if changes.is_some() { len <= (1 << 20) + 2 * full.len_bytes } else { len == full.len_bytes };
-    if !is_right {
-        return Err(bad(format!("its frame announces {len}")));
-    }
-    let bytes = match changes {
-        Some(changes) => sparse::apply(base_bytes, &decompress(changes, len)?).map_err(|e| bad(e.into()))?,
-        None => from_planes(&decompress(patch, len)?, base_bytes, LANES),
-    };
+    let bytes = apply_unchecked(base_bytes, patch, full.len_bytes)?;
     let got = Hash::of(&bytes);
     if got != full.hash {
         let (len_bytes, expected) = (bytes.len(), full.hash);
         return Err(ManifestError::WrongHash { len_bytes, expected, got }.into());
     }
     Ok(bytes)
+}
+
+/// The `len_bytes` that `patch` makes of `base`, for callers that check the result themselves.
+///
+/// # Errors
+/// [`DeltaError::BadPatch`].
+pub fn apply_unchecked(base: &[u8], patch: &[u8], len_bytes: u64) -> Result<Vec<u8>, DeltaError> {
+    let bad = |reason: String| DeltaError::BadPatch { expected: len_bytes, reason };
+    let changes = patch.strip_prefix(&[CHANGES]);
+    // A false length would make this node allocate for nothing. Places and differences take three bytes a change, and
+    // the places of a few never more than the weights.
+    let len = content_len(changes.unwrap_or(patch)).map_err(bad)?;
+    let is_right = if changes.is_some() { len <= (1 << 20) + 2 * len_bytes } else { len == len_bytes };
+    if !is_right {
+        return Err(bad(format!("its frame announces {len}")));
+    }
+    match changes {
+        Some(changes) => sparse::apply(base, &decompress(changes, len)?).map_err(|e| bad(e.into())),
+        None => Ok(from_planes(&decompress(patch, len)?, base, LANES)),
+    }
 }
 
 /// `bytes` XOR `base` (zero beyond its end), the first byte of each float first, then the second ones.

@@ -45,6 +45,21 @@ pub enum StoreError {
         /// The limit of [`RocksOptions::quota_bytes`](crate::RocksOptions::quota_bytes).
         quota_bytes: u64,
     },
+    /// A file would not fit below the quota or the disk's reserve. Nothing of it was written. Retryable once room was
+    /// made.
+    #[error(
+        "{} MiB are to be stored, and store {path} has room for {} MiB: free some disk space, raise --store-quota, or \
+         choose a --data directory on a larger disk",
+        .needed_bytes.div_ceil(1 << 20), .room_bytes >> 20
+    )]
+    NoRoom {
+        /// The store's directory.
+        path: PathBuf,
+        /// Length of the file.
+        needed_bytes: u64,
+        /// Bytes that the store still takes.
+        room_bytes: u64,
+    },
     /// A stored value is not what was written, by the database's checksum or by its hash. Nothing changed and
     /// nothing wrong was returned. Not retryable here: fetch the value from another holder and put it again,
     /// which replaces the bad copy.
@@ -160,6 +175,7 @@ impl StoreError {
             Self::Locked { .. }
                 | Self::DiskFull { .. }
                 | Self::QuotaReached { .. }
+                | Self::NoRoom { .. }
                 | Self::Database { .. }
                 | Self::Io { .. }
         )

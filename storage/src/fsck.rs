@@ -4,9 +4,11 @@
 //! Indexes are made to agree with the values. Nothing intact is ever deleted.
 
 use crate::acknowledged::acknowledged;
+use crate::blobs::get_blob;
 use crate::blobs::{get_checked, has_blob, list_blobs};
 use crate::consumed::is_consumed;
 use crate::error::StoreError;
+use crate::files;
 use crate::quarantine::{quarantine_blob, quarantine_rollout};
 use crate::rollouts::page;
 use crate::schema::{FSCK_BEGUN_KEY, hash_at_end, hex, job_rollout_key, successor};
@@ -118,12 +120,15 @@ pub fn fsck(store: &dyn Store, needed: &[(String, Manifest)]) -> Result<FsckRepo
     let _unmarked = store.write(batch, Durability::Synced);
     let mut report = FsckReport::default();
     check_blobs(store, &mut report)?;
+    check_files(store, &mut report)?;
     check_rollouts(store, &mut report)?;
     find_values_without_rows(store, Family::Blobs, &mut report)?;
     find_values_without_rows(store, Family::Rollouts, &mut report)?;
     check_records(store, &mut report)?;
     for (of, manifest) in needed {
-        check_manifest(store, of, manifest, &mut report)?;
+        for part in files::parts_of(store, manifest)? {
+            check_manifest(store, of, &part, &mut report)?;
+        }
     }
     if is_unfinished(store)? {
         let mut batch = Batch::new();
@@ -176,6 +181,19 @@ fn check_blobs(store: &dyn Store, report: &mut FsckReport) -> Result<(), StoreEr
             }
         }
     }
+}
+
+/// Reads and hashes every file that the index names.
+fn check_files(store: &dyn Store, report: &mut FsckReport) -> Result<(), StoreError> {
+    for manifest in files::indexed(store)? {
+        if files::map_checked(store, &manifest)?.is_some() {
+            report.blobs.0 += manifest.chunks.len() as u64;
+            report.blobs.1 += manifest.len_bytes;
+        } else {
+            report.add_quarantined(Family::Blobs, &manifest.hash.0, "the file is missing or has another hash".into());
+        }
+    }
+    Ok(())
 }
 
 /// Reads and hashes every rollout that the index names.
@@ -312,6 +330,9 @@ fn check_manifest(store: &dyn Store, of: &str, manifest: &Manifest, report: &mut
         report.add(Family::Blobs, &manifest.hash.0, wrong(e.to_string()), false);
         return Ok(());
     }
+    if files::has_file(store, manifest)? {
+        return Ok(()); // it was hashed with the other files
+    }
     let mut whole = true;
     for chunk in &manifest.chunks {
         if !has_blob(store, *chunk)? {
@@ -322,7 +343,7 @@ fn check_manifest(store: &dyn Store, of: &str, manifest: &Manifest, report: &mut
     if !whole {
         return Ok(());
     }
-    let read = |chunk: &Hash| Ok(get_checked(store, Family::Blobs, *chunk)?.unwrap_or_default());
+    let read = |chunk: &Hash| Ok(get_blob(store, *chunk)?.unwrap_or_default());
     let got = Hash::of_parts::<StoreError>(manifest.chunks.iter().map(read))?;
     if got != manifest.hash {
         report.add(Family::Blobs, &manifest.hash.0, wrong(format!("its chunks add up to hash {got}")), false);

@@ -2,8 +2,7 @@
 
 /// The methods of a [`Store`](crate::Store) that a layer over another store passes on: all but those that write.
 ///
-/// `impl Store for Layer { passes_on!(layer => layer.inner); … }` has the layer's own `write` behind it. Without a
-/// `put_unlogged` and a `settle` of its own, their data goes through that `write`, too.
+/// `impl Store for Layer { passes_on!(layer => layer.inner); … }` has the layer's own `write` and `change_file` behind it.
 #[macro_export]
 macro_rules! passes_on {
     ($layer:ident => $inner:expr) => {
@@ -29,6 +28,21 @@ macro_rules! passes_on {
             let $layer = self;
             $inner.last_key_before(family, end)
         }
+        fn read_file(&self, name: &str, offset: u64, len: usize) -> Result<Option<Vec<u8>>, $crate::StoreError> {
+            let $layer = self;
+            $inner.read_file(name, offset, len)
+        }
+
+        fn map_file(&self, name: &str) -> Result<Option<std::sync::Arc<dyn $crate::FileBytes>>, $crate::StoreError> {
+            let $layer = self;
+            $inner.map_file(name)
+        }
+
+        fn list_files(&self) -> Result<Vec<(String, u64)>, $crate::StoreError> {
+            let $layer = self;
+            $inner.list_files()
+        }
+
         fn size_bytes(&self) -> Result<u64, $crate::StoreError> {
             let $layer = self;
             $inner.size_bytes()

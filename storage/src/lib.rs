@@ -8,7 +8,9 @@
 //!
 //! | module | keeps | key |
 //! |---|---|---|
-//! | [`blobs`] | chunks of weights and files | blake3 of the bytes |
+//! | [`blobs`] | chunks of small files and task sets | blake3 of the bytes |
+//! | [`files`] | weights and other large values, as files beside the database | blake3 of the bytes |
+//! | [`optimizer_states`] | the optimizer states that a log has named | model, version |
 //! | [`rollouts`] | sealed envelopes, indexed by job | blake3 of the envelope |
 //! | [`strangers`] | the same for strangers' episodes, each with a share | |
 //! | [`consumed`] | the step that consumed each rollout | rollout id |
@@ -32,10 +34,14 @@ pub mod consumed;
 pub mod delta;
 mod disk;
 pub mod error;
+mod file_dir;
+pub mod files;
 pub mod fsck;
 pub mod given_up;
 mod layer;
+mod mapped;
 pub mod memory;
+pub mod optimizer_states;
 pub mod quarantine;
 pub mod raft_log;
 pub mod rocks;
@@ -57,4 +63,5 @@ pub use fsck::{Finding, FsckReport, fsck};
 pub use memory::MemoryStore;
 pub use raft_log::{RaftLog, RaftMeta};
 pub use rocks::{RocksOptions, RocksStore};
-pub use store::{Batch, Durability, Family, KeyValue, Op, SharedStore, Store};
+pub use starling_protocol::files::FileBytes;
+pub use store::{Batch, Durability, Family, FileOp, KeyValue, Op, SharedStore, Store};

@@ -1,10 +1,13 @@
 //! The twin of [`RocksStore`](crate::RocksStore) without a disk: for tests and for the simulator.
 
 use crate::error::StoreError;
+use crate::store::FileOp;
 use crate::store::{Batch, Durability, Family, KeyValue, Op, Store};
 use parking_lot::{Mutex, MutexGuard};
+use starling_protocol::files::FileBytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
+use std::sync::Arc;
 
 type Table = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -17,7 +20,15 @@ struct Before {
 }
 
 #[derive(Debug, Default)]
+struct File {
+    content: Arc<Vec<u8>>,
+    /// Whether it was renamed since its last write.
+    is_durable: bool,
+}
+
+#[derive(Debug, Default)]
 struct Inner {
+    files: BTreeMap<String, File>,
     tables: BTreeMap<Family, Table>,
     /// Former values, one list for each write since the last synced one, oldest first; undone from the back.
     unsynced: VecDeque<Vec<Before>>,
@@ -57,6 +68,9 @@ impl MemoryStore {
             }
         }
         inner.unsynced.clear();
+        let lost: u64 = inner.files.values().filter(|f| !f.is_durable).map(|f| f.content.len() as u64).sum();
+        inner.used_bytes -= lost;
+        inner.files.retain(|_, file| file.is_durable);
     }
 
     /// Number of writes that a power failure could undo.
@@ -83,6 +97,26 @@ impl MemoryStore {
 }
 
 impl Inner {
+    fn check_room(&self, put_bytes: u64, is_bulk: bool) -> Result<(), StoreError> {
+        let free_bytes = match self.capacity_bytes {
+            _ if self.is_full => 0,
+            Some(capacity) if is_bulk => capacity.saturating_sub(self.used_bytes),
+            _ => u64::MAX,
+        };
+        let full = || StoreError::DiskFull { path: "memory".into(), free_bytes, reserve_bytes: 0 };
+        if put_bytes <= free_bytes { Ok(()) } else { Err(full()) }
+    }
+
+    fn take_file(&mut self, name: &str) -> Option<File> {
+        self.files.remove(name).inspect(|file| self.used_bytes -= file.content.len() as u64)
+    }
+
+    fn put_file(&mut self, name: &str, file: File) {
+        self.take_file(name);
+        self.used_bytes += file.content.len() as u64;
+        self.files.insert(name.to_owned(), file);
+    }
+
     /// Sets or removes a value and returns the one before.
     fn set(&mut self, family: Family, key: Vec<u8>, value: Option<Vec<u8>>) -> Option<Vec<u8>> {
         let key_bytes = key.len() as u64;
@@ -129,16 +163,7 @@ impl Store for MemoryStore {
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
         let mut inner = self.lock();
-        if inner.is_full && batch.put_bytes() > 0 {
-            return Err(StoreError::DiskFull { path: "memory".into(), free_bytes: 0, reserve_bytes: 0 });
-        }
-        if let Some(capacity) = inner.capacity_bytes
-            && batch.puts_bulk()
-            && inner.used_bytes + batch.put_bytes() > capacity
-        {
-            let free_bytes = capacity.saturating_sub(inner.used_bytes);
-            return Err(StoreError::DiskFull { path: "memory".into(), free_bytes, reserve_bytes: 0 });
-        }
+        inner.check_room(batch.put_bytes(), batch.puts_bulk())?;
         let undo = inner.apply(batch);
         match durability {
             Durability::Synced => inner.unsynced.clear(),
@@ -167,6 +192,46 @@ impl Store for MemoryStore {
         };
         let below = (Bound::Unbounded, Bound::Excluded(end));
         Ok(table.range::<[u8], _>(below).next_back().map(|(k, v)| (k.clone(), v.clone())))
+    }
+
+    fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError> {
+        let mut inner = self.lock();
+        match op {
+            FileOp::CheckRoom(len_bytes) => inner.check_room(len_bytes, true)?,
+            FileOp::Write { name, offset, bytes } => {
+                inner.check_room(bytes.len() as u64, true)?;
+                let mut content = inner.take_file(name).unwrap_or_default().content;
+                let (written, from) = (Arc::make_mut(&mut content), usize::try_from(offset).unwrap_or(usize::MAX));
+                written.resize(written.len().max(from + bytes.len()), 0);
+                written[from..][..bytes.len()].copy_from_slice(bytes);
+                inner.put_file(name, File { content, is_durable: false });
+            }
+            FileOp::Rename { from, to } => {
+                let source = std::io::ErrorKind::NotFound.into();
+                let file =
+                    inner.take_file(from).ok_or(StoreError::Io { operation: "rename", path: from.into(), source })?;
+                inner.put_file(to, File { is_durable: true, ..file });
+            }
+            FileOp::Remove(name) => drop(inner.take_file(name)),
+        }
+        Ok(())
+    }
+
+    fn read_file(&self, name: &str, offset: u64, len: usize) -> Result<Option<Vec<u8>>, StoreError> {
+        let from = usize::try_from(offset).unwrap_or(usize::MAX);
+        let part = |file: &File| {
+            let rest = file.content.get(from..).unwrap_or_default();
+            rest[..len.min(rest.len())].to_vec()
+        };
+        Ok(self.lock().files.get(name).map(part))
+    }
+
+    fn map_file(&self, name: &str) -> Result<Option<Arc<dyn FileBytes>>, StoreError> {
+        Ok(self.lock().files.get(name).map(|file| file.content.clone() as Arc<dyn FileBytes>))
+    }
+
+    fn list_files(&self) -> Result<Vec<(String, u64)>, StoreError> {
+        Ok(self.lock().files.iter().map(|(name, file)| (name.clone(), file.content.len() as u64)).collect())
     }
 
     fn size_bytes(&self) -> Result<u64, StoreError> {

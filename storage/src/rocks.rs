@@ -6,7 +6,11 @@
 
 use crate::disk;
 use crate::error::StoreError;
+use crate::file_dir::FileDir;
+use crate::files;
+use crate::schema::FORMAT_VERSION_PLAIN;
 use crate::schema::{FORMAT_KEY, FORMAT_VERSION, FORMAT_VERSION_MIN, PLAIN_VALUES_KEY};
+use crate::store::FileOp;
 use crate::store::{Batch, Durability, Family, KeyValue, Op, Store};
 use parking_lot::Mutex;
 use rocksdb::{
@@ -14,8 +18,10 @@ use rocksdb::{
     DBCompactionStyle, DBCompressionType, DBRecoveryMode, ErrorKind, FlushOptions, LogLevel, Options, ReadOptions,
     WriteBatch, WriteOptions, properties,
 };
+use starling_protocol::files::FileBytes;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
@@ -95,6 +101,7 @@ impl RocksOptions {
 /// A store in a directory. One handle and one process at a time may have it open for writing.
 pub struct RocksStore {
     db: DB,
+    files: FileDir,
     cache: Cache,
     path: PathBuf,
     read_only: bool,
@@ -135,6 +142,7 @@ impl RocksStore {
             .map_err(|e| open_error(&path, e))?;
         let store = Self {
             db,
+            files: FileDir::of_store(&path),
             cache,
             path,
             read_only: false,
@@ -143,6 +151,7 @@ impl RocksStore {
             used: Mutex::default(),
         };
         store.check_or_write_format()?;
+        store.files.prepare()?;
         tracing::debug!(path = %store.path.display(), "store opened");
         Ok(store)
     }
@@ -165,8 +174,16 @@ impl RocksStore {
         let cache = Cache::new_lru_cache(options.cache_bytes);
         let db = DB::open_cf_descriptors_read_only(&db_options, &path, descriptors(&options, &cache), false)
             .map_err(|e| open_error(&path, e))?;
-        let store =
-            Self { db, cache, path, read_only: true, disk_reserve_bytes: 0, quota_bytes: None, used: Mutex::default() };
+        let store = Self {
+            db,
+            files: FileDir::of_store(&path),
+            cache,
+            path,
+            read_only: true,
+            disk_reserve_bytes: 0,
+            quota_bytes: None,
+            used: Mutex::default(),
+        };
         store.check_or_write_format()?;
         Ok(store)
     }
@@ -186,7 +203,7 @@ impl RocksStore {
                     FORMAT_VERSION => Ok(()),
                     // From the first write on, an older program would misread this store.
                     FORMAT_VERSION_MIN..FORMAT_VERSION if self.read_only => Ok(()),
-                    FORMAT_VERSION_MIN..FORMAT_VERSION => self.write_format(true),
+                    FORMAT_VERSION_MIN..FORMAT_VERSION => self.write_format(got <= FORMAT_VERSION_PLAIN),
                     _ => Err(format(got)),
                 }
             }
@@ -226,13 +243,29 @@ impl RocksStore {
         StoreError::Database { operation, path: self.path.clone(), source: e }
     }
 
+    fn disk_full(&self) -> StoreError {
+        let free_bytes = disk::free_bytes(&self.path).unwrap_or(0);
+        StoreError::DiskFull { path: self.path.clone(), free_bytes, reserve_bytes: self.disk_reserve_bytes }
+    }
+
+    /// Bytes that fit below the quota and the disk's reserve, if each is written so many `times`.
+    fn room_bytes(&self, times: u64) -> Result<u64, StoreError> {
+        let free_bytes = disk::free_bytes(&self.path).map_err(|source| StoreError::Io {
+            operation: "ask for the free space of",
+            path: self.path.clone(),
+            source,
+        })?;
+        let disk = free_bytes.saturating_sub(self.disk_reserve_bytes) / times;
+        let quota = match self.quota_bytes {
+            Some(quota_bytes) => quota_bytes.saturating_sub(self.used_bytes()?),
+            None => u64::MAX,
+        };
+        Ok(disk.min(quota))
+    }
+
     fn write_error(&self, operation: &'static str, e: rocksdb::Error) -> StoreError {
         if is_no_space(&e) {
-            return StoreError::DiskFull {
-                path: self.path.clone(),
-                free_bytes: disk::free_bytes(&self.path).unwrap_or(0),
-                reserve_bytes: self.disk_reserve_bytes,
-            };
+            return self.disk_full();
         }
         if e.to_string().contains("Writer has previous error") {
             return StoreError::NeedsReopen { path: self.path.clone(), source: e };
@@ -425,29 +458,39 @@ impl Store for RocksStore {
         self.write_with(batch, &write_options)
     }
 
-    fn put_unlogged(&self, family: Family, pairs: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
+    fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError> {
         if self.read_only {
             return Err(StoreError::ReadOnly { path: self.path.clone() });
         }
-        let cf = self.family(family);
-        let mut write_options = WriteOptions::default();
-        write_options.disable_wal(true);
-        self.check_disk(pairs.iter().map(|(k, v)| (k.len() + v.len()) as u64).sum(), family.is_bulk())?;
-        // Put one by one: a batch of many would be copied again and again as it grows.
-        for (key, value) in pairs {
-            self.db.put_cf_opt(cf, key, value, &write_options).map_err(|e| self.write_error("write", e))?;
-        }
-        Ok(())
+        let changed = match op {
+            FileOp::CheckRoom(needed_bytes) => {
+                let room_bytes = self.room_bytes(1)?;
+                let no_room = StoreError::NoRoom { path: self.path.clone(), needed_bytes, room_bytes };
+                return if needed_bytes <= room_bytes { Ok(()) } else { Err(no_room) };
+            }
+            FileOp::Write { name, offset, bytes } => {
+                self.check_disk(bytes.len() as u64, true)?;
+                self.files.write(name, offset, bytes)
+            }
+            FileOp::Rename { from, to } => self.files.rename(from, to),
+            FileOp::Remove(name) => self.files.remove(name).inspect(|()| self.used.lock().measured = None),
+        };
+        changed.map_err(|error| match error {
+            StoreError::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => self.disk_full(),
+            other => other,
+        })
     }
 
-    fn settle(&self, family: Family) -> Result<(), StoreError> {
-        if self.read_only {
-            return Err(StoreError::ReadOnly { path: self.path.clone() });
-        }
-        // RocksDB syncs the files that it makes of a write buffer, and the list of its files.
-        let mut flush_options = FlushOptions::default();
-        flush_options.set_wait(true);
-        self.db.flush_cf_opt(self.family(family), &flush_options).map_err(|e| self.write_error("settle", e))
+    fn read_file(&self, name: &str, offset: u64, len: usize) -> Result<Option<Vec<u8>>, StoreError> {
+        self.files.read(name, offset, len)
+    }
+
+    fn map_file(&self, name: &str) -> Result<Option<Arc<dyn FileBytes>>, StoreError> {
+        self.files.map(name)
+    }
+
+    fn list_files(&self) -> Result<Vec<(String, u64)>, StoreError> {
+        self.files.list()
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, limit: usize) -> Result<Vec<KeyValue>, StoreError> {
@@ -484,18 +527,16 @@ impl Store for RocksStore {
     }
 
     fn size_bytes(&self) -> Result<u64, StoreError> {
-        disk::dir_bytes(&self.path).map_err(|source| StoreError::Io {
-            operation: "measure",
-            path: self.path.clone(),
-            source,
-        })
+        let failed = |source| StoreError::Io { operation: "measure", path: self.path.clone(), source };
+        Ok(disk::dir_bytes(&self.path).map_err(failed)? + files::size_bytes(self)?)
     }
 
     fn family_bytes(&self) -> Vec<(Family, u64)> {
         let of = |family: Family| {
             let cf = self.family(family);
             let read = |property: &str| self.db.property_int_value_cf(cf, property).ok().flatten().unwrap_or(0);
-            (family, read("rocksdb.total-sst-files-size") + read("rocksdb.total-blob-file-size"))
+            let files = if family == Family::Blobs { files::size_bytes(self).unwrap_or(0) } else { 0 };
+            (family, read("rocksdb.total-sst-files-size") + read("rocksdb.total-blob-file-size") + files)
         };
         Family::ALL.into_iter().map(of).collect()
     }
@@ -510,18 +551,8 @@ impl Store for RocksStore {
     }
 
     fn headroom_bytes(&self) -> Result<Option<u64>, StoreError> {
-        let free_bytes = disk::free_bytes(&self.path).map_err(|source| StoreError::Io {
-            operation: "ask for the free space of",
-            path: self.path.clone(),
-            source,
-        })?;
-        // Half of the free space: a put needs its length twice, in the log and in a file.
-        let disk = free_bytes.saturating_sub(self.disk_reserve_bytes) / 2;
-        let quota = match self.quota_bytes {
-            Some(quota_bytes) => quota_bytes.saturating_sub(self.used_bytes()?),
-            None => u64::MAX,
-        };
-        Ok(Some(disk.min(quota)))
+        // A put needs its length twice, in the log and in a table.
+        self.room_bytes(2).map(Some)
     }
 
     fn reclaim(&self) -> Result<(), StoreError> {

@@ -6,10 +6,12 @@
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId};
 
-/// Version of the layout on disk: 3 since a step's row names its entry's term and the version that it was trained from,
-/// and a group its branch, 5 since jobs say how histories are compared, steps why calls forked, and the log has agents,
-/// 6 since jobs name the format of their weights, 7 since values can grow, see `starling_protocol::codec`.
-pub const FORMAT_VERSION: u32 = 7;
+/// Version of the layout on disk. From 7 on values can grow, see `starling_protocol::codec`; from 8 on weights are files.
+pub const FORMAT_VERSION: u32 = 8;
+
+/// The newest layout whose values are plain postcard.
+pub const FORMAT_VERSION_PLAIN: u32 = 6;
+
 /// The oldest layout that is read. A node rewrites its values when it starts.
 pub const FORMAT_VERSION_MIN: u32 = 6;
 
@@ -21,6 +23,33 @@ pub const PLAIN_VALUES_KEY: &[u8] = b"plain_values";
 
 /// Key in `Meta` that is there from the start of a check of the store to its end.
 pub const FSCK_BEGUN_KEY: &[u8] = b"fsck_begun";
+
+/// Prefix of the keys in `Meta` that have the manifest of a whole file.
+pub const FILE_PREFIX: &[u8] = b"file/";
+
+/// End of the name of a file that is still being written. Opening the store deletes such files.
+pub const NEW_FILE_SUFFIX: &str = ".new";
+
+/// End of the name of a file that is being fetched, after its hash. A later transfer goes on with it.
+pub const PARTIAL_FILE_SUFFIX: &str = ".partial";
+
+/// Key in `Meta` of a whole file's manifest.
+#[must_use]
+pub fn file_key(file: Hash) -> Vec<u8> {
+    [FILE_PREFIX, &file.0].concat()
+}
+
+/// Prefix of the keys in `Meta` that have the places of a chunk in files; the file's hash follows.
+#[must_use]
+pub fn file_chunk_prefix(chunk: Hash) -> Vec<u8> {
+    [b"file_chunk/".as_slice(), &chunk.0].concat()
+}
+
+/// Key in `Meta` of an optimizer state that a model's log named: model, version.
+#[must_use]
+pub fn optimizer_state_key(model: &ModelName, version: PolicyVersion) -> Vec<u8> {
+    [b"optimizer_state/".to_vec(), numbered_key(model, version.0)].concat()
+}
 
 /// The bytes in lower-case hexadecimal, two digits each.
 #[must_use]

@@ -3,6 +3,7 @@
 use crate::acknowledged::acknowledged;
 use crate::blobs::list_blobs;
 use crate::error::StoreError;
+use crate::files;
 use crate::quarantine::quarantined;
 use crate::rollouts::page;
 use crate::store::Store;
@@ -53,6 +54,10 @@ pub fn stat(store: &dyn Store) -> Result<StoreStat, StoreError> {
         quarantined: quarantined(store)?.len() as u64,
         ..StoreStat::default()
     };
+    for file in files::indexed(store)? {
+        s.blobs += file.chunks.len() as u64;
+        s.blob_bytes += file.len_bytes;
+    }
     let mut after = None;
     loop {
         let rows = list_blobs(store, after, ROWS)?;

@@ -1,6 +1,7 @@
 //! The trait: ordered bytes in column families, atomic batches, stated durability.
 
 use crate::error::StoreError;
+use starling_protocol::files::FileBytes;
 use std::fmt;
 use std::sync::Arc;
 
@@ -160,6 +161,31 @@ impl Batch {
     }
 }
 
+/// One change of the files that a store keeps beside its families.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileOp<'a> {
+    /// Changes nothing, and fails unless so many more bytes have room.
+    CheckRoom(u64),
+    /// Writes into a file, which is created if it is missing. A power failure may lose the bytes.
+    Write {
+        /// The file's name.
+        name: &'a str,
+        /// Place of the first byte; a gap before it reads as zeros.
+        offset: u64,
+        /// The bytes.
+        bytes: &'a [u8],
+    },
+    /// Makes a file durable and then gives it another name, atomically and durably. A file of that name is replaced.
+    Rename {
+        /// The file's name.
+        from: &'a str,
+        /// Its new name.
+        to: &'a str,
+    },
+    /// Deletes a file, which may be missing. Those who have mapped it can still read it.
+    Remove(&'a str),
+}
+
 /// A key and its value.
 pub type KeyValue = (Vec<u8>, Vec<u8>);
 
@@ -182,28 +208,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Only after the last may the batch be there, as a whole, after a restart.
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError>;
 
-    /// Puts large values without the log, so that they are written once and not twice. Until [`Store::settle`] each of
-    /// them may be lost with the process, so no other row may name them before.
-    ///
-    /// # Errors
-    /// As [`Store::write`].
-    fn put_unlogged(&self, family: Family, pairs: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
-        let mut batch = Batch::new();
-        for (key, value) in pairs {
-            batch.put(family, *key, *value);
-        }
-        self.write(batch, Durability::Buffered)
-    }
-
-    /// Makes all values durable that [`Store::put_unlogged`] put into `family`.
-    ///
-    /// # Errors
-    /// As [`Store::write`].
-    fn settle(&self, family: Family) -> Result<(), StoreError> {
-        let _all_families_share_one_log = family;
-        self.write(Batch::new(), Durability::Synced)
-    }
-
     /// The first `limit` pairs with `from <= key < to`, ascending; `None` means up to the last key.
     ///
     /// # Errors
@@ -216,7 +220,32 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// As [`Store::get`].
     fn last_key_before(&self, family: Family, end: &[u8]) -> Result<Option<KeyValue>, StoreError>;
 
-    /// Bytes that the store takes up, logs included; an estimate good enough for quotas and people.
+    /// Changes a file.
+    ///
+    /// # Errors
+    /// [`StoreError::DiskFull`], [`StoreError::QuotaReached`], [`StoreError::NoRoom`], [`StoreError::ReadOnly`] or
+    /// [`StoreError::Io`].
+    fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError>;
+
+    /// Up to `len` bytes of a file from `offset` on; `None` if there is no such file.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`].
+    fn read_file(&self, name: &str, offset: u64, len: usize) -> Result<Option<Vec<u8>>, StoreError>;
+
+    /// The content of a file, without reading it into memory; `None` if there is no such file.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`].
+    fn map_file(&self, name: &str) -> Result<Option<Arc<dyn FileBytes>>, StoreError>;
+
+    /// Names and lengths of all files, ascending by name.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`].
+    fn list_files(&self) -> Result<Vec<(String, u64)>, StoreError>;
+
+    /// Bytes that the store takes up, files and logs included; an estimate good enough for quotas and people.
     ///
     /// # Errors
     /// [`StoreError::Io`] when the directory cannot be read.
@@ -264,10 +293,7 @@ impl<S: Store + ?Sized> Store for Arc<S> {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
         (**self).write(batch, durability)
     }
-    fn put_unlogged(&self, family: Family, pairs: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
-        (**self).put_unlogged(family, pairs)
-    }
-    fn settle(&self, family: Family) -> Result<(), StoreError> {
-        (**self).settle(family)
+    fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError> {
+        (**self).change_file(op)
     }
 }
