@@ -377,6 +377,15 @@ pub enum ModelCommand {
         /// The servers' ids or unique prefixes of them, as shown by `starling node list`.
         servers: Vec<String>,
     },
+    /// Upgrade a model that a former release created, so that its steps store only what they change. This cannot be undone.
+    ///
+    /// Nodes of former releases can no longer serve or train the model, so the command is refused while such a server or
+    /// witness is running, and names it. A running job goes on.
+    #[command(after_help = "Example:\n  starling model upgrade planner-7b")]
+    Upgrade {
+        /// The model's name.
+        model: ModelName,
+    },
     /// Drop a model: its jobs stop, and its weights are deleted on all nodes. Save them first with `starling checkpoint
     /// export`.
     ///

@@ -160,6 +160,7 @@ async fn on_models(client: &AdminClient, command: ModelCommand, json: bool) -> a
     match command {
         ModelCommand::List => model::list(client, json).await,
         ModelCommand::Move { model, servers } => model::change(client, &model, ModelChange::Move(servers), json).await,
+        ModelCommand::Upgrade { model } => model::change(client, &model, ModelChange::Upgrade, json).await,
         ModelCommand::Drop { model } => model::change(client, &model, ModelChange::Drop, json).await,
     }
 }

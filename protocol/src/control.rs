@@ -692,6 +692,7 @@ mod tests {
             sets: vec![],
             at: Timestamp(0),
             metrics: StepMetrics::default(),
+            merged: None,
         }))
     }
 

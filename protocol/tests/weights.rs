@@ -29,6 +29,7 @@ fn step(job: JobId, version: u64, weights: &str, delta: Option<(&str, &str)>) ->
         sets: Vec::new(),
         at: Timestamp(0),
         metrics: StepMetrics::default(),
+        merged: None,
     }
 }
 

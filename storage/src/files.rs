@@ -7,8 +7,11 @@
 //! ```text
 //! written here:  N.new ────────┐
 //!                              ├─▶ hashed, synced ─▶ HASH ─▶ index ─▶ mapped, after its hash was checked (I10)
-//! fetched:       HASH.partial ─┘◀── a file that was found corrupt: its good chunks are not fetched again
+//! fetched:       HASH.partial ─┘
 //! ```
+//!
+//! A file that is found corrupt is marked, and mended in place. Its intact chunks are still served, so that two replicas
+//! with different faults can mend each other.
 
 mod writer;
 
@@ -16,6 +19,7 @@ pub use writer::FilesWriter;
 
 use crate::blobs;
 use crate::error::StoreError;
+use crate::schema::corrupt_file_key;
 use crate::schema::{
     FILE_PREFIX, PARTIAL_FILE_SUFFIX, file_chunk_prefix, file_key, hash_at_end, prefix_end, successor,
 };
@@ -30,7 +34,7 @@ use std::sync::Arc;
 /// Byte strings up to this length are kept in the database, where a write takes one sync and not three.
 pub const SMALL_LEN_BYTES_MAX: u64 = 16 << 20;
 
-/// The state of a file in the store's directory.
+/// A file in the store's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredFile {
     /// Hash of the file's content once it is whole.
@@ -58,12 +62,24 @@ pub fn manifest_of(store: &dyn Store, file: Hash) -> Result<Option<Manifest>, St
     found.map_err(|e| StoreError::corrupt(Family::Meta, &key, e.to_string()))
 }
 
-/// Whether the byte string of `manifest` is stored as a file, by the index.
+/// Whether the byte string of `manifest` is stored as a file that is not known to be corrupt.
 ///
 /// # Errors
 /// As [`manifest_of`].
 pub fn has_file(store: &dyn Store, manifest: &Manifest) -> Result<bool, StoreError> {
-    Ok(manifest_of(store, manifest.hash)?.is_some_and(|stored| stored == *manifest))
+    Ok(manifest_of(store, manifest.hash)?.is_some_and(|stored| stored == *manifest)
+        && !is_marked(store, manifest.hash)?)
+}
+
+fn is_marked(store: &dyn Store, file: Hash) -> Result<bool, StoreError> {
+    Ok(store.get(Family::Meta, &corrupt_file_key(file))?.is_some())
+}
+
+fn mark_corrupt(store: &dyn Store, file: Hash) -> Result<(), StoreError> {
+    tracing::error!(file = %file.short(), "a stored file is corrupt or missing, and is to be fetched again");
+    let mut batch = Batch::new();
+    batch.put(Family::Meta, corrupt_file_key(file), []);
+    store.write(batch, Durability::Synced)
 }
 
 /// The list of the files of `manifest`; `None` if it is not here, or `manifest` describes no files.
@@ -89,8 +105,7 @@ pub fn parts_of(store: &dyn Store, manifest: &Manifest) -> Result<Vec<Manifest>,
     Ok(std::iter::once(manifest.list().unwrap_or_else(|| manifest.clone())).chain(files.into_values()).collect())
 }
 
-/// Maps a stored file and checks its hash. `None` if it is not stored, or no longer: a file that is missing or corrupt
-/// leaves the index, and waits for a transfer to mend it.
+/// Maps a stored file and checks its hash. `None` if it is not stored, or corrupt; it is marked then.
 ///
 /// # Errors
 /// As [`Store::map_file`] and [`Store::write`].
@@ -101,16 +116,15 @@ pub fn map_checked(store: &dyn Store, manifest: &Manifest) -> Result<Option<Arc<
     let mapped = store.map_file(&manifest.hash.to_string())?;
     let intact = mapped.filter(|file| Hash::of(file.bytes()) == manifest.hash && file.check().is_ok());
     if intact.is_none() {
-        tracing::error!(file = %manifest.hash.short(), "a stored file is corrupt or missing, and is fetched again");
-        set_aside(store, manifest.hash)?;
+        mark_corrupt(store, manifest.hash)?;
     }
     Ok(intact)
 }
 
 /// The files that have `chunk`, each with the chunk's offset.
-fn places(store: &dyn Store, chunk: Hash, limit: usize) -> Result<Vec<(Hash, u64)>, StoreError> {
+fn places(store: &dyn Store, chunk: Hash) -> Result<Vec<(Hash, u64)>, StoreError> {
     let prefix = file_chunk_prefix(chunk);
-    let rows = store.scan(Family::Meta, &prefix, prefix_end(&prefix).as_deref(), limit)?;
+    let rows = store.scan(Family::Meta, &prefix, prefix_end(&prefix).as_deref(), usize::MAX)?;
     let place = |(key, value): (Vec<u8>, Vec<u8>)| {
         let offset = value.as_slice().try_into().ok().map(u64::from_be_bytes);
         hash_at_end(&key).zip(offset).ok_or_else(|| StoreError::corrupt(Family::Meta, &key, "not a file and an offset"))
@@ -118,63 +132,53 @@ fn places(store: &dyn Store, chunk: Hash, limit: usize) -> Result<Vec<(Hash, u64
     rows.into_iter().map(place).collect()
 }
 
-/// Whether a stored file has `chunk`, by the index.
+/// Whether a file that is not marked as corrupt has `chunk`, by the index.
 pub(crate) fn has_chunk(store: &dyn Store, chunk: Hash) -> Result<bool, StoreError> {
-    Ok(!places(store, chunk, 1)?.is_empty())
+    for (file, _) in places(store, chunk)? {
+        if !is_marked(store, file)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
-/// The stored files that have `chunk`.
-///
-/// # Errors
-/// As [`Store::get`].
-pub fn files_with(store: &dyn Store, chunk: Hash) -> Result<Vec<Hash>, StoreError> {
-    Ok(places(store, chunk, usize::MAX)?.into_iter().map(|(file, _)| file).collect())
+fn read_checked(store: &dyn Store, (file, offset): (Hash, u64), chunk: Hash) -> Result<Option<Vec<u8>>, StoreError> {
+    Ok(store.read_file(&file.to_string(), offset, CHUNK_LEN_BYTES)?.filter(|bytes| Hash::of(bytes) == chunk))
 }
 
 /// A chunk of a stored file, whose hash was checked just now.
 pub(crate) fn get_chunk(store: &dyn Store, chunk: Hash) -> Result<Option<Vec<u8>>, StoreError> {
-    let Some((file, offset)) = places(store, chunk, 1)?.pop() else { return Ok(None) };
-    match store.read_file(&file.to_string(), offset, CHUNK_LEN_BYTES)? {
-        Some(bytes) if Hash::of(&bytes) == chunk => Ok(Some(bytes)),
-        // It was deleted between the two reads.
-        None if manifest_of(store, file)?.is_none() => Ok(None),
-        _ => Err(StoreError::corrupt(Family::Blobs, &chunk.0, format!("file {file} has other bytes at {offset}"))),
+    for (file, offset) in places(store, chunk)? {
+        if let Some(bytes) = read_checked(store, (file, offset), chunk)? {
+            return Ok(Some(bytes));
+        }
+        // The file may have been deleted between the two reads.
+        if manifest_of(store, file)?.is_some() && !is_marked(store, file)? {
+            return Err(StoreError::corrupt(
+                Family::Blobs,
+                &chunk.0,
+                format!("file {file} has other bytes at {offset}"),
+            ));
+        }
     }
+    Ok(None)
 }
 
-/// Sets aside the files in which `chunk` is corrupt, and returns their manifests.
+/// Marks the files in which `chunk` is corrupt, and returns their manifests.
 ///
 /// # Errors
 /// As [`Store::write`].
-pub fn set_aside_for(store: &dyn Store, chunk: Hash) -> Result<Vec<Manifest>, StoreError> {
+pub fn mark_files_with(store: &dyn Store, chunk: Hash) -> Result<Vec<Manifest>, StoreError> {
     let mut corrupt = Vec::new();
-    for (file, offset) in places(store, chunk, usize::MAX)? {
-        if store.read_file(&file.to_string(), offset, CHUNK_LEN_BYTES)?.is_none_or(|bytes| Hash::of(&bytes) != chunk) {
-            corrupt.extend(manifest_of(store, file)?);
-            set_aside(store, file)?;
+    for place in places(store, chunk)? {
+        if read_checked(store, place, chunk)?.is_none()
+            && let Some(manifest) = manifest_of(store, place.0)?
+        {
+            mark_corrupt(store, place.0)?;
+            corrupt.push(manifest);
         }
     }
     Ok(corrupt)
-}
-
-/// Makes a stored file a partial one again.
-fn set_aside(store: &dyn Store, file: Hash) -> Result<(), StoreError> {
-    unindex(store, file, Durability::Synced)?;
-    let name = file.to_string();
-    if store.read_file(&name, 0, 0)?.is_none() {
-        return Ok(());
-    }
-    store.change_file(FileOp::Rename { from: &name, to: &partial_name(file) })
-}
-
-fn unindex(store: &dyn Store, file: Hash, durability: Durability) -> Result<(), StoreError> {
-    let Some(manifest) = manifest_of(store, file)? else { return Ok(()) };
-    let mut batch = Batch::new();
-    batch.delete(Family::Meta, file_key(file));
-    for chunk in manifest.chunks {
-        batch.delete(Family::Meta, [file_chunk_prefix(chunk).as_slice(), &file.0].concat());
-    }
-    store.write(batch, durability)
 }
 
 /// Gives the file `from`, whose content `manifest` describes, its final name and adds it to the index.
@@ -182,6 +186,7 @@ fn publish(store: &dyn Store, from: &str, manifest: &Manifest) -> Result<(), Sto
     store.change_file(FileOp::Rename { from, to: &manifest.hash.to_string() })?;
     let mut batch = Batch::new();
     batch.put(Family::Meta, file_key(manifest.hash), stored::encode(manifest));
+    batch.delete(Family::Meta, corrupt_file_key(manifest.hash));
     for (i, chunk) in manifest.chunks.iter().enumerate() {
         let key = [file_chunk_prefix(*chunk).as_slice(), &manifest.hash.0].concat();
         batch.put(Family::Meta, key, offset_of(i).to_be_bytes());
@@ -195,7 +200,15 @@ fn publish(store: &dyn Store, from: &str, manifest: &Manifest) -> Result<(), Sto
 /// As [`Store::write`]; the call may be repeated.
 pub fn delete(store: &dyn Store, file: Hash) -> Result<(), StoreError> {
     // The index goes first, and durably: it must never name a file that is gone.
-    unindex(store, file, Durability::Synced)?;
+    if let Some(manifest) = manifest_of(store, file)? {
+        let mut batch = Batch::new();
+        batch.delete(Family::Meta, file_key(file));
+        batch.delete(Family::Meta, corrupt_file_key(file));
+        for chunk in manifest.chunks {
+            batch.delete(Family::Meta, [file_chunk_prefix(chunk).as_slice(), &file.0].concat());
+        }
+        store.write(batch, Durability::Synced)?;
+    }
     store.change_file(FileOp::Remove(&file.to_string()))?;
     store.change_file(FileOp::Remove(&partial_name(file)))
 }
@@ -242,17 +255,19 @@ pub struct PartialFile {
 }
 
 impl PartialFile {
-    /// Goes on from what an earlier transfer left, and copies the chunks that the store has elsewhere.
+    /// Goes on from what an earlier transfer left, or from a corrupt file, and copies the chunks that the store has elsewhere.
     ///
     /// # Errors
     /// [`StoreError::NoRoom`] before anything is written; else as [`Store::change_file`].
     pub fn resume(store: &dyn Store, manifest: &Manifest) -> Result<Self, StoreError> {
         manifest.check()?;
-        let name = partial_name(manifest.hash);
-        // A process that was killed between the rename and the index left the file under its final name.
-        if manifest_of(store, manifest.hash)?.is_none() {
-            set_aside(store, manifest.hash)?;
-        }
+        let whole = manifest.hash.to_string();
+        let is_in_place = match manifest_of(store, manifest.hash)? {
+            Some(indexed) => indexed == *manifest,
+            // A process that was killed between the rename and the index left the file under its final name.
+            None => store.read_file(&whole, 0, 0)?.is_some(),
+        };
+        let name = if is_in_place { whole } else { partial_name(manifest.hash) };
         let mut missing: BTreeMap<Hash, Vec<u64>> = BTreeMap::new();
         // One that has grown beyond its length cannot be mended in place.
         if store.read_file(&name, manifest.len_bytes, 1)?.is_some_and(|beyond| !beyond.is_empty()) {

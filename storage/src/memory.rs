@@ -73,6 +73,14 @@ impl MemoryStore {
         inner.files.retain(|_, file| file.is_durable);
     }
 
+    /// Flips bits of a byte in a file, as a failing disk does. Those who have mapped the file keep the bytes from before.
+    pub fn flip_bits(&self, name: &str, offset: usize, bits: u8) {
+        if let Some(byte) = self.lock().files.get_mut(name).and_then(|f| Arc::make_mut(&mut f.content).get_mut(offset))
+        {
+            *byte ^= bits;
+        }
+    }
+
     /// Number of writes that a power failure could undo.
     #[must_use]
     pub fn unsynced_writes(&self) -> usize {

@@ -8,7 +8,7 @@
 use crate::acknowledged::{Acknowledged, acknowledged, all_acknowledged, record_acknowledged};
 use crate::blobs::{
     delete_blobs, get_blob, has_blob, list_blobs, missing_chunks, put_blob, put_manifest_bytes, put_new_blobs,
-    put_unsettled_blobs, read_manifest, settle_blobs,
+    read_manifest,
 };
 use crate::consumed::{all_consumed, is_consumed, mark_consumed, unmark_consumed};
 use crate::given_up::note_given_up;
@@ -107,6 +107,7 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
 #[must_use]
 pub fn example_step(version: u64, consumed: Vec<RolloutId>) -> StepCommitted {
     StepCommitted {
+        merged: None,
         job: JobId([7; 16]),
         term: Term(1),
         parent: PolicyVersion(version.saturating_sub(1)),
@@ -458,9 +459,7 @@ fn the_blob_index_follows_the_blobs(store: SharedStore) {
     let one = put_blob(&store, b"one", Synced).unwrap();
     put_new_blobs(&store, &[(Hash::of(b"three"), b"three")], Synced).unwrap();
     delete_blobs(&store, [Hash::of(b"three")]).unwrap();
-    put_unsettled_blobs(&store, &[(Hash::of(b"two"), b"two")]).unwrap();
-    assert!(!has_blob(&store, Hash::of(b"two")).unwrap(), "a crash may still take it away");
-    settle_blobs(&store, &[(Hash::of(b"two"), 3)]).unwrap();
+    put_new_blobs(&store, &[(Hash::of(b"two"), b"two")], Synced).unwrap();
     let mut expected: Vec<(Hash, u64)> = vec![(one, 3), (Hash::of(b"two"), 3), (m.chunks[2], 5)];
     expected.extend(m.chunks[..2].iter().map(|c| (*c, CHUNK_LEN_BYTES as u64)));
     expected.sort_unstable();

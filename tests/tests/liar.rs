@@ -331,7 +331,7 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
         let answer = liar.generate(*server).await?;
         ensure!(!answer.is_empty(), "the reason is told");
         let hold = BlobCall::Hold {
-            manifests: vec![Manifest { len_bytes: 1 << 40, hash: Hash::of(b"junk"), chunks: vec![Hash::of(b"junk")] }],
+            manifests: vec![Manifest { len_bytes: 1 << 40, ..Manifest::of(b"junk") }],
             from: liar.id(),
             delta: None,
         };

@@ -150,7 +150,7 @@ routes! {
     MODELS: GET "/models", Route<(), ModelList>;
     /// A model's Raft group, version and jobs.
     MODEL: GET "/models/{*model}", Route<Query<ModelQuery>, ModelDetails, ModelName>;
-    /// Moves a model to certain servers, or drops it.
+    /// Moves a model to certain servers, upgrades it, or drops it.
     CHANGE_MODEL: POST "/models/{*model}", Route<Body<ModelChange>, ModelChanged, ModelName>;
     /// The committed training steps of a model.
     STEPS: GET "/steps/{*model}", Route<Query<StepsQuery>, StepList, ModelName>;

@@ -7,7 +7,8 @@
 //! the node's program waits for [`WatchedStore::lost`].
 
 use parking_lot::{Mutex, MutexGuard};
-use starling_storage::{Batch, Durability, Family, SharedStore, Store, StoreError, blobs, passes_on};
+use starling_storage::FileOp;
+use starling_storage::{Batch, Durability, SharedStore, Store, StoreError, blobs, passes_on};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -70,6 +71,7 @@ impl WatchedStore {
     fn watched(&self, written: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(
             error @ (StoreError::DiskFull { .. }
+            | StoreError::NoRoom { .. }
             | StoreError::NeedsReopen { .. }
             | StoreError::Database { .. }
             | StoreError::Io { .. }),
@@ -109,10 +111,7 @@ impl Store for WatchedStore {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
         self.watched(self.inner.write(batch, durability))
     }
-    fn put_unlogged(&self, family: Family, pairs: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
-        self.watched(self.inner.put_unlogged(family, pairs))
-    }
-    fn settle(&self, family: Family) -> Result<(), StoreError> {
-        self.watched(self.inner.settle(family))
+    fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError> {
+        self.watched(self.inner.change_file(op))
     }
 }

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::job::REPLICATION_MAX;
+use starling_protocol::manifest::Manifest;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::Role;
 use starling_protocol::roster::Level;
@@ -158,9 +159,10 @@ impl NodeCore {
     fn may_read_chunk(&self, from: NodeId, chunk: Hash) -> bool {
         let (invited, groups) = (self.invited(), self.groups());
         let may_work = |model: &ModelName| invited.level_for(model, from) > Level::ShutOut;
+        let has_it = |manifest: &Manifest| self.blobs().names_chunk(manifest, chunk);
         if from == self.node()
             || invited.has_for_any(None, from)
-            || groups.published().has_chunk(chunk, may_work)
+            || groups.published().has_manifest(has_it, may_work)
             || planted::has(Bug::ServeStrangers)
         {
             return true;
@@ -168,7 +170,7 @@ impl NodeCore {
         let names_it = |model: &ModelName| {
             let state = groups.state(model).map(|state| state.get()).unwrap_or_default();
             let patch = state.weights_delta.iter().map(|delta| &delta.patch);
-            state.needed_manifests().chain(patch).any(|manifest| manifest.chunks.contains(&chunk))
+            state.needed_manifests().chain(patch).any(has_it)
         };
         let models: Vec<ModelName> = groups.models().into_iter().filter(names_it).collect();
         // Chunks are placed before a log names them, and only those whom they are placed on know their hashes.

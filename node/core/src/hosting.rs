@@ -5,7 +5,9 @@ mod generation;
 mod scoring;
 mod strangers;
 
+use crate::blobs::ModelWeights;
 use crate::blobs::{BlobError, Blobs};
+use crate::compute::ModelSize;
 use crate::compute::{Compute, ComputeError, DevicePermit, Engine, measure};
 use crate::constraints::Constraints;
 use crate::runtime::{Stopped, blocking, spawn};
@@ -43,6 +45,9 @@ pub enum HostError {
     /// The engine refused the weights or the configuration.
     #[error("engine: {0}")]
     Engine(ComputeError),
+    /// The device cannot serve the model; that changes only with the model or with the other models here.
+    #[error("this server cannot serve the model: {0}")]
+    Unfit(ComputeError),
     /// The node ends.
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -53,9 +58,17 @@ pub enum HostError {
 struct Hosted {
     engine: Arc<dyn Engine>,
     config: Arc<Vec<u8>>,
+    /// Kept open, so that the next version and the trainer find the same base.
+    weights: ModelWeights,
     version: PolicyVersion,
     fitness: Fitness,
     constraints: Arc<Constraints>,
+}
+
+impl Hosted {
+    fn size(&self) -> ModelSize<'_> {
+        ModelSize { config: &self.config, weights_len_bytes: self.weights.base.manifest.len_bytes }
+    }
 }
 
 /// All models that this node serves.
@@ -64,6 +77,8 @@ pub struct Hosting {
     signer: Arc<dyn Signer>,
     compute: Arc<dyn Compute>,
     models: Mutex<BTreeMap<ModelName, Hosted>>,
+    /// The reason for each model that this node is to serve and cannot.
+    unfit: Mutex<BTreeMap<ModelName, String>>,
     /// Grows with every change of [`Hosting::list`]'s versions.
     changed: watch::Sender<u64>,
     /// Devices are measured for one model at a time.
@@ -98,6 +113,7 @@ impl Hosting {
             signer,
             compute,
             models: Mutex::new(BTreeMap::new()),
+            unfit: Mutex::default(),
             changed,
             measuring: tokio::sync::Mutex::default(),
             trainers,
@@ -127,6 +143,28 @@ impl Hosting {
                 HostedModel { model: name.clone(), version: h.version, queue, fitness: h.fitness }
             })
             .collect()
+    }
+
+    /// The reason why this node cannot serve `model`, if that lasts.
+    #[must_use]
+    pub fn why_unfit(&self, model: &ModelName) -> Option<String> {
+        self.unfit.lock().get(model).cloned()
+    }
+
+    /// The reason why a request finds no engine for `model`.
+    fn not_served(&self, model: &ModelName) -> String {
+        let not_yet = || format!("model {model} is not served here yet");
+        self.why_unfit(model).map_or_else(not_yet, |why| format!("model {model}: {why}"))
+    }
+
+    /// Refuses a model that this node's device could not serve beside the others.
+    ///
+    /// # Errors
+    /// As [`Compute::check_fit`].
+    pub fn check_fit(&self, model: &ModelName, size: ModelSize<'_>) -> Result<(), ComputeError> {
+        let others =
+            self.models.lock().iter().filter(|(m, _)| *m != model).map(|(_, h)| h.engine.weights_bytes()).sum();
+        self.compute.check_fit(size, None, others)
     }
 
     /// What the engine of each served model did since it started, and does now.
@@ -179,7 +217,8 @@ impl Hosting {
         serves: impl Fn(&ModelState) -> bool + Send,
     ) {
         let mut held = BTreeSet::new();
-        let mut whole = None;
+        // The merged weights for a job that follows one with adapters, until its first step names them.
+        let mut merged = None;
         let mut pauses = self.paused.receiver();
         let mut failures = self.failed.receiver();
         loop {
@@ -191,12 +230,14 @@ impl Hosting {
                 tracing::info!(%model, dropped = now.dropped, "no longer served here");
                 self.change(|models| drop(models.remove(&model)));
             }
+            let mut unfit = None;
             if let Some(weights) = now.weights.as_ref().filter(|_| is_mine) {
                 let served = self.get(&model).map(|h| h.version);
                 if served != Some(now.version) {
                     match self.load(&model, duty, &now, weights, &peers()).await {
                         // Former weights are the collector's to delete: a job may still need them.
                         Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
+                        Err(e @ HostError::Unfit(_)) => unfit = Some(e.to_string()),
                         Err(e) => {
                             tracing::warn!(%model, version = %now.version, error = %e, "cannot serve yet, trying again");
                             self.replace_failed();
@@ -206,18 +247,21 @@ impl Hosting {
                     }
                 }
             }
-            let may_lead = is_mine && duty == Duty::Member;
-            // Another job's steps will lead on from weights that adapters made: whoever serves them stores them whole,
-            // so that nobody has to send them.
-            let lacks_whole = |m: &&Manifest| may_lead && now.made_by_adapters().is_none() && whole != Some(m.hash);
-            if let Some(weights) = now.weights.as_ref().filter(lacks_whole) {
-                match self.blobs.hold_either_way(weights, now.weights_delta.as_ref(), &peers()).await {
-                    Ok(()) => whole = Some(weights.hash),
-                    Err(e) => tracing::warn!(%model, error = %e, "this server does not hold the weights yet"),
-                }
+            let is_unfit = unfit.is_some();
+            self.set_unfit(&model, unfit);
+            let may_lead = is_mine && !is_unfit && duty == Duty::Member;
+            // Another job's steps will lead on from the merged weights: whoever serves the model makes them, so that
+            // nobody has to send them.
+            let job_begins = is_mine && !is_unfit && now.running_job().is_some_and(|job| job.steps == 0);
+            merged.take_if(|_| !job_begins);
+            if let Some(weights) = now.weights.as_ref().filter(|_| job_begins && merged.is_none()) {
+                let made = self.blobs.open_merged(weights, now.weights_delta.as_ref(), &peers()).await;
+                let failed =
+                    |e: &BlobError| tracing::warn!(%model, error = %e, "the last job's adapters are not merged");
+                merged = made.inspect_err(failed).ok();
             }
-            if let Some(weights) = now.weights.as_ref().filter(|_| may_lead) {
-                self.judge_device(&model, &now, weights, &peers()).await;
+            if may_lead {
+                self.judge_device(&model, &now);
             }
             // A node that hosts the model may have to lead it when all others are gone, and clients ask it for agents.
             let files = now.task_sets().chain(now.agents.manifests()).filter(|m| !held.contains(&m.hash));
@@ -229,9 +273,10 @@ impl Hosting {
                     }
                 }
             }
-            // The nodes that a model was moved to may come and go without an entry in its log.
+            // The nodes that a model was moved to may come and go without an entry in its log, and so may other
+            // models that take this one's memory.
             let look_again = async {
-                match now.servers.is_empty() {
+                match now.servers.is_empty() && !is_unfit {
                     true => std::future::pending().await,
                     false => tokio::time::sleep(LOOK_EVERY).await,
                 }
@@ -254,32 +299,39 @@ impl Hosting {
         weights: &Manifest,
         peers: &[NodeId],
     ) -> Result<(), HostError> {
-        // Slower servers fetch them from here.
-        self.blobs.prefer([weights].into_iter().chain(state.weights_delta.as_ref().map(|delta| &delta.patch)));
-        let bytes = self.blobs.fetch_either_way(weights, state.weights_delta.as_ref(), peers).await?;
         let hosted = self.get(model);
-        let config = if hosted.is_some() {
-            None
-        } else {
-            // The files of the model are fetched too: a server must be able to give them to a gateway when the nodes
-            // that made them are gone.
-            for (file, manifest) in &state.files {
-                if let Err(e) = self.blobs.hold(manifest, peers).await {
-                    tracing::warn!(%model, file, error = %e, "this server does not hold a file of the model");
-                }
-            }
-            Some(Arc::new(self.config(state, peers).await?))
+        // A model's first engine keeps the configuration: a model name stands for one architecture.
+        let config = match &hosted {
+            Some(hosted) => hosted.config.clone(),
+            None => Arc::new(self.config(state, peers).await?),
         };
+        let delta = state.weights_delta.as_ref();
+        let weights_len_bytes = state.made_by_adapters().map_or(weights, |made| &made.base).len_bytes;
+        if let Err(why) = self.check_fit(model, ModelSize { config: &config, weights_len_bytes }) {
+            // An old version must not answer in place of one that does not fit.
+            if hosted.is_some() {
+                self.change(|models| drop(models.remove(model)));
+            }
+            return Err(HostError::Unfit(why));
+        }
+        let opened = self.blobs.open_version(weights, delta, peers).await?;
+        // Slower servers fetch them from here.
+        self.blobs.prefer([weights].into_iter().chain(delta.map(|delta| &delta.patch)));
+        let is_first = hosted.is_none();
+        // The files of the model are fetched too: a server must be able to give them to a gateway when the nodes that
+        // made them are gone.
+        for (file, manifest) in state.files.iter().filter(|_| is_first) {
+            if let Err(e) = self.blobs.hold(manifest, peers).await {
+                tracing::warn!(%model, file, error = %e, "this server does not hold a file of the model");
+            }
+        }
         let (compute, version) = (self.compute.clone(), state.version);
         let constraints = Arc::new(Constraints::new(state.files.get("tokenizer.json").cloned()));
-        let measured = (config.is_some() && duty == Duty::Member).then(|| bytes.clone());
-        // A model's first engine keeps the configuration: a model name stands for one architecture.
-        let loaded = blocking(move || match (hosted, config) {
-            (Some(h), _) => h.engine.swap_weights(&bytes, version).map(|()| Hosted { version, ..h }),
-            (None, config) => {
-                let config = config.unwrap_or_default();
-                let engine = compute.start_engine(&config, &bytes, version)?;
-                Ok(Hosted { engine, config, version, fitness: Fitness::Unknown, constraints })
+        let loaded = blocking(move || match hosted {
+            Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, weights: opened, ..h }),
+            None => {
+                let engine = compute.start_engine(&config, &opened, version)?;
+                Ok(Hosted { engine, config, weights: opened, version, fitness: Fitness::Unknown, constraints })
             }
         })
         .await?
@@ -289,36 +341,35 @@ impl Hosting {
             let fitness = models.get(model).map_or(loaded.fitness, |h| h.fitness);
             models.insert(model.clone(), Hosted { fitness, ..loaded });
         });
-        if let Some(weights) = measured {
-            drop(spawn(self.clone().measure(model.clone(), weights, trainer_of(state))));
+        if is_first && duty == Duty::Member {
+            drop(spawn(self.clone().measure(model.clone(), trainer_of(state))));
         }
         Ok(())
     }
 
     /// Looks again whether the device has room for the running job's trainer: jobs differ in that.
-    async fn judge_device(
-        self: &Arc<Self>,
-        model: &ModelName,
-        state: &ModelState,
-        weights: &Manifest,
-        peers: &[NodeId],
-    ) {
+    fn judge_device(self: &Arc<Self>, model: &ModelName, state: &ModelState) {
         let Some(hosted) = self.get(model) else { return };
         let trainer = trainer_of(state);
-        let Ok(memory) = self.compute.training_memory(&hosted.config, &trainer) else { return };
+        let Ok(memory) = self.compute.training_memory(hosted.size(), &trainer) else { return };
         match (hosted.fitness, memory.fits()) {
             (Fitness::TooSmall, true) => {
                 self.set_fitness(model, Fitness::Unknown);
-                match self.blobs.fetch_either_way(weights, state.weights_delta.as_ref(), peers).await {
-                    Ok(bytes) => drop(spawn(self.clone().measure(model.clone(), bytes, trainer))),
-                    Err(e) => tracing::warn!(%model, error = %e, "the device is not measured"),
-                }
+                drop(spawn(self.clone().measure(model.clone(), trainer)));
             }
             (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, false) => {
                 tracing::warn!(%model, ?memory, "the device is too small for the job's trainer");
                 self.set_fitness(model, Fitness::TooSmall);
             }
             (Fitness::TooSmall, false) | (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, true) => {}
+        }
+    }
+
+    fn set_unfit(&self, model: &ModelName, why: Option<String>) {
+        let mut unfit = self.unfit.lock();
+        let Some(why) = why else { return drop(unfit.remove(model)) };
+        if unfit.insert(model.clone(), why.clone()).is_none() {
+            tracing::error!(%model, "{why}");
         }
     }
 
@@ -340,10 +391,10 @@ impl Hosting {
 
     /// Measures how fast this node's device trains `model`, for its record; not while a job trains and leaves no room
     /// for it.
-    async fn measure(self: Arc<Self>, model: ModelName, weights: Vec<u8>, trainer: TrainerSpec) {
+    async fn measure(self: Arc<Self>, model: ModelName, trainer: TrainerSpec) {
         let _one_at_a_time = self.measuring.lock().await;
         let Some(hosted) = self.get(&model) else { return };
-        let memory = self.compute.training_memory(&hosted.config, &trainer);
+        let memory = self.compute.training_memory(hosted.size(), &trainer);
         let alone: Option<DevicePermit> = if memory.is_ok_and(|m| m.fits() && !m.fits_twice()) {
             let Ok(alone) = self.trainers.clone().try_write_owned() else { return };
             Some(Arc::new(alone))
@@ -353,7 +404,7 @@ impl Hosting {
         let fitness = tokio::select! {
             biased;
             () = until_paused(self.paused.receiver()) => return, // measured when the model is loaded again
-            fitness = measure(&*self.compute, &hosted.config, weights, &trainer, alone.clone()) => fitness,
+            fitness = measure(&self.compute, &hosted.config, hosted.weights.clone(), &trainer, alone.clone()) => fitness,
         };
         tracing::info!(%model, ?fitness, "the device was measured");
         // A job that began meanwhile may have found the device too small.

@@ -5,6 +5,7 @@
 use crate::authorization::Authorization;
 use crate::membership::Membership;
 use parking_lot::Mutex;
+use starling_protocol::manifest::Layout;
 use starling_protocol::permission::Permission;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
@@ -126,6 +127,11 @@ impl Invited {
     /// [`Invited::takers`] that may hold the data of `model`.
     pub(crate) fn takers_for(&self, model: &ModelName) -> Vec<NodeId> {
         self.takers().into_iter().filter(|node| self.has_for(model, *node)).collect()
+    }
+
+    /// Whether the release of `node` can hold weights of this layout.
+    pub(crate) fn knows(&self, node: NodeId, layout: Layout) -> bool {
+        self.membership.of_record(node, |r| r.revision).unwrap_or_default() >= layout.revision()
     }
 
     /// Whether `node` may have an invitation that has not come here yet.

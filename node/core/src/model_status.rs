@@ -65,6 +65,7 @@ impl NodeCore {
             ledger: leader.as_ref().and_then(|l| l.with_ledger(|l| LedgerStatus::from(&*l))),
             jobs: state.jobs.iter().map(JobStatus::from).collect(),
             servers: state.servers.clone(),
+            layout: state.layout,
         }
     }
 

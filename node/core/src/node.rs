@@ -20,6 +20,7 @@ use crate::watch;
 use parking_lot::Mutex;
 use starling_protocol::codec::encode;
 use starling_protocol::control::{ControlEntry, ModelFiles};
+use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::permission::Unauthorized;
 use starling_protocol::record::{DeviceRecord, Intake, NodeRecord, Role};
@@ -359,7 +360,7 @@ impl NodeCore {
     pub async fn create_model(
         self: &Arc<Self>,
         model: &ModelName,
-        weights: Vec<u8>,
+        weights: Manifest,
         files: BTreeMap<String, Vec<u8>>,
     ) -> Result<(), CreateModelError> {
         if !self.has(Role::Server) {
@@ -376,7 +377,6 @@ impl NodeCore {
         if self.services.models.get(model).is_some() || self.services.groups.state(model).is_some() {
             return Err(CreateModelError::Exists(model.clone()));
         }
-        let weights = self.services.blobs.put(weights).await?;
         let mut manifests: ModelFiles = BTreeMap::new();
         for (name, bytes) in files {
             manifests.insert(name, self.services.blobs.put(bytes).await?);
@@ -389,18 +389,31 @@ impl NodeCore {
         .await?;
         let live = self.services.membership.live();
         let roster = self.services.authorization.found(model, (self.services.clock)(), &live);
-        let voters = self.voters(&roster);
+        let voters = self.voters(&roster, weights.layout());
         let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files: manifests, roster };
         Box::pin(self.services.groups.create(model, &voters, entry)).await?;
         self.adopt_group(model);
         Ok(())
     }
 
+    /// Live invited servers and witnesses whose release cannot hold weights that are files.
+    #[must_use]
+    pub fn outdated_holders(&self) -> Vec<NodeId> {
+        let invited = &self.services.invited;
+        invited.holders().into_iter().filter(|node| !invited.knows(*node, Layout::Files)).collect()
+    }
+
+    /// The layout for a model that is created now: that of former releases while their nodes are there to train it.
+    #[must_use]
+    pub fn layout_for_new_model(&self) -> Layout {
+        if self.outdated_holders().is_empty() { Layout::Files } else { Layout::SingleFile }
+    }
+
     /// The voters of a new group, who all have a say: servers first, this one among them, then witnesses up to an odd
     /// number.
-    fn voters(&self, roster: &Roster) -> Vec<NodeId> {
+    fn voters(&self, roster: &Roster, layout: Layout) -> Vec<NodeId> {
         let mut live = self.services.membership.live();
-        live.retain(|n| roster.has(*n));
+        live.retain(|n| roster.has(*n) && self.services.invited.knows(*n, layout));
         let has = |n: &NodeId, role| self.services.membership.of_record(*n, |r| r.has(role)) == Some(true);
         let mut voters = vec![self.node()];
         voters.extend(live.iter().copied().filter(|n| *n != self.node() && has(n, Role::Server)));
@@ -422,7 +435,8 @@ impl NodeCore {
         key: starling_protocol::Hash,
         manifests: Vec<Manifest>,
     ) -> Result<Vec<NodeId>, NoSecondHolder> {
-        let others = self.services.invited.takers_for(model).into_iter().filter(|n| *n != self.node());
+        let can_hold = |n: &NodeId| manifests.iter().all(|m| self.services.invited.knows(*n, m.layout()));
+        let others = self.services.invited.takers_for(model).into_iter().filter(|n| *n != self.node() && can_hold(n));
         let order = starling_protocol::placement::holders(key, others, usize::MAX);
         let mut tried = FailedTransfers::default();
         for peer in &order {

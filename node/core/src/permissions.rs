@@ -79,6 +79,7 @@ actions! {
     DeployAgent: Member, "deploy an agent for {}";
     MoveModel: Member, "move {}";
     DropModel: Member, "drop {}";
+    UpgradeModel: Member, "upgrade {}";
     LogAsLeader: Lead, "speak for the leader of {}";
 }
 
@@ -154,6 +155,7 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::AgentOrdered(_) => Action::DeployAgent,
             ControlEntry::ModelMoved { .. } => Action::MoveModel,
             ControlEntry::ModelDropped => Action::DropModel,
+            ControlEntry::ModelUpgraded => Action::UpgradeModel,
             ControlEntry::Decided(_) => Action::Decide,
             // The leader refuses it with the advice to update.
             ControlEntry::Newer => Action::SubmitJob,

@@ -1,14 +1,14 @@
 //! The weights and files that untrusted nodes may read: those of models whose job trusts them.
 
 use parking_lot::Mutex;
+use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
-use starling_protocol::{Hash, ModelName};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// Versions that stay readable: a node with a slow link still fetches one when the next ones are committed. Their
-/// manifests take 32 bytes for each MiB of weights.
+/// Versions that stay readable: a node with a slow link still fetches one when the next ones are committed. The
+/// manifest of a single file takes 32 bytes for each MiB.
 const VERSIONS: usize = 16;
 
 /// See the module's documentation.
@@ -48,12 +48,16 @@ impl Published {
         model.map_or(!models.is_empty(), |model| models.contains_key(model))
     }
 
-    /// Whether a server or an agent needs `chunk` for a model that `may_work` accepts. Optimizer states and task sets
-    /// are never among these.
-    pub(crate) fn has_chunk(&self, chunk: Hash, may_work: impl Fn(&ModelName) -> bool) -> bool {
+    /// Whether a server or an agent needs a manifest that `is_meant` accepts, for a model that `may_work` accepts.
+    /// Optimizer states and task sets are never among these.
+    pub(crate) fn has_manifest(
+        &self,
+        is_meant: impl Fn(&Manifest) -> bool,
+        may_work: impl Fn(&ModelName) -> bool,
+    ) -> bool {
         let has = |PublishedModel { state, earlier }: &PublishedModel| {
             let current = weights_of(state).chain(state.files.values()).chain(state.agents.manifests());
-            current.chain(earlier.iter().flatten()).any(|manifest| manifest.chunks.contains(&chunk))
+            current.chain(earlier.iter().flatten()).any(&is_meant)
         };
         let models: Vec<_> = self.0.lock().iter().filter(|(_, m)| has(m)).map(|(model, _)| model.clone()).collect();
         models.iter().any(may_work)

@@ -1,5 +1,6 @@
 //! What nodes believe of the mesh's models, what they tell of them, and whom they keep away.
 
+use crate::common::create_model;
 use crate::common::{TestKey, id, model};
 use crate::holders::World;
 use starling_core::authorization::Invitation;
@@ -27,7 +28,7 @@ async fn world() -> World {
     let mut world = World::with_holders(2, Role::Server).await;
     let creator = world.core(id(1));
     let tiny = model();
-    world.as_node(id(1), creator.create_model(&tiny, b"weights".to_vec(), BTreeMap::new())).await.unwrap();
+    world.as_node(id(1), create_model(&creator, &tiny, b"weights".to_vec(), BTreeMap::new())).await.unwrap();
     let stranger = Invitation { trusted: Some([OWNER.0, id(1), id(2)].into()), ..Invitation::default() };
     world.start_as(id(STRANGER), Role::Server, stranger).await;
     world.settle().await;
@@ -124,7 +125,7 @@ async fn a_stranger_cannot_make_a_model_either() {
     let world = world().await;
     let stranger = world.core(id(STRANGER));
     let other = ModelName::new("other").unwrap();
-    let refused = world.as_node(id(STRANGER), stranger.create_model(&other, vec![1], BTreeMap::new())).await;
+    let refused = world.as_node(id(STRANGER), create_model(&stranger, &other, vec![1], BTreeMap::new())).await;
     assert!(refused.unwrap_err().to_string().contains("`starling ticket`"));
     let end = Verbatim::new(ControlEntry::ModelDropped);
     let refused = world.as_node(id(STRANGER), stranger.models().propose(&model(), end.into_inner())).await;

@@ -82,6 +82,7 @@ impl Replica {
         CollectorView {
             models: vec![(model(), Arc::new(self.state.clone()))],
             superseded: Vec::new(),
+            in_use: Vec::new(),
             complete: true,
             now,
         }

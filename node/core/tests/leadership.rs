@@ -1,28 +1,36 @@
 //! State that a change of leader keeps, and the reasons for which leadership moves: optimizer moments, computed steps,
 //! drains, better devices.
 
+use crate::common::put_weights;
 use crate::common::{TestKey, id, job_spec, model};
 use crate::holders::{JOB, World};
+use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
     Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
 };
+use starling_core::compute::{ModelSize, Saved};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::runtime::spawn;
+use starling_engine::lora::{MergePrecision, merge_files};
 use starling_engine::{
     Architecture, Device, EngineError, GenerateRequest, LlamaConfig, StepReport, TokenSink, Trainer, TrainerConfig,
     Weights,
 };
+use starling_protocol::algorithm::Preset;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::control::{ControlEntry, JobEnd, ModelState};
 use starling_protocol::job::{JobSpec, TrainerSpec, WeightDtype};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
+use starling_protocol::manifest::{Content, Layout, Manifest};
 use starling_protocol::record::{Fitness, NodeRecord, Pause, Role, SignedRecord};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, Sampled, Timeline, Turn, TurnReceipt};
+use starling_storage::blobs::is_held;
+use starling_storage::files::FilesWriter;
 
 use parking_lot::Mutex;
 use starling_protocol::wire::{Ask, JobAsk, LeaderReply};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Timestamp};
-use starling_storage::blobs::{get_blob, has_blob, missing_chunks};
+use starling_storage::blobs::{has_blob, missing_chunks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -68,7 +76,7 @@ impl Engine for Mute {
     fn generate(&self, _: GenerateRequest, _: Box<dyn TokenSink>) -> Result<(), EngineError> {
         Err(EngineError::Stopped)
     }
-    fn swap_weights(&self, _: &[u8], _: PolicyVersion) -> Result<(), ComputeError> {
+    fn swap_weights(&self, _: &ModelWeights, _: PolicyVersion) -> Result<(), ComputeError> {
         Ok(())
     }
     fn queue(&self) -> usize {
@@ -77,7 +85,7 @@ impl Engine for Mute {
 }
 
 impl Compute for TestCompute {
-    fn start_engine(&self, _: &[u8], _: &[u8], _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
+    fn start_engine(&self, _: &[u8], _: &ModelWeights, _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
         Ok(Arc::new(Mute))
     }
     fn start_trainer(
@@ -88,14 +96,15 @@ impl Compute for TestCompute {
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         if !self.real {
             let (node, takes, failures) = (self.node, self.takes, self.failures.clone());
-            return Ok(Box::new(FakeTrainer { node, takes, failures, weights: Arc::new(Mutex::new(start.weights)) }));
+            return Ok(Box::new(FakeTrainer {
+                node,
+                takes,
+                failures,
+                weights: Arc::new(Mutex::new(start.weights.base.first().to_vec())),
+            }));
         }
         let config = LlamaConfig::from_json(config).map_err(|e| ComputeError::External(e.into()))?;
-        // Adapters lie on the job's first weights.
-        let first = start.reference.filter(|_| spec.lora.is_some());
-        let bytes = first.as_ref().unwrap_or(&start.weights);
-        let weights =
-            Weights::from_safetensors(&config, bytes, &Device::Cpu).map_err(|e| ComputeError::External(e.into()))?;
+        let weights = Weights::from_files(&config, &start.weights.base.files).unwrap();
         let (lora, seed, betas) = (spec.lora.clone(), start.seed, spec.betas);
         let options = TrainerConfig {
             learning_rate: 0.01,
@@ -109,14 +118,17 @@ impl Compute for TestCompute {
         let mut trainer =
             Trainer::new(config, &weights, options, Device::Cpu).map_err(|e| ComputeError::External(e.into()))?;
         if let Some(state) = start.optimizer_state {
-            trainer.load_optimizer_state(&state).map_err(|e| ComputeError::External(e.into()))?;
+            trainer.load_optimizer_state(state.first()).map_err(|e| ComputeError::External(e.into()))?;
         }
-        if let Some(adapters) = start.adapters {
+        if let Some(adapters) = start.weights.adapters {
             trainer.load_adapters(&adapters).map_err(|e| ComputeError::External(e.into()))?;
+        }
+        if let Some(reference) = start.reference {
+            trainer.set_reference(&Weights::from_files(&tiny(), &reference.files).unwrap()).unwrap();
         }
         Ok(Box::new(RealTrainer(Mutex::new(trainer))))
     }
-    fn training_memory(&self, _: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+    fn training_memory(&self, _: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
         // Adapters fit anywhere.
         Ok(if spec.lora.is_some() { ROOMY } else { self.memory })
     }
@@ -128,12 +140,19 @@ impl StepTrainer for RealTrainer {
     fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
         let mut trainer = self.0.lock();
-        let report = trainer.step(&input.samples).unwrap();
-        let weights = trainer.weights().unwrap().to_safetensors().unwrap();
-        let optimizer_state = input.with_optimizer_state.then(|| trainer.optimizer_state().unwrap());
+        let report =
+            if input.samples.is_empty() { StepReport::default() } else { trainer.step(&input.samples).unwrap() };
         let adapters = trainer.published_adapters().unwrap();
-        let _gone = answer.send(Ok(Stepped { weights, adapters, optimizer_state, report }));
+        let _gone = answer.send(Ok(Stepped { adapters, report }));
         done
+    }
+
+    fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
+        match part {
+            Saved::Weights => self.0.lock().write_weights(&mut writer).unwrap(),
+            Saved::OptimizerState => self.0.lock().write_optimizer_state(&mut writer).unwrap(),
+        }
+        saved(writer)
     }
 }
 
@@ -160,13 +179,24 @@ impl StepTrainer for FakeTrainer {
             if !input.samples.is_empty() {
                 *weights = Hash::of(&[&node.0[..], &weights[..]].concat()).0.repeat(64);
             }
-            let optimizer_state = input.with_optimizer_state.then(|| b"moments".to_vec());
-            let report = StepReport::default();
-            let stepped = Stepped { weights: weights.clone(), adapters: None, optimizer_state, report };
-            let _gone = answer.send(Ok(stepped));
+            let report = StepReport { changed: !input.samples.is_empty(), ..StepReport::default() };
+            let _gone = answer.send(Ok(Stepped { adapters: None, report }));
         }));
         done
     }
+
+    fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
+        let bytes = if part == Saved::Weights { self.weights.lock().clone() } else { b"moments".to_vec() };
+        writer.begin("model.safetensors", bytes.len() as u64).unwrap();
+        writer.append(&bytes).unwrap();
+        saved(writer)
+    }
+}
+
+fn saved(writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
+    let (answer, done) = oneshot::channel();
+    answer.send(Ok(writer)).unwrap();
+    done
 }
 
 fn tiny() -> LlamaConfig {
@@ -200,6 +230,16 @@ async fn world_that_trains(
     moments_every: u64,
     config: MaintenanceConfig,
 ) -> World {
+    world_in(Layout::Files, trainer, devices, moments_every, config).await
+}
+
+async fn world_in(
+    layout: Layout,
+    trainer: TrainerSpec,
+    devices: Vec<Arc<dyn Compute>>,
+    moments_every: u64,
+    config: MaintenanceConfig,
+) -> World {
     let mut world = World::new();
     world.config = config;
     for (n, device) in (1..).zip(devices) {
@@ -210,6 +250,7 @@ async fn world_that_trains(
     let creator = world.core(id(1));
     let weights = Weights::random(&tiny(), &Device::Cpu, 7).unwrap().to_safetensors().unwrap();
     let files = BTreeMap::from([("config.json".to_owned(), tiny().to_json().into_bytes())]);
+    let weights = world.as_node(id(1), put_weights(&creator, &weights, layout)).await;
     world.as_node(id(1), creator.create_model(&model(), weights, files)).await.unwrap();
     let lines = b"{\"id\":\"a\"}\n{\"id\":\"b\"}\n".to_vec();
     let train = world.as_node(id(1), creator.blobs().put(lines)).await.unwrap();
@@ -397,7 +438,7 @@ impl Compute for SlowToFree {
     fn start_engine(
         &self,
         config: &[u8],
-        weights: &[u8],
+        weights: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         self.0.start_engine(config, weights, version)
@@ -415,8 +456,8 @@ impl Compute for SlowToFree {
         }));
         self.0.start_trainer(config, start, spec)
     }
-    fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
-        self.0.training_memory(config, spec)
+    fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        self.0.training_memory(model, spec)
     }
 }
 
@@ -442,10 +483,8 @@ async fn a_deposed_leaders_step_is_discarded_and_its_rollouts_train_again() {
     run_group(&w).await;
     let old = leader(&w).unwrap();
     // The weights that the next batch will give, as `FakeTrainer` computes them.
-    let mut base = Vec::new();
-    for chunk in &state(&w, old).weights.as_ref().unwrap().chunks {
-        base.extend(get_blob(&*w.stores[&old], *chunk).unwrap().unwrap());
-    }
+    let weights = state(&w, old).weights.clone().unwrap();
+    let base = w.as_node(old, w.core(old).blobs().open(&weights, &[])).await.unwrap().first().to_vec();
     let discarded = Hash::of(&Hash::of(&[&old.0[..], &base[..]].concat()).0.repeat(64));
     let kept = |w: &World| w.stores.values().any(|s| has_blob(&**s, discarded).unwrap());
     // The leader is cut off while it trains, a moment before its step is done.
@@ -461,7 +500,8 @@ async fn a_deposed_leaders_step_is_discarded_and_its_rollouts_train_again() {
     assert_eq!(new.version, PolicyVersion(2));
     assert_ne!(new.version_term, state_term(&w, 1), "another leader's step");
     assert_eq!(new.consumed.get(&rollout), Some(PolicyVersion(2)), "the rollouts were trained on after all");
-    assert_ne!(new.weights.as_ref().unwrap().hash, discarded);
+    let files = w.as_node(old, w.core(old).blobs().open(new.weights.as_ref().unwrap(), &servers(&w))).await.unwrap();
+    assert_ne!(Hash::of(files.first()), discarded);
     w.until("its chunks are collected", 120 * SECOND, |w| !kept(w)).await;
 }
 
@@ -606,9 +646,9 @@ async fn what_adapters_lie_on_stays_until_another_job_takes_a_step() {
 /// Servers, and a client that comes later, make them for themselves from the job's first weights; a next job leads on
 /// from them.
 #[tokio::test(start_paused = true)]
-async fn weights_that_adapters_make_are_stored_by_nobody_until_another_job_begins() {
+async fn a_single_file_that_adapters_make_is_stored_by_nobody_until_another_job_begins() {
     let devices = (1..=3).map(real_device).collect();
-    let mut w = world_that_trains(lora(), devices, 1, MaintenanceConfig::default()).await;
+    let mut w = world_in(Layout::SingleFile, lora(), devices, 1, MaintenanceConfig::default()).await;
     let has_whole = |w: &World, n: NodeId| {
         let weights = state(w, id(1)).weights.clone().unwrap();
         missing_chunks(&**w.core(n).store(), &weights).unwrap().is_empty()
@@ -617,8 +657,10 @@ async fn weights_that_adapters_make_are_stored_by_nobody_until_another_job_begin
         let now = state(w, id(1));
         let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref());
         let core = w.core(n);
-        let bytes = w.as_node(n, core.blobs().fetch_either_way(weights, delta, &servers(w))).await.unwrap();
-        assert_eq!(Hash::of(&bytes), weights.hash);
+        let opened = w.as_node(n, core.blobs().open_version(weights, delta, &servers(w))).await.unwrap();
+        let mut merged = BTreeMap::<String, Vec<u8>>::new();
+        merge_files(&opened.base.files, &opened.adapters.unwrap(), MergePrecision::Described, &mut merged).unwrap();
+        assert_eq!(Manifest::of(&merged["model.safetensors"]), *weights, "as nodes of former releases check it");
     };
     for _ in 0..2 {
         run_group(&w).await;
@@ -644,6 +686,98 @@ async fn weights_that_adapters_make_are_stored_by_nobody_until_another_job_begin
     run_group(&w).await;
 }
 
+fn stored_files(w: &World, node: NodeId) -> Vec<(String, u64)> {
+    w.core(node).store().list_files().unwrap()
+}
+
+fn all_serve_the_newest(w: &World) -> bool {
+    let newest = servers(w).into_iter().map(|n| state(w, n).version).max();
+    servers(w).into_iter().all(|n| w.core(n).hosting().list().first().map(|hosted| hosted.version) == newest)
+}
+
+#[tokio::test(start_paused = true)]
+async fn adapters_are_merged_only_for_the_job_that_follows_theirs_and_by_every_server() {
+    let kl = TrainerSpec { algorithm: Preset::Grpo.spec(2), ..TrainerSpec::default() };
+    assert!(kl.algorithm.needs_reference());
+    for next in [lora(), kl] {
+        let devices = (1..=3).map(real_device).collect();
+        let mut w = world_that_trains(lora(), devices, 0, MaintenanceConfig::default()).await;
+        let first = state(&w, id(1)).weights.clone().unwrap();
+        for _ in 0..2 {
+            run_group(&w).await;
+        }
+        w.until("all serve", 10 * SECOND, all_serve_the_newest).await;
+        let now = state(&w, id(1));
+        let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref().unwrap());
+        assert_eq!((weights.content, &delta.base, &delta.adapted()), (Content::Adapted, &first, weights));
+        assert!(servers(&w).into_iter().all(|n| stored_files(&w, n).len() == 1), "the base alone");
+
+        replace_job(&w, next, SECOND_JOB).await;
+        w.until("all merge", 10 * SECOND, |w| servers(w).into_iter().all(|n| stored_files(w, n).len() == 2)).await;
+        // No log names the merged weights before the job's first step, however long that takes.
+        sleep(2 * 3600 * SECOND).await;
+        assert!(servers(&w).into_iter().all(|n| stored_files(&w, n) == stored_files(&w, id(1))));
+        assert_eq!(stored_files(&w, id(1)).len(), 2);
+        run_group(&w).await;
+        let merged = state(&w, id(1)).reference.clone().unwrap().weights;
+        assert!(merged != first && servers(&w).into_iter().all(|n| is_held(&**w.core(n).store(), &merged).unwrap()));
+        w.kill(leader(&w).unwrap());
+        w.until("another one leads", 30 * SECOND, |w| leader(w).is_some()).await;
+        run_group(&w).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upgraded_model_goes_on_from_its_last_step_with_the_same_bits() {
+    for trainer in [TrainerSpec::default(), lora()] {
+        let mut last = Vec::new();
+        for upgrades in [false, true] {
+            let devices = (1..=2).map(real_device).collect();
+            let w = world_in(Layout::SingleFile, trainer.clone(), devices, 1, MaintenanceConfig::default()).await;
+            run_group(&w).await;
+            if upgrades {
+                let leads = leader(&w).unwrap();
+                w.as_node(leads, w.core(leads).models().propose(&model(), ControlEntry::ModelUpgraded)).await.unwrap();
+            }
+            run_group(&w).await;
+            run_group(&w).await;
+            w.until("all serve", 10 * SECOND, all_serve_the_newest).await;
+            let now = state(&w, id(1));
+            let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref());
+            assert_eq!(weights.layout(), if upgrades { Layout::Files } else { Layout::SingleFile });
+            let merged = w.as_node(id(2), w.core(id(2)).blobs().open_merged(weights, delta, &[id(1)])).await.unwrap();
+            last.push(Hash::of(merged.first()));
+        }
+        assert_eq!(last[0], last[1]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_without_a_gradient_writes_nothing_and_former_optimizer_states_go() {
+    let w = world((1..=2).map(real_device).collect(), 1, MaintenanceConfig::default()).await;
+    for _ in 0..8 {
+        run_group(&w).await;
+        sleep(SECOND).await;
+    }
+    sleep(90 * SECOND).await;
+    let before = state(&w, id(1));
+    let state_len = before.optimizer_state.as_ref().unwrap().1.len_bytes;
+    let states = |n| stored_files(&w, n).into_iter().filter(|(_, len)| *len == state_len).count();
+    assert_eq!([states(id(1)), states(id(2))], [1, 1]);
+
+    let files = |w: &World| servers(w).into_iter().flat_map(|n| stored_files(w, n)).collect::<BTreeSet<_>>();
+    let stored = files(&w);
+    for assignment in lease(&w, 2).await {
+        let sealed = seal(&assignment, 1.0, Hash([0; 32]));
+        w.as_node(id(99), w.core(id(99)).rollouts().replicate(&model(), JOB, sealed, 2)).await.unwrap();
+    }
+    w.until("it is committed", 20 * SECOND, |w| state(w, id(1)).version > before.version).await;
+    w.until("all serve", 10 * SECOND, all_serve_the_newest).await;
+    let after = state(&w, id(1));
+    assert_eq!((&after.weights, &after.optimizer_state), (&before.weights, &before.optimizer_state));
+    assert!(files(&w).is_subset(&stored));
+}
+
 /// A job's adapters lie on the weights of its start, however many versions came since; the next leader needs those.
 #[tokio::test(start_paused = true)]
 async fn a_job_goes_on_elsewhere_after_many_steps_from_weights_that_another_job_made() {
@@ -658,7 +792,7 @@ async fn a_job_goes_on_elsewhere_after_many_steps_from_weights_that_another_job_
         sleep(30 * SECOND).await;
     }
     assert_eq!(state(&w, id(1)).reference.as_ref().map(|r| &r.weights), Some(&first));
-    let has = |n: NodeId| first.chunks.iter().all(|c| has_blob(&**w.core(n).store(), *c).unwrap());
+    let has = |n: NodeId| is_held(&**w.core(n).store(), &first).unwrap();
     assert_eq!(servers(&w).into_iter().map(has).collect::<Vec<_>>(), [true; 3]);
     w.kill(leader(&w).unwrap());
     w.until("another one leads", 30 * SECOND, |w| leader(w).is_some()).await;
@@ -743,7 +877,8 @@ async fn a_token_beyond_the_vocabulary_costs_its_rollout_and_not_the_step() {
 
 #[tokio::test(start_paused = true)]
 async fn steps_go_without_their_newer_figures_while_a_voter_runs_an_older_release() {
-    let w = world((1..=3).map(|n| device(n, SECOND)).collect(), 1, MaintenanceConfig::default()).await;
+    let devices = (1..=3).map(|n| device(n, SECOND)).collect();
+    let w = world_in(Layout::SingleFile, TrainerSpec::default(), devices, 1, MaintenanceConfig::default()).await;
     let voters = |w: &World| Some(w.core(leader(w)?).groups().voters(&model()).len());
     w.until("all vote", 60 * SECOND, |w| voters(w) == Some(3)).await;
     let older = servers(&w).into_iter().find(|n| Some(*n) != leader(&w)).unwrap();

@@ -1,5 +1,6 @@
 //! Nothing acknowledged is lost while the mesh has time to heal between two losses, whatever fails.
 
+use crate::common::create_model;
 use crate::common::{TestKey, id, model};
 use crate::holders::{JOB, World, seal};
 use starling_core::maintenance::DrainError;
@@ -69,7 +70,7 @@ async fn files_and_weights_of_a_lost_holder_are_copied() {
     let core = world.core(id(1));
     let weights: Vec<u8> = (0..3_000_000u32).flat_map(|i| i.to_le_bytes()).collect();
     let files = BTreeMap::from([("notes.txt".to_owned(), b"hello".to_vec())]);
-    world.as_node(id(1), core.create_model(&model(), weights.clone(), files)).await.unwrap();
+    world.as_node(id(1), create_model(&core, &model(), weights.clone(), files)).await.unwrap();
     let chunk = Hash::of(&weights[1 << 20..2 << 20]);
     let file = Hash::of(b"hello");
     let having = |w: &World, h: Hash| -> Vec<u8> {
@@ -218,7 +219,7 @@ async fn the_only_server_of_a_model_is_not_drained_and_a_leader_hands_its_lead_o
     world.start(id(50), Role::Witness).await;
     world.settle().await;
     let core = world.core(id(1));
-    world.as_node(id(1), core.create_model(&model(), vec![1; 100], BTreeMap::new())).await.unwrap();
+    world.as_node(id(1), create_model(&core, &model(), vec![1; 100], BTreeMap::new())).await.unwrap();
     assert_eq!(core.drain(), Err(DrainError::OnlyServer(model())));
     for n in 2..=3 {
         world.start(id(n), Role::Server).await;

@@ -101,6 +101,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
             propose(ControlEntry::AgentOrdered(Box::new(SignedOrder::seal(order, &TestKey(from)))))
         }
         Action::MoveModel => propose(ControlEntry::ModelMoved { servers: Default::default() }),
+        Action::UpgradeModel => propose(ControlEntry::ModelUpgraded),
         Action::DropModel => propose(ControlEntry::ModelDropped),
         Action::LogAsLeader => propose(ControlEntry::RosterFounded { roster: Roster::default() }),
     })

@@ -1,5 +1,6 @@
 //! Bans and invitations across several models, after a model was dropped, and while there is none.
 
+use crate::common::create_model;
 use crate::common::{TestKey, id, model};
 use crate::holders::World;
 use starling_core::authorization::Invitation;
@@ -26,7 +27,7 @@ fn ban(node: u8) -> Change {
 
 async fn create(world: &World, by: u8, model: &ModelName) {
     let weights = model.as_str().as_bytes().to_vec();
-    world.as_node(id(by), world.core(id(by)).create_model(model, weights, BTreeMap::new())).await.unwrap();
+    world.as_node(id(by), create_model(&world.core(id(by)), model, weights, BTreeMap::new())).await.unwrap();
     sleep(10 * SECOND).await;
 }
 

@@ -1,7 +1,8 @@
 //! What strangers may do with copies, answers and episodes, and what they are refused by name.
 
-#[allow(dead_code, reason = "each test uses a part")]
 use crate::client::compute;
+#[allow(dead_code, reason = "each test uses a part")]
+use crate::common::create_model;
 
 use crate::common::{TestKey, id, job_spec, model};
 use crate::holders::{JOB, World, seal};
@@ -186,7 +187,7 @@ impl Training {
         let creator = world.core(id(1));
         let files = [("config.json", "{}"), ("tokenizer.json", "{}")];
         let files = files.map(|(name, text)| (name.to_owned(), text.as_bytes().to_vec())).into();
-        world.as_node(id(1), creator.create_model(&model(), b"weights".to_vec(), files)).await.unwrap();
+        world.as_node(id(1), create_model(&creator, &model(), b"weights".to_vec(), files)).await.unwrap();
         let lines = b"{\"id\":\"a\"}\n{\"id\":\"b\"}\n".to_vec();
         let train = world.as_node(id(1), creator.blobs().put(lines.clone())).await.unwrap();
         for n in 2..=3 {

@@ -8,11 +8,14 @@ use starling_core::blobs::{BlobError, Blobs};
 use starling_core::memory_network::LinkProfile;
 use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use starling_protocol::codec::{decode, encode};
+use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::record::Role;
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, Service, Topic};
 use starling_protocol::{Hash, NodeId};
+use starling_storage::FileOp;
 use starling_storage::blobs::{delete_blobs, missing_chunks, read_manifest};
+use starling_storage::files::{self, PartialFile};
 use starling_storage::quarantine::quarantined;
 use starling_storage::suite::noise;
 use starling_storage::{Batch, Durability, Family, MemoryStore, SharedStore, Store};
@@ -112,16 +115,18 @@ async fn what_came_before_a_break_is_not_fetched_again() {
     let (world, manifest, blobs, store) = world(&bytes).await;
     attach_receiver(&world);
     // Node 2 has half of it, node 1 goes away.
-    delete_blobs(&*world.stores[&id(2)], manifest.chunks[12..].to_vec()).unwrap();
+    files::delete(&*world.stores[&id(2)], manifest.hash).unwrap();
+    world.as_node(id(2), world.core(id(2)).blobs().put(bytes[..12 * MIB].to_vec())).await.unwrap();
+    let missing = || PartialFile::resume(&store, &manifest).unwrap().missing();
     world.network.cut(id(50), id(1));
     let err = blobs.hold(&manifest, &[id(2)]).await.unwrap_err();
     assert!(matches!(err, BlobError::Unavailable { .. }) && err.to_string().contains("does not have it"), "{err}");
-    assert_eq!(missing_chunks(&store, &manifest).unwrap(), manifest.chunks[12..]);
+    assert_eq!(missing(), manifest.chunks[12..]);
     // The transfer is dropped in the middle.
     world.network.heal(id(50), id(1));
     let _ = timeout(Duration::from_millis(12), blobs.hold(&manifest, &[id(1)])).await;
     let before = world.network.calls();
-    let left = missing_chunks(&store, &manifest).unwrap().len() as u64;
+    let left = missing().len() as u64;
     blobs.hold(&manifest, &[id(1)]).await.unwrap();
     assert!(world.network.calls() - before <= left + 40, "{} calls for {left} chunks", world.network.calls() - before);
     assert_eq!(read_manifest(&store, &manifest).unwrap(), Some(bytes));
@@ -167,47 +172,98 @@ fn next_version(old: &[u8]) -> Vec<u8> {
     old.iter().enumerate().map(|(i, b)| if i % 4 == 0 { b ^ 5 } else { *b }).collect()
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_follower_with_the_base_fetches_the_delta_only() {
-    let old = noise(1, 24 * MIB);
-    let new = next_version(&old);
-    let (world, base, blobs, store) = world(&old).await;
-    attach_receiver(&world);
-    let (full, delta) = publish(&world, &base, new.clone()).await;
-    let delta = delta.expect("it is shorter");
-    blobs.hold(&base, &[id(1)]).await.unwrap();
-    let before = world.network.calls();
-    let got = blobs.fetch_either_way(&full, Some(&delta), &[id(1)]).await.unwrap();
-    assert!(got == new);
-    assert!(world.network.calls() - before < 12, "{} calls", world.network.calls() - before);
-    assert!(read_manifest(&store, &full).unwrap().is_some(), "and it can give the whole to others");
+/// Stores `bytes` as weights on node 1: in two shards, or as the single file of former releases.
+async fn put(world: &World, bytes: &[u8], layout: Layout) -> Manifest {
+    let core = world.core(id(1));
+    let mut writer = core.blobs().writer();
+    for (i, shard) in bytes.chunks(if layout == Layout::Files { bytes.len() / 2 + 4 } else { usize::MAX }).enumerate() {
+        writer.begin(&format!("{i}.safetensors"), shard.len() as u64).unwrap();
+        writer.append(shard).unwrap();
+    }
+    world.as_node(id(1), core.blobs().finish(writer, layout)).await.unwrap()
 }
 
-async fn publish(world: &World, base: &Manifest, new: Vec<u8>) -> (Manifest, Option<DeltaManifest>) {
-    let core = world.core(id(1));
-    world
-        .as_node(id(1), async {
-            let full = core.blobs().put(new.clone()).await.unwrap();
-            (full, core.blobs().put_delta(base, new).await.unwrap())
-        })
-        .await
+async fn publish(world: &World, base: &Manifest, new: &[u8]) -> (Manifest, Option<DeltaManifest>) {
+    let full = put(world, new, base.layout()).await;
+    let delta = world.as_node(id(1), world.core(id(1)).blobs().put_delta(base, &full)).await.unwrap();
+    (full, delta)
+}
+
+async fn open(blobs: &Blobs, weights: &Manifest, delta: Option<&DeltaManifest>) -> Vec<u8> {
+    let opened = blobs.open_version(weights, delta, &[id(1)]).await.unwrap();
+    opened.base.files.values().flat_map(|file| file.bytes()).copied().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_with_the_base_fetches_the_delta_only() {
+    for layout in [Layout::Files, Layout::SingleFile] {
+        let old = noise(1, 24 * MIB);
+        let new = next_version(&old);
+        let (world, _, blobs, store) = world(b"other").await;
+        attach_receiver(&world);
+        let base = put(&world, &old, layout).await;
+        let (full, delta) = publish(&world, &base, &new).await;
+        let delta = delta.expect("it is shorter");
+        blobs.hold(&base, &[id(1)]).await.unwrap();
+        let before = world.network.calls();
+        assert!(open(&blobs, &full, Some(&delta)).await == new);
+        assert!(world.network.calls() - before < 12, "{} calls", world.network.calls() - before);
+        assert_eq!(missing_chunks(&store, &full).unwrap(), [], "and it can give the whole to others");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_the_base_or_with_a_lying_delta_all_chunks_are_fetched() {
-    let old = noise(1, 8 * MIB);
-    let new = next_version(&old);
-    let (world, base, blobs, _store) = world(&old).await;
+    for layout in [Layout::Files, Layout::SingleFile] {
+        let old = noise(1, 8 * MIB);
+        let new = next_version(&old);
+        let (world, _, blobs, _store) = world(b"other").await;
+        attach_receiver(&world);
+        let base = put(&world, &old, layout).await;
+        let (full, delta) = publish(&world, &base, &new).await;
+        let delta = delta.unwrap();
+        // The base is not here.
+        assert!(open(&blobs, &full, Some(&delta)).await == new);
+        // The delta belongs to other weights.
+        let third = next_version(&noise(9, 8 * MIB));
+        let (other, _) = publish(&world, &base, &third).await;
+        blobs.hold(&base, &[id(1)]).await.unwrap();
+        assert!(open(&blobs, &other, Some(&delta)).await == third);
+        // Unrelated weights make no delta.
+        assert_eq!(publish(&world, &base, &noise(7, 8 * MIB)).await.1, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_replicas_with_different_flipped_bits_mend_each_other() {
+    let bytes = noise(1, 8 * MIB);
+    let (world, _, blobs, store) = world(b"other").await;
+    let weights = put(&world, &bytes, Layout::Files).await;
+    world.as_node(id(1), world.core(id(1)).blobs().place(id(2), vec![weights.clone()], None)).await.unwrap();
+    let name = Hash::of(&bytes[..4 * MIB + 4]).to_string();
+    let flip = |store: &dyn Store, at: usize| {
+        store.change_file(FileOp::Write { name: &name, offset: at as u64, bytes: &[bytes[at] ^ 1] }).unwrap();
+    };
+    flip(&*world.stores[&id(1)], 5);
+    flip(&*world.stores[&id(2)], 3 * MIB);
+    for (node, other) in [(id(1), id(2)), (id(2), id(1))] {
+        let opened = world.as_node(node, world.core(node).blobs().open(&weights, &[other])).await.unwrap();
+        assert!(opened.first() == &bytes[..4 * MIB + 4]);
+    }
+
     attach_receiver(&world);
-    let (full, delta) = publish(&world, &base, new.clone()).await;
-    let delta = delta.unwrap();
-    // The base is not here.
-    assert!(blobs.fetch_either_way(&full, Some(&delta), &[id(1)]).await.unwrap() == new);
-    // The delta belongs to other weights.
-    let third = next_version(&noise(9, 8 * MIB));
-    let (other, _) = publish(&world, &base, third.clone()).await;
-    blobs.hold(&base, &[id(1)]).await.unwrap();
-    assert!(blobs.fetch_either_way(&other, Some(&delta), &[id(1)]).await.unwrap() == third);
-    // Unrelated weights make no delta.
-    assert_eq!(publish(&world, &base, noise(7, 8 * MIB)).await.1, None);
+    assert!(open(&blobs, &weights, None).await == bytes);
+    flip(&store, 2 * MIB);
+    let before = world.network.calls();
+    assert!(open(&blobs, &weights, None).await == bytes);
+    assert!(world.network.calls() - before < 4, "{} calls for one chunk", world.network.calls() - before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn weights_in_the_database_of_a_former_format_become_a_file() {
+    let bytes = noise(1, 3 * MIB);
+    let (_world, _, blobs, store) = world(b"other").await;
+    let weights = starling_storage::blobs::put_manifest_bytes(&store, &bytes).unwrap();
+    assert!(blobs.open(&weights, &[]).await.unwrap().first() == bytes);
+    assert!(files::has_file(&store, &weights).unwrap());
 }

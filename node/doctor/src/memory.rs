@@ -84,10 +84,19 @@ fn training_bytes(settings: &RunSettings, model: &Path) -> Option<u64> {
         device: Device::Cpu.into(),
         inference: InferenceOptions { threads: settings.threads, ..InferenceOptions::default() },
         trainer: TrainerOptions { threads: settings.threads, nice: 0, micro_batch_tokens: 8192 },
+        cache_is_chosen: true,
         memory_free_bytes: None,
     };
     // The engine names what is wrong with a model when it reads it.
-    Some(compute.training_memory(&config(model)?, &TrainerSpec::default()).ok()?.needed_bytes)
+    Some(
+        compute
+            .training_memory(
+                starling_core::compute::ModelSize { config: &config(model)?, weights_len_bytes: u64::MAX },
+                &TrainerSpec::default(),
+            )
+            .ok()?
+            .needed_bytes,
+    )
 }
 
 /// `config.json` of a model's folder. That of a GGUF is not read ahead.

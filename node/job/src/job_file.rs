@@ -64,9 +64,8 @@ pub struct JobFile {
     /// Seconds without a sign of life after which an episode is leased to another client.
     #[serde(default = "default_lease")]
     pub lease_ttl_s: u64,
-    /// Optimizer state is kept with every n-th step.
-    #[serde(default = "default_state_every")]
-    pub optimizer_state_every: u64,
+    /// Optimizer state is kept with every n-th step. Default: as often as a tenth of the job's time allows.
+    pub optimizer_state_every: Option<u64>,
     /// Defaults of requests.
     #[serde(default)]
     pub sampling: SamplingTable,
@@ -482,9 +481,6 @@ fn default_replication() -> u8 {
 fn default_lease() -> u64 {
     60
 }
-fn default_state_every() -> u64 {
-    1
-}
 
 /// Reads TOML that a person wrote.
 ///
@@ -551,7 +547,7 @@ impl JobFile {
             staleness_max: default_staleness(),
             replication: default_replication(),
             lease_ttl_s: default_lease(),
-            optimizer_state_every: default_state_every(),
+            optimizer_state_every: None,
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),
             trainer: TrainerTable::default(),
@@ -608,7 +604,8 @@ impl JobFile {
             staleness_max: self.staleness_max,
             replication: self.replication,
             lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),
-            optimizer_state_every: self.optimizer_state_every,
+            optimizer_state_every: self.optimizer_state_every.unwrap_or(1),
+            optimizer_state_paced: self.optimizer_state_every.is_none(),
             sampling,
             timelines: self.timelines,
             trainer: TrainerSpec {

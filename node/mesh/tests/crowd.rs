@@ -4,6 +4,8 @@ use crate::common::{LIMIT, Over, config, network, start, stop, until};
 use bytes::Bytes;
 use starling_bootstrap::Identity;
 use starling_bootstrap::identity::Ed25519Verifier;
+use starling_core::blobs::ModelWeights;
+use starling_core::compute::ModelSize;
 use starling_core::compute::{Compute, ComputeError, Engine, StepTrainer, TrainerStart, TrainingMemory};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
@@ -67,13 +69,13 @@ const CROWD: u8 = 60;
 struct NoCompute;
 
 impl Compute for NoCompute {
-    fn start_engine(&self, _: &[u8], _: &[u8], _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
+    fn start_engine(&self, _: &[u8], _: &ModelWeights, _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
         Err(ComputeError::External("no device in this test".into()))
     }
     fn start_trainer(&self, _: &[u8], _: TrainerStart, _: &TrainerSpec) -> Result<Box<dyn StepTrainer>, ComputeError> {
         Err(ComputeError::External("no device in this test".into()))
     }
-    fn training_memory(&self, _: &[u8], _: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+    fn training_memory(&self, _: ModelSize<'_>, _: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
         Err(ComputeError::External("no device in this test".into()))
     }
 }

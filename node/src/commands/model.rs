@@ -25,13 +25,16 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     })
 }
 
-/// `model move` and `model drop`.
+/// `model move`, `model upgrade` and `model drop`.
 ///
 /// # Errors
 /// When no node runs, or the model's leader refuses, with its reason.
 pub async fn change(client: &AdminClient, model: &ModelName, change: ModelChange, json: bool) -> anyhow::Result<()> {
     let changed = client.call(routes::CHANGE_MODEL.at(model), &change).await?;
     print(json, &changed, || match &change {
+        ModelChange::Upgrade => {
+            format!("{model} is upgraded: nodes of former releases can no longer serve or train it")
+        }
         ModelChange::Drop => format!("{model} is dropped"),
         ModelChange::Move(to) if to.is_empty() => format!("{model} goes to all servers"),
         ModelChange::Move(to) => format!("{model} goes to {}", to.join(", ")),

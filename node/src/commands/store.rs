@@ -123,7 +123,13 @@ pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) ->
     let before = store.size_bytes()?;
     let states = stored_states(&store).context("cannot read the models' states")?;
     let models = states.into_iter().map(|(m, s)| (m, Arc::new(s))).collect();
-    let known = CollectorView { models, superseded: Vec::new(), complete: orphans, now: starling_api::wall_clock() };
+    let known = CollectorView {
+        models,
+        superseded: Vec::new(),
+        in_use: Vec::new(),
+        complete: orphans,
+        now: starling_api::wall_clock(),
+    };
     let config = MaintenanceConfig { rollouts_kept, orphans_kept: Duration::ZERO, ..MaintenanceConfig::default() };
     let mut collector = Collector::default();
     let mut sum = Collected::default();

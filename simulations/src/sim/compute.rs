@@ -7,13 +7,17 @@ use super::recorder::Recorder;
 use crate::event::{Event, NodeIx};
 use crate::scenario::Device;
 use parking_lot::Mutex;
+use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
     Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
 };
+use starling_core::compute::{ModelSize, Saved};
 use starling_core::runtime::spawn;
 use starling_engine::{EngineError, FinishReason, GenerateRequest, SampledToken, StepReport, TokenSink};
 use starling_protocol::job::TrainerSpec;
+use starling_protocol::manifest::{FileList, Manifest};
 use starling_protocol::{Hash, ModelName, PolicyVersion};
+use starling_storage::files::FilesWriter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -63,6 +67,14 @@ pub(crate) fn config_of(model: &ModelName) -> Vec<u8> {
     serde_json::json!({ "simulated": model }).to_string().into_bytes()
 }
 
+/// The only file of a simulated model's weights.
+pub(crate) const WEIGHTS_FILE: &str = "model.safetensors";
+
+/// The hash by which a log must name weights with these bytes.
+pub(crate) fn hash_of_weights(bytes: &[u8]) -> Hash {
+    FileList { files: [(WEIGHTS_FILE.to_owned(), Manifest::of(bytes))].into() }.encode().1.hash
+}
+
 fn model_of(config: &[u8]) -> Result<ModelName, Box<dyn std::error::Error + Send + Sync>> {
     let value: serde_json::Value = serde_json::from_slice(config).map_err(|e| format!("config.json: {e}"))?;
     let name = value["simulated"].as_str().ok_or("config.json: field `simulated`: missing")?;
@@ -73,13 +85,13 @@ impl Compute for SimCompute {
     fn start_engine(
         &self,
         config: &[u8],
-        weights: &[u8],
+        weights: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let engine = SimEngine {
             compute: self.clone(),
             model: model_of(config).map_err(ComputeError::External)?,
-            weights: Mutex::new((Hash::of(weights), version)),
+            weights: Mutex::new((hash_of_weights(weights.base.first()), version)),
             queue: Arc::default(),
         };
         engine.record_served();
@@ -94,17 +106,17 @@ impl Compute for SimCompute {
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         model_of(config).map_err(ComputeError::External)?;
         let TrainerStart { weights, optimizer_state, .. } = start;
-        let steps = match optimizer_state.as_deref().map(<[u8; 8]>::try_from) {
+        let steps = match optimizer_state.map(|state| <[u8; 8]>::try_from(state.first())) {
             None => 0,
             Some(Ok(bytes)) => u64::from_le_bytes(bytes),
             Some(Err(_)) => return Err(ComputeError::External("optimizer state: expected 8 bytes".into())),
         };
-        let inner = Arc::new(Mutex::new(TrainerState { weights, steps }));
+        let inner = Arc::new(Mutex::new(TrainerState { weights: weights.base.first().to_vec(), steps }));
         Ok(Box::new(SimTrainer { compute: self.clone(), inner }))
     }
 
-    fn training_memory(&self, config: &[u8], _spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
-        model_of(config).map_err(ComputeError::External)?;
+    fn training_memory(&self, model: ModelSize<'_>, _spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        model_of(model.config).map_err(ComputeError::External)?;
         let gib = |n: u64| n << 30;
         Ok(TrainingMemory { needed_bytes: gib(TRAINER_GIB), free_bytes: Some(gib(self.device.memory_gib)) })
     }
@@ -172,8 +184,8 @@ impl Engine for SimEngine {
         Ok(())
     }
 
-    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), ComputeError> {
-        *self.weights.lock() = (Hash::of(weights), version);
+    fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
+        *self.weights.lock() = (hash_of_weights(weights.base.first()), version);
         self.record_served();
         Ok(())
     }
@@ -255,13 +267,23 @@ impl StepTrainer for SimTrainer {
             h.finalize_xof().fill(&mut new);
             state.weights[..new.len()].copy_from_slice(&new);
             let stepped = Stepped {
-                weights: state.weights.clone(),
                 adapters: None,
-                optimizer_state: input.with_optimizer_state.then(|| state.steps.to_le_bytes().to_vec()),
-                report: StepReport { trained_tokens: trained, ..StepReport::default() },
+                report: StepReport { trained_tokens: trained, changed: true, ..StepReport::default() },
             };
             let _gone = answer.send(Ok(stepped));
         }));
+        done
+    }
+
+    fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
+        let state = self.inner.lock();
+        let (name, bytes) = match part {
+            Saved::Weights => (WEIGHTS_FILE, &state.weights[..]),
+            Saved::OptimizerState => ("optimizer.safetensors", &state.steps.to_le_bytes()[..]),
+        };
+        let written = writer.begin(name, bytes.len() as u64).and_then(|()| writer.append(bytes));
+        let (answer, done) = oneshot::channel();
+        let _received = answer.send(written.map(|()| writer).map_err(|e| ComputeError::External(e.into())));
         done
     }
 }

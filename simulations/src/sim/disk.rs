@@ -4,6 +4,7 @@ use super::recorder::Recorder;
 use crate::event::{Event, NodeIx};
 use starling_protocol::codec::stored::decode;
 use starling_protocol::{Lineage, PolicyVersion, RolloutId};
+use starling_storage::FileOp;
 use starling_storage::schema::{hash_at_end, split_numbered_key, split_raft_meta_key};
 use starling_storage::steps::StoredStep;
 use starling_storage::{Batch, Durability, Family, MemoryStore, Op, Store, StoreError, passes_on};
@@ -43,7 +44,7 @@ impl SimDisk {
     pub(crate) fn set_failing(&self, fails: bool) {
         self.fails.store(fails, Ordering::Relaxed);
     }
-    /// Flips a bit in each of `values` stored rollouts and blobs, chosen by `draw`.
+    /// Flips a bit in each of `values` stored rollouts, blobs and files, chosen by `draw`.
     pub(crate) fn corrupt(&self, values: u32, mut draw: impl FnMut(usize) -> usize) {
         for _ in 0..values {
             let mut all = Vec::new();
@@ -51,10 +52,17 @@ impl SimDisk {
                 let rows = self.inner.scan(family, &[], None, usize::MAX).unwrap_or_default();
                 all.extend(rows.into_iter().filter(|(_, v)| !v.is_empty()).map(|(k, v)| (family, k, v)));
             }
+            let files = self.inner.list_files().unwrap_or_default();
             if all.is_empty() {
                 return;
             }
-            let (family, key, mut value) = all.swap_remove(draw(all.len()));
+            let chosen = draw(all.len() + files.len());
+            if let Some((name, len_bytes)) = chosen.checked_sub(all.len()).map(|file| &files[file]) {
+                let offset = draw(usize::try_from(*len_bytes).unwrap_or_default().max(1));
+                self.inner.flip_bits(name, offset, 1 << draw(8));
+                continue;
+            }
+            let (family, key, mut value) = all.swap_remove(chosen);
             let byte = draw(value.len());
             value[byte] ^= 1 << draw(8);
             if let (Family::Rollouts, Some(rollout)) = (family, hash_at_end(&key)) {
@@ -66,6 +74,14 @@ impl SimDisk {
             let _always_fits = self.inner.write(batch, Durability::Synced);
         }
     }
+    fn check_works(&self) -> Result<(), StoreError> {
+        if !self.fails.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let path = format!("disk of node {}", self.node.0).into();
+        Err(StoreError::Io { operation: "write", path, source: std::io::Error::other("simulated failure") })
+    }
+
     fn record_writes(&self, ops: &[Op]) {
         // Steps come first: their batch marks the rollouts that they consumed, and a checker needs the step before the
         // mark.
@@ -134,14 +150,13 @@ impl SimDisk {
 impl Store for SimDisk {
     passes_on!(disk => disk.inner);
 
+    fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError> {
+        self.check_works()?;
+        self.inner.change_file(op)
+    }
+
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
-        if self.fails.load(Ordering::Relaxed) {
-            return Err(StoreError::Io {
-                operation: "write",
-                path: format!("disk of node {}", self.node.0).into(),
-                source: std::io::Error::other("simulated failure"),
-            });
-        }
+        self.check_works()?;
         // A node that was updated writes the steps that it has applied once more.
         let is_news = |op: &&Op| match op {
             Op::Put(Family::Models, key, value) => {

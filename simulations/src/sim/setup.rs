@@ -1,16 +1,18 @@
 //! The operator's work at the start: models are created, jobs submitted.
 
 use super::compute::config_of;
+use super::compute::{WEIGHTS_FILE, hash_of_weights};
 use super::recorder::Recorder;
 use crate::scenario::{Job, StrangersWork};
 use starling_core::NodeCore;
+use starling_protocol::ModelName;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec, Sampling, TaskSetSpec, TrainerSpec};
+use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::role::{RoleSpec, Roles};
 use starling_protocol::roster::Strangers;
 use starling_protocol::timeline::HistoryRule;
-use starling_protocol::{Hash, ModelName};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,10 +40,10 @@ pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>,
     let mut h = blake3::Hasher::new();
     h.update(model.as_str().as_bytes());
     h.finalize_xof().fill(&mut weights);
-    recorder.first_weights(model.clone(), Hash::of(&weights));
+    recorder.first_weights(model.clone(), hash_of_weights(&weights));
     let files = BTreeMap::from([("config.json".to_owned(), config_of(&model))]);
     while core.models().get(&model).is_none_or(|a| a.leader.is_none()) {
-        if let Err(why) = core.create_model(&model, weights.clone(), files.clone()).await {
+        if let Err(why) = create(&core, &model, &weights, files.clone()).await {
             tracing::debug!(%model, why = why.to_string(), "the model is not created yet");
         }
         sleep(RETRY).await;
@@ -65,6 +67,19 @@ pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>,
         sleep(RETRY).await;
     }
     recorder.job_begins(model);
+}
+
+async fn create(
+    core: &Arc<NodeCore>,
+    model: &ModelName,
+    weights: &[u8],
+    files: BTreeMap<String, Vec<u8>>,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let mut writer = core.blobs().writer();
+    writer.begin(WEIGHTS_FILE, weights.len() as u64)?;
+    writer.append(weights)?;
+    let weights = core.blobs().finish(writer, Layout::Files).await?;
+    Ok(core.create_model(model, weights, files).await?)
 }
 
 /// The job of `model`, whose tasks are `train`.
@@ -91,6 +106,7 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "1 s to a day")]
         lease_ttl_ms: (job.lease_ttl_s * 1000.0) as u64,
         optimizer_state_every: job.optimizer_state_every,
+        optimizer_state_paced: false,
         sampling: Sampling { max_tokens: job.tokens.1, ..Sampling::default() },
         timelines: HistoryRule::default(),
         trainer: TrainerSpec::default(),

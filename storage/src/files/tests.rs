@@ -102,7 +102,7 @@ fn a_flipped_bit_is_found_by_every_reader_and_costs_one_chunk() {
         |store, _| assert!(fsck(store, &[]).unwrap().is_broken()),
         |store, file| {
             assert!(matches!(get_blob(store, file.chunks[1]), Err(StoreError::Corrupt { .. })));
-            assert_eq!(set_aside_for(store, file.chunks[1]).unwrap(), std::slice::from_ref(file));
+            assert_eq!(mark_files_with(store, file.chunks[1]).unwrap(), std::slice::from_ref(file));
         },
     ];
     for reader in readers {
@@ -114,7 +114,13 @@ fn a_flipped_bit_is_found_by_every_reader_and_costs_one_chunk() {
             assert_eq!(audit(std::slice::from_ref(&store), []).unwrap().corrupt.len(), 1);
             reader(&store, &file);
             assert!(!is_held(&store, &file).unwrap());
-            assert_eq!(PartialFile::resume(&store, &file).unwrap().missing(), [file.chunks[1]]);
+            assert_eq!(get_blob(&store, file.chunks[1]).unwrap(), None);
+            assert!(get_blob(&store, file.chunks[2]).unwrap().is_some(), "its other chunks are still served");
+            let partial = PartialFile::resume(&store, &file).unwrap();
+            assert_eq!(partial.missing(), [file.chunks[1]]);
+            partial.write(&store, file.chunks[1], &bytes[MIB..2 * MIB]).unwrap();
+            partial.finish(&store).unwrap();
+            assert!(map_checked(&store, &file).unwrap().unwrap().bytes() == bytes);
         });
     }
 }

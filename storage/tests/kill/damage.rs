@@ -1,12 +1,10 @@
 //! Files that lost their end, and files with a flipped bit: a read returns the bytes that were written, or an error.
 
 use crate::sigkill::{Writer, draw_seed, open};
-use crate::twin::{Content, Twin, content, settled_content};
+use crate::twin::{Content, Twin, content};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_protocol::Hash;
-use starling_storage::blobs::put_unsettled_blobs;
-use starling_storage::suite::noise;
 use starling_storage::{Family, SharedStore, Store, StoreError};
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -106,7 +104,7 @@ fn prefix(seed: u64, done: u64, found: &Content) -> Option<u64> {
 fn without_log(killed: &Killed) -> u64 {
     let dir = copy(killed.dir.path());
     std::fs::File::options().write(true).open(newest_log(dir.path()).0).unwrap().set_len(0).unwrap();
-    let found = settled_content(&open(dir.path()).unwrap());
+    let found = content(&open(dir.path()).unwrap()).unwrap();
     prefix(killed.seed, killed.twin.done + 1, &found).unwrap()
 }
 
@@ -130,7 +128,7 @@ fn a_log_without_its_end_gives_a_prefix_of_whole_batches() {
         let missing = if cut == 1 { len } else { rng.random_range(1..=most.max(1)) };
         std::fs::File::options().write(true).open(&log).unwrap().set_len(len - missing).unwrap();
         let store = open(dir.path()).unwrap();
-        let found = settled_content(&store);
+        let found = content(&store).unwrap();
         // One operation more than the acknowledged ones may have been written.
         let kept = prefix(whole.seed, whole.twin.done + 1, &found);
         let kept = kept.unwrap_or_else(|| panic!("seed {seed}, {missing} of {len} bytes missing: no prefix"));
@@ -190,9 +188,6 @@ fn a_flipped_bit_in_a_table_or_blob_file_gives_an_error_and_never_wrong_bytes() 
     // All values lie in files, none in the log.
     let store = open(whole.dir.path()).unwrap();
     whole.twin.compare(&store, "before");
-    // A transfer that is killed at the right moment leaves chunks that nothing names. The twin has none of those.
-    let chunk = noise(seed, 50_000);
-    put_unsettled_blobs(&store, &[(Hash::of(&chunk), chunk)]).unwrap();
     store.flush().unwrap();
     let expected = content(&store).unwrap();
     drop(store);
@@ -251,7 +246,7 @@ fn a_flipped_bit_inside_a_log_is_refused() {
                 refused += 1;
             }
             Ok(store) => {
-                let found = settled_content(&store);
+                let found = content(&store).unwrap();
                 if found != expected {
                     let kept = prefix(whole.seed, whole.twin.done, &found);
                     let last_block = at as u64 >= (len - 1) / LOG_BLOCK_BYTES * LOG_BLOCK_BYTES;

@@ -5,10 +5,12 @@
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use starling_protocol::manifest::Manifest;
 use starling_protocol::{Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use starling_storage::acknowledged::record_acknowledged;
-use starling_storage::blobs::{delete_blobs, put_blob, put_manifest_bytes, put_unsettled_blobs, settle_blobs};
+use starling_storage::blobs::{delete_blobs, put_blob, put_manifest_bytes};
 use starling_storage::consumed::mark_consumed;
+use starling_storage::files::{self, FilesWriter, PartialFile};
 use starling_storage::rollouts::{list_unconsumed, put_rollouts};
 use starling_storage::schema::log_key;
 use starling_storage::steps::{put_step, steps};
@@ -86,14 +88,22 @@ pub(crate) fn perform(store: &SharedStore, seed: u64, i: u64) {
         }
         88..94 => drop(put_blob(store, &noise(i, rng.random_range(10..60_000)), Durability::Synced).unwrap()),
         94..95 => drop(put_manifest_bytes(store, &noise(i, WEIGHTS_LEN_BYTES)).unwrap()),
-        95..97 => {
-            // Chunks are written as a transfer does; among them one that takes the place of a deleted chunk.
-            let lens = [40_000, 5000, rng.random_range(10..60_000)];
-            let chunks: Vec<_> = (0..).zip(lens).map(|(n, len)| noise(i / 4 * 4 + n, len)).collect();
-            let rows: Vec<_> = chunks.iter().map(|c| (Hash::of(c), c.len() as u64)).collect();
-            let unsettled: Vec<_> = chunks.into_iter().zip(&rows).map(|(c, (hash, _))| (*hash, c)).collect();
-            put_unsettled_blobs(store, &unsettled).unwrap();
-            settle_blobs(store, &rows).unwrap();
+        // Files are imported, fetched and collected; one may take the place of a deleted one.
+        95..98 => {
+            let bytes = noise(i % 16, WEIGHTS_LEN_BYTES);
+            let manifest = Manifest::of(&bytes);
+            if files::has_file(store, &manifest).unwrap() {
+                files::delete(store, manifest.hash).unwrap();
+            } else if rng.random() {
+                let mut writer = FilesWriter::new(store.clone());
+                writer.begin("weights", manifest.len_bytes).unwrap();
+                writer.append(&bytes).unwrap();
+                writer.finish_unlisted().unwrap();
+            } else {
+                let partial = PartialFile::resume(store, &manifest).unwrap();
+                Manifest::chunks_of(&bytes).for_each(|chunk| partial.write(store, Hash::of(chunk), chunk).unwrap());
+                partial.finish(store).unwrap();
+            }
         }
         _ => {
             let some = store.scan(Family::Blobs, &[rng.random()], None, 2).unwrap();

@@ -25,14 +25,6 @@ pub(crate) fn content(store: &dyn Store) -> Result<Content, StoreError> {
     Ok(all)
 }
 
-/// [`content`] without chunks of a transfer that was interrupted: they are missing until the index names them.
-pub(crate) fn settled_content(store: &SharedStore) -> Content {
-    let mut all = content(store).unwrap();
-    let named = |key: &[u8]| store.get(Family::BlobIndex, key).unwrap().is_some();
-    all.retain(|(family, key), _| *family != Family::Blobs || named(key));
-    all
-}
-
 /// A memory store after the operations below `done`, and no others.
 #[derive(Debug)]
 pub(crate) struct Twin {
@@ -61,7 +53,7 @@ impl Twin {
     /// Checks that `store` has the contents that the acknowledged operations give, with or without the one in flight
     /// after them, and takes the twin to the same point.
     pub(crate) fn compare(&mut self, store: &SharedStore, when: &str) {
-        let (found, expected) = (settled_content(store), self.content());
+        let (found, expected) = (content(store).unwrap(), self.content());
         if found != expected {
             let acknowledged = self.done;
             self.perform_up_to(acknowledged + 1);

@@ -149,6 +149,7 @@ fn core_config(node: NodeId, role: Role) -> CoreConfig {
         maintenance: MaintenanceConfig::default(),
         groups: GroupConfig::default(),
         compute: Arc::new(LocalCompute {
+            cache_is_chosen: true,
             device: Device::Cpu.into(),
             inference: InferenceOptions::default(),
             trainer: TrainerOptions { threads: 1, nice: 0, micro_batch_tokens: 1024 },

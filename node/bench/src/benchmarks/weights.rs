@@ -15,8 +15,8 @@ use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use starling_protocol::record::Role;
 use starling_protocol::wire::{BlobCall, BlobReply, Service};
 use starling_protocol::{Hash, NodeId};
-use starling_storage::blobs::{delete_blobs, put_unsettled_blobs, settle_blobs};
-use starling_storage::{RocksOptions, RocksStore, SharedStore, Store};
+use starling_storage::files::{self, PartialFile};
+use starling_storage::{RocksOptions, RocksStore, SharedStore};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -111,15 +111,13 @@ async fn take_apart(
         })?);
         storing.push(tokio::task::block_in_place(|| {
             let since = Instant::now();
-            for (chunks, hashes) in weights.chunks(8 * CHUNK_LEN_BYTES).zip(manifest.chunks.chunks(8)) {
-                let parts: Vec<_> = hashes.iter().copied().zip(chunks.chunks(CHUNK_LEN_BYTES)).collect();
-                put_unsettled_blobs(&*store, &parts)?;
+            let file = PartialFile::resume(&store, manifest)?;
+            for (chunk, hash) in weights.chunks(CHUNK_LEN_BYTES).zip(&manifest.chunks) {
+                file.write(&store, *hash, chunk)?;
             }
-            let rows: Vec<_> = manifest.chunks.iter().map(|h| (*h, CHUNK_LEN_BYTES as u64)).collect();
-            settle_blobs(&*store, &rows)?;
+            file.finish(&store)?;
             let took = since.elapsed();
-            delete_blobs(&*store, manifest.chunks.clone())?;
-            store.reclaim()?;
+            files::delete(&store, manifest.hash)?;
             anyhow::Ok(mib_per_s(took))
         })?);
         let since = Instant::now();
@@ -138,7 +136,7 @@ async fn take_apart(
     let row = |what: &str, values: &[f64]| Row::new(what, "MiB/s", Better::More, values, None);
     Ok(vec![
         row("of which: hashing, one thread", &hashing),
-        row("of which: into RocksDB, one thread, synced", &storing),
+        row("of which: into a file, one thread, hashed again and synced", &storing),
         row("of which: read, sent and received, 8 calls at once", &asking),
     ])
 }
@@ -147,12 +145,7 @@ async fn fetch(receiver: &Member, manifest: &Manifest, peers: &[NodeId]) -> anyh
     let since = Instant::now();
     receiver.core.blobs().hold(manifest, peers).await?;
     let value = mib_per_s(since.elapsed());
-    let (store, chunks) = (receiver.store.clone(), manifest.chunks.clone());
-    tokio::task::spawn_blocking(move || {
-        delete_blobs(&*store, chunks)?;
-        store.reclaim()
-    })
-    .await??;
+    tokio::task::block_in_place(|| files::delete(&receiver.store, manifest.hash))?;
     Ok(value)
 }
 

@@ -2,6 +2,7 @@
 
 use parking_lot::Mutex;
 use starling_protocol::Hash;
+use starling_protocol::manifest::CHUNK_LEN_BYTES;
 use starling_protocol::manifest::Manifest;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -43,8 +44,7 @@ pub(super) struct Fetches(Mutex<Vec<Weak<Fetching>>>);
 
 impl Fetches {
     pub(super) fn begin(&self, manifest: &Manifest, missing_chunks: usize) -> Arc<Fetching> {
-        let chunks = manifest.chunks.len().max(1) as u64;
-        let of_bytes = manifest.len_bytes / chunks * missing_chunks as u64;
+        let of_bytes = manifest.len_bytes.min(missing_chunks as u64 * CHUNK_LEN_BYTES as u64);
         let (hash, done_bytes, since) = (manifest.hash, AtomicU64::new(0), Instant::now());
         let fetching = Arc::new(Fetching { hash, done_bytes, of_bytes, since });
         let mut all = self.0.lock();

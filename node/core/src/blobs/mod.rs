@@ -1,33 +1,41 @@
 //! Weights, model files and task sets as content-addressed chunks: serving, fetching, placing on other nodes.
 //!
 //! ```text
-//! hold ─▶ what is missing here ─▶ asked of many peers at once ─▶ hashed ─▶ written in groups ─▶ one sync
-//!      └▶ or: delta here or fetched ─▶ applied to the base ─▶ checked against the manifest ─▶ written
-//!             └▶ adapters: merged into their base, by everyone who serves, and not written
+//! hold ─▶ what is missing here ─▶ asked of many peers at once ─▶ hashed ─▶ written to a file, or to the database if small
+//!      └▶ or: delta fetched ─▶ applied to the former weights ─▶ checked against the manifest ─▶ written
 //! ```
 
 mod delta;
 mod fetching;
 mod serve;
+mod single_file;
 mod transfer;
 mod uplink;
+mod weights;
 
 pub use fetching::Fetched;
+pub use weights::{ModelWeights, WeightFiles};
 
 use crate::TransferError;
 use crate::runtime::{Stopped, blocking};
 use crate::transport::{CallError, SharedTransport};
 use fetching::Fetches;
+use fetching::Fetching;
 use starling_protocol::codec::{DecodeError, decode, encode};
+use starling_protocol::manifest::FileList;
 use starling_protocol::manifest::{DeltaManifest, Manifest, ManifestError};
+use starling_protocol::wire::HAVE_MAX;
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, Service};
 use starling_protocol::{Hash, NodeId};
 use starling_storage::blobs;
+use starling_storage::files::{self, FilesWriter, PartialFile, SMALL_LEN_BYTES_MAX};
 use starling_storage::{Family, SharedStore, StoreError};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use transfer::Target;
 use uplink::Uplink;
+use weights::Known;
 
 /// Limit of a [`BlobCall::Have`], which reads an index.
 const HAVE_LIMIT: Duration = Duration::from_secs(5);
@@ -65,12 +73,28 @@ pub enum BlobError {
     Stopped(#[from] Stopped),
 }
 
+/// Stores `bytes` durably: as a file, or in the database if they are few.
+fn put(store: &SharedStore, bytes: &[u8]) -> Result<Manifest, StoreError> {
+    if bytes.len() as u64 <= SMALL_LEN_BYTES_MAX {
+        return blobs::put_manifest_bytes(store, bytes);
+    }
+    let manifest = Manifest::of(bytes);
+    if !files::has_file(store, &manifest)? {
+        let mut writer = FilesWriter::new(store.clone());
+        writer.begin("", manifest.len_bytes)?;
+        writer.append(bytes)?;
+        writer.finish_unlisted()?;
+    }
+    Ok(manifest)
+}
+
 #[derive(Clone)]
 pub struct Blobs {
     store: SharedStore,
     transport: SharedTransport,
     uplink: Arc<Uplink>,
     fetches: Arc<Fetches>,
+    known: Arc<Known>,
 }
 
 impl std::fmt::Debug for Blobs {
@@ -83,16 +107,24 @@ impl Blobs {
     /// Blobs in `store`, exchanged with peers through `transport`.
     #[must_use]
     pub fn new(store: SharedStore, transport: SharedTransport) -> Self {
-        Self { store, transport, uplink: Arc::default(), fetches: Arc::default() }
+        Self { store, transport, uplink: Arc::default(), fetches: Arc::default(), known: Arc::default() }
     }
 
-    /// Stores `bytes` durably as chunks and returns their manifest.
+    /// Runs `work` where it may wait for the disk.
+    async fn in_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&SharedStore) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, BlobError> {
+        let store = self.store.clone();
+        Ok(blocking(move || work(&store)).await??)
+    }
+
+    /// Stores `bytes` durably and returns their manifest.
     ///
     /// # Errors
     /// [`BlobError::Store`].
     pub async fn put(&self, bytes: Vec<u8>) -> Result<Manifest, BlobError> {
-        let store = self.store.clone();
-        Ok(blocking(move || blobs::put_manifest_bytes(&*store, &bytes)).await??)
+        self.in_store(move |store| put(store, &bytes)).await
     }
 
     /// The bytes of `manifest`: from the local store, missing chunks from `peers`. A chunk that is corrupt here goes to
@@ -103,7 +135,7 @@ impl Blobs {
     pub async fn fetch(&self, manifest: &Manifest, peers: &[NodeId]) -> Result<Vec<u8>, BlobError> {
         let mut repairs = 0;
         loop {
-            self.hold(manifest, peers).await?;
+            self.hold_bytes(manifest, peers).await?;
             let (store, m) = (self.store.clone(), manifest.clone());
             match blocking(move || blobs::read_manifest(&*store, &m)).await? {
                 Ok(Some(bytes)) => return Ok(bytes),
@@ -125,19 +157,67 @@ impl Blobs {
         }
     }
 
-    /// Makes sure that every chunk of `manifest` lies durably in the local store.
+    /// Makes sure that all that `manifest` describes lies durably in the local store.
     ///
     /// # Errors
     /// [`BlobError`], as for [`Blobs::fetch`].
     pub async fn hold(&self, manifest: &Manifest, peers: &[NodeId]) -> Result<(), BlobError> {
-        manifest.check()?;
-        let (store, m) = (self.store.clone(), manifest.clone());
-        let missing = blocking(move || blobs::missing_chunks(&*store, &m)).await??;
+        if manifest.list().is_none() {
+            return self.hold_bytes(manifest, peers).await;
+        }
+        let list = self.fetch_list(manifest, peers).await?;
+        let missing = self.missing(manifest).await?;
         if missing.is_empty() {
             return Ok(());
         }
         let fetching = self.fetches.begin(manifest, missing.len());
-        transfer::fetch_chunks(self, missing, peers, |len| fetching.came(len)).await
+        for file in list.files.values() {
+            self.hold_file(file, peers, &fetching).await?;
+        }
+        Ok(())
+    }
+
+    async fn missing(&self, manifest: &Manifest) -> Result<Vec<Hash>, BlobError> {
+        let manifest = manifest.clone();
+        self.in_store(move |store| blobs::missing_chunks(store, &manifest)).await
+    }
+
+    /// Whether all that `manifest` describes is stored here.
+    async fn is_held(&self, manifest: &Manifest) -> Result<bool, BlobError> {
+        let manifest = manifest.clone();
+        self.in_store(move |store| blobs::is_held(store, &manifest)).await
+    }
+
+    async fn hold_bytes(&self, manifest: &Manifest, peers: &[NodeId]) -> Result<(), BlobError> {
+        manifest.check()?;
+        let (missing, hash) = (self.missing(manifest).await?, manifest.hash);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let fetching = self.fetches.begin(manifest, missing.len());
+        let is_large = manifest.len_bytes > SMALL_LEN_BYTES_MAX;
+        if is_large || self.in_store(move |store| files::manifest_of(store, hash)).await?.is_some() {
+            return self.hold_file(manifest, peers, &fetching).await;
+        }
+        transfer::fetch_chunks(self, (missing, Target::Database), peers, |len| fetching.came(len)).await
+    }
+
+    /// Makes sure that the byte string of `manifest` is stored as a file.
+    async fn hold_file(&self, manifest: &Manifest, peers: &[NodeId], fetching: &Fetching) -> Result<(), BlobError> {
+        let _alone = self.known.lock(manifest.hash).await;
+        let manifest = manifest.clone();
+        let resume = move |store: &SharedStore| match files::has_file(store, &manifest)? {
+            true => Ok(None),
+            false => PartialFile::resume(store, &manifest).map(Some),
+        };
+        let Some(file) = self.in_store(resume).await? else { return Ok(()) };
+        transfer::fetch_chunks(self, (file.missing(), Target::File(file.into())), peers, |len| fetching.came(len)).await
+    }
+
+    /// The list of the files that `manifest` describes.
+    async fn fetch_list(&self, manifest: &Manifest, peers: &[NodeId]) -> Result<FileList, BlobError> {
+        let list = manifest.list().unwrap_or_else(|| manifest.clone());
+        Ok(FileList::decode(manifest, &self.fetch(&list, peers).await?)?)
     }
 
     /// What this node fetches from others now.
@@ -173,7 +253,7 @@ impl Blobs {
 
     /// Lets a new step's weights go before all else that peers fetch from here.
     pub(crate) fn prefer<'a>(&self, weights: impl IntoIterator<Item = &'a Manifest>) {
-        self.uplink.prefer(weights);
+        self.uplink.prefer(weights.into_iter().flat_map(|manifest| self.chunks_of(manifest)).collect());
     }
 
     /// Whether `request` asks for a chunk of these.
@@ -184,7 +264,7 @@ impl Blobs {
 
     /// Lets `manifest`, which nobody waits for, take a part of the line only.
     pub(crate) fn defer(&self, manifest: &Manifest) {
-        self.uplink.defer(manifest);
+        self.uplink.defer(self.chunks_of(manifest).into_iter().collect());
     }
 
     /// Bytes of all chunks that peers have fetched from here.
@@ -197,10 +277,18 @@ impl Blobs {
     /// # Errors
     /// The peer's refusal or the call's failure.
     pub async fn missing_at(&self, peer: NodeId, chunks: Vec<Hash>) -> Result<Vec<Hash>, TransferError> {
-        match self.ask(peer, &BlobCall::Have(chunks), HAVE_LIMIT).await? {
-            BlobReply::Lacks(chunks) => Ok(chunks),
-            BlobReply::Refused(peer_text) => Err(TransferError::Refused { peer_text }),
-            _ => Err(TransferError::UnexpectedReply),
+        let (mut missing, mut rest) = (Vec::new(), chunks.as_slice());
+        loop {
+            let asked;
+            (asked, rest) = rest.split_at(rest.len().min(HAVE_MAX));
+            match self.ask(peer, &BlobCall::Have(asked.to_vec()), HAVE_LIMIT).await? {
+                BlobReply::Lacks(chunks) => missing.extend(chunks),
+                BlobReply::Refused(peer_text) => return Err(TransferError::Refused { peer_text }),
+                _ => return Err(TransferError::UnexpectedReply),
+            }
+            if rest.is_empty() {
+                return Ok(missing);
+            }
         }
     }
 

@@ -1,13 +1,17 @@
 //! Answers to peers that ask for chunks.
 
+use super::BlobError;
 use super::Blobs;
+use super::transfer::{Target, fetch_chunks};
 use crate::runtime::{blocking, spawn};
 use crate::transport::InboundError;
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use starling_protocol::Hash;
 use starling_protocol::codec::encode;
+use starling_protocol::manifest::Manifest;
 use starling_protocol::wire::{BlobCall, BlobReply, HAVE_MAX};
+use starling_storage::files;
 use starling_storage::quarantine::quarantine_blob;
 use starling_storage::{StoreError, blobs};
 
@@ -73,12 +77,11 @@ impl Blobs {
             }
             Ok(Ok(None)) => BlobReply::Missing(hash),
             Ok(Err(StoreError::Corrupt { reason, .. })) => {
-                self.set_aside(hash, &reason).await;
+                let files = self.set_aside(hash, &reason).await;
                 // Another peer may have the chunk; the peer that asks does not wait for the repair.
                 let this = self.clone();
                 spawn(async move {
-                    let peers = this.transport.connected();
-                    match super::transfer::fetch_chunks(&this, vec![hash], &peers, |_| {}).await {
+                    match this.repair(hash, &files).await {
                         Ok(()) => tracing::info!(chunk = %hash.short(), "corrupt chunk replaced by a peer's"),
                         Err(e) => tracing::warn!(chunk = %hash.short(), error = %e, "corrupt chunk not replaced yet"),
                     }
@@ -90,12 +93,26 @@ impl Blobs {
         }
     }
 
-    /// Moves a corrupt chunk to quarantine.
-    pub(super) async fn set_aside(&self, hash: Hash, reason: &str) {
+    /// Moves a corrupt chunk to quarantine, or marks the files in which it is corrupt. Returns those.
+    pub(super) async fn set_aside(&self, hash: Hash, reason: &str) -> Vec<Manifest> {
         tracing::error!(chunk = %hash.short(), %reason, "a stored chunk is corrupt: quarantined");
-        let store = self.store.clone();
-        if let Ok(Err(e)) = blocking(move || quarantine_blob(&*store, hash)).await {
-            tracing::error!(chunk = %hash.short(), error = %e, "cannot quarantine it");
+        let marked = self.in_store(move |store| {
+            quarantine_blob(store, hash)?;
+            files::mark_files_with(store, hash)
+        });
+        let failed = |e: &BlobError| tracing::error!(chunk = %hash.short(), error = %e, "cannot quarantine it");
+        marked.await.inspect_err(failed).unwrap_or_default()
+    }
+
+    /// Fetches a corrupt chunk again, into its `files` or else into the database.
+    async fn repair(&self, chunk: Hash, files: &[Manifest]) -> Result<(), BlobError> {
+        let peers = self.transport.connected();
+        if files.is_empty() {
+            return fetch_chunks(self, (vec![chunk], Target::Database), &peers, |_| {}).await;
         }
+        for file in files {
+            self.hold(file, &peers).await?;
+        }
+        Ok(())
     }
 }

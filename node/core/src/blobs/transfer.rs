@@ -9,19 +9,15 @@ use starling_protocol::codec::{decode, encode};
 use starling_protocol::transfer::{Outcome, Transfer};
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, Service};
 use starling_protocol::{Hash, NodeId, Timestamp};
-use starling_storage::blobs::{put_new_blobs, put_unsettled_blobs, settle_blobs};
-use starling_storage::{Batch, Durability, SharedStore, Store, StoreError};
+use starling_storage::blobs::put_new_blobs;
+use starling_storage::files::PartialFile;
+use starling_storage::{Batch, Durability, Store, StoreError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Chunks in one write: 8 MiB in one batch, which RocksDB keeps in memory until it is in a file.
+/// Chunks in one write: 8 MiB.
 const CHUNKS_PER_WRITE: usize = 8;
-/// Up to this many chunks go through the store's log, with one sync; more go past it, which costs several syncs and
-/// writes the chunks once.
-const CHUNKS_LOGGED_MAX: usize = 16;
-/// Chunks past the log after which all written ones are made durable: a transfer that is broken off has to fetch these
-/// again, at most.
-const CHUNKS_PER_SETTLING: usize = 64;
 /// Chunks that came and are not written yet; no more are asked for beyond. With those in flight and in the write, a
 /// transfer takes (32 + 32 + 8) × 1 MiB = 72 MiB at most.
 const UNWRITTEN_MAX: usize = 32;
@@ -36,22 +32,44 @@ struct PeerResponse {
     message: Option<String>,
 }
 
+/// Where fetched chunks go.
+#[derive(Clone, Debug)]
+pub(super) enum Target {
+    Database,
+    File(Arc<PartialFile>),
+}
+
+impl Target {
+    fn write(&self, store: &dyn Store, chunks: &[(Hash, Bytes)]) -> Result<(), StoreError> {
+        match self {
+            Self::Database => put_new_blobs(store, chunks, Durability::Buffered),
+            Self::File(file) => chunks.iter().try_for_each(|(hash, bytes)| file.write(store, *hash, bytes)),
+        }
+    }
+
+    /// Makes what was written durable.
+    fn finish(&self, store: &dyn Store) -> Result<(), StoreError> {
+        match self {
+            // The log orders all writes: one sync makes the buffered ones before it durable.
+            Self::Database => store.write(Batch::new(), Durability::Synced),
+            Self::File(file) => file.finish(store),
+        }
+    }
+}
+
 /// Fetches `missing` from `peers` and stores them durably. `came` hears the length of each chunk.
 ///
-/// After an error the chunks that came stay stored; after a drop all but the last 64 MiB do.
+/// After an error or a drop, the chunks that were written need not be fetched again.
 pub(super) async fn fetch_chunks(
     blobs: &Blobs,
-    missing: Vec<Hash>,
+    (missing, target): (Vec<Hash>, Target),
     peers: &[NodeId],
     came: impl Fn(usize) + Send,
 ) -> Result<(), BlobError> {
     let local = blobs.transport.local();
-    let logged = missing.len() <= CHUNKS_LOGGED_MAX;
     let mut transfer = Transfer::new(missing, peers.iter().copied().filter(|p| *p != local));
     let mut asked = FuturesUnordered::new();
     let mut unwritten: Vec<(Hash, Bytes)> = Vec::new();
-    // Chunks that are written but not listed as stored yet: see `settle_blobs`.
-    let mut unsettled: Vec<(Hash, u64)> = Vec::new();
     let mut writing: Option<BoxFuture<'static, Result<Result<(), StoreError>, Stopped>>> = None;
     let mut tried = String::new();
     let started = Instant::now();
@@ -64,13 +82,8 @@ pub(super) async fn fetch_chunks(
         }
         if writing.is_none() && !unwritten.is_empty() {
             let part: Vec<_> = unwritten.drain(..unwritten.len().min(CHUNKS_PER_WRITE)).collect();
-            writing = Some(if logged {
-                write_logged(blobs.store.clone(), part)
-            } else {
-                unsettled.extend(part.iter().map(|(hash, bytes)| (*hash, bytes.len() as u64)));
-                let full = unsettled.len() >= CHUNKS_PER_SETTLING;
-                write(blobs.store.clone(), part, if full { std::mem::take(&mut unsettled) } else { Vec::new() })
-            });
+            let (store, target) = (blobs.store.clone(), target.clone());
+            writing = Some(Box::pin(blocking(move || target.write(&store, &part))));
         }
         if writing.is_none() && (transfer.is_done() || transfer.in_flight() == 0) {
             break;
@@ -109,15 +122,8 @@ pub(super) async fn fetch_chunks(
             () = overdue => {}
         }
     }
-    if logged {
-        // The log orders all writes: one sync makes the buffered ones before it durable.
-        let store = blobs.store.clone();
-        blocking(move || store.write(Batch::new(), Durability::Synced)).await??;
-    } else {
-        write(blobs.store.clone(), Vec::new(), unsettled).await??;
-    }
     match transfer.a_missing_chunk() {
-        None => Ok(()),
+        None => blobs.in_store(move |store| target.finish(store)).await,
         Some(chunk) => {
             if tried.is_empty() {
                 "no peer known that could have it".clone_into(&mut tried);
@@ -125,27 +131,6 @@ pub(super) async fn fetch_chunks(
             Err(BlobError::Unavailable { chunk, tried })
         }
     }
-}
-
-fn write_logged(
-    store: SharedStore,
-    part: Vec<(Hash, Bytes)>,
-) -> BoxFuture<'static, Result<Result<(), StoreError>, Stopped>> {
-    Box::pin(blocking(move || put_new_blobs(&*store, &part, Durability::Buffered)))
-}
-
-/// Writes `part` past the log, then makes `settled` durable, if there is any.
-fn write(
-    store: SharedStore,
-    part: Vec<(Hash, Bytes)>,
-    settled: Vec<(Hash, u64)>,
-) -> BoxFuture<'static, Result<Result<(), StoreError>, Stopped>> {
-    Box::pin(blocking(move || {
-        if !part.is_empty() {
-            put_unsettled_blobs(&*store, &part)?;
-        }
-        if settled.is_empty() { Ok(()) } else { settle_blobs(&*store, &settled) }
-    }))
 }
 
 async fn get(blobs: &Blobs, peer: NodeId, chunk: Hash, limit: Duration) -> PeerResponse {

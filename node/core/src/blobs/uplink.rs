@@ -75,10 +75,9 @@ impl Uplink {
         self.0.lock()
     }
 
-    /// Lets the chunks of `manifests`, a new step's weights, go before all others.
-    pub(super) fn prefer<'a>(&self, manifests: impl IntoIterator<Item = &'a Manifest>) {
+    /// Lets the chunks of a new step's weights go before all others.
+    pub(super) fn prefer(&self, chunks: BTreeSet<Hash>) {
         let mut state = self.lock();
-        let chunks: BTreeSet<Hash> = manifests.into_iter().flat_map(|m| m.chunks.iter().copied()).collect();
         if state.first.back().is_some_and(|newest| chunks.is_subset(newest)) {
             return;
         }
@@ -93,9 +92,9 @@ impl Uplink {
         self.lock().goes_first(chunk)
     }
 
-    /// Lets the chunks of `manifest`, which nobody waits for, leave with pauses; those of an earlier one no longer do.
-    pub(super) fn defer(&self, manifest: &Manifest) {
-        self.lock().last = manifest.chunks.iter().copied().collect();
+    /// Lets chunks that nobody waits for leave with pauses; those of an earlier call no longer do.
+    pub(super) fn defer(&self, chunks: BTreeSet<Hash>) {
+        self.lock().last = chunks;
     }
 
     /// Returns when `chunk` may leave.
@@ -168,8 +167,8 @@ mod tests {
     async fn weights_go_first_and_others_wait_while_they_are_likely_on_the_line() {
         let uplink = Uplink::default();
         let (weights, other, state) = (manifest(1), manifest(2), manifest(3));
-        uplink.prefer([&weights]);
-        uplink.defer(&state);
+        uplink.prefer(weights.chunks.iter().copied().collect());
+        uplink.defer(state.chunks.iter().copied().collect());
         uplink.note_given(10 << 20);
         uplink.note_copied(&weights, 0, Duration::from_secs(10));
         for chunk in [other.chunks[0], other.chunks[0], state.chunks[0]] {
@@ -184,7 +183,7 @@ mod tests {
             uplink.turn(weights.chunks[0]).await;
         }
         assert_eq!(waited(&uplink, other.chunks[0]).await, PATIENCE, "and nobody waits for ever");
-        uplink.prefer([&other]);
+        uplink.prefer(other.chunks.iter().copied().collect());
         assert_eq!(waited(&uplink, other.chunks[0]).await, Duration::ZERO);
     }
 
@@ -193,7 +192,7 @@ mod tests {
         let uplink = Uplink::default();
         assert_eq!(uplink.limit(125_000), Duration::from_secs(1), "1 Mbit/s until it is known");
         let (weights, other) = (manifest(1), manifest(2));
-        uplink.prefer([&weights]);
+        uplink.prefer(weights.chunks.iter().copied().collect());
         uplink.note_given(1000);
         uplink.note_copied(&weights, 0, Duration::from_secs(60));
         uplink.note_given(10_000_000);

@@ -1,5 +1,6 @@
 //! The error of engines and trainers.
 
+use starling_engine::memory::Shortage;
 use starling_engine::{CheckpointError, EngineError, TrainError};
 use std::sync::Arc;
 
@@ -14,6 +15,12 @@ pub enum ComputeError {
     /// The trainer failed at `part` of its start or of a step.
     #[error("{part}: {cause}")]
     Train { part: &'static str, cause: TrainError },
+    /// The device's memory does not hold the model, or its trainer.
+    #[error("it {0}")]
+    Memory(Box<Shortage>),
+    /// A file changed while it was read.
+    #[error(transparent)]
+    File(std::io::Error),
     /// The engine refused or failed.
     #[error(transparent)]
     Engine(#[from] EngineError),

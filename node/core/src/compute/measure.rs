@@ -2,9 +2,13 @@
 //! compare.
 
 use super::{Compute, ComputeError, DevicePermit, StepInput, TrainerStart, TrainingMemory};
+use super::{ModelSize, StandIn};
+use crate::blobs::ModelWeights;
+use crate::runtime::blocking;
 use starling_engine::Sample;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::Fitness;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -30,11 +34,11 @@ fn batch() -> Vec<Sample> {
 }
 
 /// The fitness of the device for training the model as `wanted`. Holds a trainer for the time of two steps; the first
-/// one loads and warms up, the second one counts.
+/// one loads and warms up, the second one counts. A large model is measured by a small one, and its size.
 pub(crate) async fn measure(
-    compute: &dyn Compute,
+    compute: &Arc<dyn Compute>,
     config: &[u8],
-    weights: Vec<u8>,
+    weights: ModelWeights,
     wanted: &TrainerSpec,
     place: Option<DevicePermit>,
 ) -> Fitness {
@@ -45,7 +49,8 @@ pub(crate) async fn measure(
         gradient_checkpointing: wanted.gradient_checkpointing,
         ..usual.clone()
     };
-    let room = |spec: &TrainerSpec| compute.training_memory(config, spec).map(TrainingMemory::fits);
+    let size = ModelSize { config, weights_len_bytes: weights.base.manifest.len_bytes };
+    let room = |spec: &TrainerSpec| compute.training_memory(size, spec).map(TrainingMemory::fits);
     let spec = match (room(wanted), room(&usual)) {
         (Ok(false), _) => return Fitness::TooSmall,
         (Ok(true), Ok(true)) => usual,
@@ -55,10 +60,14 @@ pub(crate) async fn measure(
             return Fitness::Unknown;
         }
     };
-    let start = TrainerStart { weights, place, ..TrainerStart::default() };
-    match timeout(LIMIT, time_step(compute, config, start, &spec)).await {
+    let (maker, whole) = (compute.clone(), config.to_vec());
+    let made = blocking(move || maker.stand_in(&whole)).await.ok().flatten();
+    let StandIn { config, weights, share } =
+        made.unwrap_or_else(|| StandIn { config: config.to_vec(), weights: weights.base.into(), share: 1.0 });
+    let start = TrainerStart { weights, optimizer_state: None, reference: None, seed: 0, place };
+    match timeout(LIMIT, time_step(&**compute, &config, start, &spec)).await {
         Ok(Ok(took)) => {
-            let tokens_per_s = f64::from(SEQUENCES * TOKENS) / took.as_secs_f64().max(1e-6);
+            let tokens_per_s = share * f64::from(SEQUENCES * TOKENS) / took.as_secs_f64().max(1e-6);
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a cast of floats saturates")]
             let tokens_per_s = (tokens_per_s.round() as u32).max(1);
             Fitness::Trains { tokens_per_s }
@@ -81,7 +90,7 @@ async fn time_step(
     spec: &TrainerSpec,
 ) -> Result<Duration, ComputeError> {
     let trainer = compute.start_trainer(config, start, spec)?;
-    let input = || StepInput { samples: batch(), learning_rate: spec.learning_rate, with_optimizer_state: false };
+    let input = || StepInput { samples: batch(), learning_rate: spec.learning_rate };
     trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;
     let begun = Instant::now();
     trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;

@@ -6,13 +6,16 @@
 mod error;
 mod local;
 mod measure;
+mod trainer_thread;
 
+use crate::blobs::{ModelWeights, WeightFiles};
 use starling_engine::device::UnusedGpu;
 use starling_engine::{
     EngineError, GenerateRequest, InferenceStats, Sample, ScoreRequest, ScoreSink, StepReport, TokenSink,
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::job::TrainerSpec;
+use starling_storage::files::FilesWriter;
 use std::any::Any;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -23,7 +26,7 @@ pub(crate) use measure::measure;
 
 /// A node's devices.
 pub trait Compute: Send + Sync + 'static {
-    /// Starts an engine for a model: its `config.json`, and weights as safetensors. Computes for a while: call it
+    /// Starts an engine for a model: its `config.json`, and its weights. Computes for a while: call it
     /// through [`crate::runtime::blocking`].
     ///
     /// # Errors
@@ -31,7 +34,7 @@ pub trait Compute: Send + Sync + 'static {
     fn start_engine(
         &self,
         config: &[u8],
-        weights: &[u8],
+        weights: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError>;
 
@@ -51,12 +54,50 @@ pub trait Compute: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the configuration is wrong.
-    fn training_memory(&self, config: &[u8], spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError>;
+    fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError>;
+
+    /// Refuses a model that this device cannot serve beside `others_bytes` of other models, or cannot train by
+    /// `trainer`. Cheap, and asked before the weights are fetched.
+    ///
+    /// # Errors
+    /// An unknown architecture, or [`ComputeError::Memory`] with both numbers and what would help.
+    fn check_fit(
+        &self,
+        _model: ModelSize<'_>,
+        _trainer: Option<&TrainerSpec>,
+        _others_bytes: u64,
+    ) -> Result<(), ComputeError> {
+        Ok(())
+    }
+
+    /// A small model to measure the device with in place of a large one.
+    fn stand_in(&self, _config: &[u8]) -> Option<StandIn> {
+        None
+    }
 
     /// The GPU of this machine that is not used, if there is one.
     fn unused_gpu(&self) -> Option<UnusedGpu> {
         None
     }
+}
+
+/// What the memory of a model follows from.
+#[derive(Clone, Copy, Debug)]
+pub struct ModelSize<'a> {
+    /// Its `config.json`.
+    pub config: &'a [u8],
+    /// Length of the files of its weights, which tells their precision.
+    pub weights_len_bytes: u64,
+}
+
+/// A small model of the same architecture as a large one.
+#[derive(Clone, Debug)]
+pub struct StandIn {
+    /// Its `config.json`.
+    pub config: Vec<u8>,
+    pub weights: ModelWeights,
+    /// Its parameters as a share of the large model's.
+    pub share: f64,
 }
 
 /// Memory of a device against what a trainer takes of it, in bytes.
@@ -82,17 +123,15 @@ impl TrainingMemory {
     }
 }
 
-/// The start of a trainer; weights and moments as safetensors.
-#[derive(Clone, Debug, Default)]
+/// The start of a trainer.
+#[derive(Clone, Debug)]
 pub struct TrainerStart {
-    /// The current weights; empty if `adapters` make them.
-    pub weights: Vec<u8>,
-    /// The job's adapters as its last step published them, which lie on `reference`.
-    pub adapters: Option<Vec<u8>>,
+    /// The current weights: for a job with adapters, their base, and the adapters of its last step if it has made one.
+    pub weights: ModelWeights,
     /// The optimizer's moments, if there are any, perhaps from some steps earlier; with adapters, those too, unrounded.
-    pub optimizer_state: Option<Vec<u8>>,
-    /// The weights that the job started from, where its algorithm compares with them or its adapters lie on them.
-    pub reference: Option<Vec<u8>>,
+    pub optimizer_state: Option<Arc<WeightFiles>>,
+    /// The weights that the job started from, where its algorithm compares with them.
+    pub reference: Option<Arc<WeightFiles>>,
     /// Seed of fresh adapters.
     pub seed: u64,
     /// Held until the trainer's memory is free.
@@ -110,8 +149,6 @@ pub struct StepInput {
     pub samples: Vec<Sample>,
     /// The learning rate that the schedule gives for this step.
     pub learning_rate: f64,
-    /// Whether the optimizer's moments after the step are wanted.
-    pub with_optimizer_state: bool,
 }
 
 /// Samples from one model. It stops when the last handle drops; running requests end with an error.
@@ -128,11 +165,11 @@ pub trait Engine: Send + Sync {
     fn score(&self, _request: ScoreRequest, _sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
         Err(EngineError::Internal { what: "this engine does not score".into() })
     }
-    /// Replaces the weights (safetensors) between two steps. Computes for a while.
+    /// Replaces the weights between two steps. Computes for a while.
     ///
     /// # Errors
     /// When the weights do not fit; nothing changes then.
-    fn swap_weights(&self, weights: &[u8], version: PolicyVersion) -> Result<(), ComputeError>;
+    fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError>;
     /// Whether its device is gone: then it answers nothing any more, and a new engine computes on what is left.
     fn has_failed(&self) -> bool {
         false
@@ -141,6 +178,11 @@ pub trait Engine: Send + Sync {
     fn numeric_class(&self) -> &str {
         ""
     }
+    /// Memory that its weights take, in bytes.
+    fn weights_bytes(&self) -> u64 {
+        0
+    }
+
     /// Sequences that run or wait.
     fn queue(&self) -> usize;
     /// Figures for people and plots. An engine may lack them.
@@ -153,17 +195,24 @@ pub trait Engine: Send + Sync {
 pub trait StepTrainer: Send + Sync {
     /// Begins a step.
     fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>>;
+
+    /// Writes `part` as the steps so far have left it, and gives the writer back. A step that is begun meanwhile waits.
+    fn save(&self, part: Saved, writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>>;
+}
+
+/// What a trainer writes as files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Saved {
+    /// All weights as they are published, by a job without adapters.
+    Weights,
+    OptimizerState,
 }
 
 /// Output of one step.
 #[derive(Clone, Debug)]
 pub struct Stepped {
-    /// The new weights, as safetensors.
-    pub weights: Vec<u8>,
-    /// The adapters that make them on the job's first weights, if the job trains adapters: published in their place.
+    /// The adapters as they are published, if the job trains adapters.
     pub adapters: Option<Vec<u8>>,
-    /// The optimizer's moments as safetensors, if asked for.
-    pub optimizer_state: Option<Vec<u8>>,
-    /// Loss and its like.
+    /// Loss and its like, and whether the weights have changed.
     pub report: StepReport,
 }

@@ -1,6 +1,7 @@
 //! One group's part of the store, and the threads on which it is used.
 
 use parking_lot::Mutex;
+use starling_storage::optimizer_states;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -192,6 +193,11 @@ impl Disk {
         self.log.put_meta_in(batch, RaftMeta::Lineage, &encode(lineage));
     }
 
+    /// Notes an optimizer state for the collector, which deletes it once it is superseded.
+    pub(super) fn note_optimizer_state(&self, version: PolicyVersion, state: &Manifest) -> io::Result<()> {
+        self.write(|log| optimizer_states::note(log.store(), log.group(), version, state))
+    }
+
     /// Opens a new branch from the applied state and the log behind it, with `opener` as its only member, in one write.
     /// `known` is the greatest generation that the opener heard of. Log ids go on growing, so that whoever joins gets a
     /// snapshot.
@@ -275,8 +281,7 @@ impl Disk {
         taken_over: &[StepCommitted],
     ) -> io::Result<Vec<StepCommitted>> {
         let store = self.log.store();
-        let lies_here =
-            |m: &Manifest| blobs::missing_chunks(store, m).map(|missing| missing.is_empty()).map_err(failed);
+        let lies_here = |m: &Manifest| blobs::is_held(store, m).map_err(failed);
         let can_be_made = |d: &DeltaManifest| Ok::<_, io::Error>(lies_here(&d.base)? && lies_here(&d.patch)?);
         let step_to = |version: PolicyVersion| match taken_over.iter().find(|s| s.version == version) {
             Some(step) => Ok(Some(step.clone())),

@@ -17,7 +17,7 @@ use super::group::Group;
 use super::groups::Groups;
 use super::type_config::LogPayload;
 
-/// Longest entry: with the log's frame it must fit a call. A manifest of 64 Ki chunks takes 2 MiB.
+/// Longest entry: with the log's frame it must fit a call. The manifest of a single file of 64 GiB takes 2 MiB.
 const ENTRY_LEN_BYTES_MAX: usize = 4 << 20;
 
 impl Groups {
@@ -84,12 +84,16 @@ impl Groups {
             ControlEntry::JobSubmitted { spec, .. } => Ok(spec.validate()?),
             ControlEntry::Decided(decision) => self.check_decision(from, group, decision),
             // These cannot be undone.
-            ControlEntry::ModelMoved { .. } | ControlEntry::ModelDropped => {
+            ControlEntry::ModelMoved { .. } | ControlEntry::ModelDropped | ControlEntry::ModelUpgraded => {
                 if from == self.node || state.may_deploy(from) || planted::has(Bug::TrustEverybody) {
                     return Ok(());
                 }
                 let why = ProposalRefusal::DeployersOnly;
-                let action = if *entry == ControlEntry::ModelDropped { Action::DropModel } else { Action::MoveModel };
+                let action = match entry {
+                    ControlEntry::ModelDropped => Action::DropModel,
+                    ControlEntry::ModelUpgraded => Action::UpgradeModel,
+                    _ => Action::MoveModel,
+                };
                 self.authorization.refuse(from, action.describe(model.as_str()), &why, self.membership.now());
                 Err(why)
             }

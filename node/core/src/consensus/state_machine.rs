@@ -129,8 +129,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         Ok(()) => Arc::make_mut(&mut self.state).apply(term, &payload.0),
                         Err(forged) => Applied::Refused(forged),
                     };
-                    if let (Applied::Yes, ControlEntry::StepCommitted(step)) = (&answer, payload.0.into_inner()) {
-                        steps.push((*step, term));
+                    match (&answer, payload.0.into_inner()) {
+                        (Applied::Yes, ControlEntry::StepCommitted(step)) => steps.push((*step, term)),
+                        (_, ControlEntry::OptimizerStateKept { version, state, .. }) => {
+                            self.disk.run(move |d| d.note_optimizer_state(version, &state)).await?;
+                        }
+                        _ => {}
                     }
                     answer
                 }

@@ -26,6 +26,7 @@ impl fmt::Display for LogPayload {
             ControlEntry::EvaluationCompleted(e) => write!(f, "evaluation {:?} of version {}", e.phase, e.version),
             ControlEntry::ModelMoved { servers } => write!(f, "the model moves to {} servers", servers.len()),
             ControlEntry::ModelDropped => f.write_str("the model is dropped"),
+            ControlEntry::ModelUpgraded => f.write_str("the model is upgraded"),
             ControlEntry::Newer => f.write_str("an entry of a newer release"),
             ControlEntry::JobEnded { job, end } => write!(f, "job {job} ended: {end:?}"),
             ControlEntry::AgentOrdered(signed) => write!(f, "deployments changed by {}", signed.by()),

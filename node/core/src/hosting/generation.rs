@@ -42,8 +42,7 @@ impl Hosting {
             },
             false => None,
         };
-        let hosted =
-            self.get(&req.model).ok_or_else(|| refuse(true, format!("model {} is not served here yet", req.model)))?;
+        let hosted = self.get(&req.model).ok_or_else(|| refuse(true, self.not_served(&req.model)))?;
         let constraint = hosted.constraints.of(&req, &self.blobs).await?;
         let draw = req.draw(hosted.engine.numeric_class().to_owned());
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);

@@ -44,7 +44,7 @@ impl Hosting {
         if from > tokens.len() {
             return Err(refused(false, format!("field `from`: expected at most {}, got {from}", tokens.len())));
         }
-        let hosted = self.get(model).ok_or_else(|| refused(true, format!("model {model} is not served here yet")))?;
+        let hosted = self.get(model).ok_or_else(|| refused(true, self.not_served(model)))?;
         let (done, scores) = oneshot::channel();
         hosted
             .engine

@@ -17,6 +17,7 @@ mod claims;
 mod errors;
 mod intake;
 mod judging;
+mod loading;
 mod optimizer_state;
 mod partners;
 mod placing;

@@ -3,40 +3,79 @@
 //!
 //! One copy is on its way at a time, and the next is made of the first step after it that is due. So the newest whole
 //! copy is behind by the steps between two copies and by those that were made meanwhile, [`BEHIND_MAX`] at most.
+//! A paced job never waits, and makes copies as often as their cost allows.
 
 use super::Leader;
 use super::errors::TermError;
 use super::placing::place_on_second;
 use crate::TransferError;
+use crate::compute::ComputeError;
 use crate::runtime::spawn;
+use parking_lot::Mutex;
+use starling_protocol::JobId;
 use starling_protocol::control::{Applied, ControlEntry, ModelState};
+use starling_protocol::manifest::Layout;
 use starling_protocol::words::count;
 use starling_protocol::{NodeId, PolicyVersion, Term};
+use starling_storage::files::FilesWriter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Most steps that are made while a copy is on its way; the next one waits for its end. AdamW's second moments
 /// remember a hundred steps and more, so a leader that starts with moments of so many steps ago soon has its own.
 pub(super) const BEHIND_MAX: u64 = 32;
 
-/// Whether a copy is on its way.
+/// A paced job trains so many times as long as a copy took before it makes the next one. That is twice what keeps copies
+/// within a tenth of its time, since the next one may be slower.
+const PAUSE_PER_COPY: u32 = 20;
+
+/// A state is so many times as long as the bf16 weights or adapters of its step: f32 values and two moments.
+const STATE_PER_WEIGHTS: u32 = 6;
+
+/// The state of a leader's copies.
 #[derive(Debug, Default)]
-pub(super) struct Copying(AtomicBool);
+pub(super) struct Copying {
+    is_on: AtomicBool,
+    /// The time before which a paced job makes no copy.
+    not_before: Mutex<Option<(JobId, Instant)>>,
+}
 
 impl Copying {
     fn is_on(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.is_on.load(Ordering::Relaxed)
+    }
+
+    /// Estimates the time of a job's first copy from that of publishing a step.
+    pub(super) fn expect(&self, job: JobId, publishing: Duration) {
+        let mut not_before = self.not_before.lock();
+        if not_before.is_none_or(|(of, _)| of != job) {
+            *not_before = Some((job, Instant::now() + publishing * STATE_PER_WEIGHTS * PAUSE_PER_COPY));
+        }
+    }
+
+    /// Notes the end of a copy.
+    fn note_ended(&self, took: Duration) {
+        if let Some((_, not_before)) = &mut *self.not_before.lock() {
+            *not_before = Instant::now() + took * PAUSE_PER_COPY;
+        }
+        self.is_on.store(false, Ordering::Relaxed);
     }
 
     /// Whether the state after the running job's step to `next` is to be copied.
     pub(super) fn is_due(&self, next: PolicyVersion, state: &ModelState) -> bool {
         let is_due = |(every, kept): (u64, u64)| every > 0 && next.steps() / every > kept / every;
-        !self.is_on() && kept(state).is_some_and(is_due)
+        let is_paced = state.running_job().is_some_and(|job| job.spec.optimizer_state_paced);
+        let is_early = is_paced && self.not_before.lock().is_some_and(|(_, at)| Instant::now() < at);
+        !self.is_on() && !is_early && kept(state).is_some_and(is_due)
     }
 
     /// The reason why the next step has to wait, if the copies are too far behind.
     pub(super) fn holds_up(&self, state: &ModelState) -> Option<String> {
-        let (every, kept) = kept(state).filter(|_| self.is_on())?;
+        let is_paced = state.running_job()?.spec.optimizer_state_paced;
+        let (every, kept) = kept(state).filter(|_| self.is_on() && !is_paced)?;
         let behind = state.version.steps().saturating_sub(kept);
         (behind >= every + BEHIND_MAX).then(|| {
             let steps = count(behind, "step");
@@ -55,25 +94,33 @@ fn kept(state: &ModelState) -> Option<(u64, u64)> {
 }
 
 /// Ends with the copy, whatever becomes of it.
-struct OnItsWay(Arc<Leader>);
+struct OnItsWay(Arc<Leader>, Instant);
 
 impl Drop for OnItsWay {
     fn drop(&mut self) {
-        self.0.copying.0.store(false, Ordering::Relaxed);
+        self.0.copying.note_ended(self.1.elapsed());
     }
 }
 
+/// The state while the trainer writes it.
+type Written = oneshot::Receiver<Result<FilesWriter, ComputeError>>;
+
 impl Leader {
     /// Copies the state after `version`, a committed step, to a second node and tells the log. Returns at once.
-    pub(super) fn copy_state(self: &Arc<Self>, term: Term, version: PolicyVersion, state: Vec<u8>) {
-        self.copying.0.store(true, Ordering::Relaxed);
-        let on_its_way = OnItsWay(self.clone());
+    pub(super) fn copy_state(
+        self: &Arc<Self>,
+        (term, version): (Term, PolicyVersion),
+        written: Written,
+        layout: Layout,
+    ) {
+        self.copying.is_on.store(true, Ordering::Relaxed);
+        let on_its_way = OnItsWay(self.clone(), Instant::now());
         drop(spawn(async move {
             let leader = &on_its_way.0;
             let copied = tokio::select! {
                 biased;
                 () = leader.context.shutdown.cancelled() => return,
-                copied = copy(leader, term, version, state) => copied,
+                copied = copy(leader, (term, version), written, layout) => copied,
             };
             if let Err(why) = copied {
                 tracing::warn!(model = %leader.model, %version, %why, "the optimizer's state was not kept");
@@ -86,9 +133,15 @@ impl Leader {
     }
 }
 
-async fn copy(leader: &Leader, term: Term, version: PolicyVersion, state: Vec<u8>) -> Result<(), TermError> {
+async fn copy(
+    leader: &Leader,
+    (term, version): (Term, PolicyVersion),
+    written: Written,
+    layout: Layout,
+) -> Result<(), TermError> {
     let services = &leader.context.services;
-    let state = services.blobs.put(state).await?;
+    let written = written.await.map_err(|_gone| TermError::TrainerEnded)?.map_err(TermError::TrainerFails)?;
+    let state = services.blobs.finish(written, layout).await?;
     services.blobs.defer(&state);
     let refused = |peer: NodeId, why: TransferError| {
         tracing::info!(peer = %peer.short(), %why, "a holder did not take the optimizer's state");
@@ -129,7 +182,7 @@ mod tests {
             if let Some((version, _)) = on_its_way.take_if(|(_, since)| *since + takes <= now) {
                 let kept = ControlEntry::OptimizerStateKept { version, state: Manifest::of(b""), holders: Vec::new() };
                 assert_eq!(state.apply(Term(1), &kept), Applied::Yes);
-                copying.0.store(false, Ordering::Relaxed);
+                copying.is_on.store(false, Ordering::Relaxed);
             }
             if copying.holds_up(&state).is_some() {
                 waited += 1;
@@ -137,7 +190,7 @@ mod tests {
             }
             let next = PolicyVersion(state.version.0 + 1);
             if copying.is_due(next, &state) {
-                copying.0.store(true, Ordering::Relaxed);
+                copying.is_on.store(true, Ordering::Relaxed);
                 on_its_way = Some((next, now));
             }
             state.version = next;
@@ -145,6 +198,29 @@ mod tests {
             behind = behind.max(next.0 - state.optimizer_state.as_ref().map_or(0, |(version, _)| version.0));
         }
         (behind, waited)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn copies_of_a_paced_job_take_at_most_a_tenth_of_its_time() {
+        let second = Duration::from_secs(1);
+        for (step, copy) in [(1, 6), (20, 6), (2, 12), (600, 6)] {
+            let mut state = ModelState { model: ModelName::new("m").ok(), ..ModelState::default() };
+            let spec = JobSpec { optimizer_state_paced: true, ..job(ModelName::new("m").unwrap()) };
+            let job = JobId([1; 16]);
+            state.apply(Term(1), &ControlEntry::JobSubmitted { job, spec: Box::new(spec), at: Timestamp(0) });
+            let (copying, begun, mut copies) = (Copying::default(), Instant::now(), 0);
+            for version in 1..=500 {
+                tokio::time::advance(step * second).await;
+                copying.expect(job, second);
+                if copying.is_due(PolicyVersion(version), &state) {
+                    tokio::time::advance(copy * second).await;
+                    copying.note_ended(copy * second);
+                    copies += 1;
+                }
+                assert!(copies * copy * second <= begun.elapsed() / 10, "steps of {step} s, copies of {copy} s");
+            }
+            assert!(copies * copy * second >= (begun.elapsed() / 40).min(499 * copy * second), "{copies} copies");
+        }
     }
 
     #[test]

@@ -37,9 +37,12 @@ pub(super) async fn place_on_second(
     let local = services.node();
     let key = manifests.first().ok_or(TermError::NothingToPlace)?.hash;
     while goes_on() {
-        let others = services.invited.takers_for(model).into_iter().filter(|n| *n != local);
+        let can_hold = |n: &NodeId| manifests.iter().all(|m| services.invited.knows(*n, m.layout()));
+        let others = services.invited.takers_for(model).into_iter().filter(|n| *n != local && can_hold(n));
         let mut order = starling_protocol::placement::holders(key, others, usize::MAX);
-        order.sort_by_key(|n| !preferred.contains(n));
+        // Only members of the group learn when these are superseded, and delete them.
+        let members = [services.groups.voters(model), services.groups.learners(model)].concat();
+        order.sort_by_key(|n| (!preferred.contains(n), !members.contains(n)));
         // One without a connection may be gone and not missed yet: it is asked last.
         let (near, far): (Vec<_>, Vec<_>) = order.into_iter().partition(|n| services.transport.is_connected(*n));
         let order = [near, far].concat();

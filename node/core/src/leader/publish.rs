@@ -1,40 +1,61 @@
 //! What a step publishes: whole weights with the difference to the former ones, or adapters on the job's first ones.
 
-use crate::blobs::{BlobError, Blobs};
-use crate::runtime::blocking;
-use starling_protocol::manifest::{DeltaManifest, Manifest};
+use crate::blobs::{BlobError, Blobs, WeightFiles};
+use starling_protocol::manifest::{DeltaManifest, Layout, Manifest};
+use starling_storage::files::FilesWriter;
+use std::sync::Arc;
 
-/// New weights, as the log will name them.
+/// The weights of a version, as the log names them.
+#[derive(Clone, Debug)]
 pub(super) struct Published {
     pub(super) weights: Manifest,
     /// The way to them from others.
     pub(super) delta: Option<DeltaManifest>,
-    /// What a second node must hold before the step may commit.
-    pub(super) needed: Vec<Manifest>,
-    /// A shorter way to the first of `needed`, for a node that has its base.
-    pub(super) shortcut: Option<DeltaManifest>,
+    /// Whether the delta brings adapters, and nobody stores `weights`.
+    pub(super) has_adapters: bool,
 }
 
 impl Published {
-    /// Stores `weights`, a step's whole ones, and the difference to the `former` ones.
-    pub(super) async fn whole(blobs: &Blobs, weights: Vec<u8>, former: &Manifest) -> Result<Self, BlobError> {
-        let bytes = weights.clone();
-        // Written at the same time, so that they share their syncs.
-        let (weights, delta) = futures::try_join!(blobs.put(weights), blobs.put_delta(former, bytes))?;
-        Ok(Self { needed: vec![weights.clone()], weights, shortcut: delta.clone(), delta })
+    /// Whole weights that are stored already.
+    pub(super) fn stored(weights: Manifest) -> Self {
+        Self { weights, delta: None, has_adapters: false }
     }
 
-    /// Stores `adapters`, which make `weights` on `base`, the job's first ones. The weights themselves are stored
-    /// nowhere.
+    /// Stores a step's whole weights, and the difference to the `former` ones if another node may have those.
+    pub(super) async fn whole(
+        blobs: &Blobs,
+        written: FilesWriter,
+        former: Option<&Manifest>,
+        layout: Layout,
+    ) -> Result<Self, BlobError> {
+        let weights = blobs.finish(written, layout).await?;
+        let delta = match former {
+            Some(former) => blobs.put_delta(former, &weights).await?,
+            None => None,
+        };
+        Ok(Self { weights, delta, has_adapters: false })
+    }
+
+    /// Stores `adapters`, which lie on `base`, the job's first weights.
     pub(super) async fn by_adapters(
         blobs: &Blobs,
-        weights: Vec<u8>,
         adapters: Vec<u8>,
-        base: &Manifest,
+        base: &Arc<WeightFiles>,
+        layout: Layout,
     ) -> Result<Self, BlobError> {
-        let described = async { Ok(blocking(move || Manifest::of(&weights)).await?) };
-        let (weights, patch) = futures::try_join!(described, blobs.put_adapters(adapters))?;
-        let delta = Some(DeltaManifest { base: base.clone(), patch: patch.clone() });
-        Ok(Self { weights, delta, needed: vec![patch], shortcut: None })
+        let delta = DeltaManifest { base: base.manifest.clone(), patch: blobs.put_adapters(&adapters).await? };
+        let weights = match layout {
+            Layout::Files => delta.adapted(),
+            Layout::SingleFile => Blobs::describe_merged(base.clone(), adapters).await?,
+        };
+        Ok(Self { weights, delta: Some(delta), has_adapters: true })
+    }
+
+    /// What a second node must hold before the step may commit, and a shorter way to it for a node that has its base.
+    pub(super) fn needed(&self) -> (Manifest, Option<DeltaManifest>) {
+        match &self.delta {
+            Some(delta) if self.has_adapters => (delta.patch.clone(), None),
+            delta => (self.weights.clone(), delta.clone()),
+        }
     }
 }

@@ -4,11 +4,13 @@ use super::batch::{Idle, judged_means, lacks_tempered_logprobs, metrics_of, samp
 use super::errors::TermError;
 use super::intake::{Came, Intake};
 use super::judging::PendingScores;
+use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, memory_shortage};
 use super::placing::place_on_second;
 use super::publish::Published;
 use super::{BEAT, Leader, OpenJob, partners, words};
 use crate::TransferError;
-use crate::compute::{ComputeError, DevicePermit, StepInput, StepTrainer, Stepped, TrainerStart};
+use crate::compute::Saved;
+use crate::compute::{ComputeError, StepInput, Stepped};
 use crate::consensus::ProposeError;
 use crate::runtime::{NodeScope, Stopped};
 use crate::watch;
@@ -19,13 +21,14 @@ use starling_protocol::control::{Applied, ControlEntry, JobEnd, JobState, ModelS
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, ModelLimits, TrainingBatch, continuing};
+use starling_protocol::manifest::{Content, Layout};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::task::{Task, read_task_set};
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::words::Quotes;
 use starling_protocol::words::count;
-use starling_protocol::{JobId, NodeId, PolicyVersion, RolloutId, Term};
+use starling_protocol::{JobId, NodeId, RolloutId, Term};
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
@@ -48,7 +51,7 @@ const INTAKE_BATCH: usize = 128;
 /// Leads whenever the Raft group has this node as its leader, until the node ends. A panic starts the term anew: the
 /// group would go on to name a leader that does nothing.
 pub(super) async fn lead_always(leader: Arc<Leader>, mut intake: mpsc::Receiver<RolloutAnnouncement>) {
-    while let Err(panic) = AssertUnwindSafe(lead(&leader, &mut intake)).catch_unwind().await {
+    while let Err(panic) = AssertUnwindSafe(Box::pin(lead(&leader, &mut intake))).catch_unwind().await {
         if NodeScope::current().is_some() {
             // In a simulation the panic must surface.
             std::panic::resume_unwind(panic);
@@ -165,23 +168,6 @@ async fn run_term(
     }
 }
 
-/// The reason why this node's device cannot train the job, if it cannot. The node leads all the same where no other
-/// device can.
-async fn memory_shortage(leader: &Leader, state: &ModelState, job: &JobSpec) -> Result<Option<String>, TermError> {
-    let config = load_config(leader, state).await?;
-    // Errors of the configuration are reported by the trainer.
-    let Ok(memory) = leader.context.compute.training_memory(&config, &job.trainer) else { return Ok(None) };
-    let mib = |bytes: u64| bytes >> 20;
-    Ok((!memory.fits()).then(|| {
-        format!(
-            "job {} takes {} MiB to train, this device had {} MiB free: waiting for a server with more; stop the job if none comes",
-            job.name,
-            mib(memory.needed_bytes),
-            mib(memory.free_bytes.unwrap_or_default())
-        )
-    }))
-}
-
 /// A job's run in this term: the trainer's thread, and the version that it stands at.
 struct JobRun<'a> {
     leader: &'a Arc<Leader>,
@@ -191,12 +177,13 @@ struct JobRun<'a> {
     trainer: Option<LoadedTrainer>,
     /// The model's state at the start; consumed rollouts of later steps are in the ledger.
     state: Arc<ModelState>,
-    /// Weights of the newest committed version.
-    weights: Manifest,
-    /// Weights from before the job's first step, which its adapters lie on.
-    base: Manifest,
-    /// Whether another job's adapters made `base`. Servers have stored it since, but no second node has said so.
+    /// Weights of the newest version that this run committed.
+    published: Option<Published>,
+    /// Whether another job's adapters made the trainer's base. Servers have stored it since, but no second node has said
+    /// so.
     base_is_new: bool,
+    /// Whether a step has changed the optimizer's state since it was last saved.
+    state_has_changed: bool,
     /// The alarm's history of this term; it does not know the steps before.
     mismatch: MismatchWatch,
     /// The alarm of the last step, for the status.
@@ -229,93 +216,9 @@ enum Attempt {
 struct Training {
     batch: TrainingBatch,
     attempt: Attempt,
-    with_optimizer_state: bool,
     done: oneshot::Receiver<Result<Stepped, ComputeError>>,
     collect_ms: u64,
     since: Instant,
-}
-
-/// A job's trainer, with its place on the device.
-type LoadedTrainer = (Box<dyn StepTrainer>, DevicePermit);
-
-/// Whether the job begins on weights that another job's adapters made.
-fn base_is_new(state: &ModelState, job: &JobState) -> bool {
-    let made = |d: &DeltaManifest| state.reference.as_ref().is_some_and(|r| r.weights == d.base);
-    job.steps == 0 && state.weights_delta.as_ref().is_some_and(made)
-}
-
-async fn load_trainer(leader: &Leader, state: &ModelState, job: &JobState) -> Result<LoadedTrainer, TermError> {
-    let context = &leader.context;
-    let loading = format!("loading job {}", job.spec.name);
-    leader.doing(&loading);
-    let sources = context.services.models.sources_of(&leader.model);
-    let manifest = state.weights.as_ref().ok_or(TermError::NoWeights)?;
-    // A holder need not serve the model, so the log knows more than the mesh says.
-    let with_holders = |holders: &[NodeId]| -> Vec<NodeId> {
-        let live = holders.iter().filter(|n| context.services.membership.is_live(**n));
-        live.chain(&sources).copied().collect::<BTreeSet<_>>().into_iter().collect()
-    };
-    let holders = with_holders(&state.weights_holders);
-    let has_adapters = job.spec.trainer.lora.is_some();
-    let adapters = match &state.weights_delta {
-        Some(delta) if has_adapters && job.steps > 0 => {
-            match context.services.blobs.fetch_adapters(&delta.patch, &holders).await {
-                Ok(found) => found,
-                // Steps of former releases have whole weights, and a delta that may be lost.
-                Err(_) if state.made_by_adapters().is_none() => None,
-                Err(cause) => return Err(TermError::Adapters { version: state.version, cause }),
-            }
-        }
-        _ => None,
-    };
-    let weights = async {
-        if adapters.is_some() {
-            return Ok(Vec::new()); // they lie on the reference
-        }
-        let (blobs, delta) = (&context.services.blobs, state.weights_delta.as_ref());
-        // The job's steps lead on from these weights, so they are stored even if another job's adapters made them.
-        blobs.hold_either_way(manifest, delta, &holders).await?;
-        blobs.fetch(manifest, &holders).await.map_err(TermError::Blob)
-    };
-    let before_job = state.version.steps().saturating_sub(job.steps);
-    let optimizer_state = async {
-        let of_job = |version: &PolicyVersion| !has_adapters || version.steps() > before_job;
-        let found = state.optimizer_state.as_ref().filter(|(version, _)| of_job(version));
-        let Some((version, m)) = found else { return Ok(None) };
-        // Moments some versions old are better than none; they must not keep a model from training.
-        Ok(match context.services.blobs.fetch(m, &with_holders(&state.optimizer_holders)).await {
-            Ok(bytes) => Some(bytes),
-            // Steps of former releases have their adapters there alone.
-            Err(cause) if has_adapters && adapters.is_none() => {
-                return Err(TermError::Adapters { version: *version, cause });
-            }
-            Err(e) => {
-                tracing::warn!(model = %leader.model, %version, error = %e, "optimizer starts without its moments");
-                None
-            }
-        })
-    };
-    // The weights before the job's first step: the current ones until there was one.
-    let first = state.reference.as_ref().filter(|r| r.job == job.job);
-    let reference = async {
-        match first {
-            Some(r) if job.spec.trainer.needs_first_weights() => {
-                let found = context.services.blobs.fetch(&r.weights, &with_holders(&r.holders)).await;
-                found.map(Some).map_err(TermError::ReferenceWeights)
-            }
-            _ => Ok(None),
-        }
-    };
-    let (weights, config, optimizer_state, reference) =
-        futures::try_join!(weights, load_config(leader, state), optimizer_state, reference)?;
-    let needs_first = job.spec.trainer.needs_first_weights();
-    let reference = reference.or_else(|| needs_first.then(|| weights.clone()));
-    let place = leader.place_for_trainer().await;
-    leader.doing(loading);
-    let start =
-        TrainerStart { weights, adapters, optimizer_state, reference, seed: job.spec.seed, place: Some(place.clone()) };
-    let trainer = context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;
-    Ok((trainer, place))
 }
 
 impl<'a> JobRun<'a> {
@@ -336,9 +239,7 @@ impl<'a> JobRun<'a> {
             };
             tasks.push(LoadedTasks { train, heldout });
         }
-        let manifest = state.weights.as_ref().ok_or(TermError::NoWeights)?;
-        let first = state.reference.as_ref().filter(|r| r.job == job.job);
-        let (base, base_is_new) = (first.map_or(manifest, |r| &r.weights).clone(), base_is_new(state, &job));
+        let base_is_new = base_is_new(state, &job);
         // This node may have led the same term before: numbers from the clock do not repeat its episodes' ids (I9). No
         // start leases a million episodes in a millisecond.
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
@@ -358,8 +259,8 @@ impl<'a> JobRun<'a> {
             job,
             trainer,
             state: state.clone(),
-            weights: manifest.clone(),
-            base,
+            published: None,
+            state_has_changed: false,
             base_is_new,
             mismatch: MismatchWatch::new(mismatch_limit),
             alarm: None,
@@ -521,9 +422,7 @@ impl<'a> JobRun<'a> {
     }
 
     fn train(&mut self, batch: TrainingBatch, attempt: Attempt, collect_ms: u64) {
-        let Some((trainer, _place)) = &self.trainer else { return };
-        let state = self.leader.context.services.groups.state(&self.leader.model);
-        let with_optimizer_state = state.is_some_and(|s| self.leader.copying.is_due(batch.next, &s.get()));
+        let Some(LoadedTrainer { trainer, .. }) = &self.trainer else { return };
         let spec = &self.job.spec;
         let done_steps = self.leader.with_ledger(|l| l.job().steps).unwrap_or_default();
         let samples = match attempt {
@@ -533,10 +432,8 @@ impl<'a> JobRun<'a> {
         let done = trainer.step(StepInput {
             samples,
             learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
-            with_optimizer_state,
         });
-        self.training =
-            Some(Training { batch, attempt, with_optimizer_state, done, collect_ms, since: Instant::now() });
+        self.training = Some(Training { batch, attempt, done, collect_ms, since: Instant::now() });
     }
 
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer
@@ -583,25 +480,43 @@ impl<'a> JobRun<'a> {
         }
     }
 
+    /// Stores what a step has changed of the weights.
+    async fn publish(&self, adapters: Option<Vec<u8>>, changed: bool, layout: Layout) -> Result<Published, TermError> {
+        let (services, loaded) = (&self.leader.context.services, self.trainer.as_ref().ok_or(TermError::NoStep)?);
+        if let Some((adapters, base)) = adapters.zip(loaded.base.as_ref()) {
+            return match self.published.clone().filter(|_| !changed) {
+                Some(same) => Ok(same),
+                None => Ok(Published::by_adapters(&services.blobs, adapters, base, layout).await?),
+            };
+        }
+        let former = self.published.as_ref().map(|p| &p.weights).or(loaded.base.as_ref().map(|base| &base.manifest));
+        let former = former.ok_or(TermError::NoWeights)?;
+        if !changed {
+            return Ok(Published::stored(former.clone()));
+        }
+        let written = loaded.trainer.save(Saved::Weights, services.blobs.writer()).await;
+        let written = written.map_err(|_gone| TermError::TrainerEnded)?.map_err(TermError::TrainerFails)?;
+        let is_alone = services.membership.live_holders().iter().all(|node| *node == services.node());
+        Ok(Published::whole(&services.blobs, written, (!is_alone).then_some(former), layout).await?)
+    }
+
     /// Stores the new weights, has a second node hold them, and only then proposes the step.
     async fn commit(&mut self, t: Training, stepped: Stepped) -> Result<(), TermError> {
         let context = &self.leader.context;
         let train_ms = millis(t.since);
         let replicating = Instant::now();
-        let optimizer_state = stepped.optimizer_state.filter(|_| t.with_optimizer_state);
-        let blobs = &context.services.blobs;
-        let published = async {
-            match stepped.adapters {
-                Some(adapters) => Published::by_adapters(blobs, stepped.weights, adapters, &self.base).await,
-                None => Published::whole(blobs, stepped.weights, &self.weights).await,
-            }
-        };
-        let Published { weights, delta: weights_delta, mut needed, shortcut } = published.await?;
-        needed.extend(self.base_is_new.then(|| self.base.clone()));
-        blobs.prefer(needed.iter().chain(shortcut.as_ref().map(|d| &d.patch)));
+        let model_state = || context.services.groups.state(&self.leader.model).map(|state| state.get());
+        let before = model_state().ok_or(TermError::GroupClosed)?;
+        let published = self.publish(stepped.adapters, stepped.report.changed, before.layout).await?;
+        let base = self.trainer.as_ref().and_then(|loaded| loaded.base.as_ref());
+        let new_base = base.filter(|_| self.base_is_new).map(|base| base.manifest.clone());
+        let (first, shortcut) = published.needed();
+        let needed: Vec<_> = std::iter::once(first).chain(new_base.clone()).collect();
+        context.services.blobs.prefer(needed.iter().chain(shortcut.as_ref().map(|d| &d.patch)));
         // I7: if the log named weights that lie on this disk alone, the death of this node would leave a version that
         // no server can load.
         let holders = self.place(needed, shortcut).await?;
+        let publishing = replicating.elapsed();
         let version = t.batch.next;
         let consumed = t.batch.consumed();
         let mut metrics = metrics_of(&t.batch, &stepped.report, self.limits.context_len);
@@ -640,8 +555,8 @@ impl<'a> JobRun<'a> {
             term: self.term,
             parent: t.batch.version,
             version,
-            weights: weights.clone(),
-            weights_delta,
+            weights: published.weights.clone(),
+            weights_delta: published.delta.clone(),
             optimizer_state: None,
             holders,
             consumed: consumed.clone(),
@@ -649,6 +564,7 @@ impl<'a> JobRun<'a> {
             sets: t.batch.sets.clone(),
             at: (context.services.clock)(),
             metrics,
+            merged: new_base.filter(|_| before.weights.as_ref().is_some_and(|w| w.content == Content::Adapted)),
         };
         let m = &step.metrics;
         let facts = format!(
@@ -672,11 +588,20 @@ impl<'a> JobRun<'a> {
         let entry = |step| ControlEntry::StepCommitted(Box::new(step));
         self.propose_or(entry(step.clone()), || entry(step.for_older_voters())).await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
-        self.weights = weights;
         self.base_is_new = false;
-        if let Some(state) = optimizer_state {
-            self.leader.copy_state(self.term, version, state);
+        self.state_has_changed |= stepped.report.changed;
+        if let Some(loaded) = &mut self.trainer {
+            loaded.base.take_if(|_| !published.has_adapters);
+            if stepped.report.changed {
+                self.leader.copying.expect(self.job.job, publishing);
+            }
+            if self.state_has_changed && self.leader.copying.is_due(version, &before) {
+                let written = loaded.trainer.save(Saved::OptimizerState, context.services.blobs.writer());
+                self.leader.copy_state((self.term, version), written, before.layout);
+                self.state_has_changed = false;
+            }
         }
+        self.published = Some(published);
         if t.attempt != Attempt::Skip {
             self.leader.skipped.store(false, Ordering::Relaxed);
         }
@@ -752,10 +677,4 @@ async fn load_tasks(leader: &Leader, manifest: &Manifest) -> Result<Vec<Task>, T
     let sources = leader.context.services.models.sources_of(&leader.model);
     let bytes = leader.context.services.blobs.fetch(manifest, &sources).await?;
     Ok(read_task_set(&bytes, crate::task_id)?)
-}
-
-async fn load_config(leader: &Leader, state: &ModelState) -> Result<Vec<u8>, TermError> {
-    let sources = leader.context.services.models.sources_of(&leader.model);
-    let m = state.files.get("config.json").ok_or(TermError::NoConfig)?;
-    Ok(leader.context.services.blobs.fetch(m, &sources).await?)
 }

@@ -1,13 +1,16 @@
-//! The collector deletes rollouts some time after a step consumed them, and chunks that no state names.
+//! The collector deletes rollouts some time after a step consumed them, and chunks and files that no state names.
 //!
 //! A rollout goes only when this node's own log says that a committed step consumed it, and when, or that its job is
 //! over (I4).
 
 use super::MaintenanceConfig;
+use super::named::{Hashes, Named};
 use starling_protocol::control::ModelState;
+use starling_protocol::manifest::CHUNK_LEN_BYTES;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::rollout::read_rollout;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId, Timestamp};
+use starling_storage::files::{self, StoredFile};
 use starling_storage::{Store, StoreError, blobs, rollouts, steps};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -20,9 +23,7 @@ const ROLLOUT_ROWS: usize = 2048;
 const BLOB_ROWS: usize = 4096;
 /// Orphans remembered: 64 Ki × 80 bytes = 5 MiB. More are noticed when these are deleted.
 const ORPHANS_MAX: usize = 1 << 16;
-/// Steps before the kept ones whose chunks are known as superseded. A sweep comes every few seconds.
-const SUPERSEDED_STEPS: u64 = 32;
-/// How long chunks of former steps are kept: another node may be fetching them.
+/// How long the weights and optimizer states of former steps are kept: another node may be fetching them.
 const SUPERSEDED_KEPT: Duration = Duration::from_secs(60);
 /// Deleted bytes that are worth a [`Store::reclaim`], which copies the live data in the same files.
 const RECLAIM_BYTES: u64 = 256 << 20;
@@ -39,6 +40,8 @@ pub struct CollectorView {
     pub models: Vec<(ModelName, Arc<ModelState>)>,
     /// Former weights of models that it serves without being in their groups.
     pub superseded: Vec<Manifest>,
+    /// Files that the node has open, which no state may name yet.
+    pub in_use: Vec<Manifest>,
     /// Whether `models` has every model that the node has heard of. If not, only chunks of superseded versions are
     /// certain to be orphans.
     pub complete: bool,
@@ -69,6 +72,8 @@ pub struct Collector {
     blobs_after: Option<Hash>,
     /// Chunks that no state names.
     orphans: BTreeMap<Hash, Orphan>,
+    /// Files that no state names, each with its length: one that still grows is being fetched.
+    orphan_files: BTreeMap<Hash, (Orphan, u64)>,
     unreclaimed_bytes: u64,
 }
 
@@ -80,8 +85,16 @@ struct Orphan {
     superseded: bool,
 }
 
+impl Orphan {
+    fn is_due(&mut self, is_superseded: bool, now: Timestamp, config: &MaintenanceConfig) -> bool {
+        self.superseded |= is_superseded;
+        let kept = if self.superseded { SUPERSEDED_KEPT } else { Duration::MAX };
+        self.since + kept.min(config.orphans_kept) <= now
+    }
+}
+
 impl Collector {
-    /// Looks at one page of rollouts and one of chunks. With `full`, the space is given back to the disk as soon as
+    /// Looks at one page of rollouts, one of chunks, and all files. With `full`, the space is given back to the disk as soon as
     /// anything was deleted.
     ///
     /// # Errors
@@ -94,11 +107,13 @@ impl Collector {
         full: bool,
     ) -> Result<Collected, StoreError> {
         let mut done = self.collect_rollouts(store, known, config)?;
-        let of_blobs = self.collect_blobs(store, known, config)?;
-        (done.blobs, done.blob_bytes) = (of_blobs.blobs, of_blobs.blob_bytes);
+        let named = Named::find(store, known, config)?;
+        let of_files = self.collect_files(store, &named.files, known, config)?;
+        let of_blobs = self.collect_blobs(store, &named.chunks, known, config)?;
+        (done.blobs, done.blob_bytes) = (of_blobs.blobs + of_files.blobs, of_blobs.blob_bytes + of_files.blob_bytes);
         done.wrapped = self.rollouts_after.is_none() && self.blobs_after.is_none();
         // The lengths of deleted rollouts are not read for this estimate; most have a few KiB.
-        self.unreclaimed_bytes += done.blob_bytes + done.rollouts * (4 << 10);
+        self.unreclaimed_bytes += of_blobs.blob_bytes + done.rollouts * (4 << 10);
         if (full && self.unreclaimed_bytes > 0) || self.is_worth_a_reclaim(store)? {
             self.unreclaimed_bytes = 0;
             store.reclaim()?;
@@ -113,7 +128,8 @@ impl Collector {
             return Ok(false);
         }
         let is_short = store.headroom_bytes()?.is_some_and(|left| left < self.unreclaimed_bytes);
-        Ok(is_short || self.unreclaimed_bytes >= store.size_bytes()? / RECLAIM_SHARE)
+        let database_bytes = store.size_bytes()?.saturating_sub(files::size_bytes(store)?);
+        Ok(is_short || self.unreclaimed_bytes >= database_bytes / RECLAIM_SHARE)
     }
 
     fn collect_rollouts(
@@ -184,9 +200,37 @@ impl Collector {
         is_due
     }
 
+    fn collect_files(
+        &mut self,
+        store: &dyn Store,
+        Hashes { used, superseded }: &Hashes,
+        known: &CollectorView,
+        config: &MaintenanceConfig,
+    ) -> Result<Collected, StoreError> {
+        let mut done = Collected::default();
+        let before = std::mem::take(&mut self.orphan_files);
+        for StoredFile { hash, len_bytes } in files::list(store)?.into_iter().filter(|f| !used.contains(&f.hash)) {
+            let seen = before.get(&hash).filter(|(_, len)| *len == len_bytes).map(|(orphan, _)| *orphan);
+            let mut orphan = seen.unwrap_or(Orphan { since: known.now, superseded: false });
+            let is_superseded = superseded.contains(&hash) || orphan.superseded;
+            if !(known.complete || is_superseded) {
+                continue;
+            }
+            if orphan.is_due(is_superseded, known.now, config) {
+                files::delete(store, hash)?;
+                done.blobs += len_bytes.div_ceil(CHUNK_LEN_BYTES as u64);
+                done.blob_bytes += len_bytes;
+            } else {
+                self.orphan_files.insert(hash, (orphan, len_bytes));
+            }
+        }
+        Ok(done)
+    }
+
     fn collect_blobs(
         &mut self,
         store: &dyn Store,
+        Hashes { used, superseded }: &Hashes,
         known: &CollectorView,
         config: &MaintenanceConfig,
     ) -> Result<Collected, StoreError> {
@@ -194,10 +238,6 @@ impl Collector {
         let rows = blobs::list_blobs(store, after, BLOB_ROWS)?;
         self.blobs_after = rows.last().filter(|_| rows.len() == BLOB_ROWS).map(|(hash, _)| *hash);
         self.forget_the_gone(after, &rows);
-        if rows.is_empty() {
-            return Ok(Collected::default());
-        }
-        let Chunks { used, superseded } = chunks(store, known, config)?;
         let mut dead = Vec::new();
         let mut done = Collected::default();
         for (hash, len) in rows {
@@ -214,9 +254,7 @@ impl Collector {
                 continue;
             }
             let orphan = self.orphans.entry(hash).or_insert(Orphan { since: known.now, superseded: false });
-            orphan.superseded |= is_superseded;
-            let kept = if orphan.superseded { SUPERSEDED_KEPT } else { Duration::MAX };
-            if orphan.since + kept.min(config.orphans_kept) <= known.now {
+            if orphan.is_due(is_superseded, known.now, config) {
                 self.orphans.remove(&hash);
                 dead.push(hash);
                 done.blob_bytes += len;
@@ -251,36 +289,4 @@ pub(super) fn jobs_over(models: &[(ModelName, Arc<ModelState>)]) -> BTreeSet<Job
 /// did goes with the job: its gateway's clock may be wrong, or say that the disk is never to be free again.
 pub(super) fn is_past(envelope: &[u8], over_since: Timestamp, now: Timestamp, kept: Duration) -> bool {
     read_rollout(envelope).is_ok_and(|rollout| rollout.ended.min(over_since) + kept <= now)
-}
-
-/// Chunks of models, by the kind of version that names them.
-#[derive(Default)]
-struct Chunks {
-    /// Chunks that a model's state or one of its last versions names.
-    used: BTreeSet<Hash>,
-    /// Chunks of versions before those. A model of 135 M parameters has 2 GiB with each step: kept for an hour, like
-    /// chunks that may be on their way here, a hundred steps would fill any disk.
-    superseded: BTreeSet<Hash>,
-}
-
-fn chunks(store: &dyn Store, known: &CollectorView, config: &MaintenanceConfig) -> Result<Chunks, StoreError> {
-    let mut found = Chunks::default();
-    found.superseded.extend(known.superseded.iter().flat_map(|m| m.chunks.iter().copied()));
-    for (model, state) in &known.models {
-        let mut add = |m: &Manifest| found.used.extend(m.chunks.iter().copied());
-        state.needed_manifests().for_each(&mut add);
-        state.weights_delta.iter().for_each(|d| add(&d.patch));
-        if state.dropped {
-            continue;
-        }
-        let first = state.lineage.back(state.version, config.versions_kept);
-        let before = state.lineage.back(first, SUPERSEDED_STEPS);
-        for step in steps::from_version(store, model, before)? {
-            let of = if step.version < first { &mut found.superseded } else { &mut found.used };
-            let manifests = std::iter::once(&step.weights).chain(&step.optimizer_state);
-            let manifests = manifests.chain(step.weights_delta.iter().map(|d| &d.patch));
-            of.extend(manifests.flat_map(|m| m.chunks.iter().copied()));
-        }
-    }
-    Ok(found)
 }

@@ -28,7 +28,13 @@ impl Maintenance {
         }
         let mut rest = needed.into_iter().filter(|(hash, _)| after.is_none_or(|a| *hash > a));
         let Some((hash, (model, manifest))) = rest.next() else { return Piece::default() };
-        let holders = holders.among(|node| self.services.invited.has_for(&model, node));
+        let (invited, groups, local) = (&self.services.invited, &self.services.groups, self.services.node());
+        let holders = holders.among(|node| invited.has_for(&model, node) && invited.knows(node, manifest.layout()));
+        // Only members of the group learn when a manifest is superseded, and delete it: others hold it where those are
+        // too few.
+        let members = [groups.voters(&model), groups.learners(&model)].concat();
+        let of_group = holders.among(|node| members.contains(&node));
+        let holders = if of_group.open.len() >= BLOB_REPLICATION { of_group } else { holders };
         let mut piece = Piece { next: rest.next().map(|_| hash), ..Piece::default() };
         let (store, m) = (self.services.store.clone(), manifest.clone());
         match blocking(move || missing_chunks(&*store, &m)).await {
@@ -41,11 +47,10 @@ impl Maintenance {
                 return piece;
             }
         }
-        let local = self.services.node();
         let window = holders.window(hash, BLOB_REPLICATION);
         let others = window.iter().copied().filter(|n| *n != local && !holders.away.contains(n));
         let asked = others.map(|node| {
-            let chunks = manifest.chunks.clone();
+            let chunks = self.services.blobs.chunks_of(&manifest);
             async move { (node, self.services.blobs.missing_at(node, chunks).await) }
         });
         let mut have = BTreeSet::new();

@@ -12,6 +12,7 @@
 mod collector;
 mod drain;
 mod manifests;
+mod named;
 mod rollouts;
 mod sweep;
 
@@ -60,7 +61,7 @@ pub struct MaintenanceConfig {
     /// How long a rollout is kept after a step consumed it or, if none did and its job is over, after its episode
     /// ended. Default one day, for people who look at rollouts.
     pub rollouts_kept: Duration,
-    /// Committed versions whose weights and optimizer states are kept beside what a model's state names. Default 4.
+    /// Committed versions whose weights are kept beside what a model's state names. Default 4.
     pub versions_kept: u64,
     /// How long a chunk must have been of no use before it is deleted. Default one hour: chunks of weights and files
     /// lie here before the log entry that names them.
@@ -256,7 +257,13 @@ impl Maintenance {
                 superseded.extend(earlier);
             }
         }
-        let known = CollectorView { models, superseded, complete, now: (self.services.clock)() };
+        let known = CollectorView {
+            models,
+            superseded,
+            in_use: self.services.blobs.in_use(),
+            complete,
+            now: (self.services.clock)(),
+        };
         let (store, config) = (self.services.store.clone(), self.config.clone());
         let full = *self.intake.lock() == Intake::Full;
         let done = blocking(move || {

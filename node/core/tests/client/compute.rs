@@ -1,9 +1,11 @@
 //! Devices that sample at a steady pace, with tokens that follow from the request, and that fail as the test asks.
 
 use parking_lot::Mutex;
+use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
     Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
 };
+use starling_core::compute::{ModelSize, Saved};
 use starling_core::runtime::spawn;
 use starling_engine::{
     Constraint, EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, ScoreRequest, ScoreSink,
@@ -11,6 +13,7 @@ use starling_engine::{
 };
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::{Hash, PolicyVersion};
+use starling_storage::files::FilesWriter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -70,7 +73,12 @@ fn bound(mut constraint: Constraint, seed: u64, drawn: u32, stops: &[u32]) -> Ve
 pub(crate) struct FakeCompute(pub(crate) Arc<Control>);
 
 impl Compute for FakeCompute {
-    fn start_engine(&self, _: &[u8], _: &[u8], version: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
+    fn start_engine(
+        &self,
+        _: &[u8],
+        _: &ModelWeights,
+        version: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
         self.0.engines.fetch_add(1, Ordering::Relaxed);
         let (control, version) = (self.0.clone(), AtomicU64::new(version.0));
         Ok(Arc::new(FakeEngine { control, version, failed: Arc::default() }))
@@ -78,7 +86,7 @@ impl Compute for FakeCompute {
     fn start_trainer(&self, _: &[u8], _: TrainerStart, _: &TrainerSpec) -> Result<Box<dyn StepTrainer>, ComputeError> {
         Ok(Box::new(NoTrainer(Mutex::default())))
     }
-    fn training_memory(&self, _: &[u8], _: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+    fn training_memory(&self, _: ModelSize<'_>, _: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
         Err(ComputeError::External("no device in this test".into()))
     }
 }
@@ -157,7 +165,7 @@ impl Engine for FakeEngine {
         });
         Ok(())
     }
-    fn swap_weights(&self, _: &[u8], version: PolicyVersion) -> Result<(), ComputeError> {
+    fn swap_weights(&self, _: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
         self.version.store(version.0, Ordering::Relaxed);
         Ok(())
     }
@@ -177,5 +185,9 @@ impl StepTrainer for NoTrainer {
         let (answer, done) = oneshot::channel();
         self.0.lock().push(answer);
         done
+    }
+
+    fn save(&self, _: Saved, _: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
+        unreachable!("no step ends")
     }
 }

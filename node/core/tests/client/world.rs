@@ -1,6 +1,7 @@
 //! Three servers of one model and a client.
 
 use super::compute::{Control, FakeCompute};
+use crate::common::create_model;
 use crate::common::{TestKey, id, invitation, model, record};
 use starling_core::client::{Client, ClientConfig, CompletionEvent, Generation};
 use starling_core::consensus::GroupConfig;
@@ -69,7 +70,7 @@ impl World {
         let creator = &world.nodes[&1];
         let files = [("config.json", "{}"), ("tokenizer.json", TOKENIZER)];
         let files = files.map(|(name, text)| (name.to_owned(), text.as_bytes().to_vec())).into();
-        creator.scope.run(creator.core.create_model(&model(), b"weights".to_vec(), files)).await.unwrap();
+        creator.scope.run(create_model(&creator.core, &model(), b"weights".to_vec(), files)).await.unwrap();
         let all_serve = |w: &Self| w.nodes[&CLIENT].core.models().servers_of(&model()).len() == SERVERS.len();
         world.eventually("three servers have the model", all_serve).await;
         world.eventually("its leader is known", |w| w.leader().is_some()).await;

@@ -3,10 +3,15 @@
 pub(crate) use starling_fixtures::{TestKey, record};
 
 use starling_core::authorization::Invitation;
+use starling_core::node::{CreateModelError, NodeCore};
 use starling_fixtures::{OWNER, invited, job, task_set};
+use starling_protocol::ModelName;
+use starling_protocol::NodeId;
 use starling_protocol::job::JobSpec;
+use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
-use starling_protocol::{ModelName, NodeId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// What each node of a test brings.
 pub(crate) fn invitation(node: NodeId) -> Invitation {
@@ -24,4 +29,22 @@ pub(crate) fn model() -> ModelName {
 /// A thousand steps of one group of two.
 pub(crate) fn job_spec(train: Manifest) -> JobSpec {
     JobSpec { tasks: vec![task_set("sums", train)], ..job(model()) }
+}
+
+/// Stores `bytes` at `core` as the one file of a model's weights.
+pub(crate) async fn put_weights(core: &NodeCore, bytes: &[u8], layout: Layout) -> Manifest {
+    let mut writer = core.blobs().writer();
+    writer.begin("model.safetensors", bytes.len() as u64).unwrap();
+    writer.append(bytes).unwrap();
+    core.blobs().finish(writer, layout).await.unwrap()
+}
+
+/// Creates a model whose weights are `bytes`, in the layout that the mesh calls for.
+pub(crate) async fn create_model(
+    core: &Arc<NodeCore>,
+    model: &ModelName,
+    bytes: Vec<u8>,
+    files: BTreeMap<String, Vec<u8>>,
+) -> Result<(), CreateModelError> {
+    core.create_model(model, put_weights(core, &bytes, core.layout_for_new_model()).await, files).await
 }

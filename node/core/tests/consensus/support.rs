@@ -127,6 +127,10 @@ impl FaultyDisk {
 impl Store for FaultyDisk {
     passes_on!(disk => disk.inner);
 
+    fn change_file(&self, op: starling_storage::FileOp<'_>) -> Result<(), StoreError> {
+        self.inner.change_file(op)
+    }
+
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
         let left = self.left.load(Ordering::Relaxed);
         if left == 0 {
@@ -354,5 +358,6 @@ pub(crate) fn step(term: Term, version: u64, consumed: &[u64]) -> ControlEntry {
         sets: vec![SetProgress { opened: version, ..SetProgress::default() }],
         at: Timestamp(version),
         metrics: StepMetrics::default(),
+        merged: None,
     }))
 }

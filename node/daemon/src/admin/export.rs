@@ -105,8 +105,8 @@ impl<'a> Export<'a> {
 
     async fn merged(self) -> Result<CheckpointFiles, AdminError> {
         let sources = self.core.models().sources_of(self.model);
-        let weights = self.core.blobs().fetch_either_way(&self.weights, self.delta.as_ref(), &sources).await;
-        let files = self.hugging_face(weights.map_err(|e| self.unavailable(&e))?).await?;
+        let weights = self.core.blobs().open_merged(&self.weights, self.delta.as_ref(), &sources).await;
+        let files = self.hugging_face(weights.map_err(|e| self.unavailable(&e))?.first().to_vec()).await?;
         Ok(CheckpointFiles { version: self.version, files })
     }
 
@@ -164,7 +164,8 @@ impl<'a> Export<'a> {
     }
 
     async fn fetch(&self, manifest: &Manifest) -> Result<Vec<u8>, AdminError> {
-        self.core.blobs().fetch(manifest, &self.core.models().sources_of(self.model)).await.map_err(AdminError::failed)
+        let files = self.core.blobs().open(manifest, &self.core.models().sources_of(self.model)).await;
+        Ok(files.map_err(AdminError::failed)?.first().to_vec())
     }
 
     fn is_newest(&self) -> bool {

@@ -12,6 +12,7 @@ use starling_engine::LlamaConfig;
 use starling_job::job_file::learning_rate;
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::job::JobSpec;
+use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::roster::Strangers;
 use starling_protocol::{Hash, JobId, ModelName};
@@ -59,6 +60,8 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         let parameters = with_leader(|| parameters(core, &model)).await?;
         s.spec.trainer.learning_rate = learning_rate(parameters, s.spec.trainer.lora.is_some());
     }
+    // Replicas of former releases would not know the field.
+    s.spec.optimizer_state_paced &= with_leader(|| layout(core, &model)).await? == Layout::Files;
     let chosen = s.chooses_learning_rate.then_some(s.spec.trainer.learning_rate);
     let at = (core.clock())();
     let job = s.spec.id(at.0);
@@ -79,6 +82,13 @@ async fn with_leader<T, F: Future<Output = Result<T, String>>>(work: impl Fn() -
         tokio::time::sleep(LEADER_PAUSE).await;
     }
     Err(AdminError::failed(message))
+}
+
+async fn layout(core: &NodeCore, model: &ModelName) -> Result<Layout, String> {
+    match core.groups().state(model).map(|state| state.get()).filter(|state| state.model.is_some()) {
+        Some(state) => Ok(state.layout),
+        None => core.status_at_group(model).await.map(|status| status.layout).map_err(|e| e.to_string()),
+    }
 }
 
 async fn propose(core: &NodeCore, model: &ModelName, entry: &ControlEntry) -> Result<(), String> {

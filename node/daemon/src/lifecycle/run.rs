@@ -362,6 +362,7 @@ fn core_config(
         compute: Arc::new(LocalCompute {
             device,
             inference,
+            cache_is_chosen: settings.cache_bytes.is_some(),
             trainer: TrainerOptions { threads: settings.threads, nice: COMPUTE_NICE, micro_batch_tokens: 8192 },
             memory_free_bytes: Some(trainer_free_bytes),
         }),

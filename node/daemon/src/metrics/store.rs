@@ -2,6 +2,7 @@
 
 use prometheus_client::metrics::family::Family as Metrics;
 use prometheus_client::metrics::histogram::Histogram;
+use starling_storage::FileOp;
 use starling_storage::{Batch, Durability, Family, Op, Store, StoreError, passes_on};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,10 +70,10 @@ impl<S: Store> Store for Counted<S> {
         }
         written
     }
-    fn put_unlogged(&self, family: Family, pairs: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
-        self.inner.put_unlogged(family, pairs)
-    }
-    fn settle(&self, family: Family) -> Result<(), StoreError> {
-        self.writes.timed(family.name(), || self.inner.settle(family))
+    fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError> {
+        match op {
+            FileOp::Rename { .. } => self.writes.timed(Family::Blobs.name(), || self.inner.change_file(op)),
+            _ => self.inner.change_file(op),
+        }
     }
 }

@@ -87,6 +87,12 @@ pub async fn create(
     })
     .await
     .map_err(|e| e.to_string())??;
+    let mut writer = core.blobs().writer();
+    writer
+        .begin("model.safetensors", weights.len() as u64)
+        .and_then(|()| writer.append(&weights))
+        .map_err(|e| e.to_string())?;
+    let weights = core.blobs().finish(writer, core.layout_for_new_model()).await.map_err(|e| e.to_string())?;
     core.create_model(model, weights, files).await.map_err(|e| e.to_string())
 }
 

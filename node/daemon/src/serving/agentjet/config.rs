@@ -228,6 +228,7 @@ pub(super) fn read(
         replication: 2,
         lease_ttl_ms: 60_000,
         optimizer_state_every: 1,
+        optimizer_state_paced: true,
         trainer: trainer(&mut keys, steps, sampling.max_tokens)?,
         sampling,
         timelines: HistoryRule::default(),

@@ -1,0 +1,262 @@
+//! Weights as mapped files: written, opened, and merged with their adapters.
+
+use super::{BlobError, Blobs, single_file};
+use crate::runtime::blocking;
+use parking_lot::Mutex;
+use starling_engine::lora::{self, MergePrecision};
+use starling_engine::{CheckpointError, LlamaConfig, Weights};
+use starling_protocol::files::{FileBytes, NamedFiles};
+use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
+use starling_protocol::{Hash, NodeId};
+use starling_storage::SharedStore;
+use starling_storage::files::{self, FilesWriter};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Weak};
+use tokio::sync::OwnedMutexGuard;
+
+/// Lists whose chunks are remembered: those of the versions that untrusted servers may read, and of their deltas. Each
+/// takes some 50 bytes for each MiB of its files, 0.8 MiB for 8B parameters.
+const LISTS_MAX: usize = 64;
+
+/// The files of weights or of an optimizer state, mapped after their hashes were checked (I10). The collector keeps them
+/// while this value lives.
+#[derive(Debug)]
+pub struct WeightFiles {
+    pub manifest: Manifest,
+    pub files: NamedFiles,
+    /// The engine's view of the files, by the hash of `config.json`. Its clones share one copy in the device's memory.
+    parsed: Mutex<BTreeMap<Hash, (LlamaConfig, Weights)>>,
+}
+
+impl WeightFiles {
+    /// Files that are not in a store, or whose manifest the caller has checked.
+    #[must_use]
+    pub fn new(manifest: Manifest, files: NamedFiles) -> Arc<Self> {
+        Arc::new(Self { manifest, files, parsed: Mutex::default() })
+    }
+
+    /// The content of the first file, for values that have only one.
+    #[must_use]
+    pub fn first(&self) -> &[u8] {
+        self.files.values().next().map_or(&[], |file| file.bytes())
+    }
+
+    /// Checks that no file has changed since it was opened.
+    ///
+    /// # Errors
+    /// As [`FileBytes::check`].
+    pub fn check(&self) -> std::io::Result<()> {
+        self.files.values().try_for_each(|file| file.check())
+    }
+
+    /// The weights for the built-in engine.
+    pub(crate) fn parsed(&self, config_json: &[u8]) -> Result<(LlamaConfig, Weights), CheckpointError> {
+        let (mut parsed, key) = (self.parsed.lock(), Hash::of(config_json));
+        if let Some(known) = parsed.get(&key) {
+            return Ok(known.clone());
+        }
+        let config = LlamaConfig::of_files(config_json, &self.files)?;
+        let weights = Weights::from_files(&config, &self.files)?;
+        Ok(parsed.entry(key).or_insert((config, weights)).clone())
+    }
+}
+
+/// The weights of a version.
+#[derive(Clone, Debug)]
+pub struct ModelWeights {
+    pub base: Arc<WeightFiles>,
+    /// Published adapters on the base, unmerged.
+    pub adapters: Option<Arc<[u8]>>,
+}
+
+impl From<Arc<WeightFiles>> for ModelWeights {
+    fn from(base: Arc<WeightFiles>) -> Self {
+        Self { base, adapters: None }
+    }
+}
+
+/// What a node remembers about files, so that none is fetched, hashed or merged twice at a time.
+#[derive(Debug, Default)]
+pub(super) struct Known {
+    locks: Mutex<BTreeMap<Hash, Weak<tokio::sync::Mutex<()>>>>,
+    open: Mutex<BTreeMap<Hash, Weak<WeightFiles>>>,
+    /// Merged weights, by the hash of the adapted ones.
+    merged: Mutex<BTreeMap<Hash, Weak<WeightFiles>>>,
+    /// The chunks of the files of the lists that were asked for last.
+    chunks: Mutex<VecDeque<(Hash, Arc<BTreeSet<Hash>>)>>,
+}
+
+fn remember<T>(all: &mut BTreeMap<Hash, Weak<T>>, key: Hash, value: &Arc<T>) {
+    all.retain(|_, value| value.strong_count() > 0);
+    all.insert(key, Arc::downgrade(value));
+}
+
+impl Known {
+    /// Waits until nobody else works on `key`.
+    pub(super) async fn lock(&self, key: Hash) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock();
+            let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+            remember(&mut locks, key, &lock);
+            lock
+        };
+        lock.lock_owned().await
+    }
+}
+
+/// The files under `key` in `all`, if they are still in use and unchanged.
+fn intact(all: &Mutex<BTreeMap<Hash, Weak<WeightFiles>>>, key: Hash) -> Option<Arc<WeightFiles>> {
+    let files = all.lock().get(&key).and_then(Weak::upgrade)?;
+    files.check().inspect_err(|error| tracing::error!(%error, "a file of weights is checked again")).ok()?;
+    Some(files)
+}
+
+impl Blobs {
+    /// A sink for new files, which [`Blobs::finish`] stores.
+    #[must_use]
+    pub fn writer(&self) -> FilesWriter {
+        FilesWriter::new(self.store.clone())
+    }
+
+    /// Refuses files of so many bytes that the store has no room for.
+    ///
+    /// # Errors
+    /// Both numbers, and what would help.
+    pub async fn check_room(&self, len_bytes: u64) -> Result<(), BlobError> {
+        self.in_store(move |store| store.change_file(starling_storage::FileOp::CheckRoom(len_bytes))).await
+    }
+
+    /// Stores what `writer` took, durably, and returns the manifest by which a model of this layout names it.
+    ///
+    /// # Errors
+    /// [`BlobError::Store`], or [`BlobError::Patch`] if the layout allows one file only and there are more.
+    pub async fn finish(&self, writer: FilesWriter, layout: Layout) -> Result<Manifest, BlobError> {
+        match layout {
+            Layout::Files => Ok(blocking(move || writer.finish()).await??),
+            Layout::SingleFile => single_file::only(blocking(move || writer.finish_unlisted()).await??),
+        }
+    }
+
+    /// The files of `manifest`, fetched from `peers` where they are missing or corrupt here.
+    ///
+    /// # Errors
+    /// As [`Blobs::fetch`].
+    pub async fn open(&self, manifest: &Manifest, peers: &[NodeId]) -> Result<Arc<WeightFiles>, BlobError> {
+        // The hash itself is the lock of a transfer into a single file.
+        let _alone = self.known.lock(Hash::of(&manifest.hash.0)).await;
+        if let Some(open) = intact(&self.known.open, manifest.hash) {
+            return Ok(open);
+        }
+        self.hold(manifest, peers).await?;
+        let mut files = NamedFiles::new();
+        if manifest.content == Content::Bytes {
+            files.insert(single_file::NAME.into(), self.map(manifest, peers).await?);
+        } else {
+            for (name, file) in self.fetch_list(manifest, peers).await?.files {
+                files.insert(name, self.map(&file, peers).await?);
+            }
+        }
+        let open = WeightFiles::new(manifest.clone(), files);
+        remember(&mut self.known.open.lock(), manifest.hash, &open);
+        Ok(open)
+    }
+
+    /// Maps one file. It may have to be mended first, or to be copied out of the database, where stores of former
+    /// formats keep weights.
+    async fn map(&self, file: &Manifest, peers: &[NodeId]) -> Result<Arc<dyn FileBytes>, BlobError> {
+        let manifest = file.clone();
+        let map = move |store: &SharedStore| files::map_checked(store, &manifest);
+        if let Some(mapped) = self.in_store(map.clone()).await? {
+            return Ok(mapped);
+        }
+        self.hold_file(file, peers, &self.fetches.begin(file, file.chunks.len())).await?;
+        let gone = || BlobError::Unavailable { chunk: file.hash, tried: "deleted or damaged while it was read".into() };
+        self.in_store(map).await?.ok_or_else(gone)
+    }
+
+    /// The weights of the version that a log names by `weights` and `delta`: adapters stay unmerged, and whole weights
+    /// come by way of the delta where that is shorter.
+    ///
+    /// # Errors
+    /// As [`Blobs::fetch`].
+    pub async fn open_version(
+        &self,
+        weights: &Manifest,
+        delta: Option<&DeltaManifest>,
+        peers: &[NodeId],
+    ) -> Result<ModelWeights, BlobError> {
+        let adapters = match (weights.content, delta) {
+            (Content::Adapted, Some(delta)) => self.fetch_adapters(&delta.patch, peers).await?,
+            // A single file does not say whether adapters make it. Their patch may be lost once others have merged it.
+            (Content::Bytes, Some(delta)) if !self.is_held(weights).await? => {
+                self.fetch_adapters(&delta.patch, peers).await.ok().flatten()
+            }
+            _ => None,
+        };
+        if let Some((adapters, delta)) = adapters.zip(delta) {
+            return Ok(ModelWeights { base: self.open(&delta.base, peers).await?, adapters: Some(adapters.into()) });
+        }
+        self.hold_either_way(weights, delta, peers).await?;
+        Ok(self.open(weights, peers).await?.into())
+    }
+
+    /// [`Blobs::open_version`] with the adapters merged and the result stored, for the job that follows theirs. Every
+    /// node gets the same bytes.
+    ///
+    /// # Errors
+    /// As [`Blobs::fetch`], or [`BlobError::Patch`] if the adapters do not fit.
+    pub async fn open_merged(
+        &self,
+        weights: &Manifest,
+        delta: Option<&DeltaManifest>,
+        peers: &[NodeId],
+    ) -> Result<Arc<WeightFiles>, BlobError> {
+        let _alone = self.known.lock(Hash::of(&[weights.hash.0, weights.hash.0].concat())).await;
+        if let Some(merged) = intact(&self.known.merged, weights.hash) {
+            return Ok(merged);
+        }
+        let ModelWeights { base, adapters } = self.open_version(weights, delta, peers).await?;
+        let Some(adapters) = adapters else { return Ok(base) };
+        let mut writer = self.writer();
+        let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut writer).map(|()| writer);
+        let writer = blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))?;
+        let merged = self.finish(writer, weights.layout()).await?;
+        // A single file is named by its log, and is fetched if the merge has not made it.
+        let merged = self.open(if weights.content == Content::Bytes { weights } else { &merged }, peers).await?;
+        remember(&mut self.known.merged.lock(), weights.hash, &merged);
+        Ok(merged)
+    }
+
+    /// The manifests of the files that are open.
+    pub(crate) fn in_use(&self) -> Vec<Manifest> {
+        self.known.open.lock().values().filter_map(Weak::upgrade).map(|open| open.manifest.clone()).collect()
+    }
+
+    /// The chunks of the files of `manifest`, if it describes files and their list is here.
+    fn listed_chunks(&self, manifest: &Manifest) -> Option<Arc<BTreeSet<Hash>>> {
+        manifest.list()?;
+        if let Some((_, chunks)) = self.known.chunks.lock().iter().find(|(list, _)| *list == manifest.hash) {
+            return Some(chunks.clone());
+        }
+        // A list is short and read once, so this may run on a thread of the runtime.
+        let list = files::list_of(&self.store, manifest).ok()??;
+        let chunks: Arc<BTreeSet<_>> = Arc::new(list.files.into_values().flat_map(|file| file.chunks).collect());
+        let mut known = self.known.chunks.lock();
+        known.push_front((manifest.hash, chunks.clone()));
+        known.truncate(LISTS_MAX);
+        Some(chunks)
+    }
+
+    /// All chunks of `manifest`, as far as this node knows them.
+    pub(crate) fn chunks_of(&self, manifest: &Manifest) -> Vec<Hash> {
+        manifest.chunks.iter().chain(self.listed_chunks(manifest).as_deref().into_iter().flatten()).copied().collect()
+    }
+
+    /// Whether `chunk` is among [`Blobs::chunks_of`].
+    pub(crate) fn names_chunk(&self, manifest: &Manifest, chunk: Hash) -> bool {
+        manifest.chunks.contains(&chunk) || self.listed_chunks(manifest).is_some_and(|chunks| chunks.contains(&chunk))
+    }
+}
+
+/// A merge is written in the `dtype` of the job that trained the adapters: in bf16 small updates would be rounded away.
+pub(super) const PRECISION: MergePrecision = MergePrecision::Described;

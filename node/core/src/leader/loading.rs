@@ -1,0 +1,125 @@
+//! The start of a job's trainer, from the weights and the optimizer's state that the log names.
+
+use super::Leader;
+use super::errors::TermError;
+use crate::blobs::{ModelWeights, WeightFiles};
+use crate::compute::{ComputeError, DevicePermit, ModelSize, StepTrainer, TrainerStart};
+use starling_protocol::control::{JobState, ModelState};
+use starling_protocol::job::JobSpec;
+use starling_protocol::manifest::DeltaManifest;
+use starling_protocol::{NodeId, PolicyVersion};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A job's trainer.
+pub(super) struct LoadedTrainer {
+    pub(super) trainer: Box<dyn StepTrainer>,
+    /// The weights that it started on, without adapters; for a job without those, only until its first commit.
+    pub(super) base: Option<Arc<WeightFiles>>,
+    _place: DevicePermit,
+}
+
+/// Whether the job begins on weights that another job's adapters made.
+pub(super) fn base_is_new(state: &ModelState, job: &JobState) -> bool {
+    let made = |d: &DeltaManifest| state.reference.as_ref().is_some_and(|r| r.weights == d.base);
+    job.steps == 0 && (state.made_by_adapters().is_some() || state.weights_delta.as_ref().is_some_and(made))
+}
+
+/// The reason why this node's device cannot train the job, if it cannot. The node leads all the same where no other
+/// device can.
+pub(super) async fn memory_shortage(
+    leader: &Leader,
+    state: &ModelState,
+    job: &JobSpec,
+) -> Result<Option<String>, TermError> {
+    let (config, compute) = (load_config(leader, state).await?, &leader.context.compute);
+    let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
+    let size = ModelSize { config: &config, weights_len_bytes: base.map_or(0, |base| base.len_bytes) };
+    // Errors of the configuration are reported by the trainer.
+    let Some(memory) = compute.training_memory(size, &job.trainer).ok().filter(|memory| !memory.fits()) else {
+        return Ok(None);
+    };
+    let (needed, free) = (memory.needed_bytes >> 20, memory.free_bytes.unwrap_or_default() >> 20);
+    let shortage = match compute.check_fit(size, Some(&job.trainer), 0) {
+        Err(ComputeError::Memory(shortage)) => shortage.to_string(),
+        _ => format!("takes {needed} MiB, and {free} MiB are free"),
+    };
+    Ok(Some(format!("waiting for a server with more memory: training job {} {shortage}", job.name)))
+}
+
+pub(super) async fn load_trainer(
+    leader: &Leader,
+    state: &ModelState,
+    job: &JobState,
+) -> Result<LoadedTrainer, TermError> {
+    let (context, blobs) = (&leader.context, &leader.context.services.blobs);
+    let loading = format!("loading job {}", job.spec.name);
+    leader.doing(&loading);
+    let sources = context.services.models.sources_of(&leader.model);
+    let manifest = state.weights.as_ref().ok_or(TermError::NoWeights)?;
+    // A holder need not serve the model, so the log knows more than the mesh says.
+    let with_holders = |holders: &[NodeId]| -> Vec<NodeId> {
+        let live = holders.iter().filter(|n| context.services.membership.is_live(**n));
+        live.chain(&sources).copied().collect::<BTreeSet<_>>().into_iter().collect()
+    };
+    let (holders, delta) = (with_holders(&state.weights_holders), state.weights_delta.as_ref());
+    // The weights before the job's first step, once it has made one.
+    let first = state.reference.as_ref().filter(|r| r.job == job.job);
+    let open_first = async || match first {
+        Some(r) => {
+            blobs.open(&r.weights, &with_holders(&r.holders)).await.map(Some).map_err(TermError::ReferenceWeights)
+        }
+        None => Ok(None),
+    };
+    let has_adapters = job.spec.trainer.lora.is_some();
+    let adapters = match delta {
+        Some(delta) if has_adapters && job.steps > 0 => match blobs.fetch_adapters(&delta.patch, &holders).await {
+            Ok(found) => found,
+            // Steps of former releases have whole weights, and a delta that may be lost.
+            Err(_) if state.made_by_adapters().is_none() => None,
+            Err(cause) => return Err(TermError::Adapters { version: state.version, cause }),
+        },
+        _ => None,
+    };
+    let base = async {
+        match if has_adapters { open_first().await? } else { None } {
+            Some(first) => Ok(first),
+            None => Ok(blobs.open_merged(manifest, delta, &holders).await?),
+        }
+    };
+    let before_job = state.version.steps().saturating_sub(job.steps);
+    let optimizer_state = async {
+        let of_job = |version: &PolicyVersion| !has_adapters || version.steps() > before_job;
+        let found = state.optimizer_state.as_ref().filter(|(version, _)| of_job(version));
+        let Some((version, m)) = found else { return Ok(None) };
+        // Moments some versions old are better than none; they must not keep a model from training.
+        Ok(match blobs.open(m, &with_holders(&state.optimizer_holders)).await {
+            Ok(files) => Some(files),
+            // Steps of former releases have their adapters there alone.
+            Err(cause) if has_adapters && adapters.is_none() => {
+                return Err(TermError::Adapters { version: *version, cause });
+            }
+            Err(e) => {
+                tracing::warn!(model = %leader.model, %version, error = %e, "optimizer starts without its moments");
+                None
+            }
+        })
+    };
+    let (base, config, optimizer_state) = futures::try_join!(base, load_config(leader, state), optimizer_state)?;
+    let reference = match job.spec.trainer.algorithm.needs_reference() {
+        true => Some(open_first().await?.unwrap_or_else(|| base.clone())),
+        false => None,
+    };
+    let place = leader.place_for_trainer().await;
+    leader.doing(loading);
+    let weights = ModelWeights { base: base.clone(), adapters: adapters.map(Arc::from) };
+    let start = TrainerStart { weights, optimizer_state, reference, seed: job.spec.seed, place: Some(place.clone()) };
+    let trainer = context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;
+    Ok(LoadedTrainer { trainer, base: Some(base), _place: place })
+}
+
+pub(super) async fn load_config(leader: &Leader, state: &ModelState) -> Result<Vec<u8>, TermError> {
+    let sources = leader.context.services.models.sources_of(&leader.model);
+    let m = state.files.get("config.json").ok_or(TermError::NoConfig)?;
+    Ok(leader.context.services.blobs.fetch(m, &sources).await?)
+}
