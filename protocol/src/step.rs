@@ -111,6 +111,8 @@ pub struct StepMetrics {
     pub rollout_stats: Option<RolloutStats>,
     /// The cause that most of the groups with equal rewards share, if one is known.
     pub equal_rewards_cause: Option<EqualRewardsCause>,
+    /// Samples that did not fit into the trainer's memory, if there were any.
+    pub left_out: Option<LeftOutSamples>,
 }
 
 /// A committed optimizer step: the only thing that moves a model's version.
@@ -152,13 +154,14 @@ impl StepCommitted {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this step.
     #[must_use]
     pub fn revision(&self) -> u32 {
-        u32::from(self.metrics.rollout_stats.is_some() || self.metrics.equal_rewards_cause.is_some())
+        let StepMetrics { rollout_stats, equal_rewards_cause, left_out, .. } = &self.metrics;
+        u32::from(rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some())
     }
 
     /// The step without the figures that revision 0 does not know.
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
-        (self.metrics.rollout_stats, self.metrics.equal_rewards_cause) = (None, None);
+        (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
         self
     }
 }

@@ -63,6 +63,13 @@ pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
             "The log of the model's leader shows why.",
         ));
     }
+    let short_of_memory = history.steps.iter().filter_map(|s| Some((s.step, s.metrics.left_out?)));
+    if let Some((step, left_out)) = short_of_memory.clone().next_back() {
+        notes.push(look(
+            format!("{} of {} left samples out.", short_of_memory.count(), steps(all)),
+            &format!("Step {step}: {left_out}."),
+        ));
+    }
     let alarms: Vec<&Step> = history.steps.iter().filter(|s| s.metrics.mismatch_alarm.is_some()).collect();
     if let (Some(first), Some(newest)) = (alarms.first(), alarms.last()) {
         notes.push(look(

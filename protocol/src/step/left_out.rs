@@ -4,8 +4,7 @@ use crate::words::count;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Samples that a step did not train on, as each needs more memory than the trainer has, even alone and with gradient
-/// checkpointing.
+/// Samples that a step did not train on, as each needs more memory than the trainer has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeftOutSamples {
     /// Number of the samples.

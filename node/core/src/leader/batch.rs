@@ -169,6 +169,7 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         mfu: r.mfu,
         rollout_stats: Some(RolloutStats::of(figures.iter(), NAMES_MAX)),
         equal_rewards_cause: EqualRewardsCause::of(&uninformative, context_len),
+        left_out: r.left_out,
         ..StepMetrics::default()
     }
 }

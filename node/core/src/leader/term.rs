@@ -24,6 +24,7 @@ use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, ModelLimits, Tra
 use starling_protocol::manifest::{Content, Layout};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
+use starling_protocol::step::LeftOutSamples;
 use starling_protocol::task::{Task, read_task_set};
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::words::Quotes;
@@ -188,6 +189,8 @@ struct JobRun<'a> {
     mismatch: MismatchWatch,
     /// The alarm of the last step, for the status.
     alarm: Option<String>,
+    /// The samples that the last step left out, for the status.
+    left_out: Option<LeftOutSamples>,
     /// The reasons why the last steps trained nothing, if they did not.
     idle: Option<Idle>,
     /// Whether the log has the warning that completions of older releases train at temperature 1.
@@ -264,6 +267,7 @@ impl<'a> JobRun<'a> {
             base_is_new,
             mismatch: MismatchWatch::new(mismatch_limit),
             alarm: None,
+            left_out: None,
             idle: None,
             warned_of_temperature: false,
             limits,
@@ -467,6 +471,7 @@ impl<'a> JobRun<'a> {
             .iter()
             .map(ToString::to_string)
             .chain(self.alarm.clone())
+            .chain(self.left_out.map(|left_out| format!("last step: {left_out}")))
             .chain(self.trainer.is_none().then(|| "the trainer is loading the previous job's result".into()))
             .map(|notice| format!("; {notice}"))
             .collect();
@@ -543,6 +548,10 @@ impl<'a> JobRun<'a> {
                 tracing::warn!(model = %self.leader.model, %version, "{idle}");
             }
             self.idle = idle;
+        }
+        self.left_out = metrics.left_out;
+        if let Some(left_out) = metrics.left_out {
+            tracing::warn!(model = %self.leader.model, %version, "{left_out}");
         }
         metrics.judges = judged_means(&t.batch, &self.spec.judging);
         metrics.collect_ms = t.collect_ms;

@@ -35,6 +35,7 @@ impl Point {
             ("tokens", m.tokens),
             ("tokens_saved", m.tokens_saved),
             ("tokens_shared", m.tokens_shared),
+            ("left_out", m.left_out.map_or(0, |left_out| left_out.samples)),
         ];
         let mut train = counts.map(|(name, count)| (name, count as f64)).to_vec();
         train.push(("staleness_mean", m.staleness_mean));

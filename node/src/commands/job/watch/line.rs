@@ -71,6 +71,7 @@ impl Lines {
         if let (Learned::AllEqual, Some(cause)) = (step.learned(history.group_size), step.metrics.equal_rewards_cause) {
             parts.push(Part::new(format!("({})", cause.advice()), Colour::Look));
         }
+        parts.extend(step.metrics.left_out.map(|left_out| Part::new(left_out.to_string(), Colour::Look)));
         parts.extend(alarm(step).map(|message| Part::new(message, Colour::Alarm)));
         laid_out(&head, &parts, out)
     }
@@ -180,6 +181,14 @@ mod tests {
             ["maze 0.500 ▅", "sums 0.500 ▅", "collect 0.0 s  train 0.0 s"].iter().all(|part| seen.contains(part)),
             "{seen}"
         );
+    }
+
+    #[test]
+    fn samples_that_did_not_fit_into_memory_are_named() {
+        let left_out = json!({ "samples": 2, "longest_tokens": 32000, "fitting_tokens": 9000,
+                               "needed_bytes": 3u64 << 30, "available_bytes": 1 << 30 });
+        let got = lines(&[json!({ "trained_tokens": 9, "left_out": left_out })], Terminal::default());
+        assert!(got[0].contains("2 samples left out for lack of memory: 32000 tokens need 3072 MiB"), "{}", got[0]);
     }
 
     #[test]
