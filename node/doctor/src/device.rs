@@ -2,6 +2,7 @@
 
 mod hardware;
 
+use super::models::Model;
 use super::target::Target;
 use super::{CHECK_LIMIT, aside};
 use hardware::{Hardware, RenderNode};
@@ -9,6 +10,7 @@ use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
 use starling_daemon::config::device;
 use starling_daemon::config::device::Opened;
+use starling_daemon::config::settings::RunSettings;
 use starling_engine::DeviceChoice;
 use starling_engine::device::{UnusedGpu, vulkan_finds_gpu};
 use starling_protocol::record::{DeviceRecord, Role};
@@ -68,11 +70,12 @@ fn try_out(target: &Target) -> Vec<Outcome> {
             Ok((node.core.device(), None))
         }
         None => match device::open(&target.settings) {
-            Ok(Opened { device, probe, .. }) => {
+            Ok(opened) => {
+                let Opened { device, probe, .. } = &opened;
                 refused = device.unused_gpu();
-                let options = device::inference(&target.settings, &probe);
-                for (model, path) in &target.settings.bring {
-                    match super::memory::shape(path).and_then(|shape| options.gpu_plan(&shape, &device)) {
+                let options = device::inference(&target.settings, probe);
+                for Model { name: model, config, .. } in target.models() {
+                    match config.as_ref().and_then(|config| options.gpu_plan(config, device)) {
                         Some(Ok(plan)) => plans.push(Outcome::Fine(format!("{model}: {plan}"))),
                         Some(Err(why)) => {
                             refused = Some(UnusedGpu { why: format!("{model}: {why}"), lacks_room: true })
@@ -80,11 +83,10 @@ fn try_out(target: &Target) -> Vec<Outcome> {
                         None => {}
                     }
                 }
-                let free_bytes = starling_machine::memory().free_bytes;
-                plans.extend(super::memory::on_integrated_gpu(&target.settings, free_bytes, |model| {
-                    device.gpu_main_memory_bytes(model, false)
-                }));
-                Ok((probe.record, Some(probe.memory_free_bytes)))
+                if may_use_gpu(&target.settings) {
+                    plans.extend(super::memory::of_models(target, &opened));
+                }
+                Ok((opened.probe.record, Some(opened.probe.memory_free_bytes)))
             }
             Err(e) => Err(format!("{e:#}")),
         },
@@ -100,6 +102,13 @@ fn try_out(target: &Target) -> Vec<Outcome> {
     });
     outcomes.append(&mut plans);
     outcomes
+}
+
+/// Whether a start could choose another device than the processor.
+pub(super) fn may_use_gpu(settings: &RunSettings) -> bool {
+    let Hardware { nvidia_driver, wsl, render_nodes } = Hardware::find(Path::new("/"));
+    let has_gpu = nvidia_driver.is_some() || wsl || !render_nodes.is_empty();
+    settings.device != DeviceChoice::Cpu && (has_gpu || settings.device != DeviceChoice::Auto)
 }
 
 /// The remedy for an NVIDIA driver that is too old for CUDA.

@@ -1,11 +1,13 @@
 //! The disk with the node's folder: its room, the time of a synced write, and whether it is another machine's.
 
+use super::models::Model;
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
 use starling_core::maintenance::MaintenanceConfig;
+use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_storage::blobs::{delete_blobs, put_blob};
-use starling_storage::{Durability, RocksOptions, RocksStore, Store, StoreError};
+use starling_storage::{Durability, FileOp, RocksOptions, RocksStore, Store, StoreError};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -19,8 +21,10 @@ const TRIES: u8 = 3;
 const TRIES_WITHIN: Duration = Duration::from_secs(1);
 /// Votes and log entries are synced before they are answered, and a heartbeat leaves less than 190 ms for all of it.
 const SYNC_MAX: Duration = Duration::from_millis(100);
-/// Weights and the optimizer's two moments, all in f32.
-const COPIES: u64 = 3;
+/// Bytes a parameter of an optimizer state, without master weights: two moments in f32.
+const MOMENT_BYTES: u64 = 8;
+/// The newest optimizer state, and the one that it replaces.
+const OPTIMIZER_STATES: u64 = 2;
 /// Room for a store without a model: its log and its files.
 const STORE_LEN_BYTES: u64 = 128 << 20;
 /// Room that rollouts take besides weights.
@@ -47,7 +51,7 @@ struct Facts {
     folder: String,
     /// Bytes that the store would still take, or why it takes none.
     room: Option<Result<u64, WriteError>>,
-    /// Room for models of `--model`, or for the next step of those that the node has.
+    /// Room for models of `--model`, or for the next version of those that the node has.
     needed_bytes: u64,
     sync: Option<Duration>,
     kind: Option<String>,
@@ -67,9 +71,9 @@ fn read(target: &Target) -> Facts {
         Some(node) => {
             let models = node.core.models().list().into_iter().map(|known| node.core.model_status(&known.model));
             let weights = models.filter_map(|status| status.weights).map(|weights| weights.len_bytes).max();
-            (try_out(node.core.store()), weights.unwrap_or_default() * COPIES)
+            (try_out(node.core.store()), weights.unwrap_or_default())
         }
-        None => (try_new(folder, &target.settings), needed_before(&target.settings.bring)),
+        None => (try_new(folder, &target.settings), needed_before(target)),
     };
     match tried {
         Ok((room, sync)) => Facts { room: room.map(Ok), needed_bytes, sync: Some(sync), ..facts },
@@ -77,11 +81,23 @@ fn read(target: &Target) -> Facts {
     }
 }
 
-/// Bytes that the models of `--model` will take: as many versions as are kept, each with its optimizer's state.
-fn needed_before(models: &[(starling_protocol::ModelName, std::path::PathBuf)]) -> u64 {
-    let versions = MaintenanceConfig::default().versions_kept + 1;
-    let weights = models.iter().map(|(_, path)| super::memory::weights_len_bytes(path).unwrap_or_default());
-    STORE_LEN_BYTES + weights.sum::<u64>() * COPIES * versions
+/// Bytes that new models will take: their files once, and what training all weights adds where the memory allows that.
+fn needed_before(target: &Target) -> u64 {
+    let needed = |model: &Model| {
+        let config = model.config.as_ref().filter(|_| super::memory::trains_all_weights(target, model));
+        let dtype = target.trainer(model).map_or(TrainerSpec::default().dtype, |trainer| trainer.dtype);
+        model.len_bytes + config.map_or(0, |config| config.parameter_count() * trained_bytes(dtype))
+    };
+    STORE_LEN_BYTES + target.models().iter().map(needed).sum::<u64>()
+}
+
+/// Bytes a parameter of the versions that are kept, and of the optimizer's states.
+fn trained_bytes(dtype: WeightDtype) -> u64 {
+    let (published, masters) = match dtype {
+        WeightDtype::F32 => (4, 0),
+        WeightDtype::Bf16 => (2, 4),
+    };
+    (MaintenanceConfig::default().versions_kept + 1) * published + OPTIMIZER_STATES * (MOMENT_BYTES + masters)
 }
 
 /// A store of its own in the folder, as the node's may be in use or broken.
@@ -106,7 +122,11 @@ fn try_new(
 
 /// Room of the store, and the time of a synced write.
 fn try_out(store: &dyn Store) -> Result<(Option<u64>, Duration), WriteError> {
-    let room = store.headroom_bytes()?;
+    // A file of weights is written once, so there is more room for it than for values in the database.
+    let room = match store.change_file(FileOp::CheckRoom(u64::MAX)) {
+        Err(StoreError::NoRoom { room_bytes, .. }) => Some(room_bytes),
+        unlimited => unlimited.map(|()| None)?,
+    };
     let mut written = Vec::new();
     let sync = fastest(|bytes| put_blob(store, bytes, Durability::Synced).map(|hash| written.push(hash)));
     delete_blobs(store, written)?;
@@ -242,6 +262,22 @@ mod tests {
         let (_folder, small, _) = super::super::target::tests::target(&["--store-quota", "256MiB"]);
         let text = format!("{:?}", look(&small));
         assert!(text.contains("capacity for") || text.contains("disk-full"), "{text}");
+    }
+
+    #[test]
+    fn a_model_counts_once_in_its_own_precision_unless_all_its_weights_can_be_trained() {
+        let needed = |hidden_size: u64| {
+            let model = tempfile::tempdir().unwrap();
+            let config = serde_json::json!({
+                "model_type": "llama", "vocab_size": 64, "hidden_size": hidden_size, "intermediate_size": hidden_size,
+                "num_hidden_layers": 16, "num_attention_heads": 4, "max_position_embeddings": 64, "rms_norm_eps": 1e-5,
+                "rope_theta": 1e4, "tie_word_embeddings": true, "dtype": "bfloat16",
+            });
+            std::fs::write(model.path().join("config.json"), config.to_string()).unwrap();
+            let (_folder, target, _) = target(&["--model", &format!("m={}", model.path().display())]);
+            (needed_before(&target) - STORE_LEN_BYTES) / target.models()[0].config.as_ref().unwrap().parameter_count()
+        };
+        assert_eq!([needed(1 << 16), needed(64)], [2, 2 + 5 * 4 + 2 * 8]);
     }
 
     #[test]

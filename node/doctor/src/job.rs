@@ -5,9 +5,11 @@ use starling_api::types::jobs::Submission;
 use starling_api::types::models::ModelList;
 use starling_api::types::nodes::NodeList;
 use starling_job::job_file::read_submission;
+use starling_protocol::ModelName;
+use starling_protocol::job::TrainerSpec;
 use starling_protocol::judge::{JudgeModel, JudgedBy};
 use starling_protocol::record::Role;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// What the mesh has for jobs, as its nodes' records say.
 #[derive(Debug, Default)]
@@ -34,6 +36,22 @@ impl Offered {
             judges: examined.judges.clone(),
             services: examined.services.clone(),
         }
+    }
+}
+
+/// What a job trains, for the checks of memory and disk.
+#[derive(Debug)]
+pub struct JobTrainer {
+    pub(crate) model: ModelName,
+    /// The folder or file from which the job imports the model.
+    pub(crate) path: Option<PathBuf>,
+    pub(crate) trainer: TrainerSpec,
+}
+
+impl From<&Submission> for JobTrainer {
+    fn from(job: &Submission) -> Self {
+        let path = job.model.path.clone();
+        Self { model: job.spec.model.clone(), path, trainer: job.spec.trainer.clone() }
     }
 }
 

@@ -16,6 +16,7 @@ mod limits;
 mod link;
 mod log;
 mod memory;
+mod models;
 mod outside;
 mod ports;
 mod processor;

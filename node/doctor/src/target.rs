@@ -1,5 +1,7 @@
 //! What is examined: a node's folder and options, and the node itself if it runs.
 
+use super::job::JobTrainer;
+use super::models::{self, Model};
 use super::trial::Task;
 use starling_api::data_dir::DataDir;
 use starling_api::types::doctor::{Fault, Finding};
@@ -8,7 +10,8 @@ use starling_daemon::config::args::RunArgs;
 use starling_daemon::config::refusal::Refused;
 use starling_daemon::config::settings::RunSettings;
 use starling_daemon::node::Node;
-use std::sync::Arc;
+use starling_protocol::job::TrainerSpec;
+use std::sync::{Arc, OnceLock};
 
 /// The place that all checks look at.
 #[derive(Clone, Debug)]
@@ -22,6 +25,10 @@ pub struct Target {
     pub ticket: Option<Arc<Ticket>>,
     /// A task of the job that is checked, for the agent.
     pub task: Option<Task>,
+    /// What that job trains.
+    pub job: Option<Arc<JobTrainer>>,
+    /// The models that the node would import, once a check has inspected them.
+    pub inspected: Arc<OnceLock<Vec<Model>>>,
 }
 
 impl Target {
@@ -36,18 +43,35 @@ impl Target {
             args.role.push("client".into());
         }
         let (args, settings, refused) = accepted(args, &data)?;
-        Ok((
-            Self { data, args: Arc::new(args), settings: Arc::new(settings), node: None, ticket: None, task: None },
-            refused,
-        ))
+        Ok((Self::new(data, args, settings, None), refused))
     }
 
     /// The node whose process this is, with the options that it was started with. Those that would be refused by now,
     /// as a file is gone, are faults. Blocks.
     pub(crate) fn of_running(node: Node, data: DataDir, args: RunArgs) -> anyhow::Result<(Self, Vec<Finding>)> {
         let (args, settings, refused) = accepted(args, &data)?;
+        Ok((Self::new(data, args, settings, Some(node)), refused))
+    }
+
+    fn new(data: DataDir, args: RunArgs, settings: RunSettings, node: Option<Node>) -> Self {
         let (args, settings) = (Arc::new(args), Arc::new(settings));
-        Ok((Self { data, args, settings, node: Some(node), ticket: None, task: None }, refused))
+        Self { data, args, settings, node, ticket: None, task: None, job: None, inspected: Arc::default() }
+    }
+
+    /// The models of `--model`, and the one that the job brings. One that cannot be read is missing: the engine names
+    /// what is wrong with it at the import. Blocks.
+    pub(crate) fn models(&self) -> &[Model] {
+        self.inspected.get_or_init(|| {
+            let own = self.settings.bring.iter().map(|(name, path)| (name, path));
+            let other = self.job.iter().filter(|job| own.clone().all(|(name, _)| *name != job.model));
+            let all = own.clone().chain(other.filter_map(|job| Some((&job.model, job.path.as_ref()?))));
+            all.filter_map(|(name, path)| models::inspect(name.clone(), path)).collect()
+        })
+    }
+
+    /// The trainer of the job, if that is for this model.
+    pub(crate) fn trainer(&self, model: &Model) -> Option<&TrainerSpec> {
+        self.job.as_ref().filter(|job| job.model == model.name).map(|job| &job.trainer)
     }
 }
 

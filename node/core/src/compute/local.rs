@@ -45,7 +45,8 @@ pub struct TrainerOptions {
 
 impl TrainerOptions {
     /// The trainer's configuration for a job on this node.
-    fn with(&self, spec: &TrainerSpec) -> TrainerConfig {
+    #[must_use]
+    pub fn with(&self, spec: &TrainerSpec) -> TrainerConfig {
         TrainerConfig {
             learning_rate: spec.learning_rate,
             betas: spec.betas,
@@ -71,7 +72,7 @@ impl TrainerOptions {
 
 impl LocalCompute {
     /// Calls `look` with the memory plan of a model on this device.
-    fn plan<T>(&self, model: &LlamaConfig, weights_len_bytes: u64, look: impl FnOnce(MemoryPlan<'_>) -> T) -> T {
+    pub fn plan<T>(&self, model: &LlamaConfig, weights_len_bytes: u64, look: impl FnOnce(MemoryPlan<'_>) -> T) -> T {
         // The files may hold a tied matrix twice.
         let stored_bytes = if weights_len_bytes < model.parameter_count() / 2 * 7 { 2 } else { 4 };
         let plan = MemoryPlan { model, stored_bytes, device: &self.device, inference: &self.inference };

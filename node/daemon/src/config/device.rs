@@ -5,6 +5,7 @@ use crate::lifecycle::run::COMPUTE_NICE;
 use anyhow::{Context, anyhow};
 use starling_api::BadInput;
 use starling_api::types::nodes::describe_device;
+use starling_core::compute::{LocalCompute, TrainerOptions};
 use starling_engine::device::{self, Probe};
 use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, WeightFormat};
 use starling_protocol::record::Role;
@@ -82,6 +83,22 @@ pub fn inference(settings: &RunSettings, probe: &Probe) -> InferenceOptions {
         nice: COMPUTE_NICE,
         weight_format: settings.weight_format,
         cache_bytes: settings.cache_bytes.unwrap_or(probe.memory_free_bytes / 4),
+    }
+}
+
+/// What a node computes with on this device.
+pub fn compute(settings: &RunSettings, opened: &Opened) -> LocalCompute {
+    let mut inference = inference(settings, &opened.probe);
+    if opened.device.is_cpu() {
+        // Longer passes are no faster there, and the memory plan would keep room for them.
+        inference.max_batch_tokens = 1024;
+    }
+    LocalCompute {
+        device: opened.device.clone(),
+        inference,
+        cache_is_chosen: settings.cache_bytes.is_some(),
+        trainer: TrainerOptions { threads: settings.threads, nice: COMPUTE_NICE, micro_batch_tokens: 8192 },
+        memory_free_bytes: Some(opened.trainer_free_bytes),
     }
 }
 

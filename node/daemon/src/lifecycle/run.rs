@@ -39,7 +39,6 @@ use starling_bootstrap::identity::{Ed25519Verifier, Identity};
 use starling_bootstrap::ticket::{Ticket, parse_address};
 use starling_core::authorization::Invitation;
 use starling_core::client::{Client, ClientConfig};
-use starling_core::compute::{LocalCompute, TrainerOptions};
 use starling_core::consensus::{GroupConfig, UPGRADE_ROWS, upgrade};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
@@ -333,21 +332,16 @@ fn bootstrap_list(nodes: &[(NodeId, Vec<String>)]) -> anyhow::Result<Vec<(NodeId
     nodes.iter().map(parse).collect()
 }
 
-fn core_config(
-    settings: &RunSettings,
-    mesh: &Mesh,
-    invitation: Invitation,
-    Opened { device, probe, trainer_free_bytes }: Opened,
-) -> CoreConfig {
+fn core_config(settings: &RunSettings, mesh: &Mesh, invitation: Invitation, opened: Opened) -> CoreConfig {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let inference = device::inference(settings, &probe);
+    let compute = Arc::new(device::compute(settings, &opened));
     CoreConfig {
         roles: settings.roles.clone(),
         record: NodeRecord {
             node: mesh.local(),
             roles: settings.roles.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            device: probe.record,
+            device: opened.probe.record,
             cores: u32::try_from(cores).unwrap_or(u32::MAX),
             ..NodeRecord::default()
         },
@@ -359,13 +353,7 @@ fn core_config(
             generation_after: settings.generation_after,
             ..GroupConfig::with_times(settings.heartbeat, settings.election_timeout)
         },
-        compute: Arc::new(LocalCompute {
-            device,
-            inference,
-            cache_is_chosen: settings.cache_bytes.is_some(),
-            trainer: TrainerOptions { threads: settings.threads, nice: COMPUTE_NICE, micro_batch_tokens: 8192 },
-            memory_free_bytes: Some(trainer_free_bytes),
-        }),
+        compute,
         seed: rand::random(),
         clock: Arc::new(wall_clock),
     }

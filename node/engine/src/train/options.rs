@@ -1,12 +1,9 @@
 //! The settings of a trainer.
 
-use candle_core::Device;
 use starling_protocol::algorithm::{AlgorithmSpec, Preset};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
 
-use super::lora::LoraLayout;
-use crate::config::LlamaConfig;
 use crate::error::TrainError;
 
 /// Options of a [`super::Trainer`].
@@ -80,39 +77,6 @@ impl Default for TrainerConfig {
         }
     }
 }
-
-impl TrainerConfig {
-    /// Estimated bytes of the device's memory that a trainer of `model` takes: weights, gradients, two moments, the new
-    /// weights on their way out, the reference if the algorithm has one, and the activations of one pass. With adapters
-    /// the gradients and moments are theirs, and the frozen weights lie beside the merged ones.
-    #[must_use]
-    pub fn memory_bytes(&self, model: &LlamaConfig, device: &Device) -> u64 {
-        let weights = model.parameter_count();
-        let trained = match &self.lora {
-            None => 5 * weights,
-            // Other devices train by autograd, which computes the merged weights' gradient as a whole.
-            Some(spec) => {
-                let merged = if device.is_cpu() { 3 } else { 4 };
-                merged * weights + 4 * LoraLayout::new(model, spec).parameter_count()
-            }
-        };
-        let reference = if self.algorithm.needs_reference() { weights } else { 0 };
-        // For each layer: its input, normed input, queries, keys, values, attention's output, and three rows of the
-        // feed-forward's width.
-        let layer = 6 * model.hidden_size + 3 * model.intermediate_size;
-        let layers = model.num_hidden_layers;
-        let kept = if self.gradient_checkpointing { layers * model.hidden_size + layer } else { layers * layer };
-        // The CPU keeps at most 128 MiB of logits, which are left out.
-        let logits = if device.is_cpu() { 0 } else { 2 * model.vocab_size };
-        let pass = self.micro_batch_tokens as u64 * (kept + logits) as u64;
-        let attention = if device.is_cpu() { 0 } else { DEVICE_ATTENTION_BYTES };
-        4 * (trained + reference + pass) + attention
-    }
-}
-
-/// Most memory of attention for its backward pass on other devices than the CPU; a longer sample, which goes alone,
-/// takes more.
-pub(super) const DEVICE_ATTENTION_BYTES: u64 = 4 << 30;
 
 /// Refuses options that are out of range.
 pub(super) fn check_options(tc: &TrainerConfig) -> Result<(), TrainError> {

@@ -7,7 +7,6 @@ use super::batch::{self, MicroBatch, Sample, TokenLimits};
 use super::gradients::{GradientPlan, global_norm};
 use super::loss::{Loss, LossSums, TokenTerm};
 use super::optim::Slot;
-use super::options::DEVICE_ATTENTION_BYTES;
 use super::resident::Resident;
 use crate::error::TrainError;
 use crate::gpu::Gpu as _;
@@ -24,6 +23,8 @@ const LANES: usize = 8;
 /// Fewer tokens than this in a micro-batch on the CPU: one layer's activations then stay in the second-level cache, and
 /// the products have rows enough.
 const CPU_MICRO_BATCH_TOKENS: usize = 512;
+/// Most memory of attention for its backward pass by autograd; a longer sample, which goes alone, takes more.
+const DEVICE_ATTENTION_BYTES: u64 = 4 << 30;
 
 /// The gradients of one optimizer update.
 pub(super) struct Gradients {
