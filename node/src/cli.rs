@@ -455,6 +455,9 @@ pub enum CheckpointCommand {
         /// Write the base weights that the newest job started from, if its adapters or its KL penalty need them.
         #[arg(long, conflicts_with = "adapter")]
         base: bool,
+        /// The data type of the weights: f32, bf16, or auto for the type in which the version is stored. Default: f32.
+        #[arg(long, conflicts_with = "adapter")]
+        dtype: Option<starling_api::types::models::ExportDtype>,
     },
     /// List the committed versions of the models that this node hosts.
     #[command(after_help = "Example:\n  starling checkpoint list")]

@@ -139,13 +139,14 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Group(GroupCommand::Reopen { model }) => group::reopen(&client()?, &model, json).await?,
         Command::Rollout(RolloutCommand::List { job, limit }) => rollout::list(&client()?, &job, limit, json).await?,
         Command::Rollout(RolloutCommand::Show { id }) => rollout::show(&client()?, &id, json).await?,
-        Command::Checkpoint(CheckpointCommand::Export { model, out, version, adapter, base }) => {
+        Command::Checkpoint(CheckpointCommand::Export { model, out, version, adapter, base, dtype }) => {
             let part = match (adapter, base) {
                 (true, _) => ExportPart::Adapter,
                 (_, true) => ExportPart::Base,
                 _ => ExportPart::Model,
             };
-            checkpoint::export_command(&client()?, &model, &out, &CheckpointQuery { part, version }, json).await?;
+            let query = CheckpointQuery { part, version, dtype };
+            checkpoint::export_command(&client()?, &model, &out, &query, json).await?;
         }
         Command::Checkpoint(CheckpointCommand::List) => checkpoint::list(&client()?, json).await?,
         Command::Pretrain(args) => tokio::task::block_in_place(|| pretrain::pretrain(&args, json))?,

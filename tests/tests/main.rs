@@ -29,6 +29,7 @@ mod publish;
 mod real_model;
 mod released;
 mod releases;
+mod size;
 mod two_models;
 mod upgrade;
 mod watching;

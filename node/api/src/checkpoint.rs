@@ -4,12 +4,13 @@
 //! `/tmp` of its own and no home directories, and a container has a file system of its own.
 
 use anyhow::{Context, ensure};
-use bytes::Bytes;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use starling_protocol::PolicyVersion;
+use starling_protocol::files::FileSink;
 use std::borrow::Cow;
-use std::io::Read;
-use std::path::Path;
+use std::fs::{File, TryLockError};
+use std::io::{self, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
 
 /// The media type of the archive.
 pub const MEDIA_TYPE: &str = "application/x-tar";
@@ -17,14 +18,26 @@ pub const MEDIA_TYPE: &str = "application/x-tar";
 pub const VERSION_HEADER: &str = "starling-version";
 
 /// A tar archive consists of blocks of this length, and ends with two empty ones.
-const BLOCK_BYTES: usize = 512;
+const BLOCK_BYTES: u64 = 512;
+/// The directory inside the output directory in which files stay until all of them are complete.
+const PARTIAL: &str = ".starling-partial";
 
-/// The files of a checkpoint.
-#[derive(Clone, Debug)]
+/// Writes the files of a checkpoint. It blocks, for minutes with a large model.
+pub type WriteFiles = Box<dyn FnOnce(&mut dyn FileSink) -> anyhow::Result<()> + Send>;
+
+/// The files of a checkpoint, which are made while they are written.
 pub struct CheckpointFiles {
     pub version: PolicyVersion,
-    /// Names and contents. The configuration comes last, so that no program takes a partial directory for a model.
-    pub files: Vec<(String, Bytes)>,
+    /// The length of each file.
+    pub lens_bytes: Vec<u64>,
+    /// The configuration comes last, so that no program takes a partial directory for a model.
+    pub write: WriteFiles,
+}
+
+impl std::fmt::Debug for CheckpointFiles {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CheckpointFiles").field("version", &self.version).finish_non_exhaustive()
+    }
 }
 
 impl JsonSchema for CheckpointFiles {
@@ -43,42 +56,90 @@ impl JsonSchema for CheckpointFiles {
 }
 
 impl CheckpointFiles {
-    /// The pieces of the archive. They share the files' memory, which may be gigabytes.
+    /// Files that are small enough to be held in memory, in this order.
+    #[must_use]
+    pub fn small(version: PolicyVersion, files: Vec<(String, Vec<u8>)>) -> Self {
+        Self {
+            version,
+            lens_bytes: files.iter().map(|(_, content)| content.len() as u64).collect(),
+            write: Box::new(move |sink| files.iter().try_for_each(|(name, content)| write_file(sink, name, content))),
+        }
+    }
+
+    /// The length of what [`CheckpointFiles::write_archive`] writes.
+    #[must_use]
+    pub fn archive_len_bytes(&self) -> u64 {
+        let entries = self.lens_bytes.iter().map(|len| BLOCK_BYTES + len.next_multiple_of(BLOCK_BYTES));
+        entries.sum::<u64>() + 2 * BLOCK_BYTES
+    }
+
+    /// Writes the files as a tar archive.
     ///
     /// # Errors
-    /// When a name does not fit into a tar header.
-    pub fn into_archive(self) -> anyhow::Result<Vec<Bytes>> {
-        let zeros = |len| Bytes::from(vec![0; len]);
-        let mut pieces = Vec::new();
-        for (name, content) in self.files {
-            let mut header = tar::Header::new_gnu();
-            header.set_path(&name).with_context(|| format!("the model's file {name:?}"))?;
-            header.set_size(content.len() as u64);
-            header.set_mode(0o644);
-            header.set_mtime(crate::wall_clock().0 / 1000);
-            header.set_cksum();
-            let padding = zeros(content.len().next_multiple_of(BLOCK_BYTES) - content.len());
-            pieces.extend([Bytes::copy_from_slice(header.as_bytes()), content, padding]);
-        }
-        pieces.push(zeros(2 * BLOCK_BYTES));
-        Ok(pieces)
+    /// When a file cannot be made, its name does not fit into a tar header, or `out` fails. The archive then has no end.
+    pub fn write_archive(self, out: impl Write + Send) -> anyhow::Result<()> {
+        let mut archive = Archive { out, padding_bytes: 0 };
+        (self.write)(&mut archive)?;
+        archive.padding_bytes += 2 * BLOCK_BYTES;
+        archive.pad()?;
+        Ok(archive.out.flush()?)
     }
 
     /// Writes the files into the directory `out`.
     ///
     /// # Errors
-    /// With the path that cannot be written.
-    pub fn save(&self, out: &Path) -> anyhow::Result<()> {
-        self.files.iter().try_for_each(|(name, content)| write(out, name, content.len() as u64, &content[..]))
+    /// When a file cannot be made, or with the path that cannot be written.
+    pub fn save(self, out: &Path) -> anyhow::Result<()> {
+        let mut directory = CheckpointDirectory::begin(out)?;
+        (self.write)(&mut directory).with_context(|| format!("cannot export to {}", out.display()))?;
+        directory.finish()
     }
 }
 
-/// Refuses a directory that has files: those of two checkpoints must not mix.
+/// Writes a file that is in memory.
+///
+/// # Errors
+/// With the file's name.
+pub fn write_file(sink: &mut dyn FileSink, name: &str, content: &[u8]) -> anyhow::Result<()> {
+    let written = sink.create(name, content.len() as u64).and_then(|file| file.write_all(content));
+    written.with_context(|| format!("cannot write {name}"))
+}
+
+struct Archive<W> {
+    out: W,
+    /// The zeros that fill the last block of the current file.
+    padding_bytes: u64,
+}
+
+impl<W: Write> Archive<W> {
+    fn pad(&mut self) -> io::Result<()> {
+        io::copy(&mut io::repeat(0).take(self.padding_bytes), &mut self.out).map(drop)
+    }
+}
+
+impl<W: Write + Send> FileSink for Archive<W> {
+    fn create(&mut self, name: &str, len_bytes: u64) -> io::Result<&mut dyn Write> {
+        self.pad()?;
+        let mut header = tar::Header::new_gnu();
+        header.set_path(name)?;
+        header.set_size(len_bytes);
+        header.set_mode(0o644);
+        header.set_mtime(crate::wall_clock().0 / 1000);
+        header.set_cksum();
+        self.out.write_all(header.as_bytes())?;
+        self.padding_bytes = len_bytes.next_multiple_of(BLOCK_BYTES) - len_bytes;
+        Ok(&mut self.out)
+    }
+}
+
+/// Refuses a directory that has files: those of two checkpoints must not mix. What an interrupted export has left
+/// does not count.
 ///
 /// # Errors
 /// When `out` is not empty.
 pub fn check_empty(out: &Path) -> anyhow::Result<()> {
-    ensure!(!std::fs::read_dir(out).is_ok_and(|mut files| files.next().is_some()), "{} is not empty", out.display());
+    let mut entries = std::fs::read_dir(out).into_iter().flatten().flatten();
+    ensure!(entries.all(|entry| entry.file_name() == PARTIAL), "{} is not empty", out.display());
     Ok(())
 }
 
@@ -87,29 +148,84 @@ pub fn check_empty(out: &Path) -> anyhow::Result<()> {
 /// # Errors
 /// When the archive breaks off, or with the path that cannot be written.
 pub fn unpack(archive: impl Read, out: &Path) -> anyhow::Result<()> {
+    let mut directory = CheckpointDirectory::begin(out)?;
     for entry in tar::Archive::new(archive).entries()? {
-        let entry = entry.context("cannot read the checkpoint from the node")?;
-        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        write(out, &name, entry.size(), entry)?;
+        let mut entry = entry.context("cannot read the checkpoint from the node")?;
+        let (name, len_bytes) = (String::from_utf8_lossy(&entry.path_bytes()).into_owned(), entry.size());
+        let mut copy = || -> anyhow::Result<()> {
+            let copied = io::copy(&mut entry, directory.create(&name, len_bytes)?)?;
+            ensure!(copied == len_bytes, "expected {len_bytes} bytes, got {copied}");
+            Ok(())
+        };
+        copy().with_context(|| format!("cannot write {}", out.join(&name).display()))?;
     }
-    Ok(())
+    directory.finish()
 }
 
-/// Writes one file, which gets its name only once it is complete.
-fn write(out: &Path, name: &str, len_bytes: u64, mut content: impl Read) -> anyhow::Result<()> {
-    // Whoever created the model chose the names.
-    ensure!(Path::new(name).file_name() == Some(name.as_ref()), "expected a plain file name, got {name:?}");
-    let (path, partial) = (out.join(name), out.join(format!("{name}.partial")));
-    let mut copy = || -> anyhow::Result<()> {
-        std::fs::create_dir_all(out)?;
-        let mut file = std::io::BufWriter::with_capacity(1 << 20, std::fs::File::create(&partial)?);
-        let copied = std::io::copy(&mut content, &mut file)?;
-        ensure!(copied == len_bytes, "expected {len_bytes} bytes, got {copied}");
-        file.into_inner()?.sync_all()?;
-        Ok(std::fs::rename(&partial, &path)?)
-    };
-    let remove = |_: &anyhow::Error| drop(std::fs::remove_file(&partial));
-    copy().inspect_err(remove).with_context(|| format!("cannot write {}", path.display()))
+/// A directory that gets its files only once all of them are complete. Dropping it before that deletes them, and
+/// after a crash the next export does.
+#[derive(Debug)]
+pub struct CheckpointDirectory {
+    out: PathBuf,
+    partial: PathBuf,
+    /// Tells a running export from an interrupted one.
+    _lock: File,
+    names: Vec<String>,
+    file: Option<BufWriter<File>>,
+}
+
+impl CheckpointDirectory {
+    /// Creates `out` if it does not exist.
+    ///
+    /// # Errors
+    /// When `out` cannot be written, or another export is writing to it.
+    pub fn begin(out: &Path) -> anyhow::Result<Self> {
+        let partial = out.join(PARTIAL);
+        let begin = || -> anyhow::Result<File> {
+            std::fs::create_dir_all(&partial)?;
+            let lock = File::open(&partial)?;
+            // Some network file systems have no locks, and are written to all the same.
+            ensure!(!matches!(lock.try_lock(), Err(TryLockError::WouldBlock)), "another export is writing to it");
+            std::fs::read_dir(&partial)?.try_for_each(|left| std::fs::remove_file(left?.path()))?;
+            Ok(lock)
+        };
+        let _lock = begin().with_context(|| format!("cannot write {}", out.display()))?;
+        Ok(Self { out: out.to_owned(), partial, _lock, names: Vec::new(), file: None })
+    }
+
+    /// Moves the files to their places, in the order in which they were written.
+    ///
+    /// # Errors
+    /// With the directory that cannot be written.
+    pub fn finish(mut self) -> anyhow::Result<()> {
+        let moved = self.end_file().and_then(|()| {
+            self.names.iter().try_for_each(|name| std::fs::rename(self.partial.join(name), self.out.join(name)))
+        });
+        moved.with_context(|| format!("cannot write {}", self.out.display()))
+    }
+
+    fn end_file(&mut self) -> io::Result<()> {
+        self.file.take().map_or(Ok(()), |file| file.into_inner()?.sync_all())
+    }
+}
+
+impl FileSink for CheckpointDirectory {
+    fn create(&mut self, name: &str, _len_bytes: u64) -> io::Result<&mut dyn Write> {
+        // Whoever created the model chose the names.
+        if Path::new(name).file_name() != Some(name.as_ref()) {
+            return Err(io::Error::other(format!("expected a plain file name, got {name:?}")));
+        }
+        self.end_file()?;
+        let file = File::create_new(self.partial.join(name))?;
+        self.names.push(name.to_owned());
+        Ok(self.file.insert(BufWriter::with_capacity(1 << 20, file)))
+    }
+}
+
+impl Drop for CheckpointDirectory {
+    fn drop(&mut self) {
+        drop(std::fs::remove_dir_all(&self.partial));
+    }
 }
 
 #[cfg(test)]
@@ -117,15 +233,22 @@ mod tests {
     use super::*;
 
     fn checkpoint(files: &[(&str, usize)]) -> CheckpointFiles {
-        let files = files.iter().map(|(name, len)| ((*name).to_owned(), vec![7; *len].into())).collect();
-        CheckpointFiles { version: PolicyVersion(2), files }
+        let files = files.iter().map(|(name, len)| ((*name).to_owned(), vec![7; *len])).collect();
+        CheckpointFiles::small(PolicyVersion(2), files)
+    }
+
+    fn archive(files: &[(&str, usize)]) -> Vec<u8> {
+        let mut archive = Vec::new();
+        checkpoint(files).write_archive(&mut archive).unwrap();
+        assert_eq!(archive.len() as u64, checkpoint(files).archive_len_bytes());
+        archive
     }
 
     #[test]
     fn files_of_any_length_arrive_whole() {
         let files = [("empty", 0), ("block", 512), ("model.safetensors", 70_001), ("config.json", 3)];
         let out = tempfile::tempdir().unwrap();
-        unpack(&checkpoint(&files).into_archive().unwrap().concat()[..], out.path()).unwrap();
+        unpack(&archive(&files)[..], out.path()).unwrap();
         for (name, len) in files {
             assert_eq!(std::fs::read(out.path().join(name)).unwrap(), vec![7; len], "{name}");
         }
@@ -133,12 +256,30 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_that_breaks_off_leaves_no_part_of_a_file() {
-        let archive = checkpoint(&[("model.safetensors", 70_001), ("config.json", 3)]).into_archive().unwrap().concat();
+    fn an_archive_that_breaks_off_leaves_no_file() {
+        let archive = archive(&[("tokenizer.json", 3), ("model.safetensors", 70_001), ("config.json", 3)]);
         let out = tempfile::tempdir().unwrap();
-        let error = format!("{:#}", unpack(&archive[..1512], out.path()).unwrap_err());
+        let error = format!("{:#}", unpack(&archive[..2536], out.path()).unwrap_err());
         assert!(error.ends_with("model.safetensors: expected 70001 bytes, got 1000"), "{error}");
         assert_eq!(std::fs::read_dir(out.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn an_export_that_was_killed_does_not_block_the_next_one_and_a_running_one_does() {
+        let out = tempfile::tempdir().unwrap();
+        std::fs::create_dir(out.path().join(PARTIAL)).unwrap();
+        for name in ["model-00001-of-00002.safetensors", "config.json"] {
+            std::fs::write(out.path().join(PARTIAL).join(name), "half").unwrap();
+        }
+        check_empty(out.path()).unwrap();
+        let mut running = CheckpointDirectory::begin(out.path()).unwrap();
+        write_file(&mut running, "config.json", b"{}").unwrap();
+        let error = checkpoint(&[("config.json", 1)]).save(out.path()).unwrap_err();
+        assert!(format!("{error:#}").ends_with("another export is writing to it"), "{error:#}");
+        running.finish().unwrap();
+        assert_eq!(std::fs::read(out.path().join("config.json")).unwrap(), b"{}");
+        assert_eq!(std::fs::read_dir(out.path()).unwrap().count(), 1);
+        assert!(check_empty(out.path()).is_err());
     }
 
     #[test]
@@ -146,7 +287,7 @@ mod tests {
         let out = tempfile::tempdir().unwrap();
         for name in ["../beside", "below/file", "..", ""] {
             let error = checkpoint(&[(name, 1)]).save(&out.path().join("out")).unwrap_err();
-            assert!(error.to_string().starts_with("expected a plain file name"), "{name}: {error}");
+            assert!(error.root_cause().to_string().starts_with("expected a plain file name"), "{name}: {error:#}");
         }
     }
 }

@@ -265,7 +265,8 @@ impl LlamaConfig {
     }
 
     /// Hugging Face names and shapes of all tensors, layer by layer; an architecture's extras end the layer.
-    pub(crate) fn tensor_shapes(&self) -> Vec<(String, Vec<usize>)> {
+    #[must_use]
+    pub fn tensor_shapes(&self) -> Vec<(String, Vec<usize>)> {
         let (h, i, v) = (self.hidden_size, self.intermediate_size, self.vocab_size);
         let (q, kv) = (self.num_attention_heads * self.head_dim, self.num_key_value_heads * self.head_dim);
         let mut out = vec![("model.embed_tokens.weight".to_owned(), vec![v, h])];

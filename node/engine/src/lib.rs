@@ -40,6 +40,7 @@ pub use config::{Architecture, Llama3Scaling, LlamaConfig, UnknownArchitecture};
 pub use convert::{Conversion, Precision};
 pub use device::{ComputeDevice, DeviceChoice};
 pub use error::{CheckpointError, DeviceError, EngineError, GpuError, TrainError};
+pub use gguf::stored_name as gguf_tensor_name;
 pub use gpu::plan::GpuPlan;
 pub use grammar::{Constraint, Grammars};
 pub use import::{Import, ImportLayout};

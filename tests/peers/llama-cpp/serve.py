@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""llama.cpp (prebuilt, from the package `xllamacpp`) as the peer of `starling bench generate`: docs/reference/benchmarks.md.
+"""llama.cpp (prebuilt, from the package `xllamacpp`) as the peer of `starling bench generate` and `size`: docs/reference/benchmarks.md.
 
-    python3 serve.py MODEL.gguf THREADS
+    python3 serve.py MODEL.gguf THREADS [SLOTS]
 
 Says `ready`, then answers each line {"prompts": [[ids]], "new": n, "cache": bool} of standard input, all prompts at once,
 each continued by the n likeliest tokens, with a line {"seconds", "prompt_seconds", "decode_seconds", "cpu_seconds", "tokens",
@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import xllamacpp
 
-SLOTS = 16
+SLOTS = int(sys.argv[3]) if len(sys.argv) > 3 else 16
 # A slot: 512 tokens of a prompt and 64 new ones, and room.
 SLOT_TOKENS = 640
 

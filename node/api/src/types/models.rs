@@ -224,6 +224,29 @@ pub struct CheckpointQuery {
     /// A committed version, such as `42` or `g1.42`. Default: the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// The data type of the weights. Default: `f32`. Adapters alone are always f32.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dtype: Option<ExportDtype>,
+}
+
+/// The data type of exported weights.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ExportDtype {
+    #[default]
+    F32,
+    /// Rounded to nearest even.
+    Bf16,
+    /// The type in which the version is stored.
+    Auto,
+}
+
+impl std::str::FromStr for ExportDtype {
+    type Err = serde::de::value::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::deserialize(serde::de::value::StrDeserializer::new(text))
+    }
 }
 
 /// The weights to export.

@@ -1,12 +1,13 @@
 //! The options of `starling bench`.
 
+use super::size::SizeArgs;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
 /// `bench`.
 #[derive(Debug, Args)]
 pub struct BenchArgs {
-    /// The benchmark to run. `all` runs every benchmark except `train`, `generate`, `operators` and `publish`.
+    /// The benchmark to run. `all` runs every benchmark except `train`, `generate`, `operators`, `publish` and `size`.
     #[arg(value_enum)]
     pub name: BenchName,
     /// The number of runs per measurement. The median is reported.
@@ -15,20 +16,22 @@ pub struct BenchArgs {
     /// The iroh-blobs program that `weights` compares with. Default: the one that `make bench` built, if any.
     #[arg(long, env = "STARLING_PEER_IROH_BLOBS", value_name = "FILE")]
     pub iroh_blobs: Option<PathBuf>,
-    /// For `generate` and `train`: a Hugging Face model directory or a .gguf file. `train` defaults to SmolLM2-135M.
+    /// For `generate`, `train` and `size`: a Hugging Face model directory or a .gguf file. `train` defaults to
+    /// SmolLM2-135M, and `size` to random weights.
     #[arg(long, value_name = "PATH")]
     pub model: Option<PathBuf>,
-    /// For `generate`: the number of inference threads. Default: the number of CPU cores.
+    /// For `generate` and `size`: the number of inference threads. Default: the number of CPU cores.
     #[arg(long)]
     pub threads: Option<usize>,
-    /// For `generate` and `train`: the device, as in `starling node run --device`.
+    /// For `generate`, `train` and `size`: the device, as in `starling node run --device`.
     #[arg(long, default_value = "cpu", value_name = "DEVICE")]
     pub device: String,
-    /// For `generate`: the weight format for inference, which is f32, bf16 or q8_0.
+    /// For `generate` and `size`: the weight format for inference, which is f32, bf16 or q8_0.
     #[arg(long, default_value = "f32", value_name = "FORMAT")]
     pub weight_format: String,
-    /// For `generate`: the command that runs llama.cpp on the same weights, "python3 tests/peers/llama-cpp/serve.py
-    /// MODEL.gguf THREADS". Default: no comparison.
+    /// For `generate` and `size`: the command that runs llama.cpp on the same weights, "python3
+    /// tests/peers/llama-cpp/serve.py MODEL.gguf THREADS". `size` puts its random weights in the place of {gguf}.
+    /// Default: no comparison.
     #[arg(long, env = "STARLING_PEER_LLAMA_CPP", value_name = "COMMAND")]
     pub llama_cpp: Option<String>,
     /// The `litellm` program that `gateway` compares with; see tests/peers/litellm.
@@ -37,6 +40,8 @@ pub struct BenchArgs {
     /// A Python interpreter with PyTorch, which `train` compares with.
     #[arg(long, env = "STARLING_PEER_TORCH", value_name = "PYTHON")]
     pub torch: Option<PathBuf>,
+    #[command(flatten)]
+    pub size: SizeArgs,
 }
 
 /// Benchmarks.
@@ -75,9 +80,11 @@ pub enum BenchName {
     Train,
     /// The data that a step on SmolLM2-135M must send before it can commit, and how long that takes at 20 Mbit/s.
     Publish,
+    /// The time, memory and disk that a model of real size takes, from its import to its export.
+    Size,
     /// The second part of `publish`, in a network of its own.
     #[value(hide = true)]
     Commits,
-    /// All benchmarks except `train`, `generate`, `operators` and `publish`.
+    /// All benchmarks except `train`, `generate`, `operators`, `publish` and `size`.
     All,
 }

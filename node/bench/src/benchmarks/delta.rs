@@ -32,10 +32,10 @@ const STEPS: [(&str, f64, WeightDtype); 4] = [
 /// # Errors
 /// Any error of the engine.
 pub(super) fn measure() -> anyhow::Result<Vec<Row>> {
-    let files = embedded::files();
+    let files = embedded::small_files();
     let file = |name: &str| files.get(name).with_context(|| format!("the embedded model has no {name}"));
     let cfg = LlamaConfig::from_json(file("config.json")?)?;
-    let weights = Weights::from_safetensors(&cfg, file("model.safetensors")?, &Device::Cpu)?;
+    let weights = Weights::from_safetensors(&cfg, embedded::WEIGHTS, &Device::Cpu)?;
     let samples = play(&cfg, &weights)?;
     let bf16_len = 2 * usize::try_from(cfg.parameter_count())?;
     let mut rows = Vec::new();

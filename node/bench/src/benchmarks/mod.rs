@@ -24,6 +24,7 @@ mod publish;
 mod replicate;
 mod report;
 mod script;
+mod size;
 mod tcp;
 mod timelines;
 mod train;
@@ -40,7 +41,7 @@ use starling_engine::{ComputeDevice, DeviceChoice};
 /// Most runs of a measurement: 50 of the slowest one take five minutes.
 const RUNS_MAX: usize = 50;
 
-/// The benchmarks of `all`. `generate`, `train` and `publish` need a model, which this program does not carry, and minutes.
+/// The benchmarks of `all`. `generate`, `train`, `publish` and `size` need a large model, and minutes.
 const ALL: [BenchName; 10] = [
     BenchName::Episodes,
     BenchName::Agents,
@@ -113,6 +114,7 @@ fn text_of(name: BenchName) -> &'static str {
         BenchName::Weights => "weights",
         BenchName::Failover => "failover",
         BenchName::Publish => "publish",
+        BenchName::Size => "size",
         BenchName::NullServers => null_servers::COMMAND,
         BenchName::Commits => commits::COMMAND,
         BenchName::All => "all",
@@ -136,6 +138,7 @@ async fn measure(name: BenchName, args: &BenchArgs) -> anyhow::Result<Vec<Row>> 
         BenchName::Train => train::measure(runs, &args.device()?, args.model.as_deref(), args.torch.as_deref()).await,
         BenchName::Timelines => timelines::measure(runs).await,
         BenchName::Publish => publish::measure().await,
+        BenchName::Size => size::measure(args).await,
         BenchName::NullServers | BenchName::Commits | BenchName::All => Ok(Vec::new()), // the caller sees to them
     }
 }

@@ -5,20 +5,26 @@ use crate::serving::model_files;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER};
-use starling_api::types::models::{CheckpointQuery, ExportPart};
+use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER, write_file};
+use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportPart};
 use starling_core::NodeCore;
-use starling_core::blobs::BlobError;
+use starling_core::blobs::{BlobError, ModelWeights};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::runtime::blocking;
-use starling_engine::{Device, LlamaConfig, Weights, lora};
-use starling_protocol::manifest::{DeltaManifest, Manifest};
+use starling_engine::lora::{self, MergePrecision};
+use starling_engine::{Conversion, LlamaConfig, Precision};
+use starling_protocol::files::FileSink;
+use starling_protocol::manifest::{DeltaManifest, Layout, Manifest};
 use starling_protocol::status::ModelStatus;
 use starling_protocol::{ModelName, PolicyVersion};
 use starling_storage::steps;
-use std::convert::Infallible;
+use std::io::{self, BufWriter, Write};
+use tokio::sync::mpsc;
 
-type Files = Vec<(String, Bytes)>;
+/// The most bytes in one piece of a download.
+const PIECE_BYTES: usize = 1 << 20;
+/// Pieces that wait for a slow caller: 4 MiB for each download.
+const PIECES_WAITING: usize = 4;
 
 /// A committed version of a model, and the way to its weights.
 struct Export<'a> {
@@ -34,8 +40,16 @@ struct Export<'a> {
 pub(super) async fn files(
     core: &NodeCore,
     model: &ModelName,
-    CheckpointQuery { part, version }: CheckpointQuery,
+    CheckpointQuery { part, version, dtype }: CheckpointQuery,
 ) -> Result<CheckpointFiles, AdminError> {
+    let precision = match (dtype.unwrap_or_default(), part) {
+        (ExportDtype::F32, _) => Precision::F32,
+        (_, ExportPart::Adapter) => {
+            return Err(AdminError::bad("dtype: expected f32 or none for adapters, got another"));
+        }
+        (ExportDtype::Bf16, _) => Precision::Bf16,
+        (ExportDtype::Auto, _) => Precision::Own,
+    };
     let mut export = Export::newest(core, model).await?;
     if let Some(version) = version {
         if part == ExportPart::Base {
@@ -44,20 +58,41 @@ pub(super) async fn files(
         export = export.at(&version)?;
     }
     match part {
-        ExportPart::Model => export.merged().await,
+        ExportPart::Model => export.merged(precision).await,
         ExportPart::Adapter => export.adapter().await,
-        ExportPart::Base => export.base().await,
+        ExportPart::Base => export.base(precision).await,
     }
 }
 
-/// The response that carries a checkpoint.
-pub(super) fn download(checkpoint: CheckpointFiles) -> Result<Response, AdminError> {
-    let version = checkpoint.version.0.to_string();
-    let pieces = checkpoint.into_archive().map_err(|e| AdminError::failed(format!("{e:#}")))?;
-    let len_bytes = pieces.iter().map(Bytes::len).sum::<usize>().to_string();
+/// The response that carries a checkpoint, which is made as fast as the caller takes it.
+pub(super) fn download(checkpoint: CheckpointFiles) -> Response {
+    let (version, len_bytes) = (checkpoint.version.0.to_string(), checkpoint.archive_len_bytes().to_string());
+    let (sender, mut pieces) = mpsc::channel(PIECES_WAITING);
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = checkpoint.write_archive(BufWriter::with_capacity(PIECE_BYTES, Pieces(sender.clone()))) {
+            // The status is sent already, so the caller only sees the response break off.
+            tracing::warn!("the export of a checkpoint ended early: {error:#}");
+            drop(sender.blocking_send(Err(io::Error::other(error))));
+        }
+    });
     let headers = [(header::CONTENT_TYPE, MEDIA_TYPE.to_owned()), (header::CONTENT_LENGTH, len_bytes)];
-    let body = Body::from_stream(futures::stream::iter(pieces.into_iter().map(Ok::<_, Infallible>)));
-    Ok((headers, [(VERSION_HEADER, version)], body).into_response())
+    let body = Body::from_stream(futures::stream::poll_fn(move |context| pieces.poll_recv(context)));
+    (headers, [(VERSION_HEADER, version)], body).into_response()
+}
+
+/// The body of a response, for a thread that may block.
+struct Pieces(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
+        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(piece)));
+        sent.map(|()| piece.len()).map_err(|_closed| io::Error::other("the caller has disconnected"))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl<'a> Export<'a> {
@@ -103,22 +138,22 @@ impl<'a> Export<'a> {
         Ok(Self { version, weights: step.weights, delta: step.weights_delta, ..self })
     }
 
-    async fn merged(self) -> Result<CheckpointFiles, AdminError> {
+    async fn merged(self, precision: Precision) -> Result<CheckpointFiles, AdminError> {
         let sources = self.core.models().sources_of(self.model);
-        let weights = self.core.blobs().open_merged(&self.weights, self.delta.as_ref(), &sources).await;
-        let files = self.hugging_face(weights.map_err(|e| self.unavailable(&e))?.first().to_vec()).await?;
-        Ok(CheckpointFiles { version: self.version, files })
+        let weights = self.core.blobs().open_version(&self.weights, self.delta.as_ref(), &sources).await;
+        self.hugging_face(weights.map_err(|e| self.unavailable(&e))?, self.weights.layout(), precision).await
     }
 
     /// The weights that the newest job started from, to which its adapters apply.
-    async fn base(self) -> Result<CheckpointFiles, AdminError> {
+    async fn base(self, precision: Precision) -> Result<CheckpointFiles, AdminError> {
         let base = self.status.reference.as_ref().ok_or_else(|| {
             AdminError::failed(format!(
                 "model {}: the weights before a job are kept for adapters or a KL, and its last step had neither",
                 self.model
             ))
         })?;
-        Ok(CheckpointFiles { version: self.version, files: self.hugging_face(self.fetch(base).await?).await? })
+        let files = self.core.blobs().open(base, &self.core.models().sources_of(self.model)).await;
+        self.hugging_face(files.map_err(AdminError::failed)?.into(), base.layout(), precision).await
     }
 
     /// The adapters, as PEFT loads them.
@@ -135,37 +170,62 @@ impl<'a> Export<'a> {
         let (version, bytes) = match (published.map_err(|e| self.unavailable(&e))?, &self.status.optimizer_state) {
             (Some(adapters), _) => (asked, adapters),
             // Steps of former releases have their adapters in the optimizer's state.
-            (None, Some((version, state))) if self.is_newest() => (*version, self.fetch(state).await?),
+            (None, Some((version, state))) if self.is_newest() => {
+                (*version, self.adapters_in(state).await?.ok_or_else(none)?)
+            }
             (None, _) => return Err(none()),
         };
         let base = model.to_string();
         let adapter = blocking(move || lora::peft_adapter(&bytes, &base)).await.map_err(AdminError::failed)?;
         let adapter = adapter.map_err(AdminError::failed)?.ok_or_else(none)?;
         let files = vec![
-            ("adapter_model.safetensors".into(), adapter.weights.into()),
+            ("adapter_model.safetensors".into(), adapter.weights),
             ("adapter_config.json".into(), adapter.config.into()),
         ];
-        Ok(CheckpointFiles { version, files })
+        Ok(CheckpointFiles::small(version, files))
     }
 
-    /// The files of a Hugging Face directory with these weights, in f32.
-    async fn hugging_face(&self, stored: Vec<u8>) -> Result<Files, AdminError> {
+    /// The files of a Hugging Face directory with these weights, which a log names in `layout`.
+    async fn hugging_face(
+        &self,
+        weights: ModelWeights,
+        layout: Layout,
+        precision: Precision,
+    ) -> Result<CheckpointFiles, AdminError> {
         let mut files = model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)?;
         let config = files.remove("config.json").ok_or_else(|| AdminError::failed("the model has no config.json"))?;
-        let config = LlamaConfig::from_json(&config).map_err(AdminError::failed)?;
-        let convert = move || {
-            let weights = Weights::from_safetensors(&config, &stored, &Device::Cpu).map_err(AdminError::failed)?;
-            drop(stored);
-            let weights = weights.to_safetensors().map_err(AdminError::failed)?;
-            let last = [("model.safetensors".into(), weights), ("config.json".into(), config.to_json().into_bytes())];
-            Ok(files.into_iter().chain(last).map(|(name, content)| (name, content.into())).collect())
+        let version = self.version;
+        let prepare = move || -> anyhow::Result<CheckpointFiles> {
+            // What former releases have stored is exported byte for byte as they export it.
+            let (config, merge) = match layout {
+                Layout::SingleFile => {
+                    (LlamaConfig::from_json(&config)?.to_json().into_bytes(), MergePrecision::Described)
+                }
+                Layout::Files => (config, MergePrecision::Base),
+            };
+            let adapters = weights.adapters.as_deref().map(|adapters| (adapters, merge));
+            let conversion = Conversion::new(&weights.base.files, adapters, precision)?;
+            let config = conversion.config_json(&config)?;
+            let small = files.values().chain([&config]).map(|content| content.len() as u64);
+            let lens_bytes = small.chain(conversion.files().map(|(_, len_bytes)| len_bytes)).collect();
+            let write = move |sink: &mut dyn FileSink| {
+                // The collector leaves the weights alone while they are open.
+                let _open = weights;
+                files.iter().try_for_each(|(name, content)| write_file(sink, name, content))?;
+                conversion.write(sink)?;
+                write_file(sink, "config.json", &config)
+            };
+            Ok(CheckpointFiles { version, lens_bytes, write: Box::new(write) })
         };
-        blocking(convert).await.map_err(AdminError::failed)?
+        blocking(prepare).await.map_err(AdminError::failed)?.map_err(|e| AdminError::failed(format!("{e:#}")))
     }
 
-    async fn fetch(&self, manifest: &Manifest) -> Result<Vec<u8>, AdminError> {
-        let files = self.core.blobs().open(manifest, &self.core.models().sources_of(self.model)).await;
-        Ok(files.map_err(AdminError::failed)?.first().to_vec())
+    /// An optimizer's state, if it has adapters. One of all weights is too large to be copied.
+    async fn adapters_in(&self, state: &Manifest) -> Result<Option<Vec<u8>>, AdminError> {
+        let files = self.core.blobs().open(state, &self.core.models().sources_of(self.model)).await;
+        let files = files.map_err(AdminError::failed)?;
+        let copy = lora::has_adapters(files.first()).then(|| files.first().to_vec());
+        files.check().map(|()| copy).map_err(AdminError::failed)
     }
 
     fn is_newest(&self) -> bool {

@@ -107,6 +107,7 @@ pub(super) async fn export(node: Node, model: ModelName, request: ExportRequest)
     let ExportRequest { out, checkpoint } = request;
     check_empty(&out).map_err(AdminError::failed)?;
     let files = export::files(&node.core, &model, checkpoint).await?;
-    let save = move || files.save(&out).map(|()| Exported { model, version: files.version, out });
+    let version = files.version;
+    let save = move || files.save(&out).map(|()| Exported { model, version, out });
     blocking(save).await.map_err(AdminError::failed)?.map_err(|e| AdminError::failed(format!("{e:#}")))
 }

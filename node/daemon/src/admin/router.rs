@@ -37,10 +37,10 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
             let parameter = P::parse(path.iter().next().map_or("", |(_name, value)| value))?;
             let input = I::extract(request).await?;
             let response = handler(state, parameter, input).await?;
-            match response.into_body().map_err(AdminError::failed)? {
-                ResponseBody::Json(json) => Ok(Json(shortened(json)).into_response()),
+            Ok::<_, AdminError>(match response.into_body().map_err(AdminError::failed)? {
+                ResponseBody::Json(json) => Json(shortened(json)).into_response(),
                 ResponseBody::Checkpoint(files) => super::export::download(files),
-            }
+            })
         };
         let method = if route.method == Method::GET { axum::routing::get(serve) } else { axum::routing::post(serve) };
         Self(self.0.route(&format!("{PREFIX}{}", route.path), method))

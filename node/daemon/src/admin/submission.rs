@@ -4,7 +4,8 @@
 use super::AdminError;
 use crate::admin::nearest::nearest;
 use crate::node::Node;
-use crate::serving::{embedded, model_files};
+use crate::serving::model_files;
+use crate::serving::model_import::{ImportError, NewModel};
 use starling_api::EMBEDDED_MODEL;
 use starling_api::types::jobs::{JobStopped, ModelOrigin, Submission, SubmitReport};
 use starling_core::NodeCore;
@@ -25,6 +26,8 @@ const LEADER_PAUSE: Duration = Duration::from_millis(500);
 /// A node that has just joined hears of the mesh's models within this time: one announcement of their leaders, and one
 /// more.
 const HEARS_WITHIN: Duration = Duration::from_secs(4);
+/// How long a job waits for its model's `config.json` only to have the architecture checked.
+const CONFIG_WITHIN: Duration = Duration::from_secs(2);
 /// Most models that an error names.
 const NAMED_MAX: usize = 8;
 
@@ -56,9 +59,12 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
     if let Some(first) = manifests.first() {
         core.place_on_second(&model, first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
     }
+    let config = || model_files::fetch_one(core, &model, "config.json");
     if s.chooses_learning_rate {
-        let parameters = with_leader(|| parameters(core, &model)).await?;
+        let parameters = parameters(&model, &with_leader(config).await?)?;
         s.spec.trainer.learning_rate = learning_rate(parameters, s.spec.trainer.lora.is_some());
+    } else if let Ok(Ok(config)) = tokio::time::timeout(CONFIG_WITHIN, config()).await {
+        parameters(&model, &config)?;
     }
     // Replicas of former releases would not know the field.
     s.spec.optimizer_state_paced &= with_leader(|| layout(core, &model)).await? == Layout::Files;
@@ -119,15 +125,11 @@ async fn create(node: &Node, s: &Submission) -> Result<(), AdminError> {
     if s.only_existing {
         return Err(AdminError::missing(missing(model, &known)));
     }
-    let files = match &s.model.path {
+    let new = match &s.model.path {
         Some(path) => {
             super::paths::check_visible("model.path", path)?;
-            let path = path.clone();
-            let _told = node.arrivals.begin(model, &path);
-            let count = node.arrivals.read_bytes(model);
-            // Reading takes seconds for a large model, so it is kept off the threads that carry heartbeats.
-            let read = tokio::task::spawn_blocking(move || model_files::read_model(&path, &count)).await;
-            read.map_err(AdminError::failed)?.map_err(|e| AdminError::bad(format!("model.path: {e:#}")))?
+            let _told = node.arrivals.begin(model, path);
+            NewModel::read(core, &node.arrivals, model, path).await
         }
         None => {
             if s.model.from != Some(ModelOrigin::Embedded)
@@ -135,10 +137,14 @@ async fn create(node: &Node, s: &Submission) -> Result<(), AdminError> {
             {
                 return Err(AdminError::bad(meant));
             }
-            embedded::files()
+            NewModel::embedded(core).await
         }
     };
-    model_files::create(core, model, files).await.map_err(AdminError::failed)
+    let new = new.map_err(|e| match e {
+        ImportError::Refused(e) => AdminError::bad(format!("model.path: {e:#}")),
+        ImportError::Failed(e) => AdminError::failed(format!("{e:#}")),
+    })?;
+    new.create(core, model).await.map_err(AdminError::failed)
 }
 
 /// The error if a new name looks mistyped. The embedded model's own name never does, as people choose it on purpose.
@@ -172,10 +178,10 @@ fn missing(model: &ModelName, known: &[ModelName]) -> String {
     )
 }
 
-/// Number of parameters of a model on the mesh.
-async fn parameters(core: &NodeCore, model: &ModelName) -> Result<u64, String> {
-    let config = model_files::fetch_one(core, model, "config.json").await?;
-    LlamaConfig::from_json(&config).map(|config| config.parameter_count()).map_err(|e| e.to_string())
+/// Number of parameters of a model; an error for one that the built-in engine cannot train.
+fn parameters(model: &ModelName, config: &[u8]) -> Result<u64, AdminError> {
+    let refused = |e| AdminError::bad(format!("model.name: {model} can be neither served nor trained: {e}"));
+    LlamaConfig::from_json(config).map(|config| config.parameter_count()).map_err(refused)
 }
 
 /// A task file that the spec names and the submission lacks.

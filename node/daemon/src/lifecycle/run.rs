@@ -24,8 +24,7 @@ use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
 use crate::serving::host::GatewayHost;
 use crate::serving::judge;
-use crate::serving::model_files;
-use crate::serving::model_files::read_model;
+use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::model_loading::{Arrivals, Stage};
 use anyhow::{Context, anyhow};
 use futures::future::OptionFuture;
@@ -311,15 +310,17 @@ async fn bring_one(core: &Arc<NodeCore>, model: &ModelName, path: &Path, arrival
         return Ok(false);
     }
     arrivals.enter(model, Stage::Reading);
-    let (from, read) = (path.to_owned(), arrivals.read_bytes(model));
-    let files = tokio::task::spawn_blocking(move || read_model(&from, &read)).await?;
-    let files = files.context("--model").map_err(BadInput::wrap)?;
+    let new = NewModel::read(core, arrivals, model, path).await;
     // Meanwhile gossip may have told of the mesh's models.
     if is_known() {
         return Ok(false);
     }
+    let new = new.map_err(|e| match e {
+        ImportError::Refused(e) => BadInput::wrap(e.context("--model")),
+        ImportError::Failed(e) => e.context(format!("--model {}", path.display())),
+    })?;
     arrivals.enter(model, Stage::Founding);
-    model_files::create(core, model, files).await.map_err(|e| anyhow!("--model {}: {e}", path.display()))?;
+    new.create(core, model).await.map_err(|e| anyhow!("--model {}: {e}", path.display()))?;
     Ok(true)
 }
 

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-/// The files of its Hugging Face folder, by name.
+/// Its `model.safetensors`. It is in f32, as every release stores it.
+pub const WEIGHTS: &[u8] = include_bytes!("../../../embedded/model.safetensors");
+
+/// The other files of its Hugging Face folder, by name.
 #[must_use]
-pub fn files() -> BTreeMap<String, Vec<u8>> {
-    let files: [(&str, &[u8]); 6] = [
-        ("model.safetensors", include_bytes!("../../../embedded/model.safetensors")),
+pub fn small_files() -> BTreeMap<String, Vec<u8>> {
+    let files: [(&str, &[u8]); 5] = [
         ("config.json", include_bytes!("../../../embedded/config.json")),
         ("tokenizer.json", include_bytes!("../../../embedded/tokenizer.json")),
         ("tokenizer_config.json", include_bytes!("../../../embedded/tokenizer_config.json")),

@@ -25,9 +25,9 @@ const REQUEST_WAIT: Duration = Duration::from_secs(30);
 pub enum Stage {
     /// The node reads another model first.
     Queued,
-    /// Its files are read and checked.
+    /// Its files are read, checked and written into this node's store.
     Reading,
-    /// Its weights go into the stores, and its servers elect their first leader.
+    /// Its weights go to a second node, and its servers elect their first leader.
     Founding,
 }
 
@@ -98,9 +98,15 @@ impl Arrivals {
         });
     }
 
-    /// Where the bytes are counted that are read of `model`.
-    pub(crate) fn read_bytes(&self, model: &ModelName) -> Arc<AtomicU64> {
-        self.0.borrow().get(model).map(|arrival| arrival.read_bytes.clone()).unwrap_or_default()
+    /// Where the bytes of `model` are counted, from 0 to `len_bytes`.
+    pub(crate) fn count(&self, model: &ModelName, len_bytes: u64) -> Arc<AtomicU64> {
+        let count = Arc::<AtomicU64>::default();
+        self.0.send_modify(|all| {
+            if let Some(arrival) = all.get_mut(model) {
+                (arrival.len_bytes, arrival.read_bytes) = (len_bytes, count.clone());
+            }
+        });
+        count
     }
 
     /// `model` is on the mesh.
@@ -258,10 +264,11 @@ mod tests {
         );
         assert_eq!(arrivals.wait_a_while(&other).await, Ok(()), "nobody brings it");
 
-        arrivals.read_bytes(&smol).fetch_add(1 << 10, Ordering::Relaxed);
+        let count = arrivals.count(&smol, 3 << 10);
+        count.fetch_add(1 << 10, Ordering::Relaxed);
         let text = "reading smol: 1.0 KiB of 3.0 KiB, about 24 s left".into();
         assert_eq!(arrivals.loading()[1], Loading { text, left_ms: Some(24_000) });
-        arrivals.read_bytes(&smol).fetch_add(2 << 10, Ordering::Relaxed);
+        count.fetch_add(2 << 10, Ordering::Relaxed);
 
         let reported = arrivals.wait_a_while(&smol).await.unwrap_err();
         assert_eq!(reported, "model smol is not there yet: reading smol: 3.0 KiB, for 42 s");

@@ -234,7 +234,8 @@ fn refuse_unsupported(meta: &Metadata<'_>, architecture: Architecture) -> Result
 }
 
 /// A tensor's name in a GGUF, from its Hugging Face name.
-fn stored_name(name: &str) -> String {
+#[must_use]
+pub fn stored_name(name: &str) -> String {
     const PARTS: [(&str, &str); 11] = [
         ("input_layernorm", "attn_norm"),
         ("self_attn.q_proj", "attn_q"),

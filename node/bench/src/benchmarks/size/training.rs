@@ -1,0 +1,88 @@
+//! A job on a server, whose episodes the benchmark runs itself.
+
+use super::MODEL;
+use super::server::Server;
+use crate::benchmarks::http::{Agent, Begun};
+use anyhow::{Context, ensure};
+use reqwest::StatusCode;
+use serde_json::json;
+use starling_api::client::{AdminClient, local_http};
+use starling_api::routes;
+use starling_api::types::jobs::StepsQuery;
+use starling_engine::TrainerConfig;
+use starling_protocol::job::WeightDtype;
+use starling_protocol::step::StepMetrics;
+use std::time::{Duration, Instant};
+
+/// The rewards of the episodes of a step. They differ, so the step has a gradient.
+pub(super) const REWARDS: [f64; 2] = [0.0, 1.0];
+/// The tokens that an episode samples, after a prompt of the rest.
+pub(super) const SAMPLED_TOKENS: u32 = 4;
+
+/// A step that is committed and served.
+#[derive(Debug)]
+pub(super) struct Step {
+    /// From the end of its last episode until the server answers with its weights.
+    pub(super) until_served: Duration,
+    pub(super) metrics: StepMetrics,
+}
+
+/// `len` token ids that every tokenizer has. Prompts of different `number`s share no prefix.
+pub(super) fn prompt(number: u64, len: u32) -> Vec<u64> {
+    (0..u64::from(len)).map(|i| 32 + (number + i * 7) % 95).collect()
+}
+
+/// Trains `steps` steps of `tokens` tokens on a model that has taken none.
+pub(super) async fn run(
+    server: &mut Server,
+    trainer: &TrainerConfig,
+    tokens: u32,
+    steps: u64,
+) -> anyhow::Result<Vec<Step>> {
+    let dtype = if trainer.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
+    let lora = trainer.lora.as_ref().map(|lora| format!("lora = {{ rank = {} }}", lora.rank)).unwrap_or_default();
+    let job = format!(
+        "name = \"size\"\nsteps = {steps}\ngroups_per_step = 1\ngroup_size = 2\nstaleness_max = 0\ntasks = \"callers\"\n\
+         lease_ttl_s = 3600\n[model]\nname = \"{MODEL}\"\nfrom = \"mesh\"\n[trainer]\ndtype = \"{dtype}\"\n{lora}\n"
+    );
+    let file = server.data.path().with_extension("toml");
+    std::fs::write(&file, job)?;
+    server.command(&["job", "submit", &file.to_string_lossy()]).await?;
+    let (agent, base) = (Agent::new()?, server.base()?);
+    let mut durations = Vec::new();
+    for step in 0..steps {
+        let mut ending = Instant::now();
+        for (number, reward) in (2 * step..).zip(REWARDS) {
+            let episode = server.until("an episode", async |_: &Server, _: &AdminClient| begin(&base).await).await?;
+            let (key, ids) = (Some(episode.api_key.as_str()), prompt(number + 1, tokens / 2 - SAMPLED_TOKENS));
+            let call = json!({ "model": MODEL, "prompt": ids, "max_tokens": SAMPLED_TOKENS }).to_string();
+            let (url, end) = (format!("{base}/v1/completions"), format!("{base}/v1/episodes/{}/end", episode.episode));
+            let complete = async |_: &Server, _: &AdminClient| agent.post(&url, key, call.clone()).await.map(Some);
+            server.until("a completion", complete).await?;
+            ending = Instant::now();
+            agent.post(&end, key, json!({ "reward": reward, "task_id": format!("task-{step}") }).to_string()).await?;
+        }
+        server.serves(step + 1).await?;
+        durations.push(ending.elapsed());
+    }
+    let listed = server.client()?.call(routes::STEPS.at(&MODEL.parse()?), &StepsQuery::default()).await?.steps;
+    ensure!(listed.len() == durations.len(), "expected {steps} committed steps, got {}", listed.len());
+    let step = |(until_served, listed): (Duration, starling_protocol::step::StepSummary)| {
+        let (version, metrics) = (listed.version, listed.metrics);
+        ensure!(metrics.grad_norm > 0.0, "step {version}: expected a gradient, got {metrics:?}");
+        Ok(Step { until_served, metrics })
+    };
+    durations.into_iter().zip(listed).map(step).collect()
+}
+
+/// Begins an episode, unless the job has no work yet.
+async fn begin(base: &str) -> anyhow::Result<Option<Begun>> {
+    let body = json!({ "model": MODEL, "brings_task": true }).to_string();
+    let request = local_http().build()?.post(format!("{base}/v1/episodes")).header("content-type", "application/json");
+    let response = request.body(body).send().await?;
+    let (status, answer) = (response.status(), response.text().await?);
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        return Ok(None);
+    }
+    serde_json::from_str(&answer).map(Some).with_context(|| format!("expected an episode, got {status}: {answer}"))
+}

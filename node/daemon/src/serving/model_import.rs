@@ -1,0 +1,147 @@
+//! The import of a model: from a folder or a GGUF file into this node's store, and from there onto the mesh.
+
+use super::embedded;
+use super::model_files::chat_format;
+use super::model_loading::Arrivals;
+use anyhow::{Context, ensure};
+use starling_api::checkpoint::write_file;
+use starling_core::NodeCore;
+use starling_core::compute::ModelSize;
+use starling_core::node::CreateModelError;
+use starling_core::runtime::blocking;
+use starling_engine::tensor_files::SINGLE_FILE;
+use starling_engine::{CheckpointError, Import, ImportLayout};
+use starling_protocol::ModelName;
+use starling_protocol::manifest::Layout;
+use starling_protocol::record::Role;
+use starling_storage::files::FilesWriter;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Why a model was not imported. Nothing of it is stored.
+#[derive(Debug)]
+pub(crate) enum ImportError {
+    /// Its files are at fault, or it is too large for this node. The message begins with its path.
+    Refused(anyhow::Error),
+    /// The node failed.
+    Failed(anyhow::Error),
+}
+
+impl ImportError {
+    fn failed(cause: impl Into<anyhow::Error>) -> Self {
+        Self::Failed(cause.into())
+    }
+
+    fn refused(path: &Path, cause: impl Into<anyhow::Error>) -> Self {
+        let (path, cause) = (path.display().to_string(), cause.into());
+        // Some errors name the folder, or the file in it, themselves.
+        Self::Refused(if cause.to_string().starts_with(&path) { cause } else { cause.context(path) })
+    }
+}
+
+/// A model whose weights are checked and written. Dropping it deletes them.
+#[derive(Debug)]
+pub(crate) struct NewModel {
+    weights: FilesWriter,
+    layout: Layout,
+    small_files: BTreeMap<String, Vec<u8>>,
+}
+
+impl NewModel {
+    /// Streams a Hugging Face folder or a GGUF file into the store, and tells `arrivals` how far it is. A model that
+    /// does not fit on the disk or in the memory is refused before its weights are read.
+    pub(crate) async fn read(
+        core: &NodeCore,
+        arrivals: &Arrivals,
+        model: &ModelName,
+        path: &Path,
+    ) -> Result<Self, ImportError> {
+        let from = path.to_owned();
+        let import = blocking(move || inspect(&from)).await.map_err(ImportError::failed)?;
+        let import = Arc::new(import.map_err(|e| ImportError::refused(path, e))?);
+        if !core.has(Role::Server) {
+            return Err(ImportError::failed(CreateModelError::NotAServer));
+        }
+        // Former releases cannot compute an unknown architecture in any layout.
+        let layout = || if import.config().is_ok() { core.layout_for_new_model() } else { Layout::Files };
+        let first = layout();
+        let new = Self::write(core, arrivals, model, path, &import, first).await?;
+        // A node that has just joined may hear of the servers of a former release only while it writes.
+        if (first, layout()) == (Layout::Files, Layout::SingleFile) {
+            drop(new);
+            return Self::write(core, arrivals, model, path, &import, Layout::SingleFile).await;
+        }
+        Ok(new)
+    }
+
+    async fn write(
+        core: &NodeCore,
+        arrivals: &Arrivals,
+        model: &ModelName,
+        path: &Path,
+        import: &Arc<Import>,
+        layout: Layout,
+    ) -> Result<Self, ImportError> {
+        let form = if layout == Layout::Files { ImportLayout::Original } else { ImportLayout::SingleF32 };
+        let len_bytes = import.len_bytes(form).map_err(|e| ImportError::refused(path, e))?;
+        if let Ok(config) = import.config() {
+            let config = config.to_json();
+            let size = ModelSize { config: config.as_bytes(), weights_len_bytes: len_bytes };
+            core.hosting().check_fit(model, size).map_err(|e| ImportError::refused(path, e))?;
+        }
+        core.blobs().check_room(len_bytes).await.map_err(|e| ImportError::refused(path, e))?;
+        let (mut weights, small_files) = (core.blobs().writer(), import.small_files(form));
+        let (import, written) = (import.clone(), arrivals.count(model, len_bytes));
+        let write = move || import.write(form, &mut weights, &written).map(|()| weights);
+        match blocking(write).await.map_err(ImportError::failed)? {
+            Ok(weights) => Ok(Self { weights, layout, small_files }),
+            Err(e @ CheckpointError::Write { .. }) => Err(ImportError::failed(e)),
+            Err(e) => Err(ImportError::refused(path, e)),
+        }
+    }
+
+    /// A copy of the model that the binary carries.
+    pub(crate) async fn embedded(core: &NodeCore) -> Result<Self, ImportError> {
+        let mut weights = core.blobs().writer();
+        let write = move || write_file(&mut weights, SINGLE_FILE, embedded::WEIGHTS).map(|()| weights);
+        let weights = blocking(write).await.map_err(ImportError::failed)?.map_err(ImportError::Failed)?;
+        Ok(Self { weights, layout: core.layout_for_new_model(), small_files: embedded::small_files() })
+    }
+
+    /// Makes the weights durable, and creates `model` on the mesh.
+    pub(crate) async fn create(self, core: &Arc<NodeCore>, model: &ModelName) -> Result<(), String> {
+        let weights = core.blobs().finish(self.weights, self.layout).await.map_err(|e| e.to_string())?;
+        core.create_model(model, weights, self.small_files).await.map_err(|e| e.to_string())
+    }
+}
+
+/// Reads all but the weights. A model without a working chat format is refused now, not at its first request.
+fn inspect(path: &Path) -> anyhow::Result<Import> {
+    let import = Import::inspect(path)?;
+    let checked = check_chat_format(path, &import.small_files(ImportLayout::Original));
+    match import.config() {
+        Ok(_) => checked?,
+        Err(unknown) => {
+            checked.with_context(|| format!("model_type {:?}", unknown.model_type))?;
+            tracing::warn!(path = %path.display(), "the model is stored, and neither served nor trained: {unknown}");
+        }
+    }
+    Ok(import)
+}
+
+fn check_chat_format(path: &Path, files: &BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
+    ensure!(
+        files.contains_key("tokenizer.json"),
+        "expected a tokenizer.json in it, which `save_pretrained()` of transformers' tokenizers writes, or a tokenizer \
+         in a GGUF"
+    );
+    let format = chat_format(files)?;
+    if !format.has_template() {
+        tracing::warn!(path = %path.display(), "the model has no chat template: it completes texts and takes no conversations");
+    }
+    for problem in format.problems() {
+        tracing::warn!(path = %path.display(), "{problem}");
+    }
+    Ok(())
+}
