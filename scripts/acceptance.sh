@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments publish homes simulation planted packages rustdoc)
+all=(conformance environments publish homes large_tasks long_jobs simulation planted packages rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -16,6 +16,10 @@ conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
+large_tasks() { ignored large_tasks; }
+long_jobs() {
+  cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
+}
 simulation() { "$target/release/starling" sim --seeds 1..200; }
 # A build of its own, so that no other program has the bugs.
 planted() { cargo test --release --locked -p starling-simulations --features planted-bugs --test planted; }

@@ -5,6 +5,7 @@ use crate::ids::{BundleId, EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, P
 use crate::role::Roles;
 use crate::sampling::Sampling;
 use crate::signed::{Domain, Signature, SignedMessage, Verifier};
+use crate::task::TASK_LINE_INLINE_BYTES_MAX;
 use crate::time::Timestamp;
 use crate::timeline::HistoryRule;
 use schemars::JsonSchema;
@@ -84,7 +85,8 @@ pub struct Assignment {
     pub attempt: u32,
     /// The task, by its place in the set.
     pub task: TaskRef,
-    /// The task's line, a JSON object, as it stands in the set.
+    /// The task's line, a JSON object, as it stands in the set. Empty until the leader's node has read it, and for
+    /// [a long one](Assignment::has_long_task).
     pub task_line: String,
     /// Whether the rollout trains.
     pub purpose: Purpose,
@@ -110,9 +112,17 @@ pub struct Assignment {
     pub roles: Roles,
     /// The leader's signature over [`Lease::body`], which the rollout shows. Empty until the leader's node signs.
     pub signature: Option<Signature>,
+    /// Length of the task's line in its set; 0 if the caller brings the task, or the leader runs release 951351b.
+    pub task_len_bytes: u32,
 }
 
 impl Assignment {
+    /// Whether the holder has to fetch the task's line: [`JobAsk::TaskLine`](crate::wire::JobAsk::TaskLine).
+    #[must_use]
+    pub fn has_long_task(&self) -> bool {
+        self.task_len_bytes as usize > TASK_LINE_INLINE_BYTES_MAX
+    }
+
     /// The lease for those who want to see it; `None` before its leader's node has signed.
     #[must_use]
     pub fn signed_lease(&self) -> Option<SignedLease> {

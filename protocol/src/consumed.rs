@@ -5,11 +5,24 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Steps whose consumed rollouts a state and a ledger remember. A job's `staleness_max` is at most 4, so the rollouts of
+/// older steps are refused as stale (I3). With 4,096 episodes a step, these take 2.2 MiB of a snapshot.
+pub const CONSUMED_STEPS_KEPT: u64 = 16;
+
+/// The newest steps of a lineage, whose consumed rollouts its state has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumedWindow {
+    /// The newest version whose rollouts have left the state.
+    pub after: PolicyVersion,
+    /// Number of rollouts that all steps of the lineage consumed.
+    pub total: u64,
+}
+
 /// The consumed rollouts of a model, each with the version that used it.
 ///
-/// It only grows, and every replica hands out snapshots of it all the time, so a clone must not copy it: it is a
-/// short list of sorted, shared runs. A step appends a run, and a run is merged into the one before it once that is
-/// at most twice as long; so there are O(log n) runs and each rollout is copied O(log n) times in all.
+/// Every replica hands out snapshots of it all the time, and it grows while an older release votes, so a clone must not
+/// copy it: it is a short list of sorted, shared runs. A step appends a run, and a run is merged into the one before it
+/// once that is at most twice as long; so there are O(log n) runs and each rollout is copied O(log n) times in all.
 #[derive(Clone, Default)]
 pub struct Consumed {
     runs: Vec<Arc<[(RolloutId, PolicyVersion)]>>,
@@ -46,6 +59,13 @@ impl Consumed {
         all.sort_unstable();
         all
     }
+    /// Keeps the rollouts of the versions that `keeps` accepts.
+    pub fn retain(&mut self, keeps: impl Fn(PolicyVersion) -> bool) {
+        for run in self.runs.iter_mut().filter(|run| !run.iter().all(|(_, by)| keeps(*by))) {
+            *run = run.iter().copied().filter(|(_, by)| keeps(*by)).collect();
+        }
+        self.runs.retain(|run| !run.is_empty());
+    }
     /// Adds rollouts that no earlier call added.
     pub fn extend(&mut self, rollouts: impl IntoIterator<Item = (RolloutId, PolicyVersion)>) {
         let mut newest: Vec<_> = rollouts.into_iter().collect();
@@ -55,7 +75,7 @@ impl Consumed {
         newest.sort_unstable();
         while let Some(run) = self.runs.pop_if(|run| run.len() <= 2 * newest.len()) {
             newest.extend_from_slice(&run);
-            newest.sort_unstable(); // two sorted halves: the sort finds them and merges
+            newest.sort(); // two sorted halves: the sort finds them and merges
         }
         self.runs.push(newest.into());
     }

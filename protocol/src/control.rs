@@ -5,10 +5,10 @@
 
 use crate::assignment::EvalPhase;
 use crate::codec::{DecodeError, Text, decode_known};
-pub use crate::consumed::Consumed;
+pub use crate::consumed::{CONSUMED_STEPS_KEPT, Consumed, ConsumedWindow};
 use crate::deployment::{BundleId, Deployments, Offer, OrderError, SignedOrder, Withdrawal};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
-use crate::job::JobSpec;
+use crate::job::{JobSpec, TaskSetSpec};
 use crate::lineage::{Branch, Lineage};
 use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
 use crate::mix::SetProgress;
@@ -153,6 +153,7 @@ impl ControlEntry {
             Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
             Self::DecidedLate(_) | Self::ModelUpgraded => 1,
             Self::ModelCreated { weights, .. } => weights.layout().revision(),
+            Self::JobSubmitted { spec, .. } => spec.revision(),
             Self::StepCommitted(step) => step.revision(),
             Self::EvaluationCompleted(evaluation) => evaluation.revision(),
             _ => 0,
@@ -346,7 +347,7 @@ pub struct ModelState {
     pub reference: Option<Reference>,
     /// Jobs in the order of submission.
     pub jobs: Vec<JobState>,
-    /// Every consumed rollout with the version that used it.
+    /// The consumed rollouts, each with the version that used it; with a `consumed_window`, only those within it.
     pub consumed: Consumed,
     /// Terms under which a step was committed.
     pub terms: BTreeSet<Term>,
@@ -360,9 +361,18 @@ pub struct ModelState {
     pub roster: Roster,
     /// The form in which steps name their weights.
     pub layout: Layout,
+    /// The steps whose rollouts `consumed` has, once those of older steps have left it. A replica of release 951351b
+    /// does not know this field, and so does not lead with a state that lacks them.
+    pub consumed_window: Option<ConsumedWindow>,
 }
 
 impl ModelState {
+    /// Number of rollouts that the steps of the lineage consumed.
+    #[must_use]
+    pub fn consumed_count(&self) -> u64 {
+        self.consumed_window.map_or(self.consumed.len() as u64, |window| window.total)
+    }
+
     /// The first job that is not over; those behind it wait.
     #[must_use]
     pub fn running_job(&self) -> Option<&JobState> {
@@ -434,14 +444,15 @@ impl ModelState {
         weights.chain(optimizer).chain(reference).chain(self.files.values()).chain(agents).chain(tasks)
     }
 
-    /// Task sets of the jobs that are not over.
+    /// Task sets of the jobs that are not over, with their indexes.
     pub fn task_sets(&self) -> impl Iterator<Item = &Manifest> {
         let tasks = self.jobs.iter().filter(|j| j.end.is_none()).flat_map(|j| &j.spec.tasks);
-        tasks.flat_map(|t| std::iter::once(&t.train).chain(&t.heldout))
+        tasks.flat_map(TaskSetSpec::manifests)
     }
 
     /// Goes back to the step `to`, as a new branch does when the weights of the steps after it, `given_up`, are lost.
     /// `optimizer` is the newest step up to `to` that names the optimizer's state, as steps of former releases do.
+    /// The `consumed_window` goes back too, and the caller reads the rollouts of its older steps from the store (I3).
     pub fn go_back(&mut self, to: &StepCommitted, given_up: &[StepCommitted], optimizer: Option<&StepCommitted>) {
         self.version = to.version;
         self.version_term = to.term;
@@ -453,8 +464,11 @@ impl ModelState {
             self.optimizer_holders = optimizer.map(|o| o.holders.clone()).unwrap_or_default();
         }
         let gone: BTreeSet<PolicyVersion> = given_up.iter().map(|s| s.version).collect();
-        let left = self.consumed.to_sorted().into_iter().filter(|(_, by)| !gone.contains(by));
-        self.consumed = left.collect();
+        self.consumed.retain(|by| !gone.contains(&by));
+        if let Some(window) = &mut self.consumed_window {
+            window.after = window.after.min(self.lineage.back(to.version, CONSUMED_STEPS_KEPT));
+            window.total = window.total.saturating_sub(given_up.iter().map(|s| s.consumed.len() as u64).sum());
+        }
         for job in &mut self.jobs {
             let steps = given_up.iter().filter(|s| s.job == job.job).count() as u64;
             if steps == 0 {
@@ -657,10 +671,25 @@ impl ModelState {
             self.optimizer_state = Some((step.version, m.clone()));
             self.optimizer_holders.clone_from(&step.holders);
         }
-        self.consumed.extend(step.consumed.iter().map(|id| (*id, step.version)));
+        self.consume(step);
         self.terms.insert(step.term);
         self.agents.note_trained(&step.metrics.agents);
         Ok(Applied::Yes)
+    }
+
+    /// Adds the rollouts of the newest step to the consumed ones, and removes those that no leader admits any more.
+    fn consume(&mut self, step: &StepCommitted) {
+        let total = self.consumed_count() + step.consumed.len() as u64;
+        let mut after = self.consumed_window.map(|window| window.after);
+        // I3: a leader of revision 0 admits a rollout without tokens at any age, so it needs them all. A step of a later
+        // revision is logged only while no such node votes.
+        if step.revision() > 0 && step.version.steps() > CONSUMED_STEPS_KEPT {
+            let oldest = self.lineage.back(step.version, CONSUMED_STEPS_KEPT);
+            self.consumed.retain(|by| by > oldest);
+            after = Some(oldest);
+        }
+        self.consumed.extend(step.consumed.iter().map(|id| (*id, step.version)));
+        self.consumed_window = after.map(|after| ConsumedWindow { after, total });
     }
 }
 

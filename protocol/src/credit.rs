@@ -143,6 +143,7 @@ mod tests {
             bundle: None,
             roles: Default::default(),
             signature: None,
+            task_len_bytes: 0,
         };
         let turn = |agent: &&str| Turn {
             timeline: 0,

@@ -153,6 +153,31 @@ pub struct TaskSetSpec {
     pub heldout: Option<Manifest>,
     /// Settings that the set has otherwise than the job.
     pub own: SetSettings,
+    /// The index of `train`, if that has more than 256 MiB or a line of more than 64 KiB. The node that takes the job
+    /// builds it.
+    #[serde(default)]
+    pub train_index: Option<Manifest>,
+    /// The same for `heldout`.
+    #[serde(default)]
+    pub heldout_index: Option<Manifest>,
+}
+
+impl TaskSetSpec {
+    /// A set with the job's settings, and without held-out tasks.
+    #[must_use]
+    pub fn new(name: String, weight: TaskWeight, train: Manifest) -> Self {
+        Self { name, weight, train, heldout: None, own: SetSettings::default(), train_index: None, heldout_index: None }
+    }
+
+    /// The stored indexes of the set's files.
+    pub fn indexes(&self) -> impl Iterator<Item = &Manifest> {
+        self.train_index.iter().chain(&self.heldout_index)
+    }
+
+    /// The set's files and their indexes.
+    pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
+        std::iter::once(&self.train).chain(&self.heldout).chain(self.indexes())
+    }
 }
 
 /// Settings of one task set.
@@ -273,6 +298,12 @@ impl JobSpec {
     #[must_use]
     pub fn has_callers_tasks(&self) -> bool {
         self.tasks.is_empty()
+    }
+
+    /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
+    #[must_use]
+    pub fn revision(&self) -> u32 {
+        u32::from(self.tasks.iter().any(|set| set.indexes().next().is_some()))
     }
 
     /// The id of this job when submitted at `at_ms` (milliseconds since the epoch).

@@ -40,12 +40,14 @@ use crate::credit::teaches;
 use crate::ids::{EpisodeId, GroupId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
 use crate::judge::Scores;
 use crate::lineage::Lineage;
+use crate::manifest::Manifest;
 use crate::mix::{ParkedTask, SetProgress, untrained};
 use crate::planted::{self, Bug};
 use crate::rollout::{Rollout, VerifiedRollout};
-use crate::task::{Task, TaskOrder};
+use crate::task::{TASK_LINE_INLINE_BYTES_MAX, TaskIndex, TaskLine, TaskOrder};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use adoption::Adoption;
 use blocks::Block;
@@ -70,13 +72,24 @@ const EVAL_RUNNING_MAX: usize = 512;
 /// with what it has; verl's recipe for DAPO gives up after 10 tries.
 const REPLACED_STEPS_MAX: u64 = 4;
 
-/// The task sets of a job, decoded.
+/// The indexes of one task set of a job.
 #[derive(Clone, Debug)]
 pub struct LoadedTasks {
     /// Training tasks, in the order of the set's file.
-    pub train: Vec<Task>,
+    pub train: Arc<TaskIndex>,
     /// Held-out tasks; empty when the job has none.
-    pub heldout: Vec<Task>,
+    pub heldout: Arc<TaskIndex>,
+}
+
+/// The place of a task among a job's sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TaskPlace {
+    /// Number of the set in the job.
+    pub set: usize,
+    /// Whether the task is a held-out one.
+    pub is_heldout: bool,
+    /// Number of the task in its file.
+    pub index: u32,
 }
 
 /// A rollout that the ledger admitted.
@@ -161,8 +174,9 @@ pub struct Ledger {
     limits: ModelLimits,
     tasks: Vec<LoadedTasks>,
     orders: Vec<Places>,
-    /// The longest training task, in bytes.
+    /// The longest training task that travels in its assignment, in bytes.
     longest_task: usize,
+    has_long_tasks: bool,
     sets: Vec<SetProgress>,
     /// The sets' progress once the batch that is being trained is committed.
     sets_after: Vec<SetProgress>,
@@ -176,9 +190,10 @@ pub struct Ledger {
     groups: BTreeMap<GroupId, OpenGroup>,
     leases: BTreeMap<EpisodeId, Lease>,
     training: Vec<GroupId>,
-    consumed: BTreeSet<RolloutId>,
-    /// Episodes whose rollouts filled places of groups in this term.
-    ended: BTreeMap<EpisodeId, RolloutId>,
+    /// Rollouts that the newest steps of this term consumed, each with the job's steps before its own.
+    consumed: BTreeMap<RolloutId, u64>,
+    /// Episodes whose rollouts filled places of groups during those steps, each with the job's steps by then.
+    ended: BTreeMap<EpisodeId, (RolloutId, u64)>,
     evaluation: Option<Evaluation>,
     /// Groups and episodes that judges must see before they count, oldest first.
     unjudged: VecDeque<Unjudged>,
@@ -213,13 +228,15 @@ impl Ledger {
         let mut untrained = untrained(&job.sets, tasks.len()).map(VecDeque::from);
         let mut sets = job.sets.clone();
         sets.resize(tasks.len(), SetProgress::default());
+        let lens = tasks.iter().flat_map(|t| t.train.line_lens());
         let mut ledger = Self {
             job,
             term,
             version,
             lineage: Lineage::default(),
             limits: ModelLimits::default(),
-            longest_task: tasks.iter().flat_map(|t| &t.train).map(|t| t.line.len()).max().unwrap_or(0),
+            longest_task: lens.filter(|len| *len <= TASK_LINE_INLINE_BYTES_MAX).max().unwrap_or(0),
+            has_long_tasks: tasks.iter().any(|t| t.train.has_long_lines() || t.heldout.has_long_lines()),
             tasks,
             orders: Vec::new(),
             sets_after: sets.clone(),
@@ -234,7 +251,7 @@ impl Ledger {
             groups: BTreeMap::new(),
             leases: BTreeMap::new(),
             training: Vec::new(),
-            consumed: BTreeSet::new(),
+            consumed: BTreeMap::new(),
             ended: BTreeMap::new(),
             evaluation: None,
             unjudged: VecDeque::new(),
@@ -249,8 +266,7 @@ impl Ledger {
             counts: LedgerCounts::default(),
         };
         let order = |(i, tasks): (usize, &LoadedTasks)| {
-            let len = u32::try_from(tasks.train.len()).unwrap_or(u32::MAX);
-            let order = TaskOrder::new(order_seed(&ledger.job.spec, i), len);
+            let order = TaskOrder::new(order_seed(&ledger.job.spec, i), tasks.train.len());
             let untrained = untrained.as_mut().map(|of_sets| of_sets.pop_front().unwrap_or_default());
             Places::new(order, ledger.sets[i].opened, untrained, ledger.most_open(i))
         };
@@ -302,6 +318,19 @@ impl Ledger {
     #[must_use]
     pub fn job(&self) -> &JobState {
         &self.job
+    }
+    /// The file that has a task, and the place of its line there.
+    #[must_use]
+    pub fn task_line(&self, task: TaskPlace) -> Option<(&Manifest, TaskLine)> {
+        let (set, loaded) = (self.job.spec.tasks.get(task.set)?, self.tasks.get(task.set)?);
+        let (file, index) =
+            if task.is_heldout { (set.heldout.as_ref()?, &loaded.heldout) } else { (&set.train, &loaded.train) };
+        Some((file, index.get(task.index)?.line))
+    }
+    /// Whether a task of the job is too long for an assignment.
+    #[must_use]
+    pub fn has_long_tasks(&self) -> bool {
+        self.has_long_tasks
     }
     /// The newest committed version, which the next step trains.
     #[must_use]

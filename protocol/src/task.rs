@@ -1,19 +1,20 @@
 //! Task sets: JSON lines, one task each.
 
-use crate::ids::NAME_LEN_BYTES_MAX;
+mod index;
+
+pub use index::{Task, TaskIndex, TaskIndexer, TaskLine};
+
 use std::collections::VecDeque;
 
 /// Longest task line in bytes.
-pub const TASK_LINE_LEN_BYTES_MAX: usize = 64 << 10;
-
-/// One line of a task set. The agent gets the line as it is; Starling itself reads only the id.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Task {
-    /// The `id` field, unique in its set.
-    pub id: String,
-    /// The whole line, a JSON object.
-    pub line: String,
-}
+pub const TASK_LINE_LEN_BYTES_MAX: usize = 64 << 20;
+/// Longest line that travels in an assignment, and the longest that release 951351b reads. The holder of a lease fetches
+/// a longer one from the leader.
+pub const TASK_LINE_INLINE_BYTES_MAX: usize = 64 << 10;
+/// Longest task set in bytes. Its manifest takes 1 MiB of the job's entry in the log, which may have 4 MiB.
+pub const TASK_SET_LEN_BYTES_MAX: u64 = 32 << 30;
+/// Most tasks of a set: with ids of 128 bytes, the index still counts their bytes in 32 bits.
+pub const TASKS_MAX: u32 = 30_000_000;
 
 /// Why a task set is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -53,43 +54,12 @@ pub enum TaskSetError {
     /// The file has no task, only blank lines at most.
     #[error("task set: no tasks in it, expected one JSON object a line")]
     Empty,
-}
-
-/// Reads a task set. `id_of` parses a line as a JSON object and returns its `id` field, or says why not;
-/// the JSON parser is the caller's, so that this crate needs none.
-///
-/// Blank lines are skipped.
-///
-/// # Errors
-/// [`TaskSetError`] for the first line that is wrong.
-pub fn read_task_set<E: std::fmt::Display>(
-    bytes: &[u8],
-    id_of: impl Fn(&str) -> Result<String, E>,
-) -> Result<Vec<Task>, TaskSetError> {
-    let mut tasks = Vec::new();
-    let mut seen = std::collections::BTreeMap::new();
-    for (i, raw) in bytes.split(|b| *b == b'\n').enumerate() {
-        let line = i + 1;
-        let text = std::str::from_utf8(raw).map_err(|_utf8| TaskSetError::NotUtf8 { line })?.trim();
-        if text.is_empty() {
-            continue;
-        }
-        if text.len() > TASK_LINE_LEN_BYTES_MAX {
-            return Err(TaskSetError::TooLong { line, got: text.len() });
-        }
-        let id = id_of(text).map_err(|e| TaskSetError::BadLine { line, reason: e.to_string() })?;
-        if id.is_empty() || id.len() > NAME_LEN_BYTES_MAX {
-            return Err(TaskSetError::BadLine {
-                line,
-                reason: format!("field `id`: expected 1 to {NAME_LEN_BYTES_MAX} bytes, got {}", id.len()),
-            });
-        }
-        if let Some(first) = seen.insert(id.clone(), line) {
-            return Err(TaskSetError::DuplicateId { line, first, id });
-        }
-        tasks.push(Task { id, line: text.to_owned() });
-    }
-    if tasks.is_empty() { Err(TaskSetError::Empty) } else { Ok(tasks) }
+    /// The set has too many bytes or tasks.
+    #[error("task set: expected at most {} GiB and {TASKS_MAX} tasks, got more", TASK_SET_LEN_BYTES_MAX >> 30)]
+    TooLarge,
+    /// The stored index is none, or that of another set.
+    #[error("task set: its index: {0}")]
+    BadIndex(String),
 }
 
 /// Passes whose permutations are kept: where one pass ends and the next begins, groups of both are open.
@@ -118,9 +88,11 @@ impl TaskOrder {
             h.update(&pass.to_le_bytes()).update(&i.to_le_bytes());
             *h.finalize().as_bytes()
         };
-        let mut all: Vec<u32> = (0..self.len).collect();
-        all.sort_by_cached_key(|i| key(*i));
-        all
+        // The first bytes of two keys nearly always differ, and take a third of the memory of whole keys.
+        let start = |key: [u8; 32]| u64::from_be_bytes(std::array::from_fn(|i| key[i]));
+        let mut all: Vec<(u64, u32)> = (0..self.len).map(|i| (start(key(i)), i)).collect();
+        all.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(a.1).cmp(&key(b.1))));
+        all.iter().map(|(_, i)| *i).collect()
     }
 
     /// Index of the task at place `nth`, counted from 0 over all passes.
@@ -140,22 +112,6 @@ impl TaskOrder {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn id_of(s: &str) -> Result<String, String> {
-        s.strip_prefix("id=").map(str::to_owned).ok_or_else(|| format!("expected id=.., got {s:?}"))
-    }
-
-    #[test]
-    fn a_task_set_reads_line_by_line_and_names_the_bad_one() {
-        assert_eq!(read_task_set(b"id=a\n\nid=b\n", id_of).unwrap().len(), 2);
-        assert_eq!(
-            read_task_set(b"id=a\nid=a\n", id_of),
-            Err(TaskSetError::DuplicateId { line: 2, first: 1, id: "a".into() })
-        );
-        assert!(read_task_set(b"id=a\nx\n", id_of).unwrap_err().to_string().contains("line 2"));
-        assert_eq!(read_task_set(b"\n", id_of), Err(TaskSetError::Empty));
-        assert_eq!(read_task_set(b"\xff", id_of), Err(TaskSetError::NotUtf8 { line: 1 }));
-    }
 
     #[test]
     fn every_pass_takes_every_task_once_in_its_own_order() {

@@ -247,6 +247,8 @@ fn rules_that_need_callers_tasks_are_refused_elsewhere() {
         train,
         heldout: None,
         own: Default::default(),
+        train_index: None,
+        heldout_index: None,
     };
     with_tasks.tasks.push(set);
     let error = with_tasks.validate().unwrap_err();

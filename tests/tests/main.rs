@@ -13,6 +13,7 @@ mod hot_swap;
 mod https;
 mod judges;
 mod kill_anything;
+mod large_tasks;
 mod liar;
 mod life;
 mod machines;

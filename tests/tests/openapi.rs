@@ -159,6 +159,7 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         (&post, "/reopen/{model}", model.to_vec(), json!({})),
         (&get, "/agents", vec![], json!({})),
         (&post, "/agents", vec![], json!({ "change": "unpin" })),
+        (&post, "/tasks/chunks", vec![], json!({})),
         (&post, "/bundles", vec![], json!({})),
         (&get, "/store", vec![], json!({})),
         (&get, "/rollouts", vec![("job", job.as_str()), ("limit", "5")], json!({})),

@@ -91,6 +91,9 @@ pub enum AbortCause {
         /// The kind of the line.
         got: String,
     },
+    /// The task's line, which is too long to come with a claim, did not come afterwards. The host is at fault.
+    #[error("the task did not arrive: {reason}")]
+    LongTask { reason: String },
     /// The episode belongs to a task set that this agent does not take. The host is at fault.
     #[error("task set {set:?} is not among those that this agent takes")]
     ForeignSet { set: String },
@@ -127,6 +130,7 @@ impl AbortCause {
             Self::Limit { .. } => "limit",
             Self::OutputLimit { .. } => "output_limit",
             Self::TaskLine { .. } => "task_line",
+            Self::LongTask { .. } => "long_task",
             Self::ForeignSet { .. } => "foreign_set",
             Self::Surplus => "surplus",
             Self::Revoked => "revoked",

@@ -20,6 +20,15 @@ pub trait EpisodeHost: Send + Sync + 'static {
     /// [`ClaimOutcome::wait`] why it is less than `want`. Dropping the future is allowed only on shutdown.
     async fn claim(&self, want: usize, running: &[EpisodeId]) -> ClaimOutcome;
 
+    /// The line of an episode that [has a long task](EpisodeStart::has_long_task). The runner renews leases meanwhile,
+    /// and drops the future when the episode has to stop.
+    ///
+    /// # Errors
+    /// The reason in words; the runner then calls [`EpisodeHost::abort`].
+    async fn long_task(&self, _episode: EpisodeId) -> Result<String, String> {
+        Err("this host has no long tasks".into())
+    }
+
     /// Ends an episode. Its reward and every metric are finite as `f32`.
     ///
     /// # Errors
@@ -29,6 +38,12 @@ pub trait EpisodeHost: Send + Sync + 'static {
 
     /// Gives an episode up; it will not be ended. Also called for a revoked episode, once its program is gone.
     async fn abort(&self, episode: EpisodeId, cause: AbortCause);
+}
+
+impl fmt::Debug for dyn EpisodeHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("EpisodeHost")
+    }
 }
 
 /// Why an end was not accepted, in words.
@@ -100,6 +115,8 @@ pub struct EpisodeStart {
     pub episode: EpisodeId,
     /// The task's line, a JSON object without line breaks, as it stands in the set.
     pub task_line: String,
+    /// Whether the line is still to be asked of the host, as it is too long to come with a claim.
+    pub has_long_task: bool,
     /// Base URL of this episode's OpenAI API, with `/v1`.
     pub base_url: String,
     /// The episode's API key.
@@ -127,6 +144,7 @@ impl EpisodeStart {
         Self {
             episode: assignment.episode,
             task_line: assignment.task_line.clone(),
+            has_long_task: assignment.has_long_task(),
             base_url,
             api_key,
             model: assignment.model.to_string(),

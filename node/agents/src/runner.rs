@@ -85,6 +85,7 @@ impl Runner {
         let own = launcher.recipe(&self.config).map_err(RunError::Launcher)?;
         let shared = Arc::new(Shared {
             config: self.config.clone(),
+            host: Arc::clone(&host),
             launcher,
             own,
             stats: Arc::clone(&self.stats),

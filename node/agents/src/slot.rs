@@ -2,7 +2,7 @@
 
 use crate::cause::AbortCause;
 use crate::config::{AgentMode, RunnerConfig};
-use crate::host::EpisodeStart;
+use crate::host::{EpisodeHost, EpisodeStart};
 use crate::launch::{Launcher, Recipe};
 use crate::process::Process;
 use crate::program::Program;
@@ -21,6 +21,7 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: RunnerConfig,
+    pub(crate) host: Arc<dyn EpisodeHost>,
     pub(crate) launcher: Launcher,
     /// The recipe for the program of `config`.
     pub(crate) own: Arc<Recipe>,
@@ -126,7 +127,7 @@ impl Slot {
     pub(crate) async fn run(mut self) {
         while let Some(Job { start, mut control }) = self.next_job().await {
             let episode = start.episode;
-            let result = self.run_job(&start, &mut control).await;
+            let result = self.run_job(start, &mut control).await;
             if let Err(cause) = &result
                 && cause.repeats()
             {
@@ -228,15 +229,22 @@ impl Slot {
 
     async fn run_job(
         &mut self,
-        start: &EpisodeStart,
+        mut start: EpisodeStart,
         control: &mut watch::Receiver<Control>,
     ) -> Result<EpisodeReport, AbortCause> {
         let shared = Arc::clone(&self.shared);
         if shared.config.sets.as_ref().is_some_and(|sets| !sets.contains(&start.set)) {
             return Err(AbortCause::ForeignSet { set: start.set.clone() });
         }
+        if start.has_long_task {
+            start.task_line = tokio::select! {
+                biased;
+                cause = stopped(control) => return Err(cause),
+                line = shared.host.long_task(start.episode) => line.map_err(|reason| AbortCause::LongTask { reason })?,
+            };
+        }
         self.load(start.program.as_ref()).await?;
-        let start = shared.config.seen_inside(start);
+        let start = shared.config.seen_inside(&start);
         let Some(worker) = &mut self.worker else {
             return per_episode::run_episode(&shared, &self.loaded.recipe, &start, control).await;
         };

@@ -176,6 +176,7 @@ mod tests {
         EpisodeStart {
             episode: EpisodeId([1; 16]),
             task_line: task_line.into(),
+            has_long_task: false,
             base_url: "http://127.0.0.1:1/v1".into(),
             api_key: "k\"ey".into(),
             model: "m".into(),

@@ -1,6 +1,6 @@
 //! The control routes as a part of the OpenAPI document, generated from their types.
 
-use crate::routes::{self, Archive, Body, PREFIX, Query, Route, Visitor};
+use crate::routes::{self, Archive, Body, Chunk, PREFIX, Query, Route, Visitor};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
@@ -112,6 +112,13 @@ impl<T: JsonSchema> DescribedInput for Query<T> {
 impl<T: JsonSchema> DescribedInput for Body<T> {
     fn content(generator: &mut SchemaGenerator) -> Option<Value> {
         Some(json!({ "application/json": { "schema": relocated(generator.subschema_for::<T>(), REQUEST) } }))
+    }
+}
+
+impl DescribedInput for Chunk {
+    fn content(_: &mut SchemaGenerator) -> Option<Value> {
+        let schema = json!({ "description": "1,048,576 bytes of a task set's JSON lines, or fewer at the set's end" });
+        Some(json!({ "application/octet-stream": { "schema": schema } }))
     }
 }
 

@@ -4,7 +4,7 @@ use crate::checkpoint::CheckpointFiles;
 use crate::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
-use crate::types::jobs::{JobList, JobStopped, StepList, StepsQuery, Submission, SubmitReport};
+use crate::types::jobs::{JobList, JobStopped, StepList, StepsQuery, StoredChunk, Submission, SubmitReport};
 use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersRequest, TicketQuery, TicketResponse};
 use crate::types::models::{
     CheckpointQuery, ExportRequest, Exported, ModelChange, ModelChanged, ModelDetails, ModelList, ModelQuery, Reopened,
@@ -57,7 +57,11 @@ pub struct Body<T>(PhantomData<T>);
 #[derive(Debug)]
 pub struct Archive;
 
-/// The way in which a route takes its input: `()` for none, [`Query`], [`Body`] or [`Archive`].
+/// An input that is a chunk of a task set.
+#[derive(Debug)]
+pub struct Chunk;
+
+/// The way in which a route takes its input: `()` for none, [`Query`], [`Body`], [`Archive`] or [`Chunk`].
 pub trait Input {
     /// The value that the caller passes and the handler receives.
     type Value;
@@ -105,6 +109,14 @@ impl Input for Archive {
     }
 }
 
+impl Input for Chunk {
+    type Value = bytes::Bytes;
+
+    fn encode(value: &bytes::Bytes, request: &mut reqwest::Request) -> anyhow::Result<()> {
+        Archive::encode(value, request)
+    }
+}
+
 /// Visits every route: see [`each`].
 pub(crate) trait Visitor {
     fn visit<I: crate::openapi::DescribedInput, O: JsonSchema, P: JsonSchema>(
@@ -144,6 +156,8 @@ routes! {
     JOBS: GET "/jobs", Route<(), JobList>;
     /// Submits a job.
     SUBMIT_JOB: POST "/jobs", Route<Body<Submission>, SubmitReport>;
+    /// Stores a chunk of a task set, so that a job can name the set without bringing it.
+    STORE_TASK_CHUNK: POST "/tasks/chunks", Route<Chunk, StoredChunk>;
     /// Stops a job.
     STOP_JOB: POST "/jobs/{job}/stop", Route<(), JobStopped, JobId>;
     /// The models of the mesh and their servers.

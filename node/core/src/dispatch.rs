@@ -199,7 +199,8 @@ impl NodeCore {
                 if let JobAsk::Announce { rollouts } = &ask {
                     check_announced(rollouts)?;
                 }
-                let mut reply = self.leader(&model).and_then(|leader| leader.on_ask(from, ask));
+                let Some(leader) = self.leader(&model) else { return Ok(no_leader()) };
+                let mut reply = leader.on_ask(from, ask).await;
                 if let Some(LeaderReply::Assigned { assignments, .. }) = &mut reply {
                     for a in assignments {
                         a.signature = Some(Signature::new(&**self.signer(), Domain::Lease, &a.lease(from).body()));

@@ -30,6 +30,7 @@ mod questions;
 pub mod rollouts;
 pub mod runtime;
 mod services;
+pub mod task_sets;
 mod transfer_error;
 pub mod transport;
 pub mod watch;
@@ -67,7 +68,7 @@ pub enum TaskIdError {
     WrongType(serde_json::Value),
 }
 
-/// The `id` of a task line, for [`starling_protocol::task::read_task_set`].
+/// The `id` of a task line, for [`starling_protocol::task::TaskIndexer`].
 ///
 /// # Errors
 /// [`TaskIdError`]

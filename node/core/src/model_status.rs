@@ -58,7 +58,7 @@ impl NodeCore {
             optimizer_state: state.optimizer_state.clone(),
             reference: state.reference.as_ref().map(|r| r.weights.clone()),
             files: state.files.clone(),
-            consumed: state.consumed.len() as u64,
+            consumed: state.consumed_count(),
             terms: state.terms.clone(),
             agents: leader.as_ref().map(|l| l.deployments()).unwrap_or_default(),
             activity: leader.as_ref().map(|l| l.activity()).unwrap_or_default(),

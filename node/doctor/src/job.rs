@@ -4,7 +4,7 @@ use starling_api::types::doctor::{Diagnosis, Fault, Finding, Outcome};
 use starling_api::types::jobs::Submission;
 use starling_api::types::models::ModelList;
 use starling_api::types::nodes::NodeList;
-use starling_job::job_file::read_submission;
+use starling_job::job_file::{ReadJob, read_job};
 use starling_protocol::ModelName;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::judge::{JudgeModel, JudgedBy};
@@ -59,8 +59,8 @@ impl From<&Submission> for JobTrainer {
 ///
 /// # Errors
 /// The refusal, which names the field or file.
-pub async fn read(file: &Path) -> Result<Submission, String> {
-    read_submission(file).await.map_err(|e| format!("{e:#}"))
+pub async fn read(file: &Path) -> Result<ReadJob, String> {
+    read_job(file, &mut |_chunk| Ok(())).await.map_err(|e| format!("{e:#}"))
 }
 
 /// `offered` is `None` where no node runs.

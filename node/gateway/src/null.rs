@@ -178,6 +178,7 @@ impl Backend for NullBackend {
             bundle: None,
             roles: Default::default(),
             signature: None,
+            task_len_bytes: 0,
         })
     }
 

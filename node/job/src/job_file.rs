@@ -1,10 +1,12 @@
 //! `job.toml`: the file that a person writes, read into the submission that a node sends.
 //!
-//! Two stages: [`JobFile`] is the typed text, with unknown keys refused; [`JobFile::into_submission`] reads the
+//! Two stages: [`JobFile`] is the typed text, with unknown keys refused; [`JobFile::read_tasks`] reads the
 //! task files it names.
 
 mod learning_rate;
 
+use crate::task_counts::TaskCount;
+use crate::task_file::{Sink, TaskFile};
 use crate::task_source::TaskSource;
 use crate::task_source::dataset::{HELDOUT, TRAIN};
 use anyhow::{Context, anyhow, bail, ensure};
@@ -22,11 +24,9 @@ use starling_protocol::job::{
 };
 use starling_protocol::judge::{JudgeModel, JudgeSpec, JudgedBy, Judging};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
-use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::TaskWeight;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::roster::Strangers;
-use starling_protocol::task::read_task_set;
 use starling_protocol::text_file::lookalike;
 use starling_protocol::timeline::HistoryRule;
 use starling_protocol::{ModelName, NodeId};
@@ -496,14 +496,24 @@ pub fn from_toml<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     })
 }
 
-/// Reads a job file and the task sets that it names.
+/// A job whose tasks were read.
+#[derive(Debug)]
+pub struct ReadJob {
+    pub submission: Submission,
+    /// The sizes of its sets, in the job's order.
+    pub task_sets: Vec<TaskCount>,
+    /// The line of the first set's first task.
+    pub first_task: Option<String>,
+}
+
+/// Reads a job file and the task sets that it names, as [`JobFile::read_tasks`] does.
 ///
 /// # Errors
 /// Names the field or the file at fault.
-pub async fn read_submission(file: &Path) -> anyhow::Result<Submission> {
+pub async fn read_job(file: &Path, upload: &mut Sink<'_>) -> anyhow::Result<ReadJob> {
     let text = starling_protocol::text_file::read(std::fs::read(file)?)?;
     let base = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    JobFile::parse(&text)?.into_submission(base).await
+    JobFile::parse(&text)?.read_tasks(base, Some(upload)).await
 }
 
 impl JobFile {
@@ -562,30 +572,48 @@ impl JobFile {
         }
     }
 
-    /// Reads the task files, relative to `base`, checks everything and makes the submission.
+    /// The submission with all of its task sets in it, for small ones.
+    ///
+    /// # Errors
+    /// As [`Self::read_tasks`].
+    pub async fn into_submission(self, base: &Path) -> anyhow::Result<Submission> {
+        Ok(self.read_tasks(base, None).await?.submission)
+    }
+
+    /// Reads the task files, relative to `base`, checks everything and makes the submission. A set of more than one
+    /// chunk is not in it if there is an `upload`, which gets its chunks while they are read.
     ///
     /// # Errors
     /// Names the file and line, or the field.
-    pub async fn into_submission(self, base: &Path) -> anyhow::Result<Submission> {
+    pub async fn read_tasks(self, base: &Path, mut upload: Option<&mut Sink<'_>>) -> anyhow::Result<ReadJob> {
         let SamplingTable { temperature, top_p, top_k, max_tokens } = self.sampling;
         let sampling = Sampling { temperature, top_p, top_k, max_tokens };
-        let mut files = Vec::new();
-        let mut tasks = Vec::new();
+        let (mut files, mut tasks, mut task_sets, mut first_task) = (Vec::new(), Vec::new(), Vec::new(), None);
         for t in match &self.tasks {
             TasksChoice::Sets(sets) => sets.as_slice(),
             TasksChoice::Callers => &[],
         } {
             let heldout = match &t.heldout {
-                Some(source) => Some(add_tasks(&mut files, source, source.read(base, HELDOUT).await?)?),
+                Some(source) => Some(TaskFile::read(source, (base, HELDOUT), upload.as_deref_mut()).await?),
                 None => None,
             };
             let train = match &heldout {
                 // A job without steps does not train, so its dataset may lack a split for training.
-                Some(heldout) if self.steps == 0 && t.heldout.as_ref() == Some(&t.train) => heldout.clone(),
-                _ => add_tasks(&mut files, &t.train, t.train.read(base, TRAIN).await?)?,
+                Some(heldout) if self.steps == 0 && t.heldout.as_ref() == Some(&t.train) => {
+                    TaskFile { text: None, ..heldout.clone() }
+                }
+                _ => TaskFile::read(&t.train, (base, TRAIN), upload.as_deref_mut()).await?,
             };
+            task_sets.push(TaskCount {
+                name: t.name.clone(),
+                train: train.tasks,
+                heldout: heldout.as_ref().map(|h| h.tasks),
+            });
+            first_task.get_or_insert(train.first);
+            let (heldout, heldout_text) = heldout.map(|file| (file.manifest, file.text)).unzip();
+            files.extend(heldout_text.flatten().into_iter().chain(train.text));
             let own = SetSettings { advantage: t.advantage, scale: t.scale, sampling: t.sampling.over(&sampling) };
-            tasks.push(TaskSetSpec { name: t.name.clone(), weight: t.weight.0, train, heldout, own });
+            tasks.push(TaskSetSpec { heldout, own, ..TaskSetSpec::new(t.name.clone(), t.weight.0, train.manifest) });
         }
         let own = &self.model.name;
         let roles = self.roles.into_iter().map(|(name, role)| Ok((name.clone(), role.spec(&name, own)?)));
@@ -648,16 +676,9 @@ impl JobFile {
         }
         let only_existing = model.from == Some(ModelOrigin::Mesh);
         let chooses_learning_rate = t.learning_rate.is_none() && spec.steps > 0;
-        Ok(Submission { model, spec, files, only_existing, chooses_learning_rate })
+        let submission = Submission { model, spec, files, only_existing, chooses_learning_rate };
+        Ok(ReadJob { submission, task_sets, first_task })
     }
-}
-
-/// Checks the lines of a set, and adds them to the submission's files.
-fn add_tasks(files: &mut Vec<String>, source: &TaskSource, lines: String) -> anyhow::Result<Manifest> {
-    read_task_set(lines.as_bytes(), starling_core::task_id).with_context(|| source.to_string())?;
-    let manifest = Manifest::of(lines.as_bytes());
-    files.push(lines);
-    Ok(manifest)
 }
 
 #[cfg(test)]

@@ -3,4 +3,5 @@
 pub mod http_client;
 pub mod job_file;
 pub mod task_counts;
+pub mod task_file;
 pub mod task_source;

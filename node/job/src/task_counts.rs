@@ -1,8 +1,6 @@
 //! How many tasks each set of a job has. A count that surprises the submitter shows that a source was misread.
 
 use serde::Serialize;
-use starling_api::types::jobs::Submission;
-use starling_protocol::manifest::Manifest;
 use starling_protocol::words::count;
 use std::fmt;
 
@@ -14,21 +12,6 @@ pub struct TaskCount {
     pub train: usize,
     /// Held-out tasks; `None` for a set without `heldout`.
     pub heldout: Option<usize>,
-}
-
-/// The sizes of the sets of `submission`, in the job's order.
-#[must_use]
-pub fn of(submission: &Submission) -> Vec<TaskCount> {
-    let size = |file: &String| (Manifest::of(file.as_bytes()), file.lines().filter(|l| !l.trim().is_empty()).count());
-    let sizes: Vec<(Manifest, usize)> = submission.files.iter().map(size).collect();
-    let tasks_in = |file: &Manifest| sizes.iter().find(|(known, _)| known == file).map_or(0, |(_, tasks)| *tasks);
-    let sets = submission.spec.tasks.iter();
-    sets.map(|set| TaskCount {
-        name: set.name.clone(),
-        train: tasks_in(&set.train),
-        heldout: set.heldout.as_ref().map(tasks_in),
-    })
-    .collect()
 }
 
 impl fmt::Display for TaskCount {
@@ -49,8 +32,8 @@ mod tests {
         std::fs::write(dir.path().join("b.jsonl"), "\n{\"id\":\"b\"}\n \n").unwrap();
         let job = "name='j'\nsteps=1\nmodel={name='m'}\n[[tasks]]\nname='a'\ntrain='a.csv'\nheldout='b.jsonl'\n\
                    [[tasks]]\nname='b'\ntrain='b.jsonl'\n";
-        let submission = JobFile::parse(job).unwrap().into_submission(dir.path()).await.unwrap();
-        let lines: Vec<String> = super::of(&submission).iter().map(ToString::to_string).collect();
+        let job = JobFile::parse(job).unwrap().read_tasks(dir.path(), None).await.unwrap();
+        let lines: Vec<String> = job.task_sets.iter().map(ToString::to_string).collect();
         assert_eq!(lines, ["task set a: 3 training tasks, 1 held-out task", "task set b: 1 training task"]);
     }
 }

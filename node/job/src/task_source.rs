@@ -7,8 +7,10 @@ mod parquet;
 mod program;
 mod rows;
 mod table;
+mod text;
 
 use crate::http_client::{client_for, explain};
+use crate::task_file::Sink;
 use anyhow::{Context, anyhow, ensure};
 use reqwest::Url;
 use reqwest::header::CONTENT_TYPE;
@@ -16,15 +18,17 @@ use rows::{Kind, TaskLines};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use std::io::Read;
+use starling_protocol::task::TASK_SET_LEN_BYTES_MAX;
+use std::fs::File;
+use std::io::{Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tracing::Instrument;
+use tokio::time::timeout;
 
-/// Limit for a service's answer with its tasks.
-const SERVICE_TIME_MAX: Duration = Duration::from_secs(300);
-/// Most bytes of a source: what a node accepts with a job.
-const LEN_BYTES_MAX: u64 = 256 << 20;
+/// Limit for a service's silence: before its answer, and within it.
+const SERVICE_SILENCE_MAX: Duration = Duration::from_secs(300);
+/// Limit for the whole answer, which may have gigabytes.
+const SERVICE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// `train` or `heldout` of a set in `job.toml`: a path, or a table.
 #[derive(Debug, Clone, PartialEq)]
@@ -91,25 +95,28 @@ impl<'de> Deserialize<'de> for TaskSource {
 }
 
 impl TaskSource {
-    /// Reads the tasks as JSON lines. Of `splits` the first that a dataset's folder has is read; paths
+    /// Writes the tasks to `out` as JSON lines. Of `splits` the first that a dataset's folder has is read; paths
     /// and programs are relative to `base`.
     ///
     /// # Errors
     /// Names the file, program or address.
-    pub async fn read(&self, base: &Path, splits: &[&str]) -> anyhow::Result<String> {
+    pub async fn read(&self, base: &Path, splits: &[&str], out: &mut Sink<'_>) -> anyhow::Result<()> {
         // The span names the source, as its warnings name lines only.
         let about = tracing::warn_span!("tasks", from = %self);
         match self {
             Self::Path { path, subset, split } => {
                 let path = base.join(path);
-                let read = about.in_scope(|| read_path(&path, subset.as_deref(), split.as_deref(), splits));
+                let read = about.in_scope(|| read_path(&path, subset.as_deref(), split.as_deref(), splits, out));
                 read.with_context(|| path.display().to_string())
             }
             Self::Command(command) => {
-                let read = program::output(command, base).await.and_then(|message| rows::read(message, Kind::Any));
+                let read = program::output(command, base).await.and_then(|file| rows::read(file, Kind::Any, out));
                 read.with_context(|| format!("tasks of {command:?}"))
             }
-            Self::Url(url) => fetch(url).instrument(about).await.with_context(|| format!("tasks of {url}")),
+            Self::Url(url) => {
+                let read = fetch(url).await.and_then(|(file, kind)| about.in_scope(|| rows::read(file, kind, out)));
+                read.with_context(|| format!("tasks of {url}"))
+            }
         }
     }
 
@@ -133,53 +140,87 @@ impl std::fmt::Display for TaskSource {
     }
 }
 
-fn read_path(path: &Path, subset: Option<&str>, split: Option<&str>, usual: &[&str]) -> anyhow::Result<String> {
+fn read_path(
+    path: &Path,
+    subset: Option<&str>,
+    split: Option<&str>,
+    usual: &[&str],
+    out: &mut Sink<'_>,
+) -> anyhow::Result<()> {
     if !path.is_dir() {
         ensure!(subset.is_none(), "expected a dataset's directory, as `subset` is set, got a file");
         ensure!(!dataset::is_arrow(path), dataset::ARROW_REFUSED);
         ensure!(!dataset::is_metadata(path), "expected tasks, got a file that only describes a dataset");
-        return rows::read(bytes_of(path)?, Kind::of_name(&path.to_string_lossy()));
+        return rows::read(open(path)?, Kind::of_name(&path.to_string_lossy()), out);
     }
-    let mut tasks = TaskLines::default();
+    let mut tasks = TaskLines::new(out);
     let files = dataset::files(path, subset, split, usual)?;
     for file in &files {
         let _about = tracing::warn_span!("file", name = %file.strip_prefix(path).unwrap_or(file).display()).entered();
         let kind = Kind::of_name(&file.to_string_lossy());
-        let added = bytes_of(file).and_then(|bytes| rows::add_file(bytes, kind, files.len() == 1, &mut tasks));
+        let added = open(file).and_then(|file| rows::add_file(file, kind, files.len() == 1, &mut tasks));
         added.with_context(|| file.display().to_string())?;
     }
-    Ok(tasks.into_text())
-}
-
-fn bytes_of(path: &Path) -> anyhow::Result<Vec<u8>> {
-    // A pipe, for example, has no length.
-    ensure_len(std::fs::metadata(path)?.len())?;
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(LEN_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    ensure_len(bytes.len() as u64)?;
-    Ok(bytes)
-}
-
-fn ensure_len(len: u64) -> anyhow::Result<()> {
-    ensure!(len <= LEN_BYTES_MAX, "expected at most {} MiB of tasks, got more", LEN_BYTES_MAX >> 20);
     Ok(())
 }
 
-async fn fetch(url: &str) -> anyhow::Result<String> {
+/// The file, or a copy of what a pipe brings.
+fn open(path: &Path) -> anyhow::Result<File> {
+    let mut file = File::open(path)?;
+    if file.metadata()?.is_file() {
+        return Ok(file);
+    }
+    let (mut spool, mut part) = (Spool::new()?, vec![0; 1 << 16]);
+    while let len @ 1.. = file.read(&mut part)? {
+        spool.write(&part[..len])?;
+    }
+    spool.finish()
+}
+
+/// A temporary file without a name, for bytes that come only once: Parquet is read from its end.
+struct Spool {
+    file: File,
+    len_bytes: u64,
+}
+
+impl Spool {
+    fn new() -> anyhow::Result<Self> {
+        Ok(Self { file: tempfile::tempfile().with_context(Self::failure)?, len_bytes: 0 })
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        self.len_bytes += bytes.len() as u64;
+        let gib = TASK_SET_LEN_BYTES_MAX >> 30;
+        ensure!(self.len_bytes <= TASK_SET_LEN_BYTES_MAX, "expected at most {gib} GiB of tasks, got more");
+        self.file.write_all(bytes).with_context(Self::failure)
+    }
+
+    fn finish(mut self) -> anyhow::Result<File> {
+        self.file.rewind()?;
+        Ok(self.file)
+    }
+
+    fn failure() -> String {
+        format!("cannot keep the tasks in {}; TMPDIR names another directory", std::env::temp_dir().display())
+    }
+}
+
+async fn fetch(url: &str) -> anyhow::Result<(File, Kind)> {
     let url: Url = url.parse()?;
     ensure!(matches!(url.scheme(), "http" | "https"), "expected an http or https address, got {}", url.scheme());
     let failed = |error| anyhow!(explain(error));
-    let sent = client_for(&url, SERVICE_TIME_MAX)?.get(url).send().await;
+    let silent = |_elapsed| anyhow!("the service was silent for {SERVICE_SILENCE_MAX:?}");
+    let sent =
+        timeout(SERVICE_SILENCE_MAX, client_for(&url, SERVICE_TIME_MAX)?.get(url).send()).await.map_err(silent)?;
     let mut answer = sent.and_then(reqwest::Response::error_for_status).map_err(failed)?;
     let kind = answer.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let is_table = ["text/csv", "text/tab-separated-values"].iter().any(|table| kind.starts_with(table));
     let kind = if is_table { Kind::Table } else { Kind::of_name(answer.url().path()) };
-    let mut bytes = Vec::new();
-    while let Some(more) = answer.chunk().await.map_err(failed)? {
-        bytes.extend_from_slice(&more);
-        ensure_len(bytes.len() as u64)?;
+    let mut spool = Spool::new()?;
+    while let Some(more) = timeout(SERVICE_SILENCE_MAX, answer.chunk()).await.map_err(silent)?.map_err(failed)? {
+        spool.write(&more)?;
     }
-    rows::read(bytes, kind)
+    Ok((spool.finish()?, kind))
 }
 
 #[cfg(test)]
@@ -190,7 +231,6 @@ mod tests {
     use ::parquet::schema::parser::parse_message_type;
     use axum::Router;
     use axum::routing::get;
-    use std::fs::File;
     use std::sync::Arc;
 
     async fn read(source: &str, base: &Path) -> anyhow::Result<String> {
@@ -198,7 +238,9 @@ mod tests {
         struct Set {
             train: TaskSource,
         }
-        toml::from_str::<Set>(&format!("train = {source}"))?.train.read(base, dataset::HELDOUT).await
+        let (source, mut lines) = (toml::from_str::<Set>(&format!("train = {source}"))?.train, Vec::new());
+        source.read(base, dataset::HELDOUT, &mut |bytes| Ok(lines.write_all(bytes)?)).await?;
+        Ok(String::from_utf8(lines)?)
     }
 
     fn write_parquet(path: &Path, questions: &[&str]) {

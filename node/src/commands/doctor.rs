@@ -8,7 +8,6 @@ use starling_api::data_dir::{DataDir, Running};
 use starling_api::routes;
 use starling_api::terminal::Terminal;
 use starling_api::types::doctor::{Diagnosis, Finding, Note, Outcome, Report};
-use starling_api::types::jobs::Submission;
 use starling_api::types::status::Status;
 use starling_api::units::harmless;
 use starling_api::{BadInput, print};
@@ -17,6 +16,7 @@ use starling_daemon::config::args::RunArgs;
 use starling_doctor::target::Target;
 use starling_doctor::trial::Task;
 use starling_doctor::{bundle, job};
+use starling_job::job_file::ReadJob;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -183,7 +183,7 @@ impl Examination {
             None => self.of_machine(task).await?,
         };
         let outcomes = job.map(|read| match read {
-            Ok(read) => job::judge(&read, found.offered.as_ref()),
+            Ok(read) => job::judge(&read.map(|job| job.submission), found.offered.as_ref()),
             Err(_late) => vec![Outcome::NotMeasured(format!("its tasks were not read within {JOB_LIMIT:?}"))],
         });
         found.report.add("job file", outcomes.unwrap_or_default());
@@ -250,10 +250,9 @@ impl Examination {
 }
 
 /// A task of the job, for an agent that is to be tried.
-fn first_task(job: &Option<Result<Result<Submission, String>, Elapsed>>) -> Option<Task> {
+fn first_task(job: &Option<Result<Result<ReadJob, String>, Elapsed>>) -> Option<Task> {
     let Some(Ok(Ok(job))) = job else { return None };
-    let (set, tasks) = (job.spec.tasks.first()?, job.files.first()?);
-    Some(Task { set: set.name.clone(), line: tasks.lines().next()?.to_owned() })
+    Some(Task { set: job.task_sets.first()?.name.clone(), line: job.first_task.clone()? })
 }
 
 /// What the mesh has for jobs.

@@ -170,6 +170,7 @@ fn episode(group: u64, purpose: Purpose) -> Assignment {
         bundle: None,
         roles: Default::default(),
         signature: None,
+        task_len_bytes: 0,
     }
 }
 

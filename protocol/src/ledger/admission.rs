@@ -3,6 +3,7 @@
 use super::leases::{Lease, LeaseTarget};
 use super::{AcceptedRollout, Ledger};
 use crate::assignment::Purpose;
+use crate::consumed::CONSUMED_STEPS_KEPT;
 use crate::ids::{EpisodeId, GroupId, PolicyVersion};
 use crate::planted::{self, Bug};
 use crate::rollout::{Rollout, VerifiedRollout};
@@ -68,7 +69,7 @@ pub enum Surplus {
     GroupFull,
     /// The rollout's group was trained on, grew too old, or its job is over.
     GroupClosed,
-    /// A trained token is older than the job's `staleness_max` allows.
+    /// A trained token is older than the job's `staleness_max` allows, or the rollout's age cannot be told.
     Stale,
     /// The rollout's evaluation is over, or its place in it is taken.
     EvaluationOver,
@@ -100,12 +101,12 @@ impl Ledger {
         }
         // I3: holders list a rollout until they know that a step consumed it. Admitted again, it would be in a second
         // batch.
-        if self.consumed.contains(&v.id) {
+        if self.consumed.contains_key(&v.id) {
             return Admission::Ignored(Surplus::Consumed);
         }
         // I3: delivered twice, or sealed twice by its holder, an episode must not fill two places: in a group, in the
         // next one of its task, or under two tasks that a caller names.
-        if let Some(first) = self.ended.get(&r.episode) {
+        if let Some((first, _)) = self.ended.get(&r.episode) {
             return match *first == v.id {
                 true => Admission::Ignored(Surplus::Known),
                 false => Admission::Invalid(format!("a second rollout of episode {}", r.episode)),
@@ -150,9 +151,18 @@ impl Ledger {
         }
         match r.purpose {
             Purpose::Eval { phase, greedy, slot } => self.admit_eval(v, phase, greedy, slot),
+            Purpose::Train if self.may_be_consumed(&v, lease.as_ref()) => Admission::Ignored(Surplus::Stale),
             Purpose::Train if self.job.spec.has_callers_tasks() => self.admit_of_caller(v, lease.is_some()),
             Purpose::Train => self.admit_train(v, lease),
         }
+    }
+
+    /// I3: whether a step whose rollouts are forgotten may have consumed this one. Trained tokens tell a rollout's age.
+    /// One without any is known to be new only by a lease that this ledger gave, or by a group that it opened.
+    fn may_be_consumed(&self, v: &VerifiedRollout, lease: Option<&Lease>) -> bool {
+        let is_of_own_group = !self.job.spec.has_callers_tasks() && !self.is_adopted(&v.rollout.group);
+        let is_new = is_of_own_group || lease.is_some_and(|lease| lease.seed.is_some());
+        self.job.steps > CONSUMED_STEPS_KEPT && !is_new && v.oldest_version().is_none()
     }
 
     pub(super) fn admit_train(&mut self, v: VerifiedRollout, lease: Option<Lease>) -> Admission {
@@ -169,7 +179,7 @@ impl Ledger {
             }
             // The leader that opened the group is gone, and its rollouts are as good as any.
             let set = self.job.spec.tasks.iter().position(|t| t.name == v.rollout.task.set);
-            let known = set.and_then(|s| self.tasks[s].train.get(v.rollout.task.index as usize));
+            let known = set.and_then(|s| self.tasks[s].train.get(v.rollout.task.index));
             if known.is_none_or(|t| t.id != v.rollout.task.id) {
                 return Admission::Invalid(format!("unknown task {:?}", v.rollout.task));
             }
@@ -202,7 +212,7 @@ impl Ledger {
             return Admission::Ignored(Surplus::Stale);
         }
         let oldest_version = v.oldest_version().unwrap_or(version);
-        self.ended.insert(v.rollout.episode, v.id);
+        self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
         group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version));
         if let Some(rival) = lease.and_then(|lease| lease.rival) {
             group.outrun.insert(rival);

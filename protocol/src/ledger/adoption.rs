@@ -90,7 +90,7 @@ impl Ledger {
             return Some(id);
         }
         let set = self.job.spec.tasks.iter().position(|t| t.name == task.set)?;
-        self.tasks[set].train.get(task.index as usize).filter(|t| t.id == task.id)?;
+        self.tasks[set].train.get(task.index).filter(|t| t.id == task.id)?;
         if let Some(place) = self.orders[set].take_back(task.index) {
             self.groups.insert(id, OpenGroup::new(task.clone(), place));
             return Some(id);
@@ -106,7 +106,7 @@ impl Ledger {
         let Self { evaluation, tasks, job, .. } = self;
         let Evaluation { slots, .. } = evaluation.as_mut().filter(|e| e.phase == phase)?;
         let slot: &mut EvalSlot = slots.get_mut(at).filter(|s| s.greedy == greedy)?;
-        let task = tasks.get(slot.set)?.heldout.get(slot.index as usize)?;
+        let task = tasks.get(slot.set)?.heldout.get(slot.index)?;
         let is_its_task =
             held.task.set == job.spec.tasks[slot.set].name && held.task.index == slot.index && held.task.id == task.id;
         if !is_its_task || held.group != GroupId::default() || slot.is_taken() || slot.running.is_some() {

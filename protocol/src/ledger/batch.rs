@@ -2,6 +2,7 @@
 
 use super::{AcceptedRollout, Ledger};
 use crate::collection::CollectionRule;
+use crate::consumed::CONSUMED_STEPS_KEPT;
 use crate::credit::{Credit, teaches};
 use crate::ids::{GroupId, PolicyVersion, RolloutId, TaskRef};
 use crate::judge::Scores;
@@ -161,7 +162,10 @@ impl Ledger {
             self.groups.remove(&id);
         }
         // I3: holders go on listing these rollouts until they have applied the step.
-        self.consumed.extend(consumed);
+        let steps = self.job.steps;
+        self.consumed.extend(consumed.iter().map(|id| (*id, steps - 1)));
+        self.consumed.retain(|_, before| *before + CONSUMED_STEPS_KEPT >= steps);
+        self.ended.retain(|_, (_, before)| *before + CONSUMED_STEPS_KEPT >= steps);
         self.callers.forget_agreement(self.now);
         self.drop_stale_groups();
         self.plan_evaluation();

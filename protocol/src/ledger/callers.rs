@@ -109,7 +109,7 @@ impl Ledger {
             id
         });
         let group = self.groups.entry(id).or_insert_with(|| OpenGroup::new(task.clone(), 0));
-        self.ended.insert(v.rollout.episode, v.id);
+        self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
         self.callers.heard.insert(v.rollout.agent.clone(), self.now);
         let oldest_version = v.oldest_version().unwrap_or(self.version);
         group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version));

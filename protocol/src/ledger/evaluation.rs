@@ -76,7 +76,7 @@ impl Ledger {
         };
         let mut slots = Vec::new();
         for (set, tasks) in self.tasks.iter().enumerate() {
-            let n = u32::try_from(tasks.heldout.len()).unwrap_or(u32::MAX).max(1);
+            let n = tasks.heldout.len().max(1);
             for (greedy, count) in [(false, spec.evaluate.samples), (true, spec.evaluate.greedy)] {
                 slots.extend((0..count).map(|i| EvalSlot {
                     set,

@@ -143,9 +143,9 @@ impl Ledger {
             LeaseTarget::Group(id) => self.groups.get(&id).map(|group| group.task.clone()),
             LeaseTarget::Eval(slot) => {
                 let slot = self.evaluation.as_ref()?.slots.get(slot)?;
-                let task = self.tasks[slot.set].heldout.get(slot.index as usize)?;
+                let task = self.tasks[slot.set].heldout.get(slot.index)?;
                 let set = self.job.spec.tasks[slot.set].name.clone();
-                Some(TaskRef { set, index: slot.index, id: task.id.clone() })
+                Some(TaskRef { set, index: slot.index, id: task.id.to_owned() })
             }
             LeaseTarget::Caller => None,
         }

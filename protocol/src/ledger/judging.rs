@@ -1,6 +1,6 @@
 //! Whole groups and episodes of evaluations that judges must score before they count.
 
-use super::{AcceptedRollout, Ledger, OpenGroup};
+use super::{AcceptedRollout, Ledger, OpenGroup, TaskPlace};
 use crate::assignment::EvalPhase;
 use crate::ids::GroupId;
 use crate::judge::Scores;
@@ -19,8 +19,8 @@ pub enum JudgedPlace {
 pub struct Unjudged {
     /// The group or the place that waits for the scores.
     pub place: JudgedPlace,
-    /// The task's line of JSON, as the judges see it.
-    pub task: String,
+    /// The task, whose line the judges see.
+    pub task: TaskPlace,
     /// All rollouts of a group, or the one of an evaluation's place.
     pub rollouts: Vec<AcceptedRollout>,
 }
@@ -43,9 +43,9 @@ impl Ledger {
     /// Queues a group that became whole for the judges.
     pub(super) fn submit_group(&mut self, id: GroupId) {
         let Some(group) = self.groups.get(&id).filter(|g| self.has_judges() && !g.judged) else { return };
-        let task = &self.tasks[self.set_index(&group.task.set)].train[group.task.index as usize];
+        let task = self.place_of(&group.task, false);
         let rollouts = group.rollouts.values().cloned().collect();
-        self.unjudged.push_back(Unjudged { place: JudgedPlace::Group(id), task: task.line.clone(), rollouts });
+        self.unjudged.push_back(Unjudged { place: JudgedPlace::Group(id), task, rollouts });
     }
 
     /// Queues an episode of the evaluation for the judges. `false` without judges: its own reward counts.
@@ -53,9 +53,7 @@ impl Ledger {
         if !self.has_judges() {
             return false;
         }
-        let task = &rollout.rollout.task;
-        let heldout = &self.tasks[self.set_index(&task.set)].heldout;
-        let task = heldout.get(task.index as usize).map(|t| t.line.clone()).unwrap_or_default();
+        let task = self.place_of(&rollout.rollout.task, true);
         self.unjudged.push_back(Unjudged {
             place: JudgedPlace::Evaluation(phase, slot),
             task,

@@ -1,6 +1,6 @@
 //! Leases: the holder of each running episode, the time until which it has it, and the choice of the next episode.
 
-use super::{CLAIM_MAX, CLAIM_TASKS_LEN_BYTES_MAX, EVAL_RUNNING_MAX, Ledger, OpenGroup};
+use super::{CLAIM_MAX, CLAIM_TASKS_LEN_BYTES_MAX, EVAL_RUNNING_MAX, Ledger, OpenGroup, TaskPlace};
 use crate::assignment::{Assignment, HeldLease, Purpose};
 use crate::collection::no_task;
 use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
@@ -96,7 +96,9 @@ impl Ledger {
         }
         let mut given = Vec::new();
         let mut wait = None;
-        let tasks_len_bytes = |given: &[Assignment]| given.iter().map(|a| a.task_line.len()).sum::<usize>();
+        let tasks_len_bytes = |given: &[Assignment]| {
+            given.iter().filter(|a| !a.has_long_task()).map(|a| a.task_len_bytes as usize).sum::<usize>()
+        };
         while given.len() < want.min(CLAIM_MAX) && tasks_len_bytes(&given) < CLAIM_TASKS_LEN_BYTES_MAX {
             match self.next_place(now) {
                 Ok(place) => given.push(self.lease(now, holder, place, of_stranger)),
@@ -165,7 +167,7 @@ impl Ledger {
         let task = TaskRef {
             set: self.job.spec.tasks[set].name.clone(),
             index,
-            id: self.tasks[set].train[index as usize].id.clone(),
+            id: self.tasks[set].train.get(index).map(|task| task.id.to_owned()).unwrap_or_default(),
         };
         self.groups.insert(id, OpenGroup::new(task, place));
         id
@@ -194,7 +196,7 @@ impl Ledger {
                 let g = self.groups.get_mut(&id).expect("group is open");
                 g.running.insert(episode);
                 g.attempts = g.attempts.saturating_add(1);
-                let line = self.tasks[set].train[g.task.index as usize].line.clone();
+                let line = self.tasks[set].train.get(g.task.index).map(|task| task.line);
                 (id, g.attempts - 1, g.task.clone(), line, Purpose::Train)
             }
             LeaseTarget::Eval(slot) => {
@@ -207,14 +209,14 @@ impl Ledger {
                 if s.greedy {
                     sampling = Sampling { temperature: 0.0, ..sampling };
                 }
-                let t = &self.tasks[s.set].heldout[s.index as usize];
+                let t = self.tasks[s.set].heldout.get(s.index);
                 let name = self.job.spec.tasks[s.set].name.clone();
-                let task = TaskRef { set: name, index: s.index, id: t.id.clone() };
+                let task = TaskRef { set: name, index: s.index, id: t.map(|t| t.id.to_owned()).unwrap_or_default() };
                 let slot = u32::try_from(slot).unwrap_or(u32::MAX);
                 let purpose = Purpose::Eval { phase: e.phase, greedy: s.greedy, slot };
-                (GroupId::default(), s.attempts - 1, task, t.line.clone(), purpose)
+                (GroupId::default(), s.attempts - 1, task, t.map(|t| t.line), purpose)
             }
-            LeaseTarget::Caller => (GroupId::default(), 0, no_task(), "{}".to_owned(), Purpose::Train),
+            LeaseTarget::Caller => (GroupId::default(), 0, no_task(), None, Purpose::Train),
         };
         let ttl = self.job.spec.lease_ttl_ms;
         let expires = now + Duration::from_millis(ttl);
@@ -228,7 +230,7 @@ impl Ledger {
             group,
             attempt,
             task,
-            task_line: line,
+            task_line: if line.is_some() { String::new() } else { "{}".into() },
             purpose,
             policy_version: self.version,
             term: self.term,
@@ -241,6 +243,7 @@ impl Ledger {
             bundle: None,
             roles: self.roles(),
             signature: None,
+            task_len_bytes: line.map_or(0, |line| line.len_bytes),
         }
     }
 
@@ -265,6 +268,35 @@ impl Ledger {
 
     pub(super) fn set_index(&self, name: &str) -> usize {
         self.job.spec.tasks.iter().position(|t| t.name == name).unwrap_or(0)
+    }
+
+    pub(super) fn place_of(&self, task: &TaskRef, is_heldout: bool) -> TaskPlace {
+        TaskPlace { set: self.set_index(&task.set), is_heldout, index: task.index }
+    }
+
+    /// The task of an episode that is leased to `holder`; `None` for all others, and if the caller brings the task.
+    #[must_use]
+    pub fn leased_task(&self, holder: NodeId, episode: EpisodeId) -> Option<TaskPlace> {
+        match self.leases.get(&episode).filter(|lease| lease.holder == holder)?.place {
+            LeaseTarget::Group(id) => Some(self.place_of(&self.groups.get(&id)?.task, false)),
+            LeaseTarget::Eval(slot) => {
+                let slot = self.evaluation.as_ref()?.slots.get(slot)?;
+                Some(TaskPlace { set: slot.set, is_heldout: true, index: slot.index })
+            }
+            LeaseTarget::Caller => None,
+        }
+    }
+
+    /// Renews the lease of a holder that fetches its task, which may take longer than a lease lasts. Returns the task,
+    /// or `None` if `holder` has no such lease.
+    pub fn handle_task_request(&mut self, now: Timestamp, holder: NodeId, episode: EpisodeId) -> Option<TaskPlace> {
+        self.handle_timeout(now);
+        if episode.lease_end().is_some_and(|end| end <= now) {
+            return None;
+        }
+        let task = self.leased_task(holder, episode)?;
+        self.leases.get_mut(&episode)?.expires = now + Duration::from_millis(self.job.spec.lease_ttl_ms);
+        Some(task)
     }
 
     /// Ends the lease. Its place becomes free, or stays with the episode's other run, which the returned lease still

@@ -76,6 +76,7 @@ fn assignment() -> Assignment {
         bundle: None,
         roles: Default::default(),
         signature: None,
+        task_len_bytes: 0,
     }
 }
 

@@ -107,6 +107,15 @@ pub enum JobAsk {
         /// The cause in words, with the end of the agent's standard error.
         cause: String,
     },
+    /// Send me a part of the task's line of an episode that I have leased, and renew that lease.
+    TaskLine {
+        /// The episode, whose assignment came [without its line](Assignment::has_long_task).
+        episode: EpisodeId,
+        /// Bytes of the line before the part.
+        offset: u32,
+        /// Most bytes of the part. The leader may send fewer.
+        len_bytes: u32,
+    },
 }
 
 /// Why a claim brought fewer episodes than wanted: whoever waits says for what.
@@ -206,4 +215,6 @@ pub enum LeaderReply {
     Collection(Result<Box<CollectionStatus>, WaitReason>),
     /// Answer to [`Ask::LeaseClock`].
     LeaseClock(Timestamp),
+    /// Answer to [`JobAsk::TaskLine`].
+    TaskLine(serde_bytes::ByteBuf),
 }

@@ -1,11 +1,10 @@
 //! Leases and groups that a leader takes over from the one before it, and from branches that lost.
 
-use super::support::{ALICE, BOB, claim, ledger, next_ledger, renew, rollout, rollout_by, spec};
+use super::support::{self, ALICE, BOB, claim, ledger, next_ledger, renew, rollout, rollout_by, spec};
 use starling_protocol::assignment::{Assignment, EvalPhase, Purpose};
 use starling_protocol::control::JobState;
 use starling_protocol::job::EvaluateSpec;
 use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, Surplus};
-use starling_protocol::task::Task;
 use starling_protocol::{EpisodeId, GroupId, JobId, Lineage, NodeId, PolicyVersion, Term, Timestamp};
 
 #[test]
@@ -106,8 +105,7 @@ fn a_task_that_the_jobs_order_has_not_come_to_is_not_adopted() {
     // One set of 100 tasks: the predecessor opened at most 4 groups behind the last step.
     let mut wide = spec();
     wide.tasks.truncate(1);
-    let task = |i| Task { id: format!("t{i}"), line: "{}".into() };
-    let tasks = || vec![LoadedTasks { train: (0..100).map(task).collect(), heldout: vec![] }];
+    let tasks = || vec![support::tasks("t", 100)];
     let job = JobState {
         job: JobId([9; 16]),
         sets: vec![],
@@ -132,8 +130,7 @@ fn a_task_that_the_jobs_order_has_not_come_to_is_not_adopted() {
 
 /// A ledger of the same job and tasks as [`a_task_that_the_jobs_order_has_not_come_to_is_not_adopted`]'s, a term later.
 fn next_ledger_of(l: &Ledger) -> Ledger {
-    let task = |i| Task { id: format!("t{i}"), line: "{}".into() };
-    let tasks = vec![LoadedTasks { train: (0..100).map(task).collect(), heldout: vec![] }];
+    let tasks = vec![support::tasks("t", 100)];
     Ledger::new(l.job().clone(), Term(5), PolicyVersion(0), tasks)
 }
 
@@ -157,10 +154,8 @@ fn an_evaluations_leases_go_on_too() {
 fn ledger_of_a_branch(opener: NodeId) -> (Ledger, Lineage) {
     let lineage = Lineage::default().opened(PolicyVersion(1), 0, 1, opener).expect("generation 1");
     let l = ledger(spec());
-    let tasks = |set: &str| {
-        let task = |i| Task { id: format!("{set}{i}"), line: format!("{{\"id\":\"{set}{i}\"}}") };
-        LoadedTasks { train: (0..5).map(task).collect(), heldout: (5..8).map(task).collect() }
-    };
+    let tasks =
+        |set: &str| LoadedTasks { train: support::index(set, 0..5, 11), heldout: support::index(set, 5..8, 11) };
     let term = Term(lineage.branch.first_term().0 + 2);
     let at = lineage.next(PolicyVersion(1));
     (Ledger::new(l.job().clone(), term, at, vec![tasks("a"), tasks("b")]).of_branch(lineage.clone()), lineage)

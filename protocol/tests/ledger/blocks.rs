@@ -44,6 +44,8 @@ fn an_answer_is_no_longer_than_a_call_may_be() {
         assignments.extend(l.handle_reserve(Timestamp(0), ALICE, 256, 0));
         let running = l.running();
         assert_eq!(running, assignments.len() as u64, "nothing is leased that is not told");
+        // The leader's node adds the lines.
+        assignments.iter_mut().for_each(|a| a.task_line = " ".repeat(a.task_len_bytes as usize));
         let answer = LeaderReply::Assigned { assignments, revoked: vec![], wait: None, retry_ms: 0, agents: None };
         assert!(encode(&answer).len() < CALL_LEN_BYTES_MAX);
         assert!(!l.handle_claim(Timestamp(0), ALICE, 256, 0, &[]).0.is_empty(), "the next claim goes on");

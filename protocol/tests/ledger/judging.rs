@@ -20,7 +20,11 @@ fn a_group_trains_once_its_judges_were_heard() {
     }
     let (first, second) = (l.take_unjudged().unwrap(), l.take_unjudged().unwrap());
     assert!(l.take_unjudged().is_none() && first.rollouts.len() == 2);
-    assert!(first.task.contains(&first.rollouts[0].rollout.task.id), "{}", first.task);
+    let task = &first.rollouts[0].rollout.task;
+    assert_eq!(
+        (first.task.set, first.task.is_heldout, first.task.index),
+        (usize::from(task.set == "b"), false, task.index)
+    );
     assert_eq!(l.quota(), 8, "a group that is judged is not replaced");
     l.handle_judged(&first, Some(vec![vec![1.0, 0.0], vec![0.5, 0.5]]));
     l.handle_judged(&second, Some(vec![vec![1.0, 1.0], vec![0.0, -1.0]]));

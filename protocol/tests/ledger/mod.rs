@@ -5,6 +5,7 @@ mod batches;
 mod blocks;
 mod failures;
 mod judging;
+mod long_jobs;
 mod order;
 mod sets;
 mod stragglers;

@@ -1,14 +1,14 @@
 //! Each pass over a set takes every task once, in the job's order, whoever leads and whatever is lost on the way.
 
-use super::support::{ALICE, BOB, claim, renew, rollout, spec};
+use super::support::{self, ALICE, BOB, claim, renew, rollout, spec};
 use starling_protocol::assignment::{Assignment, HeldLease};
 use starling_protocol::control::JobState;
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, Surplus, TrainingBatch, continuing};
+use starling_protocol::ledger::{Admission, Ledger, Surplus, TrainingBatch, continuing};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::SetProgress;
 use starling_protocol::rollout::VerifiedRollout;
-use starling_protocol::task::{Task, TaskOrder};
+use starling_protocol::task::TaskOrder;
 use starling_protocol::{JobId, NodeId, PolicyVersion, Term, Timestamp};
 use std::collections::BTreeMap;
 
@@ -31,8 +31,7 @@ impl Job {
 
     /// The ledger of the next leader.
     fn lead(&mut self, now: u64) -> Ledger {
-        let task = |i| Task { id: format!("t{i}"), line: "{}".into() };
-        let sets = self.tasks.iter().map(|n| LoadedTasks { train: (0..*n).map(task).collect(), heldout: vec![] });
+        let sets = self.tasks.iter().map(|n| support::tasks("t", *n));
         self.term += 1;
         let version = PolicyVersion(self.state.steps);
         let mut ledger = Ledger::new(self.state.clone(), Term(self.term), version, sets.collect());

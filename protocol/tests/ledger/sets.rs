@@ -1,14 +1,13 @@
 //! Task sets: their shares, their own settings, and tasks that nobody can do.
 
-use super::support::{ALICE, claim, ledger, rollout, spec};
+use super::support::{self, ALICE, claim, ledger, rollout, spec};
 use starling_protocol::advantage::AdvantageRule;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::control::JobState;
 use starling_protocol::credit::Credit;
 use starling_protocol::job::{JobSpec, Sampling, SetSettings, TaskSetSpec};
-use starling_protocol::ledger::{Admission, Ledger, LoadedTasks};
+use starling_protocol::ledger::{Admission, Ledger};
 use starling_protocol::mix::{Ramp, TaskWeight};
-use starling_protocol::task::Task;
 use starling_protocol::{JobId, PolicyVersion, Term, Timestamp};
 
 #[test]
@@ -32,8 +31,7 @@ fn each_set_has_its_scheduled_share_however_slow_or_broken_it_is() {
         |(name, weight): &(&str, _)| TaskSetSpec { name: (*name).into(), weight: *weight, ..spec().tasks[0].clone() };
     let (steps, groups) = (40, 16);
     let spec = JobSpec { steps, groups_per_step: groups, tasks: weights.iter().map(set).collect(), ..spec() };
-    let task = |i| Task { id: format!("{i}"), line: "{}".into() };
-    let tasks = vec![LoadedTasks { train: (0..50).map(task).collect(), heldout: Vec::new() }; 3];
+    let tasks = vec![support::tasks("", 50); 3];
     let job = JobState {
         job: JobId([9; 16]),
         sets: vec![],

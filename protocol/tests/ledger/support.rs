@@ -9,8 +9,10 @@ use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::TaskWeight;
 use starling_protocol::rollout::{Rollout, Timeline, VerifiedRollout};
 use starling_protocol::signed::{Domain, Signature};
-use starling_protocol::task::Task;
+use starling_protocol::task::{Task, TaskIndex, TaskLine};
 use starling_protocol::{EpisodeId, Hash, JobId, ModelName, NodeId, PolicyVersion, Term, Timestamp};
+use std::ops::Range;
+use std::sync::Arc;
 
 pub(crate) const ALICE: NodeId = NodeId([1; 32]);
 pub(crate) const BOB: NodeId = NodeId([2; 32]);
@@ -35,13 +37,25 @@ pub(crate) fn ledger(spec: JobSpec) -> Ledger {
     ledger_of_long_tasks(spec, 0)
 }
 
+/// The index of tasks whose ids are `prefix` and a number, and whose lines have `len_bytes` bytes each.
+pub(crate) fn index(prefix: &str, numbers: Range<u32>, len_bytes: u32) -> Arc<TaskIndex> {
+    let mut index = TaskIndex::default();
+    for i in numbers {
+        let line = TaskLine { offset: u64::from(i) * u64::from(len_bytes + 1), len_bytes };
+        index.push(Task { id: &format!("{prefix}{i}"), line });
+    }
+    Arc::new(index)
+}
+
+/// A set of `count` short training tasks.
+pub(crate) fn tasks(prefix: &str, count: u32) -> LoadedTasks {
+    LoadedTasks { train: index(prefix, 0..count, 2), heldout: Arc::default() }
+}
+
 /// A ledger whose tasks have `len_bytes` bytes each beside their ids.
-pub(crate) fn ledger_of_long_tasks(spec: JobSpec, len_bytes: usize) -> Ledger {
-    let tasks = |set: &str| {
-        let more = " ".repeat(len_bytes);
-        let task = |i| Task { id: format!("{set}{i}"), line: format!("{{\"id\":\"{set}{i}\"{more}}}") };
-        LoadedTasks { train: (0..5).map(task).collect(), heldout: (5..8).map(task).collect() }
-    };
+pub(crate) fn ledger_of_long_tasks(spec: JobSpec, len_bytes: u32) -> Ledger {
+    let len_bytes = len_bytes + 11;
+    let tasks = |set: &str| LoadedTasks { train: index(set, 0..5, len_bytes), heldout: index(set, 5..8, len_bytes) };
     let job = JobState {
         job: JobId([9; 16]),
         sets: vec![],

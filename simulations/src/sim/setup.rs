@@ -92,7 +92,7 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
     let nth = model_names(job).iter().position(|m| *m == *model).unwrap_or(0);
     let is_first = nth == 0;
     let (roles, has_tasks) = if is_first { (others(model), true) } else { (Roles::new(), !job.together) };
-    let set = TaskSetSpec { name: "tasks".into(), weight: 1.0.into(), train, heldout: None, own: Default::default() };
+    let set = TaskSetSpec::new("tasks".into(), 1.0.into(), train);
     JobSpec {
         name: format!("job of {model}"),
         model: model.clone(),

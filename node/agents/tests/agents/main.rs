@@ -5,6 +5,7 @@ mod abuse;
 mod deployed;
 mod killed_node;
 mod leases;
+mod long_tasks;
 mod per_episode;
 mod support;
 mod worker;

@@ -34,6 +34,7 @@ pub(crate) struct Books {
     pub(crate) refuse_ends: u32,
     pub(crate) end_calls: u32,
     pub(crate) no_renewals: bool,
+    pub(crate) long_tasks: BTreeMap<EpisodeId, usize>,
     /// Time of each claim, the wanted number and the number of running episodes.
     pub(crate) claims: Vec<(Instant, usize, usize)>,
 }
@@ -76,6 +77,11 @@ impl EpisodeHost for Host {
         ClaimOutcome { episodes, revoked, wait, renewed: !books.no_renewals }
     }
 
+    async fn long_task(&self, episode: EpisodeId) -> Result<String, String> {
+        let len_bytes = self.books().long_tasks.get(&episode).copied().ok_or("the leader is gone")?;
+        Ok(format!(r#"{{"id":"long","text":"{}"}}"#, "x".repeat(len_bytes)))
+    }
+
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
         let mut books = self.books();
         books.end_calls += 1;
@@ -111,6 +117,7 @@ pub(crate) fn episode(n: u8) -> EpisodeStart {
     EpisodeStart {
         episode: id(n),
         task_line: format!(r#"{{"id":"t-{n}","answer":"{n}"}}"#),
+        has_long_task: false,
         base_url: "http://127.0.0.1:10086/v1".into(),
         api_key: KEY.into(),
         model: "tiny".into(),

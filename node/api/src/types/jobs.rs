@@ -8,7 +8,7 @@ use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::job::JobSpec;
 use starling_protocol::status::JobStatus;
 use starling_protocol::step::StepSummary;
-use starling_protocol::{JobId, ModelName, PolicyVersion, Timestamp};
+use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, Timestamp};
 use std::path::PathBuf;
 
 /// The jobs of all models.
@@ -186,7 +186,7 @@ pub struct Submission {
     pub model: ModelSource,
     /// The job's spec, for the model's log.
     pub spec: JobSpec,
-    /// Contents of the task files, JSON lines.
+    /// Contents of the task files, JSON lines, but for those whose chunks were uploaded before.
     pub files: Vec<String>,
     /// If the mesh lacks the model, it is not created: a new model has nothing to evaluate.
     #[serde(default)]
@@ -194,6 +194,13 @@ pub struct Submission {
     /// The file names no learning rate, so the node, which knows the model, chooses it.
     #[serde(default)]
     pub chooses_learning_rate: bool,
+}
+
+/// A chunk of a task set that the node has stored.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct StoredChunk {
+    /// The hash by which the set's manifest names the chunk.
+    pub hash: Hash,
 }
 
 /// The source of the job's model.

@@ -14,6 +14,7 @@ mod block;
 mod callers;
 mod generation;
 mod leases;
+mod long_tasks;
 mod pace;
 mod pending;
 mod scoring;
@@ -22,6 +23,7 @@ mod servers;
 pub use callers::CollectionError;
 pub use generation::{Generation, GenerationError};
 pub use leases::Lease;
+pub use long_tasks::LongTaskError;
 pub use pending::AwaitedPeer;
 pub use starling_protocol::answer::CompletionEvent;
 pub use starling_protocol::rollout::SealError;
@@ -126,6 +128,7 @@ struct Inner {
     waits: Mutex<BTreeMap<String, usize>>,
     requests: Mutex<Requests>,
     scorers: Scorers,
+    last_line: long_tasks::LastLine,
 }
 
 impl Inner {
@@ -154,6 +157,7 @@ impl Client {
             waits: Mutex::default(),
             requests: Mutex::default(),
             scorers: Scorers::default(),
+            last_line: long_tasks::LastLine::default(),
         }))
     }
 

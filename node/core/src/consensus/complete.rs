@@ -72,8 +72,7 @@ impl Disk {
         let before = self.applied()?;
         let (mut state, mut knows_all): (ModelState, bool) =
             codec::decode_known("state", &complete.state, VALUE_LEN_BYTES_MAX).map_err(|e| corrupt("state", e))?;
-        let consumed = before.state.consumed.to_sorted().into_iter();
-        state.consumed = consumed.filter(|(_, version)| *version <= state.version).collect();
+        state.consumed = self.consumed_of(&state)?;
         let from = complete.last_applied.map_or(0, |id| id.index + 1);
         let to = before.last_applied.map_or(0, |id| id.index + 1);
         let mut complete = Complete { revision: wire::revision(), ..complete };

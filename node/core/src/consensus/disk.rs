@@ -12,8 +12,8 @@ use starling_protocol::codec::stored::{decode, encode};
 use starling_protocol::control::{Applied, ControlEntry, ModelState, StepCommitted};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::{Lineage, ModelName, NodeId, PolicyVersion, RolloutId, Term};
-use starling_storage::schema::{raft_meta_key, successor};
+use starling_protocol::{Lineage, ModelName, NodeId, PolicyVersion, Term};
+use starling_storage::schema::raft_meta_key;
 use starling_storage::{
     Batch, Durability, Family, RaftLog, RaftMeta, SharedStore, StoreError, blobs, consumed, given_up, steps,
 };
@@ -21,9 +21,10 @@ use starling_storage::{
 use crate::runtime::blocking;
 
 use super::complete::Complete;
+use super::consumed::by_version;
 use super::type_config::{Entry, LogId, Seat, StoredMembership, Vote};
 
-/// Longest value read back: a snapshot of some ten million consumed rollouts.
+/// Longest value read back: a snapshot of some ten million consumed rollouts, as it is while an older release votes.
 pub(super) const VALUE_LEN_BYTES_MAX: usize = 512 << 20;
 /// Rows read in one go.
 const PAGE: usize = 1024;
@@ -50,7 +51,7 @@ pub(super) fn corrupt(what: &'static str, reason: impl std::fmt::Display) -> io:
     io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {reason}"))
 }
 
-fn read<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> io::Result<T> {
+pub(super) fn read<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> io::Result<T> {
     decode(what, bytes, VALUE_LEN_BYTES_MAX).map_err(|e| corrupt(what, e))
 }
 
@@ -328,13 +329,16 @@ impl Disk {
     /// and those steps and consumed rollouts that the new branch does not have.
     pub(super) fn join_branch(&self, lineage: &Lineage, inviter: NodeId) -> io::Result<()> {
         let mut batch = Batch::new();
-        self.log.delete_all_in(&mut batch);
-        if !planted::has(Bug::KeepOldMarks) {
-            let all = self.applied()?.state.consumed.to_sorted();
-            let given_up = all.into_iter().filter(|(_, version)| !lineage.contains(*version));
-            consumed::unmark_consumed(&mut batch, given_up.map(|(id, _)| id));
-        }
-        for step in steps::steps(self.log.store(), self.group()).map_err(failed)? {
+        self.delete_all_but_consumed_in(&mut batch);
+        self.each_consumed(PolicyVersion(0), |version, ids| {
+            if !lineage.contains(version) {
+                batch.delete(Family::RaftMeta, self.consumed_row(version));
+                consumed::unmark_consumed(&mut batch, ids.into_iter().filter(|_| !planted::has(Bug::KeepOldMarks)));
+            }
+        })?;
+        let mut from = PolicyVersion(0);
+        while let Some(step) = steps::first_from(self.log.store(), self.group(), from).map_err(failed)? {
+            from = PolicyVersion(step.version.0 + 1);
             if !lineage.contains(step.version) {
                 self.delete_given_up(&mut batch, &step);
             }
@@ -350,19 +354,7 @@ impl Disk {
     /// The state as last applied; the initial one if nothing was.
     pub(super) fn applied(&self) -> io::Result<AppliedState> {
         let mut applied: AppliedState = self.meta(RaftMeta::AppliedState)?.unwrap_or_default();
-        let mut from = self.consumed_key("consumed/");
-        let to = self.consumed_key("consumed0"); // the character after '/'
-        let mut all = Vec::new();
-        loop {
-            let rows = self.log.store().scan(Family::RaftMeta, &from, Some(&to), PAGE).map_err(failed)?;
-            let Some((last, _)) = rows.last() else { break };
-            from = successor(last);
-            for (_, row) in rows {
-                let (version, ids): (PolicyVersion, Vec<RolloutId>) = read("consumed rollouts", &row)?;
-                all.extend(ids.into_iter().map(|id| (id, version)));
-            }
-        }
-        applied.state.consumed = all.into_iter().collect();
+        applied.state.consumed = self.consumed_of(&applied.state)?;
         Ok(applied)
     }
 
@@ -391,13 +383,8 @@ impl Disk {
     /// it.
     pub(super) fn install(&self, mut applied: AppliedState, complete: Option<&Complete>) -> io::Result<()> {
         let consumed = std::mem::take(&mut applied.state.consumed);
-        let mut by_version = BTreeMap::<_, Vec<_>>::new();
-        for (id, version) in consumed.to_sorted() {
-            by_version.entry(version).or_default().push(id);
-        }
         let mut batch = Batch::new();
-        batch.delete_range(Family::RaftMeta, self.consumed_key("consumed/"), self.consumed_key("consumed0"));
-        for (version, ids) in by_version {
+        for (version, ids) in by_version(consumed.to_sorted()) {
             self.put_consumed(&mut batch, version, &ids);
         }
         match complete {
@@ -411,23 +398,10 @@ impl Disk {
     /// Adds the rows of an applied step. What it consumed may have its rows already: see `complete.rs`.
     pub(super) fn put_step(&self, batch: &mut Batch, step: &StepCommitted, logged: Term) -> io::Result<()> {
         steps::put_step(batch, self.group(), step, logged);
-        if self.log.store().get(Family::RaftMeta, &self.consumed_row(step.version)).map_err(failed)?.is_none() {
+        if self.consumed_by(step.version)?.is_none() {
             self.put_consumed(batch, step.version, &step.consumed);
         }
         Ok(())
-    }
-
-    fn put_consumed(&self, batch: &mut Batch, version: PolicyVersion, ids: &[RolloutId]) {
-        consumed::mark_consumed(batch, ids.iter().copied(), version);
-        batch.put(Family::RaftMeta, self.consumed_row(version), encode(&(version, ids)));
-    }
-
-    fn consumed_row(&self, version: PolicyVersion) -> Vec<u8> {
-        self.consumed_key(&format!("consumed/{:020}", version.0))
-    }
-
-    fn consumed_key(&self, name: &str) -> Vec<u8> {
-        raft_meta_key(self.group(), name)
     }
 }
 

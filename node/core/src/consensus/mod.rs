@@ -14,6 +14,7 @@ mod autopilot;
 mod branches;
 mod complete;
 mod config;
+mod consumed;
 mod disk;
 mod errors;
 mod gate;

@@ -32,7 +32,7 @@ impl Leader {
             JobAsk::Claim { running, .. } => running,
             JobAsk::ClaimForTask => Vec::new(),
             JobAsk::Collection { .. } => return LeaderReply::Collection(Err(why)),
-            JobAsk::Announce { .. } | JobAsk::Abort { .. } | JobAsk::AgentFailed { .. } => {
+            JobAsk::Announce { .. } | JobAsk::Abort { .. } | JobAsk::AgentFailed { .. } | JobAsk::TaskLine { .. } => {
                 return LeaderReply::Refused(denied.to_string());
             }
         };
@@ -87,6 +87,9 @@ impl Leader {
             let (revoked, wait) = (stopped(state, &claim.running), Some(self.why_closed()));
             return LeaderReply::Assigned { assignments: Vec::new(), revoked, wait, retry_ms: 0, agents };
         };
+        if let Some(refusal) = self.refuse_outdated(open, from, &claim.running) {
+            return refusal;
+        }
         if claim.deployed {
             open.trials.note_runner(now, from);
         }

@@ -7,8 +7,8 @@ use crate::compute::ComputeError;
 use crate::consensus::{ProposeError, ReadError};
 use crate::models::LeaderError;
 use crate::runtime::Stopped;
+use crate::task_sets::TaskReadError;
 use starling_protocol::control::Refusal;
-use starling_protocol::task::TaskSetError;
 use starling_protocol::{NodeId, PolicyVersion};
 
 /// The leader cannot go on with its work. If it still leads, it starts the term again from the log and the stores.
@@ -36,7 +36,7 @@ pub(super) enum TermError {
     #[error(transparent)]
     Blob(#[from] BlobError),
     #[error(transparent)]
-    Tasks(#[from] TaskSetError),
+    Tasks(#[from] TaskReadError),
 
     #[error(transparent)]
     TrainerStart(ComputeError),

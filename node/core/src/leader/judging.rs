@@ -1,5 +1,6 @@
 //! Questions to the job's judges, about several groups at a time, while other groups are collected and trained.
 
+use super::tasks::span_of;
 use super::{BEAT, Leader};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
@@ -23,11 +24,11 @@ const FAILURES_MAX: u32 = 3;
 #[async_trait]
 pub trait Judges: Send + Sync + 'static {
     /// The scores that each judge of `job` gives to each rollout, in the order of the rollouts and of the judges;
-    /// finite numbers.
+    /// finite numbers. `task` is the line of their task.
     ///
     /// # Errors
     /// [`JudgeFailure`], which names the judge.
-    async fn scores(&self, job: &JobSpec, unjudged: &Unjudged) -> Result<Vec<Scores>, JudgeFailure>;
+    async fn scores(&self, job: &JobSpec, task: &str, unjudged: &Unjudged) -> Result<Vec<Scores>, JudgeFailure>;
 }
 
 /// Judges gave no scores.
@@ -69,12 +70,17 @@ impl PendingScores {
 
     fn ask(&mut self, leader: &Leader, job: &Arc<JobSpec>, unjudged: Unjudged, failures: u32, pause: Duration) {
         let (judges, job) = (leader.context.judges.clone(), job.clone());
+        let (reader, models) = (leader.tasks.clone(), leader.context.services.models.clone());
+        let span = leader.with_ledger(|ledger| span_of(ledger, unjudged.task)).flatten();
         let asked = async move {
             tokio::time::sleep(pause).await;
-            let message = match judges.get() {
-                Some(judges) => judges.scores(&job, &unjudged).await,
-                None => Err(JudgeFailure::NotNow("this node asks no judges".into())),
+            let scores = async {
+                let judges = judges.get().ok_or_else(|| JudgeFailure::NotNow("this node asks no judges".into()))?;
+                let span = span.ok_or_else(|| JudgeFailure::Failed("the job has no such task".into()))?;
+                let task = reader.line(&span, || models.sources_of(&job.model)).await;
+                judges.scores(&job, &task.map_err(|why| JudgeFailure::NotNow(why.to_string()))?, &unjudged).await
             };
+            let message = scores.await;
             (unjudged, failures, message)
         };
         self.asked().push(asked.boxed());

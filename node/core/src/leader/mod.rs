@@ -22,6 +22,7 @@ mod optimizer_state;
 mod partners;
 mod placing;
 mod publish;
+mod tasks;
 mod term;
 mod words;
 
@@ -33,6 +34,7 @@ use errors::TermError;
 use crate::compute::{Compute, DevicePermit};
 use crate::runtime::spawn;
 use crate::services::Services;
+use crate::task_sets::TaskReader;
 use parking_lot::Mutex;
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
@@ -98,6 +100,8 @@ pub struct Leader {
     pub(crate) activity: Mutex<Activity>,
     /// Signals an arrival that may complete a batch or an evaluation.
     pub(crate) progress: Notify,
+    /// Reads the lines of the job's tasks.
+    tasks: Arc<TaskReader>,
     /// Held by the model's trainer here.
     trainer: Arc<tokio::sync::Mutex<()>>,
     /// The wall clock and the steady clock when the leader was opened.
@@ -128,6 +132,7 @@ impl Leader {
         let opened = ((context.services.clock)(), Instant::now());
         let leader = Arc::new(Self {
             model,
+            tasks: Arc::new(TaskReader::new(context.services.blobs.clone())),
             context,
             open: Mutex::new(None),
             intake,
@@ -249,8 +254,8 @@ impl Leader {
         open.as_mut().map(|o| f(&mut o.ledger))
     }
 
-    /// Answers what a client asks if this node leads; `None` when it does not.
-    pub fn on_ask(&self, from: NodeId, ask: JobAsk) -> Option<LeaderReply> {
+    /// The part of [`Self::on_ask`] that reads no task.
+    fn on_ledger_ask(&self, from: NodeId, ask: JobAsk) -> Option<LeaderReply> {
         let now = self.now();
         let view = self.context.services.groups.leadership(&self.model)?.borrow().clone();
         if !view.is_self {
@@ -300,6 +305,7 @@ impl Leader {
                 }
                 LeaderReply::Done
             }
+            JobAsk::TaskLine { .. } => return None,
             JobAsk::AgentFailed { episode, bundle, cause } => {
                 if let Some(o) = open {
                     self.on_agent_failed(o, (now, from), episode, bundle, &cause);

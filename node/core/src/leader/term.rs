@@ -20,12 +20,11 @@ use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, JobState, ModelState, StepCommitted};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, Ledger, LoadedTasks, ModelLimits, TrainingBatch, continuing};
+use starling_protocol::ledger::{Admission, Ledger, ModelLimits, TrainingBatch, continuing};
 use starling_protocol::manifest::{Content, Layout};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::step::LeftOutSamples;
-use starling_protocol::task::{Task, read_task_set};
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::words::Quotes;
 use starling_protocol::words::count;
@@ -233,15 +232,7 @@ impl<'a> JobRun<'a> {
         trainer: Option<LoadedTrainer>,
     ) -> Result<Self, TermError> {
         let context = &leader.context;
-        let mut tasks = Vec::new();
-        for set in &job.spec.tasks {
-            let train = load_tasks(leader, &set.train).await?;
-            let heldout = match &set.heldout {
-                Some(m) => load_tasks(leader, m).await?,
-                None => Vec::new(),
-            };
-            tasks.push(LoadedTasks { train, heldout });
-        }
+        let tasks = super::tasks::load(leader, &job.spec).await?;
         let base_is_new = base_is_new(state, &job);
         // This node may have led the same term before: numbers from the clock do not repeat its episodes' ids (I9). No
         // start leases a million episodes in a millisecond.
@@ -680,10 +671,4 @@ async fn is_over(states: &mut watch::Receiver<Arc<ModelState>>, job: JobId) {
 
 fn millis(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
-}
-
-async fn load_tasks(leader: &Leader, manifest: &Manifest) -> Result<Vec<Task>, TermError> {
-    let sources = leader.context.services.models.sources_of(&leader.model);
-    let bytes = leader.context.services.blobs.fetch(manifest, &sources).await?;
-    Ok(read_task_set(&bytes, crate::task_id)?)
 }

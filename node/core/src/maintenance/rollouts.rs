@@ -112,6 +112,16 @@ impl Maintenance {
                 have.entry(id).or_default().insert(node);
             }
         }
+        for (model, state) in self.states() {
+            let is_running = |job: &JobId| state.running_job().is_some_and(|running| running.job == *job);
+            let told = windows.iter().filter(|(job, id, ..)| is_running(job) && consumed.contains(id));
+            let told: Vec<RolloutId> = told.map(|(_, id, ..)| *id).collect();
+            if !told.is_empty()
+                && let Err(error) = self.services.groups.mark_consumed_earlier(&model, told).await
+            {
+                tracing::debug!(%model, %error, "the leader does not say which rollouts older steps consumed");
+            }
+        }
         let nobody = BTreeSet::new();
         let (mut short, mut lacking, mut unplaced) = (Vec::new(), 0, 0);
         for (job, id, copies, window) in windows {

@@ -140,7 +140,13 @@ impl Rollouts {
                 holders_of.entry(id).or_default().push(holder);
             }
         }
-        holders_of.into_iter().map(|(id, holders)| RolloutAnnouncement { id, job, holders }).collect()
+        // A holder outside the model's group lists consumed rollouts too, and the state knows only the newest of those.
+        let store = self.store.clone();
+        let unconsumed = move || {
+            holders_of.retain(|id, _| !matches!(starling_storage::consumed::is_consumed(&*store, *id), Ok(Some(_))));
+            holders_of.into_iter().map(|(id, holders)| RolloutAnnouncement { id, job, holders }).collect()
+        };
+        blocking(unconsumed).await.unwrap_or_default()
     }
 
     /// The unconsumed rollouts of `job` at `holder`; `None` when its list is not complete.

@@ -248,6 +248,7 @@ impl ReceivedCompletion {
             bundle: None,
             roles: Default::default(),
             signature: None,
+            task_len_bytes: 0,
         };
         let rollout = self.rollout(&assignment, keep);
         let sealed = rollout.seal(&TestKey(id(CLIENT))).unwrap();

@@ -15,6 +15,7 @@ mod router;
 pub(crate) mod status;
 mod store;
 pub(crate) mod submission;
+mod task_sets;
 mod trained;
 pub mod waits;
 
@@ -51,6 +52,7 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::CHANGE_MEMBERS, |node, (), request| to_the_end(members::change(node, request)))
         .add(routes::JOBS, async |node, (), ()| Ok(jobs::list(&node).await))
         .add(routes::SUBMIT_JOB, |node, (), job| to_the_end(async move { submission::submit_job(&node, job).await }))
+        .add(routes::STORE_TASK_CHUNK, |node, (), chunk| task_sets::store_chunk(node, chunk))
         .add(routes::STOP_JOB, |node, job, ()| submission::stop(node, job))
         .add(routes::STEPS, jobs::steps)
         .add(routes::MODELS, async |node, (), ()| Ok(models::list(&node)))

@@ -9,12 +9,12 @@ use axum::response::IntoResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_api::output::{Output, ResponseBody};
-use starling_api::routes::{Archive, Body, Input, PREFIX, Query, Route};
+use starling_api::routes::{Archive, Body, Chunk, Input, PREFIX, Query, Route};
 use starling_api::types::rollouts::RolloutPrefix;
 use starling_api::units::shortened;
 use starling_protocol::{JobId, ModelName};
 
-/// The longest request: the task files of a job.
+/// The longest request: a job that brings its task files.
 const BODY_LEN_BYTES_MAX: usize = 256 << 20;
 
 /// Control routes with their handlers, which share the state `S`.
@@ -77,6 +77,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Extract for Body<T> {
 impl Extract for Archive {
     async fn extract(request: Request) -> Result<Bytes, AdminError> {
         Ok(Bytes::from_request(request, &()).await?)
+    }
+}
+
+impl Extract for Chunk {
+    async fn extract(request: Request) -> Result<Bytes, AdminError> {
+        Archive::extract(request).await
     }
 }
 

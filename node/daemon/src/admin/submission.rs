@@ -1,7 +1,7 @@
 //! Submission of jobs: the node finds or creates the job's model, fills in the settings that the file left to it, and
 //! puts the job into the model's log. It also stops jobs.
 
-use super::AdminError;
+use super::{AdminError, task_sets};
 use crate::admin::nearest::nearest;
 use crate::node::Node;
 use crate::serving::model_files;
@@ -12,11 +12,9 @@ use starling_core::NodeCore;
 use starling_engine::LlamaConfig;
 use starling_job::job_file::learning_rate;
 use starling_protocol::control::{ControlEntry, JobEnd};
-use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::Layout;
-use starling_protocol::manifest::Manifest;
 use starling_protocol::roster::Strangers;
-use starling_protocol::{Hash, JobId, ModelName};
+use starling_protocol::{JobId, ModelName};
 use std::time::Duration;
 
 /// Number of attempts at a request that needs the leader, with a pause in between: a new group elects its leader first,
@@ -49,13 +47,8 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
     if !is_there {
         create(node, &s).await?;
     }
-    let mut manifests = Vec::new();
-    for text in s.files {
-        manifests.push(core.blobs().put(text.into_bytes()).await.map_err(AdminError::failed)?);
-    }
-    if let Some(missing) = unnamed_file(&s.spec, &manifests) {
-        return Err(AdminError::bad(format!("field `files`: the file with hash {missing} is not among them")));
-    }
+    let manifests = task_sets::take(core, &mut s.spec, s.files).await?;
+    task_sets::check_voters(core, &s.spec)?;
     if let Some(first) = manifests.first() {
         core.place_on_second(&model, first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
     }
@@ -182,12 +175,6 @@ fn missing(model: &ModelName, known: &[ModelName]) -> String {
 fn parameters(model: &ModelName, config: &[u8]) -> Result<u64, AdminError> {
     let refused = |e| AdminError::bad(format!("model.name: {model} can be neither served nor trained: {e}"));
     LlamaConfig::from_json(config).map(|config| config.parameter_count()).map_err(refused)
-}
-
-/// A task file that the spec names and the submission lacks.
-fn unnamed_file(spec: &JobSpec, brought: &[Manifest]) -> Option<Hash> {
-    let named = spec.tasks.iter().flat_map(|t| std::iter::once(&t.train).chain(&t.heldout));
-    named.filter(|m| !brought.contains(m)).map(|m| m.hash).next()
 }
 
 /// `POST /jobs/{job}/stop`.

@@ -160,11 +160,18 @@ impl Backend for NodeBackend {
             self.client.abort(other, "an episode of another job was asked for".into()).await;
             return Err(ClaimError::NoJob(job));
         }
-        claimed
-            .assignments
-            .into_iter()
-            .next()
-            .ok_or_else(|| ClaimError::Wait(claimed.wait.unwrap_or_else(|| "the leader gave no reason".into())))
+        let no_episode = || ClaimError::Wait(claimed.wait.unwrap_or_else(|| "the leader gave no reason".into()));
+        let mut assignment = claimed.assignments.into_iter().next().ok_or_else(no_episode)?;
+        if assignment.has_long_task() {
+            match self.client.long_task(assignment.episode).await {
+                Ok(line) => assignment.task_line = line,
+                Err(why) => {
+                    self.client.abort(&assignment, why.to_string()).await;
+                    return Err(ClaimError::Wait(why.to_string()));
+                }
+            }
+        }
+        Ok(assignment)
     }
 
     async fn group_size(&self, model: &ModelName) -> Result<usize, ClaimError> {

@@ -73,6 +73,10 @@ impl EpisodeHost for GatewayHost {
         ClaimOutcome { episodes, revoked: claimed.revoked, wait, renewed: claimed.renewed }
     }
 
+    async fn long_task(&self, episode: EpisodeId) -> Result<String, String> {
+        self.backend.client().long_task(episode).await.map_err(|why| why.to_string())
+    }
+
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
         let refused = |e: EndError| match e {
             EndError::Seal(SealError::Storage(_)) => EndRefused::NotNow(e.to_string()),

@@ -3,6 +3,8 @@
 use anyhow::{Context, bail, ensure};
 use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 /// Depth to which a dataset's folders are searched.
@@ -91,8 +93,9 @@ fn begins_with_word(text: &str, word: &str) -> bool {
 pub(super) fn is_metadata(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let last_word = name.strip_suffix(".json").and_then(|stem| stem.rsplit(['_', '-', '.']).next());
-    let is_one_object = |bytes: Vec<u8>| serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(&bytes).is_ok();
-    last_word.is_some_and(|word| METADATA.contains(&word)) && super::bytes_of(path).is_ok_and(is_one_object)
+    let is_one_object =
+        |file: File| serde_json::from_reader::<_, BTreeMap<String, IgnoredAny>>(BufReader::new(file)).is_ok();
+    last_word.is_some_and(|word| METADATA.contains(&word)) && File::open(path).is_ok_and(is_one_object)
 }
 
 pub(super) fn is_arrow(path: &Path) -> bool {

@@ -1,36 +1,54 @@
 //! JSON objects in the forms that people and programs write: one a line, over several lines, or as the items of one
 //! list.
 
-use anyhow::{anyhow, bail, ensure};
+use super::text::Text;
+use anyhow::{Context, anyhow, bail, ensure};
 use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use starling_core::json_error;
-use std::borrow::Cow;
+use starling_protocol::task::TASK_LINE_LEN_BYTES_MAX;
 
-/// The objects of `text`, each on one line, with the line where each begins. Only their boundaries are parsed.
+/// Longest object in a source: a task's line, and as much again for indentation.
+const OBJECT_LEN_BYTES_MAX: usize = 2 * TASK_LINE_LEN_BYTES_MAX;
+
+/// Takes an object on one line, with the line where it begins.
+type Add<'a> = dyn FnMut(usize, &str) -> anyhow::Result<()> + 'a;
+
+/// The first line that is not blank, if it begins as an object does.
+pub(super) fn first_object_line<'a>(text: &'a mut Text<'_>) -> anyhow::Result<Option<&'a str>> {
+    match text.peek_visible()? {
+        Some((at, '{')) => text.line_from(at, OBJECT_LEN_BYTES_MAX),
+        _ => Ok(None),
+    }
+}
+
+/// Hands each object of `text` to `add`. Only their boundaries are parsed.
 ///
 /// # Errors
 /// Names the line.
-pub(super) fn objects(text: &str) -> anyhow::Result<Vec<(usize, Cow<'_, str>)>> {
-    if text.trim_start().starts_with('[') {
-        let items: Vec<&RawValue> =
-            serde_json::from_str(text).map_err(|e| wrong_in(text, "a list of JSON objects", &e))?;
-        return Ok(on_one_line(text, &items));
+pub(super) fn each_object(text: &mut Text<'_>, add: &mut Add<'_>) -> anyhow::Result<()> {
+    match text.skip_space()? {
+        None => return Ok(()),
+        Some('[') => return each_item(text, add),
+        Some(_) => {}
     }
-    let mut lines = text.lines().enumerate().map(|(i, line)| (i + 1, line.trim())).filter(|(_, line)| !line.is_empty());
-    let Some((line, first)) = lines.clone().next() else { return Ok(Vec::new()) };
-    let Err(wrong) = serde_json::from_str::<IgnoredAny>(first) else {
-        return Ok(lines.by_ref().map(|(i, line)| (i, Cow::Borrowed(line))).collect());
-    };
-    let items = serde_json::Deserializer::from_str(text).into_iter::<&RawValue>().collect::<Result<Vec<_>, _>>();
-    match items {
-        Ok(items) if wrong.is_eof() => Ok(on_one_line(text, &items)),
-        // The first object spans several lines, down to the mistake.
-        Err(e) if wrong.is_eof() && !e.is_eof() => Err(wrong_in(text, "a JSON object", &e)),
-        _ if first.starts_with('{') => bail!("line {line}: expected a JSON object: {}", json_error(first, &wrong)),
-        _ => {
+    let line = text.position().0;
+    let first = text.line_from(0, OBJECT_LEN_BYTES_MAX)?.with_context(|| too_long(line))?.trim_end();
+    match serde_json::from_str::<IgnoredAny>(first) {
+        Ok(IgnoredAny) => each_line(text, add),
+        // The first object spans several lines.
+        Err(wrong) if wrong.is_eof() => {
+            while text.skip_space()?.is_some() {
+                add_value(text, "a JSON object", add)?;
+            }
+            Ok(())
+        }
+        Err(wrong) if first.starts_with('{') => {
+            bail!("line {line}: expected a JSON object: {}", json_error(first, &wrong))
+        }
+        Err(_) => {
             let start: String = first.chars().take(40).collect();
             bail!(
                 "line {line}: expected a JSON object, got {start:?}; the name of a table's file has to end in .csv or .tsv"
@@ -39,24 +57,89 @@ pub(super) fn objects(text: &str) -> anyhow::Result<Vec<(usize, Cow<'_, str>)>> 
     }
 }
 
-fn wrong_in(text: &str, expected: &str, e: &serde_json::Error) -> anyhow::Error {
-    let line = text.lines().nth(e.line().saturating_sub(1)).unwrap_or_default();
-    anyhow!("line {}: expected {expected}: {}", e.line(), json_error(line, e))
+fn each_line(text: &mut Text<'_>, add: &mut Add<'_>) -> anyhow::Result<()> {
+    while text.skip_space()?.is_some() {
+        let line = text.position().0;
+        let object = text.line_from(0, OBJECT_LEN_BYTES_MAX)?.with_context(|| too_long(line))?;
+        add(line, object.trim_end())?;
+        let len = object.len();
+        text.consume(len);
+    }
+    Ok(())
 }
 
-/// Removes line ends from JSON: they stand between its parts, never within a string.
-fn on_one_line<'a>(text: &'a str, items: &[&'a RawValue]) -> Vec<(usize, Cow<'a, str>)> {
-    let (mut at, mut line) = (0, 1);
-    let place = |item: &&'a RawValue| {
-        let json = item.get();
-        let begins = json.as_ptr().addr() - text.as_ptr().addr();
-        line += text[at..begins].matches('\n').count();
-        at = begins;
-        let whole =
-            if json.contains('\n') { json.lines().map(str::trim).collect::<String>().into() } else { json.into() };
-        (line, whole)
+/// Reads the list with which `text` begins.
+fn each_item(text: &mut Text<'_>, add: &mut Add<'_>) -> anyhow::Result<()> {
+    const LIST: &str = "a list of JSON objects";
+    text.consume(1);
+    let mut next = text.skip_space()?;
+    while next != Some(']') {
+        if next.is_some() {
+            add_value(text, LIST, add)?;
+        }
+        next = text.skip_space()?;
+        match next {
+            None => bail!("line {}: expected {LIST}: EOF while parsing a list", text.position().0),
+            Some(']') => {}
+            Some(',') => {
+                text.consume(1);
+                next = text.skip_space()?;
+                ensure!(next != Some(']'), wrong_here(text, LIST, "trailing comma"));
+            }
+            Some(_) => return Err(wrong_here(text, LIST, "expected `,` or `]`")),
+        }
+    }
+    text.consume(1);
+    ensure!(text.skip_space()?.is_none(), wrong_here(text, LIST, "trailing characters"));
+    Ok(())
+}
+
+/// Hands the value with which `text` begins to `add`, without its line ends: they stand between its parts, never within
+/// a string.
+fn add_value(text: &mut Text<'_>, expected: &str, add: &mut Add<'_>) -> anyhow::Result<()> {
+    let line = text.position().0;
+    let wrong = loop {
+        let wrong = match <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(text.rest())) {
+            Ok(value) => {
+                let (json, len) = (value.get(), value.get().len());
+                match json.contains('\n') {
+                    true => add(line, &json.lines().map(str::trim).collect::<String>())?,
+                    false => add(line, json)?,
+                }
+                text.consume(len);
+                return Ok(());
+            }
+            Err(wrong) => wrong,
+        };
+        // Where the text at hand ends within a number, the error does not say that more is needed.
+        let len = text.rest().len();
+        if len > OBJECT_LEN_BYTES_MAX {
+            ensure!(!wrong.is_eof(), too_long(line));
+            break wrong;
+        }
+        text.fill((2 * len).min(OBJECT_LEN_BYTES_MAX) + 1)?;
+        if text.rest().len() == len {
+            break wrong;
+        }
     };
-    items.iter().map(place).collect()
+    let message = wrong.to_string();
+    let what = message.split(" at line ").next().unwrap_or_default();
+    ensure!(!wrong.is_eof(), "line {line}: expected {expected}: {what}");
+    let above: usize = text.rest().split_inclusive('\n').take(wrong.line().saturating_sub(1)).map(str::len).sum();
+    text.consume(text.rest().floor_char_boundary((above + wrong.column()).saturating_sub(1)));
+    Err(wrong_here(text, expected, what))
+}
+
+/// The error for a mistake at the start of `text`.
+fn wrong_here(text: &Text<'_>, expected: &str, what: &str) -> anyhow::Error {
+    let (line, before) = text.position();
+    let got: String = text.rest().chars().take_while(|c| *c != '\n').take(20).collect();
+    anyhow!("line {line}: expected {expected}: {what} at column {}, got {got:?}", before + 1)
+}
+
+/// The error for a task that is too long to be read to its end.
+pub(super) fn too_long(line: usize) -> String {
+    format!("line {line}: expected a task of at most {} MiB, got more", TASK_LINE_LEN_BYTES_MAX >> 20)
 }
 
 /// Whether a JSON object has a field `id`.

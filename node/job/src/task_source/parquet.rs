@@ -13,26 +13,30 @@ use parquet::errors::{ParquetError, Result as ParquetResult};
 use parquet::file::metadata::RowGroupMetaData;
 use parquet::file::reader::{FileReader, RowGroupReader};
 use parquet::file::serialized_reader::{SerializedFileReader, SerializedPageReader};
-use parquet::record::reader::RowIter;
+use parquet::record::reader::{RowIter, TreeBuilder};
 use parquet::record::{Field, Row};
 use parquet::schema::types::Type;
 use serde_json::Value;
+use std::fs::File;
 use std::sync::Arc;
 use zstd_safe::{DCtx, InBuffer, OutBuffer};
 
 /// First bytes of a Parquet file.
 pub(super) const MAGIC: &[u8] = b"PAR1";
-/// Longest page, unpacked. Writers aim at 1 MiB.
-const PAGE_LEN_BYTES_MAX: usize = 256 << 20;
+/// Longest page, unpacked. Writers aim at 1 MiB, but may put a thousand long rows into one.
+const PAGE_LEN_BYTES_MAX: usize = 1 << 30;
+/// Rows that are decoded at a time. Their pages stay in memory meanwhile.
+const ROWS_AT_ONCE: usize = 8;
 
 /// Hands each row of `file` to `add`.
 ///
 /// # Errors
 /// The library's error, or the name of a compression that is not supported.
-pub(super) fn read(file: &Bytes, mut add: impl FnMut(Value) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let reader = SerializedFileReader::new(file.clone())?;
+pub(super) fn read(file: File, mut add: impl FnMut(Value) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let reader = SerializedFileReader::new(file.try_clone()?)?;
+    let file = Arc::new(file);
     for i in 0..reader.num_row_groups() {
-        let group = RowGroup { file: Arc::new(file.clone()), inner: reader.get_row_group(i)? };
+        let group = RowGroup { file: file.clone(), inner: reader.get_row_group(i)? };
         for column in group.metadata().columns() {
             match column.compression_codec() {
                 CompressionCodec::UNCOMPRESSED
@@ -42,7 +46,9 @@ pub(super) fn read(file: &Bytes, mut add: impl FnMut(Value) -> anyhow::Result<()
                 other => bail!("expected columns compressed by zstd, Snappy or gzip, or not at all, got {other:?}"),
             }
         }
-        for row in group.get_row_iter(None)? {
+        for row in
+            TreeBuilder::new().with_batch_size(ROWS_AT_ONCE).as_iter(group.metadata().schema_descr_ptr(), &group)?
+        {
             add(object_of(&row?))?;
         }
     }
@@ -64,7 +70,7 @@ fn value_of(field: &Field) -> Value {
 }
 
 struct RowGroup<'a> {
-    file: Arc<Bytes>,
+    file: Arc<File>,
     inner: Box<dyn RowGroupReader + 'a>,
 }
 
@@ -97,7 +103,7 @@ impl RowGroupReader for RowGroup<'_> {
 }
 
 /// Reads pages that zstd packed.
-struct Unpacked(SerializedPageReader<Bytes>);
+struct Unpacked(SerializedPageReader<File>);
 
 impl Iterator for Unpacked {
     type Item = ParquetResult<Page>;
@@ -164,7 +170,7 @@ mod tests {
         let files: [&[u8]; 2] = [include_bytes!("zstd-polars.parquet"), include_bytes!("zstd-pages-v2.parquet")];
         for file in files {
             let mut rows = Vec::new();
-            read(&Bytes::from_static(file), |row| {
+            read(super::super::rows::tests::file_of(file), |row| {
                 rows.push(row);
                 Ok(())
             })

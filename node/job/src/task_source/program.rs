@@ -1,8 +1,9 @@
 //! Programs that write tasks, and their error messages.
 
-use super::{LEN_BYTES_MAX, ensure_len};
+use super::Spool;
 use anyhow::{Context, bail};
 use futures::future::{Either, select};
+use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::pin::pin;
@@ -23,19 +24,19 @@ const QUOTED_LINES: usize = 8;
 const QUOTED_LINE_LEN: usize = 300;
 
 /// Standard output of `command`, run in `base`.
-pub(super) async fn output(command: &[String], base: &Path) -> anyhow::Result<Vec<u8>> {
+pub(super) async fn output(command: &[String], base: &Path) -> anyhow::Result<File> {
     let [program, arguments @ ..] = command else { bail!("expected a program") };
     let mut started = tokio::process::Command::new(program);
     started.args(arguments).current_dir(base).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = started.kill_on_drop(true).spawn().with_context(|| format!("cannot start {program}"))?;
-    let (stdout, stderr) = running.stdout.take().zip(running.stderr.take()).context("expected two pipes")?;
+    let (mut stdout, stderr) = running.stdout.take().zip(running.stderr.take()).context("expected two pipes")?;
     let mut message = StderrTail::default();
     let ended = pin!(async {
-        let mut written = Vec::new();
-        stdout.take(LEN_BYTES_MAX + 1).read_to_end(&mut written).await?;
-        // Reading stops at the limit, so the program would wait for ever.
-        ensure_len(written.len() as u64)?;
-        Ok::<_, anyhow::Error>((written, running.wait().await?))
+        let (mut written, mut part) = (Spool::new()?, vec![0; 1 << 16]);
+        while let len @ 1.. = stdout.read(&mut part).await? {
+            written.write(&part[..len])?;
+        }
+        Ok::<_, anyhow::Error>((written.finish()?, running.wait().await?))
     });
     let (written, status) = match select(ended, pin!(message.listen(stderr))).await {
         Either::Left((ended, listening)) => {
@@ -109,7 +110,8 @@ mod tests {
     use super::*;
 
     async fn run(script: &str) -> anyhow::Result<Vec<u8>> {
-        output(&["sh", "-c", script].map(str::to_owned), Path::new(".")).await
+        let written = output(&["sh", "-c", script].map(str::to_owned), Path::new(".")).await?;
+        Ok(std::io::read_to_string(written)?.into_bytes())
     }
 
     #[tokio::test]

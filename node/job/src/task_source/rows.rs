@@ -1,33 +1,36 @@
 //! Converts the formats of all sources to tasks as JSON lines: JSON lines, a list, a table, Parquet.
 
-use super::json::{ensure_one_task, has_id, objects};
+use super::json::{each_object, ensure_one_task, first_object_line, has_id};
+use super::text::Text;
 use super::{parquet, table};
+use crate::task_file::Sink;
 use anyhow::{Context, bail};
 use serde_json::{Map, Value};
-use starling_protocol::text_file;
+use starling_protocol::task::TASK_LINE_LEN_BYTES_MAX;
+use std::fs::File;
+use std::io::{Cursor, Read, Seek};
 
-/// Tasks as JSON lines. Each has the line number of its source, so that a later error names the right line.
-#[derive(Default)]
-pub(super) struct TaskLines {
-    text: String,
+/// Writes tasks as JSON lines. Each has the line number of its source, so that a later error names the right line.
+pub(super) struct TaskLines<'a, 'b> {
+    out: &'a mut Sink<'b>,
     lines: usize,
     tasks: usize,
 }
 
-impl TaskLines {
-    pub(super) fn into_text(self) -> String {
-        self.text
+impl<'a, 'b> TaskLines<'a, 'b> {
+    pub(super) fn new(out: &'a mut Sink<'b>) -> Self {
+        Self { out, lines: 0, tasks: 0 }
     }
 
-    fn add(&mut self, line: usize, task: &str) {
+    fn add(&mut self, line: usize, task: &str) -> anyhow::Result<()> {
         for _ in self.lines + 1..line {
-            self.text.push('\n');
+            (self.out)(b"\n")?;
             self.lines += 1;
         }
-        self.text.push_str(task);
-        self.text.push('\n');
         self.lines += 1;
         self.tasks += 1;
+        (self.out)(task.as_bytes())?;
+        (self.out)(b"\n")
     }
 
     /// Name of a task without an `id`: its position.
@@ -36,7 +39,7 @@ impl TaskLines {
     }
 
     /// A row whose `id` may be missing or a number.
-    pub(super) fn add_row(&mut self, line: usize, row: Map<String, Value>) {
+    pub(super) fn add_row(&mut self, line: usize, row: Map<String, Value>) -> anyhow::Result<()> {
         let id = match row.get("id") {
             Some(Value::String(id)) => id.clone(),
             Some(Value::Number(id)) => id.to_string(),
@@ -44,15 +47,15 @@ impl TaskLines {
         };
         let mut task = Map::from_iter([("id".to_owned(), Value::String(id))]);
         task.extend(row.into_iter().filter(|(name, _)| name != "id"));
-        self.add(line, &Value::Object(task).to_string());
+        self.add(line, &Value::Object(task).to_string())
     }
 
     /// Adds an object without an `id`. The rest of it stays as it was written: a parsed number might lose digits.
-    fn add_nameless(&mut self, line: usize, object: &str) {
+    fn add_nameless(&mut self, line: usize, object: &str) -> anyhow::Result<()> {
         let rest = object.trim_start().trim_start_matches('{').trim_start();
         let comma = if rest.starts_with('}') { "" } else { "," };
         let task = format!("{{\"id\":\"{}\"{comma}{rest}", self.name());
-        self.add(line, &task);
+        self.add(line, &task)
     }
 }
 
@@ -73,95 +76,153 @@ impl Kind {
     }
 
     /// Whether the text is a table: no column's name begins as JSON does.
-    fn is_table(self, text: &str) -> bool {
-        self == Self::Table && !["{\"", "[{"].iter().any(|json| text.trim_start().starts_with(json))
+    fn is_table(self, text: &mut Text<'_>) -> anyhow::Result<bool> {
+        Ok(self == Self::Table && !begins_with(text, "{\"")? && !begins_with(text, "[{")?)
     }
 }
 
-/// The tasks in `bytes` as JSON lines.
+/// Whether `start` follows the white space with which `text` begins.
+fn begins_with(text: &mut Text<'_>, start: &str) -> anyhow::Result<bool> {
+    let Some((at, _)) = text.peek_visible()? else { return Ok(false) };
+    text.fill(at + start.len())?;
+    Ok(text.rest()[at..].starts_with(start))
+}
+
+/// Writes the tasks in `file` to `out` as JSON lines.
 ///
 /// # Errors
 /// Names the line.
-pub(super) fn read(bytes: Vec<u8>, kind: Kind) -> anyhow::Result<String> {
-    let mut tasks = TaskLines::default();
-    if bytes.starts_with(parquet::MAGIC) {
-        read_parquet(bytes, &mut tasks)?;
-        return Ok(tasks.into_text());
-    }
-    let text = without_fence(text_file::read(bytes)?);
-    if kind.is_table(&text) {
-        table::read(&text, &mut tasks)?;
-        return Ok(tasks.into_text());
-    }
+pub(super) fn read(file: File, kind: Kind, out: &mut Sink<'_>) -> anyhow::Result<()> {
+    let mut tasks = TaskLines::new(out);
+    let Some(mut text) = add_unless_json(file, kind, &mut tasks)? else { return Ok(()) };
     // If the first task has an id, all must have one: the text is a task set as it stands, or its check reports the
     // mistake.
-    let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
-    if first.trim_start().starts_with('{') && has_id(first).is_ok_and(|has_id| has_id) {
-        return Ok(text);
-    }
-    let (objects, mut named) = (objects(&text)?, None);
-    for (line, object) in &objects {
-        let has_id = has_id(object).with_context(|| format!("line {line}: expected a JSON object"))?;
-        match named {
-            Some(false) if has_id => bail!("line {line}: field `id`: expected none, as the tasks above have none"),
-            _ if has_id => tasks.add(*line, object),
-            Some(true) => bail!("line {line}: field `id`: missing"),
-            _ => tasks.add_nameless(*line, object),
+    if first_object_line(&mut text)?.is_some_and(|first| has_id(first).is_ok_and(|has_id| has_id)) {
+        while text.fill(1)? {
+            out(text.rest().as_bytes())?;
+            text.consume(text.rest().len());
         }
-        named = Some(has_id);
+        return Ok(());
     }
-    if let (Some(false), [(_, only)]) = (named, &objects[..]) {
-        ensure_one_task(only)?;
-    }
-    Ok(tasks.into_text())
+    let (mut named, mut only) = (None, OnlyObject::default());
+    each_object(&mut text, &mut |line, object| {
+        let has_id = has_id(object).with_context(|| format!("line {line}: expected a JSON object"))?;
+        only.note(object);
+        match named.replace(has_id) {
+            Some(false) if has_id => bail!("line {line}: field `id`: expected none, as the tasks above have none"),
+            _ if has_id => tasks.add(line, object),
+            Some(true) => bail!("line {line}: field `id`: missing"),
+            _ => tasks.add_nameless(line, object),
+        }
+    })?;
+    only.ensure_one_task()
 }
 
 /// Adds the rows of one of a dataset's files. `is_alone` says that its split has no other.
 ///
 /// # Errors
 /// Names the line.
-pub(super) fn add_file(bytes: Vec<u8>, kind: Kind, is_alone: bool, tasks: &mut TaskLines) -> anyhow::Result<()> {
-    if bytes.starts_with(parquet::MAGIC) {
-        return read_parquet(bytes, tasks);
-    }
-    let text = without_fence(text_file::read(bytes)?);
-    if kind.is_table(&text) {
-        return table::read(&text, tasks);
-    }
-    let objects = objects(&text)?;
-    // Among several files, each may well be one task.
-    if let (true, [(_, only)]) = (is_alone, &objects[..])
-        && has_id(only).is_ok_and(|has_id| !has_id)
-    {
-        ensure_one_task(only)?;
-    }
-    for (line, object) in objects {
-        let row = serde_json::from_str(&object).with_context(|| format!("line {line}: expected a JSON object"))?;
+pub(super) fn add_file(file: File, kind: Kind, is_alone: bool, tasks: &mut TaskLines<'_, '_>) -> anyhow::Result<()> {
+    let Some(mut text) = add_unless_json(file, kind, tasks)? else { return Ok(()) };
+    let mut only = OnlyObject::default();
+    each_object(&mut text, &mut |line, object| {
+        let row = serde_json::from_str(object).with_context(|| format!("line {line}: expected a JSON object"))?;
+        only.note(object);
         // Line numbers are only meaningful within one file.
-        tasks.add_row(0, row);
+        tasks.add_row(0, row)
+    })?;
+    // Among several files, each may well be one task.
+    if is_alone { only.ensure_one_task() } else { Ok(()) }
+}
+
+/// A file's first object, as long as no other has come.
+#[derive(Default)]
+enum OnlyObject {
+    #[default]
+    None,
+    One(String),
+    Several,
+}
+
+impl OnlyObject {
+    fn note(&mut self, object: &str) {
+        *self = if matches!(self, Self::None) { Self::One(object.to_owned()) } else { Self::Several };
     }
-    Ok(())
+
+    fn ensure_one_task(&self) -> anyhow::Result<()> {
+        match self {
+            Self::One(only) if has_id(only).is_ok_and(|has_id| !has_id) => ensure_one_task(only),
+            Self::None | Self::One(_) | Self::Several => Ok(()),
+        }
+    }
+}
+
+/// Adds the rows of a Parquet file or a table. Returns the text of any other file.
+fn add_unless_json(mut file: File, kind: Kind, tasks: &mut TaskLines<'_, '_>) -> anyhow::Result<Option<Text<'static>>> {
+    let mut start = Vec::new();
+    file.by_ref().take(parquet::MAGIC.len() as u64).read_to_end(&mut start)?;
+    file.rewind()?;
+    if start == parquet::MAGIC {
+        let add = |row| {
+            let Value::Object(row) = row else { bail!("expected rows with columns, got {row}") };
+            tasks.add_row(0, row)
+        };
+        return parquet::read(file, add).map(|()| None);
+    }
+    let mut text = without_fence(Text::new(file))?;
+    if kind.is_table(&mut text)? { table::read(text, tasks).map(|()| None) } else { Ok(Some(text)) }
 }
 
 /// `text` without a Markdown code fence around all of it, as chat assistants write one. Lines keep their numbers.
-fn without_fence(text: String) -> String {
-    let Some(fenced) = text.trim().strip_prefix("```").and_then(|rest| rest.strip_suffix("\n```")) else { return text };
-    let Some((_language, inside)) = fenced.split_once('\n') else { return text };
-    let lines_above = text.lines().take_while(|line| line.trim().is_empty()).count() + 1;
-    "\n".repeat(lines_above) + inside
-}
-
-fn read_parquet(bytes: Vec<u8>, tasks: &mut TaskLines) -> anyhow::Result<()> {
-    parquet::read(&bytes.into(), |row| {
-        let Value::Object(row) = row else { bail!("expected rows with columns, got {row}") };
-        tasks.add_row(0, row);
-        Ok(())
-    })
+fn without_fence(mut text: Text<'static>) -> anyhow::Result<Text<'static>> {
+    // No assistant writes more than this, and only the text's end shows whether it is a fence.
+    if !begins_with(&mut text, "```")? || text.fill(4 * TASK_LINE_LEN_BYTES_MAX)? {
+        return Ok(text);
+    }
+    let fenced = text.rest().trim().strip_prefix("```").and_then(|rest| rest.strip_suffix("\n```"));
+    let Some((_language, inside)) = fenced.and_then(|fenced| fenced.split_once('\n')) else { return Ok(text) };
+    let lines_above = text.rest().lines().take_while(|line| line.trim().is_empty()).count() + 1;
+    Ok(Text::new(Cursor::new("\n".repeat(lines_above) + inside)))
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+    use std::io::Write;
+
+    pub(in crate::task_source) fn file_of(bytes: &[u8]) -> File {
+        let mut spool = super::super::Spool::new().unwrap();
+        spool.write(bytes).unwrap();
+        spool.finish().unwrap()
+    }
+
+    /// The lines that `write` gives to its sink.
+    pub(in crate::task_source) fn written(
+        write: impl FnOnce(&mut Sink<'_>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<String> {
+        let mut lines = Vec::new();
+        write(&mut |bytes| Ok(lines.write_all(bytes)?))?;
+        Ok(String::from_utf8(lines)?)
+    }
+
+    fn read(bytes: Vec<u8>, kind: Kind) -> anyhow::Result<String> {
+        written(|out| super::read(file_of(&bytes), kind, out))
+    }
+
+    #[test]
+    fn objects_are_the_same_wherever_a_block_ends() {
+        let list = "[\n{\"a\": -1.5e3, \"b\": \"\\u00fc ü\"},\n\n {\"a\":\ntrue}, {\"a\": 1.}]";
+        for block_len in 4..list.len() {
+            let mut found = Vec::new();
+            let error = each_object(&mut Text::in_blocks(list.as_bytes(), block_len), &mut |line, object| {
+                found.push(format!("{line} {object}"));
+                Ok(())
+            });
+            assert_eq!(found, ["2 {\"a\": -1.5e3, \"b\": \"\\u00fc ü\"}", "4 {\"a\":true}"], "blocks of {block_len}");
+            let error = error.unwrap_err().to_string();
+            assert_eq!(error, "line 5: expected a list of JSON objects: invalid number at column 16, got \"}]\"");
+        }
+    }
 
     fn tasks(text: &str) -> Result<String, String> {
         read(text.into(), Kind::Any).map_err(|e| format!("{e:#}"))
@@ -188,12 +249,13 @@ mod tests {
 
     #[test]
     fn columns_stay_in_their_order() {
-        let mut tasks = TaskLines::default();
         let Ok(Value::Object(row)) = serde_json::from_str("{\"a\":1,\"id\":7,\"b\":2,\"c\":3}") else {
             panic!("a row")
         };
-        tasks.add_row(0, row);
-        assert_eq!(tasks.into_text(), "{\"id\":\"7\",\"a\":1,\"b\":2,\"c\":3}\n");
+        assert_eq!(
+            written(|out| TaskLines::new(out).add_row(0, row)).unwrap(),
+            "{\"id\":\"7\",\"a\":1,\"b\":2,\"c\":3}\n"
+        );
     }
 
     #[test]

@@ -1,17 +1,23 @@
 //! Tables as spreadsheets and scripts write them: the column names first, cells between commas, semicolons or tabs.
 
 mod preamble;
+mod quotes;
 
 use super::rows::TaskLines;
+use super::text::Text;
 use anyhow::{Context, bail, ensure};
 use csv::{Reader, ReaderBuilder, StringRecord};
+use quotes::CheckedQuotes;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
+use std::io::Read;
 
 /// Possible separators of cells.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
 /// Number of rows by which the separator is chosen.
 const LOOKED_AT_MAX: usize = 100;
+/// Bytes in which those rows are looked for: they are all there unless they have more than 80 KiB each.
+const SAMPLE_LEN_BYTES: usize = 8 << 20;
 /// Texts that spreadsheets write for a failed formula; they take a text that begins with `=` for a formula.
 const FAILED: [&str; 7] = ["#NAME?", "#REF!", "#VALUE!", "#DIV/0!", "#N/A", "#NUM!", "#NULL!"];
 
@@ -19,38 +25,41 @@ const FAILED: [&str; 7] = ["#NAME?", "#REF!", "#VALUE!", "#DIV/0!", "#N/A", "#NU
 ///
 /// # Errors
 /// Names the line, the wrong text and the right form.
-pub(super) fn read(text: &str, tasks: &mut TaskLines) -> anyhow::Result<()> {
-    // Excel declares the separator in this line. The line stays, as an empty one, so that the others keep their
-    // numbers.
-    let message = text.strip_prefix("sep=").and_then(|rest| rest.split_once('\n'));
-    let (text, before, declared) = match message.map(|(separator, table)| (separator.as_bytes(), table)) {
-        Some(([separator], table)) => (table, 1, Some(*separator)),
-        _ => (text, 0, None),
+pub(super) fn read(mut text: Text<'_>, tasks: &mut TaskLines<'_, '_>) -> anyhow::Result<()> {
+    let has_more = text.fill(SAMPLE_LEN_BYTES)?;
+    // Excel declares the separator in this line.
+    let declared = match text.rest().as_bytes() {
+        [b's', b'e', b'p', b'=', separator, b'\n', ..] => Some(*separator),
+        _ => None,
     };
+    text.consume(declared.map_or(0, |_| "sep=;\n".len()));
+    let sample = if has_more { whole_rows(text.rest()) } else { text.rest() };
     let separators = declared.as_ref().map_or(&SEPARATORS[..], std::slice::from_ref);
-    let table = match preamble::find(text, separators) {
+    let separator = match preamble::find(sample, separators) {
         Some((len, separator)) => {
-            let (skipped, text) = text.split_at(len);
-            let before = before + skipped.matches('\n').count();
+            let (skipped, table) = sample.split_at(len);
             let start =
                 |text: &str| text.trim_start().lines().next().unwrap_or_default().chars().take(60).collect::<String>();
             tracing::warn!(
                 "line {} is read as the header, {:?}; the title or notes above it are skipped: {:?}",
-                before + 1,
-                start(text),
+                text.position().0 + skipped.matches('\n').count(),
+                start(table),
                 start(skipped)
             );
-            Table { text, before, separator }
+            text.consume(len);
+            separator
         }
-        None => Table { text, before, separator: declared.map_or_else(|| separator_of(text), Ok)? },
+        None => declared.map_or_else(|| separator_of(sample), Ok)?,
     };
-    let separator = table.separator;
-    table.check_quotes()?;
+    let first_line = text.position().0;
+    // With a line end behind the last row too, a row's line follows from where it ends.
+    let bytes = CheckedQuotes::new(text.into_bytes().chain(&b"\n"[..]), separator, first_line);
     let mut header: Option<Header> = None;
     let mut doubts = Doubts::default();
-    let (mut reader, mut record) = (table.reader(), StringRecord::new());
+    let (mut reader, mut record) = (reader(bytes, separator), StringRecord::new());
     while reader.read_record(&mut record)? {
-        let line = table.line_of(&record);
+        let next_line = first_line + usize::try_from(reader.position().line())? - 1;
+        let line = next_line - 1 - record.as_slice().matches('\n').count();
         if record.iter().all(|cell| cell.trim().is_empty()) {
             continue;
         }
@@ -63,7 +72,7 @@ pub(super) fn read(text: &str, tasks: &mut TaskLines) -> anyhow::Result<()> {
         }
         let row = header.row(&record, char::from(separator)).with_context(|| format!("line {line}"))?;
         doubts.look_at(line, &row, separator);
-        tasks.add_row(line, row);
+        tasks.add_row(line, row)?;
     }
     ensure!(header.is_none_or(|h| h.rows > 0), "expected a row for each task below the columns' names, got none");
     if let Some((line, name)) = doubts.odd_row() {
@@ -74,77 +83,26 @@ pub(super) fn read(text: &str, tasks: &mut TaskLines) -> anyhow::Result<()> {
     Ok(())
 }
 
-struct Table<'a> {
-    text: &'a str,
-    /// Number of lines above `text` in the file.
-    before: usize,
-    separator: u8,
+fn reader<R: Read>(bytes: R, separator: u8) -> Reader<R> {
+    ReaderBuilder::new().has_headers(false).flexible(true).delimiter(separator).from_reader(bytes)
 }
 
-impl<'a> Table<'a> {
-    fn reader(&self) -> Reader<&'a [u8]> {
-        ReaderBuilder::new()
-            .has_headers(false)
-            .flexible(true)
-            .delimiter(self.separator)
-            .from_reader(self.text.as_bytes())
-    }
-
-    /// The line on which a row begins. The library counts the empty lines above a row as part of it.
-    fn line_of(&self, record: &StringRecord) -> usize {
-        let Some(at) = record.position() else { return 0 };
-        let (byte, line) = (usize::try_from(at.byte()), usize::try_from(at.line()));
-        let rest = self.text.as_bytes().get(byte.unwrap_or(usize::MAX)..).unwrap_or_default();
-        self.before + line.unwrap_or_default() + rest.iter().take_while(|b| **b == b'\n').count()
-    }
-
-    /// Checks the quotation marks: the library accepts them anywhere, and then splits cells in other places than
-    /// intended.
-    fn check_quotes(&self) -> anyhow::Result<()> {
-        enum At {
-            /// Start of a cell, perhaps after spaces.
-            Start {
-                spaces: bool,
-            },
-            Bare,
-            Quoted {
-                since: usize,
-            },
-            /// After a quotation mark that ends the cell or is the first of two.
-            Mark {
-                since: usize,
-            },
-        }
-        let (mut at, mut line) = (At::Start { spaces: false }, self.before + 1);
-        for byte in self.text.bytes() {
-            let ends = byte == b'\n' || byte == self.separator;
-            at = match (at, byte) {
-                (At::Quoted { since }, b'"') => At::Mark { since },
-                (At::Quoted { since }, _) | (At::Mark { since }, b'"') => At::Quoted { since },
-                (At::Start { .. } | At::Bare | At::Mark { .. }, _) if ends => At::Start { spaces: false },
-                (At::Mark { .. }, _) => {
-                    bail!("line {line}: got a quotation mark within a text; it is written twice there: \"\"")
-                }
-                (At::Start { spaces: true }, b'"') => {
-                    bail!("line {line}: got a space before a quotation mark; leave the space out")
-                }
-                (At::Start { .. }, b'"') => At::Quoted { since: line },
-                (At::Start { .. }, b' ') => At::Start { spaces: true },
-                (At::Start { .. } | At::Bare, _) => At::Bare,
-            };
-            line += usize::from(byte == b'\n');
-        }
-        match at {
-            At::Quoted { since } => bail!("line {since}: got a quotation mark that nothing closes"),
-            At::Start { .. } | At::Bare | At::Mark { .. } => Ok(()),
+/// The start of a table without the row that it ends in, unless that is the first.
+fn whole_rows(start: &str) -> &str {
+    let (mut is_quoted, mut end) = (false, start.len());
+    for (at, byte) in start.bytes().enumerate() {
+        is_quoted ^= byte == b'"';
+        if byte == b'\n' && !is_quoted {
+            end = at + 1;
         }
     }
+    &start[..end]
 }
 
 /// The separator that splits the first row into several cells, and the next rows into as many.
 fn separator_of(text: &str) -> anyhow::Result<u8> {
     let widths = |separator: u8| {
-        let mut reader = Table { text, before: 0, separator }.reader();
+        let mut reader = reader(text.as_bytes(), separator);
         let records = reader.records().take(LOOKED_AT_MAX).map_while(Result::ok);
         records.filter(|r| r.iter().any(|cell| !cell.is_empty())).map(|r| r.len()).collect::<Vec<_>>()
     };
@@ -296,9 +254,14 @@ mod tests {
     use super::*;
 
     fn tasks(text: &str) -> Result<String, String> {
-        let mut tasks = TaskLines::default();
-        read(text, &mut tasks).map_err(|e| format!("{e:#}"))?;
-        Ok(tasks.into_text().split('\n').filter(|line| !line.is_empty()).collect::<Vec<_>>().join("\n"))
+        let lines =
+            super::super::rows::tests::written(|out| read(Text::new(text.as_bytes()), &mut TaskLines::new(out)));
+        Ok(lines
+            .map_err(|e| format!("{e:#}"))?
+            .split('\n')
+            .filter(|line| !line.is_empty())
+            .collect::<Vec<_>>()
+            .join("\n"))
     }
 
     #[test]

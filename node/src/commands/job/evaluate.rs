@@ -6,11 +6,12 @@ use super::leader::details;
 use super::pause::Pause;
 use super::scores::scores;
 use super::submit::SUBMITTING;
+use super::upload::uploading;
 use anyhow::{Context, bail};
 use starling_api::client::AdminClient;
+use starling_api::print;
 use starling_api::routes;
 use starling_api::terminal::Terminal;
-use starling_api::{BadInput, print};
 use starling_job::job_file::JobFile;
 use starling_job::task_source::TaskSource;
 use starling_protocol::control::EvaluationCompleted;
@@ -40,12 +41,13 @@ pub struct Evaluation {
 /// model run one after another.
 ///
 /// # Errors
-/// [`BadInput`] for the tasks, or the node's refusal.
+/// [`starling_api::BadInput`] for the tasks, or the node's refusal.
 pub async fn evaluate(client: &AdminClient, asked: Evaluation, json: bool) -> anyhow::Result<()> {
     let Evaluation { tasks, model, samples, greedy, pass_reward } = asked;
     let source = TaskSource::Path { path: tasks, subset: None, split: None };
     let file = JobFile::evaluation(model.clone(), source, samples, greedy, pass_reward);
-    let mut submission = file.into_submission(Path::new(".")).await.map_err(BadInput::wrap)?;
+    let read = uploading(client, async |upload| file.read_tasks(Path::new("."), Some(upload)).await);
+    let mut submission = read.await?.submission;
     submission.only_existing = true;
     let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
     tokio::select! {

@@ -9,6 +9,7 @@ mod pause;
 mod report;
 mod scores;
 mod submit;
+mod upload;
 mod watch;
 
 pub use choice::meant;

@@ -127,6 +127,7 @@ impl Liar {
             bundle: None,
             roles: Roles::new(),
             signature: None,
+            task_len_bytes: 0,
         })
     }
 

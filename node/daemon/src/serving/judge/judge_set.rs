@@ -166,7 +166,7 @@ impl JudgeSet {
 
 #[async_trait]
 impl Judges for JudgeSet {
-    async fn scores(&self, job: &JobSpec, unjudged: &Unjudged) -> Result<Vec<Scores>, JudgeFailure> {
+    async fn scores(&self, job: &JobSpec, task: &str, unjudged: &Unjudged) -> Result<Vec<Scores>, JudgeFailure> {
         let format = self.backend.chat_format(&job.model).await;
         let format = format.map_err(|e| JudgeFailure::NotNow(e.to_string()))?;
         let show = |rollout: &'_ AcceptedRollout| {
@@ -188,11 +188,9 @@ impl Judges for JudgeSet {
             };
             self.backoff.may_ask(judge, Instant::now()).map_err(named)?;
             let message = match &judge.by {
-                JudgedBy::Program(name) => self.by_program(name, job, &unjudged.task, &episodes).await,
-                JudgedBy::Rubric(model, rubric) => self.by_rubric(model, rubric, &unjudged.task, &episodes).await,
-                JudgedBy::Compare(model, question) => {
-                    self.by_comparison(model, question, &unjudged.task, &episodes).await
-                }
+                JudgedBy::Program(name) => self.by_program(name, job, task, &episodes).await,
+                JudgedBy::Rubric(model, rubric) => self.by_rubric(model, rubric, task, &episodes).await,
+                JudgedBy::Compare(model, question) => self.by_comparison(model, question, task, &episodes).await,
             };
             let message = message.and_then(|message| message.into_iter().map(finite).collect::<Result<Vec<f32>, _>>());
             let failed = |failure| self.backoff.on_failure(judge, unjudged.place, failure, Instant::now());

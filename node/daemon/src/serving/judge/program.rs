@@ -68,6 +68,7 @@ impl ProgramJudge {
         let start = EpisodeStart {
             episode,
             task_line: task.to_string(),
+            has_long_task: false,
             base_url: self.at.base_url.clone(),
             api_key: self.at.api_key.clone(),
             model: model.to_owned(),

@@ -3,7 +3,7 @@
 //! A header above rows with unquoted separators looks much like a title above a header. So lines are skipped only if
 //! something else marks the header, too.
 
-use super::{Header, LOOKED_AT_MAX, SEPARATORS, Table};
+use super::{Header, LOOKED_AT_MAX, SEPARATORS, reader};
 use csv::StringRecord;
 
 /// Most rows of a title and notes, without empty ones.
@@ -38,7 +38,7 @@ pub(super) fn find(text: &str, separators: &[u8]) -> Option<(usize, u8)> {
 }
 
 fn rows(text: &str, separator: u8) -> Vec<Row> {
-    let mut reader = Table { text, before: 0, separator }.reader();
+    let mut reader = reader(text.as_bytes(), separator);
     let (mut rows, mut is_set_apart) = (Vec::new(), false);
     for cells in reader.records().take(LOOKED_AT_MAX).map_while(Result::ok) {
         // The library counts the empty lines above a row as part of it.

@@ -1,0 +1,217 @@
+//! A text file of any size, decoded a block at a time as [`text_file::read`] decodes a whole one.
+
+use starling_protocol::text_file::{self, NotText};
+use std::io::{self, Read};
+
+/// Bytes that are decoded at a time.
+const BLOCK_LEN_BYTES: usize = 1 << 20;
+
+#[derive(Clone, Copy)]
+enum Encoding {
+    Utf8,
+    Utf16Le,
+    Utf16Be,
+}
+
+impl Encoding {
+    fn of(start: &[u8]) -> Self {
+        match start {
+            [0xff, 0xfe, ..] | [b'\t'..=b'~', 0, ..] => Self::Utf16Le,
+            [0xfe, 0xff, ..] | [0, b'\t'..=b'~', ..] => Self::Utf16Be,
+            _ => Self::Utf8,
+        }
+    }
+
+    fn mark(self) -> &'static [u8] {
+        match self {
+            Self::Utf8 => "\u{feff}".as_bytes(),
+            Self::Utf16Le => &[0xff, 0xfe],
+            Self::Utf16Be => &[0xfe, 0xff],
+        }
+    }
+
+    /// The length of a start of `bytes` that decodes alike whatever follows: it ends between two characters, and not
+    /// with a line end, which may be half of one or stand before a byte order mark.
+    fn safe_len(self, bytes: &[u8]) -> usize {
+        let (width, continues) = match self {
+            Self::Utf8 => (1, 0x80..0xc0),
+            Self::Utf16Le | Self::Utf16Be => (2, 0xdc00..0xe000),
+        };
+        let unit = |number: usize| match (self, &bytes[number * width..]) {
+            (Self::Utf8, rest) => u16::from(rest[0]),
+            (Self::Utf16Le, rest) => u16::from_le_bytes([rest[0], rest[1]]),
+            (Self::Utf16Be, rest) => u16::from_be_bytes([rest[0], rest[1]]),
+        };
+        let is_safe = |at: &usize| !continues.contains(&unit(*at)) && !matches!(unit(at - 1), 0x0a | 0x0d);
+        (1..bytes.len() / width).rev().find(is_safe).map_or(bytes.len(), |at| at * width)
+    }
+}
+
+/// The part of a text that was decoded and not consumed yet, and the way to more.
+pub(super) struct Text<'a> {
+    source: Box<dyn Read + 'a>,
+    block_len: usize,
+    /// `None` before the first block.
+    encoding: Option<Encoding>,
+    undecoded: Vec<u8>,
+    decoded: String,
+    /// Bytes of `decoded` that are consumed.
+    consumed: usize,
+    /// Line ends that were decoded.
+    decoded_lines: usize,
+    /// The line of the first byte that is not consumed, from 1, and the bytes before it in that line.
+    line: usize,
+    column: usize,
+}
+
+impl<'a> Text<'a> {
+    pub(super) fn new(source: impl Read + 'a) -> Self {
+        Self::in_blocks(source, BLOCK_LEN_BYTES)
+    }
+
+    pub(super) fn in_blocks(source: impl Read + 'a, block_len: usize) -> Self {
+        let (source, (undecoded, decoded)) = (Box::new(source), Default::default());
+        Self {
+            source,
+            block_len,
+            encoding: None,
+            undecoded,
+            decoded,
+            consumed: 0,
+            decoded_lines: 0,
+            line: 1,
+            column: 0,
+        }
+    }
+
+    /// The text that is at hand.
+    pub(super) fn rest(&self) -> &str {
+        &self.decoded[self.consumed..]
+    }
+
+    /// The line on which [`Self::rest`] begins, and the bytes before it there.
+    pub(super) fn position(&self) -> (usize, usize) {
+        (self.line, self.column)
+    }
+
+    pub(super) fn consume(&mut self, len: usize) {
+        let part = &self.decoded[self.consumed..self.consumed + len];
+        self.line += part.matches('\n').count();
+        self.column = part.rfind('\n').map_or(self.column + len, |at| len - at - 1);
+        self.consumed += len;
+    }
+
+    /// Adds a block to [`Self::rest`]; `false` at the end of the file.
+    pub(super) fn read_more(&mut self) -> anyhow::Result<bool> {
+        let came = self.source.by_ref().take(self.block_len as u64).read_to_end(&mut self.undecoded)?;
+        if self.undecoded.is_empty() {
+            return Ok(false);
+        }
+        // A later block gets a mark, so that its first bytes are not taken for those of a file.
+        let mark = self.encoding.map_or(&[][..], Encoding::mark);
+        let encoding = *self.encoding.get_or_insert_with(|| Encoding::of(&self.undecoded));
+        let len = if came < self.block_len { self.undecoded.len() } else { encoding.safe_len(&self.undecoded) };
+        let block = text_file::read([mark, &self.undecoded[..len]].concat()).map_err(|error| match error {
+            NotText::Encoding { line, byte } => NotText::Encoding { line: self.decoded_lines + line, byte },
+            NotText::Cut { line } => NotText::Cut { line: self.decoded_lines + line },
+            NotText::Format { .. } => error,
+        })?;
+        self.undecoded.drain(..len);
+        self.decoded_lines += block.matches('\n').count();
+        self.decoded.drain(..std::mem::take(&mut self.consumed));
+        self.decoded.push_str(&block);
+        Ok(true)
+    }
+
+    /// Reads until [`Self::rest`] has `len` bytes; `false` if the file ends before.
+    pub(super) fn fill(&mut self, len: usize) -> anyhow::Result<bool> {
+        while self.rest().len() < len {
+            if !self.read_more()? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The next character that is no white space, with its offset in [`Self::rest`].
+    pub(super) fn peek_visible(&mut self) -> anyhow::Result<Option<(usize, char)>> {
+        let mut from = 0;
+        loop {
+            if let Some((at, c)) = self.rest()[from..].char_indices().find(|(_, c)| !c.is_whitespace()) {
+                return Ok(Some((from + at, c)));
+            }
+            from = self.rest().len();
+            if !self.read_more()? {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Consumes white space, and returns the character behind it.
+    pub(super) fn skip_space(&mut self) -> anyhow::Result<Option<char>> {
+        let next = self.peek_visible()?;
+        self.consume(next.map_or(self.rest().len(), |(at, _)| at));
+        Ok(next.map(|(_, c)| c))
+    }
+
+    /// The line from `start` in [`Self::rest`] on, without its end; `None` if it has more than `len_max` bytes.
+    pub(super) fn line_from(&mut self, start: usize, len_max: usize) -> anyhow::Result<Option<&str>> {
+        let mut end = start;
+        loop {
+            let found = self.rest()[end..].find('\n');
+            end = found.map_or(self.rest().len(), |at| end + at);
+            if end - start > len_max {
+                return Ok(None);
+            }
+            if found.is_some() || !self.read_more()? {
+                return Ok(Some(&self.rest()[start..end]));
+            }
+        }
+    }
+
+    /// The bytes that are not consumed, for a reader that counts lines by itself.
+    pub(super) fn into_bytes(self) -> impl Read + 'a {
+        TextBytes { at: self.consumed, text: self }
+    }
+}
+
+struct TextBytes<'a> {
+    text: Text<'a>,
+    /// Bytes of the decoded text that were read, which may end within a character.
+    at: usize,
+}
+
+impl Read for TextBytes<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.at == self.text.decoded.len() {
+            self.text.consumed = std::mem::take(&mut self.at);
+            if !self.text.read_more().map_err(io::Error::other)? {
+                self.at = self.text.decoded.len();
+                return Ok(0);
+            }
+        }
+        let len = (&self.text.decoded.as_bytes()[self.at..]).read(buffer)?;
+        self.at += len;
+        Ok(len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_of_any_length_decode_as_the_whole_file_does() {
+        let text = "\u{feff}id;Frage\r\na;\"größer 🦆\"\r\n\u{feff}BZh\u{feff}x\rPAR1\n\nü🦆🦆 end\r\n";
+        let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
+        let latin = [text.replace("x\r", "x").as_bytes(), b"gr\xfc\xdfe\n"].concat();
+        for bytes in [text.into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), latin] {
+            let whole = text_file::read(bytes.clone()).map_err(|e| e.to_string());
+            for block_len in 8..=bytes.len() {
+                let mut read = String::new();
+                let result = Text::in_blocks(&bytes[..], block_len).into_bytes().read_to_string(&mut read);
+                assert_eq!(result.map(|_| read).map_err(|e| e.to_string()), whole, "blocks of {block_len}");
+            }
+        }
+    }
+}
