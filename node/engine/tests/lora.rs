@@ -231,7 +231,7 @@ fn published_adapters_make_the_published_weights_and_carry_on_without_or_with_th
         let mut first = start(1);
         (0..3).for_each(|_| _ = first.step(&samples).unwrap());
         let (published, adapters) = (published_file(&first), first.published_adapters().unwrap().unwrap());
-        assert!(lora::merge(&base.to_safetensors().unwrap(), &adapters).unwrap() == published);
+        assert!(merge(&base.to_safetensors().unwrap(), &adapters).unwrap() == published);
 
         let mut next = start(2);
         next.load_optimizer_state(&first.optimizer_state().unwrap()).unwrap();
@@ -259,14 +259,14 @@ fn adapters_on_other_weights_or_of_another_job_are_refused_by_name() {
     let mut wider = cfg.clone();
     wider.intermediate_size *= 2;
     let wider = Weights::random(&wider, &Device::Cpu, 0).unwrap().to_safetensors().unwrap();
-    let err = lora::merge(&wider, &adapters).unwrap_err().to_string();
+    let err = merge(&wider, &adapters).unwrap_err().to_string();
     assert!(err.contains("mlp") && err.contains("expected a matrix"), "{err}");
     let mut deeper = cfg;
     deeper.num_hidden_layers -= 1;
     let shallow = Weights::random(&deeper, &Device::Cpu, 0).unwrap().to_safetensors().unwrap();
-    let err = lora::merge(&shallow, &adapters).unwrap_err().to_string();
+    let err = merge(&shallow, &adapters).unwrap_err().to_string();
     assert!(err.contains("layers.1") && err.contains("got none"), "{err}");
-    let none = lora::merge(&base.to_safetensors().unwrap(), &base.to_safetensors().unwrap()).unwrap_err().to_string();
+    let none = merge(&base.to_safetensors().unwrap(), &base.to_safetensors().unwrap()).unwrap_err().to_string();
     assert!(none.contains("a description of adapters, got none"), "{none}");
     let (_, _, _, mut other) = trainer(Some(all(2)), 1, 1);
     let err = other.load_adapters(&adapters).unwrap_err().to_string();
@@ -362,4 +362,12 @@ fn the_exported_adapter_on_its_base_makes_the_published_weights() {
     let (_, _, _, full) = trainer(None, 1, 1);
     assert_eq!(lora::peft_adapter(&full.optimizer_state().unwrap(), "base").unwrap(), None);
     assert!(lora::peft_adapter(b"nonsense", "base").is_err());
+}
+
+/// The one file that `adapters` make on the one file `base`, as nodes of release 951351b merge it.
+fn merge(base: &[u8], adapters: &[u8]) -> Result<Vec<u8>, TrainError> {
+    use starling_engine::tensor_files::{SINGLE_FILE, named_files};
+    let (base, mut merged) = (named_files([(SINGLE_FILE.into(), base.to_vec())]), BTreeMap::new());
+    lora::merge_files(&base, adapters, lora::MergePrecision::Described, &mut merged)?;
+    Ok(merged.remove(SINGLE_FILE).unwrap_or_default())
 }

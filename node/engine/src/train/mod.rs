@@ -40,7 +40,6 @@ use loss::{Loss, LossSums};
 use optim::{AdamW, Slot};
 pub use options::TrainerConfig;
 use options::check_options;
-pub use published_adapters::merge;
 use resident::Resident;
 use utilization::Peak;
 

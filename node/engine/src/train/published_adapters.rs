@@ -1,8 +1,8 @@
-//! Adapters as a step publishes them, and the weights that they make on those from before their job.
+//! Adapters as a step publishes them.
 
 use std::collections::{BTreeMap, HashMap};
 
-use candle_core::{DType, Device, Tensor};
+use candle_core::{Device, Tensor};
 use safetensors::tensor::{Dtype, SafeTensors, TensorView};
 use serde_json::json;
 use starling_protocol::job::WeightDtype;
@@ -13,9 +13,8 @@ use super::dtype::masters;
 use super::lora::{Adapters, LoraLayout};
 use crate::config::LlamaConfig;
 use crate::error::TrainError;
-use crate::kernels::low_rank::add_low_rank;
 use crate::tensors::{to_host, with_f32};
-use crate::weights::{Weights, bf16_bits, to_f32};
+use crate::weights::{bf16_bits, to_f32};
 
 /// Metadata entry with the adapters' description and the format of the merged weights, in JSON.
 const ADAPTERS: &str = "adapters";
@@ -44,14 +43,14 @@ pub(super) fn description(bytes: &[u8]) -> Result<Option<Description>, TrainErro
 }
 
 /// Published adapters, read and checked by themselves.
-struct Published {
-    description: Description,
+pub(super) struct Published {
+    pub(super) description: Description,
     /// Factors by name, on the CPU.
     factors: BTreeMap<String, Tensor>,
 }
 
 impl Published {
-    fn read(bytes: &[u8]) -> Result<Self, TrainError> {
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, TrainError> {
         let found = description(bytes)?;
         let description = found.ok_or_else(|| refused(ADAPTERS, "a description of adapters", "none"))?;
         let factors = SafeTensors::deserialize(bytes)?.tensors().into_iter().map(|(name, view)| {
@@ -64,8 +63,18 @@ impl Published {
         Ok(Self { description, factors: factors.collect::<Result<_, TrainError>>()? })
     }
 
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.factors.contains_key(name)
+    }
+
+    /// Refuses factors that were not taken.
+    pub(super) fn finish(self) -> Result<(), TrainError> {
+        let left = self.factors.into_keys().next();
+        left.map_or(Ok(()), |name| Err(refused(&name, "a matrix of the weights that it belongs to", "none")))
+    }
+
     /// Takes the factor `name`, which must have this shape.
-    fn take(&mut self, name: &str, shape: [usize; 2]) -> Result<Tensor, TrainError> {
+    pub(super) fn take(&mut self, name: &str, shape: [usize; 2]) -> Result<Tensor, TrainError> {
         let found = self.factors.remove(name);
         let got = found.as_ref().map_or_else(|| "none".to_owned(), |t| format!("{:?}", t.dims()));
         found.filter(|t| t.dims() == shape).ok_or_else(|| refused(name, format!("a matrix {shape:?}"), got))
@@ -79,15 +88,12 @@ impl Adapters {
         let layout = LoraLayout::new(cfg, &published.description.lora);
         let values = layout.tensors().into_iter().map(|(name, shape)| published.take(&name, shape));
         let values = values.collect::<Result<_, _>>()?;
-        match published.factors.into_keys().next() {
-            Some(name) => Err(refused(&name, "a matrix of the weights that it belongs to", "none")),
-            None => Ok(Self { layout, values }),
-        }
+        published.finish().map(|()| Self { layout, values })
     }
 }
 
 impl Trainer {
-    /// The adapters as they are published, for [`Weights::with_adapters`]; `None` without adapters. Equal adapters give equal bytes.
+    /// The adapters as they are published, for [`crate::Weights::with_adapters`]; `None` without adapters. Equal adapters give equal bytes.
     ///
     /// # Errors
     /// `Tensor` if the values cannot be read from the device.
@@ -134,37 +140,4 @@ impl Trainer {
         self.slots.iter_mut().zip(values).for_each(|(slot, value)| slot.value = value);
         Ok(())
     }
-}
-
-/// The weights that published adapters make on `base`, both as safetensors: the bytes that their trainer published.
-///
-/// # Errors
-/// `Adapters` if they do not fit the weights, `Safetensors` for broken bytes.
-pub fn merge(base: &[u8], adapters: &[u8]) -> Result<Vec<u8>, TrainError> {
-    let mut published = Published::read(adapters)?;
-    let lora = &published.description.lora;
-    let (rank, scale) = (lora.rank as usize, super::lora::scale(lora));
-    let mut tensors = Vec::new();
-    for (name, view) in SafeTensors::deserialize(base)?.tensors() {
-        let mut tensor = to_f32(&name, &view, &Device::Cpu)?;
-        let factor = |f: &str| super::lora::factor_name(name.trim_end_matches(".weight"), f);
-        if let (true, &[outputs, inputs]) = (published.factors.contains_key(&factor("A")), tensor.dims()) {
-            let a = published.take(&factor("A"), [rank, inputs])?;
-            let b = published.take(&factor("B"), [outputs, rank])?;
-            let mut data = with_f32(&tensor, "weights", |w| Ok(w.to_vec()))?;
-            with_f32(&a, "adapter", |a| {
-                with_f32(&b, "adapter", |b| {
-                    add_low_rank(&mut data, a, b, rank, scale);
-                    Ok(())
-                })
-            })?;
-            tensor = Tensor::from_vec(data, (outputs, inputs), &Device::Cpu)?;
-        }
-        tensors.push((name, tensor));
-    }
-    if let Some(name) = published.factors.into_keys().next() {
-        return Err(refused(&name, "a matrix of the weights that it belongs to", "none"));
-    }
-    let dtype = if published.description.merged == WeightDtype::Bf16 { DType::BF16 } else { DType::F32 };
-    Ok(Weights::from_ordered(tensors).serialize(dtype)?)
 }

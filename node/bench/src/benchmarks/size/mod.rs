@@ -278,10 +278,11 @@ impl<'a> Bench<'a> {
 }
 
 async fn first_token(server: &mut Server) -> anyhow::Result<()> {
+    let agent = Agent::new()?;
     server.serves(0).await?;
     let call = json!({ "model": MODEL, "prompt": training::prompt(0, PROMPT_TOKENS), "max_tokens": 1 }).to_string();
     let complete = async |server: &Server, _: &AdminClient| {
-        Agent::new()?.post(&format!("{}/v1/completions", server.base()?), None, call.clone()).await.map(Some)
+        agent.post(&format!("{}/v1/completions", server.base()?), None, call.clone()).await.map(Some)
     };
     server.until("the first token", complete).await.map(drop)
 }

@@ -123,8 +123,9 @@ pub(super) fn write_gguf(config: &LlamaConfig, path: &Path) -> anyhow::Result<()
     let texts = |all: Vec<String>| {
         [STRING.to_le_bytes().to_vec(), long(all.len()), all.iter().flat_map(|one| text(one)).collect()].concat()
     };
-    // llama.cpp looks for the token of a line feed.
-    let tokens = std::iter::once("Ċ".to_owned()).chain((1..config.vocab_size).map(|id| format!("t{id}")));
+    // llama.cpp looks for the token of a line feed, and wants a merge.
+    let tokens =
+        ["Ċ", "t", "1", "t1"].map(str::to_owned).into_iter().chain((4..config.vocab_size).map(|id| format!("t{id}")));
     #[expect(clippy::cast_possible_truncation, reason = "a GGUF keeps these in f32")]
     let float = |value: f64| (value as f32).to_le_bytes().to_vec();
     let mut keys = vec![
@@ -134,7 +135,7 @@ pub(super) fn write_gguf(config: &LlamaConfig, path: &Path) -> anyhow::Result<()
         ("tokenizer.ggml.model", STRING, text("gpt2")),
         ("tokenizer.ggml.pre", STRING, text("qwen2")),
         ("tokenizer.ggml.tokens", ARRAY, texts(tokens.collect())),
-        ("tokenizer.ggml.merges", ARRAY, texts(vec!["t1 t2".into()])),
+        ("tokenizer.ggml.merges", ARRAY, texts(vec!["t 1".into()])),
     ];
     for (key, size) in [
         ("qwen3.block_count", config.num_hidden_layers),

@@ -84,12 +84,10 @@ impl Server {
                 None => None,
             };
             if let Some(status) = self.child.try_wait()? {
-                let log = std::fs::read_to_string(&self.log)?;
-                let last = &log.lines().collect::<Vec<_>>()[log.lines().count().saturating_sub(10)..];
-                bail!("the server ended ({status}) before {what}:\n{}", last.join("\n"));
+                bail!("the server ended ({status}) before {what}; {}", self.end_of_log());
             }
             if let Some(answer) = answer {
-                return answer.with_context(|| format!("while waiting for {what}"));
+                return answer.with_context(|| format!("while waiting for {what}; {}", self.end_of_log()));
             }
             ensure!(begin.elapsed() < WAIT_LIMIT, "expected {what} within {WAIT_LIMIT:?}");
             if let Some(client) = client.as_ref().filter(|_| told.elapsed() > TELL_EVERY) {
@@ -99,6 +97,13 @@ impl Server {
             // Long waits are polled less often, which leaves the cores to the node and errs by a hundredth at most.
             tokio::time::sleep(POLL.max(begin.elapsed() / 100).min(10 * POLL)).await;
         }
+    }
+
+    /// The log is deleted with all else, so errors quote it.
+    fn end_of_log(&self) -> String {
+        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<_> = log.lines().collect();
+        format!("its log ends with:\n{}\n", lines[lines.len().saturating_sub(10)..].join("\n"))
     }
 
     /// Waits until the node answers with the weights after `steps` steps.
