@@ -88,7 +88,8 @@ impl NewModel {
         if let Ok(config) = import.config() {
             let config = config.to_json();
             let size = ModelSize { config: config.as_bytes(), weights_len_bytes: len_bytes };
-            core.hosting().check_fit(model, size).map_err(|e| ImportError::refused(path, e))?;
+            let fits = core.hosting().check_fit(model, size).context("this server cannot serve the model");
+            fits.map_err(|e| ImportError::refused(path, e))?;
         }
         core.blobs().check_room(len_bytes).await.map_err(|e| ImportError::refused(path, e))?;
         let (mut weights, small_files) = (core.blobs().writer(), import.small_files(form));

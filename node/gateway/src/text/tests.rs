@@ -222,6 +222,20 @@ fn files_that_make_no_format_are_named() {
 }
 
 #[test]
+fn a_wrapper_has_its_vocabulary_and_its_end_under_text_config() {
+    let format = |vocab_size: u32| {
+        let inner = json!({ "max_position_embeddings": 8, "eos_token_id": 257, "vocab_size": vocab_size });
+        ChatFormat::new(&ModelFiles {
+            tokenizer: byte_model::tokenizer_json().as_bytes(),
+            config: json!({ "text_config": inner }).to_string().as_bytes(),
+            ..ModelFiles::default()
+        })
+    };
+    assert_eq!(format(264).unwrap().stop_ids(), [257]);
+    assert!(format(200).unwrap_err().to_string().contains("expected ids below 200"));
+}
+
+#[test]
 fn a_model_without_a_template_reads_texts_and_no_conversations() {
     let format = ChatFormat::new(&ModelFiles {
         tokenizer: byte_model::tokenizer_json().as_bytes(),
