@@ -10,6 +10,7 @@ mod consensus;
 mod holders;
 mod late_holders;
 mod leadership;
+mod long_rollouts;
 mod long_tasks;
 mod maintenance;
 mod membership;

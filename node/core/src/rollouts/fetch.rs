@@ -1,17 +1,27 @@
 //! Rollouts from this store and from other holders.
 
-use super::Rollouts;
+use super::link::SHORT_LEN_BYTES;
 use super::serve::set_aside;
+use super::{Rollouts, reply};
+use crate::TransferError;
 use crate::runtime::blocking;
+use crate::transport::CallError;
 use futures::stream::{FuturesUnordered, StreamExt};
-use starling_protocol::rollout::{VerifiedRollout, read_rollout, verify_rollout};
+use serde_bytes::ByteBuf;
+use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, VerifiedRollout, read_rollout, verify_rollout};
 use starling_protocol::wire::{RolloutAnnouncement, RolloutCall, RolloutReply};
 use starling_protocol::{Hash, JobId, ModelName, NodeId, RolloutId};
 use starling_storage::{Durability, Store, StoreError, rollouts};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Ids in one answer: 4096 × 32 bytes.
 const LIST_MAX: u32 = 4096;
+/// Expected length of a reply with rollouts before one has come.
+pub(super) const FIRST_REPLY_LEN_BYTES: usize = 2 * SHORT_LEN_BYTES;
+/// Attempts of a fetch, each at the next holder, and while replies take too long: they may be longer than expected.
+const ATTEMPTS: usize = 2;
+const ATTEMPTS_WHILE_SLOW: usize = 4;
 
 impl Rollouts {
     /// Verified rollouts among `wanted`, from the local store or from the holders named. Rollouts that no holder gives
@@ -37,7 +47,7 @@ impl Rollouts {
         .await;
         let (local, corrupt) = local.unwrap_or_default();
         let mut found: BTreeMap<RolloutId, Vec<u8>> = local.into_iter().collect();
-        for attempt in 0..2 {
+        for attempt in 0..ATTEMPTS_WHILE_SLOW {
             let mut by_holder: BTreeMap<NodeId, Vec<RolloutId>> = BTreeMap::new();
             // A holder without a connection may be gone: it is asked when the others do not have the rollout.
             for w in wanted.iter().filter(|w| !found.contains_key(&w.id)) {
@@ -49,10 +59,14 @@ impl Rollouts {
             }
             let fetches = by_holder.into_iter().map(|(holder, ids)| async move {
                 let mut came = BTreeMap::new();
-                self.fetch_from(holder, &ids, &mut came).await;
-                came
+                let fetched = self.fetch_from(holder, &ids, &mut came).await;
+                (came, fetched.is_err_and(|e| self.is_slow(holder, &e)))
             });
-            found.extend(futures::future::join_all(fetches).await.into_iter().flatten());
+            let (came, slow): (Vec<_>, Vec<bool>) = futures::future::join_all(fetches).await.into_iter().unzip();
+            found.extend(came.into_iter().flatten());
+            if attempt + 1 >= ATTEMPTS && !slow.contains(&true) {
+                break;
+            }
         }
         let (verifier, store, invited) = (self.verifier.clone(), self.store.clone(), self.invited.clone());
         blocking(move || {
@@ -82,22 +96,40 @@ impl Rollouts {
         .unwrap_or_default()
     }
 
-    async fn fetch_from(&self, holder: NodeId, ids: &[RolloutId], found: &mut BTreeMap<RolloutId, Vec<u8>>) {
+    /// Whether a call failed only because a live holder took too long.
+    fn is_slow(&self, holder: NodeId, error: &TransferError) -> bool {
+        matches!(error, TransferError::Call(CallError::Timeout { .. })) && self.membership.is_live(holder)
+    }
+
+    /// One call for rollouts, whose time limit follows the length of the replies before it.
+    async fn get(&self, holder: NodeId, ids: Vec<RolloutId>) -> Result<Vec<ByteBuf>, TransferError> {
+        let expected = self.reply_len_bytes.load(Relaxed);
+        let body = self.downlink.call(holder, &RolloutCall::Get(ids), expected).await.inspect_err(|e| {
+            if self.is_slow(holder, e) {
+                self.reply_len_bytes.fetch_max((4 * expected.max(SHORT_LEN_BYTES)).min(ROLLOUT_LEN_BYTES_MAX), Relaxed);
+            }
+        })?;
+        self.reply_len_bytes.store(body.len().max(self.reply_len_bytes.load(Relaxed) / 2), Relaxed);
+        match reply(&body)? {
+            RolloutReply::Bodies(bodies) => Ok(bodies),
+            RolloutReply::Refused(peer_text) => Err(TransferError::Refused { peer_text }),
+            _ => Err(TransferError::UnexpectedReply),
+        }
+    }
+
+    /// Adds those of `ids` that `holder` gives to `found`. A failure is logged.
+    async fn fetch_from(
+        &self,
+        holder: NodeId,
+        ids: &[RolloutId],
+        found: &mut BTreeMap<RolloutId, Vec<u8>>,
+    ) -> Result<(), TransferError> {
         let mut left: BTreeSet<RolloutId> = ids.iter().copied().collect();
-        // A reply is cut at the call limit: the rest is asked for again while replies bring something.
+        // A long reply is cut: the rest is asked for again while replies bring something.
         while !left.is_empty() {
-            let call = RolloutCall::Get(left.iter().copied().take(512).collect());
-            let bodies = match self.ask(holder, &call).await {
-                Ok(RolloutReply::Bodies(bodies)) => bodies,
-                Ok(other) => {
-                    tracing::warn!(holder = %holder.short(), ?other, "unexpected answer to a fetch");
-                    return;
-                }
-                Err(e) => {
-                    tracing::warn!(holder = %holder.short(), error = %e, "cannot fetch rollouts");
-                    return;
-                }
-            };
+            let bodies = self.get(holder, left.iter().copied().take(512).collect()).await.inspect_err(|e| {
+                tracing::warn!(holder = %holder.short(), error = %e, "cannot fetch rollouts");
+            })?;
             let before = left.len();
             for body in bodies {
                 let id = Hash::of(&body);
@@ -106,9 +138,10 @@ impl Rollouts {
                 }
             }
             if left.len() == before {
-                return;
+                break;
             }
         }
+        Ok(())
     }
 
     /// Fetches a rollout that was corrupt here from any invited holder; returns whether one gave it.
@@ -116,8 +149,9 @@ impl Rollouts {
         let local = self.transport.local();
         for holder in self.invited.holders().into_iter().filter(|n| *n != local) {
             let mut found = BTreeMap::new();
-            self.fetch_from(holder, &[id], &mut found).await;
-            if let Some(bytes) = found.remove(&id) {
+            if self.fetch_from(holder, &[id], &mut found).await.is_ok()
+                && let Some(bytes) = found.remove(&id)
+            {
                 let store = self.store.clone();
                 return blocking(move || put_back(&*store, id, &bytes)).await.is_ok();
             }

@@ -8,6 +8,7 @@
 mod ack_record;
 mod announce;
 mod fetch;
+mod link;
 mod put;
 mod serve;
 mod strangers;
@@ -20,6 +21,7 @@ use crate::transport::SharedTransport;
 use crate::{FailedTransfers, TransferError};
 use ack_record::{ACK_RECORD_QUEUE, AckRecord, write_ack_records};
 use announce::{ANNOUNCE_QUEUE, announce_batches};
+use link::{CALL_LIMIT, Link};
 use parking_lot::Mutex;
 use put::{HOLDER_QUEUE, Put, put_batches};
 use starling_protocol::codec::{decode, encode};
@@ -33,12 +35,9 @@ use starling_protocol::{JobId, ModelName, NodeId, RolloutId};
 use starling_storage::{Acknowledged, SharedStore};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicUsize;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
-
-/// Limit of one [`RolloutCall`]: a 4 MiB batch at 8 Mbit/s.
-const CALL_LIMIT: Duration = Duration::from_secs(5);
 
 /// A rollout is not acknowledged. Some holders may have it already; replicating it again is harmless.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -79,6 +78,10 @@ pub struct Rollouts {
     strangers: tokio::sync::Mutex<()>,
     /// Queues to holders, each for as long as a rollout waits in it.
     holders: Mutex<BTreeMap<NodeId, mpsc::WeakSender<Put>>>,
+    uplink: Arc<Link>,
+    downlink: Link,
+    /// Expected length of the next reply with rollouts, by the last ones.
+    reply_len_bytes: AtomicUsize,
     /// Announcements to each model's leader.
     leaders: Mutex<BTreeMap<ModelName, mpsc::Sender<RolloutAnnouncement>>>,
     ack_records: mpsc::Sender<AckRecord>,
@@ -106,6 +109,9 @@ impl Rollouts {
         spawn(write_ack_records(store.clone(), queue, shutdown.clone()));
         Arc::new(Self {
             store,
+            uplink: Arc::new(Link::new(transport.clone(), membership.clone())),
+            downlink: Link::new(transport.clone(), membership.clone()),
+            reply_len_bytes: AtomicUsize::new(fetch::FIRST_REPLY_LEN_BYTES),
             transport,
             membership,
             invited,
@@ -234,7 +240,7 @@ impl Rollouts {
         holders.retain(|_, queue| queue.strong_count() > 0);
         let (queue, waiting) = mpsc::channel(HOLDER_QUEUE);
         holders.insert(holder, queue.downgrade());
-        spawn(put_batches(self.transport.clone(), holder, waiting, self.shutdown.clone()));
+        spawn(put_batches(self.uplink.clone(), holder, waiting, self.shutdown.clone()));
         queue
     }
 
@@ -254,7 +260,7 @@ impl Rollouts {
     }
 
     async fn ask(&self, holder: NodeId, call: &RolloutCall) -> Result<RolloutReply, TransferError> {
-        ask(&self.transport, holder, call).await
+        reply(&self.transport.call(holder, Service::Rollouts, encode(call).into(), CALL_LIMIT).await?)
     }
 
     /// The rollouts of `ids` that `holder` has, and those that it knows to be consumed.
@@ -274,7 +280,6 @@ impl Rollouts {
     }
 }
 
-async fn ask(transport: &SharedTransport, holder: NodeId, call: &RolloutCall) -> Result<RolloutReply, TransferError> {
-    let body = transport.call(holder, Service::Rollouts, encode(call).into(), CALL_LIMIT).await?;
-    Ok(decode("rollout reply", &body, CALL_LEN_BYTES_MAX)?)
+fn reply(body: &[u8]) -> Result<RolloutReply, TransferError> {
+    Ok(decode("rollout reply", body, CALL_LEN_BYTES_MAX)?)
 }

@@ -1,11 +1,13 @@
 //! Envelopes that wait to be stored on another holder: one queue a holder, sent in batches.
 
-use super::ask;
+use super::link::{Link, SHORT_LEN_BYTES};
+use super::reply;
 use crate::TransferError;
 use crate::runtime::spawn;
-use crate::transport::SharedTransport;
+use crate::transport::CallError;
+use parking_lot::Mutex;
 use serde_bytes::ByteBuf;
-use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, SealedRollout};
+use starling_protocol::rollout::SealedRollout;
 use starling_protocol::wire::{RolloutCall, RolloutReply};
 use starling_protocol::{NodeId, RolloutId};
 use std::collections::BTreeSet;
@@ -28,15 +30,22 @@ pub(super) struct Put {
 
 /// Sends the waiting envelopes of one holder in batches, so that many episodes share one fsync.
 pub(super) async fn put_batches(
-    transport: SharedTransport,
+    uplink: Arc<Link>,
     holder: NodeId,
     mut queue: mpsc::Receiver<Put>,
     shutdown: CancellationToken,
 ) {
     let in_flight = Arc::new(tokio::sync::Semaphore::new(PUTS_IN_FLIGHT));
     let mut carried: Option<Put> = None;
+    let unreachable: Arc<Mutex<Option<TransferError>>> = Arc::default();
     loop {
         let Ok(permit) = in_flight.clone().acquire_owned().await else { return };
+        // A backlog of long envelopes is many batches, and each would wait for the dead holder in turn.
+        if let Some(why) = unreachable.lock().take() {
+            for p in carried.take().into_iter().chain(std::iter::from_fn(|| queue.try_recv().ok())) {
+                let _ = p.answer.send(Err(why.clone()));
+            }
+        }
         let first = match carried.take() {
             Some(p) => p,
             None => tokio::select! {
@@ -47,22 +56,23 @@ pub(super) async fn put_batches(
         };
         let length = |p: &Put| p.sealed.iter().map(|s| s.bytes.len()).sum::<usize>();
         let mut len = length(&first);
-        let mut batch = vec![first];
+        let (mut batch, len_max) = (vec![first], uplink.batch_len_bytes(holder));
         while batch.len() < BATCH_MAX
             && let Ok(p) = queue.try_recv()
         {
             len += length(&p);
-            if len > ROLLOUT_LEN_BYTES_MAX {
+            if len > len_max {
                 carried = Some(p);
                 break;
             }
             batch.push(p);
         }
-        let transport = transport.clone();
+        let (uplink, unreachable) = (uplink.clone(), unreachable.clone());
         spawn(async move {
             let _permit = permit;
             let bodies = batch.iter().flat_map(|p| &p.sealed).map(|s| ByteBuf::from(s.bytes.clone())).collect();
-            match ask(&transport, holder, &RolloutCall::Put(bodies)).await {
+            let len: usize = batch.iter().map(length).sum();
+            match uplink.call(holder, &RolloutCall::Put(bodies), len).await.and_then(|body| reply(&body)) {
                 Ok(RolloutReply::Stored(ids)) => {
                     let stored: BTreeSet<RolloutId> = ids.into_iter().collect();
                     for p in batch {
@@ -78,6 +88,14 @@ pub(super) async fn put_batches(
                         Ok(_) => TransferError::UnexpectedReply,
                         Err(error) => error,
                     };
+                    let is_silent = matches!(
+                        why,
+                        TransferError::Silent
+                            | TransferError::Call(CallError::Timeout { .. } | CallError::NotConnected { .. })
+                    );
+                    if is_silent && len > SHORT_LEN_BYTES {
+                        *unreachable.lock() = Some(why.clone());
+                    }
                     for p in batch {
                         let _ = p.answer.send(Err(why.clone()));
                     }

@@ -8,13 +8,16 @@ use serde_bytes::ByteBuf;
 use starling_protocol::codec::encode;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::Intake;
-use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, open_rollouts};
+use starling_protocol::rollout::open_rollouts;
 use starling_protocol::signed::Verifier;
 use starling_protocol::wire::{HAVE_MAX, RolloutCall, RolloutReply};
 use starling_protocol::{NodeId, RolloutId};
 use starling_storage::quarantine::quarantine_rollout;
 use starling_storage::{Durability, SharedStore, Store, StoreError, consumed, given_up, rollouts};
 use std::sync::Arc;
+
+/// Longest reply with several rollouts, as long as a chunk of weights: the caller cannot know how long it will be.
+const REPLY_LEN_BYTES: usize = 1 << 20;
 
 impl Rollouts {
     /// Answers a peer.
@@ -99,7 +102,7 @@ fn answer(
                 match rollouts::get_rollout(&**store, id) {
                     Ok(Some(b)) => {
                         len += b.len() + 8;
-                        if len > ROLLOUT_LEN_BYTES_MAX && !bodies.is_empty() {
+                        if len > REPLY_LEN_BYTES && !bodies.is_empty() {
                             break;
                         }
                         bodies.push(ByteBuf::from(b));
