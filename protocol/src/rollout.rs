@@ -2,6 +2,11 @@
 //!
 //! `Rollout` ─seal▶ `SealedRollout` (bytes, id) ─verify▶ [`VerifiedRollout`]. Only the last one is trained on.
 
+mod timelines;
+mod tree;
+
+pub use timelines::Timelines;
+
 use crate::assignment::{Assignment, Lease, Purpose};
 use crate::codec::{DecodeError, bare, decode, encode};
 use crate::collection::{CALLERS_SET, no_task};
@@ -17,13 +22,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use tree::Tree;
 
 /// First bytes of every envelope.
 pub const ENVELOPE_MAGIC: [u8; 4] = *b"STRL";
 /// Format of the envelope and its body. 2: a turn may have tokens that no receipt covers. 3: it names the deployed
 /// agent, turns name theirs, rewards may be of turns or agents, and it has the end of what the agent wrote. 4: the body
-/// can grow.
-pub const ENVELOPE_VERSION: u16 = 4;
+/// can grow. 5: the timelines follow the rest as a tree of tokens.
+pub const ENVELOPE_VERSION: u16 = 5;
+/// The [revision of the messages](crate::wire::WIRE_REVISION) from which on nodes read trees.
+pub const TREE_REVISION: u32 = 1;
+/// Format that has each timeline whole. Nodes of every revision read it.
+const ENVELOPE_VERSION_WHOLE: u16 = 4;
 /// Format whose body is plain postcard, see [`bare`].
 const ENVELOPE_VERSION_BARE: u16 = 3;
 /// Longest envelope: 4 timelines × 128 Ki tokens × 8 bytes = 4 MiB.
@@ -32,6 +42,17 @@ pub const ROLLOUT_LEN_BYTES_MAX: usize = 4 << 20;
 pub const OUTPUT_LEN_BYTES_MAX: usize = 16 << 10;
 /// Most timelines in an episode.
 pub const TIMELINES_MAX: usize = 256;
+/// Most model calls in an episode. Their part of an envelope: 4096 × about 240 bytes < 1 MiB.
+pub const TURNS_MAX: usize = 4096;
+/// Most tokens of a tree's timelines together, a shared one counted in each: 34 MiB when all are expanded, at 17 bytes a
+/// token. That holds 128 turns to 32,000 tokens of which each begins a timeline.
+pub const TIMELINE_TOKENS_MAX: usize = 2 << 20;
+/// Most tokens of all prompts and completions together in a rollout that is a tree. Verifying the receipts hashes each
+/// of them: some 200 MiB, about a second.
+pub const CALL_TOKENS_MAX: usize = 64 << 20;
+/// Fewest shared tokens, of some 8 bytes each, for which a rollout is sealed as a tree. All others keep the format that
+/// an older node reads too, should one join later.
+const SHARED_TOKENS_MIN: usize = 16 << 10;
 
 /// Cause of a turn's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -59,6 +80,19 @@ pub struct Timeline {
     pub behaviour_logprobs: Vec<f32>,
     /// Same length; the version that sampled the token, 0 where the mask is false.
     pub policy_versions: Vec<PolicyVersion>,
+}
+
+impl Timeline {
+    /// A timeline in which no token was sampled.
+    pub(crate) fn of_context(tokens: Vec<u32>) -> Self {
+        let len = tokens.len();
+        Self {
+            tokens,
+            loss_mask: vec![false; len],
+            behaviour_logprobs: vec![0.0; len],
+            policy_versions: vec![PolicyVersion(0); len],
+        }
+    }
 }
 
 /// How a server drew the tokens that it signs for.
@@ -266,7 +300,8 @@ pub struct Rollout {
     /// The deployed agent that ran it; `None` for a client's own agent.
     pub bundle: Option<BundleId>,
     /// Token sequences; none if the agent made no call.
-    pub timelines: Vec<Timeline>,
+    #[schemars(with = "Vec<Timeline>")]
+    pub timelines: Timelines,
     /// Calls in the order in which they ended.
     pub turns: Vec<Turn>,
     /// The agent's reward; finite.
@@ -299,8 +334,18 @@ pub enum RolloutError {
     Format {
         /// First bytes of the envelope.
         magic: [u8; 4],
-        /// Version of the envelope; this release reads [`ENVELOPE_VERSION`] and the one before.
+        /// Version of the envelope; this release reads [`ENVELOPE_VERSION`] and the two before.
         version: u16,
+    },
+    /// The tree of tokens is malformed or too large. Its signature was not looked at, so it proves nothing of a gateway.
+    #[error("rollout: field `{field}`: expected {expected}, got {got}")]
+    Tree {
+        /// Path of the field.
+        field: String,
+        /// The range that is allowed.
+        expected: &'static str,
+        /// The tree's value.
+        got: usize,
     },
     /// The hash is not the one asked for.
     #[error("rollout {expected}: the bytes have hash {got}")]
@@ -385,6 +430,38 @@ struct Envelope {
     signature: Signature,
 }
 
+impl Envelope {
+    /// No signature covers the version, so each layout of the body has a domain: else a body could pass for another.
+    fn domain(version: u16) -> Domain {
+        if version == ENVELOPE_VERSION { Domain::TreeRollout } else { Domain::Rollout }
+    }
+
+    fn signed(version: u16, body: Vec<u8>, signer: &dyn Signer) -> Vec<u8> {
+        let signature = Signature::new(signer, Self::domain(version), &body);
+        bare::encode(&Self { magic: ENVELOPE_MAGIC, version, body, signature })
+    }
+}
+
+/// The body of an envelope of [`ENVELOPE_VERSION`].
+#[derive(Serialize, Deserialize)]
+struct TreeBody {
+    /// Without timelines.
+    rollout: Rollout,
+    tree: Tree,
+}
+
+impl TreeBody {
+    /// Bounds what the body costs in memory and in time of verification (I11).
+    fn check(&self) -> Result<(), RolloutError> {
+        self.tree.check().map_err(|(field, expected, got)| RolloutError::Tree { field, expected, got })?;
+        let expected = "at most 67,108,864 tokens in all prompts and completions";
+        match self.rollout.turns.iter().map(|turn| turn.receipted().end).sum() {
+            ..=CALL_TOKENS_MAX => Ok(()),
+            got => Err(RolloutError::Tree { field: "turns".into(), expected, got }),
+        }
+    }
+}
+
 /// A rollout's immutable bytes with their hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealedRollout {
@@ -415,9 +492,7 @@ impl VerifiedRollout {
     /// The oldest version that sampled a trained token; `None` when no token trains.
     #[must_use]
     pub fn oldest_version(&self) -> Option<PolicyVersion> {
-        let sampled =
-            |t: &Timeline| t.loss_mask.iter().zip(&t.policy_versions).filter(|(m, _)| **m).map(|(_, v)| *v).min();
-        self.rollout.timelines.iter().filter_map(sampled).min()
+        self.rollout.timelines.trained_versions().min()
     }
 }
 
@@ -436,7 +511,7 @@ impl Rollout {
             gateway,
             agent,
             bundle: assignment.bundle,
-            timelines: Vec::new(),
+            timelines: Timelines::default(),
             turns: Vec::new(),
             reward: Reward::Episode(0.0),
             metrics: BTreeMap::new(),
@@ -485,16 +560,37 @@ impl Rollout {
         }
     }
 
-    /// Seals the record as `signer`, which must be [`Rollout::gateway`].
+    /// [`Rollout::seal_for`] readers of any revision.
     ///
     /// # Errors
-    /// [`RolloutError::Field`] when a field is out of range, so that nothing invalid is ever sealed.
+    /// As [`Rollout::seal_for`].
     pub fn seal(&self, signer: &dyn Signer) -> Result<SealedRollout, RolloutError> {
+        self.seal_for(signer, 0)
+    }
+
+    /// Seals the record as `signer`, which must be [`Rollout::gateway`], for readers that know `revision` of the
+    /// messages. Timelines that share much are sealed as a tree if the readers know [`TREE_REVISION`]. So are those that
+    /// fit into no other envelope, whoever reads them.
+    ///
+    /// # Errors
+    /// [`RolloutError::Field`] or [`RolloutError::Tree`] when a field is out of range, so that nothing invalid is ever
+    /// sealed.
+    pub fn seal_for(&self, signer: &dyn Signer, revision: u32) -> Result<SealedRollout, RolloutError> {
         // Sealing checks what verification checks: a leader would refuse the rollout only when its agent is gone.
         self.check()?;
-        let body = encode(self);
-        let signature = Signature::new(signer, Domain::Rollout, &body);
-        let bytes = bare::encode(&Envelope { magic: ENVELOPE_MAGIC, version: ENVELOPE_VERSION, body, signature });
+        let as_tree = |tree| {
+            let body = TreeBody { rollout: Self { timelines: Timelines::default(), ..self.clone() }, tree };
+            body.check().map(|()| Envelope::signed(ENVELOPE_VERSION, encode(&body), signer))
+        };
+        let may_share = revision >= TREE_REVISION && self.timelines.len() > 1;
+        let tree = may_share.then(|| Tree::of(&self.timelines)).filter(|tree| tree.shared_len() >= SHARED_TOKENS_MIN);
+        let mut bytes = match tree.map(as_tree) {
+            Some(Ok(bytes)) => bytes,
+            Some(Err(_)) | None => Envelope::signed(ENVELOPE_VERSION_WHOLE, encode(self), signer),
+        };
+        if bytes.len() > ROLLOUT_LEN_BYTES_MAX {
+            bytes = as_tree(Tree::of(&self.timelines))?;
+        }
         if bytes.len() > ROLLOUT_LEN_BYTES_MAX {
             return Err(self.field("timelines", "an envelope of at most 4 MiB", bytes.len()));
         }
@@ -527,7 +623,23 @@ impl Rollout {
         if self.timelines.len() > TIMELINES_MAX {
             return Err(self.field("timelines", "at most 256", self.timelines.len()));
         }
-        for (i, t) in self.timelines.iter().enumerate() {
+        if self.turns.len() > TURNS_MAX {
+            return Err(self.field("turns", "at most 4096", self.turns.len()));
+        }
+        let lengths: Vec<usize> = self.timelines.lengths().collect();
+        for (i, turn) in self.turns.iter().enumerate() {
+            let fits = lengths
+                .get(turn.timeline as usize)
+                .is_some_and(|len| u64::from(turn.prompt_len) + u64::from(turn.completion_len) <= *len as u64);
+            if !fits {
+                return Err(self.field(format!("turns[{i}]"), "a span inside its timeline", turn.timeline));
+            }
+            if let Some(r) = turn.receipt.as_ref().filter(|r| r.unreceipted_len > turn.completion_len) {
+                let expected = "at most the turn's completion_len";
+                return Err(self.field(format!("turns[{i}].receipt.unreceipted_len"), expected, r.unreceipted_len));
+            }
+        }
+        for (i, t) in self.timelines.one_by_one().enumerate() {
             let n = t.tokens.len();
             if t.loss_mask.len() != n || t.behaviour_logprobs.len() != n || t.policy_versions.len() != n {
                 let got = format!(
@@ -543,43 +655,32 @@ impl Rollout {
                 let got = t.behaviour_logprobs[j];
                 return Err(self.field(format!("timelines[{i}].behaviour_logprobs[{j}]"), "finite, at most 0", got));
             }
+            self.check_mask(i, &t)?;
         }
-        for (i, turn) in self.turns.iter().enumerate() {
-            let fits = self
-                .timelines
-                .get(turn.timeline as usize)
-                .is_some_and(|t| u64::from(turn.prompt_len) + u64::from(turn.completion_len) <= t.tokens.len() as u64);
-            if !fits {
-                return Err(self.field(format!("turns[{i}]"), "a span inside its timeline", turn.timeline));
-            }
-            if let Some(r) = turn.receipt.as_ref().filter(|r| r.unreceipted_len > turn.completion_len) {
-                let expected = "at most the turn's completion_len";
-                return Err(self.field(format!("turns[{i}].receipt.unreceipted_len"), expected, r.unreceipted_len));
-            }
-        }
-        self.check_mask()
+        Ok(())
+    }
+
+    /// The turns whose tokens lie in a timeline, each with its place among all.
+    fn turns_of(&self, timeline: usize) -> impl Iterator<Item = (usize, &Turn)> {
+        self.turns.iter().enumerate().filter(move |(_, turn)| turn.timeline as usize == timeline)
     }
 
     /// Refuses a loss mask that is true on a token without a receipt. Takes one pass over turns and tokens, however the
     /// turns overlap.
-    fn check_mask(&self) -> Result<(), RolloutError> {
+    fn check_mask(&self, i: usize, t: &Timeline) -> Result<(), RolloutError> {
         // Receipted spans that begin, less those that end, before each token.
-        let mut steps: Vec<Vec<i64>> = self.timelines.iter().map(|t| vec![0; t.tokens.len() + 1]).collect();
-        for turn in &self.turns {
-            let span = turn.receipted();
-            let steps = &mut steps[turn.timeline as usize];
+        let mut steps = vec![0i32; t.tokens.len() + 1];
+        for span in self.turns_of(i).map(|(_, turn)| turn.receipted()) {
             steps[span.start] += 1;
             steps[span.end] -= 1;
         }
-        for (i, (t, steps)) in self.timelines.iter().zip(&steps).enumerate() {
-            let mut covered = 0;
-            for (j, (trains, step)) in t.loss_mask.iter().zip(steps).enumerate() {
-                covered += step;
-                // I5: a lost server's tokens are in the timeline, and a gateway could add tokens of its own.
-                if *trains && covered == 0 {
-                    let expected = "false: no receipt covers the token";
-                    return Err(self.field(format!("timelines[{i}].loss_mask[{j}]"), expected, true));
-                }
+        let mut covered = 0;
+        for (j, (trains, step)) in t.loss_mask.iter().zip(steps).enumerate() {
+            covered += step;
+            // I5: a lost server's tokens are in the timeline, and a gateway could add tokens of its own.
+            if *trains && covered == 0 {
+                let expected = "false: no receipt covers the token";
+                return Err(self.field(format!("timelines[{i}].loss_mask[{j}]"), expected, true));
             }
         }
         Ok(())
@@ -587,32 +688,33 @@ impl Rollout {
 
     fn check_receipts(&self, verifier: &dyn Verifier, is_of_former_release: bool) -> Result<(), RolloutError> {
         let mut calls = BTreeSet::new();
-        for (i, turn) in self.turns.iter().enumerate() {
-            let t = &self.timelines[turn.timeline as usize];
-            let Some(r) = &turn.receipt else { continue };
-            let Range { start: from, end: to } = turn.receipted();
-            // A fork's shared tokens are masked out in all timelines but one. The receipt covers the turn in the
-            // timeline that trains on it, which has the logprobs and versions.
-            let sampled = Sampled {
-                model: &self.model,
-                prompt: &t.tokens[..from],
-                tokens: &t.tokens[from..to],
-                logprobs: &t.behaviour_logprobs[from..to],
-                versions: &t.policy_versions[from..to],
-            };
-            let (signature, episode) = (&r.receipt.signature, self.episode);
-            let covers = match is_of_former_release {
-                true => signature.verifies(verifier, Domain::Receipt, &sampled.former_body()),
-                false => r.receipt.covers(verifier, episode, &sampled),
-            };
-            // I5: a gateway could claim tokens, logprobs or versions that no server sampled.
-            if !covers {
-                return Err(RolloutError::BadReceipt { episode, turn: i, signer: signature.signer });
-            }
-            // I5: an answer that went well would count as often as its gateway likes.
-            if !is_of_former_release && !calls.insert(r.receipt.draw.call) {
-                let field = format!("turns[{i}].receipt.draw.call");
-                return Err(self.field(field, "a number that no other turn has", r.receipt.draw.call));
+        for (timeline, t) in self.timelines.one_by_one().enumerate() {
+            for (i, turn) in self.turns_of(timeline) {
+                let Some(r) = &turn.receipt else { continue };
+                let Range { start: from, end: to } = turn.receipted();
+                // A fork's shared tokens are masked out in all timelines but one. The receipt covers the turn in the
+                // timeline that trains on it, which has the logprobs and versions.
+                let sampled = Sampled {
+                    model: &self.model,
+                    prompt: &t.tokens[..from],
+                    tokens: &t.tokens[from..to],
+                    logprobs: &t.behaviour_logprobs[from..to],
+                    versions: &t.policy_versions[from..to],
+                };
+                let (signature, episode) = (&r.receipt.signature, self.episode);
+                let covers = match is_of_former_release {
+                    true => signature.verifies(verifier, Domain::Receipt, &sampled.former_body()),
+                    false => r.receipt.covers(verifier, episode, &sampled),
+                };
+                // I5: a gateway could claim tokens, logprobs or versions that no server sampled.
+                if !covers {
+                    return Err(RolloutError::BadReceipt { episode, turn: i, signer: signature.signer });
+                }
+                // I5: an answer that went well would count as often as its gateway likes.
+                if !is_of_former_release && !calls.insert(r.receipt.draw.call) {
+                    let field = format!("turns[{i}].receipt.draw.call");
+                    return Err(self.field(field, "a number that no other turn has", r.receipt.draw.call));
+                }
             }
         }
         Ok(())
@@ -646,7 +748,8 @@ pub fn verify_rollout(id: RolloutId, bytes: &[u8], verifier: &dyn Verifier) -> R
 /// The signatures are verified together.
 pub fn open_rollouts<B: AsRef<[u8]>>(many: &[B], verifier: &dyn Verifier) -> Vec<Result<Rollout, RolloutError>> {
     let opened: Vec<_> = many.iter().map(|bytes| open_envelope(bytes.as_ref())).collect();
-    let signed: Vec<_> = opened.iter().flatten().map(|(env, _)| env.signature.of(Domain::Rollout, &env.body)).collect();
+    let signed: Vec<_> =
+        opened.iter().flatten().map(|(env, _)| env.signature.of(Envelope::domain(env.version), &env.body)).collect();
     let all_good = verifier.verify_all(&signed);
     let check = |(env, rollout): (Envelope, Rollout)| {
         if !all_good || env.signature.signer != rollout.gateway {
@@ -660,7 +763,12 @@ pub fn open_rollouts<B: AsRef<[u8]>>(many: &[B], verifier: &dyn Verifier) -> Vec
 fn open_envelope(bytes: &[u8]) -> Result<(Envelope, Rollout), RolloutError> {
     let env: Envelope = bare::decode("rollout envelope", bytes, ROLLOUT_LEN_BYTES_MAX)?;
     let rollout: Rollout = match (env.magic, env.version) {
-        (ENVELOPE_MAGIC, ENVELOPE_VERSION) => decode("rollout", &env.body, ROLLOUT_LEN_BYTES_MAX)?,
+        (ENVELOPE_MAGIC, ENVELOPE_VERSION) => {
+            let body: TreeBody = decode("rollout", &env.body, ROLLOUT_LEN_BYTES_MAX)?;
+            body.check()?;
+            Rollout { timelines: Timelines::of_tree(body.tree), ..body.rollout }
+        }
+        (ENVELOPE_MAGIC, ENVELOPE_VERSION_WHOLE) => decode("rollout", &env.body, ROLLOUT_LEN_BYTES_MAX)?,
         (ENVELOPE_MAGIC, ENVELOPE_VERSION_BARE) => bare::decode("rollout", &env.body, ROLLOUT_LEN_BYTES_MAX)?,
         (magic, version) => return Err(RolloutError::Format { magic, version }),
     };
@@ -669,7 +777,9 @@ fn open_envelope(bytes: &[u8]) -> Result<(Envelope, Rollout), RolloutError> {
 
 fn check_signature(env: &Envelope, rollout: &Rollout, verifier: &dyn Verifier) -> Result<(), RolloutError> {
     // I5: any node can send an envelope, and may name another node as its gateway.
-    if env.signature.signer != rollout.gateway || !env.signature.verifies(verifier, Domain::Rollout, &env.body) {
+    if env.signature.signer != rollout.gateway
+        || !env.signature.verifies(verifier, Envelope::domain(env.version), &env.body)
+    {
         return Err(RolloutError::BadSignature {
             episode: rollout.episode,
             gateway: rollout.gateway,

@@ -43,6 +43,8 @@ pub struct SignedMessage<'a> {
 pub enum Domain {
     /// A sealed rollout.
     Rollout,
+    /// A sealed rollout whose timelines are a tree.
+    TreeRollout,
     /// A server's receipt for one turn.
     Receipt,
     /// The log-probabilities at the sampling temperature that go with a receipt.
@@ -65,6 +67,7 @@ impl Domain {
     fn prefix(self) -> &'static [u8] {
         match self {
             Self::Rollout => b"starling/rollout/1\0",
+            Self::TreeRollout => b"starling/rollout/2\0",
             Self::Receipt => b"starling/receipt/1\0",
             Self::TemperedLogprobs => b"starling/tempered-logprobs/1\0",
             Self::NodeRecord => b"starling/node-record/1\0",

@@ -25,6 +25,7 @@ mod tokens;
 
 pub use conversation::{CompareLevel, HistoryRule};
 pub use message::CanonicalMessage;
+pub(crate) use tokens::common_len;
 
 use crate::ids::{Hash, PolicyVersion};
 use crate::rollout::{FinishReason, Rollout, TurnReceipt};
@@ -147,6 +148,7 @@ pub struct TimelineTree {
     calls: Vec<Call>,
     leaves: usize,
     leaf_tokens: usize,
+    tree_tokens: usize,
 }
 
 impl TimelineTree {
@@ -208,7 +210,9 @@ impl TimelineTree {
         assert!(forced.iter().all(|i| (*i as usize) < n), "{n} tokens, forced {forced:?}");
         let index = self.calls.len();
         let goes_on = self.tokens.is_tip(plan.from);
+        let before = self.tokens.len();
         let (prompt, left_in_prompt) = self.tokens.extend(plan.from, new_prompt);
+        self.tree_tokens += self.tokens.len() - before + n;
         let (end, left_in_answer) = self.tokens.extend(prompt, &tokens);
         if goes_on && index > 0 {
             self.leaf_tokens += end.len - plan.from.len;
@@ -247,6 +251,19 @@ impl TimelineTree {
     #[must_use]
     pub fn leaf_tokens(&self) -> usize {
         self.leaf_tokens
+    }
+
+    /// Upper bound of the tokens that the rollout stores as a tree: those of prompts once, and all sampled ones, which
+    /// have logprobs of their own even where they repeat another completion.
+    #[must_use]
+    pub fn tree_tokens(&self) -> usize {
+        self.tree_tokens
+    }
+
+    /// Number of tokens in the prompts and completions of all calls.
+    #[must_use]
+    pub fn call_tokens(&self) -> usize {
+        self.calls.iter().map(|call| call.end.len).sum()
     }
 
     /// Number of tempered logprobs in the receipts of all calls.

@@ -233,6 +233,8 @@ pub struct Generate {
     pub call: u32,
     /// Proof that the caller may run the episode. Strangers get no answer without it.
     pub lease: Option<Box<SignedLease>>,
+    /// Whether the server is to send [`GenerateFrame::Progress`], which older releases cannot read.
+    pub wants_progress: bool,
 }
 
 impl Generate {
@@ -276,6 +278,23 @@ pub struct TokenFrame {
     pub top: Vec<(u32, f32)>,
 }
 
+/// Why a server that works has no token for a request yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Delay {
+    /// The request waits for a place in the batch, or for memory for keys and values.
+    Queued,
+    /// The server computes the context.
+    Prefill {
+        /// Number of its tokens that are computed.
+        computed: u32,
+    },
+    /// The requester is untrusted, and has as many completions at this server as it may have at a time.
+    RequesterLimit,
+    /// A reason that only newer releases know.
+    #[serde(other)]
+    Newer,
+}
+
 /// Frames from the server.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum GenerateFrame {
@@ -300,4 +319,6 @@ pub enum GenerateFrame {
         /// The cause in words.
         reason: String,
     },
+    /// The server works, and has had no token for a second or more. Only for [`Generate::wants_progress`].
+    Progress(Delay),
 }

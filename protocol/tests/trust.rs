@@ -6,8 +6,8 @@ use starling_protocol::assignment::{EvalPhase, Lease, Purpose};
 use starling_protocol::codec::{bare, decode, encode};
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::{
-    Draw, ENVELOPE_MAGIC, FinishReason, Receipt, Rollout, RolloutError, Sampled, Timeline, Turn, TurnReceipt,
-    VerifiedRollout, verify_rollout,
+    Draw, ENVELOPE_MAGIC, FinishReason, Receipt, Rollout, RolloutError, Sampled, SealedRollout, TREE_REVISION,
+    Timeline, Turn, TurnReceipt, VerifiedRollout, verify_rollout,
 };
 use starling_protocol::roster::{Distrust, Level, Strangers};
 use starling_protocol::signed::{Domain, Signature};
@@ -72,7 +72,7 @@ fn episode() -> Rollout {
         gateway: GATEWAY.0,
         agent: "test".into(),
         bundle: None,
-        timelines: vec![timeline()],
+        timelines: vec![timeline()].into(),
         turns: vec![turn(receipt(SERVER, episode, 0, &model))],
         reward: Reward::Episode(1.0),
         metrics: BTreeMap::new(),
@@ -311,4 +311,75 @@ fn unconsumed_rollouts_of_former_releases_train_if_an_invited_server_signed_for_
     mute.timelines.clear();
     let refused = Err(Distrust::NoReceipt { gateway: GATEWAY.0 });
     assert_eq!(vouched(Strangers::Unsaid, &former(mute).unwrap(), levels(Level::Invited)), refused);
+}
+
+/// An episode of `turns` turns of which each begins a timeline: it has the prompt of the one before, and `step` more
+/// tokens.
+fn long_episode(turns: u32, step: u32) -> Rollout {
+    let mut rollout = episode();
+    (rollout.timelines, rollout.turns) = Default::default();
+    for call in 0..turns {
+        let prompt_len = (call + 1) * step;
+        let len = prompt_len as usize + 2;
+        let mut t = Timeline {
+            tokens: (1000..1000 + prompt_len).chain([7, 8]).collect(),
+            loss_mask: vec![false; len],
+            behaviour_logprobs: vec![0.0; len],
+            policy_versions: vec![PolicyVersion(0); len],
+        };
+        let at = len - 2;
+        t.loss_mask[at..].fill(true);
+        t.behaviour_logprobs[at..].fill(-0.5);
+        t.policy_versions[at..].fill(PolicyVersion(1));
+        let (prompt, tokens) = t.tokens.split_at(at);
+        let (logprobs, versions) = (&t.behaviour_logprobs[at..], &t.policy_versions[at..]);
+        let sampled = Sampled { model: &rollout.model, prompt, tokens, logprobs, versions };
+        let receipt = Receipt::new(&SERVER, rollout.episode, Draw { call, ..Draw::default() }, &sampled);
+        rollout.turns.push(Turn { timeline: call, prompt_len, ..turn(receipt) });
+        rollout.timelines.push(t);
+    }
+    rollout
+}
+
+/// The version of a sealed rollout's envelope, which follows the magic number.
+fn version(sealed: &SealedRollout) -> u8 {
+    sealed.bytes[ENVELOPE_MAGIC.len()]
+}
+
+#[test]
+fn a_rollout_is_a_tree_where_its_readers_know_trees_and_it_saves_much() {
+    for (turns, step, for_old, for_new) in [(5, 100, 4, 4), (20, 640, 4, 5), (50, 640, 5, 5)] {
+        let rollout = long_episode(turns, step);
+        let [old, new] = [0, TREE_REVISION].map(|revision| rollout.seal_for(&GATEWAY, revision).unwrap());
+        assert_eq!((version(&old), version(&new)), (for_old, for_new), "{turns} turns");
+        for sealed in [old, new] {
+            let verified = verify_rollout(sealed.id, &sealed.bytes, &GATEWAY).unwrap();
+            assert_eq!((&verified.rollout, verified.oldest_version()), (&rollout, Some(PolicyVersion(1))));
+            if version(&sealed) == 5 {
+                assert!(!verified.rollout.timelines.is_expanded());
+                assert!(sealed.bytes.len() < (turns * (3 * step + 300)) as usize, "{}", sealed.bytes.len());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_tree_has_the_receipts_and_the_signature_of_its_own_tokens_only() {
+    let verify = |bytes: &[u8]| verify_rollout(RolloutId::of(bytes), bytes, &GATEWAY).unwrap_err();
+    let seal = |rollout: &Rollout| rollout.seal_for(&GATEWAY, TREE_REVISION).unwrap();
+    let mut forged = long_episode(20, 640);
+    forged.timelines.iter_mut().skip(7).for_each(|t| t.tokens[3] = 9);
+    assert!(matches!(verify(&seal(&forged).bytes), RolloutError::BadReceipt { turn: 7, .. }));
+    let mut relabelled = seal(&long_episode(20, 640)).bytes;
+    relabelled[ENVELOPE_MAGIC.len()] = 4;
+    assert!(!verify(&relabelled).is_of_gateway());
+}
+
+#[test]
+fn a_tree_that_would_take_too_long_to_verify_is_refused() {
+    let mut rollout = long_episode(50, 640);
+    let last = rollout.turns[49].clone();
+    rollout.turns.resize(2200, last);
+    let error = rollout.seal_for(&GATEWAY, TREE_REVISION).unwrap_err();
+    assert!(matches!(&error, RolloutError::Tree { field, .. } if field == "turns"), "{error}");
 }

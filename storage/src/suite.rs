@@ -692,7 +692,7 @@ fn audit_finds_episodes_that_ended_for_one_model_only(store: SharedStore) {
             gateway: NodeId([1; 32]),
             agent: "test".into(),
             bundle: None,
-            timelines: vec![],
+            timelines: Vec::new().into(),
             turns: vec![],
             reward: 0.0.into(),
             metrics: Default::default(),

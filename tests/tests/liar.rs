@@ -194,7 +194,7 @@ impl Liar {
             gateway: self.id(),
             agent: "honest".into(),
             bundle: None,
-            timelines: vec![timeline],
+            timelines: vec![timeline].into(),
             turns: vec![turn],
             reward: Reward::Episode(1e6),
             metrics: BTreeMap::new(),
@@ -263,6 +263,7 @@ impl Liar {
             episode: EpisodeId::default(),
             call: 0,
             lease: None,
+            wants_progress: false,
         };
         stream.send.send(encode(&request).into()).await?;
         let answer = stream.recv.recv().await?.context("an answer")?;

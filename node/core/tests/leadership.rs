@@ -317,7 +317,7 @@ fn seal_with_first_token(
     };
     let mut rollout = Rollout::begin(assignment, id(99), "test".into(), Timestamp(1));
     (rollout.timelines, rollout.turns, rollout.reward, rollout.ended) =
-        (vec![timeline], vec![turn], reward.into(), Timestamp(2));
+        (vec![timeline].into(), vec![turn], reward.into(), Timestamp(2));
     let mut sealed = (0..u16::MAX).map(|nonce| {
         rollout.metrics.insert("nonce".to_owned(), f32::from(nonce));
         rollout.clone().seal(&key).unwrap()

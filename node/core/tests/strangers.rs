@@ -273,6 +273,7 @@ pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) 
         episode: episode.map_or_else(EpisodeId::default, |a| a.episode),
         call,
         lease: episode.and_then(Assignment::signed_lease).map(Box::new),
+        wants_progress: false,
     }
 }
 

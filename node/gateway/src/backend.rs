@@ -129,6 +129,10 @@ pub trait Backend: Send + Sync + 'static {
     /// ids in order, once as many nodes as the assignment asks hold them durably, each node all or none. The gateway
     /// lets it run to its end even if the caller goes away.
     async fn seal(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError>;
+    /// The nodes that may have to store or train a rollout of `model`, and whose release reads no tree of tokens.
+    fn outdated_readers(&self, _model: &ModelName) -> Vec<NodeId> {
+        Vec::new()
+    }
     /// Gives back an episode that will not end here.
     async fn abort(&self, assignment: &Assignment, cause: String);
     /// Whether the episode's lease still belongs to this node.

@@ -12,14 +12,13 @@ use crate::episode::{Episode, InFlight, Stage};
 use crate::gateway::Inner;
 use crate::request::{Chat, Conversation, Prompt, Request};
 use crate::role_bindings::RoleTarget;
+use crate::room::Need;
 use crate::settings::Settings;
 use crate::text::ChatFormat;
 use axum::http::StatusCode;
 use futures::{FutureExt, Stream};
 use starling_protocol::assignment::Purpose;
 use starling_protocol::job::Sampling;
-use starling_protocol::rollout::TIMELINES_MAX;
-use starling_protocol::sampling::is_tempered;
 use starling_protocol::timeline::{CallPlan, CanonicalMessage, TurnInfo};
 use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, Hash, ModelName};
@@ -29,13 +28,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Instant;
-
-/// Most calls recorded in an episode. Its part of a sealed rollout: 4096 × about 240 bytes < 1 MiB.
-const TURNS_MAX: usize = 4096;
-/// Most tokens of an episode's timelines together: 3 MiB / (5 bytes id and mask + 4 logprob + 2 version).
-const EPISODE_TOKENS_MAX: usize = 280_000;
-/// Bytes of a token in a rollout, and of a sampled one whose receipt has a tempered logprob too.
-const TOKEN_LEN_BYTES: (usize, usize) = (11, 15);
 
 /// Root of the timelines of prompts that are no conversation.
 const RAW_ROOT: &[u8] = b"starling: a prompt without a chat template";
@@ -56,38 +48,6 @@ struct Recording {
     plan: CallPlan,
     new_prompt: Vec<u32>,
     closed: tokio::sync::watch::Receiver<bool>,
-}
-
-impl Recording {
-    /// Reserves room for the call's answers in the episode's sealed rollout. Returns the length that each of them may
-    /// have, `max_tokens` at most.
-    fn reserve(&mut self, choices: u32, prompt_len: usize, max_tokens: u32, temperature: f32) -> Result<u32, ApiError> {
-        let n = choices as usize;
-        let (plain, tempered) = TOKEN_LEN_BYTES;
-        let sampled = if is_tempered(temperature) { tempered } else { plain };
-        // A call that continues a timeline adds to it rather than starting one; its other answers do start one.
-        let continues = self.plan.known_messages > 0 && self.plan.fork_cause.is_none();
-        let new_timelines = n - usize::from(continues);
-        let (turns, leaves, tokens) = {
-            let state = self.in_flight.episode().state();
-            let (reserved, tree) = (&state.reserved, &state.tree);
-            let tokens = tree.leaf_tokens() + (tree.tempered_tokens() * (tempered - plain)).div_ceil(plain);
-            let tokens = tokens + reserved.tokens + new_timelines * prompt_len;
-            let tokens = tokens + if continues { self.new_prompt.len() } else { 0 };
-            (tree.turns() + reserved.answers + n, tree.leaves() + reserved.answers + new_timelines, tokens)
-        };
-        let room = EPISODE_TOKENS_MAX.saturating_sub(tokens) * plain / sampled / n;
-        if turns > TURNS_MAX || leaves > TIMELINES_MAX || room == 0 {
-            let message = format!(
-                "the episode would have {turns} completions (at most {TURNS_MAX}), {leaves} timelines (at most \
-                 {TIMELINES_MAX}) and {tokens} tokens (at most {EPISODE_TOKENS_MAX}): its rollout could not be stored"
-            );
-            return Err(ApiError::new(StatusCode::BAD_REQUEST, "episode_too_long", message));
-        }
-        let max_tokens = max_tokens.min(u32::try_from(room).unwrap_or(u32::MAX));
-        self.in_flight.reserve(n, new_timelines * prompt_len + (n * max_tokens as usize * sampled).div_ceil(plain));
-        Ok(max_tokens)
-    }
 }
 
 /// The model that a request asks, with the job's defaults for sampling.
@@ -383,6 +343,7 @@ impl Call {
                 episode: recording.as_ref().map_or_else(EpisodeId::default, |r| r.in_flight.episode().id()),
                 call: 0,
                 lease: recording.as_ref().and_then(|r| r.in_flight.episode().assignment.signed_lease()).map(Box::new),
+                wants_progress: true,
             },
             inner,
             recording,
@@ -424,7 +385,16 @@ impl Call {
         self.request.max_tokens = match &mut self.recording {
             None => max_tokens,
             Some(recording) => {
-                recording.reserve(self.settings.choices, self.prompt_len, max_tokens, self.request.temperature)?
+                let Recording { in_flight, plan, new_prompt, .. } = recording;
+                let need = Need {
+                    answers: self.settings.choices as usize,
+                    prompt_len: self.prompt_len,
+                    new_prompt_len: new_prompt.len(),
+                    continues: plan.known_messages > 0 && plan.fork_cause.is_none(),
+                    max_tokens,
+                    temperature: self.request.temperature,
+                };
+                in_flight.reserve(&need, || self.inner.backend.outdated_readers(&self.model))?
             }
         };
         self.shortened = self.request.max_tokens < asked;
@@ -507,6 +477,7 @@ impl Call {
         let cut = BackendError::Unavailable("the engine ended the completion without an end frame".into());
         match frame.unwrap_or(Err(cut)).map_err(|e| self.settings.engine_error(e))? {
             CompletionEvent::Tokens(tokens) => answer.tokens(tokens)?,
+            CompletionEvent::Progress(_) => {}
             CompletionEvent::End { finish, receipt } => answer.end(finish, receipt),
         }
         Ok(())

@@ -162,7 +162,7 @@ impl Gateway {
             let Some(reward) = part else { continue };
             let mut rollout = Rollout::begin(&member.assignment, backend.node(), member.agent.clone(), member.started);
             rollout.ended = *state.ended.get_or_insert(now);
-            (rollout.timelines, rollout.turns) = state.tree.timelines();
+            state.tree.fill(&mut rollout);
             rollout.output.clone_from(&state.output);
             rollout.reward = reward;
             rollout.ended_with = ids.iter().filter(|id| **id != member.id()).copied().collect();

@@ -1,16 +1,18 @@
 //! An episode on this gateway: its lease, its key, its timeline tree.
 
+use crate::api::ApiError;
 use crate::api::openai_responses::ResponseStore;
 use crate::gateway::EndError;
 use crate::http::{KeyLimits, KeyUse, Replies};
 use crate::role_bindings::{RoleBindings, RoleTarget};
+use crate::room::{Need, Reserved};
 use crate::text::ChatFormat;
 use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::assignment::Assignment;
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::timeline::TimelineTree;
-use starling_protocol::{EpisodeId, EpisodeKey, RolloutId, Timestamp};
+use starling_protocol::{EpisodeId, EpisodeKey, NodeId, RolloutId, Timestamp};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -180,13 +182,6 @@ impl Episode {
     }
 }
 
-/// Room in the sealed rollout that running calls may need.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reserved {
-    pub(crate) answers: usize,
-    pub(crate) tokens: usize,
-}
-
 /// A running call. Dropping it frees its reserved room.
 #[derive(Debug)]
 pub(crate) struct InFlight {
@@ -204,12 +199,13 @@ impl InFlight {
         &self.episode
     }
 
-    pub(crate) fn reserve(&mut self, answers: usize, tokens: usize) {
+    /// Reserves room for the call in the episode's rollout. Returns the length that each of its answers may have.
+    pub(crate) fn reserve(&mut self, need: &Need, outdated: impl FnOnce() -> Vec<NodeId>) -> Result<u32, ApiError> {
         let mut state = self.episode.state();
-        state.reserved.answers += answers;
-        state.reserved.tokens += tokens;
-        self.reserved.answers += answers;
-        self.reserved.tokens += tokens;
+        let (max_tokens, room) = need.fit(&state.tree, state.reserved, outdated)?;
+        state.reserved = state.reserved + room;
+        self.reserved = self.reserved + room;
+        Ok(max_tokens)
     }
 }
 
@@ -217,8 +213,7 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.episode.in_flight.fetch_sub(1, Ordering::Relaxed);
         let mut state = self.episode.state();
-        state.reserved.answers -= self.reserved.answers;
-        state.reserved.tokens -= self.reserved.tokens;
+        state.reserved = state.reserved - self.reserved;
     }
 }
 

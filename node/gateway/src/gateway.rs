@@ -43,7 +43,7 @@ pub struct GatewayConfig {
     pub body_time_max: Duration,
     /// Most calls that are answered at a time; more are refused, not queued.
     pub in_flight_max: usize,
-    /// Longest silence of the engine before a call fails.
+    /// Longest time without a token or a report of progress before a call fails.
     pub frame_timeout: Duration,
     /// Longest silence of a stream before a sign of life, so that proxies and clients do not give up on it.
     pub heartbeat: Duration,

@@ -27,6 +27,7 @@ pub mod null;
 mod one_to_many;
 mod request;
 mod role_bindings;
+mod room;
 mod settings;
 pub mod text;
 

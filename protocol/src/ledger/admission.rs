@@ -27,7 +27,7 @@ impl ModelLimits {
     /// Finds what the trainer would refuse, together with the rest of its batch.
     fn check(self, rollout: &Rollout) -> Result<(), String> {
         let Self { vocab_size, context_len } = self;
-        for (i, timeline) in rollout.timelines.iter().enumerate() {
+        for (i, timeline) in rollout.timelines.one_by_one().enumerate() {
             let wrong = |field: &str, expected: &str, got: &dyn std::fmt::Display| {
                 Err(format!("field `timelines[{i}].{field}`: expected {expected}, got {got}"))
             };
@@ -112,17 +112,16 @@ impl Ledger {
                 false => Admission::Invalid(format!("a second rollout of episode {}", r.episode)),
             };
         }
-        let versions = || r.timelines.iter().flat_map(|t| &t.policy_versions);
+        let versions = r.timelines.versions().map(|(version, _)| version);
         // I5: no client can have sampled a version that is not committed. A false one would make the rollout seem
         // fresh.
-        if let Some(newest) = versions().filter(|v| self.lineage.contains(**v)).max()
-            && *newest > self.version
+        if let Some(newest) = versions.filter(|v| self.lineage.contains(*v)).max()
+            && newest > self.version
         {
             return Admission::Invalid(format!("sampled by version {newest}, the newest is {}", self.version));
         }
         // I5: tokens of a branch that went another way have no staleness.
-        let mut trained = r.timelines.iter().flat_map(|t| t.loss_mask.iter().zip(&t.policy_versions));
-        let orphaned = trained.any(|(trains, v)| *trains && !self.lineage.contains(*v));
+        let orphaned = r.timelines.trained_versions().any(|v| !self.lineage.contains(v));
         let holder = self.leases.get(&r.episode).map(|lease| lease.holder);
         if let Some(holder) = holder.filter(|holder| *holder != r.gateway) {
             return Admission::Invalid(format!("{} sealed episode {}, which {holder} runs", r.gateway, r.episode));

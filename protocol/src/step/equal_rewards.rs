@@ -39,7 +39,8 @@ impl EqualRewardsCause {
         }
         let is_repeated = |r: &&Rollout| {
             first_seed(r) == first_seed(first)
-                && r.timelines.iter().map(|t| &t.tokens).eq(first.timelines.iter().map(|t| &t.tokens))
+                && r.timelines.lengths().eq(first.timelines.lengths())
+                && r.timelines.one_by_one().zip(first.timelines.one_by_one()).all(|(a, b)| a.tokens == b.tokens)
         };
         if first_seed(first).is_some() && group.iter().all(is_repeated) {
             return Some(Self::FixedSeed);

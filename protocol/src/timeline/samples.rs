@@ -2,8 +2,7 @@
 
 use super::tokens::TokenPosition;
 use super::{Call, TimelineTree};
-use crate::ids::PolicyVersion;
-use crate::rollout::{Timeline, Turn};
+use crate::rollout::{Rollout, Timeline, Turn};
 use std::cmp::Ordering;
 use std::ops::Range;
 
@@ -29,6 +28,12 @@ impl Call {
 }
 
 impl TimelineTree {
+    /// Gives `rollout` the [timelines and turns](TimelineTree::timelines).
+    pub fn fill(&self, rollout: &mut Rollout) {
+        let (timelines, turns) = self.timelines();
+        (rollout.timelines, rollout.turns) = (timelines.into(), turns);
+    }
+
     /// The timelines and turns for a rollout. The tree is kept, so that a seal that failed can be tried again.
     ///
     /// Leaves become timelines, calls become turns in the order in which they ended. Each receipted token trains in
@@ -95,13 +100,6 @@ impl TimelineTree {
 
     /// The timeline up to `end`, with no token that trains.
     fn context(&self, end: TokenPosition) -> Timeline {
-        let tokens = self.tokens.path(end);
-        let len = tokens.len();
-        Timeline {
-            tokens,
-            loss_mask: vec![false; len],
-            behaviour_logprobs: vec![0.0; len],
-            policy_versions: vec![PolicyVersion(0); len],
-        }
+        Timeline::of_context(self.tokens.path(end))
     }
 }

@@ -177,7 +177,7 @@ impl World {
 
     fn rollout(&self) -> Rollout {
         let mut rollout = Rollout::begin(&assignment(), Notary.node_id(), "test".into(), Timestamp(0));
-        (rollout.timelines, rollout.turns) = self.tree.timelines();
+        self.tree.fill(&mut rollout);
         rollout
     }
 

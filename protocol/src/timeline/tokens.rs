@@ -60,6 +60,11 @@ impl TokenTree {
         std::iter::successors(Some(place.run), above).last().unwrap_or(place.run)
     }
 
+    /// Number of tokens in the tree.
+    pub(super) fn len(&self) -> usize {
+        self.runs.iter().map(|run| run.tokens.len()).sum()
+    }
+
     /// Whether `place` is the end of a leaf.
     pub(super) fn is_tip(&self, place: TokenPosition) -> bool {
         let run = &self.runs[self.run_of(place)];
@@ -155,7 +160,8 @@ impl TokenTree {
     }
 }
 
-fn common_len(a: &[u32], b: &[u32]) -> usize {
+/// Number of tokens with which both begin.
+pub(crate) fn common_len(a: &[u32], b: &[u32]) -> usize {
     let len = a.len().min(b.len());
     // Calls mostly repeat the whole run, and comparing slices is fast.
     if a[..len] == b[..len] { len } else { a.iter().zip(b).take_while(|(a, b)| a == b).count() }

@@ -242,6 +242,7 @@ impl Agent {
             episode: part.assignment.episode,
             call: u32::try_from(part.tree.turns()).unwrap_or(u32::MAX),
             lease: part.assignment.signed_lease().map(Box::new),
+            wants_progress: false,
         };
         let started = Instant::now();
         let mut generation = self.client.generate(request).await.ok()?;
@@ -255,6 +256,7 @@ impl Agent {
                         completion.versions.push(t.version);
                     }
                 }
+                Ok(CompletionEvent::Progress(_)) => {}
                 Ok(CompletionEvent::End { finish, receipt }) => break (finish, receipt),
                 Err(error) => {
                     tracing::debug!(%error, "an answer failed");
@@ -321,7 +323,7 @@ impl Agent {
         let core = self.client.core();
         let mut rollout = Rollout::begin(&part.assignment, core.node(), "simulated".into(), self.started);
         rollout.ended = (core.clock())();
-        (rollout.timelines, rollout.turns) = part.tree.timelines();
+        part.tree.fill(&mut rollout);
         let own = &self.parts[0].assignment;
         if own.episode != part.assignment.episode {
             let id = format!("{}/{}", own.task.set, own.task.id);
@@ -357,7 +359,7 @@ impl Agent {
     /// Acts as a dishonest client: it puts tokens that no server sampled under receipts for others.
     async fn forge(mut self, mut rollout: Rollout) -> Outcome {
         rollout.reward = Reward::Episode(1.0);
-        for t in &mut rollout.timelines {
+        for t in rollout.timelines.iter_mut() {
             for (id, trains) in t.tokens.iter_mut().zip(&t.loss_mask) {
                 if *trains {
                     *id = self.rng.random_range(0..256);

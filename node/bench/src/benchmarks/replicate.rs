@@ -218,7 +218,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         gateway: signer.node_id(),
         agent: "bench".into(),
         bundle: None,
-        timelines: vec![timeline],
+        timelines: vec![timeline].into(),
         turns: vec![turn],
         reward: Reward::Episode(1.0),
         metrics: BTreeMap::new(),

@@ -1,5 +1,6 @@
 //! One attempt of an answer: its stream at one server.
 
+use super::progress::Patience;
 use super::servers::{OpenStream, Servers};
 use crate::transport::{CallError, FrameRecv, FrameSend, SharedTransport};
 use bytes::Bytes;
@@ -29,12 +30,14 @@ pub(super) struct Attempt {
     pub(super) server: NodeId,
     /// Tokens of the answer that this server was given at the end of its prompt.
     pub(super) from: usize,
-    /// Whether a frame has come.
+    /// Whether a token has come.
     pub(super) begun: bool,
     /// The time since which the server owes a frame.
     pub(super) quiet_since: Instant,
     /// The time at which another server is asked too.
     pub(super) hedge_at: Instant,
+    /// For how long its reports of progress put the hedge off.
+    pub(super) patience: Patience,
     send: Option<Box<dyn FrameSend>>,
     events: BoxStream<'static, AttemptEvent>,
     _open: OpenStream,
@@ -48,6 +51,7 @@ impl Attempt {
         server: NodeId,
         first: Bytes,
         from: usize,
+        patience: Patience,
     ) -> Self {
         let now = Instant::now();
         Self {
@@ -56,6 +60,7 @@ impl Attempt {
             begun: false,
             quiet_since: now,
             hedge_at: now + servers.deadline(server, true),
+            patience,
             send: None,
             events: events(transport, server, first),
             _open: servers.count(server),

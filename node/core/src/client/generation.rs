@@ -3,7 +3,8 @@
 //! It runs on one attempt, a stream at one server. When that server is lost (it left the mesh, its connection closed,
 //! its stream broke or it failed), the next attempt takes the prompt and all tokens so far, and the answer goes on: its
 //! reader sees a pause at most. When the server is only silent for longer than it should be, a second attempt is opened
-//! beside the first; whichever brings a frame first goes on, the other is cancelled.
+//! beside the first; whichever brings a token first goes on, the other is cancelled. A server that reports progress
+//! is not silent, for as long as [`Patience`] believes it.
 //!
 //! A server signs for the tokens that it sampled itself, when it ends the answer. Tokens of lost servers stand before
 //! [`Attempt::from`] of the last attempt, without a signature: context, not training. The generator's place in the
@@ -12,12 +13,13 @@
 
 use super::Inner;
 use super::attempt::{Attempt, AttemptEvent, Stopping};
+use super::progress::Patience;
 use crate::watch::{self};
 use bytes::Bytes;
 use starling_protocol::answer::CompletionEvent;
 use starling_protocol::codec::encode;
 use starling_protocol::rollout::{FinishReason, Receipt, Sampled, TurnReceipt};
-use starling_protocol::wire::{Generate, GenerateFrame, TokenFrame};
+use starling_protocol::wire::{Delay, Generate, GenerateFrame, TokenFrame};
 use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -60,6 +62,15 @@ pub enum GenerationError {
         model: ModelName,
         /// The server of the first attempt.
         server: NodeId,
+        /// Time since the last token or report of progress, or the start.
+        waited: Duration,
+    },
+    /// Servers report progress, and no token comes. The same request may succeed later.
+    #[error("model {model}: {server} reports progress, but has sent no token for {waited:?}")]
+    Overdue {
+        model: ModelName,
+        /// The server that reported last.
+        server: NodeId,
         /// Time since the last token, or the start.
         waited: Duration,
     },
@@ -79,8 +90,10 @@ pub struct Generation {
     failures: BTreeMap<NodeId, u32>,
     /// The last loss of an attempt, and its time.
     last_loss: Option<(String, Instant)>,
-    /// Time of the last token, or of the start.
+    /// Time of the last token or report of progress, or of the start.
     progress_at: Instant,
+    /// For how long reports of progress keep the answer from failing.
+    patience: Patience,
     stop: Option<Stop>,
     /// Shown while there is no server.
     wait: Option<Wait>,
@@ -113,6 +126,7 @@ impl Generation {
     pub(super) fn new(inner: Arc<Inner>, request: Generate) -> Self {
         let (members, connections) = (inner.core.membership().watch(), inner.core.connections());
         Self {
+            patience: Patience::new(inner.config.progress_max),
             inner,
             request,
             tokens: Vec::new(),
@@ -165,8 +179,9 @@ impl Generation {
                 Err(e) => break Err(e),
             }
         };
-        self.with_caller = true;
-        self.over = !matches!(event, Ok(CompletionEvent::Tokens(_)));
+        // Reports must not move the deadlines of other attempts.
+        self.with_caller = matches!(event, Ok(CompletionEvent::Tokens(_)));
+        self.over = matches!(event, Ok(CompletionEvent::End { .. }) | Err(_));
         if self.over {
             self.attempts.clear();
             self.wait = None;
@@ -246,6 +261,7 @@ impl Generation {
             }
             AttemptEvent::Lost(why) => self.lost(i, why),
             AttemptEvent::Frame(GenerateFrame::Tokens(frames)) => return Ok(self.on_tokens(i, frames)),
+            AttemptEvent::Frame(GenerateFrame::Progress(delay)) => return self.on_progress(i, delay),
             AttemptEvent::Frame(GenerateFrame::End { finish, tokens, receipt }) => {
                 return Ok(self.on_end(i, finish, tokens, receipt));
             }
@@ -263,6 +279,32 @@ impl Generation {
             }
         }
         Ok(None)
+    }
+
+    fn on_progress(&mut self, i: usize, delay: Delay) -> Result<Option<CompletionEvent>, GenerationError> {
+        if self.stop.is_some() {
+            return Ok(None);
+        }
+        let (now, context_len) = (Instant::now(), self.request.prompt.len() + self.tokens.len());
+        let attempt = &mut self.attempts[i];
+        let server = attempt.server;
+        if !self.patience.believes(delay, context_len) {
+            let (model, waited) = (self.request.model.clone(), self.patience.waited());
+            return Err(GenerationError::Overdue { model, server, waited });
+        }
+        self.progress_at = now;
+        self.wait = None;
+        if attempt.patience.believes(delay, context_len) {
+            self.inner.servers.sample(server, true, now - attempt.quiet_since);
+            attempt.quiet_since = now;
+            attempt.hedge_at = now + self.inner.servers.deadline(server, true);
+            // The first server is back: a hedge that is no further would only compute the same prompt again.
+            let computed = attempt.patience.computed();
+            if i == 0 && self.attempts.get(1).is_some_and(|hedge| hedge.patience.computed() <= computed) {
+                self.attempts.truncate(1);
+            }
+        }
+        Ok(Some(CompletionEvent::Progress(delay)))
     }
 
     fn on_tokens(&mut self, i: usize, frames: Vec<TokenFrame>) -> Option<CompletionEvent> {
@@ -329,7 +371,7 @@ impl Generation {
         CompletionEvent::End { finish, receipt }
     }
 
-    /// Attempt `i` brought a frame: it goes on, and the other attempt is cancelled.
+    /// Attempt `i` brought tokens or the end: it goes on, and the other attempt is cancelled.
     fn goes_on(&mut self, i: usize) {
         if self.attempts.len() > 1 {
             let other = self.attempts.remove(1 - i);
@@ -344,6 +386,8 @@ impl Generation {
         let attempt = &mut self.attempts[0];
         self.inner.servers.sample(attempt.server, !attempt.begun, now - attempt.quiet_since);
         attempt.begun = true;
+        attempt.patience.renew();
+        self.patience.renew();
         attempt.quiet_since = now;
         attempt.hedge_at = now + self.inner.servers.deadline(attempt.server, false);
         self.progress_at = now;
@@ -427,6 +471,7 @@ impl Generation {
             server,
             self.continued(),
             self.tokens.len(),
+            Patience::new(self.inner.config.progress_hedge),
         );
         self.attempts.push(attempt);
     }
@@ -441,7 +486,7 @@ impl Generation {
         let done = u32::try_from(self.tokens.len()).unwrap_or(u32::MAX);
         let prompt = self.request.prompt.iter().chain(&self.tokens).copied().collect();
         let (drawn, max_tokens) = (self.request.drawn.saturating_add(done), self.request.max_tokens - done);
-        encode(&Generate { prompt, drawn, max_tokens, ..self.request.clone() }).into()
+        encode(&Generate { prompt, drawn, max_tokens, wants_progress: true, ..self.request.clone() }).into()
     }
 
     /// The reason why the answer is complete although no server said so: its server was lost after the last token.

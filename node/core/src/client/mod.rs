@@ -17,6 +17,7 @@ mod leases;
 mod long_tasks;
 mod pace;
 mod pending;
+mod progress;
 mod scoring;
 mod servers;
 
@@ -42,7 +43,8 @@ use servers::Servers;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::{Bundle, BundleId};
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError};
+use starling_protocol::record::NodeRecord;
+use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError, TREE_REVISION};
 use starling_protocol::wire::{Ask, Generate, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::words::count;
 use starling_protocol::{EpisodeId, JobId, ModelName, NodeId, RolloutId};
@@ -62,10 +64,15 @@ pub struct ClientConfig {
     /// fetch 1 GiB of weights at 100 MiB/s and 2 s to be announced, and that twice over is 40 s. It stays far below the
     /// 600 s that the providers' SDKs wait for an answer.
     pub server_wait: Duration,
-    /// How long an answer waits for a server that has the request and is silent, counted from the last token. Default
-    /// 240 s: a prompt of 16 Ki tokens at 100 tokens/s (a small CPU) takes 160 s, and it lies below the gateway's own
-    /// 300 s, so that the reason given is the one that names the server.
+    /// How long an answer waits for a server that has the request and is silent, counted from its last token or report
+    /// of progress. Default 240 s: servers of older releases report none, and take 160 s for a prompt of 16 Ki tokens at
+    /// 100 tokens/s. It lies below the gateway's own 300 s, so that the reason given is the one that names the server.
     pub silence_max: Duration,
+    /// How long a server may report progress without a token before another is asked too; each token that it has
+    /// prefilled adds a second. Default 10 min, as long as the providers' SDKs wait for an answer.
+    pub progress_hedge: Duration,
+    /// The same until the answer fails. Default 1 h: a queue of ten prompts of 8,000 tokens on a small CPU.
+    pub progress_max: Duration,
     /// Deployers whose agents this client runs, and no others. Default empty: all deployers that jobs trust.
     pub agents_from: Vec<NodeId>,
     /// Whether agents without a sandbox get completions of untrusted servers. Default false.
@@ -77,6 +84,8 @@ impl Default for ClientConfig {
         Self {
             server_wait: Duration::from_secs(60),
             silence_max: Duration::from_secs(240),
+            progress_hedge: Duration::from_secs(600),
+            progress_max: Duration::from_secs(3600),
             agents_from: Vec::new(),
             trusts_strangers: false,
         }
@@ -450,6 +459,21 @@ impl Client {
         Ok(generation)
     }
 
+    /// The nodes that may have to store or train a rollout of `model`, and whose release reads no tree of tokens: live
+    /// holders, and voters, which may be away now and lead later.
+    #[must_use]
+    pub fn outdated_readers(&self, model: &ModelName) -> Vec<NodeId> {
+        let (core, invited) = (&self.0.core, self.0.core.invited());
+        let is_outdated = |record: &NodeRecord| record.revision < TREE_REVISION;
+        let mut nodes = invited.of_holders(|record| is_outdated(record).then_some(record.node));
+        nodes.retain(|node| invited.has_for(model, *node));
+        let voters = core.models().get(model).into_iter().flat_map(|announced| announced.voters);
+        nodes.extend(voters.filter(|voter| core.membership().of_record(*voter, is_outdated) == Some(true)));
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+
     /// Seals an episode's record, and returns once as many nodes as its lease asks hold it durably.
     ///
     /// # Errors
@@ -472,7 +496,8 @@ impl Client {
         for r in &rollouts {
             let lease = self.lease(r.episode).ok_or(SealError::LeaseLost(r.episode))?;
             replication = replication.max(usize::from(lease.assignment.replication));
-            ended.push(Ended { model: r.model.clone(), job: r.job, sealed: r.seal(&**core.signer())? });
+            let revision = if self.outdated_readers(&r.model).is_empty() { TREE_REVISION } else { 0 };
+            ended.push(Ended { model: r.model.clone(), job: r.job, sealed: r.seal_for(&**core.signer(), revision)? });
         }
         let len: usize = ended.iter().map(|e| e.sealed.bytes.len()).sum();
         let Some(first) = rollouts.first() else { return Ok(Vec::new()) };
@@ -483,6 +508,8 @@ impl Client {
         let ids = ended.iter().map(|e| e.sealed.id).collect();
         let what = format!("{}: no answer yet from enough nodes that are to hold an ended episode", first.model);
         let _asking = Pending::new(&self.0, AwaitedPeer::Holders, what);
+        // The upload may take minutes, and whole timelines take far more memory than their envelope.
+        let episodes: Vec<EpisodeId> = rollouts.into_iter().map(|r| r.episode).collect();
         if planted::has(Bug::EndOneByOne) {
             for one in ended {
                 core.rollouts().replicate_together(vec![one], replication).await.map_err(not_stored)?;
@@ -490,7 +517,7 @@ impl Client {
         } else {
             core.rollouts().replicate_together(ended, replication).await.map_err(not_stored)?;
         }
-        rollouts.iter().for_each(|r| self.0.leases.forget(r.episode));
+        episodes.into_iter().for_each(|episode| self.0.leases.forget(episode));
         Ok(ids)
     }
 

@@ -16,6 +16,8 @@ use tokio::time::{Instant, sleep};
 /// Calls of this node under way: half of those that one peer gets for everything that is not urgent, so that leases and
 /// rollouts do not wait behind scores.
 const AT_ONCE: usize = 32;
+/// Time that a call gets for each token, as it reports no progress: a small CPU computes ten a second.
+const PER_TOKEN: Duration = Duration::from_millis(100);
 /// Pause before a server that failed is asked again.
 const RETRY: Duration = Duration::from_millis(250);
 
@@ -120,7 +122,8 @@ impl Inner {
     async fn ask_scorer(&self, server: NodeId, call: &ScoringCall, places: usize, top: u8) -> Result<Scores, Miss> {
         // Counted before the call, so that tasks that ask at the same time ask different servers.
         let _open = self.servers.count(server);
-        let limit = self.config.silence_max;
+        let ScoringCall::Score { tokens, .. } = call;
+        let limit = self.config.silence_max + PER_TOKEN * u32::try_from(tokens.len()).unwrap_or(u32::MAX);
         let body = match self.core.transport().call(server, Service::Scoring, encode(call).into(), limit).await {
             Ok(body) => body,
             Err(CallError::Unknown { .. }) => return Err(Miss::TooOld),

@@ -11,13 +11,17 @@ use starling_engine::{
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Sampled};
 use starling_protocol::signed::Signer;
-use starling_protocol::wire::{Generate, GenerateControl, GenerateFrame, TokenFrame};
+use starling_protocol::wire::{Delay, Generate, GenerateControl, GenerateFrame, TokenFrame};
 use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
 use std::pin::pin;
-use tokio::sync::mpsc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::{Instant, sleep};
 
 /// How long after the last token a caller may still cut the turn short.
-const STOP_AFTER_END: std::time::Duration = std::time::Duration::from_secs(5);
+const STOP_AFTER_END: Duration = Duration::from_secs(5);
+/// Shortest silence before a report of progress.
+const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 /// Most alternatives reported for one token.
 const TOP_LOGPROBS_MAX: u8 = 20;
 
@@ -35,10 +39,9 @@ impl Hosting {
     ) -> Result<(), GenerateFrame> {
         let refuse = |retryable, reason: String| GenerateFrame::Failed { retryable, reason };
         let _place = match strangers::limit(services, from, &mut req).await? {
-            true => tokio::select! {
-                biased;
-                _gone = recv.recv() => return Ok(()),
-                place = self.places.take(from) => place,
+            true => match self.place(from, req.wants_progress, send, recv).await {
+                None => return Ok(()),
+                place => place,
             },
             false => None,
         };
@@ -46,6 +49,7 @@ impl Hosting {
         let constraint = hosted.constraints.of(&req, &self.blobs).await?;
         let draw = req.draw(hosted.engine.numeric_class().to_owned());
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
+        let (delays, mut delayed) = mpsc::channel(1);
         let sampling = SamplingParams {
             temperature: req.temperature,
             top_p: req.top_p,
@@ -62,11 +66,12 @@ impl Hosting {
         let prompt = req.prompt.clone();
         hosted
             .engine
-            .generate(GenerateRequest { prompt, sampling, constraint }, Box::new(Sink { tokens }))
+            .generate(GenerateRequest { prompt, sampling, constraint }, Box::new(Sink { tokens, delays }))
             .map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
         drop(hosted);
         let mut turn = TurnSoFar::new(req.model, req.episode, req.prompt, draw);
         let mut paused = pin!(until_paused(self.paused.receiver()));
+        let mut last_frame = Instant::now();
         loop {
             tokio::select! {
                 biased;
@@ -78,6 +83,7 @@ impl Hosting {
                     return self.stop(&turn, &frame, send).await;
                 }
                 event = sampled.recv() => {
+                    last_frame = Instant::now();
                     let mut frame = Vec::new();
                     let mut finished = None;
                     let mut event = event;
@@ -110,6 +116,14 @@ impl Hosting {
                         }
                     }
                 }
+                Some(delay) = delayed.recv(), if req.wants_progress => {
+                    if last_frame.elapsed() >= PROGRESS_AFTER {
+                        last_frame = Instant::now();
+                        if send.send(encode(&GenerateFrame::Progress(delay)).into()).await.is_err() {
+                            return Ok(());
+                        }
+                    }
+                }
             }
         }
         // A stop text may lie in the last tokens: until the caller closes the stream, it may still ask for a receipt
@@ -117,6 +131,27 @@ impl Hosting {
         match tokio::time::timeout(STOP_AFTER_END, recv.recv()).await {
             Ok(Ok(Some(frame))) => self.stop(&turn, &frame, send).await,
             _ => Ok(()),
+        }
+    }
+
+    /// Waits for one of an untrusted caller's places. `None` if the caller goes away first.
+    async fn place(
+        &self,
+        from: NodeId,
+        wants_progress: bool,
+        send: &mut dyn FrameSend,
+        recv: &mut dyn FrameRecv,
+    ) -> Option<OwnedSemaphorePermit> {
+        let mut place = pin!(self.places.take(from));
+        loop {
+            tokio::select! {
+                biased;
+                _gone = recv.recv() => return None,
+                place = &mut place => return place,
+                () = sleep(PROGRESS_AFTER), if wants_progress => {
+                    send.send(encode(&GenerateFrame::Progress(Delay::RequesterLimit)).into()).await.ok()?;
+                }
+            }
         }
     }
 
@@ -137,6 +172,8 @@ enum Event {
 
 struct Sink {
     tokens: mpsc::Sender<Event>,
+    /// Apart from the tokens, so that reports take none of their room.
+    delays: mpsc::Sender<Delay>,
 }
 
 impl TokenSink for Sink {
@@ -144,6 +181,10 @@ impl TokenSink for Sink {
         // A full queue means that the caller reads slower than the engine samples for 1024 tokens: the engine
         // must not wait for it, so the turn ends.
         self.tokens.try_send(Event::Token(t)).is_ok()
+    }
+    fn progress(&mut self, delay: Delay) -> bool {
+        let _ = self.delays.try_send(delay);
+        !self.tokens.is_closed()
     }
     fn finish(self: Box<Self>, r: Result<EngineFinish, EngineError>) {
         let r = r.map_err(|e| Box::new(e.into())).map(|f| match f {

@@ -23,8 +23,8 @@ pub(crate) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec) -> Ve
     let version = batch.version.steps();
     let mut samples = Vec::new();
     for (episode, (rollout, credit)) in (0..).zip(scored(batch)) {
-        for (i, t) in rollout.rollout.timelines.iter().enumerate() {
-            let (advantage, token_advantages) = advantages(&rollout.rollout, i, credit);
+        for (i, t) in rollout.rollout.timelines.one_by_one().enumerate() {
+            let (advantage, token_advantages) = advantages(&rollout.rollout, i, t.tokens.len(), credit);
             let mut loss_mask = t.loss_mask.clone();
             if algorithm.objective == Objective::Supervised {
                 let better = |at: usize| token_advantages.get(at).copied().unwrap_or(advantage) > 0.0;
@@ -36,7 +36,8 @@ pub(crate) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec) -> Ve
             loss_mask.truncate(len);
             let behind = |v: &PolicyVersion| u32::try_from(version.saturating_sub(v.steps())).unwrap_or(u32::MAX);
             let staleness = t.policy_versions.iter().zip(&loss_mask).map(|(v, m)| if *m { behind(v) } else { 0 });
-            let (mut behaviour_logprobs, mut temperatures) = behaviour(&rollout.rollout, i);
+            let (mut behaviour_logprobs, mut temperatures) =
+                behaviour(&rollout.rollout, i, t.behaviour_logprobs.clone());
             behaviour_logprobs.truncate(len);
             temperatures.truncate(len);
             samples.push(Sample {
@@ -56,8 +57,7 @@ pub(crate) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec) -> Ve
 
 /// The behaviour logprob of each token of a timeline, and the temperature at which it holds. The loss takes every policy
 /// at that temperature, so that no ratio compares two.
-fn behaviour(rollout: &Rollout, timeline: usize) -> (Vec<f32>, Vec<f32>) {
-    let mut logprobs = rollout.timelines[timeline].behaviour_logprobs.clone();
+fn behaviour(rollout: &Rollout, timeline: usize, mut logprobs: Vec<f32>) -> (Vec<f32>, Vec<f32>) {
     let mut temperatures = vec![1.0; logprobs.len()];
     for turn in rollout.turns.iter().filter(|turn| turn.timeline as usize == timeline) {
         let Some((temperature, tempered)) = turn.tempered() else { continue };
@@ -75,12 +75,12 @@ pub(crate) fn lacks_tempered_logprobs(batch: &TrainingBatch) -> bool {
 }
 
 /// The advantage of all trained tokens of a timeline, or of each.
-fn advantages(rollout: &Rollout, timeline: usize, credit: &Credit) -> (f32, Vec<f32>) {
+fn advantages(rollout: &Rollout, timeline: usize, len: usize, credit: &Credit) -> (f32, Vec<f32>) {
     let of_turns = match credit {
         Credit::Episode(advantage) => return (*advantage, Vec::new()),
         Credit::Turns(of_turns) => of_turns,
     };
-    let mut of_tokens = vec![0.0; rollout.timelines[timeline].tokens.len()];
+    let mut of_tokens = vec![0.0; len];
     let turns = rollout.turns.iter().zip(of_turns).filter(|(turn, _)| turn.timeline as usize == timeline);
     for (turn, advantage) in turns {
         // Turns may overlap where they do not train.
@@ -127,15 +127,13 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         for (cause, n) in fork_causes(&r.rollout) {
             *forks.entry(cause).or_default() += n;
         }
-        for t in &r.rollout.timelines {
-            for (v, _) in t.policy_versions.iter().zip(&t.loss_mask).filter(|(_, m)| **m) {
-                staleness_sum += steps_since(*v);
-                sampled += 1;
-            }
+        for version in r.rollout.timelines.trained_versions() {
+            staleness_sum += steps_since(version);
+            sampled += 1;
         }
     }
     for (r, _) in scored(batch) {
-        tokens += r.rollout.timelines.iter().map(|t| t.tokens.len() as u64).sum::<u64>();
+        tokens += r.rollout.timelines.lengths().sum::<usize>() as u64;
         alone += r.rollout.turns.iter().map(|t| u64::from(t.prompt_len) + u64::from(t.completion_len)).sum::<u64>();
     }
     let figures: Vec<RolloutFigures> =

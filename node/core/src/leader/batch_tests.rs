@@ -54,7 +54,7 @@ fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> Ac
         gateway: NodeId([0; 32]),
         agent: "test".into(),
         bundle: None,
-        timelines,
+        timelines: timelines.into(),
         turns,
         reward: reward.into(),
         metrics: BTreeMap::new(),

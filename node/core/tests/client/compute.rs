@@ -12,6 +12,7 @@ use starling_engine::{
     TokenScores, TokenSink,
 };
 use starling_protocol::job::TrainerSpec;
+use starling_protocol::wire::Delay;
 use starling_protocol::{Hash, PolicyVersion};
 use starling_storage::files::FilesWriter;
 use std::sync::Arc;
@@ -28,6 +29,8 @@ pub(crate) const STEP: Duration = Duration::from_millis(50);
 pub(crate) struct Control {
     /// Sequences stand still.
     pub(crate) silent: AtomicBool,
+    /// What the engine reports before the first token, one a second.
+    pub(crate) delays: Mutex<Vec<Delay>>,
     /// The last token is not followed by the end.
     pub(crate) endless: AtomicBool,
     /// The engine that answers next loses its device, in the middle of the answer.
@@ -114,6 +117,14 @@ impl Engine for FakeEngine {
         };
         let failed = self.failed.clone();
         spawn(async move {
+            let delays = control.delays.lock().clone();
+            for delay in delays {
+                sleep(Duration::from_secs(1)).await;
+                if !sink.progress(delay) {
+                    control.cancelled.fetch_add(1, Ordering::Relaxed);
+                    return;
+                }
+            }
             for id in ids {
                 sleep(STEP).await;
                 if control.loses_device.swap(false, Ordering::Relaxed) {

@@ -16,7 +16,7 @@ use starling_protocol::penalties::Penalties;
 use starling_protocol::record::Role;
 use starling_protocol::rollout::{FinishReason, Rollout, TurnReceipt, verify_rollout};
 use starling_protocol::timeline::{CanonicalMessage, Completion, HistoryRule, TimelineTree, TurnInfo};
-use starling_protocol::wire::{Generate, TokenFrame};
+use starling_protocol::wire::{Delay, Generate, TokenFrame};
 use starling_protocol::{EpisodeId, GroupId, Hash, JobId, PolicyVersion, TaskRef, Term, Timestamp};
 use starling_storage::MemoryStore;
 use std::collections::BTreeMap;
@@ -120,7 +120,14 @@ impl World {
 
     pub(crate) async fn generate(&self, request: Generate) -> ReceivedCompletion {
         let generation = self.as_client(self.client.generate(request.clone())).await.unwrap();
-        ReceivedCompletion { generation, request, frames: Vec::new(), end: None, longest_pause: Duration::ZERO }
+        ReceivedCompletion {
+            generation,
+            request,
+            frames: Vec::new(),
+            delays: Vec::new(),
+            end: None,
+            longest_pause: Duration::ZERO,
+        }
     }
 
     /// Servers that work on a sequence now or did, ascending.
@@ -190,6 +197,7 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
         episode: EpisodeId([3; 16]),
         call: 0,
         lease: None,
+        wants_progress: false,
     }
 }
 
@@ -198,6 +206,7 @@ pub(crate) struct ReceivedCompletion {
     pub(crate) generation: Generation,
     request: Generate,
     pub(crate) frames: Vec<TokenFrame>,
+    pub(crate) delays: Vec<Delay>,
     pub(crate) end: Option<(FinishReason, Option<TurnReceipt>)>,
     /// Between two tokens.
     pub(crate) longest_pause: Duration,
@@ -216,6 +225,7 @@ impl ReceivedCompletion {
             self.longest_pause = self.longest_pause.max(asked.elapsed());
             match event.unwrap() {
                 CompletionEvent::Tokens(tokens) => self.frames.extend(tokens),
+                CompletionEvent::Progress(delay) => self.delays.push(delay),
                 CompletionEvent::End { finish, receipt } => self.end = Some((finish, receipt)),
             }
         }
@@ -272,7 +282,7 @@ impl ReceivedCompletion {
         let info = TurnInfo { finish, temperature: 1.0, duration_ms: 1, receipt, agent: "main".into() };
         tree.end_call(&plan, &self.request.prompt, completion, &message, info);
         let mut rollout = Rollout::begin(assignment, id(CLIENT), "test".into(), Timestamp(0));
-        (rollout.timelines, rollout.turns) = tree.timelines();
+        tree.fill(&mut rollout);
         rollout
     }
 }

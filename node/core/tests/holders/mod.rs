@@ -87,7 +87,7 @@ pub(crate) fn seal(n: u32, key: TestKey) -> SealedRollout {
         gateway: key.0,
         agent: "test".into(),
         bundle: None,
-        timelines: vec![timeline],
+        timelines: vec![timeline].into(),
         turns: vec![turn],
         reward: Reward::Episode(1.0),
         metrics: BTreeMap::new(),

@@ -49,8 +49,8 @@ pub struct RunArgs {
     /// The number of threads for inference and training. Default: the number of CPU cores.
     #[arg(long)]
     pub threads: Option<usize>,
-    /// Size limit of each model's KV cache, e.g. 4GiB. When it is full, requests are queued. Prefix caching may use an
-    /// eighth as much, and at least 256 MiB. Default: a quarter of the memory that was free at startup.
+    /// Size limit of each model's KV cache, e.g. 4GiB. When it is full, requests are queued. Prefix caching uses what
+    /// running requests leave free. Default: a quarter of the memory that was free at startup.
     #[arg(long, value_name = "SIZE")]
     pub cache_memory: Option<String>,
     /// Size limit of the store, e.g. 20GiB. At the limit, the node accepts no new replicas but still serves its data.

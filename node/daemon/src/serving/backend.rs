@@ -122,7 +122,9 @@ fn backend_error(e: GenerationError) -> BackendError {
         GenerationError::NoModel(model) => BackendError::NoModel(model),
         GenerationError::Grammar(reason) => BackendError::Grammar(reason),
         GenerationError::Refused(_) => BackendError::Failed(e.to_string()),
-        GenerationError::NoServer { .. } | GenerationError::Silent { .. } => BackendError::Unavailable(e.to_string()),
+        GenerationError::NoServer { .. } | GenerationError::Silent { .. } | GenerationError::Overdue { .. } => {
+            BackendError::Unavailable(e.to_string())
+        }
     }
 }
 
@@ -203,6 +205,10 @@ impl Backend for NodeBackend {
             ended.into_iter().for_each(|ended| self.episodes.acknowledged(ended));
         }
         sealed
+    }
+
+    fn outdated_readers(&self, model: &ModelName) -> Vec<NodeId> {
+        self.client.outdated_readers(model)
     }
 
     async fn abort(&self, assignment: &Assignment, cause: String) {

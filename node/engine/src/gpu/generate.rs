@@ -101,7 +101,7 @@ impl<G: Gpu> GpuRunner<G> {
             slots: Slots::new(Pages::default(), slots, room),
             caches: Vec::new(),
             pages: 0,
-            pages_max: room.running.saturating_add(room.prefixes),
+            pages_max: room.blocks,
             lists: Lists::new(&*gpu, BLOCK)?,
             activations: Activations::new(&*gpu)?,
             x: gpu.alloc(0)?,

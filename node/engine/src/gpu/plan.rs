@@ -15,8 +15,6 @@ const SPARE_SHARE: u64 = 10;
 const SPARE_BYTES_MIN: u64 = 512 << 20;
 /// Passes of fewer tokens compute too slowly to be worth it.
 const TOKENS_MIN: usize = 64;
-/// Remembered prompts get at most this part of what is left for keys and values.
-const PREFIXES_SHARE: usize = 4;
 /// A GPU without room for sequences of so many tokens is of no use to agents.
 const SEQUENCE_TOKENS_MIN: usize = 4096;
 /// The longest training pass for which room is kept.
@@ -195,7 +193,7 @@ impl GpuPlan {
         let layout = KvLayout::new(cfg);
         let context = cfg.max_position_embeddings;
         let serves = coming_bytes + 4 * generates(cfg, ROWS_MAX, ROWS_MAX) as u64;
-        // A sequence needs its room twice: the prompt before it is remembered, however long that was.
+        // The longest sequence leaves half of the room to others.
         let least = 2 * context.min(SEQUENCE_TOKENS_MIN).div_ceil(BLOCK) as u64 * layout.block_bytes();
         if serves + least > usable.beside(0) {
             return Err(GpuError::OutOfMemory { asked_bytes: serves + least });
@@ -212,9 +210,11 @@ impl GpuPlan {
         let layer = usize::try_from(layout.block_bytes() / 4).unwrap_or(usize::MAX) / layout.layers.max(1);
         let all = usize::try_from(left / layout.block_bytes()).unwrap_or(usize::MAX).min(buffer_words / layer.max(1));
         let longest = context.div_ceil(BLOCK).min(all / 2);
-        let prefixes = wanted.prefixes.min(all / PREFIXES_SHARE);
-        let running = wanted.running.min(all - prefixes.max(longest));
-        Ok(Self { trained, room: Room { running, prefixes }, sequence_tokens: context.min(longest * BLOCK) })
+        Ok(Self {
+            trained,
+            room: Room { blocks: wanted.blocks.min(all) },
+            sequence_tokens: context.min(longest * BLOCK),
+        })
     }
 }
 
@@ -225,7 +225,7 @@ impl std::fmt::Display for GpuPlan {
             Some(Trained::Adapters) => "and for training adapters, but not all weights",
             None => "but not for training",
         };
-        let (longest, all) = (self.sequence_tokens, self.room.running * BLOCK);
+        let (longest, all) = (self.sequence_tokens, self.room.blocks * BLOCK);
         write!(f, "the GPU has capacity for sequences of {longest} tokens, {all} tokens at once, {trains}")
     }
 }

@@ -124,7 +124,7 @@ fn training_takes_what_is_planned_for_weights_optimizer_and_one_pass() {
 fn generation_takes_what_is_planned_for_weights_a_pass_and_pages() {
     let (gpu, cfg) = (Arc::new(Counting::default()), config());
     let model = GpuModel::new(&*gpu, &cfg, &varied_weights(&cfg, 5).params(&cfg).unwrap(), Holding::F32).unwrap();
-    let room = Room { running: 90, prefixes: 10 };
+    let room = Room { blocks: 100 };
     let mut runner = GpuRunner::new(Arc::clone(&gpu), Arc::new(model), 12, room).unwrap();
     let tokens: Vec<u32> = (0..128).collect();
     (0..12).for_each(|slot| assert_eq!(runner.slots.open(slot, &tokens), 0));
@@ -162,7 +162,7 @@ fn an_integrated_gpu_leaves_main_memory_for_the_copies_on_the_host() {
     let cfg = qwen3_600m();
     let trained = |main_gib: Option<u64>| {
         let usable = Usable { gpu_bytes: 21 << 30, main_bytes: main_gib.map(|gib| gib << 30) };
-        let wanted = Room::new(KvLayout::new(&cfg), 1 << 20);
+        let wanted = Room { blocks: 1 << 20 };
         GpuPlan::within(&cfg, usable, 1 << 29, wanted, 4 * cfg.parameter_count()).map(|plan| plan.trained)
     };
     assert_eq!(trained(None), Ok(Some(Trained::Weights)));
@@ -179,7 +179,7 @@ fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
     let cfg = qwen3_600m();
     let card = |gib: u64| Usable { gpu_bytes: gib << 30, main_bytes: None };
     let (layout, weights) = (KvLayout::new(&cfg), 4 * cfg.parameter_count());
-    let within = |gib: u64| GpuPlan::within(&cfg, card(gib), 1 << 29, Room::new(layout, 1 << 20), weights);
+    let within = |gib: u64| GpuPlan::within(&cfg, card(gib), 1 << 29, Room { blocks: 1 << 20 }, weights);
     assert!(matches!(within(3), Err(GpuError::OutOfMemory { .. })));
     let cards = [(5, None), (6, Some(Trained::Adapters)), (21, Some(Trained::Weights)), (70, Some(Trained::Weights))];
     for (gib, trained) in cards {
@@ -187,8 +187,8 @@ fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
         assert_eq!(plan.trained, trained, "{gib} GiB: {plan}");
         assert!(plan.sequence_tokens >= 4096 && (plan.sequence_tokens == 40_960) == (gib == 70), "{gib} GiB: {plan}");
         let longest = plan.sequence_tokens.div_ceil(BLOCK);
-        let pages = (plan.room.running + plan.room.prefixes.max(longest)) as u64 * layout.block_bytes();
+        let pages = plan.room.blocks as u64 * layout.block_bytes();
         let trainer = trained.map_or(0, |trained| 4 * plan::trainer(&cfg, trained, 64) as u64);
-        assert!(plan.room.running >= longest && weights + trainer + pages <= gib << 30, "{gib} GiB: {plan}");
+        assert!(plan.room.blocks >= 2 * longest && weights + trainer + pages <= gib << 30, "{gib} GiB: {plan}");
     }
 }

@@ -1,16 +1,12 @@
 //! Keys and values of running sequences in blocks of sixteen tokens, shared along common prompt prefixes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use crate::config::LlamaConfig;
 use crate::kernels::attention::{AttentionShape, BLOCK, store_rows, store_transposed};
 use crate::params::attention_shape;
 
-/// Fewest bytes that blocks of finished prompts may keep for later requests with the same prefix. Larger machines keep
-/// a share of the running sequences' memory.
-const PREFIX_CACHE_BYTES_MIN: usize = 256 << 20;
-const PREFIX_CACHE_SHARE: usize = 8;
 /// Bytes of free blocks kept for reuse.
 const FREE_BYTES: usize = 256 << 20;
 
@@ -126,7 +122,10 @@ impl KvCache<Arc<[f32]>> {
 struct PrefixNode<B> {
     id: u64,
     block: B,
-    used: u64,
+    /// Number of running sequences that have the block.
+    users: usize,
+    /// Its key in [`BlockStore::idle`], while it has no user.
+    idle_since: u64,
     /// Scores of its tokens, if they were computed.
     scores: Option<Arc<BlockScores>>,
 }
@@ -153,35 +152,44 @@ pub(crate) struct KnownScores {
     pub(crate) ends: Vec<Arc<[f32]>>,
 }
 
-/// Key of a [`PrefixNode`]: the id of the node before it (0 for the first) and its tokens.
+/// Key of a [`PrefixNode`]: the id of the node before it, or of the root, and its tokens.
 type PrefixKey = (u64, [u32; BLOCK]);
 
-/// Bounds of an engine's keys and values.
+/// The bound of an engine's keys and values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Room {
-    /// Blocks that running sequences may have.
-    pub(crate) running: usize,
-    /// Most remembered blocks, besides those of the newest prompt.
-    pub(crate) prefixes: usize,
+    /// Most blocks. Those that no running sequence has keep remembered prompts.
+    pub(crate) blocks: usize,
 }
 
-impl Room {
-    /// Blocks for running sequences, and a share of them for remembered prompts.
-    pub(crate) fn new(layout: KvLayout, running: usize) -> Self {
-        let least = PREFIX_CACHE_BYTES_MIN / 4 / layout.block_floats().max(1);
-        Self { running, prefixes: (running / PREFIX_CACHE_SHARE).max(least).max(1) }
-    }
+/// The blocks of one sequence, as the store counts them. It is apart from the [`KvCache`], which a failed pass may lose.
+#[derive(Debug, Default)]
+pub(crate) struct Held {
+    /// [`BlockStore::root`] when the sequence began.
+    root: u64,
+    /// Its first blocks, which are remembered.
+    path: Vec<PrefixKey>,
+    /// Number of the others.
+    own: usize,
 }
 
-/// The blocks of keys and values: free ones, and those of remembered prompts.
+/// The blocks of keys and values: those of running sequences, and those of remembered prompts, which give way to them.
 #[derive(Debug)]
 pub(crate) struct BlockStore<S: Blocks> {
     source: S,
+    room: Room,
     prefixes: HashMap<PrefixKey, PrefixNode<S::Block>>,
-    /// Most remembered blocks, besides those of the newest prompt.
-    prefixes_max: usize,
-    last_id: u64,
-    tick: u64,
+    /// Remembered blocks that no sequence has, the least recently used first. A block comes before its parent, so a
+    /// prompt is dropped from its end.
+    idle: BTreeMap<u64, PrefixKey>,
+    /// Number of blocks that running sequences have and that are not remembered.
+    own: usize,
+    /// See [`BlockStore::shared`].
+    shared: usize,
+    /// The id before the first block of prompts that the present weights computed.
+    root: u64,
+    /// The last id or time that was given out.
+    counter: u64,
 }
 
 /// The full blocks of a prompt without its last token, which always has to be computed.
@@ -190,76 +198,108 @@ fn full_blocks(prompt: &[u32]) -> &[[u32; BLOCK]] {
 }
 
 impl<S: Blocks> BlockStore<S> {
-    /// An empty store that remembers up to `prefixes_max` blocks.
-    pub(crate) fn new(source: S, prefixes_max: usize) -> Self {
-        Self { source, prefixes: HashMap::new(), prefixes_max, last_id: 0, tick: 0 }
+    /// An empty store.
+    pub(crate) fn new(source: S, room: Room) -> Self {
+        Self { source, room, prefixes: HashMap::new(), idle: BTreeMap::new(), own: 0, shared: 0, root: 0, counter: 0 }
     }
 
-    /// Gives `cache` room for `tokens` more tokens.
-    pub(crate) fn reserve(&mut self, cache: &mut KvCache<S::Block>, tokens: usize) {
+    /// Number of blocks that running sequences save by sharing.
+    pub(crate) fn shared(&self) -> usize {
+        self.shared
+    }
+
+    /// Gives `cache` room for `tokens` more tokens. Remembered blocks make room once all are taken.
+    pub(crate) fn reserve(&mut self, cache: &mut KvCache<S::Block>, held: &mut Held, tokens: usize) {
         let blocks = (cache.len + tokens).div_ceil(BLOCK);
         while cache.blocks.len() < blocks {
+            if self.prefixes.len() + self.own >= self.room.blocks
+                && let Some((_, oldest)) = self.idle.pop_first()
+            {
+                self.remove(&oldest);
+            }
             cache.blocks.push(self.source.take());
+            self.own += 1;
+            held.own += 1;
         }
+    }
+
+    fn remove(&mut self, key: &PrefixKey) {
+        if let Some(node) = self.prefixes.remove(key) {
+            self.source.give_back(node.block);
+        }
+    }
+
+    /// The remembered blocks at the start of `prompt`.
+    fn found(&self, prompt: &[u32]) -> impl Iterator<Item = (PrefixKey, &PrefixNode<S::Block>)> {
+        let mut parent = self.root;
+        full_blocks(prompt).iter().map_while(move |tokens| {
+            let key = (parent, *tokens);
+            let node = self.prefixes.get(&key)?;
+            parent = node.id;
+            Some((key, node))
+        })
+    }
+
+    /// Gives a sequence the remembered block that follows its path, if there is one.
+    fn share(&mut self, key: PrefixKey, held: &mut Held) -> Option<S::Block> {
+        let node = self.prefixes.get_mut(&key)?;
+        if node.users == 0 {
+            self.idle.remove(&node.idle_since);
+        } else {
+            self.shared += 1;
+        }
+        node.users += 1;
+        held.path.push(key);
+        Some(node.block.clone())
+    }
+
+    fn start_with(&mut self, keys: Vec<PrefixKey>) -> (KvCache<S::Block>, Held) {
+        let mut held = Held { root: self.root, ..Held::default() };
+        let blocks: Vec<_> = keys.into_iter().map_while(|key| self.share(key, &mut held)).collect();
+        (KvCache { len: blocks.len() * BLOCK, blocks }, held)
     }
 
     /// A cache that starts with the longest remembered prefix of `prompt`.
-    pub(crate) fn start(&mut self, prompt: &[u32]) -> KvCache<S::Block> {
-        self.tick += 1;
-        let mut cache = KvCache::default();
-        let mut parent = 0;
-        for tokens in full_blocks(prompt) {
-            let Some(node) = self.prefixes.get_mut(&(parent, *tokens)) else { break };
-            node.used = self.tick;
-            parent = node.id;
-            cache.blocks.push(node.block.clone());
-            cache.len += BLOCK;
-        }
-        cache
+    pub(crate) fn start(&mut self, prompt: &[u32]) -> (KvCache<S::Block>, Held) {
+        self.start_with(self.found(prompt).map(|(key, _)| key).collect())
     }
 
     /// Number of tokens of `prompt` that [`BlockStore::start`] would find.
     pub(crate) fn known(&self, prompt: &[u32]) -> usize {
-        let mut parent = 0;
-        let found = full_blocks(prompt).iter().take_while(|tokens| match self.prefixes.get(&(parent, **tokens)) {
-            Some(node) => {
-                parent = node.id;
-                true
-            }
-            None => false,
-        });
-        found.count() * BLOCK
+        self.found(prompt).count() * BLOCK
     }
 
-    /// Remembers the full blocks of a computed prompt. When memory runs out, the least recently used blocks are dropped
-    /// until half is left. Those of this prompt stay, however many they are, as others may be waiting for them.
-    pub(crate) fn remember(&mut self, prompt: &[u32], cache: &KvCache<S::Block>) {
-        self.tick += 1;
-        let mut parent = 0;
-        for (tokens, block) in full_blocks(prompt).iter().zip(&cache.blocks) {
-            let node = self.prefixes.entry((parent, *tokens)).or_insert_with(|| {
-                self.last_id += 1;
-                PrefixNode { id: self.last_id, block: block.clone(), used: self.tick, scores: None }
-            });
-            // A parent is never older than its children, so that eviction takes children first.
-            node.used = self.tick;
-            parent = node.id;
+    /// Number of blocks at the start of `prompt` that running sequences have already.
+    pub(crate) fn in_use(&self, prompt: &[u32]) -> usize {
+        self.found(prompt).take_while(|(_, node)| node.users > 0).count()
+    }
+
+    /// Remembers the full blocks of `prompt` that `cache` has computed, unless the weights have changed since it began.
+    pub(crate) fn remember(&mut self, prompt: &[u32], cache: &mut KvCache<S::Block>, held: &mut Held) {
+        if held.root != self.root {
+            return;
         }
-        if self.prefixes.len() > self.prefixes_max {
-            let mut used: Vec<u64> = self.prefixes.values().map(|n| n.used).collect();
-            used.sort_unstable();
-            let cut = used[used.len() - 1 - self.prefixes_max / 2].min(self.tick - 1);
-            self.prefixes.retain(|_, n| n.used > cut);
+        let computed = full_blocks(prompt).iter().zip(&mut cache.blocks).take(cache.len / BLOCK);
+        for (tokens, block) in computed.skip(held.path.len()) {
+            let parent = held.path.last().and_then(|key| self.prefixes.get(key)).map_or(self.root, |node| node.id);
+            let key = (parent, *tokens);
+            if let Some(same) = self.share(key, held) {
+                // Another sequence computed the same bits meanwhile.
+                self.source.give_back(std::mem::replace(block, same));
+            } else {
+                self.counter += 1;
+                let node = PrefixNode { id: self.counter, block: block.clone(), users: 1, idle_since: 0, scores: None };
+                self.prefixes.insert(key, node);
+                held.path.push(key);
+            }
+            self.own -= 1;
+            held.own -= 1;
         }
     }
 
     /// The remembered blocks at the start of `prompt` whose tokens have scores with `per_token` alternatives.
     fn scored(&self, prompt: &[u32], per_token: usize) -> impl Iterator<Item = (PrefixKey, &BlockScores)> {
-        let mut parent = 0;
-        full_blocks(prompt).iter().map_while(move |tokens| {
-            let key = (parent, *tokens);
-            let node = self.prefixes.get(&key)?;
-            parent = node.id;
+        self.found(prompt).map_while(move |(key, node)| {
             let scores = node.scores.as_deref().filter(|s| s.top.len() >= per_token * BLOCK)?;
             Some((key, scores))
         })
@@ -271,8 +311,11 @@ impl<S: Blocks> BlockStore<S> {
     }
 
     /// A cache that starts with the longest remembered prefix of `prompt` that has scores, with these scores.
-    pub(crate) fn start_scored(&mut self, prompt: &[u32], per_token: usize) -> (KvCache<S::Block>, KnownScores) {
-        self.tick += 1;
+    pub(crate) fn start_scored(
+        &mut self,
+        prompt: &[u32],
+        per_token: usize,
+    ) -> ((KvCache<S::Block>, Held), KnownScores) {
         let mut known = KnownScores { per_token, ..KnownScores::default() };
         let mut keys = Vec::new();
         for (key, scores) in self.scored(prompt, per_token) {
@@ -283,24 +326,14 @@ impl<S: Blocks> BlockStore<S> {
             }
             known.ends.push(Arc::clone(&scores.end));
         }
-        let mut cache = KvCache::default();
-        for key in keys {
-            if let Some(node) = self.prefixes.get_mut(&key) {
-                node.used = self.tick;
-                cache.blocks.push(node.block.clone());
-                cache.len += BLOCK;
-            }
-        }
-        (cache, known)
+        (self.start_with(keys), known)
     }
 
-    /// Remembers a computed prompt as [`BlockStore::remember`] does, with the scores of its tokens.
-    pub(crate) fn remember_scored(&mut self, prompt: &[u32], cache: &KvCache<S::Block>, known: &KnownScores) {
-        self.remember(prompt, cache);
-        let (mut parent, per_token) = (0, known.per_token);
-        for ((i, tokens), end) in full_blocks(prompt).iter().enumerate().zip(&known.ends) {
-            let Some(node) = self.prefixes.get_mut(&(parent, *tokens)) else { return };
-            parent = node.id;
+    /// Adds the scores of their tokens to the remembered blocks of a sequence.
+    pub(crate) fn remember_scores(&mut self, held: &Held, known: &KnownScores) {
+        let per_token = known.per_token;
+        for ((i, key), end) in held.path.iter().enumerate().zip(&known.ends) {
+            let Some(node) = self.prefixes.get_mut(key) else { return };
             if node.scores.as_ref().is_none_or(|s| s.top.len() < per_token * BLOCK) {
                 let at = i * BLOCK..(i + 1) * BLOCK;
                 node.scores = Some(Arc::new(BlockScores {
@@ -312,17 +345,33 @@ impl<S: Blocks> BlockStore<S> {
         }
     }
 
-    /// Forgets all prefixes, which were computed by other weights.
+    /// Forgets all prefixes, which were computed by other weights. Those of running sequences go when these end.
     pub(crate) fn forget(&mut self) {
-        for (_, node) in std::mem::take(&mut self.prefixes) {
-            self.source.give_back(node.block);
+        for key in std::mem::take(&mut self.idle).into_values() {
+            self.remove(&key);
         }
+        self.counter += 1;
+        self.root = self.counter;
     }
 
     /// Takes a finished sequence's blocks back.
-    pub(crate) fn release(&mut self, cache: KvCache<S::Block>) {
+    pub(crate) fn release(&mut self, cache: KvCache<S::Block>, held: Held) {
         for block in cache.blocks {
             self.source.give_back(block);
+        }
+        self.own -= held.own;
+        for key in held.path.into_iter().rev() {
+            let Some(node) = self.prefixes.get_mut(&key) else { continue };
+            node.users -= 1;
+            if node.users > 0 {
+                self.shared -= 1;
+            } else if held.root == self.root {
+                self.counter += 1;
+                node.idle_since = self.counter;
+                self.idle.insert(self.counter, key);
+            } else {
+                self.remove(&key);
+            }
         }
     }
 }
@@ -331,58 +380,88 @@ impl<S: Blocks> BlockStore<S> {
 mod tests {
     use super::*;
 
-    fn layout() -> KvLayout {
-        KvLayout { shape: AttentionShape { heads: 2, kv_heads: 1, head_dim: 4 }, layers: 2 }
+    type Sequence = (KvCache<Arc<[f32]>>, Held);
+
+    fn store(blocks: usize) -> BlockStore<HostBlocks> {
+        let layout = KvLayout { shape: AttentionShape { heads: 2, kv_heads: 1, head_dim: 4 }, layers: 2 };
+        BlockStore::new(HostBlocks::new(layout), Room { blocks })
     }
 
-    fn store() -> BlockStore<HostBlocks> {
-        BlockStore::new(HostBlocks::new(layout()), Room::new(layout(), 0).prefixes)
+    /// Computes the rest of `prompt` in a sequence, and remembers it.
+    fn compute(store: &mut BlockStore<HostBlocks>, prompt: &[u32], (mut cache, mut held): Sequence) -> Sequence {
+        let left = prompt.len() - cache.len;
+        store.reserve(&mut cache, &mut held, left);
+        cache.len = prompt.len();
+        store.remember(prompt, &mut cache, &mut held);
+        (cache, held)
+    }
+
+    fn run(store: &mut BlockStore<HostBlocks>, prompt: &[u32]) -> Sequence {
+        let started = store.start(prompt);
+        compute(store, prompt, started)
+    }
+
+    /// Prompt number `n`, of so many full blocks and one more token.
+    fn prompt(n: u32, blocks: u32) -> Vec<u32> {
+        (0..=blocks * 16).map(|t| t + 1000 * n).collect()
     }
 
     #[test]
     fn a_prompts_full_blocks_are_found_again_but_never_its_last_token() {
-        let mut store = store();
+        let mut store = store(100);
         let prompt: Vec<u32> = (0..32).collect();
-        let mut cache = store.start(&prompt);
-        store.reserve(&mut cache, 32);
-        cache.len = 32;
-        store.remember(&prompt, &cache);
+        run(&mut store, &prompt);
         assert_eq!(store.known(&prompt), 16);
         let longer: Vec<u32> = (0..40).collect();
-        assert_eq!(store.start(&longer).len, 16);
+        assert_eq!(store.start(&longer).0.len, 16);
         let other: Vec<u32> = (1..41).collect();
-        assert_eq!(store.start(&other).len, 0);
+        assert_eq!(store.start(&other).0.len, 0);
         store.forget();
         assert_eq!(store.known(&longer), 0);
     }
 
-    /// A group's other requests wait until their common prompt is remembered.
     #[test]
-    fn a_prompt_that_fills_the_memory_is_remembered_and_drives_out_the_oldest() {
-        let mut store = BlockStore { prefixes_max: 8, ..store() };
-        let prompt = |n: u32, blocks: u32| -> Vec<u32> { (0..=blocks * 16).map(|t| t + 1000 * n).collect() };
+    fn prompts_fill_all_memory_and_the_oldest_gives_way_from_its_end() {
+        let mut store = store(10);
         let mut remember = |tokens: &[u32]| {
-            let mut cache = store.start(tokens);
-            store.reserve(&mut cache, tokens.len());
-            store.remember(tokens, &cache);
+            let (cache, held) = run(&mut store, tokens);
+            assert!(store.prefixes.len() + store.own <= 10);
+            store.release(cache, held);
             (0..4).map(|n| store.known(&prompt(n, 20)) / 16).collect::<Vec<_>>()
         };
         assert_eq!(remember(&prompt(0, 3)), [3, 0, 0, 0]);
         assert_eq!(remember(&prompt(1, 3)), [3, 3, 0, 0]);
-        assert_eq!(remember(&prompt(2, 3)), [0, 0, 3, 0], "down to half of the eight places; no prompt is cut");
-        assert_eq!(remember(&prompt(3, 20)), [0, 0, 0, 20]);
-        assert_eq!(remember(&prompt(0, 3)), [3, 0, 0, 0]);
+        assert_eq!(remember(&prompt(2, 3)), [3, 3, 3, 0]);
+        assert_eq!(remember(&prompt(0, 3)), [3, 3, 3, 0]);
+        assert_eq!(remember(&prompt(3, 2)), [3, 1, 3, 2]);
+        assert_eq!(remember(&prompt(3, 9)), [0, 0, 0, 9]);
+    }
+
+    #[test]
+    fn blocks_of_running_sequences_stay_and_count_once() {
+        let mut store = store(8);
+        let tokens = prompt(0, 3);
+        let (first, second) = (store.start(&tokens), store.start(&tokens));
+        let [first, second] = [first, second].map(|started| compute(&mut store, &tokens, started));
+        assert!(Arc::ptr_eq(&first.0.blocks[2], &second.0.blocks[2]), "what was computed twice is kept once");
+        assert_eq!((store.shared(), store.in_use(&tokens), store.own), (3, 3, 2));
+        for n in 1..5 {
+            let (cache, held) = run(&mut store, &prompt(n, 2));
+            store.release(cache, held);
+        }
+        assert_eq!(store.known(&tokens), 48);
+        store.forget();
+        for (cache, held) in [first, second] {
+            store.release(cache, held);
+        }
+        assert_eq!((store.prefixes.len(), store.idle.len(), store.shared(), store.own), (0, 0, 0, 0));
     }
 
     #[test]
     fn released_blocks_are_reused_unless_shared() {
-        let mut store = store();
-        let prompt: Vec<u32> = (0..20).collect();
-        let mut cache = store.start(&prompt);
-        store.reserve(&mut cache, 20);
-        cache.len = 20;
-        store.remember(&prompt, &cache);
-        store.release(cache);
+        let mut store = store(100);
+        let (cache, held) = run(&mut store, &(0..20).collect::<Vec<_>>());
+        store.release(cache, held);
         assert_eq!(store.source.free.len(), 1);
     }
 }

@@ -16,6 +16,8 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use starling_protocol::wire::Delay;
+
 use crate::config::LlamaConfig;
 use crate::device::{ComputeDevice, numeric_class};
 use crate::error::{EngineError, GpuError};
@@ -84,7 +86,8 @@ impl std::str::FromStr for WeightFormat {
 pub struct InferenceOptions {
     /// Most sequences that run together. For each slot up to 16 further requests wait.
     pub max_batch: usize,
-    /// Most tokens in one forward pass, at least `max_batch`; longer prompts take several passes.
+    /// Most tokens in one forward pass, at least `max_batch`. A pass has fewer where they would take more than about a
+    /// second.
     pub max_batch_tokens: usize,
     /// Threads of the engine's own pool.
     pub threads: usize,
@@ -92,8 +95,8 @@ pub struct InferenceOptions {
     pub nice: i32,
     /// The format in which weights are held.
     pub weight_format: WeightFormat,
-    /// Most memory of running sequences' keys and values. Beyond it sequences wait for each other; one always runs,
-    /// however long it may become. An eighth of it, 256 MiB at least, may keep prompts that later requests begin with.
+    /// Most memory of keys and values. Beyond it sequences wait for each other; one always runs,
+    /// however long it may become. What running sequences leave free keeps prompts that later requests begin with.
     pub cache_bytes: u64,
 }
 
@@ -127,7 +130,7 @@ impl InferenceOptions {
     fn room(&self, cfg: &LlamaConfig) -> Room {
         let layout = KvLayout::new(cfg);
         let blocks = usize::try_from(self.cache_bytes / layout.block_bytes()).unwrap_or(usize::MAX);
-        Room::new(layout, blocks.max(cfg.max_position_embeddings.div_ceil(BLOCK)))
+        Room { blocks: blocks.max(cfg.max_position_embeddings.div_ceil(BLOCK)) }
     }
 }
 
@@ -171,6 +174,11 @@ pub enum FinishReason {
 pub trait TokenSink: Send {
     /// Takes a token. False = the caller is gone: the sequence is dropped before the next step, without `finish`.
     fn token(&mut self, t: SampledToken) -> bool;
+    /// Hears why there is no token yet: a few times a second at most, and only behind a pass, so never from an engine
+    /// that is stuck. False = the caller is gone.
+    fn progress(&mut self, _delay: Delay) -> bool {
+        true
+    }
     /// Takes the end of the sequence, as the last call.
     fn finish(self: Box<Self>, r: Result<FinishReason, EngineError>);
 }
@@ -229,6 +237,10 @@ impl TokenSink for Cramped {
         self.sink.token(token)
     }
 
+    fn progress(&mut self, delay: Delay) -> bool {
+        self.sink.progress(delay)
+    }
+
     fn finish(self: Box<Self>, result: Result<FinishReason, EngineError>) {
         self.sink.finish(match result {
             Ok(FinishReason::Length) => Err(EngineError::NoRoom { limit: self.limit }),
@@ -267,7 +279,7 @@ impl InferenceEngine {
         let (mut room, mut sequence_tokens) = (opts.room(&cfg), cfg.max_position_embeddings);
         if !device.tensors().is_cpu() {
             // candle's devices give each slot room for the longest sequence.
-            opts.max_batch = opts.max_batch.min(room.running / sequence_tokens.div_ceil(BLOCK));
+            opts.max_batch = opts.max_batch.min(room.blocks / sequence_tokens.div_ceil(BLOCK));
         }
         let prepared = Prepared::new(&cfg, &weights, &device, opts.weight_format)?;
         let on_gpu = matches!(prepared, Prepared::Gpu(..));
@@ -282,8 +294,7 @@ impl InferenceEngine {
         let shared = Arc::new(Shared::new(policy_version));
         let format = opts.weight_format;
         let waiting_max = opts.max_batch.saturating_mul(WAITING_PER_SLOT);
-        let scheduler =
-            Scheduler::new(Arc::clone(&shared), runner, cfg.vocab_size, opts, room.running, policy_version)?;
+        let scheduler = Scheduler::new(Arc::clone(&shared), runner, &cfg, opts, room.blocks, policy_version)?;
         std::thread::Builder::new()
             .name("starling-infer".into())
             .spawn(move || scheduler.run())

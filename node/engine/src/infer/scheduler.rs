@@ -3,9 +3,12 @@
 //! A sequence under a grammar needs a mask for each draw, which another thread makes during the forward pass. A
 //! sequence whose mask is late keeps its logits and sits out, and the others continue.
 //!
-//! When running sequences outgrow the memory for keys and values, the youngest is set aside: it gives its memory back,
-//! and is computed again once there is room. Its tokens are the same as if it had run through.
+//! Prompts are computed in chunks (`chunking`), as far as there is `memory`, and requests that have no token yet hear
+//! of the engine's `progress`.
 
+mod chunking;
+mod memory;
+mod progress;
 mod scoring;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -15,15 +18,18 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Instant;
 
 use super::masks::{Drawn, Grammar};
 use super::runner::{PassOutput, Prepared, Runner, Segment};
 use super::{FinishReason, InferenceOptions, InferenceStats, SampledToken, TokenSink};
+use crate::config::LlamaConfig;
 use crate::error::EngineError;
 use crate::grammar::Constraint;
 use crate::kernels::attention::BLOCK;
 use crate::par;
 use crate::sampling::{Draw, PlainDraw, Sampler, SamplingParams};
+use chunking::Chunking;
 pub(crate) use scoring::ScoreJob;
 use scoring::Scoring;
 
@@ -137,8 +143,6 @@ struct Running {
     prompt_len: usize,
     /// Number of tokens whose keys and values exist.
     computed: usize,
-    /// Number of the first tokens whose keys and values are shared with another sequence.
-    shared: usize,
     /// Number of tokens that the coming pass computes.
     planned: usize,
     generated: usize,
@@ -178,16 +182,6 @@ impl Running {
         let tokens = &self.tokens[self.computed..self.computed + self.planned];
         Segment { slot: self.slot, tokens, wanted: self.wanted(), draw: self.draw }
     }
-
-    /// Blocks of keys and values that are its own once all its tokens and one more are computed.
-    fn blocks(&self) -> usize {
-        blocks_for(self.tokens.len(), self.shared)
-    }
-}
-
-/// Blocks for `tokens` tokens and one more, besides the shared ones of the first `shared` tokens.
-fn blocks_for(tokens: usize, shared: usize) -> usize {
-    (tokens + 1).div_ceil(BLOCK) - shared / BLOCK
 }
 
 /// The loop's own state.
@@ -210,6 +204,11 @@ pub(crate) struct Scheduler {
     blocks_max: usize,
     free_slots: Vec<usize>,
     found: PassOutput,
+    /// The sizes of passes for prompts, and of those for scores, which compute logits for every token.
+    prompt_chunks: Chunking,
+    score_chunks: Chunking,
+    /// Time of the last report of progress.
+    reported: Instant,
 }
 
 /// A sequence's state after a step.
@@ -220,11 +219,11 @@ enum Fate {
 }
 
 impl Scheduler {
-    /// A scheduler with an empty batch, whose sequences have `blocks_max` blocks of keys and values of their own.
+    /// A scheduler with an empty batch, whose sequences have `blocks_max` blocks of keys and values.
     pub(crate) fn new(
         shared: Arc<Shared>,
         runner: Runner,
-        vocab: usize,
+        cfg: &LlamaConfig,
         opts: InferenceOptions,
         blocks_max: usize,
         policy_version: u64,
@@ -237,7 +236,7 @@ impl Scheduler {
             runner,
             pool,
             opts,
-            vocab,
+            vocab: cfg.vocab_size,
             policy_version,
             running: Vec::new(),
             set_aside: Vec::new(),
@@ -246,6 +245,9 @@ impl Scheduler {
             blocks_max,
             free_slots,
             found: PassOutput::default(),
+            prompt_chunks: Chunking::new(cfg),
+            score_chunks: Chunking::new(cfg),
+            reported: Instant::now(),
         })
     }
 
@@ -261,6 +263,7 @@ impl Scheduler {
                 Err(panic) => self.fail_all(&in_words(&*panic)),
             }
             self.step_scores();
+            self.report_progress();
             self.tell();
         }
         let (waiting, scoring) = {
@@ -291,7 +294,7 @@ impl Scheduler {
             }
             if let Some((prepared, version)) = inbox.swap.take() {
                 // The scores of one sequence come from one version, so running ones start again.
-                self.put_scores_back(&mut inbox.scoring, usize::MAX);
+                self.put_scores_back(&mut inbox.scoring, 0);
                 // Requests arrive meanwhile, as the copy to a GPU takes a while.
                 drop(inbox);
                 self.runner.swap(prepared);
@@ -317,23 +320,15 @@ impl Scheduler {
         }
     }
 
-    /// Whether a sequence that needs `blocks` may join. An eighth of the memory stays free, so that no running sequence
-    /// has to be set aside soon.
-    fn has_room(&self, blocks: usize) -> bool {
-        let is_alone = self.running.is_empty() && self.scoring.is_empty();
-        is_alone || self.blocks_taken() + blocks <= self.blocks_max - self.blocks_max / 8
-    }
-
     /// Resumes sequences that were set aside, as far as there is room.
     fn resume(&mut self) {
         while let Some(r) = self.set_aside.last()
-            && self.has_room(blocks_for(r.tokens.len(), self.runner.known(&r.tokens)))
+            && self.has_room(&r.tokens, r.tokens.len())
             && let Some(slot) = self.free_slots.pop()
             && let Some(mut r) = self.set_aside.pop()
         {
             r.slot = slot;
             r.computed = self.runner.open(slot, &r.tokens);
-            r.shared = r.computed;
             r.opened_at_version = self.policy_version;
             self.running.push(r);
         }
@@ -348,7 +343,7 @@ impl Scheduler {
                 continue;
             }
             let prompt = &waiting[at].prompt;
-            if !self.has_room(blocks_for(prompt.len(), self.runner.known(prompt))) {
+            if !self.has_room(prompt, prompt.len()) {
                 break;
             }
             let (Some(job), Some(slot)) = (waiting.remove(at), self.free_slots.pop()) else { break };
@@ -361,7 +356,6 @@ impl Scheduler {
                 prompt_len: job.prompt.len(),
                 tokens: job.prompt,
                 computed,
-                shared: computed,
                 planned: 0,
                 generated: 0,
                 max_tokens: job.max_tokens,
@@ -391,21 +385,19 @@ impl Scheduler {
             })
     }
 
-    /// Shares the pass's tokens out: one for each decoding sequence, the rest to prompts in order of arrival.
+    /// Shares the pass's tokens out: one for each decoding sequence, and a chunk to the prompts.
     fn plan(&mut self) {
         self.set_the_youngest_aside();
         self.plan_scores();
-        let decoding = self.running.iter().filter(|r| r.decodes()).count();
-        let mut room = self.opts.max_batch_tokens.saturating_sub(decoding).max(1);
-        for r in &mut self.running {
+        let (decoding, prompts): (Vec<_>, Vec<_>) = self.running.iter_mut().partition(|r| r.decodes());
+        let room = self.opts.max_batch_tokens.saturating_sub(decoding.len()).max(1);
+        for r in decoding {
             // A sequence with held logits has no tokens left to compute.
-            let left = r.tokens.len() - r.computed;
-            if r.decodes() {
-                r.planned = left;
-            } else {
-                r.planned = room.min(left);
-                room -= r.planned;
-            }
+            r.planned = r.tokens.len() - r.computed;
+        }
+        let left: Vec<_> = prompts.iter().map(|r| r.computed..r.tokens.len()).collect();
+        for (r, planned) in prompts.into_iter().zip(self.prompt_chunks.plan(&left, room, 1)) {
+            r.planned = planned;
         }
         if self.running.iter().all(|r| r.planned == 0)
             && let Some(first) = self.running.first_mut()
@@ -414,39 +406,30 @@ impl Scheduler {
         }
     }
 
-    /// Frees memory until the running sequences fit: first that of scores, then that of the youngest answers. One
-    /// sequence always runs, as `blocks_max` holds the longest.
-    fn set_the_youngest_aside(&mut self) {
-        let mut taken = self.blocks_taken();
-        if taken > self.blocks_max && !self.running.is_empty() {
-            let shared = Arc::clone(&self.shared);
-            taken -= self.put_scores_back(&mut shared.lock().scoring, taken - self.blocks_max);
-        }
-        while taken > self.blocks_max
-            && self.running.len() > 1
-            && let Some(mut r) = self.running.pop()
-        {
-            taken -= r.blocks();
-            self.runner.close(r.slot);
-            self.free_slots.push(r.slot);
-            (r.computed, r.shared, r.planned, r.held) = (0, 0, 0, None);
-            self.set_aside.push(r);
-        }
-        self.shared.set_aside.store(self.set_aside.len(), Ordering::Relaxed);
-    }
-
     /// Runs one forward pass and draws a token for each sequence that is due.
     fn step(&mut self) -> Result<(), EngineError> {
-        let Self { runner, pool, running, found, vocab, policy_version, .. } = self;
+        let Self { runner, pool, running, found, vocab, policy_version, prompt_chunks, .. } = self;
         let (vocab, policy_version) = (*vocab, *policy_version);
         pool.install(|| {
             for r in running.iter_mut() {
                 let draws = runner.draws() && r.wanted() && matches!(r.grammar, Grammar::Free);
                 r.draw = if draws { r.sampler.plain() } else { None };
             }
-            let segments: Vec<Segment<'_>> = running.iter().filter(|r| r.planned > 0).map(Running::segment).collect();
+            let planned = || running.iter().filter(|r| r.planned > 0);
+            let mut segments: Vec<Segment<'_>> = planned().map(Running::segment).collect();
+            // A GPU is waited for only when something is read from it, and the pass must be timed.
+            if !matches!(runner, Runner::Cpu(_))
+                && !segments.iter().any(|s| s.wanted)
+                && let Some(last) = segments.last_mut()
+            {
+                last.wanted = true;
+            }
+            let started = Instant::now();
             if !segments.is_empty() {
                 runner.forward(&segments, found)?;
+            }
+            if planned().any(|r| !r.decodes()) {
+                prompt_chunks.note(planned().map(|r| r.computed..r.computed + r.planned), started.elapsed());
             }
             let mut drawn = found.drawn.drain(..);
             let mut rows = found.logits.chunks_exact(vocab);
@@ -491,7 +474,8 @@ impl Scheduler {
                 prompt_tokens += r.planned as u64;
             }
             r.computed += r.planned;
-            if was_in_prompt && !r.in_prompt() && r.opened_at_version == self.policy_version {
+            // After each chunk, so that others with the same beginning need not wait for the end of a long prompt.
+            if was_in_prompt && r.planned > 0 {
                 self.runner.remember(r.slot, r.prompt());
             }
             let fate = match r.drawn.take() {
@@ -502,8 +486,7 @@ impl Scheduler {
                 None => Fate::Goes,
             };
             if !matches!(fate, Fate::Goes) {
-                self.runner.close(r.slot);
-                self.free_slots.push(r.slot);
+                self.close(r.slot);
             }
             match fate {
                 Fate::Goes => kept.push(r),
@@ -516,12 +499,16 @@ impl Scheduler {
         self.shared.generated_tokens.fetch_add(generated, Ordering::Relaxed);
     }
 
+    fn close(&mut self, slot: usize) {
+        self.runner.close(slot);
+        self.free_slots.push(slot);
+    }
+
     /// Drops the whole batch after a failed pass.
     fn fail_all(&mut self, what: &str) {
         tracing::error!(what, sequences = self.running.len(), "forward pass failed");
         for r in std::mem::take(&mut self.running) {
-            self.runner.close(r.slot);
-            self.free_slots.push(r.slot);
+            self.close(r.slot);
             finish(r.sink, Err(EngineError::Internal { what: what.to_owned() }));
         }
     }

@@ -115,6 +115,74 @@ fn outgrow_the_memory(device: &ComputeDevice) {
 }
 
 #[test]
+fn episodes_that_take_turns_and_fill_the_memory_compute_each_token_once() {
+    for device in &testing::devices() {
+        // Four episodes grow to seven blocks each.
+        let cache_bytes = 28 * KvLayout::new(&tiny_config()).block_bytes();
+        let e = engine_on(device, InferenceOptions { cache_bytes, ..InferenceOptions::default() });
+        let turn = |len, episode| wait(&start(&e, &prompt(len, episode), seeded(1, 3)));
+        for len in [33, 65, 97] {
+            (0..4).for_each(|episode| drop(turn(len, episode)));
+        }
+        let last = turn(97, 0);
+        // The counters follow the end of an answer, so only the last turn's may be missing.
+        assert!(e.stats().prompt_tokens <= 4 * (97 + 2) + 1, "{:?}", e.stats());
+        let running: Vec<_> = (4..10).map(|i| start(&e, &prompt(90, i), seeded(1, 30))).collect();
+        running.iter().for_each(|rx| assert_eq!(wait(rx).0.len(), 30));
+        let cached = e.stats().cached_tokens;
+        assert_eq!(turn(97, 0), last);
+        assert!(e.stats().cached_tokens - cached < 96, "running sequences took the memory");
+    }
+}
+
+/// Tells of all that it hears, and makes each step of the engine slow in which it gets a token.
+struct Watcher {
+    name: &'static str,
+    heard: mpsc::Sender<(&'static str, Option<Delay>)>,
+    waits: bool,
+}
+
+impl TokenSink for Watcher {
+    fn token(&mut self, _: SampledToken) -> bool {
+        std::thread::sleep(Duration::from_millis(30));
+        self.heard.send((self.name, None)).is_ok()
+    }
+    fn progress(&mut self, delay: Delay) -> bool {
+        self.heard.send((self.name, Some(delay))).is_ok() && self.waits
+    }
+    fn finish(self: Box<Self>, _: Result<FinishReason, EngineError>) {}
+}
+
+#[test]
+fn a_short_request_passes_a_long_prompt_and_those_that_wait_hear_why() {
+    let e = engine(InferenceOptions { max_batch: 3, max_batch_tokens: 4, ..InferenceOptions::default() });
+    let (heard, all) = mpsc::channel();
+    for (name, prompt, max_tokens, waits) in [
+        ("decoding", prompt(1, 0), 60, true),
+        ("long", prompt(120, 1), 1, true),
+        // It begins as the long one does.
+        ("short", prompt(20, 1), 30, true),
+        ("queued", prompt(20, 1), 1, true),
+        ("gone", prompt(20, 1), 1, false),
+    ] {
+        let request = GenerateRequest { prompt, sampling: seeded(1, max_tokens), constraint: None };
+        e.generate(request, Box::new(Watcher { name, heard: heard.clone(), waits })).unwrap();
+    }
+    drop(heard);
+    let all: Vec<_> = all.iter().collect();
+    let first_token = |name| all.iter().position(|heard| *heard == (name, None));
+    assert!(first_token("short").unwrap() < first_token("long").unwrap(), "{all:?}");
+    let computed = all.iter().filter_map(|heard| match heard {
+        ("long", Some(Delay::Prefill { computed })) => Some(*computed),
+        _ => None,
+    });
+    let computed: Vec<u32> = computed.collect();
+    assert!(computed.len() > 1 && computed.is_sorted_by(|a, b| a < b), "{computed:?}");
+    assert!(all.contains(&("queued", Some(Delay::Queued))) && first_token("queued").is_some());
+    assert_eq!(all.iter().filter(|(name, _)| *name == "gone").collect::<Vec<_>>(), [&("gone", Some(Delay::Queued))]);
+}
+
+#[test]
 fn an_answer_continued_by_another_engine_is_the_unbroken_one_bit_for_bit() {
     let sampling = SamplingParams { top_k: 30, top_p: 0.9, temperature: 0.8, top_logprobs: 3, ..seeded(7, 40) };
     let unbroken = wait(&start(&engine(InferenceOptions::default()), &prompt(37, 1), sampling.clone()));
@@ -168,7 +236,7 @@ fn other_devices_agree_with_the_processor() {
 fn compare_with_the_processor(cfg: &LlamaConfig, weights: &Weights, prepared: Prepared) {
     // Logits are of order 0.1 to 1 here; f32 sums of some dozens of terms differ by 1e-6.
     let is_close = |x: &[f32], y: &[f32]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| (x - y).abs() < 1e-5);
-    let room = Room::new(KvLayout::new(cfg), 0);
+    let room = Room { blocks: 100 };
     let mut device = Runner::new(cfg, prepared, 3, room).unwrap();
     let cpu = Prepared::new(cfg, weights, &Device::Cpu.into(), WeightFormat::F32).unwrap();
     let mut cpu = Runner::new(cfg, cpu, 3, room).unwrap();

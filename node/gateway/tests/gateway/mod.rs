@@ -6,6 +6,7 @@ mod claude_code;
 mod completions;
 mod cycle;
 mod limits;
+mod long_episodes;
 mod messages;
 mod one_to_many;
 mod refusals;

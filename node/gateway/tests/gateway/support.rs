@@ -43,6 +43,8 @@ pub(crate) enum Script {
     Fail(Vec<u32>, bool),
     /// Samples these tokens, with a pause before each, then fails.
     Slowly(Vec<u32>, Duration),
+    /// Reports progress so often, with a pause before each report, then samples these tokens.
+    Late(u32, Duration, Vec<u32>),
     /// Refuses the grammar.
     RefuseGrammar(&'static str),
     /// Samples the first tokens, loses that server, and samples the others at the next one.
@@ -58,6 +60,8 @@ pub(crate) struct Node {
     /// Generations whose stream was dropped while they hung.
     pub(crate) cancelled: Arc<AtomicUsize>,
     pub(crate) leased: AtomicBool,
+    /// Readers of rollouts that know no trees.
+    pub(crate) outdated: Mutex<Vec<NodeId>>,
     pub(crate) seal_failures: AtomicUsize,
     /// Why no server scores prompts.
     pub(crate) unscored: Mutex<Option<BackendError>>,
@@ -71,6 +75,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Length of the last envelope.
+    pub(crate) fn sealed_len_bytes(&self) -> usize {
+        self.null.sealed().pop().unwrap().bytes.len()
+    }
+
     /// Rollouts that were sealed.
     pub(crate) fn null_sealed(&self) -> usize {
         self.null.sealed().len()
@@ -133,10 +142,18 @@ impl Backend for Node {
                                 .for_each(|t| t.forced = u8::try_from(t.id).is_ok_and(|b| !b.is_ascii_alphanumeric()));
                             CompletionEvent::Tokens(tokens)
                         }
-                        end @ CompletionEvent::End { .. } => end,
+                        other @ (CompletionEvent::Progress(_) | CompletionEvent::End { .. }) => other,
                     })
                 });
                 Ok(GenerateStream::new(events, |_| {}))
+            }
+            Script::Late(reports, pause, tokens) => {
+                self.answers.lock().push_back(tokens);
+                let reports = futures::stream::iter(0..reports).then(move |computed| async move {
+                    tokio::time::sleep(pause).await;
+                    Ok(CompletionEvent::Progress(starling_protocol::wire::Delay::Prefill { computed }))
+                });
+                Ok(GenerateStream::new(reports.chain(self.null.generate(request).await?), |_| {}))
             }
             Script::RefuseGrammar(reason) => {
                 let refusal = Err(BackendError::Grammar(reason.into()));
@@ -177,7 +194,7 @@ impl Backend for Node {
                         let receipt = receipt.map(|r| TurnReceipt { unreceipted_len, ..r });
                         Ok(CompletionEvent::End { finish, receipt })
                     }
-                    tokens @ CompletionEvent::Tokens(_) => Ok(tokens),
+                    other @ (CompletionEvent::Tokens(_) | CompletionEvent::Progress(_)) => Ok(other),
                 });
                 Ok(GenerateStream::new(futures::stream::iter(frames).chain(continued), |_| {}))
             }
@@ -213,6 +230,9 @@ impl Backend for Node {
             return Err(SealError::Storage("only 1 of 2 holders answered".into()));
         }
         self.null.seal(rollouts).await
+    }
+    fn outdated_readers(&self, _: &ModelName) -> Vec<NodeId> {
+        self.outdated.lock().clone()
     }
     async fn abort(&self, _: &Assignment, cause: String) {
         self.aborted.lock().push(cause);
@@ -250,6 +270,11 @@ impl World {
     /// A world with the byte model's tokenizer and tool calls, and a template that keeps thoughts after the last
     /// question, as Qwen3's does.
     pub(crate) fn thinking() -> Self {
+        Self::thinking_within(1024)
+    }
+
+    /// [`World::thinking`] with a context of so many tokens.
+    pub(crate) fn thinking_within(context_len: usize) -> Self {
         let template = concat!(
             "{%- set ns = namespace(last=-1) %}{%- for m in messages %}{%- if m.role == 'user' %}",
             "{%- set ns.last = loop.index0 %}{%- endif %}{%- endfor %}{%- for m in messages %}<|{{ m.role }}|>",
@@ -258,16 +283,24 @@ impl World {
             "{%- for c in m.tool_calls or [] %}<|call|>{{ c.function.name }}{{ c.function.arguments | tojson }}",
             "{%- endfor %}<|end|>{%- endfor %}{%- if add_generation_prompt %}<|assistant|>{%- endif %}{#- tools #}",
         );
-        Self::templated(template, &json!({ "eos_token": "<|end|>", "tool_format": "starling-byte" }))
+        Self::templated_within(
+            template,
+            &json!({ "eos_token": "<|end|>", "tool_format": "starling-byte" }),
+            context_len,
+        )
     }
 
     /// A world with the byte model's tokenizer and another template.
     pub(crate) fn templated(template: &str, tokenizer_config: &Value) -> Self {
+        Self::templated_within(template, tokenizer_config, 1024)
+    }
+
+    fn templated_within(template: &str, tokenizer_config: &Value, context_len: usize) -> Self {
         let format = ChatFormat::new(&ModelFiles {
             tokenizer: byte_model::tokenizer_json().as_bytes(),
             tokenizer_config: Some(tokenizer_config.to_string().as_bytes()),
             chat_template: Some(template.as_bytes()),
-            config: br#"{"max_position_embeddings": 1024}"#,
+            config: json!({ "max_position_embeddings": context_len }).to_string().as_bytes(),
             generation_config: None,
         });
         Self::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), format.unwrap())
@@ -287,6 +320,7 @@ impl World {
             requests: Mutex::default(),
             aborted: Mutex::default(),
             cancelled: Arc::default(),
+            outdated: Mutex::default(),
             leased: AtomicBool::new(true),
             seal_failures: AtomicUsize::new(0),
             unscored: Mutex::default(),

@@ -154,6 +154,7 @@ impl Liar {
             let frame = timeout(LIMIT, stream.recv.recv()).await.ok()?.ok()??;
             match decode("generate frame", &frame, FRAME_LEN_BYTES_MAX).ok()? {
                 GenerateFrame::Tokens(more) => tokens.extend(more),
+                GenerateFrame::Progress(_) => {}
                 GenerateFrame::End { receipt, .. } => {
                     return Some(Completion { prompt: request.prompt, tokens, receipt });
                 }
@@ -195,6 +196,7 @@ fn request(episode: &Assignment) -> Generate {
         episode: episode.episode,
         call: 0,
         lease: episode.signed_lease().map(Box::new),
+        wants_progress: false,
     }
 }
 
@@ -222,5 +224,5 @@ fn record(episode: &Assignment, gateway: NodeId, answer: Completion) -> Rollout 
         agent: MAIN_AGENT.into(),
     };
     let begun = Rollout::begin(episode, gateway, "a liar's".into(), Timestamp::default());
-    Rollout { timelines: vec![timeline], turns: vec![turn], reward: Reward::Episode(1.0), ..begun }
+    Rollout { timelines: vec![timeline].into(), turns: vec![turn], reward: Reward::Episode(1.0), ..begun }
 }

@@ -170,7 +170,7 @@ impl Judges for JudgeSet {
         let format = self.backend.chat_format(&job.model).await;
         let format = format.map_err(|e| JudgeFailure::NotNow(e.to_string()))?;
         let show = |rollout: &'_ AcceptedRollout| {
-            let timelines = rollout.rollout.timelines.iter().map(|t| format.decode(&t.tokens));
+            let timelines = rollout.rollout.timelines.one_by_one().map(|t| format.decode(&t.tokens));
             timelines.collect::<Vec<_>>().join("\n\n")
         };
         let episodes: Vec<ShownEpisode<'_>> =

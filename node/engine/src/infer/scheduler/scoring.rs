@@ -1,21 +1,23 @@
 //! Sequences whose tokens are scored, beside those that are answered.
 //!
-//! Each step has a second pass for them, with an eighth of a pass's tokens, so answers pause for a short time. Scored
-//! sequences take free slots and free memory, and give both back when answers need them. The scores are remembered with
+//! Each step has a second pass for them, an eighth as long as one for prompts, so answers pause for a short time.
+//! Scored sequences take free slots and free memory, and give both back when answers need them. The scores are remembered with
 //! the keys and values of a prompt, so that the next one that begins with the same tokens computes only the rest.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
-use super::{Running, Scheduler, Segment, Shared, blocks_for, in_words};
+use super::memory::blocks_for;
+use super::{Scheduler, Segment, Shared, in_words};
 use crate::error::EngineError;
 use crate::infer::kv::KnownScores;
 use crate::infer::scores::{ScoreSink, TokenPosition, TokenScores, score};
 use crate::kernels::attention::BLOCK;
 
-/// Scores get one in this many of a pass's tokens.
+/// Scores get one in this many of a pass's tokens, and beside answers also of its time.
 const SHARE: usize = 8;
 /// Waiting sequences that a step considers. It passes over those whose prefix is being computed.
 const LOOKED_AT_MAX: usize = 128;
@@ -34,8 +36,6 @@ pub(super) struct Scoring {
     slot: usize,
     /// Number of tokens whose keys and values exist.
     computed: usize,
-    /// Number of the first tokens whose keys and values another sequence had computed.
-    shared: usize,
     /// Number of tokens that the coming pass computes.
     planned: usize,
     /// Scores of the computed tokens and of the one behind them.
@@ -46,9 +46,9 @@ pub(super) struct Scoring {
 }
 
 impl Scoring {
-    /// Blocks of keys and values of its own, once all its tokens are computed.
+    /// Blocks of keys and values, once all its tokens are computed.
     pub(super) fn blocks(&self) -> usize {
-        blocks_for(self.job.tokens.len(), self.shared)
+        blocks_for(self.job.tokens.len())
     }
 
     fn segment(&self) -> Segment<'_> {
@@ -117,7 +117,7 @@ impl Scheduler {
                 at += 1;
                 continue;
             }
-            if !self.has_room(blocks_for(tokens.len(), known)) {
+            if !self.has_room(tokens, known) {
                 break;
             }
             let Some(slot) = self.free_slots.pop() else { break };
@@ -130,7 +130,7 @@ impl Scheduler {
                 known.top.resize(job.per_token, (0, 0.0));
             }
             let (planned, next) = (0, Vec::new());
-            self.scoring.push(Scoring { job, slot, computed, shared: computed, planned, known, carried, next });
+            self.scoring.push(Scoring { job, slot, computed, planned, known, carried, next });
             self.answers_are_next = true;
         }
     }
@@ -146,17 +146,16 @@ impl Scheduler {
             })
     }
 
-    /// Shares out a pass's tokens in order of arrival, and drops sequences whose callers are gone.
+    /// Shares out a pass's tokens, and drops sequences whose callers are gone.
     pub(super) fn plan_scores(&mut self) {
         let gone = self.scoring.extract_if(.., |s| !s.job.sink.is_waiting());
         for s in gone.collect::<Vec<_>>() {
             self.close(s.slot);
         }
-        let mut room = (self.opts.max_batch_tokens / SHARE).max(1);
-        for s in &mut self.scoring {
-            s.planned = room.min(s.job.tokens.len() - s.computed);
-            room -= s.planned;
-        }
+        let room = (self.opts.max_batch_tokens / SHARE).max(1);
+        let left: Vec<_> = self.scoring.iter().map(|s| s.computed..s.job.tokens.len()).collect();
+        let planned = self.score_chunks.plan(&left, room, if self.running.is_empty() { 1 } else { SHARE });
+        self.scoring.iter_mut().zip(planned).for_each(|(s, planned)| s.planned = planned);
     }
 
     /// Runs one forward pass for scored sequences, and hands out the results of finished ones.
@@ -187,12 +186,12 @@ impl Scheduler {
 
     /// Returns `false` if a logit is NaN or infinite.
     fn score_pass(&mut self) -> Result<bool, EngineError> {
-        let Self { runner, pool, scoring, vocab, .. } = self;
+        let Self { runner, pool, scoring, vocab, score_chunks, .. } = self;
         let remembers = runner.shares_prefixes();
         pool.install(|| {
             let planned = || scoring.iter().filter(|s| s.planned > 0);
             let segments: Vec<Segment<'_>> = planned().map(Scoring::segment).collect();
-            let mut residual = Vec::new();
+            let (mut residual, started) = (Vec::new(), Instant::now());
             runner.residual(&segments, &mut residual)?;
             let tokens: usize = segments.iter().map(|s| s.tokens.len()).sum();
             let hidden = residual.len() / tokens;
@@ -209,6 +208,7 @@ impl Scheduler {
             if !score(&rows, *vocab, &mut places, |rows, logits| runner.logits(rows, logits))? {
                 return Ok(false);
             }
+            score_chunks.note(planned().map(|s| s.computed..s.computed + s.planned), started.elapsed());
             let (mut places, mut rest) = (places.into_iter(), &residual[..]);
             for s in scoring.iter_mut().filter(|s| s.planned > 0) {
                 let (own, others) = rest.split_at(s.planned * hidden);
@@ -231,29 +231,14 @@ impl Scheduler {
         }
     }
 
-    /// Puts sequences back into the queue, the youngest first, until `enough` blocks are free. Returns the number of
-    /// freed blocks.
-    pub(super) fn put_scores_back(&mut self, waiting: &mut VecDeque<ScoreJob>, enough: usize) -> usize {
-        let mut freed = 0;
-        while freed < enough
+    /// Puts sequences back into the queue, the youngest first, until at most `blocks` are taken.
+    pub(super) fn put_scores_back(&mut self, waiting: &mut VecDeque<ScoreJob>, blocks: usize) {
+        while self.blocks_taken() > blocks
             && let Some(s) = self.scoring.pop()
         {
-            freed += s.blocks();
             self.close(s.slot);
             waiting.push_front(s.job);
         }
-        freed
-    }
-
-    fn close(&mut self, slot: usize) {
-        self.runner.close(slot);
-        self.free_slots.push(slot);
-    }
-
-    /// Blocks of keys and values that answers and scores have, or are known to need.
-    pub(super) fn blocks_taken(&self) -> usize {
-        let answers: usize = self.running.iter().map(Running::blocks).sum();
-        answers + self.scoring.iter().map(Scoring::blocks).sum::<usize>()
     }
 
     /// Ends all scoring, as the engine ends.
