@@ -16,6 +16,7 @@ mod kill_anything;
 mod large_tasks;
 mod liar;
 mod life;
+mod long_episodes;
 mod machines;
 mod members;
 mod models;
