@@ -120,7 +120,7 @@ impl TaskReader {
         if let Some((_, bytes)) = self.kept.lock().iter().find(|(hash, _)| *hash == chunk.hash) {
             return Ok(bytes.clone());
         }
-        let bytes = Arc::new(self.blobs.fetch(chunk, &peers()).await?);
+        let bytes = Arc::new(self.blobs.fetch_chunk(chunk, &peers()).await?);
         if bytes.len() as u64 != chunk.len_bytes {
             return Err(TaskReadError::OtherBytes);
         }

@@ -21,9 +21,9 @@ use tokio::time::sleep;
 const SECOND: Duration = Duration::from_secs(1);
 const LONG_JOB: JobId = JobId([8; 16]);
 
-/// The second line has several chunks, and the third begins in the last of them.
+/// The second line has so many chunks that the set is stored as a file, and the third begins in the last of them.
 fn lines() -> [String; 3] {
-    let long: String = (0..400_000).map(|i| format!("ü{i}")).collect();
+    let long: String = (0..2_200_000).map(|i| format!("ü{i}")).collect();
     [r#"{"id":"a"}"#.into(), format!(r#"{{"id":"long","text":"{long}"}}"#), r#"{"id":"b"}"#.into()]
 }
 
@@ -49,13 +49,19 @@ async fn begin(training: &Training, entry: ControlEntry) {
     sleep(10 * SECOND).await;
 }
 
-/// Has node `n` say that it runs release 951351b.
+/// Has node `n` say that it runs release 951351b, until it publishes its next record.
 async fn plays_the_former_release(training: &Training, n: u8) {
     let core = training.world.core(id(n));
-    let own = core.membership().of_record(id(n), Clone::clone).unwrap();
-    let record = NodeRecord { revision: 0, sequence: own.sequence + 1_000_000, ..own };
-    training.world.as_node(id(n), async { core.membership().publish_record(record, &TestKey(id(n))) }).await;
-    sleep(SECOND / 5).await;
+    let is_known = |server| training.world.core(id(server)).membership().of_record(id(n), |r| r.revision) == Some(0);
+    for _ in 0..1000 {
+        let record = NodeRecord { revision: 0, ..core.membership().of_record(id(n), Clone::clone).unwrap() };
+        training.world.as_node(id(n), async { core.membership().publish_record(record, &TestKey(id(n))) }).await;
+        sleep(SECOND / 100).await;
+        if (1..=3).all(is_known) {
+            return;
+        }
+    }
+    panic!("the servers do not hear of it");
 }
 
 async fn line_of(training: &Training, client: &Client, a: &Assignment) -> String {
@@ -125,6 +131,8 @@ async fn a_voter_of_the_former_release_keeps_the_job_out_of_the_log() {
     let world = World::with_group(1, 3).await;
     let (leader, _) = world.leader().await;
     let old = (1..=3).map(id).find(|node| *node != leader).unwrap();
+    // A node publishes its record only so often.
+    sleep(10 * SECOND).await;
     let membership = &world.nodes[&old].membership;
     let own = membership.of_record(old, Clone::clone).unwrap();
     membership.publish_record(NodeRecord { revision: 0, sequence: own.sequence + 1, ..own }, &TestKey(old));

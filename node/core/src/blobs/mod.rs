@@ -157,6 +157,18 @@ impl Blobs {
         }
     }
 
+    /// As [`Blobs::fetch`] for the manifest of one chunk, which may be here as a part of a file.
+    pub(crate) async fn fetch_chunk(&self, chunk: &Manifest, peers: &[NodeId]) -> Result<Vec<u8>, BlobError> {
+        let hash = chunk.hash;
+        match self.in_store(move |store| blobs::get_blob(store, hash)).await {
+            Ok(Some(bytes)) => return Ok(bytes),
+            Ok(None) => {}
+            Err(BlobError::Store(StoreError::Corrupt { reason, .. })) => drop(self.set_aside(hash, &reason).await),
+            Err(e) => return Err(e),
+        }
+        self.fetch(chunk, peers).await
+    }
+
     /// Makes sure that all that `manifest` describes lies durably in the local store.
     ///
     /// # Errors
