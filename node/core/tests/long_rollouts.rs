@@ -17,17 +17,21 @@ const GATEWAY: u8 = 99;
 
 /// Twenty rollouts of 32,000 tokens, some 290 kB each.
 fn long_rollouts() -> Vec<SealedRollout> {
+    rollouts_of(20, 32_000)
+}
+
+fn rollouts_of(count: u32, tokens: usize) -> Vec<SealedRollout> {
     let key = TestKey(id(GATEWAY));
     let long = |n| {
         let mut rollout = read_rollout(&seal(n, key).bytes).unwrap();
         let t = &mut rollout.timelines[0];
-        t.tokens.resize(32_000, 100_000);
-        t.loss_mask.resize(32_000, false);
-        t.behaviour_logprobs.resize(32_000, 0.0);
-        t.policy_versions.resize(32_000, PolicyVersion(0));
+        t.tokens.resize(tokens, 100_000);
+        t.loss_mask.resize(tokens, false);
+        t.behaviour_logprobs.resize(tokens, 0.0);
+        t.policy_versions.resize(tokens, PolicyVersion(0));
         rollout.seal(&key).unwrap()
     };
-    (0..20).map(long).collect()
+    (0..count).map(long).collect()
 }
 
 fn slow_down(world: &World, node: u8, rate: u64) {
@@ -86,4 +90,18 @@ async fn a_leader_fetches_long_rollouts_at_the_links_rate_together_or_one_by_one
         assert_eq!(world.as_node(id(50), join_all(fetches)).await.concat().len(), 20);
         assert!(since.elapsed() < at_rate(&rollouts, 1, RATE) * 5 / 4, "{at_once}: {:?}", since.elapsed());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rollout_that_is_far_longer_than_those_before_is_fetched_with_more_time() {
+    let (mut world, rollouts) = (World::with_holders(3, Role::Witness).await, rollouts_of(1, 400_000));
+    let holders = end(&world, &rollouts).await.remove(0);
+    world.start(id(50), Role::Client).await;
+    world.settle().await;
+    for holder in &holders {
+        world.network.set_link(*holder, id(50), LinkProfile { bandwidth: Some(RATE), ..LinkProfile::default() });
+    }
+    assert!(at_rate(&rollouts, 1, RATE) > Duration::from_secs(7));
+    let (leader, wanted) = (world.core(id(50)), [RolloutAnnouncement { id: rollouts[0].id, job: JOB, holders }]);
+    assert_eq!(world.as_node(id(50), leader.rollouts().fetch(&wanted)).await.len(), 1);
 }

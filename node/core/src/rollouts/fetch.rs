@@ -19,9 +19,9 @@ use std::sync::atomic::Ordering::Relaxed;
 const LIST_MAX: u32 = 4096;
 /// Expected length of a reply with rollouts before one has come.
 pub(super) const FIRST_REPLY_LEN_BYTES: usize = 2 * SHORT_LEN_BYTES;
-/// Attempts of a fetch, each at the next holder, and while replies take too long: they may be longer than expected.
-const ATTEMPTS: usize = 2;
-const ATTEMPTS_WHILE_SLOW: usize = 4;
+/// The least length of a reply that each attempt of a fetch expects; each goes to the next holder. The last two are made
+/// only after a live holder took too long: its reply may be longer than those before.
+const ATTEMPTS: [usize; 4] = [0, 0, 1 << 20, ROLLOUT_LEN_BYTES_MAX];
 
 impl Rollouts {
     /// Verified rollouts among `wanted`, from the local store or from the holders named. Rollouts that no holder gives
@@ -47,7 +47,7 @@ impl Rollouts {
         .await;
         let (local, corrupt) = local.unwrap_or_default();
         let mut found: BTreeMap<RolloutId, Vec<u8>> = local.into_iter().collect();
-        for attempt in 0..ATTEMPTS_WHILE_SLOW {
+        for (attempt, least) in ATTEMPTS.into_iter().enumerate() {
             let mut by_holder: BTreeMap<NodeId, Vec<RolloutId>> = BTreeMap::new();
             // A holder without a connection may be gone: it is asked when the others do not have the rollout.
             for w in wanted.iter().filter(|w| !found.contains_key(&w.id)) {
@@ -59,12 +59,12 @@ impl Rollouts {
             }
             let fetches = by_holder.into_iter().map(|(holder, ids)| async move {
                 let mut came = BTreeMap::new();
-                let fetched = self.fetch_from(holder, &ids, &mut came).await;
+                let fetched = self.fetch_from(holder, &ids, least, &mut came).await;
                 (came, fetched.is_err_and(|e| self.is_slow(holder, &e)))
             });
             let (came, slow): (Vec<_>, Vec<bool>) = futures::future::join_all(fetches).await.into_iter().unzip();
             found.extend(came.into_iter().flatten());
-            if attempt + 1 >= ATTEMPTS && !slow.contains(&true) {
+            if attempt > 0 && !slow.contains(&true) {
                 break;
             }
         }
@@ -101,14 +101,10 @@ impl Rollouts {
         matches!(error, TransferError::Call(CallError::Timeout { .. })) && self.membership.is_live(holder)
     }
 
-    /// One call for rollouts, whose time limit follows the length of the replies before it.
-    async fn get(&self, holder: NodeId, ids: Vec<RolloutId>) -> Result<Vec<ByteBuf>, TransferError> {
-        let expected = self.reply_len_bytes.load(Relaxed);
-        let body = self.downlink.call(holder, &RolloutCall::Get(ids), expected).await.inspect_err(|e| {
-            if self.is_slow(holder, e) {
-                self.reply_len_bytes.fetch_max((4 * expected.max(SHORT_LEN_BYTES)).min(ROLLOUT_LEN_BYTES_MAX), Relaxed);
-            }
-        })?;
+    /// One call for rollouts, whose time limit follows the length of the replies before it, or `least` bytes.
+    async fn get(&self, holder: NodeId, ids: Vec<RolloutId>, least: usize) -> Result<Vec<ByteBuf>, TransferError> {
+        let expected = self.reply_len_bytes.load(Relaxed).max(least);
+        let body = self.downlink.call(holder, &RolloutCall::Get(ids), expected).await?;
         self.reply_len_bytes.store(body.len().max(self.reply_len_bytes.load(Relaxed) / 2), Relaxed);
         match reply(&body)? {
             RolloutReply::Bodies(bodies) => Ok(bodies),
@@ -122,12 +118,13 @@ impl Rollouts {
         &self,
         holder: NodeId,
         ids: &[RolloutId],
+        least: usize,
         found: &mut BTreeMap<RolloutId, Vec<u8>>,
     ) -> Result<(), TransferError> {
         let mut left: BTreeSet<RolloutId> = ids.iter().copied().collect();
         // A long reply is cut: the rest is asked for again while replies bring something.
         while !left.is_empty() {
-            let bodies = self.get(holder, left.iter().copied().take(512).collect()).await.inspect_err(|e| {
+            let bodies = self.get(holder, left.iter().copied().take(512).collect(), least).await.inspect_err(|e| {
                 tracing::warn!(holder = %holder.short(), error = %e, "cannot fetch rollouts");
             })?;
             let before = left.len();
@@ -149,7 +146,7 @@ impl Rollouts {
         let local = self.transport.local();
         for holder in self.invited.holders().into_iter().filter(|n| *n != local) {
             let mut found = BTreeMap::new();
-            if self.fetch_from(holder, &[id], &mut found).await.is_ok()
+            if self.fetch_from(holder, &[id], 0, &mut found).await.is_ok()
                 && let Some(bytes) = found.remove(&id)
             {
                 let store = self.store.clone();
