@@ -13,6 +13,7 @@ use starling_api::units::harmless;
 use starling_api::{BadInput, print};
 use starling_bootstrap::ticket::Ticket;
 use starling_daemon::config::args::RunArgs;
+use starling_doctor::job::JobTrainer;
 use starling_doctor::target::Target;
 use starling_doctor::trial::Task;
 use starling_doctor::{bundle, job};
@@ -180,7 +181,7 @@ impl Examination {
         let (running, task) = (running?, first_task(&job));
         let mut found = match &running {
             Some(running) => self.of_node(running, task).await?,
-            None => self.of_machine(task).await?,
+            None => self.of_machine(task, trainer(&job)).await?,
         };
         let outcomes = job.map(|read| match read {
             Ok(read) => job::judge(&read.map(|job| job.submission), found.offered.as_ref()),
@@ -196,9 +197,9 @@ impl Examination {
     }
 
     /// What the machine and the folder tell before a start.
-    async fn of_machine(&self, task: Option<Task>) -> anyhow::Result<Findings> {
+    async fn of_machine(&self, task: Option<Task>, job: Option<Arc<JobTrainer>>) -> anyhow::Result<Findings> {
         let (target, refused) = self.before_start().await?;
-        let target = Target { ticket: self.ticket.clone(), task, ..target };
+        let target = Target { ticket: self.ticket.clone(), task, job, ..target };
         let mut report = starling_doctor::check(&target).await;
         report.add("options", refused.into_iter().map(Outcome::Fault).collect());
         let models = target.settings.bring.iter().map(|(name, _)| name.to_string()).collect();
@@ -253,6 +254,12 @@ impl Examination {
 fn first_task(job: &Option<Result<Result<ReadJob, String>, Elapsed>>) -> Option<Task> {
     let Some(Ok(Ok(job))) = job else { return None };
     Some(Task { set: job.task_sets.first()?.name.clone(), line: job.first_task.clone()? })
+}
+
+/// What the job trains, for the memory plan.
+fn trainer(job: &Option<Result<Result<ReadJob, String>, Elapsed>>) -> Option<Arc<JobTrainer>> {
+    let Some(Ok(Ok(job))) = job else { return None };
+    Some(Arc::new(JobTrainer::from(&job.submission)))
 }
 
 /// What the mesh has for jobs.
