@@ -50,7 +50,7 @@ pub struct RunArgs {
     #[arg(long)]
     pub threads: Option<usize>,
     /// Size limit of each model's KV cache, e.g. 4GiB. When it is full, requests are queued. Prefix caching uses what
-    /// running requests leave free. Default: a quarter of the memory that was free at startup.
+    /// running requests leave free. Default: at most a quarter of the free memory that the weights leave.
     #[arg(long, value_name = "SIZE")]
     pub cache_memory: Option<String>,
     /// Size limit of the store, e.g. 20GiB. At the limit, the node accepts no new replicas but still serves its data.

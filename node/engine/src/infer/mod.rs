@@ -37,6 +37,8 @@ pub use scores::{ScoreRequest, ScoreSink, TokenScores};
 ///
 /// At `max_batch` 64 that is 1024 requests; a prompt of 2048 tokens is 8 KiB, so the queue stays below 8 MiB.
 const WAITING_PER_SLOT: usize = 16;
+/// The least main memory for keys and values, unless a whole context takes less.
+const HOST_CACHE_BYTES_MIN: u64 = 256 << 20;
 
 /// The format in which an engine holds matrices and embeddings; norms and biases are f32 in each.
 ///
@@ -124,6 +126,13 @@ impl InferenceOptions {
             WeightFormat::Q8_0 => 9,
         };
         Some(GpuPlan::new(&device.gpu()?.vulkan, cfg, self.room(cfg), cfg.parameter_count() / 8 * bits))
+    }
+
+    /// Most bytes of keys and values in main memory, which only a sequence that runs alone exceeds. A whole context
+    /// would be 11 GiB for Qwen3-4B, and remembered prompts would fill it.
+    pub(crate) fn host_cache_bytes(&self, cfg: &LlamaConfig) -> u64 {
+        let context = cfg.max_position_embeddings.div_ceil(BLOCK) as u64 * KvLayout::new(cfg).block_bytes();
+        self.cache_bytes.max(context.min(HOST_CACHE_BYTES_MIN))
     }
 
     /// Blocks of keys and values in `cache_bytes`, and at least those of the longest sequence.
@@ -289,6 +298,10 @@ impl InferenceEngine {
             let plan = GpuPlan::new(&gpu.vulkan, &cfg, room, 0).inspect_err(|why| gpu.vulkan.give_up(why))?;
             tracing::info!(parameters = cfg.parameter_count(), "{plan}");
             (room, sequence_tokens) = (plan.room, plan.sequence_tokens);
+        }
+        if matches!(prepared, Prepared::Cpu(_)) {
+            let blocks = opts.host_cache_bytes(&cfg) / KvLayout::new(&cfg).block_bytes();
+            room.blocks = usize::try_from(blocks).unwrap_or(usize::MAX).max(1);
         }
         let runner = Runner::new(&cfg, prepared, opts.max_batch, room)?;
         let shared = Arc::new(Shared::new(policy_version));

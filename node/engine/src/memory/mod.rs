@@ -188,9 +188,11 @@ impl MemoryPlan<'_> {
         let row = 2 * model.hidden_size + shape.qkv_len() + shape.q_len() + 3 * model.intermediate_size;
         let rows = sequences.saturating_mul(tokens).min(options.max_batch_tokens as u64);
         let sequence = tokens.div_ceil(BLOCK as u64) * KvLayout::new(model).block_bytes();
+        // A sequence that runs alone may outgrow the cache. A full load does not count on that.
+        let limit = options.host_cache_bytes(model).max(if load.sequences == 1 { sequence } else { 0 });
         MemoryUse {
             weights: matrices + rope_bytes(model),
-            kv_cache: sequences.saturating_mul(sequence).min(options.cache_bytes),
+            kv_cache: sequences.saturating_mul(sequence).min(limit),
             // A product of few rows is computed beside its output.
             inference_buffers: 4 * (rows * row as u64 + 2 * logits),
             ..MemoryUse::default()

@@ -36,3 +36,12 @@ fn a_model_that_cannot_be_served_gets_both_numbers_and_what_would_help() {
          would take 4.4 GiB with --weight-format q8_0"
     );
 }
+
+#[test]
+fn the_kv_cache_is_not_as_large_as_a_long_context_unless_one_sequence_is() {
+    let (model, device) = (qwen3_4b(), Device::Cpu.into());
+    let inference = InferenceOptions { cache_bytes: GIB, ..InferenceOptions::default() };
+    let plan = MemoryPlan { model: &model, stored_bytes: 2, device: &device, inference: &inference };
+    let long = Load { sequences: 1, tokens: 32_768 };
+    assert_eq!([Load::FULL, long].map(|load| plan.serving(load).kv_cache), [GIB, 9 * GIB]);
+}

@@ -41,7 +41,7 @@ impl Scheduler {
     }
 
     /// Frees memory until the running sequences fit: first that of scores, then that of the youngest answers. One
-    /// sequence always runs, as `blocks_max` holds the longest.
+    /// sequence always runs: a GPU has room for the longest, and main memory has no fixed bound.
     pub(super) fn set_the_youngest_aside(&mut self) {
         if self.blocks_taken() > self.blocks_max && !self.running.is_empty() {
             let shared = Arc::clone(&self.shared);
