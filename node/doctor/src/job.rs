@@ -155,7 +155,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("t.jsonl"), "{\"id\":\"a\"}\n").unwrap();
         std::fs::write(folder.path().join("job.toml"), format!("{JOB}{more}")).unwrap();
-        judge(&read(&folder.path().join("job.toml")).await, offered)
+        judge(&read(&folder.path().join("job.toml")).await.map(|job| job.submission), offered)
     }
 
     #[tokio::test]
@@ -164,7 +164,8 @@ mod tests {
         let wrong = found("heldout='missing.jsonl'\n", None).await;
         assert_eq!(ids(&wrong), ["job-file"]);
         assert!(format!("{wrong:?}").contains("missing.jsonl"), "{wrong:?}");
-        assert_eq!(ids(&judge(&read(Path::new("/no/such/job.toml")).await, None)), ["job-file"]);
+        let missing = read(Path::new("/no/such/job.toml")).await.map(|job| job.submission);
+        assert_eq!(ids(&judge(&missing, None)), ["job-file"]);
     }
 
     #[tokio::test]
