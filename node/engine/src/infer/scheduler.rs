@@ -281,7 +281,8 @@ impl Scheduler {
     /// Notes for the statistics what runs now.
     fn tell(&self) {
         self.shared.running.store(self.running.len() + self.scoring.len(), Ordering::Relaxed);
-        self.shared.cache_used.store(1000 * self.blocks_taken() / self.blocks_max.max(1), Ordering::Relaxed);
+        let used = self.blocks_taken().min(self.blocks_max);
+        self.shared.cache_used.store(1000 * used / self.blocks_max.max(1), Ordering::Relaxed);
     }
 
     /// Waits for work, takes new weights and new sequences in. False = the engine ends.
