@@ -30,6 +30,7 @@ mod proxy;
 pub mod released;
 mod seed;
 mod wait;
+pub mod weights;
 
 pub use audit::StoresReport;
 pub use binaries::{agent_binary, python, python_anthropic, repository, starling_binary};

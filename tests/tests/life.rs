@@ -1,10 +1,10 @@
 //! The life of a mesh through its command line: begun, joined, trained, restarted, exported.
 
+use starling_tests::weights::hash_in_log;
 use anyhow::{Context, ensure};
 use reqwest::Method;
 use serde_json::{Value, json};
 use starling_engine::{Checkpoint, Device};
-use starling_protocol::manifest::Manifest;
 use starling_tests::{Job, MODEL, Role, TestMesh, starling, until};
 use std::time::{Duration, Instant};
 
@@ -81,7 +81,7 @@ async fn every_command_tells_its_facts_as_json() -> anyhow::Result<()> {
     let committed = mesh[0].cli_json(&["checkpoint", "list"]).await?;
     let steps = committed["models"][0]["steps"].as_array().context("a list of steps")?;
     let step = steps.iter().find(|s| s["version"] == exported["version"]).context("the exported version")?;
-    let hash = Manifest::of(&checkpoint.weights.to_safetensors()?).hash.to_string();
+    let hash = hash_in_log(&out)?;
     ensure!(step["weights"] == hash.as_str(), "the exported weights are the committed ones: {step}, got {hash}");
     let refused = mesh[0].cli(&["checkpoint", "export", MODEL, "--out", &out.display().to_string()]).await?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("not empty"), "{refused:?}");

@@ -35,3 +35,4 @@ mod size;
 mod two_models;
 mod upgrade;
 mod watching;
+mod weight_files;

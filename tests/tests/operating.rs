@@ -1,9 +1,9 @@
 //! Exports of checkpoints, and the advice that operators get when servers are too few or paused.
 
+use starling_tests::weights::hash_in_log;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use starling_engine::{Checkpoint, Device};
-use starling_protocol::manifest::Manifest;
 use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, starling_binary, until};
 use std::time::Duration;
 
@@ -34,8 +34,7 @@ async fn the_command_writes_the_version_that_it_is_asked_for_where_it_sees_it() 
     let output = export.output().await?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     ensure!(serde_json::from_slice::<Value>(&output.stdout)?["version"] == 1, "{output:?}");
-    let weights = Checkpoint::load(&mesh.root().join("first"), &Device::Cpu)?.weights.to_safetensors()?;
-    ensure!(steps[0]["weights"] == Manifest::of(&weights).hash.to_string(), "expected the weights of {}", steps[0]);
+    ensure!(steps[0]["weights"] == hash_in_log(&mesh.root().join("first"))?, "expected the weights of {}", steps[0]);
 
     let out = mesh.root().join("refused");
     let out = out.to_str().context("a path")?;

@@ -1,9 +1,9 @@
 //! Lines that are too slow for a model, or too late for its heartbeats.
 
+use starling_tests::weights::write_model;
 use super::finds;
 use anyhow::Context;
 use starling_bootstrap::ticket::Ticket;
-use starling_engine::{Checkpoint, Device, SaveDtype, Weights};
 use starling_tests::{Job, MODEL, Role, TestMesh, repository};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -77,16 +77,6 @@ async fn a_line_on_which_heartbeats_come_late_is_named() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A model of 14 million parameters that knows nothing yet.
-fn write_model(folder: &Path) -> anyhow::Result<()> {
-    let mut model = Checkpoint::load(&repository().join("node/embedded"), &Device::Cpu)?;
-    model.config.hidden_size = 512;
-    model.config.head_dim = 128;
-    model.config.intermediate_size = 1536;
-    model.weights = Weights::random(&model.config, &Device::Cpu, 1)?;
-    model.save(folder, SaveDtype::F32)?;
-    Ok(())
-}
 
 #[tokio::test]
 async fn an_upload_that_holds_up_each_step_is_named() -> anyhow::Result<()> {

@@ -167,7 +167,6 @@ async fn submit(server: &NodeView, folder: &std::path::Path, number: u64, seed: 
         groups_per_step: 8,
         group_size: 4,
         lease_ttl_s: 20,
-        // The stores keep weights and optimizer states for an hour, so few of them are written.
         optimizer_state_every: 4,
         seed: seed * 1000 + number,
         sets: vec!["sums"],

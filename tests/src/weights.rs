@@ -1,0 +1,36 @@
+//! Weights for tests, and the files in which nodes store them.
+
+use crate::{TestNode, repository};
+use starling_engine::{Checkpoint, Device, SaveDtype, Weights};
+use starling_protocol::manifest::{FileList, Manifest};
+use std::path::{Path, PathBuf};
+
+/// Writes a model of 14 million parameters that knows nothing yet.
+///
+/// # Errors
+/// When the directory cannot be written.
+pub fn write_model(directory: &Path) -> anyhow::Result<()> {
+    let mut model = Checkpoint::load(&repository().join("node/embedded"), &Device::Cpu)?;
+    model.config.hidden_size = 512;
+    model.config.head_dim = 128;
+    model.config.intermediate_size = 1536;
+    model.weights = Weights::random(&model.config, &Device::Cpu, 1)?;
+    Ok(model.save(directory, SaveDtype::F32)?)
+}
+
+/// The hash by which a log names the weights in the `model.safetensors` of a directory.
+///
+/// # Errors
+/// When the file cannot be read.
+pub fn hash_in_log(directory: &Path) -> anyhow::Result<String> {
+    let name = "model.safetensors";
+    let files = [(name.to_owned(), Manifest::of(&std::fs::read(directory.join(name))?))].into();
+    Ok(FileList { files }.encode().1.hash.to_string())
+}
+
+/// The files in a node's store with their lengths, unfinished ones included.
+#[must_use]
+pub fn stored_files(node: &TestNode) -> Vec<(PathBuf, u64)> {
+    let entries = std::fs::read_dir(node.data().join("store/files")).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.len()))).collect()
+}
