@@ -191,7 +191,12 @@ mod tests {
         assert_eq!(split_job_rollout_key(&key), Some((JobId([0xaa; 16]), Hash([0xbb; 32]))));
         assert_eq!(split_job_rollout_key(&key[1..]), None);
         assert_eq!(hex(&quarantine_key("blobs", &[7, 8])), "05626c6f62730708");
-        assert_eq!((FORMAT_VERSION, FORMAT_KEY), (7, b"format_version".as_slice()));
+        let hash = Hash([0xbb; 32]);
+        assert_eq!(file_key(hash), [b"file/".as_slice(), &hash.0].concat());
+        assert_eq!(file_chunk_prefix(hash), [b"file_chunk/".as_slice(), &hash.0].concat());
+        assert_eq!(corrupt_file_key(hash), [b"corrupt_file/".as_slice(), &hash.0].concat());
+        assert_eq!(optimizer_state_key(&model("m"), PolicyVersion(2)), b"optimizer_state/\x01m\0\0\0\0\0\0\0\x02");
+        assert_eq!((FORMAT_VERSION, FORMAT_KEY), (8, b"format_version".as_slice()));
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The life of a mesh through its command line: begun, joined, trained, restarted, exported.
 
-use starling_tests::weights::hash_in_log;
 use anyhow::{Context, ensure};
 use reqwest::Method;
 use serde_json::{Value, json};
 use starling_engine::{Checkpoint, Device};
+use starling_tests::weights::hash_in_log;
 use starling_tests::{Job, MODEL, Role, TestMesh, starling, until};
 use std::time::{Duration, Instant};
 

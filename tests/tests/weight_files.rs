@@ -30,7 +30,8 @@ async fn completion(node: &TestNode) -> anyhow::Result<Value> {
     })
     .await?;
     let body = json!({ "model": "m", "prompt": "2 + 2", "max_tokens": 3, "temperature": 0, "logprobs": 1 });
-    let (status, answer) = node.call(Method::POST, "/v1/completions", Some(&node.admin_token()?), body.to_string()).await?;
+    let (status, answer) =
+        node.call(Method::POST, "/v1/completions", Some(&node.admin_token()?), body.to_string()).await?;
     ensure!(status == 200, "{status} {answer}");
     Ok(answer["choices"][0]["logprobs"]["token_logprobs"].clone())
 }

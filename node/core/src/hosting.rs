@@ -67,7 +67,7 @@ struct Hosted {
 
 impl Hosted {
     fn size(&self) -> ModelSize<'_> {
-        ModelSize { config: &self.config, weights_len_bytes: self.weights.base.manifest.len_bytes }
+        ModelSize::of(&self.config, &self.weights)
     }
 }
 

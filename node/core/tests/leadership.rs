@@ -16,7 +16,6 @@ use starling_engine::{
     Architecture, Device, EngineError, GenerateRequest, LlamaConfig, StepReport, TokenSink, Trainer, TrainerConfig,
     Weights,
 };
-use starling_protocol::algorithm::Preset;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::control::{ControlEntry, JobEnd, ModelState};
 use starling_protocol::job::{JobSpec, TrainerSpec, WeightDtype};
@@ -571,7 +570,19 @@ async fn a_paused_leader_gives_its_step_up_at_once_and_another_trains_the_same_r
         pause(&w, node, true).await;
     }
     let doing = |w: &World, n| w.core(n).leader(&model()).unwrap().activity().doing;
-    let says = |w: &World| servers(w).into_iter().any(|n| doing(w, n).contains("no other server can lead"));
+    let says = |w: &World| {
+        servers(w)
+            .into_iter()
+            .inspect(|n| {
+                eprintln!(
+                    "DEBUG {} {} {:?}",
+                    n.short(),
+                    doing(w, *n),
+                    w.core(*n).groups().leadership(&model()).unwrap().get()
+                )
+            })
+            .any(|n| doing(w, n).contains("no other server can lead"))
+    };
     w.until("its leader says why nothing is trained", 20 * SECOND, says).await;
     for node in servers(&w) {
         pause(&w, node, false).await;
@@ -697,8 +708,8 @@ fn all_serve_the_newest(w: &World) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn adapters_are_merged_only_for_the_job_that_follows_theirs_and_by_every_server() {
-    let kl = TrainerSpec { algorithm: Preset::Grpo.spec(2), ..TrainerSpec::default() };
-    assert!(kl.algorithm.needs_reference());
+    let mut kl = TrainerSpec::default();
+    kl.algorithm.kl.coefficient = 0.01;
     for next in [lora(), kl] {
         let devices = (1..=3).map(real_device).collect();
         let mut w = world_that_trains(lora(), devices, 0, MaintenanceConfig::default()).await;

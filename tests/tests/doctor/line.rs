@@ -1,9 +1,9 @@
 //! Lines that are too slow for a model, or too late for its heartbeats.
 
-use starling_tests::weights::write_model;
 use super::finds;
 use anyhow::Context;
 use starling_bootstrap::ticket::Ticket;
+use starling_tests::weights::write_model;
 use starling_tests::{Job, MODEL, Role, TestMesh, repository};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -76,7 +76,6 @@ async fn a_line_on_which_heartbeats_come_late_is_named() -> anyhow::Result<()> {
     mesh.passed();
     Ok(())
 }
-
 
 #[tokio::test]
 async fn an_upload_that_holds_up_each_step_is_named() -> anyhow::Result<()> {

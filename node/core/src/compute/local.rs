@@ -82,6 +82,13 @@ impl LocalCompute {
         }
         look(MemoryPlan { inference: &inference, ..plan })
     }
+
+    fn plan_for<T>(&self, size: ModelSize<'_>, look: impl FnOnce(MemoryPlan<'_>) -> T) -> Result<T, ComputeError> {
+        // The engine widens f16 weights to f32.
+        let keys: serde_json::Value = serde_json::from_slice(size.config).unwrap_or_default();
+        let widening = if keys["dtype"] == "float16" || keys["torch_dtype"] == "float16" { 2 } else { 1 };
+        Ok(self.plan(&config_of(size.config)?, size.weights_len_bytes.saturating_mul(widening), look))
+    }
 }
 
 fn config_of(json: &[u8]) -> Result<LlamaConfig, ComputeError> {
@@ -104,9 +111,9 @@ impl Compute for LocalCompute {
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let (config, weights) = parsed(config_json, stored)?;
-        let (options, weights_bytes) = self.plan(&config, stored.base.manifest.len_bytes, |plan| {
+        let (options, weights_bytes) = self.plan_for(ModelSize::of(config_json, stored), |plan| {
             (plan.inference.clone(), plan.serving(Load::IDLE).weights)
-        });
+        })?;
         let spawn =
             |config, weights, device| InferenceEngine::spawn(config, weights, version.0, options.clone(), device);
         let engine = match spawn(config.clone(), weights.clone(), self.device.clone()) {
@@ -126,15 +133,15 @@ impl Compute for LocalCompute {
         spec: &TrainerSpec,
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         let mut options = TrainerConfig { seed: start.seed, ..self.trainer.with(spec) };
-        options.activation_bytes = self.plan(&config_of(config_json)?, start.weights.base.manifest.len_bytes, |plan| {
+        options.activation_bytes = self.plan_for(ModelSize::of(config_json, &start.weights), |plan| {
             self.memory_free_bytes.map(|free_bytes| plan.activation_bytes(&options, free_bytes))
-        });
+        })?;
         Ok(Box::new(TrainerThread::spawn(config_json.to_vec(), start, options, self.device.clone())?))
     }
 
     fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
         let least = |plan: MemoryPlan<'_>| plan.least_training(&self.trainer.with(spec)).total();
-        let needed_bytes = self.plan(&config_of(model.config)?, model.weights_len_bytes, least);
+        let needed_bytes = self.plan_for(model, least)?;
         Ok(TrainingMemory { needed_bytes, free_bytes: self.memory_free_bytes })
     }
 
@@ -144,15 +151,12 @@ impl Compute for LocalCompute {
         trainer: Option<&TrainerSpec>,
         others_bytes: u64,
     ) -> Result<(), ComputeError> {
-        let config = config_of(model.config)?;
-        let Some(free_bytes) = self.memory_free_bytes.map(|free| free.saturating_sub(others_bytes)) else {
-            return Ok(());
-        };
+        let free_bytes = self.memory_free_bytes.map_or(u64::MAX, |free| free.saturating_sub(others_bytes));
         let check = |plan: MemoryPlan<'_>| match trainer {
             Some(spec) => plan.check_training(&self.trainer.with(spec), free_bytes),
             None => plan.check_serving(free_bytes),
         };
-        self.plan(&config, model.weights_len_bytes, check).map_err(|shortage| ComputeError::Memory(shortage.into()))
+        self.plan_for(model, check)?.map_err(|shortage| ComputeError::Memory(shortage.into()))
     }
 
     #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]

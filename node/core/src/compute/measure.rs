@@ -49,7 +49,7 @@ pub(crate) async fn measure(
         gradient_checkpointing: wanted.gradient_checkpointing,
         ..usual.clone()
     };
-    let size = ModelSize { config, weights_len_bytes: weights.base.manifest.len_bytes };
+    let size = ModelSize::of(config, &weights);
     let room = |spec: &TrainerSpec| compute.training_memory(size, spec).map(TrainingMemory::fits);
     let spec = match (room(wanted), room(&usual)) {
         (Ok(false), _) => return Fitness::TooSmall,

@@ -90,6 +90,12 @@ pub struct ModelSize<'a> {
     pub weights_len_bytes: u64,
 }
 
+impl<'a> ModelSize<'a> {
+    pub(crate) fn of(config: &'a [u8], weights: &ModelWeights) -> Self {
+        Self { config, weights_len_bytes: weights.base.manifest.len_bytes }
+    }
+}
+
 /// A small model of the same architecture as a large one.
 #[derive(Clone, Debug)]
 pub struct StandIn {

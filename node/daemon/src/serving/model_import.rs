@@ -85,14 +85,14 @@ impl NewModel {
     ) -> Result<Self, ImportError> {
         let form = if layout == Layout::Files { ImportLayout::Original } else { ImportLayout::SingleF32 };
         let len_bytes = import.len_bytes(form).map_err(|e| ImportError::refused(path, e))?;
-        if let Ok(config) = import.config() {
-            let config = config.to_json();
-            let size = ModelSize { config: config.as_bytes(), weights_len_bytes: len_bytes };
+        let small_files = import.small_files(form);
+        if let Some(config) = small_files.get("config.json").filter(|_| import.config().is_ok()) {
+            let size = ModelSize { config, weights_len_bytes: len_bytes };
             let fits = core.hosting().check_fit(model, size).context("this server cannot serve the model");
             fits.map_err(|e| ImportError::refused(path, e))?;
         }
         core.blobs().check_room(len_bytes).await.map_err(|e| ImportError::refused(path, e))?;
-        let (mut weights, small_files) = (core.blobs().writer(), import.small_files(form));
+        let mut weights = core.blobs().writer();
         let (import, written) = (import.clone(), arrivals.count(model, len_bytes));
         let write = move || import.write(form, &mut weights, &written).map(|()| weights);
         match blocking(write).await.map_err(ImportError::failed)? {

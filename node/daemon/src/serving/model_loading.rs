@@ -4,6 +4,7 @@ use starling_api::types::status::Loading;
 use starling_api::units::show_bytes;
 use starling_core::NodeCore;
 use starling_protocol::control::ModelState;
+use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
 use starling_protocol::words::{and_time_left, time_left};
@@ -194,6 +195,9 @@ pub(crate) fn loading(core: &NodeCore) -> Vec<Loading> {
     let mut message = Vec::new();
     for model in core.models().list().into_iter().map(|known| known.model) {
         let Some(state) = core.groups().state(&model).map(|state| state.get()) else { continue };
+        if core.hosting().why_unfit(&model).is_some() {
+            continue;
+        }
         let is_mine = state.servers.is_empty() || state.servers.contains(&core.node());
         let waits = serves && is_mine && !state.dropped && !served.iter().any(|hosted| hosted.model == model);
         let mut is_fetched = false;
@@ -211,6 +215,21 @@ pub(crate) fn loading(core: &NodeCore) -> Vec<Loading> {
         }
     }
     message
+}
+
+/// The reasons why this node does not serve models that it is to serve, and why other nodes are left out of them.
+pub(crate) fn obstacles(core: &NodeCore) -> Vec<String> {
+    let outdated: Vec<_> = core.outdated_holders().iter().map(|node| node.short()).collect();
+    let mut found = Vec::new();
+    for model in core.models().list().into_iter().map(|known| known.model) {
+        found.extend(core.hosting().why_unfit(&model).map(|why| format!("{model}: {why}")));
+        let has_files = core.groups().state(&model).is_some_and(|state| state.get().layout == Layout::Files);
+        if has_files && !outdated.is_empty() {
+            let nodes = outdated.join(", ");
+            found.push(format!("{model}: these nodes run a former release and cannot serve or store it: {nodes}"));
+        }
+    }
+    found
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -234,7 +253,7 @@ impl Part {
 fn part_of_model(state: &ModelState, hash: Hash) -> Option<Part> {
     let is = |manifest: &Manifest| manifest.hash == hash;
     // Weights come whole, or by what leads to them from others.
-    let patch = state.weights_delta.as_ref().map(|delta| &delta.patch);
+    let patch = state.weights_delta.iter().flat_map(|delta| [&delta.patch, &delta.base]);
     if state.weights.iter().chain(patch).any(is) {
         return Some(Part::Weights);
     }

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use candle_core::{D, DType, Result, Tensor};
+use candle_nn::ops::softmax_last_dim;
 
 use super::runner::Segment;
-use crate::composed::{index, repeat_heads, rms_norm, rotate, softmax};
+use crate::composed::{index, repeat_heads, rms_norm, rotate};
 use crate::config::LlamaConfig;
 pub(super) use crate::device_model::DeviceWeights;
 use crate::kernels::attention::AttentionShape;
@@ -229,7 +230,7 @@ impl DeviceRunner {
         let q = q.reshape((rows, ql))?.index_select(&plan.pad, 0)?;
         let q = q.reshape((plan.sequences, plan.queries, shape.heads, d))?.transpose(1, 2)?.contiguous()?;
         let scores = (q.matmul(&heads(&slab.0)?.transpose(D::Minus1, D::Minus2)?)? * f64::from(shape.scale()))?;
-        let out = softmax(&scores.broadcast_add(&plan.mask)?)?.matmul(&heads(&slab.1)?)?;
+        let out = softmax_last_dim(&scores.broadcast_add(&plan.mask)?)?.matmul(&heads(&slab.1)?)?;
         let out = out.transpose(1, 2)?.reshape((plan.sequences * plan.queries, ql))?;
         out.index_select(&plan.unpad, 0)
     }

@@ -1,5 +1,6 @@
 //! Steps within [`TrainerConfig::activation_bytes`].
 
+use crate::testing::published;
 use candle_core::Device;
 use starling_protocol::algorithm::Preset;
 
@@ -46,7 +47,7 @@ fn checkpointing_is_turned_on_where_a_pass_needs_it_and_leaves_every_bit() {
     };
     assert_eq!([checkpoints(&tight, 200), checkpoints(&tight, 20), checkpoints(&free, 200)], [true, false, false]);
     assert_eq!(timeless(tight.step(&[sample(200)]).unwrap()), timeless(free.step(&[sample(200)]).unwrap()));
-    assert!(tight.published().unwrap() == free.published().unwrap());
+    assert!(published(&tight) == published(&free));
 }
 
 #[test]
@@ -59,17 +60,17 @@ fn a_step_is_that_of_the_samples_that_fit() {
     assert_eq!(Some(left_out.needed_bytes), holding(309).options.activation_bytes);
     let expected = fitting.step(&[sample(100), sample(40)]).unwrap();
     assert_eq!(timeless(StepReport { left_out: None, ..report }), timeless(expected));
-    assert!(report.changed && all.published().unwrap() == fitting.published().unwrap());
+    assert!(report.changed && published(&all) == published(&fitting));
 }
 
 #[test]
 fn a_batch_of_which_nothing_fits_changes_nothing_and_says_why() {
     for mut trainer in [holding(20), trainer(TrainerConfig { activation_bytes: Some(0), ..TrainerConfig::default() })] {
-        let before = trainer.published().unwrap();
+        let before = published(&trainer);
         let untrained = Sample { loss_mask: vec![false; 15], ..sample(5) };
         let report = trainer.step(&[sample(100), untrained, sample(50)]).unwrap();
         assert_eq!((report.changed, report.trained_tokens, report.left_out.unwrap().samples), (false, 0, 2));
-        assert!(trainer.updates() == 0 && trainer.published().unwrap() == before);
+        assert!(trainer.updates() == 0 && published(&trainer) == before);
     }
 }
 

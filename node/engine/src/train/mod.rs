@@ -269,19 +269,6 @@ impl Trainer {
         Ok(self.params(&self.values(&self.slots)?)?.write(&self.files, dtype, sink)?)
     }
 
-    /// The current weights as they are published: safetensors in F32, or in BF16 if the model computes with that. Equal
-    /// weights give equal bytes.
-    ///
-    /// # Errors
-    /// As [`Trainer::weights`].
-    pub fn published(&self) -> Result<Vec<u8>, TrainError> {
-        let dtype = match self.options.dtype {
-            WeightDtype::F32 => DType::F32,
-            WeightDtype::Bf16 => DType::BF16,
-        };
-        Ok(self.params(&self.values(&self.slots)?)?.serialize(dtype)?)
-    }
-
     /// Number of optimizer updates since the moments were empty.
     #[must_use]
     pub fn updates(&self) -> u64 {
