@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use candle_core::{DType, Device, Tensor};
+use candle_core::{Device, Tensor};
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::step::LeftOutSamples;
