@@ -279,7 +279,7 @@ impl PartialFile {
             }
         }
         let missing_bytes = offset_of(missing.values().map(Vec::len).sum());
-        store.change_file(FileOp::CheckRoom(missing_bytes.min(manifest.len_bytes)))?;
+        store.change_file(FileOp::Expect(missing_bytes.min(manifest.len_bytes)))?;
         let mut partial = Self { manifest: manifest.clone(), name, missing };
         for chunk in partial.missing() {
             match blobs::get_blob(store, chunk) {

@@ -28,6 +28,11 @@ macro_rules! passes_on {
             let $layer = self;
             $inner.last_key_before(family, end)
         }
+        fn check_room(&self, len_bytes: u64) -> Result<(), $crate::StoreError> {
+            let $layer = self;
+            $inner.check_room(len_bytes)
+        }
+
         fn read_file(&self, name: &str, offset: u64, len: usize) -> Result<Option<Vec<u8>>, $crate::StoreError> {
             let $layer = self;
             $inner.read_file(name, offset, len)

@@ -205,7 +205,7 @@ impl Store for MemoryStore {
     fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError> {
         let mut inner = self.lock();
         match op {
-            FileOp::CheckRoom(len_bytes) => inner.check_room(len_bytes, true)?,
+            FileOp::Expect(len_bytes) => inner.check_room(len_bytes, true)?,
             FileOp::Write { name, offset, bytes } => {
                 inner.check_room(bytes.len() as u64, true)?;
                 let mut content = inner.take_file(name).unwrap_or_default().content;
@@ -223,6 +223,10 @@ impl Store for MemoryStore {
             FileOp::Remove(name) => drop(inner.take_file(name)),
         }
         Ok(())
+    }
+
+    fn check_room(&self, len_bytes: u64) -> Result<(), StoreError> {
+        self.lock().check_room(len_bytes, true)
     }
 
     fn read_file(&self, name: &str, offset: u64, len: usize) -> Result<Option<Vec<u8>>, StoreError> {

@@ -463,11 +463,7 @@ impl Store for RocksStore {
             return Err(StoreError::ReadOnly { path: self.path.clone() });
         }
         let changed = match op {
-            FileOp::CheckRoom(needed_bytes) => {
-                let room_bytes = self.room_bytes(1)?;
-                let no_room = StoreError::NoRoom { path: self.path.clone(), needed_bytes, room_bytes };
-                return if needed_bytes <= room_bytes { Ok(()) } else { Err(no_room) };
-            }
+            FileOp::Expect(len_bytes) => self.check_room(len_bytes),
             FileOp::Write { name, offset, bytes } => {
                 self.check_disk(bytes.len() as u64, true)?;
                 self.files.write(name, offset, bytes)
@@ -479,6 +475,12 @@ impl Store for RocksStore {
             StoreError::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => self.disk_full(),
             other => other,
         })
+    }
+
+    fn check_room(&self, needed_bytes: u64) -> Result<(), StoreError> {
+        let room_bytes = self.room_bytes(1)?;
+        let no_room = || StoreError::NoRoom { path: self.path.clone(), needed_bytes, room_bytes };
+        if needed_bytes <= room_bytes { Ok(()) } else { Err(no_room()) }
     }
 
     fn read_file(&self, name: &str, offset: u64, len: usize) -> Result<Option<Vec<u8>>, StoreError> {

@@ -164,8 +164,8 @@ impl Batch {
 /// One change of the files that a store keeps beside its families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileOp<'a> {
-    /// Changes nothing, and fails unless so many more bytes have room.
-    CheckRoom(u64),
+    /// Announces a file of so many bytes: changes nothing, and fails as a write if they have no room.
+    Expect(u64),
     /// Writes into a file, which is created if it is missing. A power failure may lose the bytes.
     Write {
         /// The file's name.
@@ -226,6 +226,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// [`StoreError::DiskFull`], [`StoreError::QuotaReached`], [`StoreError::NoRoom`], [`StoreError::ReadOnly`] or
     /// [`StoreError::Io`].
     fn change_file(&self, op: FileOp<'_>) -> Result<(), StoreError>;
+
+    /// Asks whether files of so many bytes would have room. Unlike [`FileOp::Expect`], a refusal is no failed write.
+    ///
+    /// # Errors
+    /// [`StoreError::NoRoom`] or [`StoreError::DiskFull`] with the numbers, or [`StoreError::Io`].
+    fn check_room(&self, len_bytes: u64) -> Result<(), StoreError>;
 
     /// Up to `len` bytes of a file from `offset` on; `None` if there is no such file.
     ///

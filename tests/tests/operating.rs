@@ -2,7 +2,6 @@
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use starling_engine::{Checkpoint, Device};
 use starling_tests::weights::hash_in_log;
 use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, starling_binary, until};
 use std::time::Duration;

@@ -5,7 +5,7 @@ mod generation;
 mod scoring;
 mod strangers;
 
-use crate::blobs::ModelWeights;
+use crate::blobs::WeightFiles;
 use crate::blobs::{BlobError, Blobs};
 use crate::compute::ModelSize;
 use crate::compute::{Compute, ComputeError, DevicePermit, Engine, measure};
@@ -59,7 +59,7 @@ struct Hosted {
     engine: Arc<dyn Engine>,
     config: Arc<Vec<u8>>,
     /// Kept open, so that the next version and the trainer find the same base.
-    weights: ModelWeights,
+    base: Arc<WeightFiles>,
     version: PolicyVersion,
     fitness: Fitness,
     constraints: Arc<Constraints>,
@@ -67,7 +67,7 @@ struct Hosted {
 
 impl Hosted {
     fn size(&self) -> ModelSize<'_> {
-        ModelSize::of(&self.config, &self.weights)
+        ModelSize::of(&self.config, &self.base)
     }
 }
 
@@ -216,9 +216,8 @@ impl Hosting {
         peers: impl Fn() -> Vec<NodeId> + Send,
         serves: impl Fn(&ModelState) -> bool + Send,
     ) {
-        let mut held = BTreeSet::new();
         // The merged weights for a job that follows one with adapters, until its first step names them.
-        let mut merged = None;
+        let mut merged: Option<(PolicyVersion, Arc<WeightFiles>)> = None;
         let mut pauses = self.paused.receiver();
         let mut failures = self.failed.receiver();
         loop {
@@ -253,25 +252,15 @@ impl Hosting {
             // Another job's steps will lead on from the merged weights: whoever serves the model makes them, so that
             // nobody has to send them.
             let job_begins = is_mine && !is_unfit && now.running_job().is_some_and(|job| job.steps == 0);
-            merged.take_if(|_| !job_begins);
+            merged.take_if(|(version, _)| !job_begins || *version != now.version);
             if let Some(weights) = now.weights.as_ref().filter(|_| job_begins && merged.is_none()) {
                 let made = self.blobs.open_merged(weights, now.weights_delta.as_ref(), &peers()).await;
                 let failed =
                     |e: &BlobError| tracing::warn!(%model, error = %e, "the last job's adapters are not merged");
-                merged = made.inspect_err(failed).ok();
+                merged = made.inspect_err(failed).ok().map(|files| (now.version, files));
             }
             if may_lead {
                 self.judge_device(&model, &now);
-            }
-            // A node that hosts the model may have to lead it when all others are gone, and clients ask it for agents.
-            let files = now.task_sets().chain(now.agents.manifests()).filter(|m| !held.contains(&m.hash));
-            for file in files.cloned().collect::<Vec<_>>() {
-                match self.blobs.hold(&file, &peers()).await {
-                    Ok(()) => drop(held.insert(file.hash)),
-                    Err(e) => {
-                        tracing::warn!(%model, error = %e, "this server does not hold a job's tasks or agents yet")
-                    }
-                }
             }
             // The nodes that a model was moved to may come and go without an entry in its log, and so may other
             // models that take this one's memory.
@@ -287,6 +276,32 @@ impl Hosting {
                 _ = pauses.changed() => {}
                 _ = failures.changed() => {}
                 () = look_again => {}
+            }
+        }
+    }
+
+    /// Holds the tasks and agents that `state` names: a node that hosts the model may have to lead it when all others
+    /// are gone, and clients ask it for agents. A task set may take long, so the weights do not wait for this.
+    async fn hold_jobs_files(
+        &self,
+        model: &ModelName,
+        mut state: watch::Receiver<Arc<ModelState>>,
+        peers: impl Fn() -> Vec<NodeId> + Send,
+    ) {
+        let mut held = BTreeSet::new();
+        loop {
+            let now = state.borrow_and_update().clone();
+            let files = now.task_sets().chain(now.agents.manifests()).filter(|m| !held.contains(&m.hash));
+            for file in files.cloned().collect::<Vec<_>>() {
+                match self.blobs.hold(&file, &peers()).await {
+                    Ok(()) => drop(held.insert(file.hash)),
+                    Err(e) => {
+                        tracing::warn!(%model, error = %e, "this server does not hold a job's tasks or agents yet")
+                    }
+                }
+            }
+            if state.changed().await.is_err() {
+                return;
             }
         }
     }
@@ -328,10 +343,10 @@ impl Hosting {
         let (compute, version) = (self.compute.clone(), state.version);
         let constraints = Arc::new(Constraints::new(state.files.get("tokenizer.json").cloned()));
         let loaded = blocking(move || match hosted {
-            Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, weights: opened, ..h }),
+            Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, base: opened.base, ..h }),
             None => {
                 let engine = compute.start_engine(&config, &opened, version)?;
-                Ok(Hosted { engine, config, weights: opened, version, fitness: Fitness::Unknown, constraints })
+                Ok(Hosted { engine, config, base: opened.base, version, fitness: Fitness::Unknown, constraints })
             }
         })
         .await?
@@ -404,7 +419,7 @@ impl Hosting {
         let fitness = tokio::select! {
             biased;
             () = until_paused(self.paused.receiver()) => return, // measured when the model is loaded again
-            fitness = measure(&self.compute, &hosted.config, hosted.weights.clone(), &trainer, alone.clone()) => fitness,
+            fitness = measure(&self.compute, &hosted.config, hosted.base.clone(), &trainer, alone.clone()) => fitness,
         };
         tracing::info!(%model, ?fitness, "the device was measured");
         // A job that began meanwhile may have found the device too small.

@@ -570,19 +570,7 @@ async fn a_paused_leader_gives_its_step_up_at_once_and_another_trains_the_same_r
         pause(&w, node, true).await;
     }
     let doing = |w: &World, n| w.core(n).leader(&model()).unwrap().activity().doing;
-    let says = |w: &World| {
-        servers(w)
-            .into_iter()
-            .inspect(|n| {
-                eprintln!(
-                    "DEBUG {} {} {:?}",
-                    n.short(),
-                    doing(w, *n),
-                    w.core(*n).groups().leadership(&model()).unwrap().get()
-                )
-            })
-            .any(|n| doing(w, n).contains("no other server can lead"))
-    };
+    let says = |w: &World| servers(w).into_iter().any(|n| doing(w, n).contains("no other server can lead"));
     w.until("its leader says why nothing is trained", 20 * SECOND, says).await;
     for node in servers(&w) {
         pause(&w, node, false).await;

@@ -7,7 +7,7 @@ use starling_api::units::show_bytes;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_storage::blobs::{delete_blobs, put_blob};
-use starling_storage::{Durability, FileOp, RocksOptions, RocksStore, Store, StoreError};
+use starling_storage::{Durability, RocksOptions, RocksStore, Store, StoreError};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -123,7 +123,7 @@ fn try_new(
 /// Room of the store, and the time of a synced write.
 fn try_out(store: &dyn Store) -> Result<(Option<u64>, Duration), WriteError> {
     // A file of weights is written once, so there is more room for it than for values in the database.
-    let room = match store.change_file(FileOp::CheckRoom(u64::MAX)) {
+    let room = match store.check_room(u64::MAX) {
         Err(StoreError::NoRoom { room_bytes, .. }) => Some(room_bytes),
         unlimited => unlimited.map(|()| None)?,
     };

@@ -48,7 +48,7 @@ impl FilesWriter {
     /// As [`Store::change_file`](crate::Store::change_file).
     pub fn begin(&mut self, name: &str, len_bytes: u64) -> Result<(), StoreError> {
         self.write_chunk()?;
-        self.store.change_file(FileOp::CheckRoom(len_bytes))?;
+        self.store.change_file(FileOp::Expect(len_bytes))?;
         let temporary = format!("{}{NEW_FILE_SUFFIX}", NEXT_FILE.fetch_add(1, Ordering::Relaxed));
         self.store.change_file(FileOp::Write { name: &temporary, offset: 0, bytes: &[] })?;
         let (whole, chunks) = Default::default();

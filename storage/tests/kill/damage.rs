@@ -65,9 +65,13 @@ fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
 
 fn copy(from: &Path) -> tempfile::TempDir {
     let to = tempfile::tempdir().unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        std::fs::copy(entry.path(), to.path().join(entry.file_name())).unwrap();
+    for directory in ["", "files"] {
+        std::fs::create_dir_all(to.path().join(directory)).unwrap();
+        for entry in std::fs::read_dir(from.join(directory)).unwrap().map(Result::unwrap) {
+            if entry.path().is_file() {
+                std::fs::copy(entry.path(), to.path().join(directory).join(entry.file_name())).unwrap();
+            }
+        }
     }
     to
 }

@@ -67,7 +67,7 @@ fn a_container_and_a_disk_that_are_too_small_for_the_model_are_named() -> anyhow
 #[test]
 fn a_chat_template_that_fails_or_whose_calls_cannot_be_parsed_is_named() -> anyhow::Result<()> {
     let (model, embedded) = (tempfile::tempdir()?, repository().join("node/embedded"));
-    for name in ["config.json", "tokenizer.json", "tokenizer_config.json"] {
+    for name in ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"] {
         std::fs::copy(embedded.join(name), model.path().join(name))?;
     }
     let good = std::fs::read_to_string(embedded.join("chat_template.jinja"))?;

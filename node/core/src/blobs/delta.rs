@@ -12,6 +12,7 @@ use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
 use starling_storage::blobs::get_blob;
 use starling_storage::delta::{self, DeltaError};
 use starling_storage::files::FilesWriter;
+use std::sync::Arc;
 
 /// Bytes of a file whose difference is made at a time. The tables of a sparse difference take 2 KiB for each.
 const BLOCK_LEN_BYTES: usize = 8 << 20;
@@ -89,8 +90,7 @@ impl Blobs {
     ///
     /// # Errors
     /// [`BlobError::Store`] when it cannot be stored.
-    pub async fn put_adapters(&self, adapters: &[u8]) -> Result<Manifest, BlobError> {
-        let adapters = adapters.to_vec();
+    pub async fn put_adapters(&self, adapters: Arc<[u8]>) -> Result<Manifest, BlobError> {
         self.put(blocking(move || delta::encode_adapters(&adapters)).await??).await
     }
 

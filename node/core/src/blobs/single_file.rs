@@ -79,7 +79,7 @@ impl Blobs {
     ///
     /// # Errors
     /// [`BlobError::Patch`] if they do not fit.
-    pub(crate) async fn describe_merged(base: Arc<WeightFiles>, adapters: Vec<u8>) -> Result<Manifest, BlobError> {
+    pub(crate) async fn describe_merged(base: Arc<WeightFiles>, adapters: Arc<[u8]>) -> Result<Manifest, BlobError> {
         let mut sink = Describing::default();
         let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut sink).map(|()| sink.finish());
         blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))

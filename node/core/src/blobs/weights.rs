@@ -123,7 +123,7 @@ impl Blobs {
     /// # Errors
     /// Both numbers, and what would help.
     pub async fn check_room(&self, len_bytes: u64) -> Result<(), BlobError> {
-        self.in_store(move |store| store.change_file(starling_storage::FileOp::CheckRoom(len_bytes))).await
+        self.in_store(move |store| store.check_room(len_bytes)).await
     }
 
     /// Stores what `writer` took, durably, and returns the manifest by which a model of this layout names it.

@@ -111,7 +111,7 @@ impl Compute for LocalCompute {
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let (config, weights) = parsed(config_json, stored)?;
-        let (options, weights_bytes) = self.plan_for(ModelSize::of(config_json, stored), |plan| {
+        let (options, weights_bytes) = self.plan_for(ModelSize::of(config_json, &stored.base), |plan| {
             (plan.inference.clone(), plan.serving(Load::IDLE).weights)
         })?;
         let spawn =
@@ -133,7 +133,7 @@ impl Compute for LocalCompute {
         spec: &TrainerSpec,
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         let mut options = TrainerConfig { seed: start.seed, ..self.trainer.with(spec) };
-        options.activation_bytes = self.plan_for(ModelSize::of(config_json, &start.weights), |plan| {
+        options.activation_bytes = self.plan_for(ModelSize::of(config_json, &start.weights.base), |plan| {
             self.memory_free_bytes.map(|free_bytes| plan.activation_bytes(&options, free_bytes))
         })?;
         Ok(Box::new(TrainerThread::spawn(config_json.to_vec(), start, options, self.device.clone())?))

@@ -3,7 +3,7 @@
 
 use super::{Compute, ComputeError, DevicePermit, StepInput, TrainerStart, TrainingMemory};
 use super::{ModelSize, StandIn};
-use crate::blobs::ModelWeights;
+use crate::blobs::WeightFiles;
 use crate::runtime::blocking;
 use starling_engine::Sample;
 use starling_protocol::job::TrainerSpec;
@@ -38,7 +38,7 @@ fn batch() -> Vec<Sample> {
 pub(crate) async fn measure(
     compute: &Arc<dyn Compute>,
     config: &[u8],
-    weights: ModelWeights,
+    weights: Arc<WeightFiles>,
     wanted: &TrainerSpec,
     place: Option<DevicePermit>,
 ) -> Fitness {
@@ -63,7 +63,7 @@ pub(crate) async fn measure(
     let (maker, whole) = (compute.clone(), config.to_vec());
     let made = blocking(move || maker.stand_in(&whole)).await.ok().flatten();
     let StandIn { config, weights, share } =
-        made.unwrap_or_else(|| StandIn { config: config.to_vec(), weights: weights.base.into(), share: 1.0 });
+        made.unwrap_or_else(|| StandIn { config: config.to_vec(), weights: weights.into(), share: 1.0 });
     let start = TrainerStart { weights, optimizer_state: None, reference: None, seed: 0, place };
     match timeout(LIMIT, time_step(&**compute, &config, start, &spec)).await {
         Ok(Ok(took)) => {

@@ -91,8 +91,8 @@ pub struct ModelSize<'a> {
 }
 
 impl<'a> ModelSize<'a> {
-    pub(crate) fn of(config: &'a [u8], weights: &ModelWeights) -> Self {
-        Self { config, weights_len_bytes: weights.base.manifest.len_bytes }
+    pub(crate) fn of(config: &'a [u8], base: &WeightFiles) -> Self {
+        Self { config, weights_len_bytes: base.manifest.len_bytes }
     }
 }
 

@@ -97,7 +97,9 @@ fn short(nodes: &[NodeId]) -> String {
 /// The leader does not log an entry that a node proposed. Nothing was logged.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProposalRefusal {
-    #[error("only the `deployers` of the model's job, or its leader's own operator, move or drop it")]
+    #[error(
+        "only the `deployers` of the model's job, or its leader's own operator, move or drop it; they or an owner upgrade it"
+    )]
     DeployersOnly,
     #[error(transparent)]
     Job(#[from] JobError),

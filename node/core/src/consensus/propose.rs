@@ -85,7 +85,8 @@ impl Groups {
             ControlEntry::Decided(decision) => self.check_decision(from, group, decision),
             // These cannot be undone.
             ControlEntry::ModelMoved { .. } | ControlEntry::ModelDropped | ControlEntry::ModelUpgraded => {
-                if from == self.node || state.may_deploy(from) || planted::has(Bug::TrustEverybody) {
+                let owner_upgrades = *entry == ControlEntry::ModelUpgraded && state.roster.owners.contains(&from);
+                if from == self.node || owner_upgrades || state.may_deploy(from) || planted::has(Bug::TrustEverybody) {
                     return Ok(());
                 }
                 let why = ProposalRefusal::DeployersOnly;

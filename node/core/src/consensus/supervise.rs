@@ -260,7 +260,12 @@ impl Groups {
         let live: BTreeSet<_> = self.membership.live().into_iter().collect();
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
         let quorum = voters.intersection(&live).count() > voters.len() / 2 && self.is_authorized(group, self.node);
-        if voters.contains(&self.node) && quorum && leaderless >= 2 * self.config.patience() {
+        // Several such voters take turns: if each stood at every timeout, they would end each other's elections.
+        let helps = |n: &&NodeId| **n == self.node || live.contains(*n) && !self.may_lead(**n, group);
+        let helpers: Vec<_> = voters.iter().filter(helps).collect();
+        let turn = leaderless.as_millis() / self.config.election_timeout_max.as_millis().max(1);
+        let is_turn = (0..).zip(&helpers).any(|(i, n)| **n == self.node && turn % helpers.len() as u128 == i);
+        if is_turn && quorum && leaderless >= 2 * self.config.patience() {
             tracing::info!(model = %group.model, "no other can be elected: this node stands, to hand over");
             let _stopped = group.raft.trigger().elect(false).await;
         }

@@ -65,7 +65,8 @@ impl Hosting {
                 match (present, groups.state(&model)) {
                     (Some(Duty::Member), Some(state)) => {
                         let serves = |state: &ModelState| groups.serves(node, state);
-                        self.clone().follow((model.clone(), Duty::Member), state, peers, serves).await;
+                        let files = self.hold_jobs_files(&model, state.clone(), peers);
+                        futures::join!(self.clone().follow((model.clone(), Duty::Member), state, peers, serves), files);
                     }
                     (Some(Duty::Guest), _) => {
                         let (versions, state) = watch::channel(Arc::default());

@@ -39,11 +39,11 @@ impl Published {
     /// Stores `adapters`, which lie on `base`, the job's first weights.
     pub(super) async fn by_adapters(
         blobs: &Blobs,
-        adapters: Vec<u8>,
+        adapters: Arc<[u8]>,
         base: &Arc<WeightFiles>,
         layout: Layout,
     ) -> Result<Self, BlobError> {
-        let delta = DeltaManifest { base: base.manifest.clone(), patch: blobs.put_adapters(&adapters).await? };
+        let delta = DeltaManifest { base: base.manifest.clone(), patch: blobs.put_adapters(adapters.clone()).await? };
         let weights = match layout {
             Layout::Files => delta.adapted(),
             Layout::SingleFile => Blobs::describe_merged(base.clone(), adapters).await?,

@@ -482,7 +482,7 @@ impl<'a> JobRun<'a> {
         if let Some((adapters, base)) = adapters.zip(loaded.base.as_ref()) {
             return match self.published.clone().filter(|_| !changed) {
                 Some(same) => Ok(same),
-                None => Ok(Published::by_adapters(&services.blobs, adapters, base, layout).await?),
+                None => Ok(Published::by_adapters(&services.blobs, adapters.into(), base, layout).await?),
             };
         }
         let former = self.published.as_ref().map(|p| &p.weights).or(loaded.base.as_ref().map(|base| &base.manifest));

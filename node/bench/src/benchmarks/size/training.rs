@@ -41,9 +41,11 @@ pub(super) async fn run(
 ) -> anyhow::Result<Vec<Step>> {
     let dtype = if trainer.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
     let lora = trainer.lora.as_ref().map(|lora| format!("lora = {{ rank = {} }}", lora.rank)).unwrap_or_default();
+    // At the default learning rate the first steps would change no bf16 weight, and publish the same files again.
     let job = format!(
         "name = \"size\"\nsteps = {steps}\ngroups_per_step = 1\ngroup_size = 2\nstaleness_max = 0\ntasks = \"callers\"\n\
-         lease_ttl_s = 3600\n[model]\nname = \"{MODEL}\"\nfrom = \"mesh\"\n[trainer]\ndtype = \"{dtype}\"\n{lora}\n"
+         lease_ttl_s = 3600\n[model]\nname = \"{MODEL}\"\nfrom = \"mesh\"\n[trainer]\nlearning_rate = 1e-4\n\
+         dtype = \"{dtype}\"\n{lora}\n"
     );
     let file = server.data.path().with_extension("toml");
     std::fs::write(&file, job)?;
