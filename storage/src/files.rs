@@ -245,7 +245,7 @@ pub fn size_bytes(store: &dyn Store) -> Result<u64, StoreError> {
     Ok(store.list_files()?.iter().map(|(_, len_bytes)| len_bytes).sum())
 }
 
-/// A file that is put together from chunks in any order. Only one may exist for a hash at a time.
+/// A file that is put together from chunks in any order. If two exist for a hash, the one that ends later may fail.
 #[derive(Debug)]
 pub struct PartialFile {
     manifest: Manifest,

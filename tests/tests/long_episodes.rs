@@ -143,7 +143,11 @@ async fn two_episodes_take_fifty_turns_that_each_begin_a_timeline_and_are_traine
     for ((caller, ..), reward) in episodes.iter().zip([1.0, 0.0]) {
         caller.end(reward).await?;
     }
-    mesh.reach(1, LIMIT).await?;
+    until("the step is committed", LIMIT, async || match mesh.version_of(0).await {
+        Ok(1) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await?;
     let steps = mesh[0].admin(&format!("/steps/{MODEL}")).await?;
     let figures = &steps["steps"][0]["metrics"];
     ensure!(figures["timelines"] == 100 && figures["trained_tokens"].as_u64() >= Some(100), "{steps}");
@@ -157,7 +161,7 @@ async fn long_prompts_are_not_hedged_let_short_requests_pass_and_end_with_their_
     mesh.add("server-2", Role::Server).await?;
     serves(&mesh[1]).await?;
     until("the first server knows that the second serves", LIMIT, async || {
-        let model = mesh[0].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
+        let model = mesh[0].admin("/models").await.map_err(|e| format!("{e:#}"))?["models"][0].take();
         if model["served_by"].as_array().is_some_and(|all| all.len() == 2) { Ok(()) } else { Err(model.to_string()) }
     })
     .await?;

@@ -124,8 +124,11 @@ async fn a_node_whose_store_is_lost_ends_with_an_error_and_works_when_it_is_star
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
     let mut mesh = TestMesh::new("store")?;
     mesh.add("server", Role::Server).await?;
-    // The job's model makes the store's log longer than the limit.
     mesh.submit(0, &Job::tiny("before", 1)).await?;
+    // A chunk makes the store's log longer than the limit.
+    let (route, token) = ("/starling/v1/tasks/chunks", mesh[0].admin_token()?);
+    let (status, answer) = mesh[0].call(reqwest::Method::POST, route, Some(&token), vec![7; 1 << 20]).await?;
+    ensure!(status.is_success(), "{status} {answer}");
     let pid = i32::try_from(mesh[0].pid().context("it runs")?)?;
     let limit = libc::rlimit { rlim_cur: 1 << 20, rlim_max: 1 << 20 };
     // SAFETY: `limit` lives across the call, which writes nothing.

@@ -91,6 +91,21 @@ async fn neither_a_silent_nor_a_slow_peer_holds_the_others_up() {
     assert_eq!(read_manifest(&store, &manifest).unwrap(), Some(bytes));
 }
 
+/// A leader that hears nobody asks for a transfer, and the next leader for one of the same weights.
+#[tokio::test(start_paused = true)]
+async fn a_transfer_from_a_silent_peer_does_not_hold_up_one_of_the_same_file_from_another() {
+    let (world, manifest, blobs, _store) = world(&noise(1, 24 * MIB)).await;
+    attach_receiver(&world);
+    attach(&world, 60, Duration::from_secs(3600), BlobReply::Held);
+    let (silent, other, since) = ([id(60)], [id(1)], Instant::now());
+    tokio::select! {
+        biased;
+        stalled = blobs.hold(&manifest, &silent) => panic!("{stalled:?}"),
+        held = blobs.hold(&manifest, &other) => held.unwrap(),
+    }
+    assert!(since.elapsed() < Duration::from_secs(1), "{:?}", since.elapsed());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_gives_wrong_bytes_is_not_asked_again_and_nothing_of_it_is_stored() {
     let bytes = noise(1, 24 * MIB);

@@ -4,7 +4,7 @@
 //! its length, so that neither side has more than a block in memory.
 
 use super::transfer::{Target, fetch_chunks};
-use super::weights::WeightFiles;
+use super::weights::{WeightFiles, Work};
 use super::{BlobError, Blobs};
 use crate::runtime::blocking;
 use starling_protocol::NodeId;
@@ -135,7 +135,7 @@ impl Blobs {
     }
 
     async fn hold_by_delta(&self, full: &Manifest, delta: &DeltaManifest, peers: &[NodeId]) -> Result<(), BlobError> {
-        let _alone = self.known.lock(starling_protocol::Hash::of(&[full.hash.0, delta.patch.hash.0].concat())).await;
+        let _alone = self.known.lock(Work::Patch(full.hash, peers.to_vec())).await;
         // Equal chunks and those of an earlier attempt are here already: the delta is used only if it is shorter than
         // the rest.
         let missing = self.missing(full).await?.len();

@@ -35,7 +35,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use transfer::Target;
 use uplink::Uplink;
-use weights::Known;
+use weights::{Known, Work};
 
 /// Limit of a [`BlobCall::Have`], which reads an index.
 const HAVE_LIMIT: Duration = Duration::from_secs(5);
@@ -216,14 +216,19 @@ impl Blobs {
 
     /// Makes sure that the byte string of `manifest` is stored as a file.
     async fn hold_file(&self, manifest: &Manifest, peers: &[NodeId], fetching: &Fetching) -> Result<(), BlobError> {
-        let _alone = self.known.lock(manifest.hash).await;
-        let manifest = manifest.clone();
+        let _alone = self.known.lock(Work::Fetch(manifest.hash, peers.to_vec())).await;
+        let (manifest, same) = (manifest.clone(), manifest.clone());
         let resume = move |store: &SharedStore| match files::has_file(store, &manifest)? {
             true => Ok(None),
             false => PartialFile::resume(store, &manifest).map(Some),
         };
         let Some(file) = self.in_store(resume).await? else { return Ok(()) };
-        transfer::fetch_chunks(self, (file.missing(), Target::File(file.into())), peers, |len| fetching.came(len)).await
+        let wanted = (file.missing(), Target::File(file.into()));
+        let Err(error) = transfer::fetch_chunks(self, wanted, peers, |len| fetching.came(len)).await else {
+            return Ok(());
+        };
+        // A transfer from other peers writes the same bytes into the same file, and may have completed it.
+        if self.in_store(move |store| files::has_file(store, &same)).await? { Ok(()) } else { Err(error) }
     }
 
     /// The list of the files that `manifest` describes.

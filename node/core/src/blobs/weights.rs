@@ -75,10 +75,20 @@ impl From<Arc<WeightFiles>> for ModelWeights {
     }
 }
 
+/// Work on weights that is done once while others wait for it. A transfer waits only for one from the same peers: the
+/// peers of another may be silent.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Work {
+    Fetch(Hash, Vec<NodeId>),
+    Patch(Hash, Vec<NodeId>),
+    Open(Hash),
+    Merge(Hash),
+}
+
 /// What a node remembers about files, so that none is fetched, hashed or merged twice at a time.
 #[derive(Debug, Default)]
 pub(super) struct Known {
-    locks: Mutex<BTreeMap<Hash, Weak<tokio::sync::Mutex<()>>>>,
+    locks: Mutex<BTreeMap<Work, Weak<tokio::sync::Mutex<()>>>>,
     open: Mutex<BTreeMap<Hash, Weak<WeightFiles>>>,
     /// Merged weights, by the hash of the adapted ones.
     merged: Mutex<BTreeMap<Hash, Weak<WeightFiles>>>,
@@ -86,18 +96,18 @@ pub(super) struct Known {
     chunks: Mutex<VecDeque<(Hash, Arc<BTreeSet<Hash>>)>>,
 }
 
-fn remember<T>(all: &mut BTreeMap<Hash, Weak<T>>, key: Hash, value: &Arc<T>) {
+fn remember<K: Ord, T>(all: &mut BTreeMap<K, Weak<T>>, key: K, value: &Arc<T>) {
     all.retain(|_, value| value.strong_count() > 0);
     all.insert(key, Arc::downgrade(value));
 }
 
 impl Known {
-    /// Waits until nobody else works on `key`.
-    pub(super) async fn lock(&self, key: Hash) -> OwnedMutexGuard<()> {
+    /// Waits until nobody else does `work`.
+    pub(super) async fn lock(&self, work: Work) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.locks.lock();
-            let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
-            remember(&mut locks, key, &lock);
+            let lock = locks.get(&work).and_then(Weak::upgrade).unwrap_or_default();
+            remember(&mut locks, work, &lock);
             lock
         };
         lock.lock_owned().await
@@ -142,12 +152,14 @@ impl Blobs {
     /// # Errors
     /// As [`Blobs::fetch`].
     pub async fn open(&self, manifest: &Manifest, peers: &[NodeId]) -> Result<Arc<WeightFiles>, BlobError> {
-        // The hash itself is the lock of a transfer into a single file.
-        let _alone = self.known.lock(Hash::of(&manifest.hash.0)).await;
         if let Some(open) = intact(&self.known.open, manifest.hash) {
             return Ok(open);
         }
         self.hold(manifest, peers).await?;
+        let _alone = self.known.lock(Work::Open(manifest.hash)).await;
+        if let Some(open) = intact(&self.known.open, manifest.hash) {
+            return Ok(open);
+        }
         let mut files = NamedFiles::new();
         if manifest.content == Content::Bytes {
             files.insert(single_file::NAME.into(), self.map(manifest, peers).await?);
@@ -211,12 +223,12 @@ impl Blobs {
         delta: Option<&DeltaManifest>,
         peers: &[NodeId],
     ) -> Result<Arc<WeightFiles>, BlobError> {
-        let _alone = self.known.lock(Hash::of(&[weights.hash.0, weights.hash.0].concat())).await;
+        let ModelWeights { base, adapters } = self.open_version(weights, delta, peers).await?;
+        let Some(adapters) = adapters else { return Ok(base) };
+        let _alone = self.known.lock(Work::Merge(weights.hash)).await;
         if let Some(merged) = intact(&self.known.merged, weights.hash) {
             return Ok(merged);
         }
-        let ModelWeights { base, adapters } = self.open_version(weights, delta, peers).await?;
-        let Some(adapters) = adapters else { return Ok(base) };
         let mut writer = self.writer();
         let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut writer).map(|()| writer);
         let writer = blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))?;
