@@ -1,6 +1,6 @@
 //! Weights for tests, and the files in which nodes store them.
 
-use crate::{TestNode, repository};
+use crate::repository;
 use starling_engine::{Checkpoint, Device, SaveDtype, Weights};
 use starling_protocol::manifest::{FileList, Manifest};
 use std::path::{Path, PathBuf};
@@ -28,9 +28,9 @@ pub fn hash_in_log(directory: &Path) -> anyhow::Result<String> {
     Ok(FileList { files }.encode().1.hash.to_string())
 }
 
-/// The files in a node's store with their lengths, unfinished ones included.
+/// The files in the store of a node's data directory with their lengths, unfinished ones included.
 #[must_use]
-pub fn stored_files(node: &TestNode) -> Vec<(PathBuf, u64)> {
-    let entries = std::fs::read_dir(node.data().join("store/files")).into_iter().flatten().flatten();
+pub fn stored_files(data: &Path) -> Vec<(PathBuf, u64)> {
+    let entries = std::fs::read_dir(data.join("store/files")).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.len()))).collect()
 }

@@ -61,8 +61,9 @@ async fn server_with(name: &str, files: &Files) -> anyhow::Result<TestMesh> {
     let model = write_all(&mesh.root().join("original"), files)?;
     mesh.add("server-1", Role::ServerWith { model }).await?;
     until("the model is on the mesh", LIMIT, async || {
-        let details = mesh[0].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
-        if details["version"] == 0 { Ok(()) } else { Err(details.to_string()) }
+        let status = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?;
+        let is_loaded = status["loading"].as_array().is_none_or(Vec::is_empty);
+        if status["models"][0]["version"] == 0 && is_loaded { Ok(()) } else { Err(status["doing"].to_string()) }
     })
     .await?;
     Ok(mesh)

@@ -4,10 +4,11 @@ use anyhow::{Context, ensure};
 use reqwest::Method;
 use serde_json::{Value, json};
 use starling_tests::weights::{stored_files, write_model};
-use starling_tests::{Role, TestMesh, TestNode, patience, until};
+use starling_tests::{Role, TestMesh, TestNode, patience, starling_binary, until};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant, SystemTime};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// Kills during an import, and as many during a transfer.
@@ -15,7 +16,7 @@ const KILLS: u64 = 10;
 
 /// A mesh without nodes, the role of a server that imports a model, and the model's weights.
 fn prepare(name: &str) -> anyhow::Result<(TestMesh, Role, Vec<u8>)> {
-    let mesh = TestMesh::new(name)?.with_arguments(&["--threads", "1"]);
+    let mesh = TestMesh::new(name)?.with_arguments(&["--upload", "200"]);
     let model = mesh.root().join("model");
     write_model(&model)?;
     let weights = std::fs::read(model.join("model.safetensors"))?;
@@ -36,22 +37,27 @@ async fn completion(node: &TestNode) -> anyhow::Result<Value> {
     Ok(answer["choices"][0]["logprobs"]["token_logprobs"].clone())
 }
 
-/// Kills node `i` once its files have so many bytes, and checks that its store names nothing that it lacks.
-async fn kill_at(mesh: &mut TestMesh, i: usize, len_bytes: u64) -> anyhow::Result<()> {
+/// Returns once the files that were written to after `since` have so many bytes.
+async fn written(data: &Path, since: SystemTime, len_bytes: u64) -> anyhow::Result<()> {
     let end = Instant::now() + patience(LIMIT);
-    while stored_files(&mesh[i]).iter().map(|(_, len)| len).sum::<u64>() < len_bytes {
-        ensure!(Instant::now() < end, "{} did not store {len_bytes} bytes", mesh[i].name());
+    let is_new = |(path, _): &(PathBuf, u64)| path.metadata().and_then(|m| m.modified()).is_ok_and(|at| at > since);
+    while stored_files(data).into_iter().filter(is_new).map(|(_, len)| len).sum::<u64>() < len_bytes {
+        ensure!(Instant::now() < end, "{} did not get {len_bytes} bytes", data.display());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    mesh.kill(i)?;
-    let store = starling_storage::RocksStore::open_read_only(mesh[i].data().join("store"))?;
-    let report = starling_storage::audit(&[std::sync::Arc::new(store) as starling_storage::SharedStore], [])?;
-    ensure!(report.corrupt.is_empty(), "killed at {len_bytes} bytes: {:?}", report.corrupt);
     Ok(())
 }
 
+/// Checks that the store of a killed node names nothing that it lacks. Returns whether it has an unfinished file.
+fn audit(data: &Path) -> anyhow::Result<bool> {
+    let store = starling_storage::RocksStore::open_read_only(data.join("store"))?;
+    let report = starling_storage::audit(&[std::sync::Arc::new(store) as starling_storage::SharedStore], [])?;
+    ensure!(report.corrupt.is_empty(), "{:?}", report.corrupt);
+    Ok(stored_files(data).iter().any(|(path, _)| path.extension().is_some()))
+}
+
 fn only_file(node: &TestNode, weights: &[u8]) -> anyhow::Result<PathBuf> {
-    let files = stored_files(node);
+    let files = stored_files(node.data());
     let (path, _) = files.first().filter(|_| files.len() == 1).with_context(|| format!("one file, got {files:?}"))?;
     ensure!(std::fs::read(path)? == weights, "{} has other bytes than were imported", path.display());
     Ok(path.clone())
@@ -60,21 +66,39 @@ fn only_file(node: &TestNode, weights: &[u8]) -> anyhow::Result<PathBuf> {
 #[tokio::test]
 async fn kills_during_an_import_and_a_transfer_leave_no_half_file() -> anyhow::Result<()> {
     let (mut mesh, importer, weights) = prepare("weight-kills")?;
-    let points = (1..=KILLS).map(|kill| weights.len() as u64 * kill / KILLS);
-    let first = mesh.add("importer", importer).await?;
+    let points = (1..=KILLS).map(|kill| weights.len() as u64 * kill / (KILLS + 1));
+    let (data, model) = (mesh.root().join("importer"), format!("m={}", mesh.root().join("model").display()));
+    let mut interrupted = 0;
     for point in points.clone() {
-        kill_at(&mut mesh, first, point).await?;
-        mesh.start(first).await?;
+        let mut command = tokio::process::Command::new(starling_binary()?);
+        command
+            .arg("--data")
+            .arg(&data)
+            .args(["node", "run", "--role", "server", "--device", "cpu", "--model", &model]);
+        command.args(["--listen", "/ip4/127.0.0.1/tcp/0", "--http", "127.0.0.1:0"]).stderr(Stdio::null());
+        let (since, mut node) = (SystemTime::now(), command.kill_on_drop(true).spawn()?);
+        written(&data, since, point).await?;
+        node.kill().await?;
+        // On a busy machine a late kill may come after the import.
+        if !audit(&data)? {
+            break;
+        }
+        interrupted += 1;
     }
+    let first = mesh.add("importer", importer).await?;
     let expected = completion(&mesh[first]).await?;
     only_file(&mesh[first], &weights)?;
 
-    let ticket = mesh[first].admin("/ticket").await?["ticket"].as_str().map(str::to_owned);
-    let second = mesh.add_with_ticket("fetcher", Role::Server, ticket).await?;
+    let since = SystemTime::now();
+    let second = mesh.add("fetcher", Role::Server).await?;
     for point in points {
-        kill_at(&mut mesh, second, point).await?;
+        written(mesh[second].data(), since, point).await?;
+        mesh.kill(second)?;
+        interrupted += u64::from(audit(mesh[second].data())?);
         mesh.start(second).await?;
     }
+    ensure!(interrupted >= KILLS, "only {interrupted} kills met an unfinished file");
+    eprintln!("{interrupted} of {} kills met an unfinished file", 2 * KILLS);
     ensure!(completion(&mesh[second]).await? == expected);
     only_file(&mesh[second], &weights)?;
     mesh.passed();
