@@ -135,7 +135,7 @@ impl Blobs {
     }
 
     async fn hold_by_delta(&self, full: &Manifest, delta: &DeltaManifest, peers: &[NodeId]) -> Result<(), BlobError> {
-        let _alone = self.known.lock(Work::Patch(full.hash, peers.to_vec())).await;
+        let _alone = self.registry.lock(Work::Patch(full.hash, peers.to_vec())).await;
         // Equal chunks and those of an earlier attempt are here already: the delta is used only if it is shorter than
         // the rest.
         let missing = self.missing(full).await?.len();

@@ -35,7 +35,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use transfer::Target;
 use uplink::Uplink;
-use weights::{Known, Work};
+use weights::{FileRegistry, Work};
 
 /// Limit of a [`BlobCall::Have`], which reads an index.
 const HAVE_LIMIT: Duration = Duration::from_secs(5);
@@ -94,7 +94,7 @@ pub struct Blobs {
     transport: SharedTransport,
     uplink: Arc<Uplink>,
     fetches: Arc<Fetches>,
-    known: Arc<Known>,
+    registry: Arc<FileRegistry>,
 }
 
 impl std::fmt::Debug for Blobs {
@@ -107,7 +107,7 @@ impl Blobs {
     /// Blobs in `store`, exchanged with peers through `transport`.
     #[must_use]
     pub fn new(store: SharedStore, transport: SharedTransport) -> Self {
-        Self { store, transport, uplink: Arc::default(), fetches: Arc::default(), known: Arc::default() }
+        Self { store, transport, uplink: Arc::default(), fetches: Arc::default(), registry: Arc::default() }
     }
 
     /// Runs `work` where it may wait for the disk.
@@ -216,7 +216,7 @@ impl Blobs {
 
     /// Makes sure that the byte string of `manifest` is stored as a file.
     async fn hold_file(&self, manifest: &Manifest, peers: &[NodeId], fetching: &Fetching) -> Result<(), BlobError> {
-        let _alone = self.known.lock(Work::Fetch(manifest.hash, peers.to_vec())).await;
+        let _alone = self.registry.lock(Work::Fetch(manifest.hash, peers.to_vec())).await;
         let (manifest, same) = (manifest.clone(), manifest.clone());
         let resume = move |store: &SharedStore| match files::has_file(store, &manifest)? {
             true => Ok(None),

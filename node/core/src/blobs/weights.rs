@@ -87,7 +87,7 @@ pub(super) enum Work {
 
 /// What a node remembers about files, so that none is fetched, hashed or merged twice at a time.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct FileRegistry {
     locks: Mutex<BTreeMap<Work, Weak<tokio::sync::Mutex<()>>>>,
     open: Mutex<BTreeMap<Hash, Weak<WeightFiles>>>,
     /// Merged weights, by the hash of the adapted ones.
@@ -101,7 +101,7 @@ fn remember<K: Ord, T>(all: &mut BTreeMap<K, Weak<T>>, key: K, value: &Arc<T>) {
     all.insert(key, Arc::downgrade(value));
 }
 
-impl Known {
+impl FileRegistry {
     /// Waits until nobody else does `work`.
     pub(super) async fn lock(&self, work: Work) -> OwnedMutexGuard<()> {
         let lock = {
@@ -152,12 +152,12 @@ impl Blobs {
     /// # Errors
     /// As [`Blobs::fetch`].
     pub async fn open(&self, manifest: &Manifest, peers: &[NodeId]) -> Result<Arc<WeightFiles>, BlobError> {
-        if let Some(open) = intact(&self.known.open, manifest.hash) {
+        if let Some(open) = intact(&self.registry.open, manifest.hash) {
             return Ok(open);
         }
         self.hold(manifest, peers).await?;
-        let _alone = self.known.lock(Work::Open(manifest.hash)).await;
-        if let Some(open) = intact(&self.known.open, manifest.hash) {
+        let _alone = self.registry.lock(Work::Open(manifest.hash)).await;
+        if let Some(open) = intact(&self.registry.open, manifest.hash) {
             return Ok(open);
         }
         let mut files = NamedFiles::new();
@@ -169,7 +169,7 @@ impl Blobs {
             }
         }
         let open = WeightFiles::new(manifest.clone(), files);
-        remember(&mut self.known.open.lock(), manifest.hash, &open);
+        remember(&mut self.registry.open.lock(), manifest.hash, &open);
         Ok(open)
     }
 
@@ -225,8 +225,8 @@ impl Blobs {
     ) -> Result<Arc<WeightFiles>, BlobError> {
         let ModelWeights { base, adapters } = self.open_version(weights, delta, peers).await?;
         let Some(adapters) = adapters else { return Ok(base) };
-        let _alone = self.known.lock(Work::Merge(weights.hash)).await;
-        if let Some(merged) = intact(&self.known.merged, weights.hash) {
+        let _alone = self.registry.lock(Work::Merge(weights.hash)).await;
+        if let Some(merged) = intact(&self.registry.merged, weights.hash) {
             return Ok(merged);
         }
         let mut writer = self.writer();
@@ -235,25 +235,25 @@ impl Blobs {
         let merged = self.finish(writer, weights.layout()).await?;
         // A single file is named by its log, and is fetched if the merge has not made it.
         let merged = self.open(if weights.content == Content::Bytes { weights } else { &merged }, peers).await?;
-        remember(&mut self.known.merged.lock(), weights.hash, &merged);
+        remember(&mut self.registry.merged.lock(), weights.hash, &merged);
         Ok(merged)
     }
 
     /// The manifests of the files that are open.
     pub(crate) fn in_use(&self) -> Vec<Manifest> {
-        self.known.open.lock().values().filter_map(Weak::upgrade).map(|open| open.manifest.clone()).collect()
+        self.registry.open.lock().values().filter_map(Weak::upgrade).map(|open| open.manifest.clone()).collect()
     }
 
     /// The chunks of the files of `manifest`, if it describes files and their list is here.
     fn listed_chunks(&self, manifest: &Manifest) -> Option<Arc<BTreeSet<Hash>>> {
         manifest.list()?;
-        if let Some((_, chunks)) = self.known.chunks.lock().iter().find(|(list, _)| *list == manifest.hash) {
+        if let Some((_, chunks)) = self.registry.chunks.lock().iter().find(|(list, _)| *list == manifest.hash) {
             return Some(chunks.clone());
         }
         // A list is short and read once, so this may run on a thread of the runtime.
         let list = files::list_of(&self.store, manifest).ok()??;
         let chunks: Arc<BTreeSet<_>> = Arc::new(list.files.into_values().flat_map(|file| file.chunks).collect());
-        let mut known = self.known.chunks.lock();
+        let mut known = self.registry.chunks.lock();
         known.push_front((manifest.hash, chunks.clone()));
         known.truncate(LISTS_MAX);
         Some(chunks)

@@ -1,6 +1,6 @@
 //! One attempt of an answer: its stream at one server.
 
-use super::progress::Patience;
+use super::progress::ProgressLimit;
 use super::servers::{OpenStream, Servers};
 use crate::transport::{CallError, FrameRecv, FrameSend, SharedTransport};
 use bytes::Bytes;
@@ -37,7 +37,7 @@ pub(super) struct Attempt {
     /// The time at which another server is asked too.
     pub(super) hedge_at: Instant,
     /// For how long its reports of progress put the hedge off.
-    pub(super) patience: Patience,
+    pub(super) patience: ProgressLimit,
     send: Option<Box<dyn FrameSend>>,
     events: BoxStream<'static, AttemptEvent>,
     _open: OpenStream,
@@ -51,7 +51,7 @@ impl Attempt {
         server: NodeId,
         first: Bytes,
         from: usize,
-        patience: Patience,
+        patience: ProgressLimit,
     ) -> Self {
         let now = Instant::now();
         Self {

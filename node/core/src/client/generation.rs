@@ -4,7 +4,7 @@
 //! its stream broke or it failed), the next attempt takes the prompt and all tokens so far, and the answer goes on: its
 //! reader sees a pause at most. When the server is only silent for longer than it should be, a second attempt is opened
 //! beside the first; whichever brings a token first goes on, the other is cancelled. A server that reports progress
-//! is not silent, for as long as [`Patience`] believes it.
+//! is not silent, for as long as [`ProgressLimit`] believes it.
 //!
 //! A server signs for the tokens that it sampled itself, when it ends the answer. Tokens of lost servers stand before
 //! [`Attempt::from`] of the last attempt, without a signature: context, not training. The generator's place in the
@@ -13,7 +13,7 @@
 
 use super::Inner;
 use super::attempt::{Attempt, AttemptEvent, Stopping};
-use super::progress::Patience;
+use super::progress::ProgressLimit;
 use crate::watch::{self};
 use bytes::Bytes;
 use starling_protocol::answer::CompletionEvent;
@@ -93,7 +93,7 @@ pub struct Generation {
     /// Time of the last token or report of progress, or of the start.
     progress_at: Instant,
     /// For how long reports of progress keep the answer from failing.
-    patience: Patience,
+    patience: ProgressLimit,
     stop: Option<Stop>,
     /// Shown while there is no server.
     wait: Option<Wait>,
@@ -126,7 +126,7 @@ impl Generation {
     pub(super) fn new(inner: Arc<Inner>, request: Generate) -> Self {
         let (members, connections) = (inner.core.membership().watch(), inner.core.connections());
         Self {
-            patience: Patience::new(inner.config.progress_max),
+            patience: ProgressLimit::new(inner.config.progress_max),
             inner,
             request,
             tokens: Vec::new(),
@@ -471,7 +471,7 @@ impl Generation {
             server,
             self.continued(),
             self.tokens.len(),
-            Patience::new(self.inner.config.progress_hedge),
+            ProgressLimit::new(self.inner.config.progress_hedge),
         );
         self.attempts.push(attempt);
     }

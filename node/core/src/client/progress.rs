@@ -9,14 +9,14 @@ const PER_TOKEN: Duration = Duration::from_secs(1);
 
 /// The wait for one token.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
+pub(super) struct ProgressLimit {
     since: Instant,
     base: Duration,
     /// Most tokens that were reported as computed.
     computed: u32,
 }
 
-impl Patience {
+impl ProgressLimit {
     /// A wait that begins now, and lasts `base` if nothing is computed.
     pub(super) fn new(base: Duration) -> Self {
         Self { since: Instant::now(), base, computed: 0 }

@@ -60,9 +60,9 @@ fn lora() -> TrainerConfig {
     TrainerConfig { learning_rate: 1e-2, lora, adapter_dtype: WeightDtype::Bf16, ..TrainerConfig::default() }
 }
 
-struct Answer(Sample, mpsc::Sender<Sample>);
+struct SampleSink(Sample, mpsc::Sender<Sample>);
 
-impl TokenSink for Answer {
+impl TokenSink for SampleSink {
     fn token(&mut self, t: SampledToken) -> bool {
         self.0.tokens.push(t.id);
         self.0.loss_mask.push(true);
@@ -90,7 +90,7 @@ fn sampled(engine: &InferenceEngine, count: u32) -> Vec<Sample> {
         let sampling = SamplingParams { max_tokens: 3 + i % 4, seed: i.into(), ..SamplingParams::default() };
         let (done, answer) = mpsc::channel();
         engine
-            .generate(GenerateRequest { prompt, sampling, constraint: None }, Box::new(Answer(sample, done)))
+            .generate(GenerateRequest { prompt, sampling, constraint: None }, Box::new(SampleSink(sample, done)))
             .unwrap();
         answer
     };
