@@ -23,7 +23,7 @@ const CASES: [(Bug, &str, &str); 17] = [
     (Bug::ForgetHolder, "calm", "I4"),
     (Bug::CountTimelines, "calm", "whole groups"),
     (Bug::ForgetVote, "rolling-crashes", "I8"),
-    (Bug::LoseLogTail, "blackout", "I2"),
+    (Bug::LoseLogTail, QUIET_BLACKOUTS, "I2"),
     (Bug::AdmitStale, "slow-device", "I5"),
     (Bug::SkipReceipts, "dishonest", "I5"),
     (Bug::ReissueEpisode, SHORTLY_GONE, "I9"),
@@ -63,6 +63,57 @@ kind = "isolate"
 at_s = 40
 for_s = 4
 nodes = "leader"
+"#;
+
+/// Any later sync saves the end of the log too, and in a busy mesh one comes within milliseconds. A leader that
+/// came back first would make the lost step again, in the same term.
+const QUIET_BLACKOUTS: &str = r#"
+name = "quiet-blackouts"
+about = "All voters lose power while episodes run, and the leader comes back last."
+longest_wait_s = 25
+[[node]]
+role = "server"
+count = 2
+[[node]]
+role = "witness"
+count = 1
+[[node]]
+role = "client"
+count = 1
+[device.default]
+tokens_per_s = 8
+[job]
+groups_per_step = 1
+group_size = 2
+staleness_max = 0
+optimizer_state_every = 0
+turns = [1, 1]
+tokens = [24, 24]
+agent_hang = 0.0
+[[fault]]
+kind = "crash"
+at_s = 20
+nodes = ["followers", "witnesses"]
+power_loss = true
+away_s = 1
+[[fault]]
+kind = "crash"
+at_s = 20
+nodes = "leader"
+power_loss = true
+away_s = 12
+[[fault]]
+kind = "crash"
+at_s = 40
+nodes = ["followers", "witnesses"]
+power_loss = true
+away_s = 1
+[[fault]]
+kind = "crash"
+at_s = 40
+nodes = "leader"
+power_loss = true
+away_s = 12
 "#;
 
 /// The leader's process is back before any node misses it: it starts again in its own term.
