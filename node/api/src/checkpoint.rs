@@ -8,7 +8,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use starling_protocol::PolicyVersion;
 use starling_protocol::files::FileSink;
 use std::borrow::Cow;
-use std::fs::{File, TryLockError};
+use std::fs::{DirEntry, File, TryLockError};
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -21,6 +21,8 @@ pub const VERSION_HEADER: &str = "starling-version";
 const BLOCK_BYTES: u64 = 512;
 /// The directory inside the output directory in which files stay until all of them are complete.
 const PARTIAL: &str = ".starling-partial";
+/// The file in [`PARTIAL`] that lists the complete files while they are moved out, separated by zero bytes.
+const MOVING: &str = ".moving";
 
 /// Writes the files of a checkpoint. It blocks, for minutes with a large model.
 pub type WriteFiles = Box<dyn FnOnce(&mut dyn FileSink) -> anyhow::Result<()> + Send>;
@@ -138,9 +140,17 @@ impl<W: Write + Send> FileSink for Archive<W> {
 /// # Errors
 /// When `out` is not empty.
 pub fn check_empty(out: &Path) -> anyhow::Result<()> {
-    let mut entries = std::fs::read_dir(out).into_iter().flatten().flatten();
-    ensure!(entries.all(|entry| entry.file_name() == PARTIAL), "{} is not empty", out.display());
+    let (mut entries, moved) = (std::fs::read_dir(out).into_iter().flatten().flatten(), moved_files(out));
+    let is_left_over = |entry: DirEntry| entry.file_name() == PARTIAL || moved.contains(&entry.path());
+    ensure!(entries.all(is_left_over), "{} is not empty", out.display());
     Ok(())
+}
+
+/// The files in `out` that belong to an export which was interrupted while it moved them there.
+fn moved_files(out: &Path) -> Vec<PathBuf> {
+    let names = std::fs::read_to_string(out.join(PARTIAL).join(MOVING)).unwrap_or_default();
+    let entries = std::fs::read_dir(out).into_iter().flatten().flatten();
+    entries.filter(|entry| names.split('\0').any(|name| entry.file_name() == name)).map(|entry| entry.path()).collect()
 }
 
 /// Writes the files of an archive into the directory `out`.
@@ -186,6 +196,7 @@ impl CheckpointDirectory {
             let lock = File::open(&partial)?;
             // Some network file systems have no locks, and are written to all the same.
             ensure!(!matches!(lock.try_lock(), Err(TryLockError::WouldBlock)), "another export is writing to it");
+            moved_files(out).iter().try_for_each(std::fs::remove_file)?;
             std::fs::read_dir(&partial)?.try_for_each(|left| std::fs::remove_file(left?.path()))?;
             Ok(lock)
         };
@@ -198,10 +209,14 @@ impl CheckpointDirectory {
     /// # Errors
     /// With the directory that cannot be written.
     pub fn finish(mut self) -> anyhow::Result<()> {
-        let moved = self.end_file().and_then(|()| {
-            self.names.iter().try_for_each(|name| std::fs::rename(self.partial.join(name), self.out.join(name)))
-        });
+        let moved = self.move_files().and_then(|()| std::fs::remove_file(self.partial.join(MOVING)));
         moved.with_context(|| format!("cannot write {}", self.out.display()))
+    }
+
+    fn move_files(&mut self) -> io::Result<()> {
+        self.end_file()?;
+        File::create_new(self.partial.join(MOVING))?.write_all(self.names.join("\0").as_bytes())?;
+        self.names.iter().try_for_each(|name| std::fs::rename(self.partial.join(name), self.out.join(name)))
     }
 
     fn end_file(&mut self) -> io::Result<()> {
@@ -212,7 +227,7 @@ impl CheckpointDirectory {
 impl FileSink for CheckpointDirectory {
     fn create(&mut self, name: &str, _len_bytes: u64) -> io::Result<&mut dyn Write> {
         // Whoever created the model chose the names.
-        if Path::new(name).file_name() != Some(name.as_ref()) {
+        if Path::new(name).file_name() != Some(name.as_ref()) || name == MOVING {
             return Err(io::Error::other(format!("expected a plain file name, got {name:?}")));
         }
         self.end_file()?;
@@ -224,6 +239,7 @@ impl FileSink for CheckpointDirectory {
 
 impl Drop for CheckpointDirectory {
     fn drop(&mut self) {
+        drop(moved_files(&self.out).iter().try_for_each(std::fs::remove_file));
         drop(std::fs::remove_dir_all(&self.partial));
     }
 }
@@ -283,9 +299,28 @@ mod tests {
     }
 
     #[test]
+    fn an_export_that_was_killed_between_two_renames_is_replaced_whole() {
+        let out = tempfile::tempdir().unwrap();
+        let mut killed = CheckpointDirectory::begin(out.path()).unwrap();
+        write_file(&mut killed, "model-00001-of-00002.safetensors", b"old").unwrap();
+        killed.names.push("config.json".into());
+        killed.move_files().unwrap_err();
+        // A kill releases the lock, and runs no destructor.
+        killed._lock.unlock().unwrap();
+        std::mem::forget(killed);
+        check_empty(out.path()).unwrap();
+        std::fs::write(out.path().join("notes.txt"), "the user's").unwrap();
+        assert!(check_empty(out.path()).is_err());
+        checkpoint(&[("config.json", 1)]).save(out.path()).unwrap();
+        let mut names: Vec<_> = std::fs::read_dir(out.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
+        names.sort();
+        assert_eq!(names, ["config.json", "notes.txt"]);
+    }
+
+    #[test]
     fn a_name_stays_inside_the_directory() {
         let out = tempfile::tempdir().unwrap();
-        for name in ["../beside", "below/file", "..", ""] {
+        for name in ["../beside", "below/file", "..", "", MOVING] {
             let error = checkpoint(&[(name, 1)]).save(&out.path().join("out")).unwrap_err();
             assert!(error.root_cause().to_string().starts_with("expected a plain file name"), "{name}: {error:#}");
         }

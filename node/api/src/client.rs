@@ -177,7 +177,9 @@ impl std::io::Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         while self.rest.is_empty() {
             let chunk = tokio::runtime::Handle::current().block_on(self.response.chunk());
-            let Some(chunk) = chunk.map_err(std::io::Error::other)? else { return Ok(0) };
+            let ended =
+                |e| anyhow::Error::new(e).context("the node has ended the download early, and its log says why");
+            let Some(chunk) = chunk.map_err(|e| std::io::Error::other(ended(e)))? else { return Ok(0) };
             self.read_bytes += chunk.len() as u64;
             self.rest = chunk;
             let (read, all) = (show_bytes(self.read_bytes), show_bytes(self.len_bytes));
