@@ -8,7 +8,7 @@ use crate::config::{Architecture, LlamaConfig};
 use crate::error::CheckpointError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
-use crate::weights::Weights;
+use crate::weights::{Weights, interned};
 
 /// Number of consecutive Hugging Face tensors in each parameter: q, k, v and gate, up are one matrix each.
 ///
@@ -90,7 +90,7 @@ pub(crate) fn norm_eps(cfg: &LlamaConfig) -> f32 {
     cfg.rms_norm_eps as f32
 }
 
-/// The rotary table of a configuration.
+/// The rotary table of a configuration, which sampler and trainer share.
 pub(crate) fn rope_table(cfg: &LlamaConfig) -> Arc<RopeTable> {
-    Arc::new(RopeTable::new(cfg.head_dim, cfg.rope_theta, cfg.rope_scaling.as_ref(), cfg.max_position_embeddings))
+    interned(RopeTable::new(cfg.head_dim, cfg.rope_theta, cfg.rope_scaling.as_ref(), cfg.max_position_embeddings))
 }

@@ -3,49 +3,25 @@
 //! With `W' = W + s·B·A` and `y = x W'ᵀ`, the gradient `g` of `y` gives `dB = s·gᵀ(x Aᵀ)` and `dA = s·(g B)ᵀ x`:
 //! products of the adapter's rank, where `dW = gᵀ x` would take a third of the whole step.
 
-use std::ops::Range;
-
 use candle_core::{Result, Tensor};
 
 use super::forward::sized;
 use crate::kernels::matmul::{Lhs, Packed};
-use crate::tensors::with_f32;
 use crate::train::lora::LoraLayout;
+use crate::weights::Param;
 
-/// Both factors of every adapter, packed for the backward pass.
+/// Both factors of every adapter. Each is packed when its turn comes: packed beforehand, in whole panels, they would
+/// take twice the memory of the adapters.
 #[derive(Debug)]
-pub(crate) struct AdapterPacks {
-    scale: f32,
-    rank: usize,
-    modules: Vec<ModulePacks>,
-    /// For each fused parameter, its modules.
-    by_param: Vec<Range<usize>>,
+pub(crate) struct AdapterFactors<'a> {
+    layout: &'a LoraLayout,
+    /// `A` and `B` of each module in turn.
+    values: Vec<Param>,
 }
 
-#[derive(Debug)]
-struct ModulePacks {
-    row: usize,
-    outputs: usize,
-    /// `Aᵀ [in, rank]`.
-    down: Packed,
-    /// `B [out, rank]`.
-    up: Packed,
-}
-
-impl AdapterPacks {
-    /// Packs `values`, `A` and `B` of each module in turn.
-    pub(crate) fn new(layout: &LoraLayout, values: &[Tensor]) -> Result<Self> {
-        let rank = layout.rank();
-        let pack = |(m, v): (&crate::train::lora::AdaptedModule, &[Tensor])| {
-            Ok(ModulePacks {
-                row: m.row,
-                outputs: m.outputs,
-                down: with_f32(&v[0], "adapter", |a| Ok(Packed::from_weight(a, rank, m.inputs)))?,
-                up: with_f32(&v[1], "adapter", |b| Ok(Packed::from_rows(b, m.outputs, rank)))?,
-            })
-        };
-        let modules = layout.modules.iter().zip(values.chunks_exact(2)).map(pack).collect::<Result<_>>()?;
-        Ok(Self { scale: layout.scale(), rank, modules, by_param: layout.by_param.clone() })
+impl<'a> AdapterFactors<'a> {
+    pub(crate) fn new(layout: &'a LoraLayout, values: &[Tensor]) -> Result<Self> {
+        Ok(Self { layout, values: values.iter().map(Param::of).collect::<Result<_>>()? })
     }
 }
 
@@ -64,7 +40,7 @@ pub(crate) enum GradientSink<'a> {
     /// One buffer for each fused parameter.
     Full(&'a mut [Vec<f32>]),
     /// Two buffers for each module, `A` and `B`; gradients of frozen parameters are dropped.
-    Adapters(&'a AdapterPacks, &'a mut [Vec<f32>]),
+    Adapters(&'a AdapterFactors<'a>, &'a mut [Vec<f32>]),
 }
 
 impl GradientSink<'_> {
@@ -82,7 +58,7 @@ impl GradientSink<'_> {
                 pack.repack_rows(x, x.len() / k, k);
                 pack.mul(Lhs::transposed(g, n), &mut grads[param], true);
             }
-            Self::Adapters(packs, grads) => packs.add(param, (g, n), (x, k), pack, s, grads),
+            Self::Adapters(factors, grads) => factors.add(param, (g, n), (x, k), pack, s, grads),
         }
     }
 
@@ -103,7 +79,7 @@ impl GradientSink<'_> {
     }
 }
 
-impl AdapterPacks {
+impl AdapterFactors<'_> {
     fn add(
         &self,
         param: usize,
@@ -113,7 +89,7 @@ impl AdapterPacks {
         s: &mut AdapterScratch,
         grads: &mut [Vec<f32>],
     ) {
-        let (modules, rank) = (self.by_param[param].clone(), self.rank);
+        let (modules, rank) = (self.layout.by_param[param].clone(), self.layout.rank());
         let tokens = x.len() / k;
         if modules.is_empty() || tokens == 0 {
             return;
@@ -121,13 +97,15 @@ impl AdapterPacks {
         // One packed copy of `x` for all modules that read it.
         pack.repack_rows(x, tokens, k);
         for i in modules {
-            let m = &self.modules[i];
+            let (m, a, b) = (&self.layout.modules[i], &self.values[2 * i], &self.values[2 * i + 1]);
             let projected = sized(&mut s.projected, tokens * rank);
-            m.down.mul(Lhs::rows(x, k), projected, false);
+            Packed::from_reader(rank, k, |start, out| a.read(start, out)).mul(Lhs::rows(x, k), projected, false);
             let returned = sized(&mut s.returned, tokens * rank);
-            m.up.mul(Lhs { data: &g[m.row..], row_stride: n, k_stride: 1 }, returned, false);
+            let up = Packed::from_rows(&b.to_vec(), m.outputs, rank);
+            up.mul(Lhs { data: &g[m.row..], row_stride: n, k_stride: 1 }, returned, false);
+            let scale = self.layout.scale();
             for v in projected.iter_mut().chain(returned.iter_mut()) {
-                *v *= self.scale;
+                *v *= scale;
             }
             pack.mul(Lhs::transposed(returned, rank), &mut grads[2 * i], true);
             s.pack.repack_rows(projected, tokens, rank);

@@ -3,7 +3,7 @@
 use crate::config::Llama3Scaling;
 
 /// Cosines and sines for positions `0..positions`, each `[positions, head_dim / 2]`.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct RopeTable {
     half: usize,
     cos: Vec<f32>,

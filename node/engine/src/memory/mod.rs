@@ -19,7 +19,6 @@ use crate::device::ComputeDevice;
 use crate::infer::kv::KvLayout;
 use crate::infer::{InferenceOptions, WeightFormat};
 use crate::kernels::attention::BLOCK;
-use crate::kernels::matmul::PANEL;
 use crate::params::attention_shape;
 use crate::train::TrainerConfig;
 use crate::train::lora::LoraLayout;
@@ -212,12 +211,8 @@ impl MemoryPlan<'_> {
         let each = if trainer.minibatches > 1 { 28 + published_bytes } else { 16 };
         let state = match &trainer.lora {
             None => each * parameters,
-            Some(spec) => {
-                // Adapters are also held as published, packed for the forward pass, and in whole panels for their
-                // gradients.
-                let (rank, count) = (u64::from(spec.rank.max(1)), LoraLayout::new(self.model, spec).parameter_count());
-                (each + 8) * count + 4 * count / rank * rank.next_multiple_of(PANEL as u64)
-            }
+            // Adapters are also held as published, and packed for the forward pass.
+            Some(spec) => (each + 8) * LoraLayout::new(self.model, spec).parameter_count(),
         };
         let own_weights = match (&trainer.lora, self.inference.weight_format) {
             // Autograd computes gradients of the frozen base too.
@@ -229,7 +224,7 @@ impl MemoryPlan<'_> {
         };
         let has_reference = trainer.algorithm.needs_reference() && trainer.lora.is_none();
         let reference = if has_reference { self.stored_bytes * parameters } else { 0 };
-        state + own_weights + reference + rope_bytes(self.model)
+        state + own_weights + reference
     }
 }
 

@@ -13,7 +13,7 @@ use super::lora::{Adapters, LoraLayout};
 use super::loss::{Loss, LossSums};
 use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
-use crate::cpu::adapters::{AdapterPacks, GradientSink};
+use crate::cpu::adapters::{AdapterFactors, GradientSink};
 use crate::cpu::backward::BackwardScratch;
 use crate::cpu::forward::Tape;
 use crate::cpu::model::Holding;
@@ -288,7 +288,7 @@ impl GradientPlan<'_> {
         let model = self.cpu_model(&subject.weights(self.cfg, self.dtype)?)?;
         let adapters = match subject {
             Trained::Full(_) => None,
-            Trained::Adapters { layout, values, .. } => Some(AdapterPacks::new(layout, values)?),
+            Trained::Adapters { layout, values, .. } => Some(AdapterFactors::new(layout, values)?),
         };
         let values = subject.values();
         let lanes = self.lanes.clamp(1, micro.len().max(1));
@@ -406,7 +406,7 @@ fn written_zeros(len: usize) -> Vec<f32> {
 /// Adds up the gradients of consecutive micro-batches: forward, loss and backward.
 fn run_lane(
     model: &CpuModel,
-    adapters: Option<&AdapterPacks>,
+    adapters: Option<&AdapterFactors<'_>>,
     micro: &[MicroBatch],
     (tape, scratch): &mut (Tape, BackwardScratch),
     derivatives: impl Fn(&[f32], &MicroBatch) -> Result<(Vec<f32>, LossSums), TrainError>,
