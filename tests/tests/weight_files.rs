@@ -3,8 +3,9 @@
 use anyhow::{Context, ensure};
 use reqwest::Method;
 use serde_json::{Value, json};
+use starling_fixtures::lacks;
 use starling_tests::weights::{stored_files, write_model};
-use starling_tests::{Role, TestMesh, TestNode, patience, starling_binary, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, patience, starling_binary, until};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -101,6 +102,52 @@ async fn kills_during_an_import_and_a_transfer_leave_no_half_file() -> anyhow::R
     eprintln!("{interrupted} of {} kills met an unfinished file", 2 * KILLS);
     ensure!(completion(&mesh[second]).await? == expected);
     only_file(&mesh[second], &weights)?;
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn kills_during_a_collection_lose_nothing_that_is_committed() -> anyhow::Result<()> {
+    if lacks("strace") {
+        return Ok(());
+    }
+    let mut mesh = TestMesh::new("collection-kills")?;
+    let server = mesh.add("server", Role::Server).await?;
+    mesh.add("client", Role::rust_agent(8)?).await?;
+    let job = mesh.submit(server, &Job { group_size: 16, groups_per_step: 2, ..Job::tiny("garbage", 16) }).await?;
+    mesh.reach(16, LIMIT).await?;
+    mesh.settle(&job, LIMIT).await?;
+    let root = mesh.root().to_owned();
+    let export = async |node: &TestNode, name: &str| -> anyhow::Result<Vec<u8>> {
+        node.cli_json(&["checkpoint", "export", MODEL, "--out", &root.join(name).display().to_string()]).await?;
+        Ok(std::fs::read(root.join(name).join("model.safetensors"))?)
+    };
+    let expected = export(&mesh[server], "before").await?;
+    mesh.stop_all().await?;
+
+    let data = mesh[server].data().to_owned();
+    let mut left = vec![stored_files(&data)];
+    // Each file takes a synced write of the index and two calls of `unlink`: kills come before each of these in turn.
+    for call in ["unlink:when=1", "unlink:when=2"].repeat(KILLS as usize / 2) {
+        let mut command = tokio::process::Command::new("strace");
+        command.args(["-f", "-o", "/dev/null", "--trace=unlink", &format!("--inject={call}:signal=KILL")]);
+        for (path, _) in &left[0] {
+            command.arg("-P").arg(path).arg("-P").arg(path.with_extension("partial"));
+        }
+        let output = command.arg(starling_binary()?).arg("--data").arg(&data).args(["store", "gc"]).output().await?;
+        ensure!(output.status.code().is_none(), "the collection was not killed at {call}: {output:?}");
+        audit(&data)?;
+        left.push(stored_files(&data));
+    }
+    ensure!(left.last().is_some_and(|last| last.len() < left[0].len()), "the killed collections deleted nothing");
+    mesh[server].cli_json(&["store", "gc"]).await?;
+    mesh[server].cli_json(&["store", "fsck"]).await?;
+    // Five versions and one optimizer state stay, with the imported weights.
+    ensure!(stored_files(&data).len() <= 7, "{:?}", stored_files(&data));
+    mesh.read_stores()?.ensure_clean()?;
+    mesh.start(server).await?;
+    mesh.caught_up(server, 16, LIMIT).await?;
+    ensure!(export(&mesh[server], "after").await? == expected, "the newest weights have changed");
     mesh.passed();
     Ok(())
 }

@@ -14,6 +14,7 @@ use starling_bootstrap::ticket::Ticket;
 use starling_bootstrap::{Ed25519Verifier, Identity};
 use starling_core::membership::{Membership, MembershipConfig};
 use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
+use starling_fixtures::lacks;
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::record::{NodeRecord, Role as NodeRole};
@@ -68,15 +69,6 @@ async fn doctor(data: &Path, options: &[&str]) -> anyhow::Result<(BTreeSet<Strin
     ensure!(took < patience(RUN_LIMIT), "it took {took:?}");
     let ids = ids(output.code, &output.stdout).with_context(|| format!("standard error: {}", output.stderr))?;
     Ok((ids, output))
-}
-
-/// Whether the test is skipped, as `program` is missing.
-fn lacks(program: &str) -> bool {
-    let lacks = Command::new(program).arg("--help").output().is_err();
-    if lacks {
-        starling_fixtures::skip(format!("{program} is not installed"));
-    }
-    lacks
 }
 
 /// Where a node that is started so listens, nothing else does.
