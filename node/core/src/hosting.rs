@@ -65,12 +65,6 @@ struct Hosted {
     constraints: Arc<Constraints>,
 }
 
-impl Hosted {
-    fn size(&self) -> ModelSize<'_> {
-        ModelSize::of(&self.config, &self.base)
-    }
-}
-
 /// All models that this node serves.
 pub struct Hosting {
     blobs: Blobs,
@@ -161,10 +155,17 @@ impl Hosting {
     ///
     /// # Errors
     /// As [`Compute::check_fit`].
-    pub fn check_fit(&self, model: &ModelName, size: ModelSize<'_>) -> Result<(), ComputeError> {
-        let others =
-            self.models.lock().iter().filter(|(m, _)| *m != model).map(|(_, h)| h.engine.weights_bytes()).sum();
-        self.compute.check_fit(size, None, others)
+    pub fn check_fit(&self, model: &ModelName, config: &[u8], weights_len_bytes: u64) -> Result<(), ComputeError> {
+        self.compute.check_fit(self.size_of(model, config, weights_len_bytes), None)
+    }
+
+    /// The memory of the served weights other than those of `model`.
+    pub(crate) fn others_bytes(&self, model: &ModelName) -> u64 {
+        self.models.lock().iter().filter(|(m, _)| *m != model).map(|(_, h)| h.engine.weights_bytes()).sum()
+    }
+
+    pub(crate) fn size_of<'a>(&self, model: &ModelName, config: &'a [u8], weights_len_bytes: u64) -> ModelSize<'a> {
+        ModelSize { config, weights_len_bytes, others_bytes: self.others_bytes(model) }
     }
 
     /// What the engine of each served model did since it started, and does now.
@@ -314,7 +315,7 @@ impl Hosting {
         weights: &Manifest,
         peers: &[NodeId],
     ) -> Result<(), HostError> {
-        let hosted = self.get(model);
+        let mut hosted = self.get(model);
         // A model's first engine keeps the configuration: a model name stands for one architecture.
         let config = match &hosted {
             Some(hosted) => hosted.config.clone(),
@@ -322,7 +323,7 @@ impl Hosting {
         };
         let delta = state.weights_delta.as_ref();
         let weights_len_bytes = state.made_by_adapters().map_or(weights, |made| &made.base).len_bytes;
-        if let Err(why) = self.check_fit(model, ModelSize { config: &config, weights_len_bytes }) {
+        if let Err(why) = self.check_fit(model, &config, weights_len_bytes) {
             // An old version must not answer in place of one that does not fit.
             if hosted.is_some() {
                 self.change(|models| drop(models.remove(model)));
@@ -332,6 +333,16 @@ impl Hosting {
         let opened = self.blobs.open_version(weights, delta, peers).await?;
         // Slower servers fetch them from here.
         self.blobs.prefer([weights].into_iter().chain(delta.map(|delta| &delta.patch)));
+        // A swap holds both bases for a moment. Without room for that, completions under way go on at other servers.
+        let is_in_the_way = |old: &mut Hosted| {
+            let mut size = self.size_of(model, &config, weights_len_bytes);
+            size.others_bytes += old.engine.weights_bytes();
+            old.base.manifest != opened.base.manifest && self.compute.check_fit(size, None).is_err()
+        };
+        if hosted.take_if(is_in_the_way).is_some() {
+            tracing::info!(%model, "two versions do not fit in memory, so the old one is unloaded first");
+            self.change(|models| drop(models.remove(model)));
+        }
         let is_first = hosted.is_none();
         // The files of the model are fetched too: a server must be able to give them to a gateway when the nodes that
         // made them are gone.
@@ -366,7 +377,8 @@ impl Hosting {
     fn judge_device(self: &Arc<Self>, model: &ModelName, state: &ModelState) {
         let Some(hosted) = self.get(model) else { return };
         let trainer = trainer_of(state);
-        let Ok(memory) = self.compute.training_memory(hosted.size(), &trainer) else { return };
+        let size = self.size_of(model, &hosted.config, hosted.base.manifest.len_bytes);
+        let Ok(memory) = self.compute.training_memory(size, &trainer) else { return };
         match (hosted.fitness, memory.fits()) {
             (Fitness::TooSmall, true) => {
                 self.set_fitness(model, Fitness::Unknown);
@@ -409,7 +421,8 @@ impl Hosting {
     async fn measure(self: Arc<Self>, model: ModelName, trainer: TrainerSpec) {
         let _one_at_a_time = self.measuring.lock().await;
         let Some(hosted) = self.get(&model) else { return };
-        let memory = self.compute.training_memory(hosted.size(), &trainer);
+        let size = self.size_of(&model, &hosted.config, hosted.base.manifest.len_bytes);
+        let memory = self.compute.training_memory(size, &trainer);
         let alone: Option<DevicePermit> = if memory.is_ok_and(|m| m.fits() && !m.fits_twice()) {
             let Ok(alone) = self.trainers.clone().try_write_owned() else { return };
             Some(Arc::new(alone))
@@ -419,7 +432,7 @@ impl Hosting {
         let fitness = tokio::select! {
             biased;
             () = until_paused(self.paused.receiver()) => return, // measured when the model is loaded again
-            fitness = measure(&self.compute, &hosted.config, hosted.base.clone(), &trainer, alone.clone()) => fitness,
+            fitness = measure(&self.compute, size, hosted.base.clone(), &trainer, alone.clone()) => fitness,
         };
         tracing::info!(%model, ?fitness, "the device was measured");
         // A job that began meanwhile may have found the device too small.

@@ -189,6 +189,7 @@ impl NodeCore {
         let context = LeaderContext {
             services: services.clone(),
             compute: config.compute,
+            hosting: hosting.clone(),
             trainers,
             judges: Arc::default(),
             shutdown: shutdown.clone(),

@@ -86,11 +86,11 @@ pub(super) fn of_models(target: &Target, opened: &Opened) -> Vec<Outcome> {
 
 /// Whether the processor could train all weights of a model.
 pub(super) fn trains_all_weights(target: &Target, model: &Model) -> bool {
-    let (Some(config), Some(cpu)) = (&model.config, cpu()) else { return false };
+    let Some(cpu) = cpu() else { return false };
     let compute = device::compute(&target.settings, &cpu);
     let trainer = compute.trainer.with(&target.trainer(model).cloned().unwrap_or_default());
     let fits = |plan: MemoryPlan<'_>| plan.check_training(&trainer, cpu.trainer_free_bytes).is_ok();
-    trainer.lora.is_none() && compute.plan(config, model.len_bytes, fits)
+    trainer.lora.is_none() && compute.plan(model.size(), fits).unwrap_or(false)
 }
 
 fn of_model(target: &Target, model: &Model, opened: &Opened, limit: &str) -> Vec<Outcome> {
@@ -105,11 +105,8 @@ fn of_model(target: &Target, model: &Model, opened: &Opened, limit: &str) -> Vec
             remedy,
         ))
     };
-    let Some(config) = &model.config else {
-        return vec![Outcome::NotMeasured(format!("the engine does not know the architecture of {name}"))];
-    };
     let compute = device::compute(&target.settings, opened);
-    compute.plan(config, model.len_bytes, |plan| {
+    let planned = compute.plan(model.size(), |plan| {
         let serves = match plan.check_serving(free_bytes) {
             Ok(()) => Outcome::Fine(format!("serving {name} takes at least {}", plan.least_serving())),
             Err(shortage) => return vec![short(&format!("serving {name}"), &shortage, "this node cannot serve it")],
@@ -128,7 +125,9 @@ fn of_model(target: &Target, model: &Model, opened: &Opened, limit: &str) -> Vec
             Err(shortage) => short(&doing, &shortage, NEVER_TRAINS),
         };
         vec![serves, trains]
-    })
+    });
+    let unknown = || Outcome::NotMeasured(format!("the engine does not know the architecture of {name}"));
+    planned.unwrap_or_else(|_| vec![unknown()])
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
@@ -221,6 +220,11 @@ mod tests {
         let job = JobTrainer { model: "m".parse().unwrap(), path: None, trainer };
         let (faults, text) = found(&Target { job: Some(Arc::new(job)), ..target }, 12);
         assert!(faults == 0 && text.contains("as the job does takes at least"), "{text}");
+        // The engine widens f16 to f32, and the store does not.
+        std::fs::write(model.path().join("config.json"), config.replace("bfloat16", "float16")).unwrap();
+        let (_folder, half, _) = self::target(&["--model", &format!("m={}", model.path().display())]);
+        assert!(found(&half, 128).1.contains("(weights 15.0 GiB"), "{}", found(&half, 128).1);
+        assert_eq!(half.models()[0].len_bytes >> 30, 7);
     }
 
     #[test]

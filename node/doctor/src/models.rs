@@ -1,6 +1,8 @@
 //! A model that a node would import, as far as its configuration and headers tell.
 
-use starling_engine::{Import, ImportLayout, LlamaConfig};
+use starling_core::compute::ModelSize;
+use starling_engine::tensor_files::Dtype;
+use starling_engine::{Import, ImportLayout, LlamaConfig, declared_dtype};
 use starling_protocol::ModelName;
 use std::path::Path;
 
@@ -12,18 +14,25 @@ pub struct Model {
     pub(crate) config: Option<LlamaConfig>,
     /// Bytes of its weights in the store.
     pub(crate) len_bytes: u64,
+    config_json: Vec<u8>,
+}
+
+impl Model {
+    pub(crate) fn size(&self) -> ModelSize<'_> {
+        ModelSize { config: &self.config_json, weights_len_bytes: self.len_bytes, others_bytes: 0 }
+    }
 }
 
 /// Reads no weights but those that tell whether the embeddings are tied.
 pub(crate) fn inspect(name: ModelName, path: &Path) -> Option<Model> {
     if let Ok(import) = Import::inspect(path) {
         let len_bytes = import.len_bytes(ImportLayout::Original).ok()?;
-        return Some(Model { name, config: import.config().ok().cloned(), len_bytes });
+        let config_json = import.small_files(ImportLayout::Original).remove("config.json")?;
+        return Some(Model { name, config: import.config().ok().cloned(), len_bytes, config_json });
     }
     // `config.json` alone tells whether the weights are worth downloading.
-    let json = std::fs::read(path.join("config.json")).ok()?;
-    let (config, keys) =
-        (LlamaConfig::from_json(&json).ok()?, serde_json::from_slice::<serde_json::Value>(&json).ok()?);
-    let stored_bytes = if keys["dtype"] == "bfloat16" || keys["torch_dtype"] == "bfloat16" { 2 } else { 4 };
-    Some(Model { name, len_bytes: stored_bytes * config.parameter_count(), config: Some(config) })
+    let config_json = std::fs::read(path.join("config.json")).ok()?;
+    let config = LlamaConfig::from_json(&config_json).ok()?;
+    let bits = declared_dtype(&config_json).unwrap_or(Dtype::F32).bitsize() as u64;
+    Some(Model { name, len_bytes: bits / 8 * config.parameter_count(), config: Some(config), config_json })
 }

@@ -178,23 +178,33 @@ pub(crate) fn main_dtype<'a>(specs: impl IntoIterator<Item = &'a TensorSpec>) ->
     counts.into_iter().max_by_key(|(_, count)| *count).map_or(Dtype::F32, |(dtype, _)| dtype)
 }
 
+/// The keys of `config.json` for the type of the weights; version 4.56 of `transformers` renamed it.
+const DTYPE_KEYS: [&str; 2] = ["torch_dtype", "dtype"];
+/// The values of these keys.
+const DTYPE_LABELS: [(Dtype, &str); 3] = [(Dtype::F32, "float32"), (Dtype::BF16, "bfloat16"), (Dtype::F16, "float16")];
+
+/// The type that a `config.json` names for its weights.
+#[must_use]
+pub fn declared_dtype(config: &[u8]) -> Option<Dtype> {
+    let config: Value = serde_json::from_slice(config).ok()?;
+    let is_named = |label: &str| DTYPE_KEYS.iter().any(|key| config[key] == label);
+    DTYPE_LABELS.into_iter().find(|(_, label)| is_named(label)).map(|(dtype, _)| dtype)
+}
+
 /// A `config.json` that names `dtype` as the type of its weights, and is not tied if `untied`.
 pub(crate) fn with_dtype(config: &[u8], dtype: Dtype, untied: bool) -> Result<Vec<u8>, CheckpointError> {
-    /// Version 4.56 of `transformers` renamed the key.
-    const KEYS: [&str; 2] = ["torch_dtype", "dtype"];
-    let label = json!(match dtype {
-        Dtype::BF16 => "bfloat16",
-        Dtype::F16 => "float16",
-        _ => "float32",
-    });
+    let label = json!(DTYPE_LABELS.into_iter().find(|(known, _)| *known == dtype).unwrap_or(DTYPE_LABELS[0]).1);
     let relabel = |object: &mut Map<String, Value>| {
-        object.iter_mut().filter(|(key, _)| KEYS.contains(&key.as_str())).for_each(|(_, old)| *old = label.clone());
+        object
+            .iter_mut()
+            .filter(|(key, _)| DTYPE_KEYS.contains(&key.as_str()))
+            .for_each(|(_, old)| *old = label.clone());
     };
     let before: Map<String, Value> =
         serde_json::from_slice(config).map_err(|source| CheckpointError::Json { file: "config.json", source })?;
     let mut after = before.clone();
-    if !KEYS.iter().any(|key| after.contains_key(*key)) {
-        after.insert(KEYS[0].to_owned(), Value::Null);
+    if !DTYPE_KEYS.iter().any(|key| after.contains_key(*key)) {
+        after.insert(DTYPE_KEYS[0].to_owned(), Value::Null);
     }
     relabel(&mut after);
     // Wrappers have the configuration of each part in an object of its own.

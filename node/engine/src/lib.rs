@@ -37,7 +37,7 @@ pub mod weights;
 pub use candle_core::Device;
 pub use checkpoint::{Checkpoint, SaveDtype};
 pub use config::{Architecture, Llama3Scaling, LlamaConfig, UnknownArchitecture};
-pub use convert::{Conversion, Precision};
+pub use convert::{Conversion, Precision, declared_dtype};
 pub use device::{ComputeDevice, DeviceChoice};
 pub use error::{CheckpointError, DeviceError, EngineError, GpuError, TrainError};
 pub use gguf::stored_name as gguf_tensor_name;

@@ -6,9 +6,10 @@ use super::{ModelSize, StandIn};
 use crate::blobs::{ModelWeights, WeightFiles};
 use starling_engine::device::UnusedGpu;
 use starling_engine::memory::{Load, MemoryPlan};
+use starling_engine::tensor_files::Dtype;
 use starling_engine::{
     ComputeDevice, Device, EngineError, GenerateRequest, InferenceEngine, InferenceOptions, InferenceStats,
-    LlamaConfig, ScoreRequest, ScoreSink, TokenSink, TrainerConfig, Weights,
+    LlamaConfig, ScoreRequest, ScoreSink, TokenSink, TrainerConfig, Weights, declared_dtype,
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::files::{FileBytes, NamedFiles};
@@ -72,22 +73,24 @@ impl TrainerOptions {
 
 impl LocalCompute {
     /// Calls `look` with the memory plan of a model on this device.
-    pub fn plan<T>(&self, model: &LlamaConfig, weights_len_bytes: u64, look: impl FnOnce(MemoryPlan<'_>) -> T) -> T {
-        // The files may hold a tied matrix twice.
-        let stored_bytes = if weights_len_bytes < model.parameter_count() / 2 * 7 { 2 } else { 4 };
+    ///
+    /// # Errors
+    /// When the engine does not accept the configuration.
+    pub fn plan<T>(&self, size: ModelSize<'_>, look: impl FnOnce(MemoryPlan<'_>) -> T) -> Result<T, ComputeError> {
+        let model = &config_of(size.config)?;
+        // The files may hold a tied matrix twice. The engine widens f16 weights to f32.
+        let is_half = size.weights_len_bytes < model.parameter_count() / 2 * 7;
+        let stored_bytes = if is_half && declared_dtype(size.config) != Some(Dtype::F16) { 2 } else { 4 };
         let plan = MemoryPlan { model, stored_bytes, device: &self.device, inference: &self.inference };
         let mut inference = self.inference.clone();
-        if let Some(free_bytes) = self.memory_free_bytes.filter(|_| !self.cache_is_chosen && self.device.is_cpu()) {
+        if let Some(free_bytes) = self.free_bytes(size).filter(|_| !self.cache_is_chosen && self.device.is_cpu()) {
             inference.cache_bytes = plan.default_cache_bytes(free_bytes);
         }
-        look(MemoryPlan { inference: &inference, ..plan })
+        Ok(look(MemoryPlan { inference: &inference, ..plan }))
     }
 
-    fn plan_for<T>(&self, size: ModelSize<'_>, look: impl FnOnce(MemoryPlan<'_>) -> T) -> Result<T, ComputeError> {
-        // The engine widens f16 weights to f32.
-        let keys: serde_json::Value = serde_json::from_slice(size.config).unwrap_or_default();
-        let widening = if keys["dtype"] == "float16" || keys["torch_dtype"] == "float16" { 2 } else { 1 };
-        Ok(self.plan(&config_of(size.config)?, size.weights_len_bytes.saturating_mul(widening), look))
+    fn free_bytes(&self, size: ModelSize<'_>) -> Option<u64> {
+        self.memory_free_bytes.map(|free| free.saturating_sub(size.others_bytes))
     }
 }
 
@@ -111,7 +114,7 @@ impl Compute for LocalCompute {
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let (config, weights) = parsed(config_json, stored)?;
-        let (options, weights_bytes) = self.plan_for(ModelSize::of(config_json, &stored.base), |plan| {
+        let (options, weights_bytes) = self.plan(ModelSize::of(config_json, &stored.base), |plan| {
             (plan.inference.clone(), plan.serving(Load::IDLE).weights)
         })?;
         let spawn =
@@ -133,30 +136,25 @@ impl Compute for LocalCompute {
         spec: &TrainerSpec,
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         let mut options = TrainerConfig { seed: start.seed, ..self.trainer.with(spec) };
-        options.activation_bytes = self.plan_for(ModelSize::of(config_json, &start.weights.base), |plan| {
-            self.memory_free_bytes.map(|free_bytes| plan.activation_bytes(&options, free_bytes))
-        })?;
+        let size = ModelSize { others_bytes: start.others_bytes, ..ModelSize::of(config_json, &start.weights.base) };
+        options.activation_bytes = self
+            .plan(size, |plan| self.free_bytes(size).map(|free_bytes| plan.activation_bytes(&options, free_bytes)))?;
         Ok(Box::new(TrainerThread::spawn(config_json.to_vec(), start, options, self.device.clone())?))
     }
 
     fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
         let least = |plan: MemoryPlan<'_>| plan.least_training(&self.trainer.with(spec)).total();
-        let needed_bytes = self.plan_for(model, least)?;
-        Ok(TrainingMemory { needed_bytes, free_bytes: self.memory_free_bytes })
+        let needed_bytes = self.plan(model, least)?;
+        Ok(TrainingMemory { needed_bytes, free_bytes: self.free_bytes(model) })
     }
 
-    fn check_fit(
-        &self,
-        model: ModelSize<'_>,
-        trainer: Option<&TrainerSpec>,
-        others_bytes: u64,
-    ) -> Result<(), ComputeError> {
-        let free_bytes = self.memory_free_bytes.map_or(u64::MAX, |free| free.saturating_sub(others_bytes));
+    fn check_fit(&self, model: ModelSize<'_>, trainer: Option<&TrainerSpec>) -> Result<(), ComputeError> {
+        let free_bytes = self.free_bytes(model).unwrap_or(u64::MAX);
         let check = |plan: MemoryPlan<'_>| match trainer {
             Some(spec) => plan.check_training(&self.trainer.with(spec), free_bytes),
             None => plan.check_serving(free_bytes),
         };
-        self.plan_for(model, check)?.map_err(|shortage| ComputeError::Memory(shortage.into()))
+        self.plan(model, check)?.map_err(|shortage| ComputeError::Memory(shortage.into()))
     }
 
     #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]

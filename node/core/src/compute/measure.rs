@@ -37,7 +37,7 @@ fn batch() -> Vec<Sample> {
 /// one loads and warms up, the second one counts. A large model is measured by a small one, and its size.
 pub(crate) async fn measure(
     compute: &Arc<dyn Compute>,
-    config: &[u8],
+    size: ModelSize<'_>,
     weights: Arc<WeightFiles>,
     wanted: &TrainerSpec,
     place: Option<DevicePermit>,
@@ -49,7 +49,7 @@ pub(crate) async fn measure(
         gradient_checkpointing: wanted.gradient_checkpointing,
         ..usual.clone()
     };
-    let size = ModelSize::of(config, &weights);
+    let config = size.config;
     let room = |spec: &TrainerSpec| compute.training_memory(size, spec).map(TrainingMemory::fits);
     let spec = match (room(wanted), room(&usual)) {
         (Ok(false), _) => return Fitness::TooSmall,
@@ -64,7 +64,7 @@ pub(crate) async fn measure(
     let made = blocking(move || maker.stand_in(&whole)).await.ok().flatten();
     let StandIn { config, weights, share } =
         made.unwrap_or_else(|| StandIn { config: config.to_vec(), weights: weights.into(), share: 1.0 });
-    let start = TrainerStart { weights, optimizer_state: None, reference: None, seed: 0, place };
+    let start = TrainerStart { weights, optimizer_state: None, reference: None, seed: 0, others_bytes: 0, place };
     match timeout(LIMIT, time_step(&**compute, &config, start, &spec)).await {
         Ok(Ok(took)) => {
             let tokens_per_s = share * f64::from(SEQUENCES * TOKENS) / took.as_secs_f64().max(1e-6);

@@ -56,17 +56,12 @@ pub trait Compute: Send + Sync + 'static {
     /// When the configuration is wrong.
     fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError>;
 
-    /// Refuses a model that this device cannot serve beside `others_bytes` of other models, or cannot train by
-    /// `trainer`. Cheap, and asked before the weights are fetched.
+    /// Refuses a model that this device cannot serve, or cannot train by `trainer`. Cheap, and asked before the weights
+    /// are fetched.
     ///
     /// # Errors
     /// An unknown architecture, or [`ComputeError::Memory`] with both numbers and what would help.
-    fn check_fit(
-        &self,
-        _model: ModelSize<'_>,
-        _trainer: Option<&TrainerSpec>,
-        _others_bytes: u64,
-    ) -> Result<(), ComputeError> {
+    fn check_fit(&self, _model: ModelSize<'_>, _trainer: Option<&TrainerSpec>) -> Result<(), ComputeError> {
         Ok(())
     }
 
@@ -88,11 +83,13 @@ pub struct ModelSize<'a> {
     pub config: &'a [u8],
     /// Length of the files of its weights, which tells their precision.
     pub weights_len_bytes: u64,
+    /// Memory of the other weights that the device serves meanwhile.
+    pub others_bytes: u64,
 }
 
 impl<'a> ModelSize<'a> {
     pub(crate) fn of(config: &'a [u8], base: &WeightFiles) -> Self {
-        Self { config, weights_len_bytes: base.manifest.len_bytes }
+        Self { config, weights_len_bytes: base.manifest.len_bytes, others_bytes: 0 }
     }
 }
 
@@ -111,7 +108,8 @@ pub struct StandIn {
 pub struct TrainingMemory {
     /// Memory of the trainer, and of the weights that are served meanwhile.
     pub needed_bytes: u64,
-    /// Memory that was free when the node started; `None` when that is not known, or nothing limits it.
+    /// Memory that was free when the node started, less that of other models; `None` when that is not known, or nothing
+    /// limits it.
     pub free_bytes: Option<u64>,
 }
 
@@ -140,6 +138,8 @@ pub struct TrainerStart {
     pub reference: Option<Arc<WeightFiles>>,
     /// Seed of fresh adapters.
     pub seed: u64,
+    /// As [`ModelSize::others_bytes`].
+    pub others_bytes: u64,
     /// Held until the trainer's memory is free.
     pub place: Option<DevicePermit>,
 }

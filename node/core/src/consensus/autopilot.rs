@@ -192,10 +192,13 @@ pub(super) fn plan(s: &Situation) -> Option<Change> {
     let wanted = voters_wanted(servers, witnesses, s.voters_max);
     // A witness fills a seat that no server can take.
     let witness_seats = wanted.saturating_sub(servers + staying_witnesses.len());
+    // A witness holds the second replica of a lone server's weights, and only the log tells it when to delete them.
+    let is_alone = staying.len() == 1 && s.learners.iter().all(|n| is_gone(n) || s.draining.contains(n));
+    let second_holder = new_witnesses.iter().find(|n| is_alone && !is_member(n));
     let new_witnesses = || new_witnesses.iter().take(usize::from(witness_seats > 0));
 
     // Every server gets the log: it serves the model, and can replace a voter at once.
-    if let Some(newcomer) = new_servers.iter().chain(new_witnesses()).find(|n| !is_member(n)) {
+    if let Some(newcomer) = new_servers.iter().chain(new_witnesses()).chain(second_holder).find(|n| !is_member(n)) {
         return Some(Change::AddLearner(*newcomer));
     }
     let ready = |n: &&NodeId| s.learners.contains(*n) && s.caught_up.contains(*n);

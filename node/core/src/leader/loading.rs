@@ -3,7 +3,7 @@
 use super::Leader;
 use super::errors::TermError;
 use crate::blobs::{ModelWeights, WeightFiles};
-use crate::compute::{ComputeError, DevicePermit, ModelSize, StepTrainer, TrainerStart};
+use crate::compute::{ComputeError, DevicePermit, StepTrainer, TrainerStart};
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::DeltaManifest;
@@ -34,13 +34,13 @@ pub(super) async fn memory_shortage(
 ) -> Result<Option<String>, TermError> {
     let (config, compute) = (load_config(leader, state).await?, &leader.context.compute);
     let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
-    let size = ModelSize { config: &config, weights_len_bytes: base.map_or(0, |base| base.len_bytes) };
+    let size = leader.context.hosting.size_of(&leader.model, &config, base.map_or(0, |base| base.len_bytes));
     // Errors of the configuration are reported by the trainer.
     let Some(memory) = compute.training_memory(size, &job.trainer).ok().filter(|memory| !memory.fits()) else {
         return Ok(None);
     };
     let (needed, free) = (memory.needed_bytes >> 20, memory.free_bytes.unwrap_or_default() >> 20);
-    let shortage = match compute.check_fit(size, Some(&job.trainer), 0) {
+    let shortage = match compute.check_fit(size, Some(&job.trainer)) {
         Err(ComputeError::Memory(shortage)) => shortage.to_string(),
         _ => format!("takes {needed} MiB, and {free} MiB are free"),
     };
@@ -113,7 +113,8 @@ pub(super) async fn load_trainer(
     let place = leader.place_for_trainer().await;
     leader.doing(loading);
     let weights = ModelWeights { base: base.clone(), adapters: adapters.map(Arc::from) };
-    let start = TrainerStart { weights, optimizer_state, reference, seed: job.spec.seed, place: Some(place.clone()) };
+    let (seed, others_bytes) = (job.spec.seed, context.hosting.others_bytes(&leader.model));
+    let start = TrainerStart { weights, optimizer_state, reference, seed, others_bytes, place: Some(place.clone()) };
     let trainer = context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;
     Ok(LoadedTrainer { trainer, base: Some(base), _place: place })
 }

@@ -32,6 +32,7 @@ use claims::Claim;
 use errors::TermError;
 
 use crate::compute::{Compute, DevicePermit};
+use crate::hosting::Hosting;
 use crate::runtime::spawn;
 use crate::services::Services;
 use crate::task_sets::TaskReader;
@@ -68,6 +69,8 @@ pub(crate) struct LeaderContext {
     pub(crate) services: Services,
     /// Trains.
     pub(crate) compute: Arc<dyn Compute>,
+    /// Knows what other models take of the device.
+    pub(crate) hosting: Arc<Hosting>,
     /// Read by every job that trains, and written by a measurement of the device that has no room beside one.
     pub(crate) trainers: Arc<RwLock<()>>,
     /// Scores episodes of jobs that have judges; there once the node has it.

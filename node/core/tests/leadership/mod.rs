@@ -1,9 +1,13 @@
 //! State that a change of leader keeps, and the reasons for which leadership moves: optimizer moments, computed steps,
 //! drains, better devices.
 
+mod devices;
+mod weights;
+
 use crate::common::put_weights;
 use crate::common::{TestKey, id, job_spec, model};
 use crate::holders::{JOB, World};
+use devices::{Bounded, SlowToFree, device, failing_device, real_device, small_device};
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
     Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
@@ -39,164 +43,6 @@ use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECOND_JOB: JobId = JobId([8; 16]);
-
-/// A device whose engine serves nobody and whose steps take their time.
-#[derive(Debug)]
-struct TestCompute {
-    node: NodeId,
-    /// Duration of a step.
-    takes: Duration,
-    /// Whether steps are really computed; else the weights name the node that made them.
-    real: bool,
-    /// Number of steps that fail first.
-    failures: Arc<AtomicU32>,
-    memory: TrainingMemory,
-}
-
-const ROOMY: TrainingMemory = TrainingMemory { needed_bytes: 1, free_bytes: Some(2) };
-
-fn device(node: u8, takes: Duration) -> Arc<dyn Compute> {
-    failing_device(node, takes, Arc::default())
-}
-
-fn failing_device(node: u8, takes: Duration, failures: Arc<AtomicU32>) -> Arc<dyn Compute> {
-    Arc::new(TestCompute { node: id(node), takes, real: false, failures, memory: ROOMY })
-}
-
-/// Too small for everything but adapters.
-fn small_device(node: u8) -> Arc<dyn Compute> {
-    let memory = TrainingMemory { needed_bytes: 3, free_bytes: Some(2) };
-    Arc::new(TestCompute { node: id(node), takes: SECOND, real: false, failures: Arc::default(), memory })
-}
-
-struct Mute;
-
-impl Engine for Mute {
-    fn generate(&self, _: GenerateRequest, _: Box<dyn TokenSink>) -> Result<(), EngineError> {
-        Err(EngineError::Stopped)
-    }
-    fn swap_weights(&self, _: &ModelWeights, _: PolicyVersion) -> Result<(), ComputeError> {
-        Ok(())
-    }
-    fn queue(&self) -> usize {
-        0
-    }
-}
-
-impl Compute for TestCompute {
-    fn start_engine(&self, _: &[u8], _: &ModelWeights, _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
-        Ok(Arc::new(Mute))
-    }
-    fn start_trainer(
-        &self,
-        config: &[u8],
-        start: TrainerStart,
-        spec: &TrainerSpec,
-    ) -> Result<Box<dyn StepTrainer>, ComputeError> {
-        if !self.real {
-            let (node, takes, failures) = (self.node, self.takes, self.failures.clone());
-            return Ok(Box::new(FakeTrainer {
-                node,
-                takes,
-                failures,
-                weights: Arc::new(Mutex::new(start.weights.base.first().to_vec())),
-            }));
-        }
-        let config = LlamaConfig::from_json(config).map_err(|e| ComputeError::External(e.into()))?;
-        let weights = Weights::from_files(&config, &start.weights.base.files).unwrap();
-        let (lora, seed, betas) = (spec.lora.clone(), start.seed, spec.betas);
-        let options = TrainerConfig {
-            learning_rate: 0.01,
-            betas,
-            threads: 1,
-            lora,
-            adapter_dtype: WeightDtype::Bf16,
-            seed,
-            ..TrainerConfig::default()
-        };
-        let mut trainer =
-            Trainer::new(config, &weights, options, Device::Cpu).map_err(|e| ComputeError::External(e.into()))?;
-        if let Some(state) = start.optimizer_state {
-            trainer.load_optimizer_state(state.first()).map_err(|e| ComputeError::External(e.into()))?;
-        }
-        if let Some(adapters) = start.weights.adapters {
-            trainer.load_adapters(&adapters).map_err(|e| ComputeError::External(e.into()))?;
-        }
-        if let Some(reference) = start.reference {
-            trainer.set_reference(&Weights::from_files(&tiny(), &reference.files).unwrap()).unwrap();
-        }
-        Ok(Box::new(RealTrainer(Mutex::new(trainer))))
-    }
-    fn training_memory(&self, _: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
-        // Adapters fit anywhere.
-        Ok(if spec.lora.is_some() { ROOMY } else { self.memory })
-    }
-}
-
-struct RealTrainer(Mutex<Trainer>);
-
-impl StepTrainer for RealTrainer {
-    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
-        let (answer, done) = oneshot::channel();
-        let mut trainer = self.0.lock();
-        let report =
-            if input.samples.is_empty() { StepReport::default() } else { trainer.step(&input.samples).unwrap() };
-        let adapters = trainer.published_adapters().unwrap();
-        let _gone = answer.send(Ok(Stepped { adapters, report }));
-        done
-    }
-
-    fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
-        match part {
-            Saved::Weights => self.0.lock().write_weights(&mut writer).unwrap(),
-            Saved::OptimizerState => self.0.lock().write_optimizer_state(&mut writer).unwrap(),
-        }
-        saved(writer)
-    }
-}
-
-struct FakeTrainer {
-    node: NodeId,
-    takes: Duration,
-    failures: Arc<AtomicU32>,
-    weights: Arc<Mutex<Vec<u8>>>,
-}
-
-impl StepTrainer for FakeTrainer {
-    fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
-        let (answer, done) = oneshot::channel();
-        let (node, takes, weights) = (self.node, self.takes, self.weights.clone());
-        let fewer = |left: u32| left.checked_sub(u32::from(!input.samples.is_empty()));
-        let fails = self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fewer).is_ok_and(|left| left > 0);
-        drop(spawn(async move {
-            sleep(takes).await;
-            if !input.samples.is_empty() && fails {
-                let _gone = answer.send(Err(ComputeError::External("step: it is broken".into())));
-                return;
-            }
-            let mut weights = weights.lock();
-            if !input.samples.is_empty() {
-                *weights = Hash::of(&[&node.0[..], &weights[..]].concat()).0.repeat(64);
-            }
-            let report = StepReport { changed: !input.samples.is_empty(), ..StepReport::default() };
-            let _gone = answer.send(Ok(Stepped { adapters: None, report }));
-        }));
-        done
-    }
-
-    fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
-        let bytes = if part == Saved::Weights { self.weights.lock().clone() } else { b"moments".to_vec() };
-        writer.begin("model.safetensors", bytes.len() as u64).unwrap();
-        writer.append(&bytes).unwrap();
-        saved(writer)
-    }
-}
-
-fn saved(writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
-    let (answer, done) = oneshot::channel();
-    answer.send(Ok(writer)).unwrap();
-    done
-}
 
 fn tiny() -> LlamaConfig {
     LlamaConfig {
@@ -382,10 +228,6 @@ async fn run_group(w: &World) -> RolloutId {
     last
 }
 
-fn real_device(node: u8) -> Arc<dyn Compute> {
-    Arc::new(TestCompute { node: id(node), takes: SECOND, real: true, failures: Arc::default(), memory: ROOMY })
-}
-
 /// Weights of versions 1 to 4; the leader dies for good after version 2 if it is to.
 async fn train(trainer: TrainerSpec, moments_every: u64, interrupted: bool) -> Vec<Hash> {
     let devices = (1..=3).map(real_device).collect();
@@ -428,36 +270,6 @@ async fn a_new_leader_goes_on_with_the_adapters_of_the_old_one_bit_by_bit() {
     let whole = train(lora(), 1, false).await;
     assert_eq!(train(lora(), 1, true).await, whole, "as if nothing had happened");
     assert_ne!(train(TrainerSpec::default(), 1, false).await[0], whole[0]);
-}
-
-/// A device that is taken for 40 s from the start of each trainer, so that the next one takes long to load.
-struct SlowToFree(Arc<dyn Compute>);
-
-impl Compute for SlowToFree {
-    fn start_engine(
-        &self,
-        config: &[u8],
-        weights: &ModelWeights,
-        version: PolicyVersion,
-    ) -> Result<Arc<dyn Engine>, ComputeError> {
-        self.0.start_engine(config, weights, version)
-    }
-    fn start_trainer(
-        &self,
-        config: &[u8],
-        start: TrainerStart,
-        spec: &TrainerSpec,
-    ) -> Result<Box<dyn StepTrainer>, ComputeError> {
-        let place = start.place.clone();
-        drop(spawn(async move {
-            sleep(40 * SECOND).await;
-            drop(place);
-        }));
-        self.0.start_trainer(config, start, spec)
-    }
-    fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
-        self.0.training_memory(model, spec)
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -626,176 +438,6 @@ async fn where_no_device_is_large_enough_the_leader_says_so_and_trains_what_fits
     run_group(&w).await;
     let measured = |w: &World, n| w.core(n).groups().fitness(&model()).tokens_per_s().is_some();
     w.until("all are measured", 60 * SECOND, |w| (1..=3).all(|n| measured(w, id(n)))).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn what_adapters_lie_on_stays_until_another_job_takes_a_step() {
-    let devices = (1..=2).map(|n| device(n, SECOND)).collect();
-    let w = world_that_trains(lora(), devices, 1, MaintenanceConfig::default()).await;
-    let first = state(&w, id(1)).weights.clone();
-    run_group(&w).await;
-    let base = |w: &World| state(w, id(1)).reference.as_ref().map(|r| r.weights.clone());
-    assert_eq!(base(&w), first);
-    replace_job(&w, TrainerSpec::default(), SECOND_JOB).await;
-    assert_eq!(base(&w), first);
-    run_group(&w).await;
-    assert_eq!(base(&w), None);
-}
-
-/// Servers, and a client that comes later, make them for themselves from the job's first weights; a next job leads on
-/// from them.
-#[tokio::test(start_paused = true)]
-async fn a_single_file_that_adapters_make_is_stored_by_nobody_until_another_job_begins() {
-    let devices = (1..=3).map(real_device).collect();
-    let mut w = world_in(Layout::SingleFile, lora(), devices, 1, MaintenanceConfig::default()).await;
-    let has_whole = |w: &World, n: NodeId| {
-        let weights = state(w, id(1)).weights.clone().unwrap();
-        missing_chunks(&**w.core(n).store(), &weights).unwrap().is_empty()
-    };
-    let make = async |w: &World, n: NodeId| {
-        let now = state(w, id(1));
-        let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref());
-        let core = w.core(n);
-        let opened = w.as_node(n, core.blobs().open_version(weights, delta, &servers(w))).await.unwrap();
-        let mut merged = BTreeMap::<String, Vec<u8>>::new();
-        merge_files(&opened.base.files, &opened.adapters.unwrap(), MergePrecision::Described, &mut merged).unwrap();
-        assert_eq!(Manifest::of(&merged["model.safetensors"]), *weights, "as nodes of former releases check it");
-    };
-    for _ in 0..2 {
-        run_group(&w).await;
-        for n in servers(&w) {
-            assert!(!has_whole(&w, n));
-            make(&w, n).await;
-        }
-    }
-    w.start(id(50), Role::Client).await;
-    w.settle().await;
-    make(&w, id(50)).await;
-    let made = state(&w, id(1)).weights.clone();
-
-    replace_job(&w, lora(), SECOND_JOB).await;
-    w.until("all servers have them", 10 * SECOND, |w| servers(w).into_iter().all(|n| has_whole(w, n))).await;
-    run_group(&w).await;
-    let now = state(&w, id(1));
-    assert_eq!(now.reference.as_ref().map(|r| &r.weights), made.as_ref(), "the new adapters lie on them");
-    assert_eq!(now.weights_delta.as_ref().map(|d| &d.base), made.as_ref());
-    make(&w, id(50)).await;
-    w.kill(leader(&w).unwrap());
-    w.until("another one leads", 30 * SECOND, |w| leader(w).is_some()).await;
-    run_group(&w).await;
-}
-
-fn stored_files(w: &World, node: NodeId) -> Vec<(String, u64)> {
-    w.core(node).store().list_files().unwrap()
-}
-
-fn all_serve_the_newest(w: &World) -> bool {
-    let newest = servers(w).into_iter().map(|n| state(w, n).version).max();
-    servers(w).into_iter().all(|n| w.core(n).hosting().list().first().map(|hosted| hosted.version) == newest)
-}
-
-#[tokio::test(start_paused = true)]
-async fn adapters_are_merged_only_for_the_job_that_follows_theirs_and_by_every_server() {
-    let mut kl = TrainerSpec::default();
-    kl.algorithm.kl.coefficient = 0.01;
-    for next in [lora(), kl] {
-        let devices = (1..=3).map(real_device).collect();
-        let mut w = world_that_trains(lora(), devices, 0, MaintenanceConfig::default()).await;
-        let first = state(&w, id(1)).weights.clone().unwrap();
-        for _ in 0..2 {
-            run_group(&w).await;
-        }
-        w.until("all serve", 10 * SECOND, all_serve_the_newest).await;
-        let now = state(&w, id(1));
-        let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref().unwrap());
-        assert_eq!((weights.content, &delta.base, &delta.adapted()), (Content::Adapted, &first, weights));
-        assert!(servers(&w).into_iter().all(|n| stored_files(&w, n).len() == 1), "the base alone");
-
-        replace_job(&w, next, SECOND_JOB).await;
-        w.until("all merge", 10 * SECOND, |w| servers(w).into_iter().all(|n| stored_files(w, n).len() == 2)).await;
-        // No log names the merged weights before the job's first step, however long that takes.
-        sleep(2 * 3600 * SECOND).await;
-        assert!(servers(&w).into_iter().all(|n| stored_files(&w, n) == stored_files(&w, id(1))));
-        assert_eq!(stored_files(&w, id(1)).len(), 2);
-        run_group(&w).await;
-        let merged = state(&w, id(1)).reference.clone().unwrap().weights;
-        assert!(merged != first && servers(&w).into_iter().all(|n| is_held(&**w.core(n).store(), &merged).unwrap()));
-        w.kill(leader(&w).unwrap());
-        w.until("another one leads", 30 * SECOND, |w| leader(w).is_some()).await;
-        run_group(&w).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_upgraded_model_goes_on_from_its_last_step_with_the_same_bits() {
-    for trainer in [TrainerSpec::default(), lora()] {
-        let mut last = Vec::new();
-        for upgrades in [false, true] {
-            let devices = (1..=2).map(real_device).collect();
-            let w = world_in(Layout::SingleFile, trainer.clone(), devices, 1, MaintenanceConfig::default()).await;
-            run_group(&w).await;
-            if upgrades {
-                let leads = leader(&w).unwrap();
-                w.as_node(leads, w.core(leads).models().propose(&model(), ControlEntry::ModelUpgraded)).await.unwrap();
-            }
-            run_group(&w).await;
-            run_group(&w).await;
-            w.until("all serve", 10 * SECOND, all_serve_the_newest).await;
-            let now = state(&w, id(1));
-            let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref());
-            assert_eq!(weights.layout(), if upgrades { Layout::Files } else { Layout::SingleFile });
-            let merged = w.as_node(id(2), w.core(id(2)).blobs().open_merged(weights, delta, &[id(1)])).await.unwrap();
-            last.push(Hash::of(merged.first()));
-        }
-        assert_eq!(last[0], last[1]);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_step_without_a_gradient_writes_nothing_and_former_optimizer_states_go() {
-    let w = world((1..=2).map(real_device).collect(), 1, MaintenanceConfig::default()).await;
-    for _ in 0..8 {
-        run_group(&w).await;
-        sleep(SECOND).await;
-    }
-    sleep(90 * SECOND).await;
-    let before = state(&w, id(1));
-    let state_len = before.optimizer_state.as_ref().unwrap().1.len_bytes;
-    let states = |n| stored_files(&w, n).into_iter().filter(|(_, len)| *len == state_len).count();
-    assert_eq!([states(id(1)), states(id(2))], [1, 1]);
-
-    let files = |w: &World| servers(w).into_iter().flat_map(|n| stored_files(w, n)).collect::<BTreeSet<_>>();
-    let stored = files(&w);
-    for assignment in lease(&w, 2).await {
-        let sealed = seal(&assignment, 1.0, Hash([0; 32]));
-        w.as_node(id(99), w.core(id(99)).rollouts().replicate(&model(), JOB, sealed, 2)).await.unwrap();
-    }
-    w.until("it is committed", 20 * SECOND, |w| state(w, id(1)).version > before.version).await;
-    w.until("all serve", 10 * SECOND, all_serve_the_newest).await;
-    let after = state(&w, id(1));
-    assert_eq!((&after.weights, &after.optimizer_state), (&before.weights, &before.optimizer_state));
-    assert!(files(&w).is_subset(&stored));
-}
-
-/// A job's adapters lie on the weights of its start, however many versions came since; the next leader needs those.
-#[tokio::test(start_paused = true)]
-async fn a_job_goes_on_elsewhere_after_many_steps_from_weights_that_another_job_made() {
-    let devices = (1..=3).map(|n| device(n, SECOND)).collect();
-    let mut w = world(devices, 1, MaintenanceConfig::default()).await;
-    run_group(&w).await;
-    replace_job(&w, lora(), SECOND_JOB).await;
-    let first = state(&w, id(1)).weights.clone().unwrap();
-    for _ in 0..7 {
-        run_group(&w).await;
-        // Former weights are deleted after a minute.
-        sleep(30 * SECOND).await;
-    }
-    assert_eq!(state(&w, id(1)).reference.as_ref().map(|r| &r.weights), Some(&first));
-    let has = |n: NodeId| is_held(&**w.core(n).store(), &first).unwrap();
-    assert_eq!(servers(&w).into_iter().map(has).collect::<Vec<_>>(), [true; 3]);
-    w.kill(leader(&w).unwrap());
-    w.until("another one leads", 30 * SECOND, |w| leader(w).is_some()).await;
-    run_group(&w).await;
 }
 
 /// Every start of a term would take up a faulty batch again.

@@ -6,7 +6,6 @@ use super::model_loading::Arrivals;
 use anyhow::{Context, ensure};
 use starling_api::checkpoint::write_file;
 use starling_core::NodeCore;
-use starling_core::compute::ModelSize;
 use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
 use starling_engine::tensor_files::SINGLE_FILE;
@@ -87,8 +86,7 @@ impl NewModel {
         let len_bytes = import.len_bytes(form).map_err(|e| ImportError::refused(path, e))?;
         let small_files = import.small_files(form);
         if let Some(config) = small_files.get("config.json").filter(|_| import.config().is_ok()) {
-            let size = ModelSize { config, weights_len_bytes: len_bytes };
-            let fits = core.hosting().check_fit(model, size).context("this server cannot serve the model");
+            let fits = core.hosting().check_fit(model, config, len_bytes).context("this server cannot serve the model");
             fits.map_err(|e| ImportError::refused(path, e))?;
         }
         core.blobs().check_room(len_bytes).await.map_err(|e| ImportError::refused(path, e))?;
