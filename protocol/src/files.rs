@@ -3,12 +3,18 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 
 /// The content of a file, usually memory-mapped.
 pub trait FileBytes: Debug + Send + Sync {
     /// The whole content.
     fn bytes(&self) -> &[u8];
+
+    /// The file's place on the disk, for programs that open it themselves.
+    fn path(&self) -> Option<&Path> {
+        None
+    }
 
     /// Checks that the file has not changed or shrunk since it was opened. Call it after reading: where a mapped file
     /// has shrunk, reads give zeros.

@@ -303,7 +303,8 @@ impl JobSpec {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
     #[must_use]
     pub fn revision(&self) -> u32 {
-        u32::from(self.tasks.iter().any(|set| set.indexes().next().is_some()))
+        let is_all_linear = self.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
+        u32::from(is_all_linear || self.tasks.iter().any(|set| set.indexes().next().is_some()))
     }
 
     /// The id of this job when submitted at `at_ms` (milliseconds since the epoch).

@@ -25,10 +25,13 @@ pub enum LoraTarget {
     UpProj,
     /// Projection back to the hidden size.
     DownProj,
+    /// Every linear layer of the language model but the output layer and the routers of experts, whatever its name.
+    #[serde(rename = "all-linear")]
+    AllLinear,
 }
 
 impl LoraTarget {
-    /// Every linear layer of a decoder layer, in the order of its tensors.
+    /// Every linear layer of a Llama decoder layer, in the order of its tensors.
     pub const ALL: [Self; 7] =
         [Self::QProj, Self::KProj, Self::VProj, Self::OProj, Self::GateProj, Self::UpProj, Self::DownProj];
 
@@ -43,6 +46,7 @@ impl LoraTarget {
             Self::GateProj => "gate_proj",
             Self::UpProj => "up_proj",
             Self::DownProj => "down_proj",
+            Self::AllLinear => "all-linear",
         }
     }
 }
@@ -72,6 +76,12 @@ impl LoraSpec {
         self.alpha / f64::from(self.rank)
     }
 
+    /// Whether every linear layer gets an adapter, whatever its name.
+    #[must_use]
+    pub fn is_all_linear(&self) -> bool {
+        self.targets.contains(&LoraTarget::AllLinear)
+    }
+
     /// Checks every field.
     ///
     /// # Errors
@@ -80,6 +90,8 @@ impl LoraSpec {
         need((1..=512).contains(&self.rank), "trainer.lora.rank", "1 to 512", self.rank)?;
         need(self.alpha > 0.0 && self.alpha.is_finite(), "trainer.lora.alpha", "a finite number above 0", self.alpha)?;
         need(!self.targets.is_empty(), "trainer.lora.targets", "at least one layer", "none")?;
+        let is_alone = !self.is_all_linear() || self.targets.len() == 1;
+        need(is_alone, "trainer.lora.targets", "either \"all-linear\" or names of layers", "both")?;
         for (i, target) in self.targets.iter().enumerate() {
             let first = !self.targets[..i].contains(target);
             need(first, "trainer.lora.targets", "each layer once", target.name())?;

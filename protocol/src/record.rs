@@ -64,6 +64,28 @@ pub struct HostedModel {
     pub queue: u32,
     /// Value of the server's device for training this model.
     pub fitness: Fitness,
+    /// The engine that serves it, with its version where that is not the node's: `builtin` or `vllm 0.35.0`. Empty from
+    /// a node of an older release.
+    #[serde(default)]
+    pub engine: String,
+    /// The numeric class of its completions, as in [`DeviceRecord::numeric_class`].
+    #[serde(default)]
+    pub numeric_class: String,
+    /// Why the server cannot train it, in at most [`REASON_LEN_BYTES_MAX`] bytes.
+    #[serde(default)]
+    pub cannot_train: Option<String>,
+}
+
+/// Longest reason in a record; the node's own status has the whole text.
+pub const REASON_LEN_BYTES_MAX: usize = 240;
+
+/// A model that a server is to serve, and does not.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UnservedModel {
+    /// The model's name.
+    pub model: ModelName,
+    /// Why, in at most [`REASON_LEN_BYTES_MAX`] bytes.
+    pub reason: String,
 }
 
 /// Value of a device for training a model, as its own node measured it.
@@ -182,6 +204,9 @@ pub struct NodeRecord {
     pub paused: Option<Pause>,
     /// The invitation by which it came, until the models' logs have taken it in.
     pub credential: Option<Credential>,
+    /// Models that it cannot serve, and so does not lead.
+    #[serde(default)]
+    pub unserved: Vec<UnservedModel>,
 }
 
 impl NodeRecord {

@@ -113,6 +113,17 @@ pub struct StepMetrics {
     pub equal_rewards_cause: Option<EqualRewardsCause>,
     /// Samples that did not fit into the trainer's memory, if there were any.
     pub left_out: Option<LeftOutSamples>,
+    /// The engines that made the step; null if only built-in ones did, or while a voter runs an older release.
+    pub engines: Option<StepEngines>,
+}
+
+/// The engines behind a step, by their numeric classes, which begin with the engine's name unless it is the built-in one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StepEngines {
+    /// The trainer's class, such as `torch-2.14-cuda-bf16`.
+    pub trainer: String,
+    /// Completions of the batch for each sampler's class, such as `vllm-0.35-cuda-bf16`.
+    pub samplers: BTreeMap<String, u64>,
 }
 
 /// A committed optimizer step: the only thing that moves a model's version.
@@ -154,14 +165,15 @@ impl StepCommitted {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this step.
     #[must_use]
     pub fn revision(&self) -> u32 {
-        let StepMetrics { rollout_stats, equal_rewards_cause, left_out, .. } = &self.metrics;
-        u32::from(rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some())
+        let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, .. } = &self.metrics;
+        u32::from(rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some() || engines.is_some())
     }
 
     /// The step without the figures that revision 0 does not know.
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
         (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
+        self.metrics.engines = None;
         self
     }
 }

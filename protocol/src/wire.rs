@@ -290,6 +290,15 @@ pub enum Delay {
     },
     /// The requester is untrusted, and has as many completions at this server as it may have at a time.
     RequesterLimit,
+    /// The server loads new weights.
+    Loading,
+    /// The server's GPU trains, and samples again after the step.
+    Training,
+    /// The server samples under a grammar, and sends the tokens once it has scored them.
+    Constrained {
+        /// Number of tokens that are sampled.
+        sampled: u32,
+    },
     /// A reason that only newer releases know.
     #[serde(other)]
     Newer,

@@ -69,6 +69,10 @@ impl FileBytes for MappedFile {
         &self.map
     }
 
+    fn path(&self) -> Option<&Path> {
+        Some(&self.path)
+    }
+
     fn check(&self) -> io::Result<()> {
         // The reader is done, so the pages need no longer count as this process's memory; the page cache keeps them.
         // SAFETY: the mapping is shared and read-only, so a later read finds the same bytes.

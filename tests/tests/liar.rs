@@ -118,7 +118,15 @@ impl Liar {
     /// Says that it is the fastest server that there is, and serves the model.
     fn boast(&self) {
         let fitness = Fitness::Trains { tokens_per_s: u32::MAX };
-        let hosted = HostedModel { model: self.model.clone(), version: PolicyVersion(1), queue: 0, fitness };
+        let hosted = HostedModel {
+            model: self.model.clone(),
+            version: PolicyVersion(1),
+            queue: 0,
+            fitness,
+            engine: String::new(),
+            numeric_class: String::new(),
+            cannot_train: None,
+        };
         let record = NodeRecord {
             roles: vec![NodeRole::Server],
             version: "0.1.0".into(),

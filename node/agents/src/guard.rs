@@ -7,8 +7,8 @@
 use parking_lot::Mutex;
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -118,6 +118,71 @@ impl Guard {
         {
             tracing::warn!(%err, "the guard process is gone: an agent's own children may outlive a killed node");
         }
+    }
+}
+
+/// A program that runs for long, such as an engine, in a process group of its own. The group is killed when this value
+/// is dropped, and when the node dies.
+#[derive(Debug)]
+pub struct GuardedChild {
+    child: Child,
+    guard: GuardProcess,
+}
+
+impl GuardedChild {
+    /// Starts `command`, and returns it with the pipes that the command asked for.
+    ///
+    /// # Errors
+    /// As [`Command::spawn`].
+    pub fn spawn(command: &mut Command) -> io::Result<(Self, Pipes)> {
+        let guard = GuardProcess::start();
+        let descriptor = guard.guard.descriptor();
+        // SAFETY: `announce` is async-signal-safe.
+        unsafe {
+            command.process_group(0).pre_exec(move || {
+                descriptor.into_iter().for_each(announce);
+                Ok(())
+            })
+        };
+        let mut child = command.spawn().inspect_err(|_| guard.guard.forget_announced())?;
+        guard.guard.add(child.id().cast_signed());
+        let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        Ok((Self { child, guard }, pipes))
+    }
+
+    /// The id of the process and of its group.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// How the program ended, if it has. It is not reaped, so that the number of its group stays taken.
+    #[must_use]
+    pub fn exit_status(&self) -> Option<ExitStatus> {
+        // SAFETY: zeros are a valid `siginfo_t`, which `waitid` fills for a child; the pointer is valid during the call.
+        let (pid, code, status) = unsafe {
+            let mut info: libc::siginfo_t = std::mem::zeroed();
+            libc::waitid(libc::P_PID, self.id(), &raw mut info, libc::WEXITED | libc::WNOHANG | libc::WNOWAIT);
+            (info.si_pid(), info.si_code, info.si_status())
+        };
+        (pid != 0).then(|| ExitStatus::from_raw(if code == libc::CLD_EXITED { status << 8 } else { status }))
+    }
+
+    /// Kills the program and all processes of its group.
+    pub fn kill(&self) {
+        // SAFETY: `killpg` takes numbers, and the group's leader is not reaped before this value is dropped.
+        unsafe { libc::killpg(self.id().cast_signed(), libc::SIGKILL) };
+    }
+}
+
+/// Standard input, output and error of a child.
+type Pipes = (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>);
+
+impl Drop for GuardedChild {
+    fn drop(&mut self) {
+        self.kill();
+        self.guard.guard.remove(self.id().cast_signed());
+        let _gone = self.child.wait();
     }
 }
 

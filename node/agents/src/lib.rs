@@ -45,6 +45,7 @@ mod worker;
 
 pub use cause::{AbortCause, Stderr};
 pub use config::{AgentMode, ConfigError, RunnerConfig};
+pub use guard::GuardedChild;
 pub use host::{ClaimOutcome, EndRefused, EpisodeHost, EpisodePurpose, EpisodeStart};
 pub use limits::{Excess, Limits, Resource};
 pub use program::{AGENT_FILE, Program};

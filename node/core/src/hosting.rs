@@ -134,7 +134,15 @@ impl Hosting {
             .iter()
             .map(|(name, h)| {
                 let queue = u32::try_from(h.engine.queue()).unwrap_or(u32::MAX);
-                HostedModel { model: name.clone(), version: h.version, queue, fitness: h.fitness }
+                HostedModel {
+                    model: name.clone(),
+                    version: h.version,
+                    queue,
+                    fitness: h.fitness,
+                    engine: "builtin".into(),
+                    numeric_class: h.engine.numeric_class().into(),
+                    cannot_train: None,
+                }
             })
             .collect()
     }

@@ -27,6 +27,7 @@ mod par;
 mod params;
 pub mod sampling;
 pub mod score;
+mod shape;
 pub mod tensor_files;
 mod tensors;
 #[cfg(test)]
@@ -50,6 +51,7 @@ pub use infer::{
 };
 pub use sampling::SamplingParams;
 pub use score::sequence_logprobs;
+pub use shape::ModelShape;
 pub use train::{PeftAdapter, Sample, StepReport, Trainer, TrainerConfig};
 pub use weights::Weights;
 

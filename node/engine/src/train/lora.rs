@@ -55,7 +55,10 @@ impl LoraLayout {
             let (mut row, first) = (0, modules.len());
             for (name, shape) in shapes.by_ref().take(span) {
                 let module = name.strip_suffix(".weight").filter(|_| shape.len() == 2);
-                let wanted = |m: &&str| spec.targets.iter().any(|t| m.rsplit('.').next() == Some(t.name()));
+                let wanted = |m: &&str| {
+                    spec.is_all_linear() && m.contains(".layers.")
+                        || spec.targets.iter().any(|t| m.rsplit('.').next() == Some(t.name()))
+                };
                 if let Some(name) = module.filter(wanted) {
                     modules.push(AdaptedModule { name: name.to_owned(), row, outputs: shape[0], inputs: shape[1] });
                 }

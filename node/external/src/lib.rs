@@ -1,0 +1,11 @@
+//! External engines: vLLM samples and PyTorch trains, each as a child process that the node starts, watches and ends.
+
+mod model_dir;
+mod probe;
+mod process;
+mod python;
+
+pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_config};
+pub use probe::Probe;
+pub use process::Process;
+pub use python::{Placement, Python};

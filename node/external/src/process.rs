@@ -1,0 +1,105 @@
+//! An engine's process, with the last lines that it wrote.
+
+use parking_lot::Mutex;
+use starling_agents::GuardedChild;
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, Read};
+use std::process::{Command, ExitStatus};
+use std::sync::Arc;
+
+/// Lines that are kept: enough for the end of a Python traceback. With their length that is 6 KiB.
+const LINES_KEPT: usize = 12;
+/// A longer line counts as several.
+const LINE_LEN_BYTES_MAX: u64 = 512;
+
+/// Dropping it kills the engine and all processes that it started.
+#[derive(Debug)]
+pub struct Process {
+    child: GuardedChild,
+    lines: Arc<Mutex<VecDeque<String>>>,
+}
+
+impl Process {
+    /// Starts `command`, whose standard input the caller has chosen. Its output goes to the node's log under `name`, at
+    /// the level `debug`.
+    ///
+    /// # Errors
+    /// As [`Command::spawn`].
+    pub fn spawn(name: &'static str, mut command: Command) -> io::Result<Self> {
+        let (output, writer) = io::pipe()?;
+        command.stdout(writer.try_clone()?).stderr(writer);
+        let (child, _) = GuardedChild::spawn(&mut command)?;
+        let lines = Arc::<Mutex<VecDeque<String>>>::default();
+        let kept = lines.clone();
+        std::thread::Builder::new().name(format!("{name}-output")).spawn(move || {
+            let (mut output, mut line) = (BufReader::new(output), Vec::new());
+            while output.by_ref().take(LINE_LEN_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
+                let text: String = String::from_utf8_lossy(&line).chars().filter(|c| !c.is_control()).collect();
+                line.clear();
+                if !text.trim().is_empty() {
+                    tracing::debug!("{name}: {text}");
+                    let mut kept = kept.lock();
+                    kept.push_back(text);
+                    if kept.len() > LINES_KEPT {
+                        kept.pop_front();
+                    }
+                }
+            }
+        })?;
+        Ok(Self { child, lines })
+    }
+
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// How it ended, if it has.
+    #[must_use]
+    pub fn exit_status(&self) -> Option<ExitStatus> {
+        self.child.exit_status()
+    }
+
+    /// Kills it and all processes that it started.
+    pub fn kill(&self) {
+        self.child.kill();
+    }
+
+    /// The end of its output so far.
+    #[must_use]
+    pub fn last_lines(&self) -> Vec<String> {
+        self.lines.lock().iter().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::{Duration, Instant};
+
+    fn until(is_done: impl Fn() -> bool) {
+        let end = Instant::now() + starling_fixtures::patience(Duration::from_secs(10));
+        while !is_done() {
+            assert!(Instant::now() < end);
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    #[test]
+    fn its_end_and_last_lines_are_known_and_its_children_end_with_it() {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", "sleep 600 & seq 100 >&2; echo child $!; exit 3"]);
+        let process = Process::spawn("test", command).unwrap();
+        until(|| process.exit_status().is_some() && process.last_lines().iter().any(|l| l.starts_with("child")));
+        let lines = process.last_lines();
+        assert_eq!(
+            (process.exit_status().unwrap().code(), lines.len(), lines[0].as_str()),
+            (Some(3), LINES_KEPT, "90")
+        );
+        let stat = format!("/proc/{}/stat", lines[LINES_KEPT - 1].trim_start_matches("child "));
+        let runs = || std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "));
+        assert!(runs());
+        drop(process);
+        until(|| !runs());
+    }
+}

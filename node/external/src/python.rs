@@ -1,0 +1,122 @@
+//! The Python environment of the engines, and what its processes may know.
+
+use starling_protocol::job::WeightDtype;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Variables that an engine inherits: those by which an operator finds and tunes drivers and compilers. All others stay
+/// with the node, as any of them may be a token.
+const INHERITED: [&str; 7] = ["PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH", "CC", "CXX", "TZ"];
+const INHERITED_PREFIXES: [&str; 10] =
+    ["CUDA_", "NVIDIA_", "NCCL_", "ROCM_", "HIP_", "HSA_", "VLLM_", "TORCH", "PYTORCH_", "TRITON_"];
+const SECRET_WORDS: [&str; 4] = ["KEY", "TOKEN", "SECRET", "PASSWORD"];
+
+/// Variables that keep the libraries off the network, and from running code that a model names.
+const OFFLINE: [(&str, &str); 8] = [
+    ("HF_HUB_OFFLINE", "1"),
+    ("HF_HUB_DISABLE_TELEMETRY", "1"),
+    ("USE_HUB_KERNELS", "0"),
+    ("DO_NOT_TRACK", "1"),
+    ("VLLM_NO_USAGE_STATS", "1"),
+    ("VLLM_HOST_IP", "127.0.0.1"),
+    ("PYTHONNOUSERSITE", "1"),
+    ("PYTHONUNBUFFERED", "1"),
+];
+
+/// A Python with vLLM, PyTorch, transformers and PEFT.
+#[derive(Clone, Debug)]
+pub struct Python {
+    program: PathBuf,
+    directory: PathBuf,
+}
+
+/// Where and how an engine computes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// The GPU by its number among those that the node sees; `None` for the CPU.
+    pub gpu: Option<u32>,
+    /// The precision of its weights and activations.
+    pub dtype: WeightDtype,
+    /// Its threads on the CPU.
+    pub threads: usize,
+}
+
+impl Python {
+    /// `directory` gets the engines' caches and temporary files. Those that a killed node has left there are deleted.
+    ///
+    /// # Errors
+    /// When the directory cannot be made.
+    pub fn new(program: PathBuf, directory: &Path) -> io::Result<Self> {
+        let python = Self { program: std::path::absolute(program)?, directory: std::path::absolute(directory)? };
+        drop(std::fs::remove_dir_all(python.scratch()));
+        for private in [python.scratch(), python.home()] {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(private)?;
+        }
+        Ok(python)
+    }
+
+    #[must_use]
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
+    /// A directory for temporary files that only this user can enter. It is on the store's disk.
+    #[must_use]
+    pub fn scratch(&self) -> PathBuf {
+        self.directory.join("scratch")
+    }
+
+    /// Compiled kernels are cached here. The user's own home has the token of the Hugging Face Hub.
+    fn home(&self) -> PathBuf {
+        self.directory.join("home")
+    }
+
+    /// The interpreter, offline, without the node's secrets, and with the GPU of `placement` as its only one.
+    #[must_use]
+    pub fn command(&self, placement: &Placement) -> Command {
+        let mut command = Command::new(&self.program);
+        command.env_clear().envs(inherited(std::env::vars_os())).envs(OFFLINE);
+        let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
+        command
+            .env("CUDA_VISIBLE_DEVICES", placement.gpu.map(|gpu| device(gpu, visible.as_deref())).unwrap_or_default());
+        command.env("OMP_NUM_THREADS", placement.threads.to_string()).env("HOME", self.home());
+        // `python -m` imports from the working directory, which therefore must never have a peer's files.
+        command.current_dir(self.home());
+        command
+    }
+}
+
+/// The driver's name for the node's GPU number `gpu`, where the node itself sees only those in `visible`.
+fn device(gpu: u32, visible: Option<&str>) -> String {
+    visible.and_then(|all| all.split(',').nth(gpu as usize)).map_or_else(|| gpu.to_string(), str::to_owned)
+}
+
+fn inherited(all: impl Iterator<Item = (OsString, OsString)>) -> impl Iterator<Item = (OsString, OsString)> {
+    all.filter(|(name, _)| {
+        let name = name.to_string_lossy();
+        let is_wanted = INHERITED.contains(&&*name) || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        is_wanted && !name.split('_').any(|word| SECRET_WORDS.contains(&word))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_engine_inherits_the_drivers_settings_and_no_secret() {
+        let kept = ["PATH", "CUDA_HOME", "VLLM_ATTENTION_BACKEND"];
+        let dropped =
+            ["HF_TOKEN", "STARLING_HTTP_TOKEN", "OPENAI_API_KEY", "VLLM_API_KEY", "PYTHONPATH", "HTTPS_PROXY"];
+        let all = kept.into_iter().chain(dropped).map(|name| (name.into(), "x".into()));
+        assert_eq!(inherited(all).map(|(name, _)| name).collect::<Vec<_>>(), kept);
+    }
+
+    #[test]
+    fn a_gpu_is_numbered_among_those_that_the_node_sees() {
+        assert_eq!([device(1, None), device(1, Some("3,GPU-af"))], ["1", "GPU-af"]);
+    }
+}
