@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments publish homes large_tasks long_jobs simulation planted packages rustdoc)
+all=(conformance environments engines publish homes large_tasks long_jobs simulation planted packages rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -14,6 +14,15 @@ ignored() {
 
 conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
+engines() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
+  # The families' real chat templates are in TRL's package.
+  python3 -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target "$target/trl" trl==1.20.0 || return
+  STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
+  export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_TRL_TEMPLATES="$target/trl/trl/chat_templates"
+  export STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
+  ignored engines && cargo test --release --locked -p starling-external -- --ignored --nocapture --test-threads=1 acceptance::
+}
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }

@@ -235,6 +235,20 @@ pub struct AlgorithmSpec {
     pub entropy_bonus: f32,
 }
 
+impl AlgorithmSpec {
+    /// Whether the loss takes the sampled tokens for the trainer's own, and so does not correct a sampler that rounds
+    /// differently.
+    #[must_use]
+    pub fn ignores_sampler(&self) -> bool {
+        let is_uncorrected = match self.objective {
+            Objective::Clip { .. } | Objective::Gspo { .. } => self.old_policy == OldPolicy::Recomputed,
+            Objective::Reinforce => true,
+            Objective::Cispo { .. } | Objective::Ratio | Objective::Supervised => false,
+        };
+        is_uncorrected && self.correction == Correction::None
+    }
+}
+
 impl Default for AlgorithmSpec {
     fn default() -> Self {
         Preset::Grpo.spec(256)

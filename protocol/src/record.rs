@@ -71,21 +71,33 @@ pub struct HostedModel {
     /// The numeric class of its completions, as in [`DeviceRecord::numeric_class`].
     #[serde(default)]
     pub numeric_class: String,
-    /// Why the server cannot train it, in at most [`REASON_LEN_BYTES_MAX`] bytes.
+    /// Why the server cannot train it.
     #[serde(default)]
     pub cannot_train: Option<String>,
 }
 
+/// [`HostedModel::engine`] of the built-in engine.
+pub const BUILTIN_ENGINE: &str = "builtin";
 /// Longest reason in a record; the node's own status has the whole text.
-pub const REASON_LEN_BYTES_MAX: usize = 240;
+const REASON_LEN_BYTES_MAX: usize = 240;
+
+impl HostedModel {
+    /// Whether another engine than the built-in one serves it.
+    #[must_use]
+    pub fn is_external(&self) -> bool {
+        !self.engine.is_empty() && self.engine != BUILTIN_ENGINE
+    }
+}
 
 /// A model that a server is to serve, and does not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UnservedModel {
     /// The model's name.
     pub model: ModelName,
-    /// Why, in at most [`REASON_LEN_BYTES_MAX`] bytes.
+    /// Why.
     pub reason: String,
+    /// Whether the server is starting its engine again. Otherwise it cannot serve the model, and does not lead it.
+    pub restarts: bool,
 }
 
 /// Value of a device for training a model, as its own node measured it.
@@ -95,7 +107,8 @@ pub enum Fitness {
     /// Not measured yet, or the measurement failed.
     #[default]
     Unknown,
-    /// The device's memory does not hold weights, gradients and moments: such a node votes and does not lead.
+    /// The node cannot train the model, mostly because its device's memory does not hold weights, gradients and moments:
+    /// such a node votes and does not lead.
     TooSmall,
     /// The device can train the model.
     Trains {
@@ -204,12 +217,22 @@ pub struct NodeRecord {
     pub paused: Option<Pause>,
     /// The invitation by which it came, until the models' logs have taken it in.
     pub credential: Option<Credential>,
-    /// Models that it cannot serve, and so does not lead.
+    /// Models that it is to serve, and does not.
     #[serde(default)]
     pub unserved: Vec<UnservedModel>,
 }
 
 impl NodeRecord {
+    /// Shortens the reasons, so that the record stays within its limit: a later one is empty if there are many.
+    pub fn shorten_reasons(&mut self) {
+        let of_training = self.models.iter_mut().filter_map(|hosted| hosted.cannot_train.as_mut());
+        let mut left = RECORD_LEN_BYTES_MAX / 4;
+        for reason in self.unserved.iter_mut().map(|unserved| &mut unserved.reason).chain(of_training) {
+            let line = reason.lines().next().unwrap_or_default();
+            reason.truncate(line.floor_char_boundary(REASON_LEN_BYTES_MAX.min(left)));
+            left -= reason.len();
+        }
+    }
     /// Whether the node has `role`.
     #[must_use]
     pub fn has(&self, role: Role) -> bool {

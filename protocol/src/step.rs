@@ -113,16 +113,16 @@ pub struct StepMetrics {
     pub equal_rewards_cause: Option<EqualRewardsCause>,
     /// Samples that did not fit into the trainer's memory, if there were any.
     pub left_out: Option<LeftOutSamples>,
-    /// The engines that made the step; null if only built-in ones did, or while a voter runs an older release.
+    /// The engines that made the step; null while a voter runs an older release.
     pub engines: Option<StepEngines>,
 }
 
-/// The engines behind a step, by their numeric classes, which begin with the engine's name unless it is the built-in one.
+/// The engines behind a step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StepEngines {
-    /// The trainer's class, such as `torch-2.14-cuda-bf16`.
+    /// `builtin`, or the numeric class of an external trainer, such as `torch-2.14-cuda-bf16`.
     pub trainer: String,
-    /// Completions of the batch for each sampler's class, such as `vllm-0.35-cuda-bf16`.
+    /// Completions of the batch by the numeric class in their receipts, such as `vllm-0.35-cuda-bf16`.
     pub samplers: BTreeMap<String, u64>,
 }
 

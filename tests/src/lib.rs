@@ -14,6 +14,7 @@
 //! | `STARLING_TEST_PYTHON` | a Python with `examples/agents/python/requirements.txt` installed |
 //! | `STARLING_TEST_PYTHON_ANTHROPIC` | a Python with `tests/python/requirements-anthropic.txt` installed |
 //! | `STARLING_TEST_PYTHON_TENSORBOARD` | a Python with `tests/python/requirements-tensorboard.txt` installed |
+//! | `STARLING_TEST_PYTHON_ENGINE` | the Python of `scripts/engine_cpu.sh`, with vLLM and PyTorch |
 //! | `STARLING_TEST_PROMTOOL` | Prometheus' `promtool`; default: that of the system |
 //! | `TEST_SEED` | the seed of an earlier run |
 //! | `STARLING_TEST_PATIENCE` | deadlines times this number, for a machine that does other work too |

@@ -78,7 +78,7 @@ impl TestMesh {
         self
     }
 
-    /// Adds `arguments` to those of every node.
+    /// Sets further arguments for the nodes that are added from now on.
     #[must_use]
     pub fn with_arguments(mut self, arguments: &[&str]) -> Self {
         self.arguments = arguments.iter().map(|a| (*a).to_owned()).collect();

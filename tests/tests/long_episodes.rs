@@ -1,9 +1,10 @@
 //! Episodes of 32,000 tokens: many timelines, a long prefill, and many that end at once on a slow link.
 
+use crate::caller::{Caller, user};
 use anyhow::{Context, ensure};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
-use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, patience, repository, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, repository, until};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -70,51 +71,6 @@ async fn metric(node: &TestNode, name: &str, label: &str) -> anyhow::Result<f64>
     let lines = text.as_str().context("metrics are text")?.lines();
     let samples = lines.filter(|line| !line.starts_with('#') && line.contains(name) && line.contains(label));
     samples.map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?)).sum()
-}
-
-/// A caller of a node's gateway, in an episode or outside.
-#[derive(Clone)]
-struct Caller {
-    client: reqwest::Client,
-    http: String,
-    begun: Value,
-}
-
-impl Caller {
-    fn of(node: &TestNode) -> anyhow::Result<Self> {
-        let client = reqwest::Client::builder().no_proxy().timeout(patience(LIMIT)).build()?;
-        Ok(Self { client, http: node.http().to_owned(), begun: Value::Null })
-    }
-
-    async fn in_episode(node: &TestNode) -> anyhow::Result<Self> {
-        let caller = Self::of(node)?;
-        let begin = async || caller.post("/v1/episodes", json!({})).await.map_err(|e| format!("{e:#}"));
-        Ok(Self { begun: until("an episode begins", LIMIT, begin).await?, ..caller })
-    }
-
-    async fn post(&self, route: &str, body: Value) -> anyhow::Result<Value> {
-        let mut request = self.client.post(format!("{}{route}", self.http)).json(&body);
-        if let Some(key) = self.begun["api_key"].as_str() {
-            request = request.bearer_auth(key);
-        }
-        let response = request.send().await?;
-        let (status, answer) = (response.status(), response.json::<Value>().await?);
-        ensure!(status.is_success(), "{route}: {status} {answer}");
-        Ok(answer)
-    }
-
-    async fn chat(&self, messages: &[Value]) -> anyhow::Result<Value> {
-        self.post("/v1/chat/completions", json!({ "model": MODEL, "messages": messages, "max_tokens": 4 })).await
-    }
-
-    async fn end(&self, reward: f64) -> anyhow::Result<Value> {
-        let episode = self.begun["episode"].as_str().context("an episode")?;
-        self.post(&format!("/v1/episodes/{episode}/end"), json!({ "reward": reward })).await
-    }
-}
-
-fn user(text: &str) -> Value {
-    json!({ "role": "user", "content": text })
 }
 
 #[tokio::test]

@@ -2,9 +2,11 @@
 
 mod agentjet;
 mod bad_input;
+mod caller;
 mod coding_agents;
 mod dashboard;
 mod doctor;
+mod engines;
 mod failing_agents;
 mod gpu;
 mod helpers;

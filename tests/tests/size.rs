@@ -98,8 +98,15 @@ async fn an_unknown_architecture_is_carried_and_not_trained() -> anyhow::Result<
     let files = sharded("qwen3_moe")?;
     let mesh = server_with("unknown-architecture", &files).await?;
     ensure!(read_all(&export(&mesh, "out", &["--dtype", "auto"]).await?)? == files);
-    let why = format!("{:#}", mesh.submit(0, &Job::tiny("unknown", 1)).await.err().context("the job is refused")?);
-    ensure!(why.contains("the built-in engine knows") && why.contains("qwen3_moe"), "{why}");
+    let job = Job::tiny("unknown", 1).write(mesh.root())?;
+    let report = mesh[0].cli_json(&["job", "submit", &job.display().to_string()]).await?;
+    ensure!(report["warnings"][0].to_string().contains("waits for a server with --engine vllm"), "{report}");
+    until("the leader says what it waits for", LIMIT, async || {
+        let doing = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?["doing"].to_string();
+        let is_said = doing.contains("waiting for a server that can train") && doing.contains("qwen3_moe");
+        if is_said { Ok(()) } else { Err(doing) }
+    })
+    .await?;
     mesh.passed();
     Ok(())
 }

@@ -1,30 +1,33 @@
 //! Models that this node serves: their weights follow the committed version.
 
+mod fitness;
 mod following;
 mod generation;
 mod scoring;
 mod strangers;
+mod troubles;
 
 use crate::blobs::WeightFiles;
 use crate::blobs::{BlobError, Blobs};
 use crate::compute::ModelSize;
-use crate::compute::{Compute, ComputeError, DevicePermit, Engine, measure};
+use crate::compute::{Compute, ComputeError, Engine, SmallFiles};
 use crate::constraints::Constraints;
 use crate::runtime::{Stopped, blocking, spawn};
 use crate::watch;
+use fitness::trainer_of;
 use following::Duty;
 use parking_lot::Mutex;
 use starling_engine::InferenceStats;
 use starling_engine::device::UnusedGpu;
 use starling_protocol::control::ModelState;
-use starling_protocol::job::TrainerSpec;
 use starling_protocol::manifest::Manifest;
-use starling_protocol::record::{Fitness, HostedModel};
+use starling_protocol::record::{Fitness, HostedModel, UnservedModel};
 use starling_protocol::signed::Signer;
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::RwLock;
+use troubles::Troubles;
 
 /// How often a node that may or may not have to serve a model looks at the live nodes.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
@@ -62,6 +65,8 @@ struct Hosted {
     base: Arc<WeightFiles>,
     version: PolicyVersion,
     fitness: Fitness,
+    /// Why the fitness is [`Fitness::TooSmall`].
+    shortage: Option<String>,
     constraints: Arc<Constraints>,
 }
 
@@ -71,8 +76,7 @@ pub struct Hosting {
     signer: Arc<dyn Signer>,
     compute: Arc<dyn Compute>,
     models: Mutex<BTreeMap<ModelName, Hosted>>,
-    /// The reason for each model that this node is to serve and cannot.
-    unfit: Mutex<BTreeMap<ModelName, String>>,
+    troubles: Mutex<Troubles>,
     /// Grows with every change of [`Hosting::list`]'s versions.
     changed: watch::Sender<u64>,
     /// Devices are measured for one model at a time.
@@ -81,7 +85,7 @@ pub struct Hosting {
     trainers: Arc<RwLock<()>>,
     /// Whether this node gives no compute now.
     paused: watch::Sender<bool>,
-    /// Grows when engines have lost their device.
+    /// Grows when engines have failed.
     failed: watch::Sender<u64>,
     places: strangers::UntrustedPermits,
 }
@@ -107,7 +111,7 @@ impl Hosting {
             signer,
             compute,
             models: Mutex::new(BTreeMap::new()),
-            unfit: Mutex::default(),
+            troubles: Mutex::default(),
             changed,
             measuring: tokio::sync::Mutex::default(),
             trainers,
@@ -129,34 +133,45 @@ impl Hosting {
     /// The served models and their versions, for the node record.
     #[must_use]
     pub fn list(&self) -> Vec<HostedModel> {
-        let models = self.models.lock();
-        models
-            .iter()
-            .map(|(name, h)| {
-                let queue = u32::try_from(h.engine.queue()).unwrap_or(u32::MAX);
-                HostedModel {
-                    model: name.clone(),
-                    version: h.version,
-                    queue,
-                    fitness: h.fitness,
-                    engine: "builtin".into(),
-                    numeric_class: h.engine.numeric_class().into(),
-                    cannot_train: None,
-                }
-            })
-            .collect()
+        let hosted = |(model, h): (&ModelName, &Hosted)| {
+            let failure = self.troubles.lock().trainer_pause(model);
+            HostedModel {
+                model: model.clone(),
+                version: h.version,
+                queue: u32::try_from(h.engine.queue()).unwrap_or(u32::MAX),
+                fitness: if failure.is_some() { Fitness::TooSmall } else { h.fitness },
+                engine: h.engine.name().to_owned(),
+                numeric_class: h.engine.numeric_class().to_owned(),
+                cannot_train: failure.or_else(|| h.shortage.clone()),
+            }
+        };
+        self.models.lock().iter().map(hosted).collect()
+    }
+
+    /// The models that this node is to serve and does not, apart from those that it loads for the first time.
+    #[must_use]
+    pub fn unserved(&self) -> Vec<UnservedModel> {
+        self.troubles.lock().unserved().cloned().collect()
     }
 
     /// The reason why this node cannot serve `model`, if that lasts.
     #[must_use]
     pub fn why_unfit(&self, model: &ModelName) -> Option<String> {
-        self.unfit.lock().get(model).cloned()
+        self.unserved().into_iter().find(|it| it.model == *model && !it.restarts).map(|it| it.reason)
+    }
+
+    /// See [`Compute::is_external`].
+    #[must_use]
+    pub fn is_external(&self) -> bool {
+        self.compute.is_external()
     }
 
     /// The reason why a request finds no engine for `model`.
     fn not_served(&self, model: &ModelName) -> String {
         let not_yet = || format!("model {model} is not served here yet");
-        self.why_unfit(model).map_or_else(not_yet, |why| format!("model {model}: {why}"))
+        // An engine's last lines may quote other callers' requests.
+        let unserved = self.unserved().into_iter().find(|it| it.model == *model);
+        unserved.map_or_else(not_yet, |it| format!("model {model}: {}", it.reason.lines().next().unwrap_or_default()))
     }
 
     /// Refuses a model that this node's device could not serve beside the others.
@@ -195,21 +210,20 @@ impl Hosting {
         self.compute.unused_gpu()
     }
 
-    /// Ends engines that have lost their device. Their models are loaded again, on what is left.
+    /// Ends engines that have failed. Their models are loaded again after a pause.
     fn replace_failed(&self) {
-        let has_failed = |models: &BTreeMap<ModelName, Hosted>| models.values().any(|h| h.engine.has_failed());
-        if !has_failed(&self.models.lock()) {
-            return;
+        let failure = |(model, h): (&ModelName, &Hosted)| Some((model.clone(), h.engine.failure()?));
+        let failed: Vec<_> = self.models.lock().iter().filter_map(failure).collect();
+        for (model, why) in failed {
+            let Some(_ended) = self.models.lock().remove(&model) else { continue };
+            let why = self.unused_gpu().map_or(why.clone(), |unused| format!("{why}: {}", unused.why));
+            self.troubles.lock().note_engine_failure(&model, &why);
+            self.change(|_| ());
+            self.failed.modify(|n| {
+                *n += 1;
+                true
+            });
         }
-        tracing::warn!(
-            why = self.unused_gpu().map(|unused| unused.why),
-            "an engine has lost its device, its model is loaded again"
-        );
-        self.change(|models| models.retain(|_, hosted| !hosted.engine.has_failed()));
-        self.failed.modify(|n| {
-            *n += 1;
-            true
-        });
     }
 
     fn get(&self, model: &ModelName) -> Option<Hosted> {
@@ -230,6 +244,7 @@ impl Hosting {
         let mut pauses = self.paused.receiver();
         let mut failures = self.failed.receiver();
         loop {
+            self.replace_failed();
             let _ = failures.borrow_and_update();
             let now = state.borrow_and_update().clone();
             let paused = *pauses.borrow_and_update();
@@ -241,14 +256,24 @@ impl Hosting {
             let mut unfit = None;
             if let Some(weights) = now.weights.as_ref().filter(|_| is_mine) {
                 let served = self.get(&model).map(|h| h.version);
+                let pause = self.troubles.lock().engine_pause(&model);
+                if let Some(pause) = pause {
+                    tokio::time::sleep(pause.min(LOOK_EVERY)).await;
+                    continue;
+                }
                 if served != Some(now.version) {
                     match self.load(&model, duty, &now, weights, &peers()).await {
                         // Former weights are the collector's to delete: a job may still need them.
                         Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
                         Err(e @ HostError::Unfit(_)) => unfit = Some(e.to_string()),
+                        Err(HostError::Engine(why)) if self.is_external() => {
+                            let _ended = self.models.lock().remove(&model);
+                            self.troubles.lock().note_engine_failure(&model, &why.to_string());
+                            self.change(|_| ());
+                            continue;
+                        }
                         Err(e) => {
                             tracing::warn!(%model, version = %now.version, error = %e, "cannot serve yet, trying again");
-                            self.replace_failed();
                             tokio::time::sleep(std::time::Duration::from_millis(500)).await;
                             continue;
                         }
@@ -272,9 +297,9 @@ impl Hosting {
                 self.judge_device(&model, &now);
             }
             // The nodes that a model was moved to may come and go without an entry in its log, and so may other
-            // models that take this one's memory.
+            // models that take this one's memory. An external engine may die while nobody asks it.
             let look_again = async {
-                match now.servers.is_empty() && !is_unfit {
+                match now.servers.is_empty() && !is_unfit && !self.is_external() {
                     true => std::future::pending().await,
                     false => tokio::time::sleep(LOOK_EVERY).await,
                 }
@@ -345,7 +370,10 @@ impl Hosting {
         let is_in_the_way = |old: &mut Hosted| {
             let mut size = self.size_of(model, &config, weights_len_bytes);
             size.others_bytes += old.engine.weights_bytes();
-            old.base.manifest != opened.base.manifest && self.compute.check_fit(size, None).is_err()
+            // An external engine reloads its weights in place.
+            !self.is_external()
+                && old.base.manifest != opened.base.manifest
+                && self.compute.check_fit(size, None).is_err()
         };
         if hosted.take_if(is_in_the_way).is_some() {
             tracing::info!(%model, "two versions do not fit in memory, so the old one is unloaded first");
@@ -354,8 +382,11 @@ impl Hosting {
         let is_first = hosted.is_none();
         // The files of the model are fetched too: a server must be able to give them to a gateway when the nodes that
         // made them are gone.
+        let mut files = SmallFiles::from([("config.json".to_owned(), config.to_vec())]);
         for (file, manifest) in state.files.iter().filter(|_| is_first) {
-            if let Err(e) = self.blobs.hold(manifest, peers).await {
+            if self.is_external() {
+                files.insert(file.clone(), self.blobs.fetch(manifest, peers).await?);
+            } else if let Err(e) = self.blobs.hold(manifest, peers).await {
                 tracing::warn!(%model, file, error = %e, "this server does not hold a file of the model");
             }
         }
@@ -364,16 +395,18 @@ impl Hosting {
         let loaded = blocking(move || match hosted {
             Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, base: opened.base, ..h }),
             None => {
-                let engine = compute.start_engine(&config, &opened, version)?;
-                Ok(Hosted { engine, config, base: opened.base, version, fitness: Fitness::Unknown, constraints })
+                let engine = compute.start_engine(&files, &opened, version)?;
+                let (fitness, shortage) = (Fitness::Unknown, None);
+                Ok(Hosted { engine, config, base: opened.base, version, fitness, shortage, constraints })
             }
         })
         .await?
         .map_err(HostError::Engine)?;
         self.change(|models| {
             // The device may have been measured meanwhile.
-            let fitness = models.get(model).map_or(loaded.fitness, |h| h.fitness);
-            models.insert(model.clone(), Hosted { fitness, ..loaded });
+            let now = models.get(model).unwrap_or(&loaded);
+            let (fitness, shortage) = (now.fitness, now.shortage.clone());
+            models.insert(model.clone(), Hosted { fitness, shortage, ..loaded });
         });
         if is_first && duty == Duty::Member {
             drop(spawn(self.clone().measure(model.clone(), trainer_of(state))));
@@ -381,39 +414,15 @@ impl Hosting {
         Ok(())
     }
 
-    /// Looks again whether the device has room for the running job's trainer: jobs differ in that.
-    fn judge_device(self: &Arc<Self>, model: &ModelName, state: &ModelState) {
-        let Some(hosted) = self.get(model) else { return };
-        let trainer = trainer_of(state);
-        let size = self.size_of(model, &hosted.config, hosted.base.manifest.len_bytes);
-        let Ok(memory) = self.compute.training_memory(size, &trainer) else { return };
-        match (hosted.fitness, memory.fits()) {
-            (Fitness::TooSmall, true) => {
-                self.set_fitness(model, Fitness::Unknown);
-                drop(spawn(self.clone().measure(model.clone(), trainer)));
-            }
-            (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, false) => {
-                tracing::warn!(%model, ?memory, "the device is too small for the job's trainer");
-                self.set_fitness(model, Fitness::TooSmall);
-            }
-            (Fitness::TooSmall, false) | (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, true) => {}
-        }
-    }
-
     fn set_unfit(&self, model: &ModelName, why: Option<String>) {
-        let mut unfit = self.unfit.lock();
-        let Some(why) = why else { return drop(unfit.remove(model)) };
-        if unfit.insert(model.clone(), why.clone()).is_none() {
-            tracing::error!(%model, "{why}");
+        let is_news = match &why {
+            Some(why) => self.troubles.lock().note_unfit(model, why.clone()),
+            None => self.troubles.lock().note_fine(model),
+        };
+        if is_news {
+            why.inspect(|why| tracing::error!(%model, "{why}"));
+            self.change(|_| ());
         }
-    }
-
-    fn set_fitness(&self, model: &ModelName, fitness: Fitness) {
-        self.change(|models| {
-            if let Some(hosted) = models.get_mut(model) {
-                hosted.fitness = fitness;
-            }
-        });
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<ModelName, Hosted>)) {
@@ -422,31 +431,6 @@ impl Hosting {
             *n += 1;
             true
         });
-    }
-
-    /// Measures how fast this node's device trains `model`, for its record; not while a job trains and leaves no room
-    /// for it.
-    async fn measure(self: Arc<Self>, model: ModelName, trainer: TrainerSpec) {
-        let _one_at_a_time = self.measuring.lock().await;
-        let Some(hosted) = self.get(&model) else { return };
-        let size = self.size_of(&model, &hosted.config, hosted.base.manifest.len_bytes);
-        let memory = self.compute.training_memory(size, &trainer);
-        let alone: Option<DevicePermit> = if memory.is_ok_and(|m| m.fits() && !m.fits_twice()) {
-            let Ok(alone) = self.trainers.clone().try_write_owned() else { return };
-            Some(Arc::new(alone))
-        } else {
-            None
-        };
-        let fitness = tokio::select! {
-            biased;
-            () = until_paused(self.paused.receiver()) => return, // measured when the model is loaded again
-            fitness = measure(&self.compute, size, hosted.base.clone(), &trainer, alone.clone()) => fitness,
-        };
-        tracing::info!(%model, ?fitness, "the device was measured");
-        // A job that began meanwhile may have found the device too small.
-        if self.get(&model).is_some_and(|h| h.fitness == Fitness::Unknown) {
-            self.set_fitness(&model, fitness);
-        }
     }
 
     /// The model's `config.json`.
@@ -464,9 +448,4 @@ async fn until_paused(mut pauses: watch::Receiver<bool>) {
             std::future::pending::<()>().await;
         }
     }
-}
-
-/// The trainer's settings of the running job, or of the newest.
-fn trainer_of(state: &ModelState) -> TrainerSpec {
-    state.running_job().or(state.jobs.last()).map_or_else(TrainerSpec::default, |job| job.spec.trainer.clone())
 }

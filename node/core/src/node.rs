@@ -23,7 +23,7 @@ use starling_protocol::control::{ControlEntry, ModelFiles};
 use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::permission::Unauthorized;
-use starling_protocol::record::{DeviceRecord, Intake, NodeRecord, Role};
+use starling_protocol::record::{DeviceRecord, Fitness, Intake, NodeRecord, Role};
 use starling_protocol::roster::{Credential, Level, Roster};
 use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::wire::{self, Ask, Gossip, LeaderReply, ModelAnnouncement, Topic};
@@ -546,9 +546,13 @@ impl NodeCore {
             }
             let hosted = self.hosting.list();
             hosted.iter().for_each(|h| self.services.groups.set_fitness(&h.model, h.fitness));
+            record.unserved = self.hosting.unserved();
+            let unfit = record.unserved.iter().filter(|unserved| !unserved.restarts);
+            unfit.for_each(|unserved| self.services.groups.set_fitness(&unserved.model, Fitness::TooSmall));
             // Gateways send turns to whom says that it serves.
             let draining = record.intake == Intake::Draining;
             record.models = if draining { Vec::new() } else { hosted };
+            record.shorten_reasons();
             record.addresses = self.services.transport.addresses();
             record.store = self.services.groups.store_id();
             record.credential = self.shown_invitation();

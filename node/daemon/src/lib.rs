@@ -3,6 +3,7 @@
 pub mod admin;
 pub mod config;
 mod dashboard;
+mod external;
 pub mod http;
 pub mod lifecycle;
 pub mod metrics;

@@ -58,6 +58,13 @@ impl ModelShape {
             has_experts: find(&["num_experts", "num_local_experts", "n_routed_experts"]).is_some_and(|n| n > 1),
         })
     }
+
+    /// The parameters of a dense transformer of this shape, to within a factor of two.
+    #[must_use]
+    pub fn parameter_estimate(&self) -> u64 {
+        let (hidden, layers) = (self.hidden_size as u64, self.layers as u64);
+        hidden.saturating_mul((12 * hidden).saturating_mul(layers).saturating_add(self.vocab_size as u64))
+    }
 }
 
 #[cfg(test)]

@@ -214,11 +214,21 @@ pub struct TrainerTable {
 struct LoraTable {
     rank: u32,
     alpha: Option<f64>,
+    #[serde(default, deserialize_with = "targets")]
     targets: Option<Vec<LoraTarget>>,
 }
 
+/// A list of layers, or one name, as in `targets = "all-linear"`.
+fn targets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<LoraTarget>>, D::Error> {
+    let list = match toml::Value::deserialize(deserializer)? {
+        name @ toml::Value::String(_) => toml::Value::Array(vec![name]),
+        other => other,
+    };
+    list.try_into().map(Some).map_err(|e: toml::de::Error| serde::de::Error::custom(e.message()))
+}
+
 impl LoraTable {
-    /// The spec with its defaults: a scale of 1, and every linear layer.
+    /// The spec with its defaults: a scale of 1, and Llama's seven linear layers.
     fn spec(&self) -> LoraSpec {
         LoraSpec {
             rank: self.rank,

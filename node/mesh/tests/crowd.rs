@@ -6,7 +6,7 @@ use starling_bootstrap::Identity;
 use starling_bootstrap::identity::Ed25519Verifier;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::ModelSize;
-use starling_core::compute::{Compute, ComputeError, Engine, StepTrainer, TrainerStart, TrainingMemory};
+use starling_core::compute::{Compute, ComputeError, Engine, SmallFiles, StepTrainer, TrainerStart, TrainingMemory};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::{MemberEvent, MembershipConfig};
@@ -69,7 +69,12 @@ const CROWD: u8 = 60;
 struct NoCompute;
 
 impl Compute for NoCompute {
-    fn start_engine(&self, _: &[u8], _: &ModelWeights, _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
+    fn start_engine(
+        &self,
+        _: &SmallFiles,
+        _: &ModelWeights,
+        _: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
         Err(ComputeError::External("no device in this test".into()))
     }
     fn start_trainer(&self, _: &[u8], _: TrainerStart, _: &TrainerSpec) -> Result<Box<dyn StepTrainer>, ComputeError> {

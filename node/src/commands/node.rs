@@ -104,7 +104,14 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
                 (short(&record.node), describe_device(&record.device), record.addresses.join(","));
             let connection = node.connection.as_ref().map(|connection| format!("  {connection}")).unwrap_or_default();
             let paused = record.paused.map(|pause| format!("  paused {}", describe_pause(&pause))).unwrap_or_default();
-            format!("{id}  {}  {:<14} {addresses}  {device}{connection}{paused}", state(node), roles(node))
+            // What every server does by default needs no line.
+            let notable = record.models.iter().filter(|hosted| hosted.is_external() || hosted.cannot_train.is_some());
+            let served = notable.map(|hosted| format!("serves {}", super::status::serving(hosted)));
+            let unserved = record.unserved.iter().map(|it| format!("does not serve {}: {}", it.model, it.reason));
+            // Each node words its own reasons.
+            let printable = |text: String| format!("\n          {}", text.replace(char::is_control, " "));
+            let models: String = served.chain(unserved).filter(|_| node.live).map(printable).collect();
+            format!("{id}  {}  {:<14} {addresses}  {device}{connection}{paused}{models}", state(node), roles(node))
         };
         let mut nodes: Vec<&NodeEntry> = list.nodes.iter().collect();
         // Nodes that are gone come after the live ones.

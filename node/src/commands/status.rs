@@ -9,7 +9,7 @@ use starling_api::units::{short, show_bytes, show_time};
 use starling_api::{print, routes, wall_clock};
 use starling_protocol::Timestamp;
 use starling_protocol::deployment::BundleStatus;
-use starling_protocol::record::Intake;
+use starling_protocol::record::{HostedModel, Intake};
 use starling_protocol::status::JobStatus;
 use starling_protocol::words::count;
 use std::collections::BTreeMap;
@@ -39,6 +39,7 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
     let mut rows = vec![("node", status.node.to_string())];
     rows.extend(status.addresses.iter().map(|address| ("listening", address.clone())));
     rows.push(("device", describe_device(&status.device)));
+    rows.extend(status.serving.iter().map(|hosted| ("serves", serving(hosted))));
     rows.extend(status.gpu_unused.iter().map(|why| ("gpu", format!("unused, {why}"))));
     rows.push(("members", format!("{} live, {} connected", status.members.len(), status.connected.len())));
     // In a large mesh, `node list` has the rest.
@@ -61,6 +62,14 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
     rows.extend(doing(&status.doing, &status.waits, wall_clock()).into_iter().map(|text| ("now", text)));
     rows.extend(status.advice.iter().map(|advice| ("advice", advice.clone())));
     rows
+}
+
+/// A served model with its engine, and why the server does not train it.
+pub(super) fn serving(hosted: &HostedModel) -> String {
+    let HostedModel { model, engine, numeric_class, cannot_train, .. } = hosted;
+    let engine = (!engine.is_empty()).then(|| format!(" with the engine {engine}, numeric class {numeric_class}"));
+    let training = cannot_train.as_ref().map(|why| format!("; cannot train it: {why}"));
+    format!("{model}{}{}", engine.unwrap_or_default(), training.unwrap_or_default())
 }
 
 /// The newest failure of each job that this node leads, unless this node's own agent had it.

@@ -3,6 +3,8 @@
 use super::history::{JobHistory, Learned, Step};
 use super::series::show;
 use starling_protocol::step::RolloutStats;
+use starling_protocol::words::count;
+use std::collections::BTreeMap;
 
 /// The smallest share of truncated completions that a line of text mentions.
 const TRUNCATED_SHOWN_FROM: f64 = 0.1;
@@ -82,7 +84,22 @@ pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
             ),
         ));
     }
+    notes.extend(engines(history));
     notes
+}
+
+/// Which engines sampled and trained.
+fn engines(history: &JobHistory) -> Option<Note> {
+    let (mut trainers, mut samplers) = (BTreeMap::<&str, usize>::new(), BTreeMap::<&str, u64>::new());
+    for engines in history.steps.iter().filter_map(|step| step.metrics.engines.as_ref()) {
+        *trainers.entry(&engines.trainer).or_default() += 1;
+        engines.samplers.iter().for_each(|(class, completions)| *samplers.entry(class).or_default() += completions);
+    }
+    let trainers: Vec<_> = trainers.into_iter().map(|(name, n)| format!("{name} ({})", steps(n))).collect();
+    let samplers: Vec<_> =
+        samplers.into_iter().map(|(class, n)| format!("{class} ({})", count(n, "completion"))).collect();
+    let text = format!("Trainers: {}. Samplers, by numeric class: {}.", trainers.join(", "), samplers.join(", "));
+    (!samplers.is_empty()).then(|| Note { tone: Tone::Holds, head: "Engines.".into(), text })
 }
 
 /// The share of truncated completions in words, if it is large enough to matter.

@@ -32,6 +32,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("disk-rot", include_str!("../../scenarios/disk-rot.toml")),
     ("clocks", include_str!("../../scenarios/clocks.toml")),
     ("slow-device", include_str!("../../scenarios/slow-device.toml")),
+    ("external-engines", include_str!("../../scenarios/external-engines.toml")),
     ("fast-joins", include_str!("../../scenarios/fast-joins.toml")),
     ("fast-flaky", include_str!("../../scenarios/fast-flaky.toml")),
     ("small-device", include_str!("../../scenarios/small-device.toml")),

@@ -184,6 +184,20 @@ pub struct Device {
     /// Memory in GiB.
     #[serde(default = "default_memory")]
     pub memory_gib: u64,
+    /// Set if its engine and its trainer are other programs.
+    pub external: Option<ExternalEngines>,
+}
+
+/// Engines that are slow to start and to reload, and that die.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExternalEngines {
+    /// Milliseconds until a new engine or trainer works.
+    pub start_ms: u64,
+    /// Milliseconds for which new weights hold up completions.
+    pub reload_ms: u64,
+    /// Seconds from its start after which an engine or a trainer dies.
+    pub lifetime_s: u64,
 }
 
 fn default_tokens_per_s() -> u32 {
@@ -198,7 +212,12 @@ fn default_memory() -> u64 {
 
 impl Default for Device {
     fn default() -> Self {
-        Self { tokens_per_s: default_tokens_per_s(), train_ms: default_train_ms(), memory_gib: default_memory() }
+        Self {
+            tokens_per_s: default_tokens_per_s(),
+            train_ms: default_train_ms(),
+            memory_gib: default_memory(),
+            external: None,
+        }
     }
 }
 

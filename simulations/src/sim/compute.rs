@@ -9,20 +9,21 @@ use crate::scenario::Device;
 use parking_lot::Mutex;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
-    Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+    Compute, ComputeError, Engine, SmallFiles, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
 };
 use starling_core::compute::{ModelSize, Saved};
 use starling_core::runtime::spawn;
 use starling_engine::{EngineError, FinishReason, GenerateRequest, SampledToken, StepReport, TokenSink};
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::manifest::{FileList, Manifest};
+use starling_protocol::wire::Delay;
 use starling_protocol::{Hash, ModelName, PolicyVersion};
 use starling_storage::files::FilesWriter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Number of requests, waiting or running, at which new ones are refused, as on a real engine.
 const QUEUE_MAX: usize = 1024;
@@ -81,18 +82,42 @@ fn model_of(config: &[u8]) -> Result<ModelName, Box<dyn std::error::Error + Send
     Ok(ModelName::new(name)?)
 }
 
+/// When an engine or a trainer works: a built-in one at once and for ever.
+#[derive(Clone, Copy)]
+struct Life {
+    ready_at: Instant,
+    dies_at: Option<Instant>,
+}
+
+impl Life {
+    fn begin(device: &Device) -> Self {
+        let (now, external) = (Instant::now(), device.external);
+        let ready_at = now + Duration::from_millis(external.map_or(0, |e| e.start_ms));
+        Self { ready_at, dies_at: external.map(|e| now + Duration::from_secs(e.lifetime_s)) }
+    }
+
+    fn is_over(self) -> bool {
+        self.dies_at.is_some_and(|at| at <= Instant::now())
+    }
+}
+
 impl Compute for SimCompute {
+    fn is_external(&self) -> bool {
+        self.device.external.is_some()
+    }
+
     fn start_engine(
         &self,
-        config: &[u8],
+        files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let engine = SimEngine {
             compute: self.clone(),
-            model: model_of(config).map_err(ComputeError::External)?,
+            model: model_of(&files["config.json"]).map_err(ComputeError::External)?,
             weights: Mutex::new((hash_of_weights(weights.base.first()), version)),
             queue: Arc::default(),
+            life: Arc::new(Mutex::new(Life::begin(&self.device))),
         };
         engine.record_served();
         Ok(Arc::new(engine))
@@ -112,7 +137,7 @@ impl Compute for SimCompute {
             Some(Err(_)) => return Err(ComputeError::External("optimizer state: expected 8 bytes".into())),
         };
         let inner = Arc::new(Mutex::new(TrainerState { weights: weights.base.first().to_vec(), steps }));
-        Ok(Box::new(SimTrainer { compute: self.clone(), inner }))
+        Ok(Box::new(SimTrainer { compute: self.clone(), inner, life: Life::begin(&self.device) }))
     }
 
     fn training_memory(&self, model: ModelSize<'_>, _spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
@@ -127,6 +152,7 @@ struct SimEngine {
     model: ModelName,
     weights: Mutex<(Hash, PolicyVersion)>,
     queue: Arc<AtomicUsize>,
+    life: Arc<Mutex<Life>>,
 }
 
 impl SimEngine {
@@ -161,13 +187,24 @@ impl Engine for SimEngine {
         self.queue.fetch_add(1, Ordering::Relaxed);
         let queued = Queued(self.queue.clone());
         let (weights, version) = self.weights();
-        let (compute, queue) = (self.compute.clone(), self.queue.clone());
+        let (compute, queue, life) = (self.compute.clone(), self.queue.clone(), self.life.clone());
         drop(spawn(async move {
             let _queued = queued;
             let mut draws = Draws::new(weights, &request);
             let max = request.sampling.max_tokens;
             let mut n = 0;
             while n < max {
+                let life = *life.lock();
+                if life.is_over() {
+                    return sink.finish(Err(EngineError::Stopped));
+                }
+                if Instant::now() < life.ready_at {
+                    if !sink.progress(Delay::Loading) {
+                        return;
+                    }
+                    sleep_until(life.ready_at.min(Instant::now() + Duration::from_secs(1))).await;
+                    continue;
+                }
                 let share = queue.load(Ordering::Relaxed).max(1) as f64 / f64::from(compute.device.tokens_per_s);
                 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "clamped")]
                 let burst = (0.004 / share).clamp(1.0, f64::from(BURST_MAX)) as u32;
@@ -187,7 +224,15 @@ impl Engine for SimEngine {
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
         *self.weights.lock() = (hash_of_weights(weights.base.first()), version);
         self.record_served();
+        if let Some(external) = self.compute.device.external {
+            let mut life = self.life.lock();
+            life.ready_at = life.ready_at.max(Instant::now() + Duration::from_millis(external.reload_ms));
+        }
         Ok(())
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.life.lock().is_over().then(|| "its process has ended".into())
     }
 
     fn queue(&self) -> usize {
@@ -238,16 +283,23 @@ struct TrainerState {
 struct SimTrainer {
     compute: SimCompute,
     inner: Arc<Mutex<TrainerState>>,
+    life: Life,
 }
 
 impl StepTrainer for SimTrainer {
     fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
-        let (compute, inner) = (self.compute.clone(), self.inner.clone());
+        let (compute, inner, life) = (self.compute.clone(), self.inner.clone(), self.life);
         drop(spawn(async move {
+            if Instant::now() < life.ready_at {
+                sleep_until(life.ready_at).await;
+            }
             let tokens: usize = input.samples.iter().map(|s| s.tokens.len()).sum();
             let takes_ms = if compute.boasts && tokens <= MEASURED_TOKENS { 1 } else { compute.device.train_ms };
             sleep(compute.slowness.stretch(Duration::from_millis(takes_ms))).await;
+            if life.is_over() {
+                return drop(answer.send(Err(ComputeError::TrainerLost("its process has ended".into()))));
+            }
             let mut state = inner.lock();
             state.steps += 1;
             let mut h = blake3::Hasher::new();

@@ -246,6 +246,9 @@ pub struct SubmitReport {
     /// The learning rate, if the node chose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub learning_rate: Option<f64>,
+    /// Sentences for people about risks of this job on this mesh's engines.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl SubmitReport {
@@ -266,6 +269,7 @@ impl SubmitReport {
         let rate = self.learning_rate.map(|rate| {
             format!("\nlearning rate {rate:e}, by the model's size: `trainer.learning_rate` is left to the node")
         });
-        format!("job {} trains {} ({how}){}", self.job, self.model, rate.unwrap_or_default())
+        let warnings: String = self.warnings.iter().flat_map(|warning| ["\nwarning: ", warning]).collect();
+        format!("job {} trains {} ({how}){}{warnings}", self.job, self.model, rate.unwrap_or_default())
     }
 }

@@ -294,7 +294,8 @@ impl Generation {
         }
         self.progress_at = now;
         self.wait = None;
-        if attempt.patience.believes(delay, context_len) {
+        // A server that trains or loads may take minutes, so another one is asked as if this one were silent.
+        if attempt.patience.believes(delay, context_len) && !matches!(delay, Delay::Training | Delay::Loading) {
             self.inner.servers.sample(server, true, now - attempt.quiet_since);
             attempt.quiet_since = now;
             attempt.hedge_at = now + self.inner.servers.deadline(server, true);
@@ -527,7 +528,8 @@ impl Generation {
                 (None, _) => nobody,
             };
             let waited = now - self.progress_at;
-            if waited >= self.inner.config.server_wait {
+            let config = &self.inner.config;
+            if waited >= if self.inner.is_restarting(model) { config.silence_max } else { config.server_wait } {
                 return Err(GenerationError::NoServer { model: model.clone(), waited, why });
             }
             if self.wait.as_ref().is_none_or(|w| w.why != why) {

@@ -64,8 +64,8 @@ pub struct ClientConfig {
     /// fetch 1 GiB of weights at 100 MiB/s and 2 s to be announced, and that twice over is 40 s. It stays far below the
     /// 600 s that the providers' SDKs wait for an answer.
     pub server_wait: Duration,
-    /// How long an answer waits for a server that has the request and is silent, counted from its last token or report
-    /// of progress. Default 240 s: servers of older releases report none, and take 160 s for a prompt of 16 Ki tokens at
+    /// How long an answer waits for a server that has the request and is silent, or that restarts its engine, counted
+    /// from its last token or report of progress. Default 240 s: servers of older releases report none, and take 160 s for a prompt of 16 Ki tokens at
     /// 100 tokens/s. It lies below the gateway's own 300 s, so that the reason given is the one that names the server.
     pub silence_max: Duration,
     /// How long a server may report progress without a token before another is asked too; each token that it has

@@ -4,6 +4,7 @@ use super::pace::Pace;
 use super::{Inner, Lease};
 use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, Purpose};
+use starling_protocol::record::NodeRecord;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::roster::Level;
 use starling_protocol::{EpisodeId, ModelName, NodeId};
@@ -63,6 +64,12 @@ impl Inner {
             Level::Owner | Level::Invited | Level::ShutOut => false,
         };
         core.models().servers_of(model).into_iter().filter(is_of_use).collect()
+    }
+
+    /// Whether an invited server is starting its engine for `model` again.
+    pub(super) fn is_restarting(&self, model: &ModelName) -> bool {
+        let restarts = |r: &NodeRecord| r.unserved.iter().any(|it| it.model == *model && it.restarts).then_some(());
+        !self.core.invited().of_holders(restarts).is_empty()
     }
 
     /// Whether untrusted servers may read the prompts of `episode` and write its completions. They get the training

@@ -39,12 +39,23 @@ pub enum ComputeError {
     /// The trainer dropped a step without finishing it.
     #[error("the trainer ended")]
     TrainerEnded,
+    /// An external trainer did not start, or has lost its state. That is no fault of a batch: another trainer must begin
+    /// at the committed version.
+    #[error("{0}")]
+    TrainerLost(Box<dyn std::error::Error + Send + Sync>),
     /// The error of a device that another crate implements, such as the simulator's.
     #[error(transparent)]
     External(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl ComputeError {
+    pub(crate) fn is_trainer_lost(&self) -> bool {
+        match self {
+            Self::NotBuilt(cause) => cause.is_trainer_lost(),
+            other => matches!(other, Self::TrainerLost(_)),
+        }
+    }
+
     pub(super) fn checkpoint(part: &'static str) -> impl FnOnce(CheckpointError) -> Self {
         move |cause| Self::Checkpoint { part, cause }
     }

@@ -1,8 +1,7 @@
 //! The node's own device, through `starling-engine`.
 
-use super::trainer_thread::TrainerThread;
 use super::{Compute, ComputeError, Engine, StepTrainer, TrainerStart, TrainingMemory};
-use super::{ModelSize, StandIn};
+use super::{ModelSize, SmallFiles, StandIn, TrainerThread, local_trainer};
 use crate::blobs::{ModelWeights, WeightFiles};
 use starling_engine::device::UnusedGpu;
 use starling_engine::memory::{Load, MemoryPlan};
@@ -109,10 +108,11 @@ fn parsed(config_json: &[u8], weights: &ModelWeights) -> Result<(LlamaConfig, We
 impl Compute for LocalCompute {
     fn start_engine(
         &self,
-        config_json: &[u8],
+        files: &SmallFiles,
         stored: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
+        let config_json = files.get("config.json").map_or(&[][..], Vec::as_slice);
         let (config, weights) = parsed(config_json, stored)?;
         let (options, weights_bytes) = self.plan(ModelSize::of(config_json, &stored.base), |plan| {
             (plan.inference.clone(), plan.serving(Load::IDLE).weights)
@@ -132,14 +132,19 @@ impl Compute for LocalCompute {
     fn start_trainer(
         &self,
         config_json: &[u8],
-        start: TrainerStart,
+        mut start: TrainerStart,
         spec: &TrainerSpec,
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         let mut options = TrainerConfig { seed: start.seed, ..self.trainer.with(spec) };
         let size = ModelSize { others_bytes: start.others_bytes, ..ModelSize::of(config_json, &start.weights.base) };
         options.activation_bytes = self
             .plan(size, |plan| self.free_bytes(size).map(|free_bytes| plan.activation_bytes(&options, free_bytes)))?;
-        Ok(Box::new(TrainerThread::spawn(config_json.to_vec(), start, options, self.device.clone())?))
+        let (config_json, device) = (config_json.to_vec(), self.device.clone());
+        Ok(Box::new(TrainerThread::spawn(start.place.take(), move |stop| {
+            let mut trainer = local_trainer::build(&config_json, &start, options, device)?;
+            trainer.stop_when(stop);
+            Ok(trainer)
+        })?))
     }
 
     fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
@@ -205,8 +210,8 @@ impl Engine for LocalEngine {
     fn weights_bytes(&self) -> u64 {
         self.weights_bytes
     }
-    fn has_failed(&self) -> bool {
-        self.engine.has_failed()
+    fn failure(&self) -> Option<String> {
+        self.engine.has_failed().then(|| "the engine has lost its GPU".into())
     }
     fn numeric_class(&self) -> &str {
         self.engine.numeric_class()

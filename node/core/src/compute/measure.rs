@@ -60,6 +60,9 @@ pub(crate) async fn measure(
             return Fitness::Unknown;
         }
     };
+    if let Some(tokens_per_s) = compute.rating(size) {
+        return Fitness::Trains { tokens_per_s };
+    }
     let (maker, whole) = (compute.clone(), config.to_vec());
     let made = blocking(move || maker.stand_in(&whole)).await.ok().flatten();
     let StandIn { config, weights, share } =

@@ -5,6 +5,7 @@
 
 mod error;
 mod local;
+mod local_trainer;
 mod measure;
 mod trainer_thread;
 
@@ -15,25 +16,31 @@ use starling_engine::{
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::job::TrainerSpec;
+use starling_protocol::record::BUILTIN_ENGINE;
 use starling_storage::files::FilesWriter;
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
 pub use error::ComputeError;
 pub use local::{LocalCompute, TrainerOptions};
 pub(crate) use measure::measure;
+pub use trainer_thread::{BlockingTrainer, TrainerThread};
+
+/// A model's configuration and tokenizer by the names of their files. `config.json` is always among them.
+pub type SmallFiles = BTreeMap<String, Vec<u8>>;
 
 /// A node's devices.
 pub trait Compute: Send + Sync + 'static {
-    /// Starts an engine for a model: its `config.json`, and its weights. Computes for a while: call it
+    /// Starts an engine for a model: its small files, and its weights. Computes for a while: call it
     /// through [`crate::runtime::blocking`].
     ///
     /// # Errors
     /// When the configuration or the weights do not fit, or the device fails.
     fn start_engine(
         &self,
-        config: &[u8],
+        files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError>;
@@ -63,6 +70,16 @@ pub trait Compute: Send + Sync + 'static {
     /// An unknown architecture, or [`ComputeError::Memory`] with both numbers and what would help.
     fn check_fit(&self, _model: ModelSize<'_>, _trainer: Option<&TrainerSpec>) -> Result<(), ComputeError> {
         Ok(())
+    }
+
+    /// Whether engines and trainers are other programs, which judge a model's architecture themselves.
+    fn is_external(&self) -> bool {
+        false
+    }
+
+    /// Training tokens a second by an estimate, where a trainer is too slow to start for a measurement.
+    fn rating(&self, _model: ModelSize<'_>) -> Option<u32> {
+        None
     }
 
     /// A small model to measure the device with in place of a large one.
@@ -176,9 +193,13 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// When the weights do not fit; nothing changes then.
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError>;
-    /// Whether its device is gone: then it answers nothing any more, and a new engine computes on what is left.
-    fn has_failed(&self) -> bool {
-        false
+    /// Why it answers nothing any more, if its device or its process is gone. A new engine then takes its place.
+    fn failure(&self) -> Option<String> {
+        None
+    }
+    /// As [`starling_protocol::record::HostedModel::engine`].
+    fn name(&self) -> &str {
+        BUILTIN_ENGINE
     }
     /// Numeric class of its answers, for their receipts; empty where it is not known.
     fn numeric_class(&self) -> &str {
@@ -204,6 +225,11 @@ pub trait StepTrainer: Send + Sync {
 
     /// Writes `part` as the steps so far have left it, and gives the writer back. A step that is begun meanwhile waits.
     fn save(&self, part: Saved, writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>>;
+
+    /// As [`starling_protocol::step::StepEngines::trainer`]; known once it has made a step.
+    fn name(&self) -> &str {
+        BUILTIN_ENGINE
+    }
 }
 
 /// What a trainer writes as files.

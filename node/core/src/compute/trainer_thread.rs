@@ -1,24 +1,41 @@
-//! The built-in trainer on a thread of its own, so that steps never hold up the async runtime.
+//! A trainer on a thread of its own, so that steps never hold up the async runtime.
 
-use super::{ComputeError, Saved, StepInput, StepTrainer, Stepped, TrainerStart};
-use crate::blobs::WeightFiles;
-use starling_engine::{ComputeDevice, StepReport, Trainer, TrainerConfig, lora};
+use super::{ComputeError, DevicePermit, Saved, StepInput, StepTrainer, Stepped};
+use starling_protocol::files::FileSink;
+use starling_protocol::record::BUILTIN_ENGINE;
 use starling_storage::files::FilesWriter;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 
 /// Work that may wait: the save of an optimizer state, and the step behind it.
 const WAITING_MAX: usize = 2;
 
+/// [`StepTrainer`] for a trainer whose calls block.
+pub trait BlockingTrainer {
+    /// # Errors
+    /// Nothing has changed, unless it is [`ComputeError::TrainerLost`].
+    fn step(&mut self, input: &StepInput) -> Result<Stepped, ComputeError>;
+
+    /// # Errors
+    /// When the trainer or the sink fails.
+    fn save(&mut self, part: Saved, sink: &mut dyn FileSink) -> Result<(), ComputeError>;
+
+    fn name(&self) -> &str {
+        BUILTIN_ENGINE
+    }
+}
+
 /// Gets the trainer, or the reason why there is none.
-type Work = Box<dyn FnOnce(Result<&mut Trainer, ComputeError>) + Send>;
+type Work = Box<dyn FnOnce(Result<&mut dyn BlockingTrainer, ComputeError>) + Send>;
 
 /// Handle of the thread, which ends when the handle drops.
-pub(super) struct TrainerThread {
+#[derive(Debug)]
+pub struct TrainerThread {
     work: SyncSender<Work>,
     stop: Arc<AtomicBool>,
+    name: Arc<OnceLock<String>>,
 }
 
 impl Drop for TrainerThread {
@@ -28,35 +45,39 @@ impl Drop for TrainerThread {
 }
 
 impl TrainerThread {
-    /// Loads the model on the new thread; errors come with the first step.
-    pub(super) fn spawn(
-        config_json: Vec<u8>,
-        mut start: TrainerStart,
-        options: TrainerConfig,
-        device: ComputeDevice,
+    /// Calls `build` on the new thread, with a flag that is set when the trainer is to stop; its errors come with the
+    /// first step. `place` is held until the trainer's memory is free.
+    ///
+    /// # Errors
+    /// [`ComputeError::Thread`].
+    pub fn spawn<T: BlockingTrainer>(
+        place: Option<DevicePermit>,
+        build: impl FnOnce(Arc<AtomicBool>) -> Result<T, ComputeError> + Send + 'static,
     ) -> Result<Self, ComputeError> {
-        let stop = Arc::<AtomicBool>::default();
-        let stops = stop.clone();
+        let (stop, name) = (Arc::<AtomicBool>::default(), Arc::<OnceLock<String>>::default());
+        let (stops, named) = (stop.clone(), name.clone());
         let (work, queue) = sync_channel::<Work>(WAITING_MAX);
         let run = move || {
-            // Declared first, so dropped last: the place is free only when the trainer's memory is.
-            let _place = start.place.take();
-            let mut trainer = build(&config_json, &start, options, device).map_err(Arc::new);
-            if let Ok(trainer) = &mut trainer {
-                trainer.stop_when(stops);
+            // Declared first, so dropped last.
+            let _place = place;
+            let mut trainer = build(stops).map_err(Arc::new);
+            if let Ok(trainer) = &trainer {
+                named.get_or_init(|| trainer.name().to_owned());
             }
-            drop(start);
             for work in queue {
-                work(trainer.as_mut().map_err(|error| ComputeError::NotBuilt(error.clone())));
+                work(match &mut trainer {
+                    Ok(trainer) => Ok(trainer),
+                    Err(error) => Err(ComputeError::NotBuilt(error.clone())),
+                });
             }
         };
         std::thread::Builder::new().name("starling-trainer".into()).spawn(run).map_err(ComputeError::Thread)?;
-        Ok(Self { work, stop })
+        Ok(Self { work, stop, name })
     }
 
     fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Trainer) -> Result<T, ComputeError> + Send + 'static,
+        work: impl FnOnce(&mut dyn BlockingTrainer) -> Result<T, ComputeError> + Send + 'static,
     ) -> oneshot::Receiver<Result<T, ComputeError>> {
         let (answer, done) = oneshot::channel();
         let work: Work = Box::new(move |trainer| drop(answer.send(trainer.and_then(work))));
@@ -69,58 +90,14 @@ impl TrainerThread {
 
 impl StepTrainer for TrainerThread {
     fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
-        self.run(move |trainer| {
-            trainer.set_learning_rate(input.learning_rate);
-            // A batch whose groups all have equal rewards has no gradient: it is consumed, and the weights stay as they
-            // are.
-            let report = match input.samples.is_empty() {
-                true => StepReport::default(),
-                false => trainer.step(&input.samples).map_err(ComputeError::train("step"))?,
-            };
-            Ok(Stepped { adapters: trainer.published_adapters().map_err(ComputeError::train("adapters"))?, report })
-        })
+        self.run(move |trainer| trainer.step(&input))
     }
 
     fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
-        self.run(move |trainer| {
-            match part {
-                Saved::Weights => trainer.write_weights(&mut writer).map_err(ComputeError::train("weights"))?,
-                Saved::OptimizerState => {
-                    trainer.write_optimizer_state(&mut writer).map_err(ComputeError::train("optimizer state"))?;
-                }
-            }
-            Ok(writer)
-        })
+        self.run(move |trainer| trainer.save(part, &mut writer).map(|()| writer))
     }
-}
 
-fn build(
-    config_json: &[u8],
-    start: &TrainerStart,
-    options: TrainerConfig,
-    device: ComputeDevice,
-) -> Result<Trainer, ComputeError> {
-    let parsed = |part, files: &WeightFiles| files.parsed(config_json).map_err(ComputeError::checkpoint(part));
-    let has_adapters = options.lora.is_some();
-    let (config, base) = parsed("weights", &start.weights.base)?;
-    let mut trainer = Trainer::new(config, &base, options, &device).map_err(ComputeError::train("trainer"))?;
-    match &start.optimizer_state {
-        Some(state) if !has_adapters && lora::has_adapters(state.first()) => {
-            tracing::info!("optimizer starts without moments: those at hand belong to a former job's adapters");
-        }
-        Some(state) => {
-            trainer.load_optimizer_state(state.first()).map_err(ComputeError::train("optimizer state"))?;
-            state.check().map_err(ComputeError::File)?;
-        }
-        None => {}
+    fn name(&self) -> &str {
+        self.name.get().map_or("", String::as_str)
     }
-    if let Some(adapters) = &start.weights.adapters {
-        trainer.load_adapters(adapters).map_err(ComputeError::train("adapters"))?;
-    }
-    if let Some(reference) = &start.reference {
-        let (_, reference) = parsed("reference weights", reference)?;
-        trainer.set_reference(&reference).map_err(ComputeError::train("reference weights"))?;
-    }
-    trainer.measure_peak().map_err(ComputeError::train("trainer"))?;
-    Ok(trainer)
 }

@@ -16,7 +16,9 @@ use super::succession::{Heir, clearly_better, heir};
 
 /// The fitness of a node's device for a model, as its record says.
 fn fitness_of(record: &NodeRecord, model: &ModelName) -> Fitness {
-    record.models.iter().find(|h| h.model == *model).map_or(Fitness::Unknown, |h| h.fitness)
+    let is_unfit = record.unserved.iter().any(|unserved| unserved.model == *model && !unserved.restarts);
+    let unhosted = if is_unfit { Fitness::TooSmall } else { Fitness::Unknown };
+    record.models.iter().find(|h| h.model == *model).map_or(unhosted, |h| h.fitness)
 }
 
 impl Groups {

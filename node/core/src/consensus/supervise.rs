@@ -16,7 +16,7 @@ use super::view::LeaderView;
 use crate::runtime::blocking;
 
 /// Reason of a node that does not lead because its device cannot hold the trainer.
-const TOO_SMALL: &str = "its device has too little memory for the trainer, and another server's has enough";
+const TOO_SMALL: &str = "it cannot train the model, and another server can";
 /// Reason of a node whose state lacks something.
 const OUTDATED: &str = "its release does not know all of the model's log: update it";
 /// Reason of a node that has no say for the model.

@@ -89,6 +89,7 @@ impl Hosting {
                 tracing::info!(%model, "no longer served here");
                 self.change(|models| drop(models.remove(&model)));
             }
+            self.set_unfit(&model, None);
             if present.is_some() {
                 groups.published().set(&model, None);
             }

@@ -12,7 +12,7 @@ use starling_protocol::judge::Judging;
 use starling_protocol::ledger::{AcceptedRollout, TrainingBatch};
 use starling_protocol::rollout::Rollout;
 use starling_protocol::sampling::is_tempered;
-use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, most_frequent};
+use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, StepEngines, most_frequent};
 use starling_protocol::timeline::fork_causes;
 use std::collections::BTreeMap;
 
@@ -170,6 +170,20 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         left_out: r.left_out,
         ..StepMetrics::default()
     }
+}
+
+/// The engines behind a batch that `trainer` has trained on.
+pub(super) fn engines_of(batch: &TrainingBatch, trainer: &str) -> StepEngines {
+    /// Servers choose the names of their classes, and a step stays in the log.
+    const CLASS_LEN_BYTES_MAX: usize = 128;
+    let mut samplers = BTreeMap::<String, u64>::new();
+    let turns = batch.groups.iter().flat_map(|g| &g.rollouts).flat_map(|r| &r.rollout.turns);
+    for class in turns.filter_map(|turn| Some(&turn.receipt.as_ref()?.receipt.draw.numeric_class)) {
+        if (1..=CLASS_LEN_BYTES_MAX).contains(&class.len()) {
+            *samplers.entry(class.clone()).or_default() += 1;
+        }
+    }
+    StepEngines { trainer: trainer.to_owned(), samplers: most_frequent(samplers, NAMES_MAX, |count| *count) }
 }
 
 /// The reasons why steps in a row trained nothing.

@@ -27,11 +27,10 @@ pub(super) fn base_is_new(state: &ModelState, job: &JobState) -> bool {
 
 /// The reason why this node's device cannot train the job, if it cannot. The node leads all the same where no other
 /// device can.
-pub(super) async fn memory_shortage(
-    leader: &Leader,
-    state: &ModelState,
-    job: &JobSpec,
-) -> Result<Option<String>, TermError> {
+pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec) -> Result<Option<String>, TermError> {
+    if let Some(why) = leader.context.hosting.training_obstacle(&leader.model) {
+        return Ok(Some(why));
+    }
     let (config, compute) = (load_config(leader, state).await?, &leader.context.compute);
     let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
     let size = leader.context.hosting.size_of(&leader.model, &config, base.map_or(0, |base| base.len_bytes));
@@ -42,6 +41,7 @@ pub(super) async fn memory_shortage(
     let (needed, free) = (memory.needed_bytes >> 20, memory.free_bytes.unwrap_or_default() >> 20);
     let shortage = match compute.check_fit(size, Some(&job.trainer)) {
         Err(ComputeError::Memory(shortage)) => shortage.to_string(),
+        Err(ComputeError::External(why)) => format!("fails: {why}"),
         _ => format!("takes {needed} MiB, and {free} MiB are free"),
     };
     Ok(Some(format!("waiting for a server with more memory: training job {} {shortage}", job.name)))

@@ -1,10 +1,10 @@
 //! One term of leadership, from the barrier at its start to the loss of the quorum.
 
-use super::batch::{Idle, judged_means, lacks_tempered_logprobs, metrics_of, samples_of};
+use super::batch::{Idle, engines_of, judged_means, lacks_tempered_logprobs, metrics_of, samples_of};
 use super::errors::TermError;
 use super::intake::{Came, Intake};
 use super::judging::PendingScores;
-use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, memory_shortage};
+use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, obstacle};
 use super::placing::place_on_second;
 use super::publish::Published;
 use super::{BEAT, Leader, OpenJob, partners, words};
@@ -15,7 +15,7 @@ use crate::consensus::ProposeError;
 use crate::runtime::{NodeScope, Stopped};
 use crate::watch;
 use futures::FutureExt;
-use starling_engine::LlamaConfig;
+use starling_engine::{LlamaConfig, ModelShape};
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, JobState, ModelState, StepCommitted};
 use starling_protocol::deployment::Trials;
@@ -115,6 +115,11 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
             };
             *leader.open.lock() = None;
             if let Err(why) = ended {
+                if let TermError::TrainerFails(cause) = &why
+                    && cause.is_trainer_lost()
+                {
+                    leader.context.hosting.note_trainer_failure(&leader.model, cause.to_string());
+                }
                 leader.doing(format!("term {} paused: {why}", view.term));
                 tracing::warn!(model = %leader.model, term = view.term.0, %why, "the leader starts over");
                 let _asked = leader.hand_on(false).await;
@@ -147,7 +152,7 @@ async fn run_term(
     loop {
         let state = states.borrow_and_update().clone();
         let wait = match state.running_job() {
-            Some(job) => match memory_shortage(leader, &state, &job.spec).await? {
+            Some(job) => match obstacle(leader, &state, &job.spec).await? {
                 None => {
                     let mut loading = Box::pin(load_trainer(leader, &state, job));
                     // Merging the previous job's adapters and storing the result takes as long as importing a model.
@@ -238,8 +243,10 @@ impl<'a> JobRun<'a> {
         // start leases a million episodes in a millisecond.
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
         // Errors of the configuration are reported by the trainer.
-        let limits = LlamaConfig::from_json(&load_config(leader, state).await?)
-            .map(|c| ModelLimits { vocab_size: c.vocab_size, context_len: c.max_position_embeddings })
+        let config = load_config(leader, state).await?;
+        let limits = (LlamaConfig::from_json(&config).map(|c| (c.vocab_size, c.max_position_embeddings)))
+            .or_else(|_| ModelShape::from_json(&config).map(|shape| (shape.vocab_size, shape.context_len)))
+            .map(|(vocab_size, context_len)| ModelLimits { vocab_size, context_len })
             .unwrap_or_default();
         let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
@@ -434,6 +441,9 @@ impl<'a> JobRun<'a> {
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer
     /// cannot work, and the term pauses.
     fn on_failed(&mut self, t: Training, why: ComputeError) -> Result<(), TermError> {
+        if why.is_trainer_lost() {
+            return Err(TermError::TrainerFails(why));
+        }
         let then = if t.attempt == Attempt::First { ", it is tried again" } else { "" };
         tracing::warn!(model = %self.leader.model, version = %t.batch.next, %why, "the step failed{then}");
         let attempt = match t.attempt {
@@ -544,6 +554,7 @@ impl<'a> JobRun<'a> {
         if let Some(left_out) = metrics.left_out {
             tracing::warn!(model = %self.leader.model, %version, "{left_out}");
         }
+        metrics.engines = self.trainer.as_ref().map(|loaded| engines_of(&t.batch, loaded.trainer.name()));
         metrics.judges = judged_means(&t.batch, &self.spec.judging);
         metrics.collect_ms = t.collect_ms;
         metrics.train_ms = train_ms;
@@ -588,6 +599,7 @@ impl<'a> JobRun<'a> {
         let entry = |step| ControlEntry::StepCommitted(Box::new(step));
         self.propose_or(entry(step.clone()), || entry(step.for_older_voters())).await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
+        context.hosting.note_step(&self.leader.model);
         self.base_is_new = false;
         self.state_has_changed |= stepped.report.changed;
         if let Some(loaded) = &mut self.trainer {

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
-    Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+    Compute, ComputeError, Engine, SmallFiles, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
 };
 use starling_core::compute::{ModelSize, Saved};
 use starling_core::runtime::spawn;
@@ -78,7 +78,7 @@ pub(crate) struct FakeCompute(pub(crate) Arc<Control>);
 impl Compute for FakeCompute {
     fn start_engine(
         &self,
-        _: &[u8],
+        _: &SmallFiles,
         _: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
@@ -180,8 +180,8 @@ impl Engine for FakeEngine {
         self.version.store(version.0, Ordering::Relaxed);
         Ok(())
     }
-    fn has_failed(&self) -> bool {
-        self.failed.load(Ordering::Relaxed)
+    fn failure(&self) -> Option<String> {
+        self.failed.load(Ordering::Relaxed).then(|| "the device is gone".into())
     }
     fn queue(&self) -> usize {
         0

@@ -1,6 +1,7 @@
 //! Devices for tests of leaders.
 
 use super::*;
+use starling_core::compute::SmallFiles;
 use std::sync::atomic::AtomicUsize;
 
 /// A device whose engine serves nobody and whose steps take their time.
@@ -47,7 +48,12 @@ impl Engine for Mute {
 }
 
 impl Compute for TestCompute {
-    fn start_engine(&self, _: &[u8], _: &ModelWeights, _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
+    fn start_engine(
+        &self,
+        _: &SmallFiles,
+        _: &ModelWeights,
+        _: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
         Ok(Arc::new(Mute))
     }
     fn start_trainer(
@@ -171,7 +177,7 @@ pub(super) struct SlowToFree(pub(super) Arc<dyn Compute>);
 impl Compute for SlowToFree {
     fn start_engine(
         &self,
-        config: &[u8],
+        config: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
@@ -232,7 +238,12 @@ impl Engine for Bounded {
 }
 
 impl Compute for Bounded {
-    fn start_engine(&self, _: &[u8], _: &ModelWeights, _: PolicyVersion) -> Result<Arc<dyn Engine>, ComputeError> {
+    fn start_engine(
+        &self,
+        _: &SmallFiles,
+        _: &ModelWeights,
+        _: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
         self.load_one_more();
         Ok(Arc::new(self.clone()))
     }

@@ -2,6 +2,7 @@
 //! drains, better devices.
 
 mod devices;
+mod engines;
 mod weights;
 
 use crate::common::put_weights;

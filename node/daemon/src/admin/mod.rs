@@ -1,6 +1,7 @@
 //! The handlers of the control routes, behind the admin token. [`starling_api::routes`] declares the routes.
 
 mod agents;
+mod architecture;
 mod error;
 mod export;
 pub(crate) mod jobs;

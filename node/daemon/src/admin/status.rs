@@ -28,7 +28,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     let mut doing: Vec<String> =
         running.map(|agents| format!("agents run {}", count(agents.running, "episode"))).collect();
     doing.extend(loading.iter().map(|loading| loading.text.clone()));
-    doing.extend(model_loading::obstacles(core));
+    doing.extend(model_loading::obstacles(core, quotes));
     for view in &models {
         doing.extend(
             view.replica.iter().map(|replica| waits::of_model(models.len(), &view.model, &replica.activity.doing)),

@@ -1,6 +1,7 @@
 //! Submission of jobs: the node finds or creates the job's model, fills in the settings that the file left to it, and
 //! puts the job into the model's log. It also stops jobs.
 
+use super::architecture::Architecture;
 use super::{AdminError, task_sets};
 use crate::admin::nearest::nearest;
 use crate::node::Node;
@@ -9,9 +10,9 @@ use crate::serving::model_import::{ImportError, NewModel};
 use starling_api::EMBEDDED_MODEL;
 use starling_api::types::jobs::{JobStopped, ModelOrigin, Submission, SubmitReport};
 use starling_core::NodeCore;
-use starling_engine::LlamaConfig;
 use starling_job::job_file::learning_rate;
 use starling_protocol::control::{ControlEntry, JobEnd};
+use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
 use starling_protocol::roster::Strangers;
 use starling_protocol::{JobId, ModelName};
@@ -53,12 +54,21 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         core.place_on_second(&model, first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
     }
     let config = || model_files::fetch_one(core, &model, "config.json");
-    if s.chooses_learning_rate {
-        let parameters = parameters(&model, &with_leader(config).await?)?;
-        s.spec.trainer.learning_rate = learning_rate(parameters, s.spec.trainer.lora.is_some());
-    } else if let Ok(Ok(config)) = tokio::time::timeout(CONFIG_WITHIN, config()).await {
-        parameters(&model, &config)?;
+    let is_all_linear = s.spec.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
+    let config = match s.chooses_learning_rate || is_all_linear {
+        true => Some(with_leader(config).await?),
+        false => tokio::time::timeout(CONFIG_WITHIN, config()).await.ok().and_then(Result::ok),
+    };
+    let architecture = config.map(|config| Architecture::of(&model, &config)).transpose()?;
+    if let Some(architecture) = architecture.as_ref().filter(|_| s.chooses_learning_rate) {
+        s.spec.trainer.learning_rate = learning_rate(architecture.parameters(), s.spec.trainer.lora.is_some());
     }
+    // Former releases know these layers by their names only.
+    if let (Some(lora), true, Some(Architecture::Builtin(_))) = (&mut s.spec.trainer.lora, is_all_linear, &architecture)
+    {
+        lora.targets = LoraTarget::ALL.to_vec();
+    }
+    let warnings = architecture.iter().flat_map(|architecture| architecture.warnings(core, &s.spec)).collect();
     // Replicas of former releases would not know the field.
     s.spec.optimizer_state_paced &= with_leader(|| layout(core, &model)).await? == Layout::Files;
     let chosen = s.chooses_learning_rate.then_some(s.spec.trainer.learning_rate);
@@ -67,7 +77,7 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
     let entry = ControlEntry::JobSubmitted { job, spec: Box::new(s.spec), at };
     let accepted = with_leader(|| propose(core, &model, &entry)).await;
     accepted.map_err(|e| AdminError::failed(format!("the job was not accepted: {e}")))?;
-    Ok(SubmitReport { job, model, created: !is_there, learning_rate: chosen })
+    Ok(SubmitReport { job, model, created: !is_there, learning_rate: chosen, warnings })
 }
 
 /// Repeats `work`, which fails until the model has a leader.
@@ -171,12 +181,6 @@ fn missing(model: &ModelName, known: &[ModelName]) -> String {
     )
 }
 
-/// Number of parameters of a model; an error for one that the built-in engine cannot train.
-fn parameters(model: &ModelName, config: &[u8]) -> Result<u64, AdminError> {
-    let refused = |e| AdminError::bad(format!("model.name: {model} can be neither served nor trained: {e}"));
-    LlamaConfig::from_json(config).map(|config| config.parameter_count()).map_err(refused)
-}
-
 /// `POST /jobs/{job}/stop`.
 pub(crate) async fn stop(node: Node, job: JobId) -> Result<JobStopped, AdminError> {
     for a in node.core.models().list() {
@@ -226,8 +230,13 @@ mod tests {
         let submitted = JobFile::parse(text).unwrap().into_submission(std::path::Path::new("."));
         let mut submitted = futures::executor::block_on(submitted).unwrap();
         assert!(submitted.chooses_learning_rate && !submitted.only_existing);
-        let report =
-            |created, learning_rate| SubmitReport { job: JobId([7; 16]), model: name("toy"), created, learning_rate };
+        let report = |created, learning_rate| SubmitReport {
+            job: JobId([7; 16]),
+            model: name("toy"),
+            created,
+            learning_rate,
+            warnings: Vec::new(),
+        };
         let there = report(false, None).text(&submitted);
         assert!(there.ends_with("trains toy (already on the mesh)"), "{there}");
         let made = report(true, Some(2e-4)).text(&submitted);

@@ -1,15 +1,18 @@
 //! The device of a node, for its record and for the engine.
 
 use crate::config::settings::RunSettings;
+use crate::external::ExternalCompute;
 use crate::lifecycle::run::COMPUTE_NICE;
 use anyhow::{Context, anyhow};
 use starling_api::BadInput;
 use starling_api::types::nodes::describe_device;
-use starling_core::compute::{LocalCompute, TrainerOptions};
+use starling_core::compute::{Compute, LocalCompute, TrainerOptions};
 use starling_engine::device::{self, Probe};
 use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, WeightFormat};
+use starling_external::EngineChoice;
 use starling_protocol::record::Role;
 use std::path::Path;
+use std::sync::Arc;
 
 /// File in which NVIDIA's driver describes itself on Linux.
 pub const NVIDIA_DRIVER: &str = "/proc/driver/nvidia/version";
@@ -21,6 +24,23 @@ pub struct Opened {
     pub probe: Probe,
     /// Bytes that were free where trainers run: in main memory, unless candle has a GPU.
     pub trainer_free_bytes: u64,
+}
+
+/// Chooses the engine, and opens its device. `directory` is that of the external engines.
+pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<(Opened, Arc<dyn Compute>)> {
+    let choice = if settings.roles.contains(&Role::Server) { settings.engine_choice() } else { EngineChoice::Builtin };
+    let selected = starling_external::select(choice, settings.engine_python.as_deref(), directory);
+    let Some(installation) = selected.context("--engine").map_err(BadInput::wrap)? else {
+        let opened = open(settings)?;
+        let compute = Arc::new(compute(settings, &opened));
+        return Ok((opened, compute));
+    };
+    installation.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    let (device, probe) = measured(Device::Cpu.into(), settings.threads)?;
+    let mut opened = Opened { device, trainer_free_bytes: probe.memory_free_bytes, probe };
+    let (trainer, free_bytes) = (compute(settings, &opened).trainer, opened.trainer_free_bytes);
+    let compute = ExternalCompute::new(settings, installation, trainer, free_bytes, &mut opened.probe.record);
+    Ok((opened, Arc::new(compute)))
 }
 
 /// Opens the device that `--device` names and measures it. A node that hosts no models computes nothing: it only names

@@ -38,6 +38,7 @@ use starling_bootstrap::identity::{Ed25519Verifier, Identity};
 use starling_bootstrap::ticket::{Ticket, parse_address};
 use starling_core::authorization::Invitation;
 use starling_core::client::{Client, ClientConfig};
+use starling_core::compute::Compute;
 use starling_core::consensus::{GroupConfig, UPGRADE_ROWS, upgrade};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
@@ -129,8 +130,8 @@ async fn start(
     }
     // Only this process has the store open, so no running agent uses this folder.
     starling_agents::remove_leftovers(&data.path().join("scratch"));
-    let wanted = settings.clone();
-    let device = tokio::task::spawn_blocking(move || device::open(&wanted)).await??;
+    let (wanted, engine_directory) = (settings.clone(), data.path().join("engine"));
+    let (device, compute) = tokio::task::spawn_blocking(move || device::start(&wanted, &engine_directory)).await??;
     tracing::info!("computes on {}", describe_device(&device.probe.record));
     let token = data.admin_token()?;
 
@@ -149,7 +150,7 @@ async fn start(
     let signer: Arc<Identity> = Arc::new(identity);
     let verifier = Arc::new(Ed25519Verifier);
     let gpu = GpuMemory::new(device.device.clone());
-    let config = core_config(&settings, &mesh, Invitation::from(&mesh_file), device);
+    let config = core_config(&settings, &mesh, Invitation::from(&mesh_file), (device, compute));
     let transport = Arc::new(CountedTransport::new(mesh.clone(), metrics.traffic.clone()));
     let core = NodeCore::start(config, transport, store, signer, verifier, shutdown.clone())
         .await
@@ -333,9 +334,13 @@ fn bootstrap_list(nodes: &[(NodeId, Vec<String>)]) -> anyhow::Result<Vec<(NodeId
     nodes.iter().map(parse).collect()
 }
 
-fn core_config(settings: &RunSettings, mesh: &Mesh, invitation: Invitation, opened: Opened) -> CoreConfig {
+fn core_config(
+    settings: &RunSettings,
+    mesh: &Mesh,
+    invitation: Invitation,
+    (opened, compute): (Opened, Arc<dyn Compute>),
+) -> CoreConfig {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let compute = Arc::new(device::compute(settings, &opened));
     CoreConfig {
         roles: settings.roles.clone(),
         record: NodeRecord {

@@ -56,8 +56,8 @@ impl NewModel {
         model: &ModelName,
         path: &Path,
     ) -> Result<Self, ImportError> {
-        let from = path.to_owned();
-        let import = blocking(move || inspect(&from)).await.map_err(ImportError::failed)?;
+        let (from, is_external) = (path.to_owned(), core.hosting().is_external());
+        let import = blocking(move || inspect(&from, is_external)).await.map_err(ImportError::failed)?;
         let import = Arc::new(import.map_err(|e| ImportError::refused(path, e))?);
         if !core.has(Role::Server) {
             return Err(ImportError::failed(CreateModelError::NotAServer));
@@ -85,7 +85,8 @@ impl NewModel {
         let form = if layout == Layout::Files { ImportLayout::Original } else { ImportLayout::SingleF32 };
         let len_bytes = import.len_bytes(form).map_err(|e| ImportError::refused(path, e))?;
         let small_files = import.small_files(form);
-        if let Some(config) = small_files.get("config.json").filter(|_| import.config().is_ok()) {
+        let is_served = import.config().is_ok() || core.hosting().is_external();
+        if let Some(config) = small_files.get("config.json").filter(|_| is_served) {
             let fits = core.hosting().check_fit(model, config, len_bytes).context("this server cannot serve the model");
             fits.map_err(|e| ImportError::refused(path, e))?;
         }
@@ -116,14 +117,15 @@ impl NewModel {
 }
 
 /// Reads all but the weights. A model without a working chat format is refused now, not at its first request.
-fn inspect(path: &Path) -> anyhow::Result<Import> {
-    let import = Import::inspect(path)?;
+fn inspect(path: &Path, is_external: bool) -> anyhow::Result<Import> {
+    let import = Import::inspect_for(path, is_external)?;
     let checked = check_chat_format(path, &import.small_files(ImportLayout::Original));
     match import.config() {
         Ok(_) => checked?,
+        Err(_) if is_external => checked?,
         Err(unknown) => {
             checked.with_context(|| format!("model_type {:?}", unknown.model_type))?;
-            tracing::warn!(path = %path.display(), "the model is stored, and neither served nor trained: {unknown}");
+            tracing::warn!(path = %path.display(), "the model is stored, and only servers with --engine vllm serve and train it: {unknown}");
         }
     }
     Ok(import)

@@ -7,6 +7,7 @@ use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
+use starling_protocol::words::Quotes;
 use starling_protocol::words::{and_time_left, time_left};
 use starling_protocol::{Hash, ModelName};
 use std::collections::BTreeMap;
@@ -218,11 +219,14 @@ pub(crate) fn loading(core: &NodeCore) -> Vec<Loading> {
 }
 
 /// The reasons why this node does not serve models that it is to serve, and why other nodes are left out of them.
-pub(crate) fn obstacles(core: &NodeCore) -> Vec<String> {
+pub(crate) fn obstacles(core: &NodeCore, quotes: Quotes) -> Vec<String> {
     let outdated: Vec<_> = core.outdated_holders().iter().map(|node| node.short()).collect();
-    let mut found = Vec::new();
+    let unserved = core.hosting().unserved().into_iter().map(|it| (it.model, it.reason));
+    // The last lines of an engine or a trainer may quote an agent.
+    let shown =
+        |why: &str| if quotes == Quotes::Shown { why } else { why.lines().next().unwrap_or_default() }.to_owned();
+    let mut found: Vec<_> = unserved.map(|(model, why)| format!("{model}: {}", shown(&why))).collect();
     for model in core.models().list().into_iter().map(|known| known.model) {
-        found.extend(core.hosting().why_unfit(&model).map(|why| format!("{model}: {why}")));
         let has_files = core.groups().state(&model).is_some_and(|state| state.get().layout == Layout::Files);
         if has_files && !outdated.is_empty() {
             let nodes = outdated.join(", ");

@@ -14,6 +14,7 @@ use starling_protocol::files::FileSink;
 use crate::config::{LlamaConfig, UnknownArchitecture};
 use crate::convert::{main_dtype, with_dtype};
 use crate::error::CheckpointError;
+use crate::shape::ModelShape;
 use crate::tensor_files::{
     Dtype, EMBEDDINGS, OUTPUT, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec, fit,
 };
@@ -59,6 +60,15 @@ impl Import {
     /// `GgufFormat`; `Field` or `Metadata` naming a key, and `MissingTensor`, `UnexpectedTensor`, `Shape`, `Dtype` or
     /// `Quantization` naming a tensor, that is wrong.
     pub fn inspect(path: &Path) -> Result<Self, CheckpointError> {
+        Self::inspect_for(path, false)
+    }
+
+    /// [`Import::inspect`]. With `has_other_engine`, a configuration that asks for a feature which the built-in engine
+    /// lacks, such as sliding windows, counts as an unknown architecture.
+    ///
+    /// # Errors
+    /// As [`Import::inspect`].
+    pub fn inspect_for(path: &Path, has_other_engine: bool) -> Result<Self, CheckpointError> {
         if path.is_file() {
             let (model, companions) = gguf::inspect(path)?;
             let dtype = main_dtype(model.tensors.iter().map(|tensor| &tensor.spec));
@@ -71,6 +81,9 @@ impl Import {
         let config_json = folder::read_json(&path.join("config.json"))?;
         let config = match LlamaConfig::from_json(&config_json) {
             Err(CheckpointError::Architecture(unknown)) => Err(unknown),
+            Err(CheckpointError::Field { .. }) if has_other_engine => {
+                Err(UnknownArchitecture { model_type: ModelShape::from_json(&config_json)?.model_type })
+            }
             other => Ok(other?),
         };
         let shards = Shards::open(path)?;

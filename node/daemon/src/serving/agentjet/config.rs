@@ -299,7 +299,7 @@ fn trainer(keys: &mut Keys, steps: u64, max_tokens: u32) -> Result<TrainerSpec, 
     let rank = keys.count("ajet.lora.lora_rank")?.unwrap_or(0);
     let alpha = keys.number("ajet.lora.lora_alpha")?;
     let targets = keys.read("ajet.lora.target_modules", "all-linear, or a list of q_proj, k_proj, …", |v| match v {
-        Value::String(all) if all == "all-linear" => Some(LoraTarget::ALL.to_vec()),
+        Value::String(all) if all == "all-linear" => Some(vec![LoraTarget::AllLinear]),
         list => serde_json::from_value(list.clone()).ok(),
     })?;
     let lora =

@@ -1,0 +1,175 @@
+//! The node's computation on external engines: vLLM samples and PyTorch trains.
+
+mod sampler;
+mod trainer;
+mod turns;
+
+use crate::config::settings::RunSettings;
+use sampler::Sampler;
+use starling_core::blobs::ModelWeights;
+use starling_core::compute::{
+    Compute, ComputeError, Engine, ModelSize, SmallFiles, StepTrainer, TrainerOptions, TrainerStart, TrainerThread,
+    TrainingMemory,
+};
+use starling_engine::{ModelShape, TrainerConfig, declared_dtype};
+use starling_external::{
+    Installation, Placement, Plan, PlanInput, PlanShortage, SamplerOptions, Sharing, check_config,
+};
+use starling_protocol::PolicyVersion;
+use starling_protocol::job::{TrainerSpec, WeightDtype};
+use starling_protocol::record::DeviceRecord;
+use std::sync::Arc;
+use turns::Samplers;
+
+/// The rank up to which vLLM takes adapters without a restart.
+const LORA_RANK: u32 = 64;
+/// Sequences that vLLM computes together.
+const SEQUENCES: usize = 256;
+/// Operations a second that a GPU reaches in training for each byte of its memory: 50 TFLOP/s with 24 GiB. It only has
+/// to rank servers.
+const FLOPS_PER_GPU_BYTE: u64 = 2000;
+
+#[derive(Debug)]
+pub(crate) struct ExternalCompute {
+    installation: Installation,
+    dtype: WeightDtype,
+    cache_bytes: Option<u64>,
+    trainer: TrainerOptions,
+    /// Main memory that was free when the node started.
+    host_free_bytes: u64,
+    cpu_flops_per_s: u64,
+    samplers: Arc<Samplers<Sampler>>,
+}
+
+fn external(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
+    ComputeError::External(Box::new(cause))
+}
+
+impl ExternalCompute {
+    /// `device` describes the CPU, and gets the description of what the engines compute on.
+    pub(crate) fn new(
+        settings: &RunSettings,
+        installation: Installation,
+        trainer: TrainerOptions,
+        host_free_bytes: u64,
+        device: &mut DeviceRecord,
+    ) -> Self {
+        let cpu_flops_per_s = device.flops_per_s.unwrap_or_default();
+        // Each model's engine has a class of its own.
+        device.numeric_class.clear();
+        if let Some(gpu) = installation.gpus.first() {
+            *device = DeviceRecord {
+                name: format!("cuda:{} {}", gpu.index, gpu.name),
+                memory_bytes: gpu.total_bytes,
+                compute_capability: Some(gpu.compute_capability),
+                ..DeviceRecord::default()
+            };
+        }
+        let (dtype, cache_bytes) = (settings.engine_dtype, settings.cache_bytes);
+        Self { installation, dtype, cache_bytes, trainer, host_free_bytes, cpu_flops_per_s, samplers: Arc::default() }
+    }
+
+    /// The outer error is the model's, the inner one this machine's.
+    fn plan(
+        &self,
+        size: ModelSize<'_>,
+        trainer: Option<&TrainerSpec>,
+    ) -> Result<Result<Plan, PlanShortage>, ComputeError> {
+        Ok(Plan::new(PlanInput {
+            shape: &check_config(size.config).map_err(external)?,
+            weights_len_bytes: size.weights_len_bytes,
+            stored_dtype: declared_dtype(size.config),
+            dtype: self.dtype,
+            trainer,
+            gpus: &self.installation.gpus,
+            host_free_bytes: self.host_free_bytes,
+            others_bytes: size.others_bytes,
+            cache_bytes: self.cache_bytes,
+        }))
+    }
+
+    /// A plan that serves the model, and trains it if there is a `trainer`.
+    fn fitting_plan(&self, size: ModelSize<'_>, trainer: Option<&TrainerSpec>) -> Result<Plan, ComputeError> {
+        let mut plan = self.plan(size, trainer)?.map_err(external)?;
+        plan.cannot_train.take_if(|_| trainer.is_some()).map_or(Ok(plan), |shortage| Err(external(shortage)))
+    }
+
+    fn placement(&self, gpu: Option<u32>) -> Placement {
+        Placement { gpu, dtype: self.dtype, threads: self.trainer.threads }
+    }
+}
+
+impl Compute for ExternalCompute {
+    fn start_engine(
+        &self,
+        files: &SmallFiles,
+        weights: &ModelWeights,
+        version: PolicyVersion,
+    ) -> Result<Arc<dyn Engine>, ComputeError> {
+        let size = ModelSize {
+            config: files.get("config.json").map_or(&[], Vec::as_slice),
+            weights_len_bytes: weights.base.manifest.len_bytes,
+            others_bytes: self.samplers.all().iter().map(|sampler| sampler.weights_bytes()).sum(),
+        };
+        let plan = self.fitting_plan(size, None)?;
+        tracing::info!("starting vLLM: {plan}");
+        let options = SamplerOptions {
+            python: self.installation.python.clone(),
+            placement: self.placement(plan.sampler_gpu),
+            kv_cache_bytes: plan.kv_cache_bytes,
+            context_len: plan.context_len,
+            max_batch: SEQUENCES,
+            max_lora_rank: LORA_RANK,
+            sleeps: plan.sampler_gpu.is_some(),
+        };
+        let memory_bytes = plan.weights_bytes + plan.kv_cache_bytes;
+        Ok(self.samplers.start(|| Sampler::start(options, files, weights, version, memory_bytes))?)
+    }
+
+    fn start_trainer(
+        &self,
+        config: &[u8],
+        mut start: TrainerStart,
+        spec: &TrainerSpec,
+    ) -> Result<Box<dyn StepTrainer>, ComputeError> {
+        let weights_len_bytes = start.weights.base.manifest.len_bytes;
+        let plan =
+            self.fitting_plan(ModelSize { config, weights_len_bytes, others_bytes: start.others_bytes }, Some(spec))?;
+        tracing::info!("starting PyTorch: {plan}");
+        let setup = trainer::Setup {
+            python: self.installation.python.clone(),
+            placement: self.placement(plan.trainer_gpu),
+            config: TrainerConfig {
+                seed: start.seed,
+                activation_bytes: Some(plan.activation_bytes),
+                ..self.trainer.with(spec)
+            },
+            files: SmallFiles::from([("config.json".to_owned(), config.to_vec())]),
+            turns: matches!(plan.sharing, Sharing::InTurns).then(|| self.samplers.clone()),
+        };
+        Ok(Box::new(TrainerThread::spawn(start.place.take(), move |stop| setup.start(&start, stop))?))
+    }
+
+    fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
+        Ok(match self.plan(model, Some(spec))?.map_or_else(Some, |plan| plan.cannot_train) {
+            Some(short) => TrainingMemory { needed_bytes: short.needed_bytes, free_bytes: Some(short.free_bytes) },
+            None => TrainingMemory { needed_bytes: 0, free_bytes: None },
+        })
+    }
+
+    fn check_fit(&self, model: ModelSize<'_>, trainer: Option<&TrainerSpec>) -> Result<(), ComputeError> {
+        self.fitting_plan(model, trainer).map(drop)
+    }
+
+    fn is_external(&self) -> bool {
+        true
+    }
+
+    fn rating(&self, model: ModelSize<'_>) -> Option<u32> {
+        let of_gpus = self.installation.gpus.iter().map(|gpu| gpu.total_bytes * FLOPS_PER_GPU_BYTE).max();
+        let parameters = ModelShape::from_json(model.config).map_or(1, |shape| shape.parameter_estimate());
+        // A token takes six operations for each parameter, and a CPU reaches half of its peak.
+        let tokens_per_s = of_gpus.unwrap_or(self.cpu_flops_per_s / 2) / 6 / parameters;
+        Some(u32::try_from(tokens_per_s).unwrap_or(u32::MAX).max(1))
+    }
+}

@@ -1,0 +1,101 @@
+//! PyTorch as the trainer of a job.
+
+use super::external;
+use super::sampler::Sampler;
+use super::turns::Samplers;
+use starling_core::blobs::WeightFiles;
+use starling_core::compute::{BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, Stepped, TrainerStart};
+use starling_engine::{StepReport, TrainError, TrainerConfig};
+use starling_external::{ModelDir, Placement, Python, TorchStart, TorchTrainer};
+use starling_protocol::files::FileSink;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// What a trainer needs besides its weights.
+pub(super) struct Setup {
+    pub(super) python: Python,
+    pub(super) placement: Placement,
+    pub(super) config: TrainerConfig,
+    pub(super) files: SmallFiles,
+    /// The samplers that it takes turns with, if the GPU does not hold both.
+    pub(super) turns: Option<Arc<Samplers<Sampler>>>,
+}
+
+pub(super) struct Trainer {
+    /// `None` once it is lost.
+    torch: Option<TorchTrainer>,
+    name: String,
+    turns: Option<Arc<Samplers<Sampler>>>,
+}
+
+fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
+    ComputeError::TrainerLost(Box::new(cause))
+}
+
+impl Setup {
+    /// Whatever keeps a trainer from starting is no fault of a batch.
+    pub(super) fn start(self, start: &TrainerStart, stop: Arc<AtomicBool>) -> Result<Trainer, ComputeError> {
+        let Self { python, placement, config, files, turns } = self;
+        let directory = |weights: &WeightFiles| ModelDir::create(&python, &files, &weights.files).map_err(lost);
+        let base = directory(&start.weights.base)?;
+        let is_base = |weights: &WeightFiles| weights.manifest == start.weights.base.manifest;
+        let reference = start.reference.as_deref().map(|it| if is_base(it) { Ok(base.clone()) } else { directory(it) });
+        let reference = reference.transpose()?;
+        let optimizer_state = start.optimizer_state.as_ref().and_then(|state| state.files.values().next().cloned());
+        let adapters = start.weights.adapters.clone();
+        let start = TorchStart { python, placement, config, base, adapters, optimizer_state, reference, stop };
+        let torch = match &turns {
+            Some(turns) => turns.asleep(|| TorchTrainer::start(start).and_then(|mut it| it.offload().map(|()| it))),
+            None => TorchTrainer::start(start),
+        };
+        let torch = torch.map_err(lost)?;
+        Ok(Trainer { name: torch.numeric_class().to_owned(), torch: Some(torch), turns })
+    }
+}
+
+impl Trainer {
+    /// Calls `work`, in a turn of its own if `computes` and the GPU is used in turns.
+    fn run<T>(
+        &mut self,
+        computes: bool,
+        work: impl FnOnce(&mut TorchTrainer) -> Result<T, TrainError>,
+    ) -> Result<T, ComputeError> {
+        let turns = self.turns.as_ref().filter(|_| computes);
+        let mut run = || {
+            let torch = self.torch.as_mut().ok_or_else(|| lost(ComputeError::TrainerEnded))?;
+            let done = match work(torch) {
+                Err(cause @ TrainError::Lost { .. }) => Err(lost(cause)),
+                done => turns.map_or(Ok(()), |_| torch.offload()).map_err(lost).and(done.map_err(external)),
+            };
+            // Its process must have left the GPU before the samplers wake.
+            self.torch.take_if(|_| matches!(done, Err(ComputeError::TrainerLost(_))));
+            done
+        };
+        match turns {
+            Some(turns) => turns.asleep(run),
+            None => run(),
+        }
+    }
+}
+
+impl BlockingTrainer for Trainer {
+    fn step(&mut self, input: &StepInput) -> Result<Stepped, ComputeError> {
+        self.run(true, |torch| {
+            torch.set_learning_rate(input.learning_rate);
+            // A batch whose groups all have equal rewards has no gradient.
+            let report = if input.samples.is_empty() { StepReport::default() } else { torch.step(&input.samples)? };
+            Ok(Stepped { adapters: torch.published_adapters()?, report })
+        })
+    }
+
+    fn save(&mut self, part: Saved, sink: &mut dyn FileSink) -> Result<(), ComputeError> {
+        match part {
+            Saved::Weights => self.run(true, |torch| torch.write_weights(sink)),
+            Saved::OptimizerState => self.run(false, |torch| torch.write_optimizer_state(sink)),
+        }
+    }
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+}
