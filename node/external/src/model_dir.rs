@@ -1,13 +1,27 @@
 //! A model as a directory that an engine loads. Its files come from peers, so only data may get in.
 
+mod keys;
+
 use crate::Python;
-use serde_json::Value;
+use safetensors::SafeTensors;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use starling_engine::tensor_files::{INDEX_FILE, SINGLE_FILE};
 use starling_engine::{CheckpointError, ModelShape};
 use starling_protocol::files::NamedFiles;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+
+const CONFIG: &str = "config.json";
+const GENERATION_CONFIG: &str = "generation_config.json";
+const TOKENIZER: &str = "tokenizer.json";
+const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
+/// The kinds of small files that a model may have, whether or not an engine gets them.
+const DATA_ENDINGS: [&str; 5] = [".json", ".jinja", ".txt", ".model", ".md"];
+const NAME_LEN_BYTES_MAX: usize = 128;
+const CONVERT: &str = "save the weights as safetensors with `save_pretrained`";
 
 /// The small files of a model by name, such as `config.json` and `tokenizer.json`.
 pub type ModelFiles = BTreeMap<String, Vec<u8>>;
@@ -32,34 +46,41 @@ pub struct ModelDir {
     weights: NamedFiles,
 }
 
-/// Refuses a `config.json` that selects code.
+/// Refuses a `config.json` that selects code, files or repositories of a hub. It needs no weights.
 ///
 /// # Errors
-/// With the key.
+/// `Refused` with the key; `Checkpoint` if the file does not describe a language model.
 pub fn check_config(json: &[u8]) -> Result<ModelShape, ModelDirError> {
-    let config: Value = serde_json::from_slice(json).unwrap_or_default();
-    if config.get("auto_map").is_some() {
-        let (expected, got) = ("no key that selects code".into(), "auto_map".into());
-        return Err(ModelDirError::Refused { file: "config.json".into(), expected, got });
-    }
+    keys::checked(CONFIG, json)?;
     Ok(ModelShape::from_json(json)?)
 }
 
 impl ModelDir {
-    /// Checks the files, and puts them into a new directory. Weights are linked where they lie on the same disk.
+    /// Checks the files, and puts into a new directory what an engine needs of them: the weights, `config.json` and the
+    /// tokenizer, without its chat template. Weights are linked where they lie on the same disk.
     ///
     /// # Errors
     /// [`ModelDirError`].
     pub fn create(python: &Python, files: &ModelFiles, weights: &NamedFiles) -> Result<Arc<Self>, ModelDirError> {
-        let shape = check_config(files.get("config.json").map_or(&[], Vec::as_slice))?;
+        files.keys().try_for_each(|name| check_name(name, &DATA_ENDINGS))?;
+        let config = files.get(CONFIG).ok_or_else(|| refused(CONFIG, "the model's configuration", "no such file"))?;
+        let (config, shape) = (keys::checked(CONFIG, config)?, ModelShape::from_json(config)?);
+        let about = files.get(TOKENIZER_CONFIG).map(|json| keys::checked(TOKENIZER_CONFIG, json)).transpose()?;
+        check_weights(weights)?;
+
         let directory = tempfile::Builder::new().prefix("model-").tempdir_in(python.scratch())?;
-        for name in ["config.json", "tokenizer.json", "tokenizer_config.json"] {
-            files.get(name).map_or(Ok(()), |content| std::fs::write(directory.path().join(name), content))?;
+        let place = |name: &str| directory.path().join(name);
+        std::fs::write(place(CONFIG), config.to_string())?;
+        if let Some(tokenizer) = files.get(TOKENIZER) {
+            let generation = files.get(GENERATION_CONFIG).and_then(|json| serde_json::from_slice(json).ok());
+            let configs = [&generation.unwrap_or_default(), &config, &config["text_config"]];
+            let about = tokenizer_config(tokenizer, &about.unwrap_or_default(), configs)?;
+            std::fs::write(place(TOKENIZER), tokenizer)?;
+            std::fs::write(place(TOKENIZER_CONFIG), about.to_string())?;
         }
         for (name, file) in weights {
-            let place = directory.path().join(name);
-            if file.path().is_none_or(|path| std::fs::hard_link(path, &place).is_err()) {
-                std::fs::write(place, file.bytes())?;
+            if file.path().is_none_or(|path| std::fs::hard_link(path, place(name)).is_err()) {
+                std::fs::write(place(name), file.bytes())?;
             }
             file.check()?;
         }
@@ -81,4 +102,100 @@ impl ModelDir {
     pub fn weights(&self) -> &NamedFiles {
         &self.weights
     }
+}
+
+/// A peer's text is quoted only in part, as it may be of any length.
+fn quoted(text: &str) -> String {
+    let end = text.floor_char_boundary(NAME_LEN_BYTES_MAX);
+    let printable = text[..end].replace(char::is_control, "\u{fffd}");
+    if end < text.len() { printable + "…" } else { printable }
+}
+
+fn refused(file: &str, expected: impl Into<String>, got: impl Into<String>) -> ModelDirError {
+    ModelDirError::Refused { file: quoted(file), expected: expected.into(), got: got.into() }
+}
+
+/// Whether `name` can be neither a path, a pattern, an option nor a repository of a hub.
+fn is_plain(name: &str) -> bool {
+    name.len() <= NAME_LEN_BYTES_MAX
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+fn check_name(name: &str, endings: &[&str]) -> Result<(), ModelDirError> {
+    if !is_plain(name) {
+        let expected =
+            format!("a name of at most {NAME_LEN_BYTES_MAX} letters, digits, `.`, `_` and `-` without a directory");
+        return Err(refused(name, expected, "another name; rename the file"));
+    }
+    if endings.iter().any(|ending| name.ends_with(ending)) {
+        return Ok(());
+    }
+    let got = match name.rsplit('.').next() {
+        Some("bin" | "pt" | "pth" | "pkl" | "pickle" | "ckpt") => format!("a pickle, which can run code; {CONVERT}"),
+        Some("py" | "pyc") => "Python code, which engines never run; remove the file".into(),
+        _ => "another kind of file; remove it".into(),
+    };
+    Err(refused(name, format!("a name that ends in {}", endings.join(" or ")), got))
+}
+
+fn check_weights(weights: &NamedFiles) -> Result<(), ModelDirError> {
+    let is_shard = |name: &str| name != INDEX_FILE && weights.contains_key(name);
+    for (name, file) in weights.iter().filter(|(name, _)| is_shard(name)) {
+        check_name(name, &[".safetensors"])?;
+        let header = SafeTensors::read_metadata(file.bytes());
+        // A file that changed while it was read is no fault of the model.
+        file.check()?;
+        header.map_err(|error| {
+            let got = format!("a file in another format or a damaged one ({}); {CONVERT}", quoted(&error.to_string()));
+            refused(name, "safetensors", got)
+        })?;
+    }
+    if !weights.keys().any(|name| is_shard(name)) {
+        return Err(refused(SINGLE_FILE, "weights in safetensors", format!("no such file; {CONVERT}")));
+    }
+    let Some(file) = weights.get(INDEX_FILE) else { return Ok(()) };
+    let index = serde_json::from_slice::<Index>(file.bytes());
+    file.check()?;
+    let expected = "a `weight_map` from tensors to the names of the model's safetensors files";
+    let wrong = |got: &str| refused(INDEX_FILE, expected, format!("{}; save the model again", quoted(got)));
+    let places = index.map_err(|error| wrong(&error.to_string()))?.weight_map;
+    let stray = places.iter().find(|(_, place)| !is_shard(place));
+    stray.map_or(Ok(()), |(tensor, place)| Err(wrong(&format!("{place:?} for `{tensor}`"))))
+}
+
+#[derive(Deserialize)]
+struct Index {
+    weight_map: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct Tokenizer {
+    #[serde(default)]
+    added_tokens: Vec<AddedToken>,
+}
+
+#[derive(Deserialize)]
+struct AddedToken {
+    id: u64,
+    content: String,
+}
+
+/// A `tokenizer_config.json` with a fixed class and only the special tokens of `about`. vLLM needs a tokenizer for
+/// grammars alone, and ends them with its `eos_token`: if `about` names none, the first of `configs` with an id does.
+fn tokenizer_config(tokenizer: &[u8], about: &Value, configs: [&Value; 3]) -> Result<Value, ModelDirError> {
+    let Tokenizer { added_tokens } = serde_json::from_slice(tokenizer)
+        .map_err(|error| refused(TOKENIZER, "a tokenizer of the `tokenizers` library", quoted(&error.to_string())))?;
+    let eos = configs.into_iter().map(|config| &config["eos_token_id"]).find(|ids| !ids.is_null());
+    let eos = eos.and_then(|ids| ids.get(0).unwrap_or(ids).as_u64());
+    let mut config = json!({ "tokenizer_class": "PreTrainedTokenizerFast" });
+    for key in ["bos_token", "eos_token", "pad_token", "unk_token"] {
+        // transformers would give a token that the tokenizer lacks an id that the model lacks.
+        let text = about[key].get("content").unwrap_or(&about[key]);
+        let named = added_tokens.iter().find(|token| *text == token.content);
+        if let Some(token) = named.or_else(|| added_tokens.iter().find(|t| key == "eos_token" && Some(t.id) == eos)) {
+            config[key] = token.content.as_str().into();
+        }
+    }
+    Ok(config)
 }
