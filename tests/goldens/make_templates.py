@@ -21,8 +21,8 @@ from transformers import PreTrainedTokenizerFast
 Json = dict[str, Any]
 
 TOKENIZER = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.BPE()), bos_token="<s>", eos_token="</s>")
-SPECIAL = re.compile(r"<\|\w+\|>|<｜[^｜]+｜>|<\w+_of_turn>|\[/?[A-Z_]{4,}\]|</?s>")
-EMPTY_REASONING = re.compile(r"<think>\s*</think>\s*$")
+SPECIAL = re.compile(r"<\|\w+\|>|<｜[^｜]+｜>|<\w+_of_turn>|\[/?[A-Z_]{4,}\]|</?s>|<\|\w+>|<\w+\|>|<\|\"\|>")
+EMPTY_REASONING = re.compile(r"(<think>\s*</think>\s*|<\|channel>thought\n<channel\|>)$")
 TYPES = {"city": "string", "zip": "string", "days": "integer", "hourly": "boolean", "units": "array", "area": "object"}
 PROPERTIES = {name: {"type": kind, "description": name.title()} for name, kind in TYPES.items()}
 FUNCTION = {"name": "forecast", "description": "Weather & more", "parameters": {"type": "object", "properties": PROPERTIES}}
@@ -131,10 +131,16 @@ class Template:
         """A completion with a call as the template renders it, and the prompts before and after it."""
         before, frame = self.render([QUESTION, say("assistant", MARK)], True, thinking, False).split(MARK)
         end = SPECIAL.findall(frame)[0]
-        call = self.render([QUESTION, CALL], True, thinking, False).removeprefix(before).split(end)[0].lstrip()
+        called = self.render([QUESTION, CALL], True, thinking, False).removeprefix(before)
+        # Gemma 4 stays in its turn, and stops where the results begin.
+        end = "<|tool_response>" if called.endswith("<|tool_response>") else end
+        call = called.split(end)[0].lstrip()
         first = self.render([QUESTION], True, thinking)
         thinks = "<think>" in self.source and thinking is not False and not EMPTY_REASONING.search(first)
         opening = "" if first.rstrip().endswith("<think>") else "<think>\n"
+        thoughts = f"{opening}{REASONING}\n</think>\n\n"
+        if "<|channel>" in self.source:
+            thinks, thoughts = thinking is True, f"<|channel>thought\n{REASONING}\n<channel|>"
 
         def after(reasoning: bool) -> str:
             answer = {**CALL, "reasoning_content": REASONING} if reasoning else CALL
@@ -143,11 +149,13 @@ class Template:
         second = after(thinks)
         assert call in second and RESULT in second, second
         # An episode keeps its sampled tokens unless the template changes the earlier prompt or drops the reasoning.
-        continues = second.startswith(EMPTY_REASONING.sub("", first)) and (not thinks or REASONING in second)
+        is_plain = not thinks and second.startswith(first)
+        stem = EMPTY_REASONING.sub("", first + self.closing(first, thinking))
+        continues = second.startswith(stem) and (is_plain or REASONING in after(True))
         closing = self.closing(second, thinking)
         return {
             "thinking": thinking, "first": first + self.closing(first, thinking), "end": end,
-            "completion": f"{opening}{REASONING}\n</think>\n\n{call}" if thinks else call, "reasoning": REASONING if thinks else "",
+            "completion": thoughts + call if thinks else call, "reasoning": REASONING if thinks else "",
             "second": second + closing, "second_without_reasoning": after(False) + closing,
             "continuation": second.split(call + end)[1] + closing if continues else None,
         }

@@ -5,7 +5,7 @@ mod tools_as_text;
 
 use crate::settings::Settings;
 use crate::text::{
-    ChatFormat, SHORT_ID_LEN, TemplateContext, TemplateValue, ToolFormat, ToolSupport, close_thinking, complete_part,
+    ChatFormat, SHORT_ID_LEN, TemplateContext, TemplateValue, ThoughtTags, ToolFormat, ToolSupport, complete_part,
 };
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -158,8 +158,8 @@ pub(crate) struct Conversation<'a> {
     /// Answers whose thoughts the caller did not send back, with the thoughts added: if the template prints thoughts
     /// again, history has them.
     thoughts: Vec<(usize, TemplateValue)>,
-    /// Whether reasoning is turned off although the template has no variable for that.
-    closes_thinking: bool,
+    /// The tags to close, if reasoning is turned off although the template has no variable for that.
+    closes_thinking: Option<ThoughtTags>,
     pub(crate) canonical: Vec<CanonicalMessage<'a>>,
     /// The template's input besides the messages.
     pub(crate) context: TemplateContext,
@@ -170,7 +170,7 @@ pub(crate) struct Conversation<'a> {
 impl Conversation<'_> {
     /// Completes a rendering that ends with the generation prompt.
     pub(crate) fn prompt(&self, rendered: String) -> String {
-        if self.closes_thinking { close_thinking(rendered) } else { rendered }
+        if let Some(tags) = self.closes_thinking { tags.close_thinking(rendered) } else { rendered }
     }
 
     /// The messages in the form for printing when the first `known` are history.
@@ -214,6 +214,7 @@ impl<'a> Chat<'a> {
             tools: if has_tools { TemplateValue::from_serialize(&self.tools) } else { ().into() },
             variables: variables.into_iter().map(|(name, v)| (name, TemplateValue::from_serialize(v))).collect(),
         };
+        let closes_thinking = closes_thinking.then(|| format.thought_tags());
         Conversation { messages, thoughts, closes_thinking, canonical, context, context_hash }
     }
 }

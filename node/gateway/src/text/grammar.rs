@@ -3,7 +3,7 @@
 //! They are written in llguidance's dialect of Lark, in which `%json` is a schema. The serving node compiles them.
 
 use super::enforceable::enforceable;
-use super::tools::{CALL_CLOSE, CALL_OPEN, CALL_TOKEN, MISTRAL_TAG, THINK_CLOSE, THINK_OPEN};
+use super::tools::{CALL_CLOSE, CALL_OPEN, CALL_TOKEN, MISTRAL_TAG, ThoughtTags, gemma};
 use super::{ChatFormat, Thinking, ToolFormat};
 use serde_json::{Map, Value, json};
 use starling_protocol::wire::GRAMMAR_LEN_BYTES_MAX;
@@ -51,6 +51,11 @@ pub(super) struct Rules(String);
 impl Rules {
     pub(super) fn add(&mut self, name: &str, body: &str) {
         let _ = writeln!(self.0, "{name}: {body}");
+    }
+
+    /// Refuses the grammar if it has grown too long.
+    pub(super) fn check(&self) -> Result<(), String> {
+        Self::check_len(self.0.len())
     }
 
     /// Refuses a grammar, or a part of one, that is too long to be sent to a server.
@@ -123,7 +128,7 @@ pub(super) fn asked(schema: &Value, strict: bool) -> Map<String, Value> {
 
 impl Function<'_> {
     /// Schema of the arguments, which are an object whatever the tool's schema says.
-    fn schema(&self) -> Value {
+    pub(super) fn schema(&self) -> Value {
         let nothing = json!({ "type": "object", "properties": {}, "additionalProperties": false });
         let mut schema = asked(self.parameters.unwrap_or(&nothing), self.strict);
         schema.entry("type").or_insert_with(|| "object".into());
@@ -159,9 +164,15 @@ impl ChatFormat {
             (false, Some(_)) => "calls | output",
             (false, None) => "mixed",
         };
-        rules.add("answer", answer);
+        // vLLM's masks allow only the tokenizer's `eos_token` at the end, and a model may end its turns with another.
+        let ends = self.stop_ids.iter().filter(|id| self.specials.contains_key(id));
+        match &ends.map(|id| format!("<[{id}]>")).collect::<Vec<_>>()[..] {
+            [] | [_] => rules.add("answer", answer),
+            ends => rules.add("answer", &format!("({answer}) ({})?", ends.join(" | "))),
+        }
         let thoughts = form.thoughts;
-        let (opens, closes) = (self.spelled(THINK_OPEN), self.spelled(THINK_CLOSE));
+        let ThoughtTags { open, label, close, .. } = self.thought_tags;
+        let (opens, closes) = (self.spelled(&[open, label].concat()), self.spelled(close));
         let lazy = |body: String| match closes.starts_with('<') {
             true => ("thoughts", body),
             false => ("thoughts[lazy]", body),
@@ -182,7 +193,7 @@ impl ChatFormat {
         if thoughts != Thinking::Never {
             rules.add("GAP", r"/[ \t\r\n]{1,4}/");
         }
-        Rules::check_len(rules.0.len())?;
+        rules.check()?;
         Ok(Some(rules.0))
     }
 
@@ -201,7 +212,7 @@ impl ChatFormat {
 
     /// The place, length and id of the first special token in `text`; of several at one place, the longest.
     fn first_special(&self, text: &str) -> Option<(usize, Reverse<usize>, u32)> {
-        let specials = self.specials.iter().filter(|(_, token)| !token.is_empty());
+        let specials = self.tags.iter().filter(|(_, token)| !token.is_empty());
         specials.filter_map(|(id, token)| Some((text.find(token)?, Reverse(token.len()), *id))).min()
     }
 
@@ -216,10 +227,15 @@ impl ChatFormat {
             }
             (None, ToolFormat::Hermes) => self.spelled(CALL_OPEN),
             (None, ToolFormat::StarlingByte) => self.spelled(CALL_TOKEN),
+            (None, ToolFormat::Gemma4) => {
+                self.gemma_values(rules);
+                self.spelled(gemma::OPEN)
+            }
             (None, _) => String::new(),
         };
         let mut bodies = Vec::with_capacity(form.functions.len());
         for (i, function) in form.functions.iter().enumerate() {
+            let name = format!("call_{i}");
             let arguments = || format!("%json {}", function.schema());
             let object = |key: &str| {
                 let head = format!("{{\"name\": {}, \"{key}\": ", Value::from(function.name));
@@ -231,15 +247,18 @@ impl ChatFormat {
                     format!(r#""\n" {} "}}\n" {}"#, object("arguments"), self.spelled(CALL_CLOSE))
                 }
                 (None, ToolFormat::StarlingByte) => format!("{} {}", literal(function.name), arguments()),
+                (None, ToolFormat::Gemma4) => {
+                    let head = literal(&[&gemma::HEAD[gemma::OPEN.len()..], function.name].concat());
+                    format!("{head} {} {}", self.gemma_arguments(function, &name, rules)?, self.spelled(gemma::CLOSE))
+                }
                 (None, ToolFormat::Mistral) => {
                     format!(r#"{} /, "id": "[a-zA-Z0-9]{{9}}"/? "}}""#, object("arguments"))
                 }
                 (None, ToolFormat::Llama3) => format!(r#"{} "}}""#, object("parameters")),
                 (None, _) => format!(r#"{} "}}""#, object("arguments")),
             };
-            let name = format!("call_{i}");
             rules.add(&name, &body);
-            Rules::check_len(rules.0.len())?;
+            rules.check()?;
             bodies.push(name);
         }
         rules.add("body", &bodies.join(" | "));
@@ -250,7 +269,7 @@ impl ChatFormat {
             }
             _ if form.one_call => "call",
             ToolFormat::Hermes | ToolFormat::QwenXml | ToolFormat::MiniCpmXml => r#"call ("\n" call)*"#,
-            ToolFormat::StarlingByte => "call+",
+            ToolFormat::StarlingByte | ToolFormat::Gemma4 => "call+",
             ToolFormat::Llama3 => r#"call ("; " call)*"#,
             ToolFormat::Json => r#"call | "[" call (", " call)* "]""#,
         };

@@ -23,11 +23,15 @@ struct Model {
 
 /// The byte model's tokenizer with a template that has `marks` in it, `special` of them as special tokens.
 fn model(marks: &str, special: &[&str]) -> Model {
+    model_with_added(marks, special, true)
+}
+
+fn model_with_added(marks: &str, tokens: &[&str], special: bool) -> Model {
     let mut tokenizer: Value = serde_json::from_str(&byte_model::tokenizer_json()).unwrap();
     let added = tokenizer["added_tokens"].as_array_mut().unwrap();
-    for (i, text) in special.iter().enumerate() {
+    for (i, text) in tokens.iter().enumerate() {
         let mut token = added[0].clone();
-        (token["id"], token["content"]) = (json!(264 + i), json!(text));
+        (token["id"], token["content"], token["special"]) = (json!(264 + i), json!(text), json!(special));
         added.push(token);
     }
     let template = format!(
@@ -48,6 +52,12 @@ fn model(marks: &str, special: &[&str]) -> Model {
 const MINICPM: &str = "<function name=\"";
 const MINICPM_TOKENS: [&str; 4] = ["<function", "</function>", "<param", "</param>"];
 
+const GEMMA: &str = "<|tool_call>call:";
+const GEMMA_TOKENS: [&str; 6] =
+    ["<|tool_call>", "<tool_call|>", "<|\"|>", "<|tool_response>", "<|channel>", "<channel|>"];
+
+const QWEN_TOKENS: [&str; 4] = ["<think>", "</think>", "<tool_call>", "</tool_call>"];
+
 fn byte_model() -> Model {
     let format = crate::null::byte_format(2048).unwrap();
     Model { format, grammars: Grammars::new(byte_model::tokenizer_json().as_bytes()).unwrap() }
@@ -66,13 +76,14 @@ impl Model {
             let next = at.next().unwrap().to_list();
             let end = next.iter().copied().find(|id| self.format.stop_ids().contains(id));
             // Now and then the answer closes its texts and objects where it can: else it would go on for ever.
-            let closing = next.iter().copied().find(|id| *id == u32::from(b'"') || *id == u32::from(b'}'));
+            let quote = next.iter().copied().find(|id| self.format.special(*id) == Some(GEMMA_TOKENS[2]));
+            let closing = quote.or(next.iter().copied().find(|id| *id == u32::from(b'"') || *id == u32::from(b'}')));
             let id = match draw.below(4) {
                 0 if end.is_some() => end?,
                 1 if closing.is_some() => closing?,
                 _ => next[draw.below(next.len())],
             };
-            if Some(id) == end {
+            if self.format.stop_ids().contains(&id) {
                 return Some(ids);
             }
             ids.push(id);
@@ -165,6 +176,11 @@ fn forced_calls_are_found_again_in_every_format() {
         ("qwen3-xml, special tags", model("<function=", &["<tool_call>", "</tool_call>"])),
         ("minicpm5", model(MINICPM, &[])),
         ("minicpm5, special tags", model(MINICPM, &MINICPM_TOKENS)),
+        ("gemma4", model(GEMMA, &[])),
+        ("gemma4, thinking, special tags", model("<|channel> <|tool_call>call:", &GEMMA_TOKENS)),
+        ("qwen3-xml, thinking, special tags", model("<think> <function=", &["<think>", "</think>"])),
+        ("qwen3-xml, thinking, special to vLLM", model_with_added("<think> <function=", &QWEN_TOKENS, false)),
+        ("hermes, thinking, special to vLLM", model_with_added("<think> <tool_call>", &QWEN_TOKENS, false)),
         ("hermes, thinking", model("<think> <tool_call>", &[])),
         (
             "hermes, thinking, special tags",
@@ -250,6 +266,78 @@ fn strict_calls_in_xml_match_their_schema() {
 }
 
 #[test]
+fn calls_of_gemma_match_their_schema_in_its_own_notation() {
+    let model = model(GEMMA, &GEMMA_TOKENS);
+    let digit = json!({ "type": "integer", "minimum": 0, "maximum": 9 });
+    let node = json!({ "type": "object", "required": ["v"],
+        "properties": { "v": digit, "next": { "anyOf": [{ "$ref": "#/$defs/node" }, { "type": "null" }] } } });
+    let nested = json!({ "$defs": { "node": node }, "required": ["list", "text"], "properties": {
+        "text": { "type": ["string", "null"] }, "a:b": { "type": "boolean" }, "Unit": { "enum": ["1", "12", 1, 12, [""]] },
+        "list": { "type": "array", "items": { "$ref": "#/$defs/node" }, "minItems": 1, "maxItems": 3 },
+        "map": { "type": "object", "additionalProperties": digit }, "free": {}, "all": { "type": "array" },
+    } });
+    let pattern =
+        json!({ "properties": { "code": { "type": "string", "pattern": "^[0-9]{2}$" } }, "required": ["code"] });
+    let counted = json!({ "additionalProperties": digit, "minProperties": 1 });
+    let optional = json!({ "properties": { "a": digit, "b": digit, "c": digit } });
+    for (schema, strict, examples) in [
+        (&nested, true, vec![json!({ "text": "a\n\"b\"", "list": [{ "v": 1, "next": { "v": 2 } }], "Unit": "12" })]),
+        (&nested, false, vec![json!({ "text": null, "list": [{ "v": 0 }], "free": { "k": ["a", 1.5] }, "a:b": true })]),
+        (&optional, true, vec![json!({}), json!({ "b": 1 }), json!({ "a": 1, "c": 2 })]),
+        (&pattern, true, vec![]),
+        (&counted, true, vec![]),
+    ] {
+        let validator = jsonschema::validator_for(schema).unwrap();
+        let functions = vec![Function { name: "f", parameters: Some(schema), strict }];
+        let form = Form { functions, must_call: true, one_call: true, ..Form::default() };
+        let answers: Vec<_> = (0..40).filter_map(|seed| model.write(&form, seed)).collect();
+        assert!(answers.len() > 20, "{} of 40 came to an end: {schema}", answers.len());
+        for ids in answers {
+            let (calls, text, _) = calls(&model.read(&ids, &form));
+            let is_valid = serde_json::from_str(&calls[0].1).is_ok_and(|value| validator.is_valid(&value));
+            assert!(is_valid && !text, "{}: {calls:?}", model.format.decode_all(&ids));
+        }
+        let grammar = model.format.grammar(&form).unwrap().unwrap();
+        for arguments in examples {
+            // The model ends its calls with the opening of their results, which engines must find in the grammar.
+            let ids =
+                model.format.encode(&(ToolFormat::Gemma4.write(&[("f", &arguments)]) + "<|tool_response>")).unwrap();
+            model.grammars.constrain(&grammar, &ids, &[byte_model::END]).unwrap_or_else(|e| panic!("{arguments}: {e}"));
+        }
+    }
+}
+
+#[test]
+fn added_tags_are_named_by_their_ids_as_vllm_masks_them_in_text() {
+    let model = model_with_added("<think> <function=", &QWEN_TOKENS, false);
+    let functions = vec![Function { name: "f", parameters: None, strict: false }];
+    let form = Form { functions, must_call: true, thoughts: Thinking::Sampled, ..Form::default() };
+    let grammar = model.format.grammar(&form).unwrap().unwrap();
+    for (tag, id) in QWEN_TOKENS.iter().zip(264..) {
+        assert!(grammar.contains(&format!("<[{id}]>")) && !grammar.contains(tag), "{grammar}");
+    }
+}
+
+#[test]
+fn json_follows_gemmas_thoughts() {
+    let model = model("<|channel> <|tool_call>call:", &GEMMA_TOKENS);
+    let output = Output { schema: json!({ "enum": [{ "a": "b" }] }), strict: true };
+    for (prompt, thoughts, start) in [
+        ("<|assistant|>", Thinking::Sampled, "<|channel>thought\nHm.<channel|>"),
+        ("<|channel>thought\n", Thinking::Opened, "Hm.<channel|>"),
+        ("<|channel>thought\n<channel|>", Thinking::Never, ""),
+    ] {
+        assert_eq!(model.format.thinking_after(&model.format.encode(prompt).unwrap()), thoughts);
+        let form = Form { output: Some(&output), thoughts, ..Form::default() };
+        let grammar = model.format.grammar(&form).unwrap().unwrap();
+        let ids = |rest: &str| model.format.encode(&[start, rest].concat()).unwrap();
+        let follows = |rest| model.grammars.constrain(&grammar, &ids(rest), model.format.stop_ids()).is_ok();
+        assert!(follows(r#"{"a": "b"}"#) && !follows("So"), "{prompt}");
+        assert_eq!(calls(&model.read(&ids(r#"{"a": "b"}"#), &form)), (vec![], true, !start.is_empty()));
+    }
+}
+
+#[test]
 fn strict_tools_bind_calls_and_leave_text_free() {
     let models = [
         byte_model(),
@@ -261,6 +349,10 @@ fn strict_tools_bind_calls_and_leave_text_free() {
         model("<function=", &[]),
         model(MINICPM, &[]),
         model(MINICPM, &MINICPM_TOKENS),
+        model_with_added("<tool_call>", &QWEN_TOKENS, false),
+        model_with_added("<function=", &QWEN_TOKENS, false),
+        model(GEMMA, &[]),
+        model(GEMMA, &GEMMA_TOKENS),
     ];
     let schema = json!({ "type": "object", "properties": { "x": { "type": "boolean" } }, "required": ["x"], "additionalProperties": false });
     let strict = Function { name: "f", parameters: Some(&schema), strict: true };
@@ -295,6 +387,7 @@ fn strict_tools_bind_calls_and_leave_text_free() {
                 r#"hm <function name="f"><param name="x">true</param></function>"#,
                 r#"hm <function name="f"></function>"#,
             ),
+            ToolFormat::Gemma4 => ("hm <|tool_call>call:f{x:true}<tool_call|>", "hm <|tool_call>call:f{}"),
             ToolFormat::Mistral => (
                 r#"[TOOL_CALLS][{"name": "f", "arguments": {"x": true}, "id": "a1b2c3d4e"}]"#,
                 r#"[TOOL_CALLS][{"name": "g"#,
@@ -350,7 +443,8 @@ fn a_tool_that_is_not_strict_is_called_whatever_its_schema_says() {
         json!({ "type": "object", "properties": { "e": { "type": "string", "enum": [] } }, "required": ["e"] }),
         json!({ "type": "object", "properties": { "n": { "type": "integer", "minimum": "1" } } }),
     ];
-    for schema in &schemas {
+    let gemma = self::model(GEMMA, &GEMMA_TOKENS);
+    for (schema, model) in schemas.iter().flat_map(|schema| [(schema, &model), (schema, &gemma)]) {
         let constrain = |strict| {
             let functions = vec![Function { name: "f", parameters: Some(schema), strict }];
             let form = Form { functions, must_call: true, ..Form::default() };

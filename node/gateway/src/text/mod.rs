@@ -4,6 +4,7 @@ mod begin;
 pub mod byte_model;
 mod detokenize;
 mod enforceable;
+mod gemma_grammar;
 mod grammar;
 mod jinja2;
 mod probe;
@@ -27,10 +28,11 @@ pub use stop::StopScanner;
 pub use template::TemplateContext;
 pub use template_worker::{RenderProgram, serve as serve_templates};
 pub use thinking::Thinking;
-pub(crate) use thinking::{EFFORT, FLAGS as THINKING_FLAGS, close_thinking};
+pub(crate) use thinking::{EFFORT, FLAGS as THINKING_FLAGS};
 pub(crate) use tools::complete_part;
 pub use tools::{
-    EmbeddedFormat, HermesFormat, JsonFormat, Piece, PlainText, Thoughts, ToolCallParser, ToolFormat, XmlFormat,
+    EmbeddedFormat, GemmaFormat, HermesFormat, JsonFormat, Piece, PlainText, ThoughtTags, Thoughts, ToolCallParser,
+    ToolFormat, XmlFormat,
 };
 pub use transcript::{TranscriptCall, TranscriptMessage};
 
@@ -41,6 +43,7 @@ use std::collections::{BTreeMap, HashSet};
 use template::{ChatTemplate, TemplateSource};
 use template_worker::Apart;
 use thinking::Switch;
+use tokenizer::added_tokens;
 use tokenizers::Tokenizer;
 
 /// A model's files, as bytes of its Hugging Face folder.
@@ -98,6 +101,9 @@ pub struct ChatFormat {
     bytes: Option<ByteTable>,
     /// Special tokens and their text.
     specials: BTreeMap<u32, String>,
+    /// The tokens that grammars name by their ids: the special ones, and added ones in angle brackets, such as Qwen's
+    /// `</think>`. vLLM takes these for special too, and masks them where a grammar has their text.
+    tags: BTreeMap<u32, String>,
     /// Tokens by their names in `tokenizer_config.json`: `bos_token` and the like.
     named_tokens: Vec<(String, String)>,
     stop_ids: Vec<u32>,
@@ -108,6 +114,7 @@ pub struct ChatFormat {
     with_tools: ToolSupport,
     without_tools: ToolSupport,
     thinks: bool,
+    thought_tags: ThoughtTags,
     switches: Vec<Switch>,
     problems: Vec<TemplateProblem>,
     prints_tool_call_id: bool,
@@ -173,7 +180,8 @@ impl ChatFormat {
         // `<|call|>` means something else in the templates of others.
         let described = ToolFormat::marked_in(shown).filter(|format| *format != ToolFormat::StarlingByte);
         let tool_format = configured.or(described).unwrap_or(ToolFormat::Json);
-        let thinks = source.contains(tools::THINK_OPEN) || shown.contains(tools::THINK_OPEN);
+        let has = |tags: &ThoughtTags| source.contains(tags.open) || shown.contains(tags.open);
+        let thought_tags = [ThoughtTags::THINK, ThoughtTags::CHANNEL].into_iter().find(has);
         let context_len = [&config, &config["text_config"]]
             .iter()
             .find_map(|c| c["max_position_embeddings"].as_u64())
@@ -189,12 +197,8 @@ impl ChatFormat {
             stop_ids.extend(id.as_u64().and_then(|id| u32::try_from(id).ok()));
         }
         stop_ids.extend(token_text("eos_token").and_then(|t| tokenizer.token_to_id(t)));
-        let specials = tokenizer
-            .get_added_tokens_decoder()
-            .into_iter()
-            .filter(|(_, token)| token.special)
-            .map(|(id, token)| (id, token.content))
-            .collect();
+        let specials = added_tokens(&tokenizer, |token| token.special);
+        let tags = added_tokens(&tokenizer, |t| t.special || (t.content.starts_with('<') && t.content.ends_with('>')));
         let bytes = is_byte_level(&tokenizer_json["decoder"]).then(|| ByteTable::new(&tokenizer));
         let named_tokens = special_tokens.clone();
         let source = TemplateSource { text: source, with_tools, special_tokens };
@@ -211,13 +215,15 @@ impl ChatFormat {
             template,
             bytes,
             specials,
+            tags,
             named_tokens,
             stop_ids,
             context_len,
             tool_format,
             with_tools: ToolSupport::default(),
             without_tools: ToolSupport::default(),
-            thinks,
+            thinks: thought_tags.is_some(),
+            thought_tags: thought_tags.unwrap_or(ThoughtTags::THINK),
             switches: Vec::new(),
             problems: Vec::new(),
             prints_tool_call_id,
@@ -229,6 +235,7 @@ impl ChatFormat {
             format.stop_ids.extend(end);
             format.switches = format.find_switches();
             format.probe_tools(configured.is_some());
+            format.stop_ids.extend(format.result_opening());
         }
         format.stop_ids.sort_unstable();
         format.stop_ids.dedup();
@@ -364,7 +371,8 @@ impl ChatFormat {
     /// A parser for one completion, which begins as `thinking` says. Without `functions` it looks for no calls.
     #[must_use]
     pub fn parser(&self, functions: Option<&[Function<'_>]>, thinking: Thinking) -> Box<dyn ToolCallParser> {
-        thinking.around(functions.map_or_else(|| Box::new(PlainText) as _, |all| self.tool_format.parser(all)))
+        let answer = functions.map_or_else(|| Box::new(PlainText) as _, |all| self.tool_format.parser(all));
+        thinking.around(self.thought_tags, answer)
     }
 }
 

@@ -182,7 +182,7 @@ impl ChatFormat {
     fn reads_call(&self, format: ToolFormat, ids: &[u32]) -> bool {
         let parameters = parameters();
         let function = Function { name: FUNCTION, parameters: Some(&parameters), strict: false };
-        let message = self.parse(Thinking::Sampled.around(format.parser(&[function])), ids);
+        let message = self.parse(Thinking::Sampled.around(self.thought_tags, format.parser(&[function])), ids);
         let [call] = &message.tool_calls[..] else { return false };
         let is_same = serde_json::from_str::<Value>(&call.arguments).is_ok_and(|read| read == arguments());
         call.name == FUNCTION && is_same && message.content.trim().is_empty()

@@ -1,8 +1,8 @@
 //! Rendering of the new part of a conversation, as history keeps its ids.
 
-use super::thinking::before_empty_thinking;
-use super::tools::THINK_CLOSE;
-use super::{ChatFormat, FormatError, TemplateContext, TemplateValue};
+use super::tools::gemma;
+use super::{ChatFormat, FormatError, TemplateContext, TemplateValue, ToolFormat};
+use serde_json::json;
 
 /// Text that is put after an answer's own text while a conversation is printed, to find the start of its frame.
 pub(super) const MARK: &str = "starlingprobe";
@@ -11,7 +11,12 @@ impl ChatFormat {
     /// Whether these tokens contain the end of thoughts.
     pub(crate) fn has_thoughts(&self, ids: &[u32]) -> bool {
         let text = || ids.iter().flat_map(|id| self.token_bytes(*id).into_owned()).collect::<Vec<u8>>();
-        self.thinks && String::from_utf8_lossy(&text()).contains(THINK_CLOSE)
+        self.thinks && String::from_utf8_lossy(&text()).contains(self.thought_tags.close)
+    }
+
+    /// The token with which the model asks for the results of its calls, if they are a part of its own turn.
+    pub(super) fn result_opening(&self) -> Option<u32> {
+        self.tokenizer.token_to_id(gemma::RESULT_OPEN).filter(|_| self.tool_format == ToolFormat::Gemma4)
     }
 
     /// Renders the part after the first `known` messages, the last of which is an answer that ended with the sampled
@@ -28,9 +33,18 @@ impl ChatFormat {
         known: usize,
         last: Option<u32>,
     ) -> Result<Option<String>, FormatError> {
-        let (before, answer) = (&messages[..known - 1], &messages[known - 1]);
+        // Gemma 4's template prints results only beside their calls, and the answer's text after them, where it ends the
+        // turn. History has that text where it was sampled.
+        let keeps_calls = |message: &TemplateValue| {
+            self.tool_format == ToolFormat::Gemma4 && message.get_attr("tool_calls").is_ok_and(|calls| calls.is_true())
+        };
         let mut marked = messages.to_vec();
-        marked[known - 1] = with_mark(answer);
+        for message in marked[..known].iter_mut().filter(|message| keeps_calls(message)) {
+            *message = with_field(message, "content", "".into(), &[]);
+        }
+        let answer = &marked[known - 1].clone();
+        marked[known - 1] = if keeps_calls(answer) { with_marked_call(answer) } else { with_mark(answer) };
+        let before = &marked[..known - 1];
         let Ok(all) = self.render_full(&marked, context, true) else {
             // The error is reported only if the template refuses the conversation itself: it may also have failed for
             // want of the calls that `with_mark` removed.
@@ -41,7 +55,7 @@ impl ChatFormat {
         let Ok(prompt) = self.render_full(before, context, true) else { return Ok(None) };
         // An empty reasoning block at the prompt's end stands where the template prints an answer's reasoning later.
         // It stays in history if the template prints it again, or would print reasoning there.
-        let stem = before_empty_thinking(&prompt);
+        let stem = self.thought_tags.before_empty_thinking(&prompt);
         let rest = all.strip_prefix(&prompt);
         let has_no_reasoning = stem.is_some() && rest.is_some();
         let Some((output, frame)) = rest.or_else(|| all.strip_prefix(stem?)).and_then(|rest| rest.split_once(MARK))
@@ -54,10 +68,13 @@ impl ChatFormat {
         if !output.ends_with(&text) || !(has_no_reasoning || output.contains(&thoughts)) {
             return Ok(None);
         }
-        // Whichever end token was sampled takes the place of the template's.
+        let after_call = frame.split_once(gemma::CLOSE).filter(|_| keeps_calls(answer));
+        let frame = after_call.map_or(frame, |(_, frame)| frame);
+        // Whichever end token was sampled takes the place of the template's, but results cannot do without their opening.
         let has_ended = last.is_some_and(|id| self.stop_ids.contains(&id));
         let after_end = |id: &u32| frame.trim_start().strip_prefix(&self.tokenizer.id_to_token(*id)?);
-        let rest = self.stop_ids.iter().filter(|_| has_ended).find_map(after_end);
+        let is_replaced = |id: &&u32| has_ended && (Some(**id) != self.result_opening() || Some(**id) == last);
+        let rest = self.stop_ids.iter().filter(is_replaced).find_map(after_end);
         Ok(Some(rest.unwrap_or(frame).to_owned()))
     }
 }
@@ -66,13 +83,30 @@ fn field(message: &TemplateValue, name: &str) -> String {
     message.get_attr(name).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
-/// The answer with a mark after its text, and without calls, which would follow it.
-fn with_mark(answer: &TemplateValue) -> TemplateValue {
-    let keys = answer.try_iter().into_iter().flatten();
-    let kept = keys.filter(|key| !matches!(key.as_str(), Some("content" | "tool_calls")));
+/// `message` with another value for one field, and without the fields `removed`.
+fn with_field(message: &TemplateValue, name: &str, value: TemplateValue, removed: &[&str]) -> TemplateValue {
+    let keys = message.try_iter().into_iter().flatten();
+    let kept = keys.filter(|key| key.as_str().is_none_or(|key| key != name && !removed.contains(&key)));
     let kept = kept.map(|key| {
-        let value = answer.get_item(&key).unwrap_or_default();
+        let value = message.get_item(&key).unwrap_or_default();
         (key, value)
     });
-    kept.chain([("content".into(), TemplateValue::from(field(answer, "content") + MARK))]).collect()
+    kept.chain([(name.into(), value)]).collect()
+}
+
+/// The answer with a mark after its text, and without calls, which would follow it.
+fn with_mark(answer: &TemplateValue) -> TemplateValue {
+    with_field(answer, "content", (field(answer, "content") + MARK).into(), &["tool_calls"])
+}
+
+/// The answer with a mark in place of its last call's arguments.
+fn with_marked_call(answer: &TemplateValue) -> TemplateValue {
+    let mut calls: Vec<_> =
+        answer.get_attr("tool_calls").and_then(|calls| calls.try_iter()).into_iter().flatten().collect();
+    if let Some(call) = calls.last_mut() {
+        let arguments = TemplateValue::from_serialize(json!({ MARK: 0 }));
+        let function = with_field(&call.get_attr("function").unwrap_or_default(), "arguments", arguments, &[]);
+        *call = with_field(call, "function", function, &[]);
+    }
+    with_field(answer, "tool_calls", calls.into(), &[])
 }

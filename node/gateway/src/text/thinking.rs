@@ -2,10 +2,10 @@
 //! close it or leave it to the model, depending on its variables and on the conversation.
 
 use super::ChatFormat;
-use super::tools::{THINK_CLOSE, THINK_OPEN, Thoughts, ToolCallParser};
+use super::tools::{ThoughtTags, Thoughts, ToolCallParser};
 use serde_json::{Map, Value};
 
-/// Where a completion stands with respect to `<think>` and `</think>` when it begins.
+/// Where a completion stands with respect to the tags around reasoning when it begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Thinking {
     /// The model has no reasoning, or the prompt has closed it.
@@ -19,11 +19,11 @@ pub enum Thinking {
 
 impl Thinking {
     /// A parser that separates the reasoning, and passes the rest of a completion to `parser`.
-    pub(super) fn around(self, parser: Box<dyn ToolCallParser>) -> Box<dyn ToolCallParser> {
+    pub(super) fn around(self, tags: ThoughtTags, parser: Box<dyn ToolCallParser>) -> Box<dyn ToolCallParser> {
         match self {
             Self::Never => parser,
-            Self::Sampled => Box::new(Thoughts::new(false, parser)),
-            Self::Opened => Box::new(Thoughts::new(true, parser)),
+            Self::Sampled => Box::new(Thoughts::new(tags, false, parser)),
+            Self::Opened => Box::new(Thoughts::new(tags, true, parser)),
         }
     }
 }
@@ -56,10 +56,15 @@ impl Switch {
 const END_LEN: usize = 32;
 
 impl ChatFormat {
-    /// Whether the model may reason between `<think>` and `</think>`.
+    /// Whether the model may reason, between `<think>` and `</think>` or tags of its own.
     #[must_use]
     pub fn thinks(&self) -> bool {
         self.thinks
+    }
+
+    /// The tags around the model's reasoning, if it [`thinks`](Self::thinks).
+    pub(crate) fn thought_tags(&self) -> ThoughtTags {
+        self.thought_tags
     }
 
     /// How the completion of this rendered conversation begins.
@@ -69,8 +74,8 @@ impl ChatFormat {
             return Thinking::Never;
         }
         match self.decode_all(&prompt[prompt.len().saturating_sub(END_LEN)..]).trim_end() {
-            end if end.ends_with(THINK_OPEN) => Thinking::Opened,
-            end if end.ends_with(THINK_CLOSE) => Thinking::Never,
+            end if self.thought_tags.before_opening(end).is_some() => Thinking::Opened,
+            end if end.ends_with(self.thought_tags.close) => Thinking::Never,
             _ => Thinking::Sampled,
         }
     }
@@ -90,16 +95,19 @@ impl ChatFormat {
     }
 }
 
-/// Ends `prompt` with an empty reasoning block, which keeps a model from reasoning if its template has no switch.
-pub(crate) fn close_thinking(prompt: String) -> String {
-    match prompt.trim_end() {
-        end if end.ends_with(THINK_CLOSE) => prompt,
-        end if end.ends_with(THINK_OPEN) => prompt + "\n</think>\n\n",
-        _ => prompt + "<think>\n\n</think>\n\n",
+impl ThoughtTags {
+    /// Ends `prompt` with an empty reasoning block, which keeps a model from reasoning if its template has no switch.
+    pub(crate) fn close_thinking(self, prompt: String) -> String {
+        let Self { open, label, close, line } = self;
+        match prompt.trim_end() {
+            end if end.ends_with(close) => prompt,
+            end if self.before_opening(end).is_some() => [&prompt, line, close, line, line].concat(),
+            _ => [&prompt, open, label, line, line, close, line, line].concat(),
+        }
     }
-}
 
-/// The part of `prompt` before the empty reasoning block at its end, if it has one.
-pub(super) fn before_empty_thinking(prompt: &str) -> Option<&str> {
-    prompt.trim_end().strip_suffix(THINK_CLOSE)?.trim_end().strip_suffix(THINK_OPEN)
+    /// The part of `prompt` before the empty reasoning block at its end, if it has one.
+    pub(super) fn before_empty_thinking(self, prompt: &str) -> Option<&str> {
+        self.before_opening(prompt.trim_end().strip_suffix(self.close)?)
+    }
 }

@@ -2,6 +2,7 @@
 
 use super::{FormatError, ModelFiles, SPECIAL_TOKENS};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use tokenizers::{AddedToken, Tokenizer};
 
 const FILE: &str = "tokenizer.json";
@@ -22,6 +23,12 @@ pub(super) fn read(files: &ModelFiles<'_>, about: &Value, config: &Value) -> Res
         tokenizer.add_tokens(cut).map_err(wrong)?;
     }
     Ok(tokenizer)
+}
+
+/// The texts of the added tokens that are `wanted`, by their ids.
+pub(super) fn added_tokens(tokenizer: &Tokenizer, wanted: fn(&AddedToken) -> bool) -> BTreeMap<u32, String> {
+    let added = tokenizer.get_added_tokens_decoder().into_iter();
+    added.filter(|(_, token)| wanted(token)).map(|(id, token)| (id, token.content)).collect()
 }
 
 /// The tokens that `tokenizer_config.json` calls special or added, even if `tokenizer.json` does not.

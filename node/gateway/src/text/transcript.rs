@@ -3,7 +3,7 @@
 //! What the model sampled is known exactly, from the turns. Who spoke in between is told by how the chat template opens a
 //! message of each role, which a few sample conversations show.
 
-use super::tools::{THINK_CLOSE, THINK_OPEN};
+use super::tools::{ThoughtTags, gemma};
 use super::{ChatFormat, Function, Piece, TemplateContext, TemplateValue, Thinking, ToolCallParser, ToolFormat};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -141,6 +141,10 @@ impl ChatFormat {
             openings.retain(|o| o.role != "system");
             openings.push(opening);
         }
+        if self.result_opening().is_some() {
+            // The opening of Gemma 4's results goes on with the function's name, which no sample can show.
+            openings.push(Opening { role: "tool", parts: vec![Part::Text("response:".into())], close: String::new() });
+        }
         // A template may give results as a user's message with a tag of its own: the longest one that fits is meant.
         openings.sort_by_key(|o| std::cmp::Reverse((o.parts.len(), o.text_len())));
         openings
@@ -200,11 +204,17 @@ impl ChatFormat {
         self.add_given(opened, own, messages);
     }
 
-    fn add_given(&self, opened: Option<&Opening>, parts: Vec<Part>, messages: &mut Vec<TranscriptMessage>) {
+    fn add_given(&self, opened: Option<&Opening>, mut parts: Vec<Part>, messages: &mut Vec<TranscriptMessage>) {
         let (role, close) = opened.map_or((TEMPLATE, ""), |opened| (opened.role, opened.close.as_str()));
         if role == "assistant" {
             messages.push(self.answer(&parts, self.thinking_after(&[]), None));
             return;
+        }
+        let is_quote = |part: &Part| matches!(part, Part::Special(id) if self.special(*id) == Some(gemma::QUOTE));
+        if let ("tool", Some(first), Some(last)) =
+            (role, parts.iter().position(is_quote), parts.iter().rposition(is_quote))
+        {
+            parts = parts[first..last].to_vec();
         }
         let text = |part| if let Part::Text(text) = part { Some(text) } else { None };
         let content = parts.into_iter().filter_map(text).collect::<String>();
@@ -273,7 +283,7 @@ impl Opening {
 impl TranscriptMessage {
     /// Whether nothing is said but that thoughts begin, or are over.
     fn is_bare(&self) -> bool {
-        let text = self.content.replace(THINK_OPEN, "").replace(THINK_CLOSE, "");
+        let text = self.content.replace(ThoughtTags::THINK.open, "").replace(ThoughtTags::THINK.close, "");
         text.trim().is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty()
     }
 }

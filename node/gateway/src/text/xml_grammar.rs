@@ -86,7 +86,7 @@ impl ChatFormat {
 }
 
 /// A part of `root` as a schema of its own, in which its references still resolve.
-fn standalone(schema: &Value, root: &Value) -> Value {
+pub(super) fn standalone(schema: &Value, root: &Value) -> Value {
     let mut schema = if schema.is_null() { json!({}) } else { schema.clone() };
     if move_references(&mut schema) && schema.is_object() {
         let mut root = root.clone();

@@ -13,6 +13,7 @@ use std::process::Command;
 const CHAT: &str = "/v1/chat/completions";
 const RESPONSES: &str = "/v1/responses";
 const MESSAGES: &str = "/v1/messages";
+const RESULT_OPEN: &str = "<|tool_response>";
 
 fn goldens() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/goldens")
@@ -212,10 +213,18 @@ impl Model {
         assert_eq!(serde_json::from_str::<Value>(&call.arguments).unwrap(), cases["arguments"], "{what}");
 
         let expected = match trip["continuation"].as_str().filter(|_| in_episode) {
+            // Results keep their opening if the model has ended its calls with another token.
+            Some(continuation) if trip["end"] == RESULT_OPEN && end != RESULT_OPEN => {
+                [&first, &completion, RESULT_OPEN, continuation].concat()
+            }
             Some(continuation) => [&first, &completion, continuation].concat(),
             None => text(&trip[if is_hidden { "second_without_reasoning" } else { "second" }]).to_owned(),
         };
-        let closing = if expected.trim_end().ends_with("<think>") { "So.\n</think>\n\n" } else { "" };
+        let closing = match expected.trim_end() {
+            prompt if prompt.ends_with("<think>") => "So.\n</think>\n\n",
+            prompt if prompt.ends_with("<|channel>thought") => "So.\n<channel|>",
+            _ => "",
+        };
         let (mut second, answer) = self.ask(path, key, body(Some(&call)), &format!("{closing}It rains.{end}")).await;
         // The node makes the call's id.
         let id = text(&cases["id"]);
@@ -289,6 +298,43 @@ async fn the_templates_of_a_directory_agree_with_transformers() {
     check(&dir, &serde_json::from_slice(&made.stdout).unwrap()).await;
 }
 
+/// Gemma 4's template would move the text beside calls behind their results, and end the turn there.
+#[tokio::test]
+async fn an_episode_goes_on_within_gemmas_turn_with_the_tokens_that_were_sampled() {
+    let tags = ["</s>", "<|turn>", "<turn|>", "<|channel>", "<channel|>", "<|tool_call>", "<tool_call|>", "<|\"|>"];
+    let model = Model::new(&own("results_in_turn"), &[&tags[..], &[RESULT_OPEN, "<tool_response|>"]].concat());
+    let call = |x: &str| format!("<|tool_call>call:calc{{x:<|\"|>{x}<|\"|>}}<tool_call|>");
+    for thinking in [false, true] {
+        let agent = model.world.begin().await;
+        let (mut messages, mut history) = (vec![user("q")], String::new());
+        let (open, close) = if thinking { ("<|channel>thought\n", "Hm.<channel|>") } else { ("", "") };
+        let result = format!("response:calc{{value:<|\"|>2<|\"|>}}<tool_response|>{open}");
+        let completions = [
+            format!("{open}{close}First:{}{RESULT_OPEN}", call("1+1")),
+            format!("{close}Again:{}{RESULT_OPEN}", call("3-1")),
+            format!("{close}Two.<turn|>"),
+        ];
+        for completion in completions {
+            let kwargs = json!({ "enable_thinking": thinking });
+            let body =
+                json!({ "messages": messages, "tools": calc(), "chat_template_kwargs": kwargs, "max_tokens": 200 });
+            let (prompt, reply) = model.ask(CHAT, Some(&agent.key), body, &completion).await;
+            assert!(history.is_empty() || prompt == history + &result, "{prompt}");
+            history = prompt + &completion;
+            let call = json!({ "id": reply.id, "type": "function", "function": { "name": reply.name, "arguments": reply.arguments } });
+            messages.push(json!({ "role": "assistant", "content": reply.content, "tool_calls": [call] }));
+            messages.push(json!({ "role": "tool", "tool_call_id": reply.id, "content": "2" }));
+        }
+        let rollout = agent.done().await.rollout;
+        let [transcript] = &model.format.transcript(&rollout.timelines, &rollout.turns)[..] else { panic!("forked") };
+        let said: Vec<_> = transcript[1..].iter().map(|m| format!("{}: {}", m.role, m.content)).collect();
+        assert_eq!(
+            said,
+            ["user: q", "assistant: First:", "tool: 2", "assistant: Again:", "tool: 2", "assistant: Two."]
+        );
+    }
+}
+
 #[tokio::test]
 async fn an_effort_sets_the_variable_that_the_template_reads() {
     let effort = own("no_tools") + "{{ reasoning_effort }}";
@@ -334,6 +380,7 @@ fn the_format_of_calls_is_the_one_that_the_template_renders() {
     for (name, expected) in [
         ("xml_lines", ToolFormat::QwenXml),
         ("xml_attributes", ToolFormat::MiniCpmXml),
+        ("results_in_turn", ToolFormat::Gemma4),
         ("short_ids", ToolFormat::Mistral),
         ("one_call", ToolFormat::Llama3),
         ("tools_without_calls", ToolFormat::Hermes),

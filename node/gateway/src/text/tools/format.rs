@@ -1,8 +1,9 @@
 //! The formats in which models write tool calls: their names, their parsers, and calls written in them.
 
+use super::gemma;
 use super::xml::{self, Dialect};
 use super::{
-    CALL_CLOSE, CALL_OPEN, CALL_TOKEN, EmbeddedFormat, HermesFormat, JsonFormat, MISTRAL_TAG, PYTHON_TAG,
+    CALL_CLOSE, CALL_OPEN, CALL_TOKEN, EmbeddedFormat, GemmaFormat, HermesFormat, JsonFormat, MISTRAL_TAG, PYTHON_TAG,
     ToolCallParser, XmlFormat,
 };
 use crate::text::python::{self, JsonStyle};
@@ -20,6 +21,8 @@ pub enum ToolFormat {
     QwenXml,
     /// `minicpm5`: [`XmlFormat`] with `<function name="…"><param name="…">`.
     MiniCpmXml,
+    /// `gemma4`, see [`GemmaFormat`].
+    Gemma4,
     /// `mistral`: [`JsonFormat`] as a list after `[TOOL_CALLS]`.
     Mistral,
     /// `llama3`: [`JsonFormat`] with `parameters`.
@@ -29,13 +32,14 @@ pub enum ToolFormat {
 }
 
 impl ToolFormat {
-    const ALL: [(&'static str, Self); 7] = [
+    const ALL: [(&'static str, Self); 8] = [
         ("hermes", Self::Hermes),
         ("llama3", Self::Llama3),
         ("json", Self::Json),
         ("mistral", Self::Mistral),
         ("qwen3-xml", Self::QwenXml),
         ("minicpm5", Self::MiniCpmXml),
+        ("gemma4", Self::Gemma4),
         ("starling-byte", Self::StarlingByte),
     ];
 
@@ -57,6 +61,7 @@ impl ToolFormat {
     /// The format whose markup `text` contains. `Json` has none.
     pub(in crate::text) fn marked_in(text: &str) -> Option<Self> {
         let marks = [
+            (gemma::HEAD, Self::Gemma4),
             (xml::QWEN.function.0, Self::QwenXml),
             (xml::MINICPM.function.0, Self::MiniCpmXml),
             (CALL_OPEN, Self::Hermes),
@@ -72,7 +77,7 @@ impl ToolFormat {
         match self {
             Self::QwenXml => Some(&xml::QWEN),
             Self::MiniCpmXml => Some(&xml::MINICPM),
-            Self::StarlingByte | Self::Hermes | Self::Mistral | Self::Llama3 | Self::Json => None,
+            Self::StarlingByte | Self::Hermes | Self::Gemma4 | Self::Mistral | Self::Llama3 | Self::Json => None,
         }
     }
 
@@ -85,6 +90,7 @@ impl ToolFormat {
         match self {
             Self::StarlingByte => Box::<EmbeddedFormat>::default(),
             Self::Hermes => Box::<HermesFormat>::default(),
+            Self::Gemma4 => Box::<GemmaFormat>::default(),
             Self::QwenXml => Box::new(XmlFormat::qwen(functions)),
             Self::MiniCpmXml => Box::new(XmlFormat::minicpm(functions)),
             Self::Mistral | Self::Llama3 | Self::Json => {
@@ -109,6 +115,9 @@ impl ToolFormat {
             }
             Self::QwenXml => join(&|name, arguments| xml::QWEN.write(name, arguments), "\n"),
             Self::MiniCpmXml => join(&|name, arguments| xml::MINICPM.write(name, arguments), "\n"),
+            Self::Gemma4 => {
+                join(&|name, arguments| [gemma::HEAD, name, &gemma::write(arguments), gemma::CLOSE].concat(), "")
+            }
             Self::Mistral => format!("{MISTRAL_TAG}[{}]", join(&object, ", ")),
             Self::Llama3 => join(&object, "; "),
             Self::Json if calls.len() == 1 => join(&object, ""),

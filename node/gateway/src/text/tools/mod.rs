@@ -7,6 +7,7 @@
 
 mod embedded;
 mod format;
+pub(super) mod gemma;
 mod hermes;
 mod json;
 mod object;
@@ -19,14 +20,15 @@ pub(super) mod xml;
 pub(crate) use embedded::CALL_TOKEN;
 pub use embedded::EmbeddedFormat;
 pub use format::ToolFormat;
+pub use gemma::GemmaFormat;
 pub use hermes::HermesFormat;
 pub(crate) use hermes::{CLOSE as CALL_CLOSE, OPEN as CALL_OPEN};
 pub use json::JsonFormat;
 pub(crate) use json::{MISTRAL_TAG, PYTHON_TAG};
 pub(crate) use object::complete_part;
 use std::fmt::Debug;
+pub use thoughts::ThoughtTags;
 pub use thoughts::Thoughts;
-pub(crate) use thoughts::{CLOSE as THINK_CLOSE, OPEN as THINK_OPEN};
 pub use xml::XmlFormat;
 
 /// A part of an answer, or more of the part before it.

@@ -107,11 +107,11 @@ pub(in crate::text) fn resolved<'a>(schema: &'a Value, root: &'a Value) -> &'a V
     target(schema, root).filter(|_| has_only(schema, &["$ref"])).unwrap_or(schema)
 }
 
-fn target<'a>(schema: &Value, root: &'a Value) -> Option<&'a Value> {
+pub(in crate::text) fn target<'a>(schema: &Value, root: &'a Value) -> Option<&'a Value> {
     root.pointer(schema["$ref"].as_str()?.strip_prefix('#')?)
 }
 
-fn has_only(schema: &Value, keywords: &[&str]) -> bool {
+pub(in crate::text) fn has_only(schema: &Value, keywords: &[&str]) -> bool {
     let mut keys = schema.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
     keys.all(|key| keywords.contains(&key) || ANNOTATIONS.contains(&key))
 }
@@ -123,7 +123,7 @@ pub(in crate::text) fn choices<'a>(schema: &'a Value, root: &'a Value) -> Option
     values.iter().map(Value::as_str).collect()
 }
 
-fn listed(schema: &Value) -> Option<&[Value]> {
+pub(in crate::text) fn listed(schema: &Value) -> Option<&[Value]> {
     schema.get("const").map(std::slice::from_ref).or_else(|| schema["enum"].as_array().map(Vec::as_slice))
 }
 

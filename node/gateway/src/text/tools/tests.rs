@@ -101,6 +101,14 @@ fn minicpm() -> Box<dyn ToolCallParser> {
     xml(XmlFormat::minicpm)
 }
 
+fn gemma() -> Box<dyn ToolCallParser> {
+    Box::<GemmaFormat>::default()
+}
+
+fn gemma_thinking() -> Box<dyn ToolCallParser> {
+    Box::new(Thoughts::new(ThoughtTags::CHANNEL, false, gemma()))
+}
+
 #[track_caller]
 fn check(make: Make, s: &str, want: impl IntoIterator<Item = Piece>) {
     let want: Vec<_> = want.into_iter().collect();
@@ -227,10 +235,10 @@ fn calls_in_xml_are_told_from_text() {
 #[test]
 fn thoughts_are_kept_apart_without_the_white_space_around_them() {
     fn sampled() -> Box<dyn ToolCallParser> {
-        Box::new(Thoughts::new(false, hermes()))
+        Box::new(Thoughts::new(ThoughtTags::THINK, false, hermes()))
     }
     fn opened() -> Box<dyn ToolCallParser> {
-        Box::new(Thoughts::new(true, hermes()))
+        Box::new(Thoughts::new(ThoughtTags::THINK, true, hermes()))
     }
     let thought = |s: &str| Piece::Reasoning(s.into());
     let answer = "<think>\nTwo and\n\ntwo.\n</think>\n\nFour <think> five";
@@ -241,6 +249,32 @@ fn thoughts_are_kept_apart_without_the_white_space_around_them() {
     check(opened, "still at it </thi", [thought("still at it </thi")]);
     let called = r#"<think>x</think><tool_call>{"name": "a", "arguments": {}}</tool_call>"#;
     check(sampled, called, [thought("x")].into_iter().chain(call("a", "{}")));
+}
+
+#[test]
+fn gemmas_calls_are_told_from_text() {
+    let two = r#"Hm.<|tool_call>call:calc{x:<|"|>a"\,}<tool_call|><|"|>,n:-1.5,o:{l:[true,None,[],{}]}}<tool_call|>
+<|tool_call>call:b{}<tool_call|> "#;
+    let first = call("calc", r#"{"x": "a\"\\,}<tool_call|>", "n": -1.5, "o": {"l": [true, null, [], {}]}}"#);
+    check(gemma, two, [text("Hm.")].into_iter().chain(first).chain(call("b", "{}")));
+    // Models stray from the notation, and the closing tag may be missing at the end.
+    let loose = r#"<|tool_call>call:b{ "a" : "x,\n", <|"|>b<|"|>: New York , c:[1,],}"#;
+    check(gemma, loose, call("b", r#"{"a": "x,\n", "b": "New York", "c": [1]}"#));
+    for plain in ["a < b <|tool", "<|tool_call>calc{}<tool_call|>", "<|tool_call>call:{}", "<|tool_call>call:calc"] {
+        check(gemma, plain, [text(plain)]);
+    }
+    // A string is passed on before its end has been sampled, and a call that breaks off stays incomplete.
+    check(gemma, r#"<|tool_call>call:b{x:<|"|>Ul"#, call("b", r#"{"x": "Ul"#).into_iter().take(2));
+    check(gemma, "<|tool_call>call:b{x:[1}", call("b", r#"{"x": [1"#).into_iter().take(2).chain([text("}")]));
+}
+
+#[test]
+fn the_name_of_gemmas_channel_is_no_thought() {
+    let thought = |s: &str| Piece::Reasoning(s.into());
+    check(gemma_thinking, "<|channel>thought\nthought so\n<channel|>Yes", [thought("thought so"), text("Yes")]);
+    check(gemma_thinking, "<|channel>though<channel|>Yes", [thought("though"), text("Yes")]);
+    check(gemma_thinking, "<|channel>thought\n<channel|><|tool_call>call:b{}<tool_call|>", call("b", "{}"));
+    check(gemma_thinking, "thought\n<think>", [text("thought\n<think>")]);
 }
 
 #[test]
@@ -276,6 +310,13 @@ fn answers() -> impl Strategy<Value = String> {
         "<![CDATA[",
         "]]>",
         "</param>",
+        "<|tool_call>call:calc{",
+        "<|tool_call>call:b{x:",
+        "<tool_call|>",
+        "<|\"|>",
+        "<|channel>",
+        "thought\n",
+        "<channel|>",
         "<think>",
         "</think>",
         "<|call|>",
@@ -315,8 +356,27 @@ fn answers() -> impl Strategy<Value = String> {
     prop::collection::vec(parts, 0..24).prop_map(|parts| parts.concat())
 }
 
+fn objects() -> impl Strategy<Value = Value> {
+    let text = || r#"([a-bA é:,{}\[\]"\\\n<|]|<\|"\|>|<tool_call\|>){0,6}"#;
+    let object = move |value| prop::collection::vec((text(), value), 0..4).prop_map(Value::from_iter);
+    let numbers = prop_oneof![any::<i64>().prop_map(Value::from), any::<f64>().prop_map(Value::from)];
+    let leaf = prop_oneof![text().prop_map(Value::from), any::<Option<bool>>().prop_map(Value::from), numbers];
+    let nest = move |inner: BoxedStrategy<Value>| {
+        prop_oneof![prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from), object(inner)]
+    };
+    object(leaf.prop_recursive(3, 16, 4, nest).boxed())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn any_arguments_in_gemmas_notation_are_read_again(arguments in objects()) {
+        let written = ToolFormat::Gemma4.write(&[("f", &arguments)]);
+        let pieces = read(gemma(), &spelled(&written));
+        let [Piece::Call(_), Piece::Arguments(json), Piece::CallEnd] = &pieces[..] else { panic!("{written}: {pieces:?}") };
+        prop_assert_eq!(serde_json::from_str::<Value>(json).unwrap(), arguments);
+    }
 
     /// No answer panics or loses text: without calls all of it is shown.
     #[test]
@@ -338,19 +398,21 @@ proptest! {
                 }
             }
         }
-        let parsers: [(Make, &[&str]); 7] = [
+        let parsers: [(Make, &[&str]); 9] = [
             (embedded, &["<|python_tag|>", "<|im_start|>"]),
             (hermes, &SPECIALS),
             (json, &SPECIALS),
             (qwen, &SPECIALS),
             (minicpm, &SPECIALS),
-            (|| Box::new(Thoughts::new(true, hermes())), &SPECIALS),
-            (|| Box::new(Thoughts::new(false, embedded())), &SPECIALS),
+            (gemma, &SPECIALS),
+            (gemma_thinking, &SPECIALS),
+            (|| Box::new(Thoughts::new(ThoughtTags::THINK, true, hermes())), &SPECIALS),
+            (|| Box::new(Thoughts::new(ThoughtTags::THINK, false, embedded())), &SPECIALS),
         ];
         for (i, (make, hidden)) in parsers.into_iter().enumerate() {
             let at_once = read(make(), &whole);
             prop_assert_eq!(&read(make(), &pieces), &at_once, "parser {}", i);
-            if i < 5 && !at_once.iter().any(|p| matches!(p, Piece::Call(_))) {
+            if i < 6 && !at_once.iter().any(|p| matches!(p, Piece::Call(_))) {
                 let shown: String = at_once.iter().map(|p| if let Piece::Content(t) = p { t.as_str() } else { "" }).collect();
                 let message = hidden.iter().fold(answer.clone(), |message, special| message.replace(special, ""));
                 prop_assert_eq!(shown, message);

@@ -1,4 +1,4 @@
-//! Reasoning before the answer: `<think>…</think>`.
+//! Reasoning before the answer: `<think>…</think>`, or Gemma 4's `<|channel>thought…<channel|>`.
 
 use super::{Gap, Piece, ToolCallParser};
 use crate::text::stop::partial_suffix;
@@ -6,6 +6,7 @@ use crate::text::stop::partial_suffix;
 /// Separates the text between the tags from the answer, which another parser reads.
 #[derive(Debug)]
 pub struct Thoughts {
+    tags: ThoughtTags,
     state: State,
     answer: Box<dyn ToolCallParser>,
 }
@@ -14,6 +15,8 @@ pub struct Thoughts {
 enum State {
     /// Only white space, or a part of the opening tag, came so far.
     Before(String),
+    /// After the opening tag, only a part of its label came so far.
+    Label(String),
     Inside {
         /// Text that may become the closing tag.
         held: String,
@@ -26,8 +29,28 @@ enum State {
     CompletionReader,
 }
 
-pub(crate) const OPEN: &str = "<think>";
-pub(crate) const CLOSE: &str = "</think>";
+/// The tags around a model's reasoning.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ThoughtTags {
+    pub(in crate::text) open: &'static str,
+    /// The text after the opening tag that is no part of the reasoning.
+    pub(in crate::text) label: &'static str,
+    pub(in crate::text) close: &'static str,
+    /// The line break that templates put around the tags.
+    pub(in crate::text) line: &'static str,
+}
+
+impl ThoughtTags {
+    /// The tags of most models.
+    pub const THINK: Self = Self { open: "<think>", label: "", close: "</think>", line: "\n" };
+    /// Gemma 4's.
+    pub const CHANNEL: Self = Self { open: "<|channel>", label: "thought\n", close: "<channel|>", line: "" };
+
+    /// The part of `text` before the opening tag at its end, if it has one.
+    pub(in crate::text) fn before_opening(self, text: &str) -> Option<&str> {
+        text.trim_end().strip_suffix(self.label.trim_end())?.strip_suffix(self.open)
+    }
+}
 
 impl State {
     fn inside() -> Self {
@@ -38,8 +61,8 @@ impl State {
 impl Thoughts {
     /// A parser whose answers `answer` reads; with `opened`, the prompt has the opening tag already.
     #[must_use]
-    pub fn new(opened: bool, answer: Box<dyn ToolCallParser>) -> Self {
-        Self { state: if opened { State::inside() } else { State::Before(String::new()) }, answer }
+    pub fn new(tags: ThoughtTags, opened: bool, answer: Box<dyn ToolCallParser>) -> Self {
+        Self { tags, state: if opened { State::inside() } else { State::Before(String::new()) }, answer }
     }
 }
 
@@ -55,29 +78,38 @@ fn reason(text: &str, gap: &mut Gap, begun: &mut bool, out: &mut Vec<Piece>) {
 
 impl ToolCallParser for Thoughts {
     fn text(&mut self, text: &str, out: &mut Vec<Piece>) {
+        let ThoughtTags { open, label, close, .. } = self.tags;
         match &mut self.state {
             State::Before(held) => {
                 held.push_str(text);
                 let begun = held.trim_start();
-                if let Some(rest) = begun.strip_prefix(OPEN) {
+                if let Some(rest) = begun.strip_prefix(open) {
                     let rest = rest.to_owned();
-                    self.state = State::inside();
+                    self.state = State::Label(String::new());
                     self.text(&rest, out);
-                } else if !OPEN.starts_with(begun) {
+                } else if !open.starts_with(begun) {
                     let held = std::mem::take(held);
                     self.state = State::CompletionReader;
                     self.answer.text(&held, out);
                 }
             }
+            State::Label(held) => {
+                held.push_str(text);
+                if held.len() >= label.len() || !label.starts_with(held.as_str()) {
+                    let rest = held.strip_prefix(label).unwrap_or(held).to_owned();
+                    self.state = State::inside();
+                    self.text(&rest, out);
+                }
+            }
             State::Inside { held, gap, begun } => {
                 held.push_str(text);
-                if let Some(at) = held.find(CLOSE) {
+                if let Some(at) = held.find(close) {
                     reason(&held[..at], gap, begun, out);
-                    let rest = held.split_off(at + CLOSE.len());
+                    let rest = held.split_off(at + close.len());
                     self.state = State::Behind(Gap::default());
                     self.text(&rest, out);
                 } else {
-                    let certain = held.len() - partial_suffix(held, CLOSE);
+                    let certain = held.len() - partial_suffix(held, close);
                     let text: String = held.drain(..certain).collect();
                     reason(&text, gap, begun, out);
                 }
@@ -95,9 +127,9 @@ impl ToolCallParser for Thoughts {
     fn special(&mut self, token: &str, out: &mut Vec<Piece>) {
         match &mut self.state {
             // Some tokenizers have the tags as special tokens.
-            State::Before(_) if token == OPEN => self.text(token, out),
-            State::Inside { .. } if token == CLOSE => self.text(token, out),
-            State::Inside { .. } => {}
+            State::Before(_) if token == self.tags.open => self.text(token, out),
+            State::Label(_) | State::Inside { .. } if token == self.tags.close => self.text(token, out),
+            State::Label(_) | State::Inside { .. } => {}
             State::Before(held) => {
                 let held = std::mem::take(held);
                 self.state = State::CompletionReader;
@@ -115,7 +147,7 @@ impl ToolCallParser for Thoughts {
         match std::mem::replace(&mut self.state, State::CompletionReader) {
             State::Before(held) => self.answer.text(&held, out),
             State::Inside { held, mut gap, mut begun } => reason(&held, &mut gap, &mut begun, out),
-            State::Behind(_) | State::CompletionReader => {}
+            State::Label(_) | State::Behind(_) | State::CompletionReader => {}
         }
         self.answer.finish(out);
     }

@@ -51,7 +51,7 @@ pub(in crate::text) const FUNCTION_CLOSE: &str = "</function>";
 pub(in crate::text) const CDATA: (&str, &str) = ("<![CDATA[", "]]>");
 const CDATA_ENDS: &[&str] = &["]]></param>", "]]>\n</param>"];
 /// Longest name of a function or parameter, which bounds the text that is held back for a tag.
-const NAME_LEN_BYTES_MAX: usize = 256;
+pub(super) const NAME_LEN_BYTES_MAX: usize = 256;
 
 impl Dialect {
     /// One call as the model would write it.
@@ -73,14 +73,14 @@ impl Dialect {
 
 /// Why a text does not begin with what was expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Miss {
+pub(super) enum Miss {
     /// More text may complete it.
     Incomplete,
     Other,
 }
 
 /// The text after `tag`.
-fn after<'a>(text: &'a str, tag: &str) -> Result<&'a str, Miss> {
+pub(super) fn after<'a>(text: &'a str, tag: &str) -> Result<&'a str, Miss> {
     text.strip_prefix(tag).ok_or(if tag.starts_with(text) { Miss::Incomplete } else { Miss::Other })
 }
 
