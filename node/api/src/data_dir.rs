@@ -121,6 +121,12 @@ impl DataDir {
         self.0.join("store")
     }
 
+    /// The directory of vLLM's and PyTorch's environment and files.
+    #[must_use]
+    pub fn engine(&self) -> PathBuf {
+        self.0.join("engine")
+    }
+
     /// The admin token, made on first use; readable by the owner only.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! The Python environment of the engines, and what its processes may know.
 
+use crate::cuda::WSL_LIBRARIES;
 use starling_protocol::job::WeightDtype;
 use std::ffi::OsString;
 use std::io;
@@ -83,6 +84,11 @@ impl Python {
         command
             .env("CUDA_VISIBLE_DEVICES", placement.gpu.map(|gpu| device(gpu, visible.as_deref())).unwrap_or_default());
         command.env("OMP_NUM_THREADS", placement.threads.to_string()).env("HOME", self.home());
+        if Path::new(WSL_LIBRARIES).is_dir() {
+            let given = std::env::var("LD_LIBRARY_PATH").ok().filter(|paths| !paths.is_empty());
+            command
+                .env("LD_LIBRARY_PATH", given.map_or(WSL_LIBRARIES.into(), |paths| format!("{paths}:{WSL_LIBRARIES}")));
+        }
         // `python -m` imports from the working directory, which therefore must never have a peer's files.
         command.current_dir(self.home());
         command

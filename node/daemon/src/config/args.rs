@@ -81,6 +81,9 @@ pub struct RunArgs {
     /// Discover peers on the local network with mDNS.
     #[arg(long)]
     pub mdns: bool,
+    /// The engine that computes.
+    #[command(flatten)]
+    pub engine: EngineArgs,
     /// What the mesh may have of this machine.
     #[command(flatten)]
     pub gives: GivesArgs,
@@ -101,6 +104,24 @@ impl RunArgs {
         let command = Self::augment_args(Command::new("run").no_binary_name(true));
         Self::from_arg_matches(&command.try_get_matches_from(options)?)
     }
+}
+
+/// Which engine computes, and how.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Engine")]
+pub struct EngineArgs {
+    /// The engine for inference and training: builtin, vllm (vLLM for inference and PyTorch for training), or auto.
+    /// auto selects vllm with --engine-python, or if `starling engine install` has run, there is an NVIDIA GPU and
+    /// --device is auto or cuda.
+    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm")]
+    pub engine: String,
+    /// The Python of your own environment with vLLM, PyTorch, transformers and PEFT, in place of the one from
+    /// `starling engine install`.
+    #[arg(long, value_name = "PATH")]
+    pub engine_python: Option<PathBuf>,
+    /// The precision in which vLLM and PyTorch compute. f32 takes twice the memory.
+    #[arg(long, default_value = "bf16", value_name = "bf16|f32")]
+    pub engine_dtype: String,
 }
 
 /// What a volunteer gives.

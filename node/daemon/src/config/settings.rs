@@ -13,7 +13,9 @@ use libp2p::Multiaddr;
 use starling_agents::RunnerConfig;
 use starling_api::units::{parse_bytes, parse_rate, parse_time};
 use starling_engine::{DeviceChoice, WeightFormat};
+use starling_external::EngineChoice;
 use starling_mesh::Relaying;
+use starling_protocol::job::WeightDtype;
 use starling_protocol::record::Role;
 use starling_protocol::{ModelName, NodeId};
 use std::path::{Path, PathBuf};
@@ -65,6 +67,12 @@ pub struct RunSettings {
     pub bring: Vec<(ModelName, PathBuf)>,
     /// The device that computes.
     pub device: DeviceChoice,
+    /// `--engine` as it was given; [`Self::engine_choice`] also considers `--device`.
+    pub engine: EngineChoice,
+    /// The operator's own environment for vLLM and PyTorch.
+    pub engine_python: Option<PathBuf>,
+    /// The precision in which vLLM and PyTorch compute.
+    pub engine_dtype: WeightDtype,
     pub threads: usize,
     /// Format of the weights in generation.
     pub weight_format: WeightFormat,
@@ -123,6 +131,10 @@ impl RunSettings {
             bail!("--model: only with the server role, add --role server");
         }
         let agent = agents::runner(&args.agents, data, http.listen).map_err(|e| Refused::Agents.mark(e))?;
+        let engine = args.engine.engine.parse().context("--engine")?;
+        if engine == EngineChoice::Builtin && args.engine.engine_python.is_some() {
+            bail!("--engine-python: not with --engine builtin, which needs no Python");
+        }
         // Whoever names the address has made the router forward a port.
         let port_mapping = external.is_empty() && !args.no_port_mapping;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -151,6 +163,9 @@ impl RunSettings {
             bring: args.model.iter().map(|m| model_source(m)).collect::<anyhow::Result<_>>()?,
             weight_format: args.weight_format.parse().context("--weight-format")?,
             device: args.device.parse().context("--device")?,
+            engine,
+            engine_python: args.engine.engine_python.clone(),
+            engine_dtype: engine_dtype(&args.engine.engine_dtype).context("--engine-dtype")?,
             threads: args.threads.unwrap_or(cores).clamp(1, 256),
             cache_bytes: args.cache_memory.as_deref().map(parse_bytes).transpose().context("--cache-memory")?,
             upload: args.gives.upload.as_deref().map(parse_rate).transpose().context("--upload")?,
@@ -163,6 +178,24 @@ impl RunSettings {
             election_timeout,
             generation_after: generation_after(&args.generation_after).context("--generation-after")?,
         })
+    }
+
+    /// The engine that is asked for. The CPU and Vulkan are devices of the built-in engine, so naming one of them
+    /// selects it, unless `--engine` or `--engine-python` says otherwise.
+    #[must_use]
+    pub fn engine_choice(&self) -> EngineChoice {
+        match (self.engine, self.device, &self.engine_python) {
+            (EngineChoice::Auto, DeviceChoice::Cpu | DeviceChoice::Vulkan(_), None) => EngineChoice::Builtin,
+            (engine, ..) => engine,
+        }
+    }
+}
+
+fn engine_dtype(text: &str) -> anyhow::Result<WeightDtype> {
+    match text {
+        "bf16" => Ok(WeightDtype::Bf16),
+        "f32" => Ok(WeightDtype::F32),
+        _ => bail!("expected bf16 or f32, got {text:?}"),
     }
 }
 
@@ -259,6 +292,30 @@ mod tests {
         ] {
             let error = settings(&bad).unwrap_err().to_string();
             assert!(error.starts_with(message), "{bad:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_device_of_the_built_in_engine_selects_it_unless_another_engine_is_named() {
+        for (options, expected) in [
+            (&[][..], EngineChoice::Auto),
+            (&["--device", "cuda"], EngineChoice::Auto),
+            (&["--device", "cpu"], EngineChoice::Builtin),
+            (&["--device", "vulkan:1"], EngineChoice::Builtin),
+            (&["--device", "cpu", "--engine-python", "python"], EngineChoice::Auto),
+            (&["--device", "cpu", "--engine", "vllm"], EngineChoice::Vllm),
+        ] {
+            assert_eq!(settings(options).unwrap().engine_choice(), expected, "{options:?}");
+        }
+        assert_eq!(settings(&[]).unwrap().engine_dtype, WeightDtype::Bf16);
+        assert_eq!(settings(&["--engine-dtype", "f32"]).unwrap().engine_dtype, WeightDtype::F32);
+        for (bad, message) in [
+            (&["--engine", "sglang"][..], "--engine: expected auto, builtin or vllm, got \"sglang\""),
+            (&["--engine-dtype", "f16"], "--engine-dtype: expected bf16 or f32, got \"f16\""),
+            (&["--engine", "builtin", "--engine-python", "python"], "--engine-python: not with --engine builtin"),
+        ] {
+            let error = format!("{:#}", settings(bad).unwrap_err());
+            assert!(error.starts_with(message), "{error}");
         }
     }
 

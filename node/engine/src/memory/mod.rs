@@ -12,7 +12,7 @@ mod tests;
 use starling_protocol::job::WeightDtype;
 
 pub use activations::Pass;
-pub use shortage::{Remedy, Shortage};
+pub use shortage::{Bytes, Remedy, Shortage};
 
 use crate::config::LlamaConfig;
 use crate::device::ComputeDevice;

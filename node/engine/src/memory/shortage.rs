@@ -121,7 +121,8 @@ impl fmt::Display for MemoryUse {
 }
 
 /// A size for people, with one decimal.
-pub(crate) struct Bytes(pub(crate) u64);
+#[derive(Clone, Copy, Debug)]
+pub struct Bytes(pub u64);
 
 impl fmt::Display for Bytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

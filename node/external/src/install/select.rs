@@ -1,0 +1,161 @@
+//! The choice between the built-in engine and vLLM.
+
+use super::{Environment, SetupError, Versions, installed_python, is_installed};
+use crate::{CudaError, CudaVersion, Driver, Gpu, Python};
+use std::fmt;
+use std::path::Path;
+use std::str::FromStr;
+
+/// The oldest GPUs for which vLLM's wheel has kernels.
+const COMPUTE_CAPABILITY_MIN: (u16, u16) = (7, 5);
+const COMPUTE_CAPABILITY_BF16: (u16, u16) = (8, 0);
+
+/// `--engine`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EngineChoice {
+    /// vLLM if the operator names a Python, or if it is installed and has a GPU.
+    #[default]
+    Auto,
+    Builtin,
+    /// vLLM for inference, and PyTorch for training.
+    Vllm,
+}
+
+/// The engines that a node uses.
+#[derive(Clone, Debug)]
+pub struct Installation {
+    pub python: Python,
+    /// The GPUs that the engines can use; empty: they use the CPU.
+    pub gpus: Vec<Gpu>,
+    /// Sentences for the operator.
+    pub warnings: Vec<String>,
+    pub versions: Versions,
+}
+
+/// What vLLM and PyTorch would run on. Unlike [`select`] it changes no file, so a node may be running.
+#[derive(Clone, Debug)]
+pub struct Survey {
+    pub environment: Environment,
+    /// As in [`Installation`].
+    pub gpus: Vec<Gpu>,
+    pub warnings: Vec<String>,
+}
+
+/// The engines for a node that starts, or `None` for the built-in engine. It deletes the temporary files that engines
+/// have left in `engine_directory`. Blocks.
+///
+/// # Errors
+/// When the operator has asked for vLLM, by `choice` or by naming a `python`, and it cannot run.
+pub fn select(
+    choice: EngineChoice,
+    python: Option<&Path>,
+    engine_directory: &Path,
+) -> Result<Option<Installation>, SetupError> {
+    select_with(choice, python, engine_directory, Driver::find)
+}
+
+pub(super) fn select_with(
+    choice: EngineChoice,
+    python: Option<&Path>,
+    directory: &Path,
+    driver: impl FnOnce() -> Result<Driver, CudaError>,
+) -> Result<Option<Installation>, SetupError> {
+    let is_required = choice.requires_vllm(python);
+    if !is_required && (choice == EngineChoice::Builtin || !is_installed(directory)) {
+        return Ok(None);
+    }
+    match Survey::new(python, directory, &driver()) {
+        Ok(Survey { environment: Environment { program, versions, .. }, gpus, warnings }) => {
+            Ok(Some(Installation { python: Python::new(program, directory)?, gpus, warnings, versions }))
+        }
+        Err(error) if is_required => Err(error),
+        Err(error) => {
+            tracing::warn!("vLLM is installed, but the built-in engine is used: {error}");
+            Ok(None)
+        }
+    }
+}
+
+impl EngineChoice {
+    /// Whether a node refuses to start without vLLM, where `python` is `--engine-python`.
+    #[must_use]
+    pub fn requires_vllm(self, python: Option<&Path>) -> bool {
+        self == Self::Vllm || self == Self::Auto && python.is_some()
+    }
+}
+
+impl Survey {
+    /// Inspects `python`, or else the environment that is installed in `engine_directory`. Blocks.
+    ///
+    /// # Errors
+    /// When the engines cannot run. The installed vLLM needs a GPU; the operator's own may be one for the CPU.
+    pub fn new(
+        python: Option<&Path>,
+        engine_directory: &Path,
+        driver: &Result<Driver, CudaError>,
+    ) -> Result<Self, SetupError> {
+        let environment = match python {
+            Some(program) => Environment::inspect(program)?,
+            None if is_installed(engine_directory) => Environment::inspect(&installed_python(engine_directory))?,
+            None => return Err(SetupError::NotInstalled(engine_directory.to_owned())),
+        };
+        let mut warnings = Vec::from_iter(environment.versions.untested());
+        let cuda = environment.cuda.ok_or_else(|| SetupError::TorchWithoutCuda(environment.program.clone()));
+        let gpus = match cuda.and_then(|cuda| usable_gpus(driver, cuda)) {
+            Ok(gpus) => gpus,
+            Err(error) if python.is_some() && error.leaves_only_the_cpu() => {
+                warnings.push(format!("vLLM and PyTorch run on the CPU: {error}"));
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        };
+        for gpu in gpus.iter().filter(|gpu| gpu.compute_capability < COMPUTE_CAPABILITY_BF16) {
+            warnings.push(format!("{gpu} cannot compute in bf16, so it needs --engine-dtype f32"));
+        }
+        if !gpus.is_empty() && !environment.can_compile {
+            let remedy = "install them (Debian and Ubuntu: gcc and python3-dev)";
+            warnings.push(format!("vLLM compiles kernels with a C compiler and Python's headers; {remedy}"));
+        }
+        Ok(Self { environment, gpus, warnings })
+    }
+}
+
+impl SetupError {
+    fn leaves_only_the_cpu(&self) -> bool {
+        matches!(self, Self::TorchWithoutCuda(_)) || matches!(self, Self::Cuda(error) if error.is_absence())
+    }
+}
+
+/// The GPUs on which engines that were built for `needed` run: at least one.
+pub(crate) fn usable_gpus(driver: &Result<Driver, CudaError>, needed: CudaVersion) -> Result<Vec<Gpu>, SetupError> {
+    let Driver { cuda: found, gpus } = driver.clone()?;
+    let (usable, old): (Vec<_>, Vec<_>) =
+        gpus.into_iter().partition(|gpu| gpu.compute_capability >= COMPUTE_CAPABILITY_MIN);
+    if usable.is_empty() {
+        return Err(old.into_iter().next().map_or(CudaError::NoGpu.into(), SetupError::OldGpu));
+    }
+    // A driver runs programs of all minor versions of its major version.
+    if found.major < needed.major {
+        return Err(SetupError::OldDriver { found, needed });
+    }
+    Ok(usable)
+}
+
+impl FromStr for EngineChoice {
+    type Err = SetupError;
+
+    fn from_str(text: &str) -> Result<Self, SetupError> {
+        let named = [Self::Auto, Self::Builtin, Self::Vllm].into_iter().find(|choice| choice.to_string() == text);
+        named.ok_or_else(|| SetupError::UnknownEngine(text.to_owned()))
+    }
+}
+
+impl fmt::Display for EngineChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Auto => "auto",
+            Self::Builtin => "builtin",
+            Self::Vllm => "vllm",
+        })
+    }
+}

@@ -1,0 +1,171 @@
+use super::*;
+
+const GIB: u64 = 1 << 30;
+
+/// A shape, and the length of its weights in bf16.
+type Model = (ModelShape, u64);
+
+fn qwen3(hidden_size: usize, layers: usize, millions: u64) -> Model {
+    let shape = ModelShape {
+        model_type: "qwen3".into(),
+        vocab_size: 151_936,
+        context_len: 40_960,
+        hidden_size,
+        layers,
+        cached_values_per_token: 2 * 1024 * layers,
+        is_wrapped: false,
+        has_experts: false,
+    };
+    (shape, 2_000_000 * millions)
+}
+
+fn qwen3_4b() -> Model {
+    qwen3(2560, 36, 4022)
+}
+
+fn qwen3_8b() -> Model {
+    qwen3(4096, 36, 8191)
+}
+
+/// GPUs of these nominal sizes, of which the driver and the context that measures take 0.8 GiB.
+fn gpus(gib: &[u64]) -> Vec<Gpu> {
+    let gpu = |(index, gib): (u32, &u64)| Gpu {
+        index,
+        name: "Test".into(),
+        compute_capability: (8, 9),
+        total_bytes: gib * GIB,
+        free_bytes: gib * GIB - 4 * GIB / 5,
+    };
+    (0..).zip(gib).map(gpu).collect()
+}
+
+fn lora() -> TrainerSpec {
+    TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() }
+}
+
+fn input<'a>(model: &'a Model, trainer: &'a TrainerSpec, gpus: &'a [Gpu], host_gib: u64) -> PlanInput<'a> {
+    PlanInput {
+        shape: &model.0,
+        weights_len_bytes: model.1,
+        stored_dtype: Some(Dtype::BF16),
+        dtype: WeightDtype::Bf16,
+        trainer: Some(trainer),
+        gpus,
+        host_free_bytes: host_gib * GIB,
+        others_bytes: 0,
+        cache_bytes: None,
+    }
+}
+
+#[test]
+fn usual_models_get_the_first_plan_that_fits() {
+    let (lora, full) = (lora(), TrainerSpec::default());
+    for (model, trainer, sizes, host_gib, sharing, places) in [
+        (qwen3_4b(), &lora, &[24][..], 44, Sharing::SideBySide, (0, Some(0))),
+        (qwen3_8b(), &lora, &[24], 44, Sharing::InTurns, (0, Some(0))),
+        (qwen3_8b(), &lora, &[24], 28, Sharing::ServeOnly, (0, None)),
+        (qwen3_8b(), &lora, &[24, 24], 28, Sharing::SeparateGpus, (0, Some(1))),
+        (qwen3_8b(), &lora, &[8, 80], 28, Sharing::SideBySide, (1, Some(1))),
+        (qwen3(5120, 64, 32_762), &lora, &[80, 80], 64, Sharing::SeparateGpus, (0, Some(1))),
+        (qwen3(1024, 28, 596), &full, &[24], 28, Sharing::SideBySide, (0, Some(0))),
+        (qwen3_4b(), &full, &[80], 128, Sharing::InTurns, (0, Some(0))),
+        (qwen3_8b(), &full, &[80], 512, Sharing::ServeOnly, (0, None)),
+    ] {
+        let plan = Plan::new(input(&model, trainer, &gpus(sizes), host_gib)).unwrap();
+        println!("{sizes:?}: {plan}");
+        assert_eq!((plan.sharing, plan.sampler_gpu, plan.trainer_gpu), (sharing, Some(places.0), places.1), "{plan}");
+        assert!(plan.context_len >= 8192 && (plan.longest_sample >= 4096) == plan.cannot_train.is_none(), "{plan}");
+    }
+}
+
+#[test]
+fn no_plan_takes_more_than_is_free_and_the_sampler_does_not_depend_on_the_job() {
+    let models = [qwen3(64, 2, 1), qwen3(1024, 28, 596), qwen3_4b(), qwen3_8b()];
+    for (model, gib) in models.iter().flat_map(|model| (2..100).map(move |gib| (model, gib))) {
+        for (gpus, trainer) in [vec![], gpus(&[gib]), gpus(&[gib, 24])]
+            .iter()
+            .flat_map(|gpus| [lora(), TrainerSpec::default()].map(|trainer| (gpus, trainer)))
+        {
+            let input = input(model, &trainer, gpus, gib);
+            let (plan, idle) = match (Plan::new(input), Plan::new(PlanInput { trainer: None, ..input })) {
+                (Ok(plan), Ok(idle)) => (plan, idle),
+                (with, without) => {
+                    assert_eq!(with, without);
+                    continue;
+                }
+            };
+            let sampler = |plan: &Plan| (plan.sampler_gpu, plan.kv_cache_bytes, plan.context_len);
+            assert_eq!(sampler(&plan), sampler(&idle));
+            let free = |gpu: Option<u32>| gpu.map_or(gib * GIB, |index| gpus[index as usize].free_bytes);
+            let beside = if plan.sharing == Sharing::SideBySide { plan.sampler_bytes } else { 0 };
+            assert!(plan.sampler_bytes <= free(plan.sampler_gpu), "{plan}");
+            assert!(beside + plan.trainer_bytes + plan.activation_bytes <= free(plan.trainer_gpu), "{plan}");
+            assert!(plan.context_len >= LEAST_TOKENS, "{plan}");
+            assert!(2 * (plan.context_len * model.0.cached_values_per_token) as u64 <= plan.kv_cache_bytes, "{plan}");
+            assert!(plan.cannot_train.is_none_or(|shortage| shortage.needed_bytes > shortage.free_bytes));
+        }
+    }
+}
+
+#[test]
+fn a_shortage_has_both_numbers_and_only_remedies_that_suffice() {
+    let (model, lora, full, small, large) = (qwen3_8b(), lora(), TrainerSpec::default(), gpus(&[12]), gpus(&[24]));
+    assert_eq!(
+        Plan::new(input(&model, &lora, &small, 64)).unwrap_err().to_string(),
+        "takes 18.1 GiB of GPU 0, and 11.2 GiB are free; it needs more free memory or a smaller model"
+    );
+    let usual = input(&model, &lora, &large, 64);
+    let refused = |input| Plan::new(input).unwrap_err().remedies;
+    assert_eq!(refused(PlanInput { dtype: WeightDtype::F32, ..usual }), [PlanRemedy::Bf16]);
+    assert_eq!(refused(PlanInput { others_bytes: 10 * GIB, ..usual }), [PlanRemedy::ServeAlone]);
+    assert_eq!(refused(PlanInput { cache_bytes: Some(20 * GIB), ..usual }), [PlanRemedy::CacheMemory(4096)]);
+    let untrained = |input| Plan::new(input).unwrap().cannot_train.unwrap().remedies;
+    assert_eq!(untrained(PlanInput { trainer: Some(&full), ..usual }), [PlanRemedy::Lora]);
+    let remedies = untrained(PlanInput { host_free_bytes: 28 * GIB, ..usual });
+    assert!(matches!(remedies[..], [PlanRemedy::HostMemory(bytes)] if bytes >> 30 == 38), "{remedies:?}");
+}
+
+#[test]
+fn the_cpu_has_a_modest_cache_and_never_takes_turns() {
+    let (mut tiny, lora) = (qwen3(64, 2, 1), lora());
+    tiny.0.context_len = 512;
+    let plan = Plan::new(input(&tiny, &lora, &[], 200)).unwrap();
+    assert_eq!((plan.sharing, plan.sampler_gpu, plan.kv_cache_bytes), (Sharing::SideBySide, None, 256 << 20));
+    assert_eq!((plan.context_len, plan.longest_sample), (512, 512));
+    let chosen = Plan::new(PlanInput { cache_bytes: Some(8 << 20), ..input(&tiny, &lora, &[], 200) }).unwrap();
+    assert_eq!(chosen.kv_cache_bytes, 8 << 20);
+    assert_eq!(Plan::new(input(&qwen3_8b(), &lora, &[], 24)).unwrap().sharing, Sharing::ServeOnly);
+}
+
+#[test]
+fn weights_count_in_the_precision_of_the_computation() {
+    let (model, lora) = (qwen3_4b(), lora());
+    let weights = |stored_dtype, dtype| {
+        Plan::new(PlanInput { stored_dtype, dtype, ..input(&model, &lora, &[], 200) }).unwrap().weights_bytes
+    };
+    assert_eq!(weights(Some(Dtype::F32), WeightDtype::Bf16), model.1 / 2);
+    assert_eq!(weights(None, WeightDtype::F32), model.1 * 2);
+}
+
+#[test]
+fn an_absurd_shape_is_refused_without_overflow() {
+    let (mut model, most) = (qwen3_4b(), u32::MAX as usize);
+    (model.0.layers, model.0.cached_values_per_token) = (most, usize::MAX);
+    assert!(Plan::new(input(&model, &lora(), &gpus(&[80]), 64)).is_err());
+    model.0.cached_values_per_token = 0;
+    assert!(Plan::new(input(&model, &lora(), &gpus(&[80]), 64)).unwrap().cannot_train.is_some());
+    (model.0.hidden_size, model.0.vocab_size, model.0.context_len, model.1) = (most, most, most, u64::MAX);
+    assert!(Plan::new(input(&model, &lora(), &[], 64)).is_err());
+}
+
+#[test]
+fn a_gpu_serves_larger_models_than_it_trains() {
+    let capacity = |gib, host_gib| Capacity::of(&gpus(&[gib])[0], host_gib * GIB, WeightDtype::Bf16);
+    for gib in [8, 12, 16, 24, 48, 80] {
+        println!("{gib}: {}; with little main memory it {}", capacity(gib, 256), capacity(gib, 12));
+    }
+    let Capacity { served, lora, full } = capacity(24, 60);
+    assert_eq!([served, lora, full].map(|parameters| parameters / 1_000_000_000), [9, 9, 1]);
+    assert_eq!(capacity(24, 12).lora / 1_000_000_000, 4, "without main memory for turns");
+    assert!(capacity(1, 60).to_string().starts_with("can serve no model"));
+}
