@@ -8,9 +8,17 @@
 #   generate   tokens a second of SmolLM2-135M, or MODEL: one sequence, sixteen, a prompt
 #   train      seconds of its optimizer steps
 #   demo       five nodes train on the GPU, lose their leader and heal
-# Without a stage all but the first two run. Each ends within LIMIT seconds and leaves its result in RESULTS: gpu-result.json and
+# For vLLM and PyTorch on an NVIDIA GPU, with random weights in the shapes of Qwen3 and samples of 8,192 tokens:
+#   install    `starling engine install` into FOLDER, and TRL beside it: on the GPU's machine, with a network
+#   engine     their versions, and the largest models that each GPU holds
+#   lora       import, restart, LoRA steps and export, for SHAPE (0.6b, 1.7b, 4b or 8b; default 4b)
+#   full       steps of full fine-tuning, for FULL_SHAPE (default 0.6b)
+#   trl        LoRA steps beside TRL's GRPOTrainer with vLLM, for TRL_SHAPE (default 1.7b)
+# Without a stage those from `device` to `demo` run, and the last four too after `install` or with ENGINE_PYTHON, which names
+# an environment of your own. Each ends within LIMIT seconds and leaves its result in RESULTS: gpu-result.json and
 # gpu-result.txt have all results so far. FOLDER can be copied to a machine that has only a driver, with this script in it.
 #   scripts/gpu.sh prepare && scripts/gpu.sh
+#   scripts/gpu.sh prepare install && SHAPE=8b scripts/gpu.sh engine lora trl
 # For a slow GPU, with a small model whose context has 1,024 tokens or more:
 #   RUNS=1 STEPS=4 MODEL=/models/small DEVICE=vulkan:1 LIMIT=600 scripts/gpu.sh train demo
 # Exit code 1: a stage failed.
@@ -25,9 +33,10 @@ else
   folder="$(cd "$folder" && pwd)"
 fi
 device="${DEVICE:-vulkan:0}"
-limit="${LIMIT:-480}"
 results="${RESULTS:-$folder/results}"
-stages=(device operators tests generate train demo)
+python="${ENGINE_PYTHON:-$folder/data/engine/env/bin/python}"
+builtin_stages=(device operators tests generate train demo)
+stages=("${builtin_stages[@]}" engine lora full trl)
 
 # The path of one of this system's libraries; nothing if it is not installed.
 system_library() { PATH="$PATH:/sbin" ldconfig -p | awk -v name="$1" '$1 == name && /x86-64/ && !found++ { print $NF }'; }
@@ -90,6 +99,15 @@ prepare() {
   echo "gpu: $folder has all that the other stages need: $(du -sm "$folder" | cut -f1) MiB"
 }
 
+install_engines() {
+  "$folder/bin/starling" --data "$folder/data" engine install
+  local installed="$folder/data/engine/env/bin/python"
+  # An environment that uv has made lacks pip.
+  "$installed" -m pip --version > /dev/null 2>&1 || "$installed" -m ensurepip > /dev/null
+  "$installed" -m pip install --quiet --disable-pip-version-check --no-compile trl==1.20.0 \
+    --constraint "$folder/data/engine/env/starling-requirements.txt"
+}
+
 # A node that serves nothing says what it computes on.
 run_device() {
   local data node status=1
@@ -118,6 +136,19 @@ run_train() {
   "$folder/bin/starling" --json bench train --device "$device" ${MODEL:+--model "$MODEL"} --runs "${RUNS:-3}"
 }
 run_demo() { "$folder/bin/starling" --json demo --device "$device" ${STEPS:+--steps "$STEPS"} --report "$results/demo"; }
+run_engine() { "$folder/bin/starling" --data "$folder/data" --json engine status --engine-python "$python"; }
+
+# A step has two samples. Times are medians of the steps, of which the first also loads and compiles.
+bench_engines() {
+  mkdir -p "$folder/tmp"
+  # /tmp may be too small for the weights and the store.
+  TMPDIR="$folder/tmp" "$folder/bin/starling" --json bench size --engine vllm --engine-python "$python" \
+    --engine-dtype "${DTYPE:-bf16}" --tokens $((2 * ${TOKENS:-8192})) --sampled-tokens "${SAMPLED_TOKENS:-1024}" \
+    --steps "${STEPS:-5}" --runs "${RUNS:-1}" "$@"
+}
+run_lora() { bench_engines --shape "${SHAPE:-4b}" --case restart,lora,export; }
+run_full() { bench_engines --shape "${FULL_SHAPE:-0.6b}" --case full; }
+run_trl() { bench_engines --shape "${TRL_SHAPE:-1.7b}" --case lora --trl "$python"; }
 
 # Each test alone, so that one which hangs costs no other its result.
 run_tests() {
@@ -161,6 +192,8 @@ gather() {
     /^ *"memory_bytes"/ { row("memory", sprintf("%.1f", value() / 2 ^ 30), "GiB") }
     /^ *"bandwidth_bytes_per_s"/ { row("copies", sprintf("%.1f", value() / 1e9), "GB/s") }
     /^ *"flops_per_s"/ { row("multiplies in f32", sprintf("%.1f", value() / 1e9), "GFLOP/s") }
+    /^ *"(vllm|torch)"/ { split($1, key, "\""); row(key[2], value(), "") }
+    /^ *"(served|lora|full)_parameters_max"/ { split($1, key, "[\"_]"); row("largest model: " key[2], value() / 1e9, "B parameters") }
     /^ *"steps_committed"/ { row("steps", value(), "") }
     /^ *"wall_s"/ { row("in all", value(), "s") }
     /^\{ "passed"/ { print "  " $0 }
@@ -176,7 +209,8 @@ gather() {
 
 # Runs a stage in a shell of its own within its limit, and writes down how it went.
 stage() {
-  local name="$1" outcome=ok begin="$SECONDS" code=0
+  local name="$1" outcome=ok begin="$SECONDS" code=0 limit="${LIMIT:-1800}"
+  [[ " ${builtin_stages[*]} " != *" $name "* ]] || limit="${LIMIT:-480}"
   echo "gpu: $name, at most $limit s"
   timeout --kill-after=15 "$limit" bash "$0" "in-$name" > "$results/$name.out" 2> "$results/$name.log" || code=$?
   case "$code" in
@@ -207,15 +241,22 @@ if [ "${1:-}" = prepare ] || [ "${1:-}" = libraries ]; then
   [ $# -gt 0 ] || exit 0
 fi
 [ -x "$folder/bin/starling" ] || { echo "gpu: $folder/bin/starling is missing: run \`scripts/gpu.sh prepare\` first" >&2; exit 1; }
+if [ "${1:-}" = install ]; then
+  install_engines
+  shift
+  [ $# -gt 0 ] || exit 0
+fi
 mkdir -p "$results"
 case "${1:-}" in
   in-*) "run_${1#in-}" && exit 0 || exit 1 ;;
 esac
 use_libraries
 wanted=("$@")
-[ $# -gt 0 ] || wanted=("${stages[@]}")
+if [ $# = 0 ]; then
+  if [ -x "$python" ]; then wanted=("${stages[@]}"); else wanted=("${builtin_stages[@]}"); fi
+fi
 for name in "${wanted[@]}"; do
-  [[ " ${stages[*]} " == *" $name "* ]] || { echo "gpu: expected prepare, libraries or stages of: ${stages[*]}; got $name" >&2; exit 2; }
+  [[ " ${stages[*]} " == *" $name "* ]] || { echo "gpu: expected prepare, libraries, install or stages of: ${stages[*]}; got $name" >&2; exit 2; }
 done
 failed=0
 for name in "${wanted[@]}"; do

@@ -66,6 +66,9 @@ pub enum Command {
     /// Run a node, or list the nodes of the mesh.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Install vLLM and PyTorch for NVIDIA GPUs, or check their installation.
+    #[command(subcommand)]
+    Engine(EngineCommand),
     /// Show this node's activity, its view of the mesh, and what it is waiting for.
     #[command(after_help = "Example:\n  starling status --json")]
     Status,
@@ -220,6 +223,32 @@ pub enum NodeCommand {
     /// Resume a paused node. Outside of --hours, the node then runs until those hours next end.
     #[command(after_help = "Example:\n  starling node resume")]
     Resume,
+}
+
+/// `engine`.
+#[derive(Debug, Subcommand)]
+pub enum EngineCommand {
+    /// Install the tested versions of vLLM, PyTorch, transformers and PEFT into the data directory, and test them.
+    ///
+    /// This downloads about 4 GiB from PyPI, and needs 18 GiB of free disk space, of which it keeps 9, and uv or Python
+    /// 3.11 to 3.14. It can be interrupted and repeated. From their next start, servers with an NVIDIA GPU use these
+    /// engines.
+    #[command(after_help = "Example:\n  starling engine install")]
+    Install {
+        /// The Python on which the environment is built. Default: uv's choice if uv is installed, otherwise a suitable
+        /// one on the PATH.
+        #[arg(long, value_name = "PATH")]
+        python: Option<PathBuf>,
+    },
+    /// Show the versions of the engines, the GPUs, and the largest models that each GPU can serve and train.
+    ///
+    /// The exit code is 1 if vLLM cannot run.
+    #[command(after_help = "Example:\n  starling engine status --json")]
+    Status {
+        /// Check this environment in place of the installed one, as with `starling node run --engine-python`.
+        #[arg(long, value_name = "PATH")]
+        engine_python: Option<PathBuf>,
+    },
 }
 
 /// `store`.

@@ -16,11 +16,12 @@ use starling_daemon::config::settings::RunSettings;
 use starling_daemon::lifecycle::{allocator, run};
 use starling_daemon::serving::template_worker;
 use starling_node::cli::{
-    AgentCommand, CheckpointCommand, Cli, Command, GroupCommand, JobCommand, MemberCommand, ModelCommand, NodeCommand,
-    OwnerCommand, RolloutCommand, StoreCommand,
+    AgentCommand, CheckpointCommand, Cli, Command, EngineCommand, GroupCommand, JobCommand, MemberCommand,
+    ModelCommand, NodeCommand, OwnerCommand, RolloutCommand, StoreCommand,
 };
 use starling_node::commands::{
-    agent, checkpoint, dashboard, doctor, group, job, member, model, node, rollout, shell, sim, status, store, top,
+    agent, checkpoint, dashboard, doctor, engine, group, job, member, model, node, rollout, shell, sim, status, store,
+    top,
 };
 use starling_node::demo;
 use std::ffi::OsStr;
@@ -114,6 +115,12 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
             node::pause(&client()?, length.context("--for").map_err(BadInput::wrap)?, json).await?;
         }
         Command::Node(NodeCommand::Resume) => node::resume(&client()?, json).await?,
+        Command::Engine(EngineCommand::Install { python }) => {
+            tokio::task::block_in_place(|| engine::install(&data()?, python.as_deref(), json))?;
+        }
+        Command::Engine(EngineCommand::Status { engine_python }) => {
+            tokio::task::block_in_place(|| engine::status(&data()?, engine_python.as_deref(), json))?;
+        }
         Command::Store(StoreCommand::Stat) => store::stat(&data()?, json).await?,
         Command::Store(StoreCommand::Fsck) => return tokio::task::block_in_place(|| store::fsck(&data()?, json)),
         Command::Store(StoreCommand::Upgrade) => tokio::task::block_in_place(|| store::upgrade(&data()?, json))?,

@@ -6,7 +6,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 /// Bytes that an unprivileged process may still write on the file system of `path`.
-pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
+///
+/// # Errors
+/// When the path does not exist.
+pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let c_path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: all-zero bytes are a valid `statvfs`, a plain struct of integers.
     let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };

@@ -52,7 +52,7 @@ pub(super) async fn look(target: &Target) -> Vec<Outcome> {
 
 /// Blocks. A node that runs holds memory itself.
 fn look_at_memory(target: &Target) -> Vec<Outcome> {
-    if target.node.is_some() || !target.settings.roles.contains(&Role::Server) {
+    if target.node.is_some() || !target.settings.roles.contains(&Role::Server) || super::engine::is_vllm(target) {
         return Vec::new();
     }
     target.settings.device.vulkan_memory().and_then(|memory| busy(memory.free, memory.total)).into_iter().collect()
@@ -62,6 +62,9 @@ fn look_at_memory(target: &Target) -> Vec<Outcome> {
 fn try_out(target: &Target) -> Vec<Outcome> {
     if !target.settings.roles.contains(&Role::Server) {
         return vec![Outcome::Fine("only servers run models".into())];
+    }
+    if super::engine::is_vllm(target) {
+        return vec![Outcome::Fine("vLLM and PyTorch choose the device".into())];
     }
     let (mut refused, mut plans) = (None, Vec::new());
     let opened = match &target.node {
@@ -128,8 +131,9 @@ fn unreached(facts: &Facts) -> Option<(String, String)> {
     let (what, remedy) = if nvidia_driver.is_some() {
         (
             "NVIDIA GPU stays unused: no Vulkan driver finds it, or it is slower than the CPU".into(),
-            "See `nvidia-smi`. Install the libraries that the driver needs (Debian: libvulkan1, libegl1 and libxext6), \
-             also inside a container, and start a container with `--gpus all -e NVIDIA_DRIVER_CAPABILITIES=all`.",
+            "See `nvidia-smi`. Run `starling engine install`, or for the built-in engine install the libraries that the \
+             driver needs (Debian: libvulkan1, libegl1 and libxext6), also inside a container, and start a container \
+             with `--gpus all -e NVIDIA_DRIVER_CAPABILITIES=all`.",
         )
     } else if let Some((RenderNode { path, vendor, .. }, error)) = closed {
         (
@@ -140,8 +144,8 @@ fn unreached(facts: &Facts) -> Option<(String, String)> {
     } else if *wsl && !(facts.vulkan_finds_gpu)() {
         (
             "GPU stays unused: GPU vendors ship no Vulkan driver for WSL2".into(),
-            "Run the node on native Linux, or try Mesa's experimental Vulkan driver `dzn`. \
-             To use the CPU without this finding, start with --device cpu.",
+            "For an NVIDIA GPU, run `starling engine install`. Otherwise run the node on native Linux, or try Mesa's \
+             experimental Vulkan driver `dzn`. To use the CPU without this finding, start with --device cpu.",
         )
     } else {
         let node = render_nodes.first().filter(|_| !(facts.vulkan_finds_gpu)())?;
@@ -204,7 +208,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
 }
 
 /// The fault of a GPU of whose memory others hold the most.
-fn busy(free_bytes: u64, total_bytes: u64) -> Option<Outcome> {
+pub(super) fn busy(free_bytes: u64, total_bytes: u64) -> Option<Outcome> {
     (free_bytes < total_bytes / 2).then(|| {
         let (free, total) = (show_bytes(free_bytes), show_bytes(total_bytes));
         Outcome::Fault(Finding::new(

@@ -84,9 +84,15 @@ fn read(target: &Target) -> Facts {
 /// Bytes that new models will take: their files once, and what training all weights adds where the memory allows that.
 fn needed_before(target: &Target) -> u64 {
     let needed = |model: &Model| {
-        let config = model.config.as_ref().filter(|_| super::memory::trains_all_weights(target, model));
+        let trained = match super::engine::is_vllm(target) {
+            true => super::engine::trained_parameters(target, model),
+            false => {
+                let config = model.config.as_ref().filter(|_| super::memory::trains_all_weights(target, model));
+                config.map_or(0, |config| config.parameter_count())
+            }
+        };
         let dtype = target.trainer(model).map_or(TrainerSpec::default().dtype, |trainer| trainer.dtype);
-        model.len_bytes + config.map_or(0, |config| config.parameter_count() * trained_bytes(dtype))
+        model.len_bytes + trained * trained_bytes(dtype)
     };
     STORE_LEN_BYTES + target.models().iter().map(needed).sum::<u64>()
 }

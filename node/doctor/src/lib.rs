@@ -9,6 +9,7 @@ mod clock;
 mod device;
 mod dialling;
 mod disk;
+mod engine;
 mod http;
 mod identity;
 pub mod job;
@@ -80,6 +81,7 @@ pub async fn check(target: &Target) -> Report {
         ("memory", aside(target, memory::look)),
         ("chat template", aside(target, template::look)),
         ("device", device::look(target).boxed()),
+        ("engine", aside(target, engine::look)),
         ("processor", aside(target, processor::look)),
         ("limits", aside(target, limits::look)),
         ("agent", agent::look(target).boxed()),

@@ -14,7 +14,7 @@ use sysinfo::{MemoryRefreshKind, System};
 
 /// Swapped memory of the node from which on its threads wait for the disk again and again.
 const SWAPPED_MAX: u64 = 64 << 20;
-const NEVER_TRAINS: &str = "this node votes and runs inference, but does not train such a job";
+pub(super) const NEVER_TRAINS: &str = "this node votes and runs inference, but does not train such a job";
 
 #[derive(Debug)]
 struct Facts {
@@ -57,7 +57,8 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
         return judge(&Facts { too_large, unserved: unserved.collect(), swapped_bytes: swapped(), ..facts });
     }
     let mut outcomes = judge(&facts);
-    if target.settings.roles.contains(&Role::Server) && !super::device::may_use_gpu(&target.settings) {
+    let is_built_in = target.settings.roles.contains(&Role::Server) && !super::engine::is_vllm(target);
+    if is_built_in && !super::device::may_use_gpu(&target.settings) {
         outcomes.extend(cpu().iter().flat_map(|cpu| of_models(target, cpu)));
     }
     outcomes

@@ -14,7 +14,9 @@ pub struct Model {
     pub(crate) config: Option<LlamaConfig>,
     /// Bytes of its weights in the store.
     pub(crate) len_bytes: u64,
-    config_json: Vec<u8>,
+    /// The precision of most of them.
+    pub(crate) dtype: Dtype,
+    pub(crate) config_json: Vec<u8>,
 }
 
 impl Model {
@@ -28,11 +30,18 @@ pub(crate) fn inspect(name: ModelName, path: &Path) -> Option<Model> {
     if let Ok(import) = Import::inspect(path) {
         let len_bytes = import.len_bytes(ImportLayout::Original).ok()?;
         let config_json = import.small_files(ImportLayout::Original).remove("config.json")?;
-        return Some(Model { name, config: import.config().ok().cloned(), len_bytes, config_json });
+        return Some(Model {
+            name,
+            config: import.config().ok().cloned(),
+            len_bytes,
+            dtype: import.dtype(),
+            config_json,
+        });
     }
     // `config.json` alone tells whether the weights are worth downloading.
     let config_json = std::fs::read(path.join("config.json")).ok()?;
     let config = LlamaConfig::from_json(&config_json).ok()?;
-    let bits = declared_dtype(&config_json).unwrap_or(Dtype::F32).bitsize() as u64;
-    Some(Model { name, len_bytes: bits / 8 * config.parameter_count(), config: Some(config), config_json })
+    let dtype = declared_dtype(&config_json).unwrap_or(Dtype::F32);
+    let len_bytes = dtype.bitsize() as u64 / 8 * config.parameter_count();
+    Some(Model { name, len_bytes, dtype, config: Some(config), config_json })
 }

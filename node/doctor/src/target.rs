@@ -10,6 +10,7 @@ use starling_daemon::config::args::RunArgs;
 use starling_daemon::config::refusal::Refused;
 use starling_daemon::config::settings::RunSettings;
 use starling_daemon::node::Node;
+use starling_external::{SetupError, Survey};
 use starling_protocol::job::TrainerSpec;
 use std::sync::{Arc, OnceLock};
 
@@ -29,6 +30,8 @@ pub struct Target {
     pub job: Option<Arc<JobTrainer>>,
     /// The models that the node would import, once a check has inspected them.
     pub inspected: Arc<OnceLock<Vec<Model>>>,
+    /// What vLLM would run on, once a check has looked; `None` if it is neither installed nor asked for.
+    pub surveyed: Arc<OnceLock<Option<Result<Survey, SetupError>>>>,
 }
 
 impl Target {
@@ -55,7 +58,8 @@ impl Target {
 
     fn new(data: DataDir, args: RunArgs, settings: RunSettings, node: Option<Node>) -> Self {
         let (args, settings) = (Arc::new(args), Arc::new(settings));
-        Self { data, args, settings, node, ticket: None, task: None, job: None, inspected: Arc::default() }
+        let (inspected, surveyed) = (Arc::default(), Arc::default());
+        Self { data, args, settings, node, ticket: None, task: None, job: None, inspected, surveyed }
     }
 
     /// The models of `--model`, and the one that the job brings. One that cannot be read is missing: the engine names

@@ -9,7 +9,6 @@ mod tests;
 
 pub use environment::{Environment, Versions};
 pub use error::SetupError;
-pub(crate) use select::usable_gpus;
 pub use select::{EngineChoice, Installation, Survey, select};
 
 use crate::{CudaError, CudaVersion, Driver, Gpu, Placement, Python};
@@ -78,15 +77,15 @@ fn requirements(pins: &[(&str, &str)]) -> Vec<String> {
     pins.iter().map(|(name, version)| format!("{name}=={version}")).collect()
 }
 
-impl Installer<'_> {
-    /// The GPUs on which the pinned packages will run.
-    ///
-    /// # Errors
-    /// Why there is none. That does not prevent an installation, as for an image that will run elsewhere.
-    pub fn gpus(&self) -> Result<Vec<Gpu>, SetupError> {
-        usable_gpus(self.driver, PINNED_CUDA)
-    }
+/// The GPUs on which the pinned packages will run.
+///
+/// # Errors
+/// Why there is none. That does not prevent an installation, as for an image that will run elsewhere.
+pub fn pinned_gpus(driver: &Result<Driver, CudaError>) -> Result<Vec<Gpu>, SetupError> {
+    select::usable_gpus(driver, PINNED_CUDA)
+}
 
+impl Installer<'_> {
     /// Makes the environment unless it is there, and tests it. It may be interrupted at any time; the next run reuses
     /// the downloads. Blocks.
     ///
@@ -131,7 +130,9 @@ impl Installer<'_> {
         match Tool::find(self.python)? {
             Tool::Uv => {
                 (create, install) = (Command::new("uv"), Command::new("uv"));
-                create.args(["venv", "--no-project", "--python", ">=3.11,<3.15"]);
+                // A Python that uv downloads must be readable for a service, which sees no home directory.
+                create.env("UV_PYTHON_INSTALL_DIR", directory.join("python"));
+                create.args(["venv", "--no-project", "--no-cache", "--python", ">=3.11,<3.15"]);
                 install.args(["pip", "install", "--python"]).arg(installed_python(directory));
             }
             Tool::Pip(python) => {
@@ -175,7 +176,7 @@ impl Installer<'_> {
     }
 
     fn test(&self, directory: &Path, progress: &mut impl FnMut(Progress<'_>)) -> Result<(), SetupError> {
-        let gpu = self.gpus().unwrap_or_default().into_iter().max_by_key(|gpu| gpu.free_bytes);
+        let gpu = pinned_gpus(self.driver).unwrap_or_default().into_iter().max_by_key(|gpu| gpu.free_bytes);
         let place = gpu.as_ref().map_or("the CPU".into(), Gpu::to_string);
         progress(Progress::Step(&format!("Testing the packages with a tiny model on {place}")));
         // A running node has its temporary files in `directory` itself.

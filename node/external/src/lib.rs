@@ -10,7 +10,8 @@ mod python;
 
 pub use cuda::{CudaError, CudaVersion, Driver, Gpu};
 pub use install::{
-    EngineChoice, Environment, Installation, Installer, Progress, SetupError, Survey, Versions, is_installed, select,
+    EngineChoice, Environment, Installation, Installer, Progress, SetupError, Survey, Versions, is_installed,
+    pinned_gpus, select,
 };
 pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_config};
 pub use plan::{Capacity, Plan, PlanInput, PlanRemedy, PlanShortage, Sharing};

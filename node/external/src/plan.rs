@@ -26,8 +26,6 @@ const USEFUL_TOKENS: usize = 4096;
 /// The CPU is too slow for more than a few sequences at once, and its memory is also that of all other programs.
 const CPU_CACHE_CONTEXTS: u64 = 4;
 const CPU_CACHE_BYTES_MIN: u64 = 256 << 20;
-/// The main memory of both engines' processes when they compute on a GPU.
-const HOST_PROCESSES_BYTES: u64 = 6 << 30;
 
 /// A model on a machine.
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +98,8 @@ struct Arrangement {
 }
 
 impl Plan {
-    /// The first that fits of: separate GPUs, side by side, in turns, and serving only.
+    /// The first that holds samples of 4,096 tokens of: separate GPUs, side by side, and in turns. If none does, the one
+    /// that holds the longest, or else serving only.
     ///
     /// # Errors
     /// When the model cannot even be served.
@@ -125,7 +124,7 @@ impl Plan {
         }
         let kv_cache_bytes = match input.cache_bytes {
             Some(_) => least_cache,
-            None => default_cache_bytes(&sizes, free_bytes, &gpus).max(least_cache),
+            None => default_cache_bytes(&sizes, free_bytes, &gpus, input.host_free_bytes).max(least_cache),
         };
         let plan = Self {
             sharing: Sharing::ServeOnly,
@@ -149,8 +148,8 @@ impl Plan {
             free_bytes: second.free_bytes,
             held_bytes: 0,
         });
-        // vLLM keeps the main memory of its sleep when it wakes. Each engine keeps its CUDA context.
-        let host_bytes = sizes.weights().saturating_add(trainer_bytes).saturating_add(HOST_PROCESSES_BYTES);
+        let host_bytes = sizes.host_for_turns(trainer);
+        // The engine that waits keeps its CUDA context.
         let turns = gpu
             .filter(|_| host_bytes <= input.host_free_bytes && plan.sampler_bytes + PROCESS_BYTES <= free_bytes)
             .map(|_| Arrangement { sharing: Sharing::InTurns, held_bytes: PROCESS_BYTES, ..beside });
@@ -180,18 +179,23 @@ fn usual_lora() -> LoraSpec {
 }
 
 /// The KV cache where the operator has set none. `gpus` begins with the sampler's.
-fn default_cache_bytes(sizes: &Sizes<'_>, free_bytes: u64, gpus: &[&Gpu]) -> u64 {
-    let left = free_bytes - sizes.sampler();
-    let lora = sizes.trainer(&TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() });
-    let trainer = lora.saturating_add(sizes.activations(USEFUL_TOKENS));
-    let (beside, useful) = (left.saturating_sub(trainer), sizes.kv_cache(2 * USEFUL_TOKENS));
-    let has_own_gpu = gpus.get(1).is_some_and(|second| second.free_bytes >= trainer);
-    let bytes = if has_own_gpu || (beside < useful && !gpus.is_empty()) {
+fn default_cache_bytes(sizes: &Sizes<'_>, free_bytes: u64, gpus: &[&Gpu], host_free_bytes: u64) -> u64 {
+    let (left, useful) = (free_bytes - sizes.sampler(), sizes.kv_cache(2 * USEFUL_TOKENS));
+    let lora = TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() };
+    let trainer = |tokens| sizes.trainer(&lora).saturating_add(sizes.activations(tokens));
+    let beside = |tokens| left.saturating_sub(trainer(tokens));
+    let can_take_turns = sizes.host_for_turns(&lora) <= host_free_bytes;
+    let is_shared = match gpus {
+        [] => true,
+        [_, second, ..] if second.free_bytes >= trainer(USEFUL_TOKENS) => false,
+        _ => beside(if can_take_turns { USEFUL_TOKENS } else { LEAST_TOKENS }) >= useful,
+    };
+    let bytes = if is_shared {
+        // The rest is for longer samples, or a larger trainer.
+        (beside(USEFUL_TOKENS) / 3).max(useful.min(left))
+    } else {
         // The rest is for the context of a trainer that waits for its turn, and for errors of the estimate.
         left.saturating_sub(PROCESS_BYTES) / 8 * 7
-    } else {
-        // The rest is for longer samples, or a larger trainer.
-        (beside / 3).max(useful.min(left))
     };
     match gpus {
         [] => {

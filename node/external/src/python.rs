@@ -84,6 +84,11 @@ impl Python {
         command
             .env("CUDA_VISIBLE_DEVICES", placement.gpu.map(|gpu| device(gpu, visible.as_deref())).unwrap_or_default());
         command.env("OMP_NUM_THREADS", placement.threads.to_string()).env("HOME", self.home());
+        // vLLM compiles kernels with programs of its environment, such as ninja.
+        let paths = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+        let own = self.program.parent().map(Path::to_owned);
+        command
+            .env("PATH", std::env::join_paths(own.into_iter().chain(std::env::split_paths(&paths))).unwrap_or(paths));
         if Path::new(WSL_LIBRARIES).is_dir() {
             let given = std::env::var("LD_LIBRARY_PATH").ok().filter(|paths| !paths.is_empty());
             command

@@ -41,8 +41,10 @@ const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 /// Time within which a starting node says where it is.
 const STARTS_WITHIN: Duration = Duration::from_millis(1500);
 /// Options of `starling node run` that its help shows. It takes all of them.
-const SHOWN: [&str; 13] = [
+const SHOWN: [&str; 15] = [
     "job",
+    "engine",
+    "engine_python",
     "verbose",
     "report",
     "ticket",

@@ -5,6 +5,7 @@ mod agent_watch;
 pub mod checkpoint;
 pub mod dashboard;
 pub mod doctor;
+pub mod engine;
 pub mod group;
 pub mod job;
 pub mod member;

@@ -56,6 +56,8 @@ faults! {
     GpuUnused = "gpu-unused",
     GpuFails = "gpu-fails",
     GpuBusy = "gpu-busy",
+    EngineFails = "engine-fails",
+    ModelRefused = "model-refused",
     ProcessorSlow = "processor-slow",
     Threads = "threads",
     OpenFiles = "open-files",

@@ -1,13 +1,11 @@
 //! A process loads one driver for good, so each case runs in a process of its own, against a stub of `libcuda`.
 
 use super::*;
-use crate::SetupError;
-use crate::install::usable_gpus;
+use crate::{SetupError, pinned_gpus};
 use std::process::Command;
 
 /// In the process of a case: the directory that stands for WSL2's.
 const CHILD: &str = "STARLING_TEST_WSL_LIBRARIES";
-const CUDA_13: CudaVersion = CudaVersion { major: 13, minor: 0 };
 
 #[derive(Clone, Copy)]
 struct Stub {
@@ -88,7 +86,7 @@ fn a_library_that_lacks_a_function_is_an_error_and_no_panic() {
 #[test]
 fn an_old_driver_is_named_with_the_version_that_helps() {
     with(Some(Stub { version: 12_040, ..TWO_GPUS }), |found| {
-        let error = usable_gpus(&found, CUDA_13).unwrap_err();
+        let error = pinned_gpus(&found).unwrap_err();
         assert!(matches!(error, SetupError::OldDriver { .. }));
         assert!(["CUDA 12.4", "CUDA 13.0", "580"].iter().all(|part| error.to_string().contains(part)), "{error}");
     });
@@ -105,7 +103,7 @@ fn two_gpus_are_measured_and_no_context_is_left() {
             free_bytes: (gib - 1) << 30,
         };
         let gpus = vec![gpu(0, (8, 9), 24), gpu(1, (9, 0), 80)];
-        assert_eq!(usable_gpus(&found, CUDA_13).unwrap(), gpus);
+        assert_eq!(pinned_gpus(&found).unwrap(), gpus);
         assert_eq!(found, Ok(Driver { cuda: CudaVersion { major: 13, minor: 1 }, gpus }));
         assert_eq!(contexts_left(), 0);
     });

@@ -20,8 +20,8 @@ pub enum SetupError {
         super::requirements(.missing).join(" ")
     )]
     MissingPackages { program: PathBuf, missing: Vec<(&'static str, &'static str)> },
-    #[error("{0} has a PyTorch without CUDA, so no GPU is used")]
-    TorchWithoutCuda(PathBuf),
+    #[error("this PyTorch was built without CUDA")]
+    TorchWithoutCuda,
     #[error(transparent)]
     Cuda(#[from] CudaError),
     #[error(

@@ -100,7 +100,7 @@ impl Survey {
             None => return Err(SetupError::NotInstalled(engine_directory.to_owned())),
         };
         let mut warnings = Vec::from_iter(environment.versions.untested());
-        let cuda = environment.cuda.ok_or_else(|| SetupError::TorchWithoutCuda(environment.program.clone()));
+        let cuda = environment.cuda.ok_or(SetupError::TorchWithoutCuda);
         let gpus = match cuda.and_then(|cuda| usable_gpus(driver, cuda)) {
             Ok(gpus) => gpus,
             Err(error) if python.is_some() && error.leaves_only_the_cpu() => {
@@ -121,13 +121,15 @@ impl Survey {
 }
 
 impl SetupError {
-    fn leaves_only_the_cpu(&self) -> bool {
-        matches!(self, Self::TorchWithoutCuda(_)) || matches!(self, Self::Cuda(error) if error.is_absence())
+    /// Whether there is just no GPU for this environment, as opposed to something that is broken.
+    #[must_use]
+    pub fn leaves_only_the_cpu(&self) -> bool {
+        matches!(self, Self::TorchWithoutCuda) || matches!(self, Self::Cuda(error) if error.is_absence())
     }
 }
 
 /// The GPUs on which engines that were built for `needed` run: at least one.
-pub(crate) fn usable_gpus(driver: &Result<Driver, CudaError>, needed: CudaVersion) -> Result<Vec<Gpu>, SetupError> {
+pub(super) fn usable_gpus(driver: &Result<Driver, CudaError>, needed: CudaVersion) -> Result<Vec<Gpu>, SetupError> {
     let Driver { cuda: found, gpus } = driver.clone()?;
     let (usable, old): (Vec<_>, Vec<_>) =
         gpus.into_iter().partition(|gpu| gpu.compute_capability >= COMPUTE_CAPABILITY_MIN);

@@ -61,7 +61,10 @@ fn input<'a>(model: &'a Model, trainer: &'a TrainerSpec, gpus: &'a [Gpu], host_g
 fn usual_models_get_the_first_plan_that_fits() {
     let (lora, full) = (lora(), TrainerSpec::default());
     for (model, trainer, sizes, host_gib, sharing, places) in [
-        (qwen3_4b(), &lora, &[24][..], 44, Sharing::SideBySide, (0, Some(0))),
+        (qwen3_4b(), &lora, &[24][..], 14, Sharing::SideBySide, (0, Some(0))),
+        // Side by side, only samples of under 2,000 tokens would fit.
+        (qwen3_4b(), &lora, &[24], 28, Sharing::InTurns, (0, Some(0))),
+        (qwen3_4b(), &lora, &[32], 28, Sharing::SideBySide, (0, Some(0))),
         (qwen3_8b(), &lora, &[24], 44, Sharing::InTurns, (0, Some(0))),
         (qwen3_8b(), &lora, &[24], 28, Sharing::ServeOnly, (0, None)),
         (qwen3_8b(), &lora, &[24, 24], 28, Sharing::SeparateGpus, (0, Some(1))),
@@ -74,7 +77,7 @@ fn usual_models_get_the_first_plan_that_fits() {
         let plan = Plan::new(input(&model, trainer, &gpus(sizes), host_gib)).unwrap();
         println!("{sizes:?}: {plan}");
         assert_eq!((plan.sharing, plan.sampler_gpu, plan.trainer_gpu), (sharing, Some(places.0), places.1), "{plan}");
-        assert!(plan.context_len >= 8192 && (plan.longest_sample >= 4096) == plan.cannot_train.is_none(), "{plan}");
+        assert!(plan.context_len >= 8192 && (plan.longest_sample >= 1024) == plan.cannot_train.is_none(), "{plan}");
     }
 }
 
@@ -112,7 +115,7 @@ fn a_shortage_has_both_numbers_and_only_remedies_that_suffice() {
     let (model, lora, full, small, large) = (qwen3_8b(), lora(), TrainerSpec::default(), gpus(&[12]), gpus(&[24]));
     assert_eq!(
         Plan::new(input(&model, &lora, &small, 64)).unwrap_err().to_string(),
-        "takes 18.1 GiB of GPU 0, and 11.2 GiB are free; it needs more free memory or a smaller model"
+        "takes 18.6 GiB of GPU 0, and 11.2 GiB are free; it needs more free memory or a smaller model"
     );
     let usual = input(&model, &lora, &large, 64);
     let refused = |input| Plan::new(input).unwrap_err().remedies;
@@ -152,8 +155,8 @@ fn an_absurd_shape_is_refused_without_overflow() {
     let (mut model, most) = (qwen3_4b(), u32::MAX as usize);
     (model.0.layers, model.0.cached_values_per_token) = (most, usize::MAX);
     assert!(Plan::new(input(&model, &lora(), &gpus(&[80]), 64)).is_err());
-    model.0.cached_values_per_token = 0;
-    assert!(Plan::new(input(&model, &lora(), &gpus(&[80]), 64)).unwrap().cannot_train.is_some());
+    (model.0.layers, model.0.cached_values_per_token) = (36, 0);
+    assert_eq!(Plan::new(input(&model, &lora(), &gpus(&[80]), 64)).unwrap().context_len, 40_960);
     (model.0.hidden_size, model.0.vocab_size, model.0.context_len, model.1) = (most, most, most, u64::MAX);
     assert!(Plan::new(input(&model, &lora(), &[], 64)).is_err());
 }
@@ -165,7 +168,7 @@ fn a_gpu_serves_larger_models_than_it_trains() {
         println!("{gib}: {}; with little main memory it {}", capacity(gib, 256), capacity(gib, 12));
     }
     let Capacity { served, lora, full } = capacity(24, 60);
-    assert_eq!([served, lora, full].map(|parameters| parameters / 1_000_000_000), [9, 9, 1]);
-    assert_eq!(capacity(24, 12).lora / 1_000_000_000, 4, "without main memory for turns");
+    assert_eq!([served, lora, full].map(|parameters| parameters / 1_000_000_000), [9, 7, 1]);
+    assert_eq!(capacity(24, 12).lora / 1_000_000_000, 3, "without main memory for turns");
     assert!(capacity(1, 60).to_string().starts_with("can serve no model"));
 }

@@ -3,6 +3,7 @@
 use super::random_model::Shape;
 use clap::{Args, ValueEnum};
 use starling_api::units::{parse_bytes, parse_time};
+use starling_external::EngineChoice;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,6 +18,9 @@ pub struct SizeArgs {
     /// For `size`: the number of tokens in a training step.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(16..))]
     pub tokens: u32,
+    /// For `size`: how many of an episode's tokens are sampled. A step has two episodes.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
+    pub sampled_tokens: u32,
     /// For `size`: the number of steps in each training job.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
     pub steps: u64,
@@ -29,6 +33,18 @@ pub struct SizeArgs {
     /// For `size`: the cgroup in which those of --memory-limit are created. Default: that of this process.
     #[arg(long, value_name = "DIR", requires = "memory_limit")]
     pub cgroup: Option<PathBuf>,
+    /// For `size`: the engine of the servers, as in `starling node run`. vllm needs --engine-python.
+    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm")]
+    pub engine: EngineChoice,
+    /// For `size`: a Python with vLLM and PyTorch, such as ~/.starling/engine/env/bin/python.
+    #[arg(long, value_name = "PATH", required_if_eq("engine", "vllm"))]
+    pub engine_python: Option<PathBuf>,
+    /// For `size`: the precision in which vLLM and PyTorch compute.
+    #[arg(long, default_value = "bf16", value_parser = ["bf16", "f32"])]
+    pub engine_dtype: String,
+    /// For `size`: a Python with TRL, PEFT and vLLM, whose GRPO steps those of the case `lora` are compared with.
+    #[arg(long, env = "STARLING_PEER_TRL", value_name = "PYTHON")]
+    pub trl: Option<PathBuf>,
 }
 
 /// What `size` measures.
@@ -49,6 +65,11 @@ pub enum Case {
 }
 
 impl SizeArgs {
+    /// The tokens of an episode that are not sampled.
+    pub(super) fn prompt_tokens(&self) -> u32 {
+        (self.tokens / 2).saturating_sub(self.sampled_tokens)
+    }
+
     pub(super) fn has(&self, case: Case) -> bool {
         self.case.is_empty() || self.case.contains(&case)
     }

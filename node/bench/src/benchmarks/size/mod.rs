@@ -5,6 +5,7 @@ mod cgroup;
 mod random_model;
 mod server;
 mod training;
+mod trl;
 
 use super::BenchArgs;
 use super::http::Agent;
@@ -29,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::block_in_place;
-use training::{REWARDS, SAMPLED_TOKENS, Step};
+use training::{REWARDS, Step};
 
 /// The model's name on the mesh.
 const MODEL: &str = "size";
@@ -71,6 +72,11 @@ struct Bench<'a> {
 
 impl<'a> Bench<'a> {
     fn prepare(args: &'a BenchArgs, dir: &'a Path) -> anyhow::Result<Self> {
+        if args.size.prompt_tokens() == 0 {
+            let SizeArgs { tokens, sampled_tokens, .. } = args.size;
+            let error = anyhow!("--sampled-tokens: expected less than half of --tokens {tokens}, got {sampled_tokens}");
+            return Err(BadInput::wrap(error));
+        }
         let weight_format = args.weight_format.parse().map_err(|e| BadInput::wrap(anyhow!("--weight-format: {e}")))?;
         let inference = InferenceOptions { weight_format, ..InferenceOptions::default() };
         let device = args.device()?;
@@ -91,6 +97,11 @@ impl<'a> Bench<'a> {
         let size = &self.args.size;
         self.add("parameters", "millions", number(self.config.parameter_count()) / 1e6);
         if size.case != [Case::Full] {
+            // TRL comes first, as it needs the whole GPU.
+            let trl = match size.trl.as_deref().filter(|_| size.has(Case::Lora)) {
+                Some(python) => trl::run(python, &self.model, size).await.context("--trl")?,
+                None => Vec::new(),
+            };
             let mut server = self.import().await?;
             if self.args.model.is_none() && !size.has(Case::Full) {
                 // The disk may not hold this copy beside the export or a second store.
@@ -101,7 +112,7 @@ impl<'a> Bench<'a> {
             }
             if size.has(Case::Lora) {
                 let lora = Some(LoraSpec { rank: 16, alpha: 16.0, targets: LoraTarget::ALL.to_vec() });
-                self.train("LoRA", &mut server, &TrainerConfig { lora, ..TrainerConfig::default() }).await?;
+                self.train("LoRA", &mut server, &TrainerConfig { lora, ..TrainerConfig::default() }, &trl).await?;
             }
             if size.has(Case::Export) {
                 self.export(&server).await?;
@@ -179,18 +190,27 @@ impl<'a> Bench<'a> {
         Ok(server)
     }
 
-    async fn train(&mut self, what: &str, server: &mut Server, trainer: &TrainerConfig) -> anyhow::Result<()> {
-        let size = &self.args.size;
+    async fn train(
+        &mut self,
+        what: &str,
+        server: &mut Server,
+        trainer: &TrainerConfig,
+        trl: &[trl::Step],
+    ) -> anyhow::Result<()> {
         server.take_peak_bytes();
-        let steps = training::run(server, trainer, size.tokens, size.steps).await?;
-        let mut add = |name: &str, unit, value: fn(&Step) -> f64| {
-            let values: Vec<f64> = steps.iter().map(value).collect();
-            self.push(Row::new(format!("{what} step: {name}"), unit, Better::Less, &values, None));
+        let steps = training::run(server, trainer, &self.args.size).await?;
+        let mut add = |name: &str, unit, ours: fn(&Step) -> f64, theirs: Option<fn(&trl::Step) -> f64>| {
+            let values: Vec<f64> = steps.iter().map(ours).collect();
+            let theirs: Vec<f64> = theirs.into_iter().flat_map(|theirs| trl.iter().map(theirs)).collect();
+            let peer = (!theirs.is_empty()).then_some(("TRL", theirs.as_slice()));
+            self.push(Row::new(format!("{what} step: {name}"), unit, Better::Less, &values, peer));
         };
-        add("tokens", "tokens", |step| number(step.metrics.tokens));
-        add("gradient norm", "1", |step| step.metrics.grad_norm);
-        add("until it is served", "s", |step| step.until_served.as_secs_f64());
-        add("outside the trainer", "s", |step| step.until_served.as_secs_f64() - number(step.metrics.train_ms) / 1e3);
+        add("tokens", "tokens", |step| number(step.metrics.tokens), Some(|step| step.tokens));
+        add("gradient norm", "1", |step| step.metrics.grad_norm, None);
+        add("a completion", "s", |step| step.completion.as_secs_f64(), Some(|step| step.completions_s));
+        add("until it is served", "s", |step| step.until_served.as_secs_f64(), Some(|step| step.rest_s));
+        let outside = |step: &Step| step.until_served.as_secs_f64() - number(step.metrics.train_ms) / 1e3;
+        add("outside the trainer", "s", outside, None);
         self.add_peak(what, server.take_peak_bytes(), Some(self.training(trainer)));
         Ok(())
     }
@@ -227,7 +247,7 @@ impl<'a> Bench<'a> {
         first_token(&mut server).await?;
         let before = server.written_bytes()?;
         let trainer = TrainerConfig { dtype: WeightDtype::Bf16, ..TrainerConfig::default() };
-        self.train("full fine-tuning", &mut server, &trainer).await?;
+        self.train("full fine-tuning", &mut server, &trainer, &[]).await?;
         tokio::time::sleep(self.args.size.settle).await;
         self.add("full fine-tuning: written by all steps", "GB", number(server.written_bytes()? - before) / 1e9);
         let store = number(disk_bytes(server.data.path()));
@@ -250,7 +270,7 @@ impl<'a> Bench<'a> {
         let tokens = self.args.size.tokens as usize;
         let load = Load { sequences: REWARDS.len(), tokens: tokens / REWARDS.len() };
         let with = |checkpointing| {
-            let trained_tokens = REWARDS.len() * SAMPLED_TOKENS as usize;
+            let trained_tokens = REWARDS.len() * self.args.size.sampled_tokens as usize;
             self.plan().training(load, trainer, Pass { tokens, trained_tokens, checkpointing })
         };
         let free_bytes = self.args.size.memory_limit.unwrap_or_else(|| starling_machine::memory().free_bytes);
@@ -258,6 +278,14 @@ impl<'a> Bench<'a> {
     }
 
     fn add_peak(&mut self, what: &str, peak_bytes: u64, predicted: Option<MemoryUse>) {
+        if self.args.size.engine_python.is_some() {
+            // The engines' memory is in other processes, and neither measured nor predicted here.
+            return self.add(
+                &format!("{what}: the node's peak memory"),
+                "MiB",
+                number(peak_bytes) / f64::from(1 << 20),
+            );
+        }
         let mib = |bytes: u64| [number(bytes) / f64::from(1 << 20)];
         let predicted = predicted.map(|predicted| mib(predicted.total()));
         let peer = predicted.as_ref().map(|predicted| ("the memory plan", predicted.as_slice()));

@@ -40,6 +40,10 @@ impl Server {
         let mut command = program(&data)?;
         command.args(words).args(["--role", "server", "--http", "127.0.0.1:0", "--device", &args.device]);
         command.args(["--weight-format", &args.weight_format, "--threads", &super::threads(args).to_string()]);
+        command.args(["--engine", &args.size.engine.to_string(), "--engine-dtype", &args.size.engine_dtype]);
+        if let Some(python) = &args.size.engine_python {
+            command.arg("--engine-python").arg(python);
+        }
         command.stdout(Stdio::null()).stderr(File::create(&log)?);
         let cgroup = args.size.memory_limit.map(|bytes| Cgroup::create(args.size.cgroup.as_deref(), name, bytes));
         let cgroup = cgroup.transpose().context("--memory-limit").map_err(BadInput::wrap)?;

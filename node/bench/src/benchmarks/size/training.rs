@@ -1,7 +1,7 @@
 //! A job on a server, whose episodes the benchmark runs itself.
 
-use super::MODEL;
 use super::server::Server;
+use super::{MODEL, SizeArgs};
 use crate::benchmarks::http::{Agent, Begun};
 use anyhow::{Context, ensure};
 use reqwest::StatusCode;
@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 
 /// The rewards of the episodes of a step. They differ, so the step has a gradient.
 pub(super) const REWARDS: [f64; 2] = [0.0, 1.0];
-/// The tokens that an episode samples, after a prompt of the rest.
-pub(super) const SAMPLED_TOKENS: u32 = 4;
 
 /// A step that is committed and served.
 #[derive(Debug)]
 pub(super) struct Step {
+    /// Of its slower episode.
+    pub(super) completion: Duration,
     /// From the end of its last episode until the server answers with its weights.
     pub(super) until_served: Duration,
     pub(super) metrics: StepMetrics,
@@ -32,13 +32,9 @@ pub(super) fn prompt(number: u64, len: u32) -> Vec<u64> {
     (0..u64::from(len)).map(|i| 32 + (number + i * 7) % 95).collect()
 }
 
-/// Trains `steps` steps of `tokens` tokens on a model that has taken none.
-pub(super) async fn run(
-    server: &mut Server,
-    trainer: &TrainerConfig,
-    tokens: u32,
-    steps: u64,
-) -> anyhow::Result<Vec<Step>> {
+/// Trains a model that has taken no step.
+pub(super) async fn run(server: &mut Server, trainer: &TrainerConfig, size: &SizeArgs) -> anyhow::Result<Vec<Step>> {
+    let steps = size.steps;
     let dtype = if trainer.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
     let lora = trainer.lora.as_ref().map(|lora| format!("lora = {{ rank = {} }}", lora.rank)).unwrap_or_default();
     // At the default learning rate the first steps would change no bf16 weight, and publish the same files again.
@@ -53,26 +49,28 @@ pub(super) async fn run(
     let (agent, base) = (Agent::new()?, server.base()?);
     let mut durations = Vec::new();
     for step in 0..steps {
-        let mut ending = Instant::now();
+        let (mut ending, mut completion) = (Instant::now(), Duration::ZERO);
         for (number, reward) in (2 * step..).zip(REWARDS) {
             let episode = server.until("an episode", async |_: &Server, _: &AdminClient| begin(&base).await).await?;
-            let (key, ids) = (Some(episode.api_key.as_str()), prompt(number + 1, tokens / 2 - SAMPLED_TOKENS));
-            let call = json!({ "model": MODEL, "prompt": ids, "max_tokens": SAMPLED_TOKENS }).to_string();
+            let (key, ids) = (Some(episode.api_key.as_str()), prompt(number + 1, size.prompt_tokens()));
+            let call = json!({ "model": MODEL, "prompt": ids, "max_tokens": size.sampled_tokens }).to_string();
             let (url, end) = (format!("{base}/v1/completions"), format!("{base}/v1/episodes/{}/end", episode.episode));
             let complete = async |_: &Server, _: &AdminClient| agent.post(&url, key, call.clone()).await.map(Some);
+            let asked = Instant::now();
             server.until("a completion", complete).await?;
+            completion = completion.max(asked.elapsed());
             ending = Instant::now();
             agent.post(&end, key, json!({ "reward": reward, "task_id": format!("task-{step}") }).to_string()).await?;
         }
         server.serves(step + 1).await?;
-        durations.push(ending.elapsed());
+        durations.push((completion, ending.elapsed()));
     }
     let listed = server.client()?.call(routes::STEPS.at(&MODEL.parse()?), &StepsQuery::default()).await?.steps;
     ensure!(listed.len() == durations.len(), "expected {steps} committed steps, got {}", listed.len());
-    let step = |(until_served, listed): (Duration, starling_protocol::step::StepSummary)| {
+    let step = |((completion, until_served), listed): (_, starling_protocol::step::StepSummary)| {
         let (version, metrics) = (listed.version, listed.metrics);
         ensure!(metrics.grad_norm > 0.0, "step {version}: expected a gradient, got {metrics:?}");
-        Ok(Step { until_served, metrics })
+        Ok(Step { completion, until_served, metrics })
     };
     durations.into_iter().zip(listed).map(step).collect()
 }
