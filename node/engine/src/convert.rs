@@ -157,6 +157,14 @@ pub fn merge_files(
     Ok(Conversion::new(base, Some((adapters, precision)), Precision::Own)?.write(sink)?)
 }
 
+/// Writes the index of the shards of `base` when they hold `specs`.
+///
+/// # Errors
+/// `Write`.
+pub fn write_index(base: &TensorFiles, specs: &[TensorSpec], sink: &mut dyn FileSink) -> Result<(), CheckpointError> {
+    copy(sink, INDEX_FILE, &index(base, specs))
+}
+
 fn copy(sink: &mut dyn FileSink, name: &str, bytes: &[u8]) -> Result<(), CheckpointError> {
     let out = sink.create(name, bytes.len() as u64).map_err(write_error(name))?;
     bytes.chunks(4 * BLOCK_VALUES).try_for_each(|part| out.write_all(part)).map_err(write_error(name))

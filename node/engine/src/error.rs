@@ -251,7 +251,7 @@ impl EngineError {
     }
 }
 
-/// A training call failed. Weights and optimizer state are as before the call.
+/// A training call failed. Weights and optimizer state are as before the call, unless the trainer is `Lost`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TrainError {
@@ -283,6 +283,13 @@ pub enum TrainError {
     /// The flag of [`Trainer::stop_when`](crate::Trainer::stop_when) was set.
     #[error("the step was stopped")]
     Stopped,
+    /// An external trainer has ended, hangs, lacks memory or is half updated. That is not the batch's fault: start a
+    /// new trainer from the committed version, and give it the same batch.
+    #[error("the trainer was lost: {why}")]
+    Lost { why: String },
+    /// An external trainer cannot train this model in this way, however often it is started.
+    #[error("the model cannot be trained: {why}")]
+    Unsupported { why: String },
     /// Optimizer state does not belong to this model.
     #[error("optimizer state `{field}`: expected {expected}, got {got}")]
     OptimizerState {

@@ -69,6 +69,7 @@ pub fn peft_adapter(bytes: &[u8], base_model: &str) -> Result<Option<PeftAdapter
     let file = SafeTensors::deserialize(bytes)?;
     let mut names: Vec<&str> = file.names().into_iter().filter(|n| n.starts_with("base_model.")).collect();
     names.sort_unstable();
+    let targets = target_modules(&spec, &names);
     let mut tensors = Vec::with_capacity(names.len());
     for name in names {
         let values = to_host(&to_f32(name, &file.tensor(name)?, &Device::Cpu)?, "adapter")?;
@@ -84,7 +85,6 @@ pub fn peft_adapter(bytes: &[u8], base_model: &str) -> Result<Option<PeftAdapter
     let views = views.collect::<Result<Vec<_>, _>>()?;
     // `transformers` and PEFT refuse files without this entry.
     let weights = safetensors::serialize(views, Some(HashMap::from([("format".to_owned(), "pt".to_owned())])))?;
-    let targets: Vec<&str> = spec.targets.iter().map(|t| t.name()).collect();
     let config = json!({
         "base_model_name_or_path": base_model,
         "bias": "none",
@@ -102,4 +102,16 @@ pub fn peft_adapter(bytes: &[u8], base_model: &str) -> Result<Option<PeftAdapter
         "use_rslora": false,
     });
     Ok(Some(PeftAdapter { config: format!("{config:#}\n"), weights }))
+}
+
+/// The `target_modules` by which PEFT adapts exactly the modules that have `factors`. A short name would also match in
+/// the vision tower of a wrapper, and PEFT's own `all-linear` includes that tower and routers.
+fn target_modules<'a>(spec: &LoraSpec, factors: &[&'a str]) -> Vec<&'a str> {
+    let module = |name: &&'a str| name.strip_prefix("base_model.model.")?.strip_suffix(".lora_A.weight");
+    let modules: Vec<&str> = factors.iter().filter_map(module).collect();
+    if spec.is_all_linear() || !modules.iter().all(|module| module.starts_with("model.layers.")) {
+        return modules;
+    }
+    let is_adapted = |target: &&str| modules.iter().any(|module| module.rsplit('.').next() == Some(*target));
+    spec.targets.iter().map(|target| target.name()).filter(is_adapted).collect()
 }

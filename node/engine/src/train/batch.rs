@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use crate::config::LlamaConfig;
 use crate::error::TrainError;
 use crate::packing::{PackedSequences, Packer};
 
+use super::driver::SampleLimits;
 use super::loss::TokenTerm;
 
 /// One token sequence to train on: a prompt with its answer, or a timeline of several turns.
@@ -41,19 +41,19 @@ pub(crate) struct MicroBatch {
 }
 
 /// Refuses samples that a step could not use.
-pub(crate) fn check_samples(cfg: &LlamaConfig, batch: &[Sample], has_behaviour: bool) -> Result<(), TrainError> {
+pub(crate) fn check_samples(limits: SampleLimits, batch: &[Sample], has_behaviour: bool) -> Result<(), TrainError> {
     let mut seen = std::collections::BTreeSet::new();
     for (sample, s) in batch.iter().enumerate() {
         let wrong = |field, expected: String, got: String| Err(TrainError::Sample { sample, field, expected, got });
         let len = s.tokens.len();
-        if len == 0 || len > cfg.max_position_embeddings {
-            return wrong("tokens", format!("1 to {} tokens", cfg.max_position_embeddings), len.to_string());
+        if len == 0 || len > limits.context_len {
+            return wrong("tokens", format!("1 to {} tokens", limits.context_len), len.to_string());
         }
         if s.loss_mask.len() != len {
             return wrong("loss_mask", format!("{len} entries"), s.loss_mask.len().to_string());
         }
-        if let Some(t) = s.tokens.iter().find(|&&t| t as usize >= cfg.vocab_size) {
-            return wrong("tokens", format!("ids below {}", cfg.vocab_size), t.to_string());
+        if let Some(t) = s.tokens.iter().find(|&&t| t as usize >= limits.vocab_size) {
+            return wrong("tokens", format!("ids below {}", limits.vocab_size), t.to_string());
         }
         if s.loss_mask[0] {
             return wrong("loss_mask", "false for the first token, which nothing predicts".into(), "true".into());

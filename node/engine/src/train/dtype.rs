@@ -43,17 +43,21 @@ fn round(t: &Tensor) -> Result<Tensor> {
     Tensor::from_vec(out, t.dims(), t.device())
 }
 
-/// The master weights behind the published `weights`: the `remembered` ones where these round to `weights`. Others come
-/// from another step, and `weights` itself counts.
+/// The master weight behind one that was `published` in bf16: the `remembered` one if that rounds to it. Another one
+/// comes from another step, and the published one counts.
+#[must_use]
+#[inline]
+pub fn master_weight(published: f32, remembered: f32) -> f32 {
+    if rounded(remembered).to_bits() == published.to_bits() { remembered } else { published }
+}
+
+/// [`master_weight`] of all `weights`.
 pub(super) fn masters(weights: &Tensor, remembered: &Tensor) -> Result<Tensor> {
     let device = weights.device();
     let cpu = &candle_core::Device::Cpu;
     let values = with_f32(&weights.to_device(cpu)?, "weights", |w| {
         with_f32(&remembered.to_device(cpu)?, "master weights", |m| {
-            Ok(w.iter()
-                .zip(m)
-                .map(|(w, m)| if rounded(*m).to_bits() == w.to_bits() { *m } else { *w })
-                .collect::<Vec<_>>())
+            Ok(w.iter().zip(m).map(|(w, m)| master_weight(*w, *m)).collect::<Vec<_>>())
         })
     })?;
     Tensor::from_vec(values, weights.dims(), cpu)?.to_device(device)

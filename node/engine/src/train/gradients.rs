@@ -113,19 +113,30 @@ impl GradientPlan<'_> {
         if self.stop.load(Ordering::Relaxed) { Err(TrainError::Stopped) } else { Ok(()) }
     }
 
-    /// Gradients of the mean over all trained tokens of `micro`.
-    ///
-    /// Runs in the caller's pool.
-    ///
-    /// # Errors
-    /// `NonFinite` as soon as a log-probability is not a number; `Stopped`; `Tensor` if the device fails.
+    /// [`GradientPlan::compute_part`] of a whole minibatch.
+    #[cfg(test)]
     pub(crate) fn compute(
         &self,
         subject: Trained<'_>,
         micro: &[MicroBatch],
         loss: &Loss,
     ) -> Result<BatchGradients, TrainError> {
-        let trained: usize = micro.iter().map(|m| m.terms.len()).sum();
+        self.compute_part(subject, micro, loss, micro.iter().map(|m| m.terms.len()).sum())
+    }
+
+    /// What `micro` adds to the gradients of the mean over `trained` tokens.
+    ///
+    /// Runs in the caller's pool.
+    ///
+    /// # Errors
+    /// `NonFinite` as soon as a log-probability is not a number; `Stopped`; `Tensor` if the device fails.
+    pub(crate) fn compute_part(
+        &self,
+        subject: Trained<'_>,
+        micro: &[MicroBatch],
+        loss: &Loss,
+        trained: usize,
+    ) -> Result<BatchGradients, TrainError> {
         if let Some(gpu) = self.gpu {
             match self.compute_gpu(gpu, subject, micro, loss, trained) {
                 Err(TrainError::Gpu(why)) => tell(&why),
@@ -142,7 +153,7 @@ impl GradientPlan<'_> {
     /// Log-probability of every row of `micro`, in order, without gradients. Runs in the caller's pool.
     ///
     /// # Errors
-    /// `NonFinite` if one is not a number; `Stopped`; `Tensor` if the device fails.
+    /// `Stopped`; `Tensor` if the device fails.
     pub(crate) fn logprobs(&self, weights: &Weights, micro: &[MicroBatch]) -> Result<Vec<f32>, TrainError> {
         let by_gpu = self.gpu.map(|gpu| self.logprobs_gpu(self.pass(gpu, weights, 0, longest(micro))?, micro));
         let rows = if let Some(Ok(rows)) = by_gpu {
@@ -180,10 +191,10 @@ impl GradientPlan<'_> {
             rows
         };
         self.go_on()?;
-        finite_logprobs(&rows)
+        Ok(logprobs_in(&rows))
     }
 
-    /// [`GradientPlan::compute`] on a GPU. Nothing has changed if it fails.
+    /// [`GradientPlan::compute_part`] on a GPU. Nothing has changed if it fails.
     fn compute_gpu(
         &self,
         gpu: &Arc<Vulkan>,
@@ -252,7 +263,7 @@ impl GradientPlan<'_> {
         let mut total = LossSums::default();
         for part in micro {
             self.go_on()?;
-            let (g, sums) = derivatives(&pass.logprobs(&part.packed)?, part, loss, trained)?;
+            let (g, sums) = loss.derivatives(&pass.logprobs(&part.packed)?, &part.terms, trained)?;
             total.add(&sums);
             pass.gradients(&part.packed, &g, sink)?;
         }
@@ -277,7 +288,7 @@ impl GradientPlan<'_> {
         Ok(CpuModel::of(self.cfg, weights, Holding::Exact, || Arc::clone(self.rope))?)
     }
 
-    /// [`GradientPlan::compute`] by this crate's kernels.
+    /// [`GradientPlan::compute_part`] by this crate's kernels.
     fn compute_cpu(
         &self,
         subject: Trained<'_>,
@@ -298,7 +309,8 @@ impl GradientPlan<'_> {
             let part = &micro[micro.len() * lane / lanes..micro.len() * (lane + 1) / lanes];
             let buffer = buffers.lock().pop();
             let mut buffer = buffer.unwrap_or_else(|| (Tape::new(self.checkpointing), BackwardScratch::default()));
-            let derive = |rows: &[f32], m: &MicroBatch| self.go_on().and_then(|()| derivatives(rows, m, loss, trained));
+            let derive =
+                |rows: &[f32], m: &MicroBatch| self.go_on().and_then(|()| loss.derivatives(rows, &m.terms, trained));
             let done = run_lane(&model, adapters.as_ref(), part, &mut buffer, derive, values);
             buffers.lock().push(buffer);
             *results[lane].lock() = done;
@@ -324,7 +336,7 @@ impl GradientPlan<'_> {
         Ok(BatchGradients { grads: tensors_like(total.grads, values)?, sums: total.sums })
     }
 
-    /// [`GradientPlan::compute`] by candle's autograd, one micro-batch after the other.
+    /// [`GradientPlan::compute_part`] by candle's autograd, one micro-batch after the other.
     pub(crate) fn compute_device(
         &self,
         subject: Trained<'_>,
@@ -348,7 +360,7 @@ impl GradientPlan<'_> {
             };
             let model = DeviceModel::new(self.cfg, weights, Arc::clone(self.rope));
             let out = model.logprobs(&part.packed)?;
-            let (g, sums) = derivatives(&to_host(&out, "loss")?, part, loss, trained)?;
+            let (g, sums) = loss.derivatives(&to_host(&out, "loss")?, &part.terms, trained)?;
             total.add(&sums);
             let weights = Tensor::from_vec(g, out.dims(), out.device())?;
             let mut store = out.mul(&weights)?.sum_all()?.backward()?;
@@ -366,12 +378,8 @@ impl GradientPlan<'_> {
 }
 
 /// The log-probabilities in rows `[rows, 2]`.
-pub(super) fn finite_logprobs(rows: &[f32]) -> Result<Vec<f32>, TrainError> {
-    let logprobs: Vec<f32> = rows.chunks_exact(2).map(|r| r[0]).collect();
-    match logprobs.iter().find(|l| !l.is_finite()) {
-        Some(l) => Err(TrainError::NonFinite { what: "log-probability", got: f64::from(*l) }),
-        None => Ok(logprobs),
-    }
+pub(super) fn logprobs_in(rows: &[f32]) -> Vec<f32> {
+    rows.iter().step_by(2).copied().collect()
 }
 
 /// Number of values in all tensors.
@@ -432,22 +440,6 @@ fn run_lane(
         }
     }
     lane
-}
-
-/// The mean loss's derivatives by each row's log-probability and entropy, `[rows, 2]`, and the loss sums, from
-/// `[rows, 2]` model outputs.
-#[expect(clippy::cast_precision_loss, reason = "token counts are below 2^24")]
-fn derivatives(
-    rows: &[f32],
-    part: &MicroBatch,
-    loss: &Loss,
-    trained: usize,
-) -> Result<(Vec<f32>, LossSums), TrainError> {
-    let mut sums = LossSums::default();
-    let scale = 1.0 / trained as f32;
-    let rows = rows.chunks_exact(2).zip(&part.terms);
-    let g = rows.flat_map(|(row, term)| loss.token(row[0], row[1], term, &mut sums).map(|g| g * scale)).collect();
-    if sums.is_finite() { Ok((g, sums)) } else { Err(TrainError::NonFinite { what: "loss", got: sums.loss }) }
 }
 
 /// Euclidean norm over all gradients, summed in f64 in a fixed order.

@@ -8,6 +8,8 @@ use starling_protocol::algorithm::{
     Aggregation, AlgorithmSpec, Correction, KlEstimator, Level, Objective, OldPolicy, Preset,
 };
 
+use crate::error::TrainError;
+
 /// The loss of a step.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Loss {
@@ -54,7 +56,7 @@ impl Default for TokenTerm {
 
 /// Sums over trained tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct LossSums {
+pub struct LossSums {
     /// Sum of weighted per-token losses.
     pub(crate) loss: f64,
     /// Tokens whose gradient a clip cut off or down.
@@ -77,7 +79,7 @@ pub(crate) struct LossSums {
 
 impl LossSums {
     /// Adds the sums of another part of the batch.
-    pub(crate) fn add(&mut self, other: &Self) {
+    pub fn add(&mut self, other: &Self) {
         self.loss += other.loss;
         self.clipped += other.clipped;
         self.masked += other.masked;
@@ -214,6 +216,22 @@ impl Loss {
             OldPolicy::Recomputed => term.old_logprob.unwrap_or(logprob),
             OldPolicy::Shortcut => behaviour + term.shortcut * (logprob - behaviour),
         }
+    }
+
+    /// The derivatives of the mean loss over `trained` tokens by each row's log-probability and entropy, `[rows, 2]`,
+    /// and the loss sums, from `[rows, 2]` model outputs.
+    #[expect(clippy::cast_precision_loss, reason = "token counts are below 2^24")]
+    pub(crate) fn derivatives(
+        &self,
+        rows: &[f32],
+        terms: &[TokenTerm],
+        trained: usize,
+    ) -> Result<(Vec<f32>, LossSums), TrainError> {
+        let mut sums = LossSums::default();
+        let scale = 1.0 / trained as f32;
+        let rows = rows.chunks_exact(2).zip(terms);
+        let g = rows.flat_map(|(row, term)| self.token(row[0], row[1], term, &mut sums).map(|g| g * scale)).collect();
+        if sums.is_finite() { Ok((g, sums)) } else { Err(TrainError::NonFinite { what: "loss", got: sums.loss }) }
     }
 
     /// Adds one token's terms to `sums`; returns the derivatives of its weighted loss by its log-probability and by the

@@ -4,9 +4,9 @@ mod adapter_file;
 pub(crate) mod batch;
 #[cfg(test)]
 mod budget_tests;
+pub mod driver;
 mod dtype;
 pub(crate) mod gradients;
-mod left_out;
 pub(crate) mod lora;
 pub(crate) mod loss;
 pub(crate) mod merging;
@@ -20,11 +20,11 @@ mod resident_tests;
 #[cfg(test)]
 mod sharing_tests;
 mod state;
+mod stepping;
 mod utilization;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
 
 use candle_core::{Device, Tensor};
 use starling_protocol::files::FileSink;
@@ -33,14 +33,16 @@ use starling_protocol::step::LeftOutSamples;
 
 pub use adapter_file::{PeftAdapter, has_adapters, peft_adapter};
 pub use batch::Sample;
+pub use dtype::master_weight;
 use dtype::published;
 use gradients::Trained;
 use lora::LoraLayout;
-use loss::{Loss, LossSums};
-use optim::{AdamW, Slot};
+use loss::Loss;
+use optim::Slot;
 pub use options::TrainerConfig;
-use options::check_options;
+pub use published_adapters::AdapterLayout;
 use resident::Resident;
+pub use state::{OptimizerState, StatePart};
 use utilization::Peak;
 
 use crate::config::LlamaConfig;
@@ -152,7 +154,7 @@ impl Trainer {
     ) -> Result<Self, TrainError> {
         let compute = device.into();
         let device = compute.tensors().clone();
-        check_options(&tc)?;
+        tc.validate()?;
         cfg.validate()?;
         if tc.gradient_checkpointing && !device.is_cpu() {
             let (field, expected) = ("gradient_checkpointing", "false on other devices than the CPU");
@@ -227,7 +229,7 @@ impl Trainer {
     /// algorithm has a KL and no reference was set, `Stopped`: nothing has changed then.
     pub fn step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
         let loss = Loss { spec: self.options.algorithm.clone(), has_behaviour: true };
-        self.run_fitting(batch, &loss)
+        self.run(batch, &loss)
     }
 
     /// One step of cross-entropy on the trained tokens; advantages and behaviour log-probabilities are not read.
@@ -235,16 +237,12 @@ impl Trainer {
     /// # Errors
     /// As [`Trainer::step`].
     pub fn supervised_step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
-        self.run_fitting(batch, &Loss::cross_entropy())
+        self.run(batch, &Loss::cross_entropy())
     }
 
     /// Learning rate of later updates. A value that is not finite and above 0 is ignored with a warning.
     pub fn set_learning_rate(&mut self, lr: f64) {
-        if lr.is_finite() && lr > 0.0 {
-            self.options.learning_rate = lr;
-        } else {
-            tracing::warn!(lr, "learning rate not changed: expected a finite value above 0");
-        }
+        self.options.set_learning_rate(lr);
     }
 
     /// The weights that the model computes with now, which later training does not change: the base with the adapters,
@@ -273,108 +271,6 @@ impl Trainer {
     #[must_use]
     pub fn updates(&self) -> u64 {
         self.updates
-    }
-
-    /// Runs a step on a GPU if there is one, else on the processor.
-    fn run(&mut self, batch: &[Sample], loss: &Loss) -> Result<StepReport, TrainError> {
-        let Some(mut resident) = self.board() else { return self.minibatches(batch, loss, None) };
-        let outcome = self.minibatches(batch, loss, Some(&mut resident));
-        let Err(why) = outcome else {
-            self.resident = Some(resident);
-            return outcome;
-        };
-        if self.unboard(resident, &why) { self.minibatches(batch, loss, None) } else { Err(why) }
-    }
-
-    /// Runs all minibatches and commits only when every one succeeded. `there`: the optimizer's GPU side.
-    fn minibatches(
-        &mut self,
-        batch: &[Sample],
-        loss: &Loss,
-        mut there: Option<&mut Resident>,
-    ) -> Result<StepReport, TrainError> {
-        let start = Instant::now();
-        let parts = batch::minibatches(batch, self.options.minibatches);
-        let mut terms = batch::terms(batch);
-        self.pool.install(|| self.look_back(batch, loss, parts.len(), there.as_deref(), &mut terms))?;
-        // After its check a single update on the CPU cannot fail, so it changes the state in place. Else the former
-        // state is kept until all parts have succeeded.
-        let sole = parts.len() == 1 && self.device.is_cpu() && there.is_none();
-        let mut moved: Option<Vec<Slot>> = None;
-        let mut updates = self.updates;
-        let mut total = LossSums::default();
-        let (mut norms, mut tokens_shared, mut computed) = (Vec::new(), 0, 0);
-        for part in parts {
-            let (samples, terms) = (&batch[part.clone()], &mut terms[part]);
-            let found = {
-                let slots = moved.as_ref().unwrap_or(&self.slots);
-                let there = there.as_deref_mut();
-                self.pool.install(|| self.gradients(slots, there, samples, terms, loss, updates + 1))?
-            };
-            let Some(found) = found else { continue };
-            total.add(&found.sums);
-            norms.push(found.norm);
-            tokens_shared += found.shared;
-            computed += found.computed;
-            if found.norm == 0.0 {
-                continue;
-            }
-            updates += 1;
-            let former = match moved.take() {
-                Some(slots) => slots,
-                None if sole => std::mem::take(&mut self.slots),
-                None if there.is_some() => self.slots.clone(),
-                None => self.slots.iter().map(Slot::for_update).collect::<candle_core::Result<_>>()?,
-            };
-            let optimizer = self.optimizer();
-            moved = Some(match &mut there {
-                Some(there) => {
-                    self.pool.install(|| there.update(&self.plan(), &optimizer, &former, updates, found.scale))?
-                }
-                None => self.pool.install(|| optimizer.update(former, found.grads, updates, found.scale))?,
-            });
-        }
-        if norms.is_empty() {
-            return Err(TrainError::NothingToTrain { samples: batch.len() });
-        }
-        let changed = moved.is_some();
-        if let Some(slots) = moved {
-            self.slots = slots;
-        }
-        self.updates = updates;
-        if there.is_none() {
-            self.moments_at = updates;
-        }
-        let trained = to_f64(total.tokens);
-        let tokens: u64 = batch.iter().map(|s| s.tokens.len() as u64).sum();
-        let seconds = start.elapsed().as_secs_f64();
-        let flops = utilization::flops(&self.cfg, self.adapters.is_some(), computed, total.tokens);
-        let measure = || self.pool.install(|| flops_per_s(&self.compute)).ok();
-        let mfu = self.peak.as_mut().map_or(0.0, |peak| peak.share(flops / seconds, measure));
-        Ok(StepReport {
-            changed,
-            loss: total.loss / trained,
-            grad_norm: norms.iter().sum::<f64>() / to_f64(norms.len() as u64),
-            tokens,
-            tokens_shared,
-            trained_tokens: total.tokens,
-            clip_fraction: to_f64(total.clipped) / trained,
-            masked_fraction: to_f64(total.masked) / trained,
-            correction_weight: total.correction / trained,
-            ratios_out_of_range: total.out_of_range,
-            mismatch_kl: total.mismatch_kl / trained,
-            reference_kl: total.reference_kl / trained,
-            entropy: total.entropy / trained,
-            learning_rate: self.options.learning_rate,
-            mfu,
-            step_ms: seconds * 1e3,
-            left_out: None,
-        })
-    }
-
-    fn optimizer(&self) -> AdamW {
-        let o = &self.options;
-        AdamW { learning_rate: o.learning_rate, betas: o.betas, eps: o.eps, weight_decay: o.weight_decay }
     }
 
     fn trained<'a>(&'a self, values: &'a [Tensor]) -> Trained<'a> {

@@ -78,8 +78,26 @@ impl Default for TrainerConfig {
     }
 }
 
-/// Refuses options that are out of range.
-pub(super) fn check_options(tc: &TrainerConfig) -> Result<(), TrainError> {
+impl TrainerConfig {
+    /// Checks every option.
+    ///
+    /// # Errors
+    /// `InvalidOption` or `Algorithm` for the first one that is out of range.
+    pub fn validate(&self) -> Result<(), TrainError> {
+        check_options(self)
+    }
+
+    /// Changes the learning rate. A value that is not finite and above 0 is ignored with a warning.
+    pub fn set_learning_rate(&mut self, lr: f64) {
+        if lr.is_finite() && lr > 0.0 {
+            self.learning_rate = lr;
+        } else {
+            tracing::warn!(lr, "learning rate not changed: expected a finite value above 0");
+        }
+    }
+}
+
+fn check_options(tc: &TrainerConfig) -> Result<(), TrainError> {
     let positive = |v: f64| v.is_finite() && v > 0.0;
     let not_negative = |v: f64| v.is_finite() && v >= 0.0;
     let unit = |v: f64| (0.0..1.0).contains(&v);

@@ -1,12 +1,11 @@
-//! What a step computes with the model: the log-probabilities that its loss needs beforehand, and gradients.
+//! The passes of the built-in trainer: how long they are, and the log-probabilities that they find.
 
 use candle_core::Tensor;
 
 use super::Trainer;
 use super::batch::{self, MicroBatch, Sample, TokenLimits};
-use super::gradients::{GradientPlan, global_norm};
-use super::loss::{Loss, LossSums, TokenTerm};
-use super::optim::Slot;
+use super::gradients::GradientPlan;
+use super::loss::TokenTerm;
 use super::resident::Resident;
 use crate::error::TrainError;
 use crate::gpu::Gpu as _;
@@ -26,54 +25,9 @@ const CPU_MICRO_BATCH_TOKENS: usize = 512;
 /// Most memory of attention for its backward pass by autograd; a longer sample, which goes alone, takes more.
 const DEVICE_ATTENTION_BYTES: u64 = 4 << 30;
 
-/// The gradients of one optimizer update.
-pub(super) struct Gradients {
-    /// None if they are on a GPU.
-    pub(super) grads: Vec<Tensor>,
-    pub(super) sums: LossSums,
-    /// Euclidean norm before clipping.
-    pub(super) norm: f64,
-    /// Factor by which clipping scales the gradients.
-    pub(super) scale: f64,
-    /// Number of tokens that were not computed, as they are shared.
-    pub(super) shared: u64,
-    /// Number of tokens that went through the layers.
-    pub(super) computed: u64,
-}
-
 impl Trainer {
-    /// Computes the log-probabilities that a loss needs before the first update: under the reference weights, and under
-    /// those of the step's start.
-    pub(super) fn look_back(
-        &self,
-        batch: &[Sample],
-        loss: &Loss,
-        minibatches: usize,
-        there: Option<&Resident>,
-        terms: &mut [Vec<TokenTerm>],
-    ) -> Result<(), TrainError> {
-        if loss.spec.needs_reference() {
-            let Some(reference) = &self.reference else {
-                let (field, expected) = ("algorithm.kl", "reference weights set beforehand");
-                return Err(TrainError::InvalidOption { field, expected, got: "none".into() });
-            };
-            let logprobs = self.logprobs(reference, batch, terms)?;
-            for (t, l) in terms.iter_mut().flatten().zip(logprobs.into_iter().flatten()) {
-                t.reference_logprob = l;
-            }
-        }
-        if loss.needs_old_pass(minibatches) {
-            let logprobs = self.own_logprobs(&self.values(&self.slots)?, there, batch, terms)?;
-            for (t, l) in terms.iter_mut().flatten().zip(logprobs.into_iter().flatten()) {
-                t.old_logprob = Some(l);
-            }
-            loss.weigh_sequences(&batch::episodes(batch), terms);
-        }
-        Ok(())
-    }
-
     /// Log-probability of each sample's trained tokens under `params`.
-    fn logprobs(
+    pub(super) fn logprobs(
         &self,
         params: &Weights,
         batch: &[Sample],
@@ -109,7 +63,7 @@ impl Trainer {
     }
 
     /// Whether common prefixes are computed once; other devices compute every sample in full.
-    fn shares_prefixes(&self) -> bool {
+    pub(super) fn shares_prefixes(&self) -> bool {
         self.options.share_prefixes && self.device.is_cpu()
     }
 
@@ -136,54 +90,6 @@ impl Trainer {
         let shared = shared.min(gpu.vulkan.longest() / (2 * self.cfg.intermediate_size)).max(1);
         let shared = self.gpu_tokens.map_or(shared, |tokens| tokens.min(shared));
         TokenLimits { usual: wanted.min(shared), shared, squares: None }
-    }
-
-    /// The checked gradients of update number `update`; `None` if no token of `part` trains.
-    pub(super) fn gradients(
-        &self,
-        slots: &[Slot],
-        mut there: Option<&mut Resident>,
-        part: &[Sample],
-        terms: &mut [Vec<TokenTerm>],
-        loss: &Loss,
-        update: u64,
-    ) -> Result<Option<Gradients>, TrainError> {
-        let params = self.values(slots)?;
-        let episodes = batch::episodes(part);
-        let has_moved = update > self.updates + 1;
-        if loss.needs_current_pass(has_moved) {
-            let current = self.own_logprobs(&params, there.as_deref(), part, terms)?;
-            loss.rate_sequences(&episodes, terms, &current);
-        }
-        loss.aggregate(&episodes, terms);
-        let micro = batch::micro_batches(part, terms, self.token_limits(), self.shares_prefixes());
-        let shared = micro.iter().map(|m| m.packed.shared as u64).sum();
-        let computed = micro.iter().map(|m| m.packed.tokens.len() as u64).sum();
-        if micro.is_empty() {
-            return Ok(None);
-        }
-        let (plan, mut grads) = (self.plan_for(&micro), Vec::new());
-        let (sums, norm) = match &mut there {
-            Some(there) => there.gradients(&plan, &params, &micro, loss)?,
-            None => {
-                let result = plan.compute(self.trained(&params), &micro, loss)?;
-                grads = result.grads;
-                (result.sums, global_norm(&grads)?)
-            }
-        };
-        if !norm.is_finite() {
-            return Err(TrainError::NonFinite { what: "gradient norm", got: norm });
-        }
-        let limit = self.options.max_grad_norm;
-        let scale = if limit > 0.0 && norm > limit { limit / norm } else { 1.0 };
-        let optimizer = self.optimizer();
-        if !optimizer.stays_finite(norm * scale) {
-            match there {
-                Some(there) => there.check(&optimizer, slots, update, scale)?,
-                None => optimizer.check(slots, &grads, update, scale)?,
-            }
-        }
-        Ok(Some(Gradients { grads, sums, norm, scale, shared, computed }))
     }
 
     /// [`Trainer::plan`] within the memory for passes: first without lanes, then with checkpointing.

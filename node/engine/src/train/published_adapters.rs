@@ -1,20 +1,21 @@
 //! Adapters as a step publishes them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use candle_core::{Device, Tensor};
-use safetensors::tensor::{Dtype, SafeTensors, TensorView};
+use safetensors::tensor::{Dtype, SafeTensors};
 use serde_json::json;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
 
-use super::Trainer;
 use super::dtype::masters;
-use super::lora::{Adapters, LoraLayout};
+use super::lora::{AdaptedModule, Adapters, LoraLayout};
+use super::{Trainer, TrainerConfig};
 use crate::config::LlamaConfig;
 use crate::error::TrainError;
+use crate::tensor_files::{SafetensorsWriter, TensorSpec};
 use crate::tensors::{to_host, with_f32};
-use crate::weights::{bf16_bits, to_f32};
+use crate::weights::to_f32;
 
 /// Metadata entry with the adapters' description and the format of the merged weights, in JSON.
 const ADAPTERS: &str = "adapters";
@@ -73,6 +74,13 @@ impl Published {
         left.map_or(Ok(()), |name| Err(refused(&name, "a matrix of the weights that it belongs to", "none")))
     }
 
+    /// All factors, which must be those of `layout`, in its order.
+    fn into_values(mut self, layout: &LoraLayout) -> Result<Vec<Tensor>, TrainError> {
+        let values = layout.tensors().into_iter().map(|(name, shape)| self.take(&name, shape));
+        let values = values.collect::<Result<_, _>>()?;
+        self.finish().map(|()| values)
+    }
+
     /// Takes the factor `name`, which must have this shape.
     pub(super) fn take(&mut self, name: &str, shape: [usize; 2]) -> Result<Tensor, TrainError> {
         let found = self.factors.remove(name);
@@ -84,12 +92,75 @@ impl Published {
 impl Adapters {
     /// Reads published adapters of a model.
     pub(crate) fn read(cfg: &LlamaConfig, bytes: &[u8]) -> Result<Self, TrainError> {
-        let mut published = Published::read(bytes)?;
+        let published = Published::read(bytes)?;
         let layout = LoraLayout::new(cfg, &published.description.lora);
-        let values = layout.tensors().into_iter().map(|(name, shape)| published.take(&name, shape));
-        let values = values.collect::<Result<_, _>>()?;
-        published.finish().map(|()| Self { layout, values })
+        Ok(Self { values: published.into_values(&layout)?, layout })
     }
+}
+
+/// The adapters of a model of any architecture, for a trainer that holds their values itself.
+#[derive(Clone, Debug)]
+pub struct AdapterLayout(LoraLayout);
+
+impl AdapterLayout {
+    /// `matrices` has the checkpoint's name of each adapted matrix without `.weight`, and its shape.
+    pub fn new(spec: &LoraSpec, matrices: impl IntoIterator<Item = (String, [usize; 2])>) -> Self {
+        let module = |(name, [outputs, inputs]): (_, [usize; 2])| AdaptedModule { name, row: 0, outputs, inputs };
+        let modules = matrices.into_iter().map(module).collect();
+        Self(LoraLayout { spec: spec.clone(), modules, by_param: Vec::new() })
+    }
+
+    /// The names and shapes of the factors: `A` and `B` of each matrix. All lists of values have this order.
+    #[must_use]
+    pub fn tensors(&self) -> Vec<(String, Vec<usize>)> {
+        self.0.tensors().into_iter().map(|(name, shape)| (name, shape.to_vec())).collect()
+    }
+
+    /// Fresh adapters, which are the built-in trainer's for equal matrices and seeds.
+    ///
+    /// # Errors
+    /// `Tensor`.
+    pub fn fresh(&self, seed: u64) -> Result<Vec<Vec<f32>>, TrainError> {
+        on_host(&self.0.start(seed, &Device::Cpu)?)
+    }
+
+    /// The values in published adapters.
+    ///
+    /// # Errors
+    /// `Adapters` or `Safetensors` if they are broken, or have another layout.
+    pub fn read(&self, bytes: &[u8]) -> Result<Vec<Vec<f32>>, TrainError> {
+        let published = Published::read(bytes)?;
+        check_spec(Some(&self.0.spec), &published.description.lora)?;
+        on_host(&published.into_values(&self.0)?)
+    }
+
+    /// The adapters as they are published, with more entries of `metadata`. Equal arguments give equal bytes.
+    ///
+    /// # Errors
+    /// `Weights` if `values` do not have the lengths of [`AdapterLayout::tensors`].
+    pub fn publish(
+        &self,
+        config: &TrainerConfig,
+        values: &[Vec<f32>],
+        metadata: &[(&str, &str)],
+    ) -> Result<Vec<u8>, TrainError> {
+        let dtype = if config.adapter_dtype == WeightDtype::Bf16 { Dtype::BF16 } else { Dtype::F32 };
+        let specs = self.tensors().into_iter().map(|(name, shape)| TensorSpec { name, dtype, shape });
+        let description = json!({ "lora": self.0.spec, "merged": config.dtype }).to_string();
+        let writer = SafetensorsWriter::new(specs, &[&[(ADAPTERS, description.as_str())], metadata].concat());
+        let mut files = BTreeMap::new();
+        writer.write(&mut files, ADAPTERS, |i, out| out.write_f32(&values[i]))?;
+        Ok(files.remove(ADAPTERS).unwrap_or_default())
+    }
+}
+
+fn on_host(values: &[Tensor]) -> Result<Vec<Vec<f32>>, TrainError> {
+    values.iter().map(|value| Ok(to_host(value, "adapter")?)).collect()
+}
+
+fn check_spec(own: Option<&LoraSpec>, published: &LoraSpec) -> Result<(), TrainError> {
+    let text = |spec: Option<&LoraSpec>| serde_json::to_string(&spec).unwrap_or_default();
+    if own == Some(published) { Ok(()) } else { Err(refused("lora", text(own), text(Some(published)))) }
 }
 
 impl Trainer {
@@ -99,24 +170,8 @@ impl Trainer {
     /// `Tensor` if the values cannot be read from the device.
     pub fn published_adapters(&self) -> Result<Option<Vec<u8>>, TrainError> {
         let Some(adapters) = &self.adapters else { return Ok(None) };
-        let dtype = self.options.adapter_dtype;
-        let kind = if dtype == WeightDtype::Bf16 { Dtype::BF16 } else { Dtype::F32 };
-        let mut parts = Vec::new();
-        for ((name, shape), value) in adapters.layout.tensors().into_iter().zip(super::values(&self.slots)) {
-            let values = to_host(&value, "adapter")?;
-            let bytes: Vec<u8> = match dtype {
-                WeightDtype::F32 => values.iter().flat_map(|v| v.to_le_bytes()).collect(),
-                WeightDtype::Bf16 => values.iter().flat_map(|v| bf16_bits(*v).to_le_bytes()).collect(),
-            };
-            parts.push((name, shape.to_vec(), bytes));
-        }
-        let views = parts
-            .iter()
-            .map(|(name, shape, bytes)| Ok((name.as_str(), TensorView::new(kind, shape.clone(), bytes)?)))
-            .collect::<Result<Vec<_>, safetensors::SafeTensorError>>()?;
-        // With a single entry the map's order cannot vary.
-        let message = json!({ "lora": adapters.layout.spec, "merged": self.options.dtype }).to_string();
-        Ok(Some(safetensors::serialize(views, Some(HashMap::from([(ADAPTERS.to_owned(), message)])))?))
+        let values = on_host(&super::values(&self.slots))?;
+        AdapterLayout(adapters.layout.clone()).publish(&self.options, &values, &[]).map(Some)
     }
 
     /// Goes on from published adapters. What rounding took from them comes from the optimizer's state, if that was
@@ -126,11 +181,7 @@ impl Trainer {
     /// `Adapters` or `Safetensors`; nothing has changed then.
     pub fn load_adapters(&mut self, bytes: &[u8]) -> Result<(), TrainError> {
         let published = Adapters::read(&self.cfg, bytes)?;
-        let own = self.adapters.as_ref().map(|a| &a.layout);
-        if own.map(|l| &l.spec) != Some(&published.layout.spec) {
-            let text = |spec: Option<&LoraSpec>| serde_json::to_string(&spec).unwrap_or_default();
-            return Err(refused("lora", text(own.map(|l| &l.spec)), text(Some(&published.layout.spec))));
-        }
+        check_spec(self.options.lora.as_ref(), &published.layout.spec)?;
         let mut values = Vec::new();
         for (value, slot) in published.values.iter().zip(&self.slots) {
             let value = value.to_device(&self.device)?;

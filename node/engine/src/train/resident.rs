@@ -9,7 +9,7 @@ use candle_core::Tensor;
 use starling_protocol::job::WeightDtype;
 
 use super::batch::MicroBatch;
-use super::gradients::{GradientPlan, finite_logprobs, longest, tell, tensors_like};
+use super::gradients::{GradientPlan, logprobs_in, longest, tell, tensors_like};
 use super::loss::{Loss, LossSums};
 use super::optim::{AdamW, Slot};
 use super::{Trainer, values};
@@ -77,23 +77,27 @@ impl Resident {
         micro: &[MicroBatch],
     ) -> Result<Vec<f32>, TrainError> {
         let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?)?;
-        finite_logprobs(&plan.logprobs_gpu(pass, micro)?)
+        Ok(logprobs_in(&plan.logprobs_gpu(pass, micro)?))
     }
 
-    /// Computes the gradients of the mean over all trained tokens, which stay on the GPU, and their norm.
-    pub(super) fn gradients(
+    pub(super) fn clear_gradient(&mut self) -> Result<(), TrainError> {
+        Ok(self.optimizer.clear(&*self.gpu.vulkan)?)
+    }
+
+    /// Adds to the gradient of the mean loss over so many trained tokens, which stays on the GPU.
+    pub(super) fn add_gradient(
         &mut self,
         plan: &GradientPlan<'_>,
         params: &[Tensor],
         micro: &[MicroBatch],
-        loss: &Loss,
-    ) -> Result<(LossSums, f64), TrainError> {
-        let gpu = &*self.gpu.vulkan;
-        let trained = micro.iter().map(|m| m.terms.len()).sum();
-        self.optimizer.clear(gpu)?;
-        let pass = GpuPass::new(gpu, self.model(plan, params, micro)?)?;
-        let sums = plan.accumulate(pass, micro, (loss, trained), &mut self.optimizer.sink)?;
-        Ok((sums, self.optimizer.norm(gpu)?))
+        mean: (&Loss, usize),
+    ) -> Result<LossSums, TrainError> {
+        let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?)?;
+        plan.accumulate(pass, micro, mean, &mut self.optimizer.sink)
+    }
+
+    pub(super) fn gradient_norm(&mut self) -> Result<f64, TrainError> {
+        Ok(self.optimizer.norm(&*self.gpu.vulkan)?)
     }
 
     /// Refuses an update that would overflow.

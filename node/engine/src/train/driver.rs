@@ -1,0 +1,284 @@
+//! The order of a training step, for every trainer. A trainer knows no algorithm: it computes log-probabilities and
+//! entropies, and takes the loss's derivatives by them.
+
+use std::borrow::Cow;
+use std::ops::Range;
+use std::time::Instant;
+
+use starling_protocol::step::LeftOutSamples;
+
+use super::batch::{self, Sample, check_samples};
+pub use super::loss::LossSums;
+use super::loss::{Loss, TokenTerm};
+use super::optim::AdamW;
+use super::{StepReport, TrainerConfig, to_f64};
+use crate::error::TrainError;
+use crate::packing::used;
+
+/// What a step needs of a trainer.
+pub trait TrainableModel {
+    /// The bounds of a sample.
+    fn limits(&self) -> SampleLimits;
+
+    /// The least memory of a pass over one sample of which `tokens` tokens are computed. It grows with `tokens`.
+    fn pass_bytes(&self, tokens: usize) -> u64;
+
+    /// The log-probability of each sample's trained tokens, at their temperatures.
+    ///
+    /// # Errors
+    /// [`Policy::no_reference`], or the trainer's own.
+    fn logprobs(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError>;
+
+    /// Sets the gradient to zero.
+    ///
+    /// # Errors
+    /// The trainer's own.
+    fn clear_gradient(&mut self) -> Result<(), TrainError>;
+
+    /// Adds the gradient of these samples. Their denominators are those of the whole minibatch, so the gradients of
+    /// its parts add up to its own.
+    ///
+    /// # Errors
+    /// Those of [`BatchPart::derivatives`], or the trainer's own. The gradient must be cleared then.
+    fn add_gradient(&mut self, part: BatchPart<'_>) -> Result<LossSums, TrainError>;
+
+    /// The Euclidean norm of the gradient.
+    ///
+    /// # Errors
+    /// The trainer's own.
+    fn gradient_norm(&mut self) -> Result<f64, TrainError>;
+
+    /// Makes one update of AdamW with the gradient, which must be cleared before it is used again.
+    ///
+    /// # Errors
+    /// For an update that would overflow, which changes nothing; or the trainer's own.
+    fn apply_gradient(&mut self, update: &Update) -> Result<(), TrainError>;
+}
+
+/// What a model and its memory allow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SampleLimits {
+    pub vocab_size: usize,
+    /// Tokens of the longest sample. A longer one is an error.
+    pub context_len: usize,
+    /// Memory for passes, if it is known. A sample that needs more is left out.
+    pub activation_bytes: Option<u64>,
+}
+
+/// The weights that compute log-probabilities.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Policy {
+    /// Those that are trained, after all updates so far.
+    Current,
+    /// Those that a KL penalty compares with.
+    Reference,
+}
+
+impl Policy {
+    /// The error of a trainer that has no reference weights.
+    #[must_use]
+    pub fn no_reference() -> TrainError {
+        let (field, expected) = ("algorithm.kl", "reference weights set beforehand");
+        TrainError::InvalidOption { field, expected, got: "none".into() }
+    }
+}
+
+/// Samples of a minibatch, with all that their loss needs to know of the others.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchPart<'a> {
+    pub(super) samples: &'a [Sample],
+    pub(super) terms: &'a [Vec<TokenTerm>],
+    pub(super) loss: &'a Loss,
+    /// Trained tokens of the whole minibatch.
+    pub(super) trained_tokens: usize,
+}
+
+impl<'a> BatchPart<'a> {
+    #[must_use]
+    pub fn samples(&self) -> &'a [Sample] {
+        self.samples
+    }
+
+    /// Some of the samples, with the same denominators.
+    #[must_use]
+    pub fn slice(&self, samples: Range<usize>) -> Self {
+        Self { samples: &self.samples[samples.clone()], terms: &self.terms[samples], ..*self }
+    }
+
+    /// The derivatives of the minibatch's loss by `rows`, which has the log-probability and the entropy of each trained
+    /// token of one sample. Adds the tokens to `sums`.
+    ///
+    /// # Errors
+    /// `NonFinite` if the loss is not a number.
+    pub fn derivatives(&self, sample: usize, rows: &[f32], sums: &mut LossSums) -> Result<Vec<f32>, TrainError> {
+        let (derivatives, own) = self.loss.derivatives(rows, &self.terms[sample], self.trained_tokens)?;
+        sums.add(&own);
+        Ok(derivatives)
+    }
+}
+
+/// One update of AdamW.
+#[derive(Clone, Copy, Debug)]
+pub struct Update {
+    pub(super) optimizer: AdamW,
+    /// Factor by which clipping scales the gradient.
+    pub(super) scale: f64,
+    /// Whether the step has no other minibatch, which could fail after this update.
+    pub(super) is_only: bool,
+    /// Whether the trainer must make sure beforehand that weights and moments stay finite.
+    pub may_overflow: bool,
+}
+
+impl Update {
+    /// `[scale, keep, b1, b2, step, correction, eps]` of update `number`, from 1, for a tensor of `dimensions`:
+    ///
+    /// ```text
+    /// g = scale · g
+    /// m = b1 · m + (1 − b1) · g
+    /// v = b2 · v + (1 − b2) · g²
+    /// w = keep · w − step · m / (correction · √v + eps)
+    /// ```
+    #[must_use]
+    pub fn scalars(&self, number: u64, dimensions: usize) -> [f32; 7] {
+        self.optimizer.scalars(number, self.scale, dimensions > 1).to_array()
+    }
+}
+
+/// One step of `config.algorithm`: `config.minibatches` updates, one after another. The report has no
+/// [`StepReport::mfu`] and no [`StepReport::tokens_shared`], which only the trainer knows.
+///
+/// # Errors
+/// `Sample` or `NothingToTrain` for the batch, `NonFinite` for a broken loss or gradient, and those of `model`. It is
+/// the trainer's task to undo the updates before an error.
+pub fn step(
+    model: &mut dyn TrainableModel,
+    config: &TrainerConfig,
+    batch: &[Sample],
+) -> Result<StepReport, TrainError> {
+    step_of(&Loss { spec: config.algorithm.clone(), has_behaviour: true }, model, config, batch)
+}
+
+/// Runs a step as if the batch had only the samples that fit. If none of them trains, nothing changes: an error would
+/// have the next leader try the same batch.
+pub(super) fn step_of(
+    loss: &Loss,
+    model: &mut dyn TrainableModel,
+    config: &TrainerConfig,
+    batch: &[Sample],
+) -> Result<StepReport, TrainError> {
+    check_samples(model.limits(), batch, loss.has_behaviour)?;
+    let (fitting, left_out) = leave_out(model, batch);
+    if left_out.is_some() && fitting.iter().all(|sample| used(&sample.loss_mask) == 0) {
+        return Ok(StepReport { left_out, ..StepReport::default() });
+    }
+    Ok(StepReport { left_out, ..minibatches(loss, model, config, &fitting)? })
+}
+
+fn leave_out<'a>(model: &dyn TrainableModel, batch: &'a [Sample]) -> (Cow<'a, [Sample]>, Option<LeftOutSamples>) {
+    let Some(available_bytes) = model.limits().activation_bytes else { return (batch.into(), None) };
+    let fits = |tokens| model.pass_bytes(tokens) <= available_bytes;
+    let most =
+        (0..28).rev().map(|bit| 1 << bit).fold(0, |most, more| if fits(most + more) { most + more } else { most });
+    let too_long = batch.iter().map(|sample| used(&sample.loss_mask)).filter(|tokens| *tokens > most);
+    let Some(tokens) = too_long.clone().max() else { return (batch.into(), None) };
+    // A sample's last trained token is predicted, and not computed.
+    let left_out = LeftOutSamples {
+        samples: too_long.count() as u64,
+        longest_tokens: tokens as u64 + 1,
+        fitting_tokens: most as u64 + 1,
+        needed_bytes: model.pass_bytes(tokens),
+        available_bytes,
+    };
+    (batch.iter().filter(|sample| used(&sample.loss_mask) <= most).cloned().collect(), Some(left_out))
+}
+
+fn minibatches(
+    loss: &Loss,
+    model: &mut dyn TrainableModel,
+    config: &TrainerConfig,
+    batch: &[Sample],
+) -> Result<StepReport, TrainError> {
+    let start = Instant::now();
+    let parts = batch::minibatches(batch, config.minibatches);
+    let mut terms = look_back(loss, model, batch, parts.len())?;
+    let (mut total, mut norms, mut changed) = (LossSums::default(), Vec::new(), false);
+    for part in &parts {
+        let (samples, terms) = (&batch[part.clone()], &mut terms[part.clone()]);
+        let trained_tokens = terms.iter().map(Vec::len).sum();
+        if trained_tokens == 0 {
+            continue;
+        }
+        let episodes = batch::episodes(samples);
+        if loss.needs_current_pass(changed) {
+            loss.rate_sequences(&episodes, terms, &finite(model.logprobs(Policy::Current, samples)?)?);
+        }
+        loss.aggregate(&episodes, terms);
+        model.clear_gradient()?;
+        total.add(&model.add_gradient(BatchPart { samples, terms, loss, trained_tokens })?);
+        let norm = model.gradient_norm()?;
+        if !norm.is_finite() {
+            return Err(TrainError::NonFinite { what: "gradient norm", got: norm });
+        }
+        norms.push(norm);
+        if norm > 0.0 {
+            model.apply_gradient(&update(config, norm, parts.len() == 1))?;
+            changed = true;
+        }
+    }
+    if norms.is_empty() {
+        return Err(TrainError::NothingToTrain { samples: batch.len() });
+    }
+    let trained = to_f64(total.tokens);
+    Ok(StepReport {
+        changed,
+        loss: total.loss / trained,
+        grad_norm: norms.iter().sum::<f64>() / to_f64(norms.len() as u64),
+        tokens: batch.iter().map(|s| s.tokens.len() as u64).sum(),
+        trained_tokens: total.tokens,
+        clip_fraction: to_f64(total.clipped) / trained,
+        masked_fraction: to_f64(total.masked) / trained,
+        correction_weight: total.correction / trained,
+        ratios_out_of_range: total.out_of_range,
+        mismatch_kl: total.mismatch_kl / trained,
+        reference_kl: total.reference_kl / trained,
+        entropy: total.entropy / trained,
+        learning_rate: config.learning_rate,
+        step_ms: start.elapsed().as_secs_f64() * 1e3,
+        ..StepReport::default()
+    })
+}
+
+/// The terms of a batch, with the log-probabilities that the loss needs before the first update: under the reference
+/// weights, and under those of the step's start.
+fn look_back(
+    loss: &Loss,
+    model: &mut dyn TrainableModel,
+    batch: &[Sample],
+    minibatches: usize,
+) -> Result<Vec<Vec<TokenTerm>>, TrainError> {
+    let mut terms = batch::terms(batch);
+    if loss.spec.needs_reference() {
+        let logprobs = finite(model.logprobs(Policy::Reference, batch)?)?;
+        terms.iter_mut().flatten().zip(logprobs.into_iter().flatten()).for_each(|(t, l)| t.reference_logprob = l);
+    }
+    if loss.needs_old_pass(minibatches) {
+        let logprobs = finite(model.logprobs(Policy::Current, batch)?)?;
+        terms.iter_mut().flatten().zip(logprobs.into_iter().flatten()).for_each(|(t, l)| t.old_logprob = Some(l));
+        loss.weigh_sequences(&batch::episodes(batch), &mut terms);
+    }
+    Ok(terms)
+}
+
+fn finite(logprobs: Vec<Vec<f32>>) -> Result<Vec<Vec<f32>>, TrainError> {
+    match logprobs.iter().flatten().find(|l| !l.is_finite()) {
+        Some(l) => Err(TrainError::NonFinite { what: "log-probability", got: f64::from(*l) }),
+        None => Ok(logprobs),
+    }
+}
+
+fn update(config: &TrainerConfig, norm: f64, is_only: bool) -> Update {
+    let TrainerConfig { learning_rate, betas, eps, weight_decay, max_grad_norm: limit, .. } = *config;
+    let optimizer = AdamW { learning_rate, betas, eps, weight_decay };
+    let scale = if limit > 0.0 && norm > limit { limit / norm } else { 1.0 };
+    Update { optimizer, scale, is_only, may_overflow: !optimizer.stays_finite(norm * scale) }
+}

@@ -1,0 +1,68 @@
+//! The gradient of a minibatch that is added in parts.
+
+use candle_core::Device;
+use starling_protocol::algorithm::Preset;
+
+use super::*;
+use crate::testing::tiny_config;
+use crate::train::TrainerConfig;
+use crate::weights::Weights;
+
+/// Adds each sample's gradient by itself.
+struct OneByOne<'a>(Stepping<'a>);
+
+impl TrainableModel for OneByOne<'_> {
+    fn limits(&self) -> SampleLimits {
+        self.0.limits()
+    }
+
+    fn pass_bytes(&self, tokens: usize) -> u64 {
+        self.0.pass_bytes(tokens)
+    }
+
+    fn logprobs(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError> {
+        self.0.logprobs(policy, samples)
+    }
+
+    fn clear_gradient(&mut self) -> Result<(), TrainError> {
+        self.0.clear_gradient()
+    }
+
+    fn add_gradient(&mut self, part: BatchPart<'_>) -> Result<LossSums, TrainError> {
+        let mut sums = LossSums::default();
+        for i in 0..part.samples().len() {
+            sums.add(&self.0.add_gradient(part.slice(i..i + 1))?);
+        }
+        Ok(sums)
+    }
+
+    fn gradient_norm(&mut self) -> Result<f64, TrainError> {
+        self.0.gradient_norm()
+    }
+
+    fn apply_gradient(&mut self, update: &Update) -> Result<(), TrainError> {
+        self.0.apply_gradient(update)
+    }
+}
+
+#[test]
+fn the_gradients_of_a_minibatchs_parts_add_up_to_its_own() {
+    let sample = |(len, advantage): (u32, f32)| Sample {
+        tokens: (0..len).map(|t| (t * t + len) % 13).collect(),
+        loss_mask: (0..len).map(|t| t > 3).collect(),
+        behaviour_logprobs: vec![-4.1; len as usize],
+        advantage,
+        ..Sample::default()
+    };
+    let batch = [(9, 1.0), (3, 1.0), (20, -0.5), (14, 0.3)].map(sample);
+    // Dr. GRPO divides by the number of sequences, and DAPO by that of tokens.
+    for preset in [Preset::DrGrpo, Preset::Dapo] {
+        let options = TrainerConfig { algorithm: preset.spec(64), ..TrainerConfig::default() };
+        let weights = Weights::random(&tiny_config(), &Device::Cpu, 3).unwrap();
+        let trainer = || Trainer::new(tiny_config(), &weights, options.clone(), Device::Cpu).unwrap();
+        let whole = trainer().step(&batch).unwrap();
+        let parts = driver::step(&mut OneByOne(Stepping::new(&mut trainer(), None)), &options, &batch).unwrap();
+        assert!(whole.changed && (parts.grad_norm / whole.grad_norm - 1.0).abs() < 1e-5, "{parts:?} {whole:?}");
+        assert!((parts.loss - whole.loss).abs() < 1e-6 && parts.trained_tokens == whole.trained_tokens);
+    }
+}
