@@ -1,0 +1,117 @@
+//! What the node and the worker say to each other. `worker/main.py` has a method for each call.
+
+use serde::{Deserialize, Serialize};
+use starling_engine::train::StatePart;
+use starling_protocol::job::WeightDtype;
+use starling_protocol::lora::LoraSpec;
+use std::path::Path;
+
+/// A payload has f32 values unless its call says otherwise.
+#[derive(Debug, Serialize)]
+#[serde(tag = "call", rename_all = "snake_case")]
+pub(super) enum Call<'a> {
+    /// The first call. Answered with [`Loaded`].
+    Load {
+        path: &'a Path,
+        reference: Option<&'a Path>,
+        device: &'static str,
+        /// The precision of passes.
+        dtype: WeightDtype,
+        /// The precision in which the trained tensors are published, and to which they are rounded for passes.
+        published: WeightDtype,
+        lora: Option<&'a LoraSpec>,
+        /// Tokens on which the worker checks its output layer and measures activations.
+        probe: &'a [u32],
+    },
+    /// The reply's payload has the log-probability and the entropy of each target.
+    Logprobs { samples: &'a PassSamples<'a>, of_reference: bool },
+    /// As `Logprobs`, and the worker keeps the graph.
+    Forward { samples: &'a PassSamples<'a>, checkpointing: bool },
+    /// The payload has the loss's derivatives by the last `Forward`'s numbers. Adds to the gradient.
+    Backward,
+    /// Drops the gradient and the graph.
+    Clear,
+    /// Answered with the gradient's norm, unless that is not finite.
+    Norm,
+    /// Answered with `false` if the update would overflow. The scalars are f32 values, which JSON has exactly as f64.
+    Update { of_vectors: [f64; 7], of_matrices: [f64; 7], may_overflow: bool },
+    /// The reply's payload has a part of the trained tensor with this index, in `dtype`.
+    Read { tensor: usize, part: Part, dtype: WeightDtype },
+    /// The payload replaces a part of the trained tensor with this index.
+    Write { tensor: usize, part: Part },
+    /// Moves everything to host memory, until a call computes again.
+    Offload,
+}
+
+/// [`StatePart`] in a message.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Part {
+    FirstMoment,
+    SecondMoment,
+    Master,
+}
+
+impl From<StatePart> for Part {
+    fn from(part: StatePart) -> Self {
+        match part {
+            StatePart::FirstMoment => Self::FirstMoment,
+            StatePart::SecondMoment => Self::SecondMoment,
+            StatePart::Master => Self::Master,
+        }
+    }
+}
+
+/// The samples of one pass.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct PassSamples<'a> {
+    /// The tokens that are computed. The worker pads each row to the longest one.
+    pub(super) rows: Vec<&'a [u32]>,
+    /// For each target, the index of the token that predicts it among the padded rows.
+    pub(super) places: Vec<usize>,
+    pub(super) targets: Vec<u32>,
+    pub(super) temperatures: Vec<f32>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Reply<T> {
+    Done(T),
+    /// The worker goes on, and its gradient may have a part of the pass.
+    OutOfMemory(String),
+    Unsupported(String),
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Loaded {
+    /// PyTorch's, without the patch number.
+    pub(super) version: String,
+    /// `cpu`, `cuda` or `rocm`.
+    pub(super) device: String,
+    pub(super) parameters: u64,
+    /// The trained tensors in the order of their indexes. With adapters, the matrices that have one: the factors of
+    /// matrix `i` have the indexes `2i` and `2i + 1`.
+    pub(super) trained: Vec<CheckpointTensor>,
+    pub(super) activations: Activations,
+    /// What a GPU has left for passes.
+    pub(super) free_bytes: Option<u64>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct CheckpointTensor {
+    /// The first one is its name in optimizer state. A tied tensor has more, not all of which the checkpoint has.
+    pub(super) names: Vec<String>,
+    pub(super) shape: Vec<usize>,
+}
+
+/// The memory of a pass, as the worker estimates it from a short one.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+pub(super) struct Activations {
+    pub(super) token_bytes: u64,
+    pub(super) checkpointed_token_bytes: u64,
+    /// For each pair of a row's tokens, where attention needs a mask or keeps its scores.
+    pub(super) pair_bytes: u64,
+    pub(super) logits_token_bytes: u64,
+    /// The output layer is computed in chunks of this size.
+    pub(super) logits_bytes_max: u64,
+}

@@ -1,0 +1,186 @@
+//! The PyTorch trainer: a Python worker that computes with transformers and PEFT, under the engine's driver of a step.
+//!
+//! The worker knows no algorithm and no file format. The loss stays in [`starling_engine::train::driver`], and the
+//! worker's tensors are read and written one by one.
+
+mod calls;
+mod files;
+mod link;
+mod passes;
+mod training;
+
+use crate::{ModelDir, Placement, Probe, Python};
+use calls::{Call, CheckpointTensor, Loaded};
+use link::Link;
+use passes::PassLimits;
+use serde::de::DeserializeOwned;
+use starling_engine::train::{AdapterLayout, driver};
+use starling_engine::{Sample, StepReport, TrainError, TrainerConfig};
+use starling_protocol::files::FileBytes;
+use starling_protocol::job::WeightDtype;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+/// What any call may take beside its work: imports, and kernels that are compiled at their first use.
+const PATIENCE: Duration = Duration::from_secs(300);
+/// A worker that reads its weights more slowly hangs.
+const LOADED_BYTES_PER_S: u64 = 10 << 20;
+/// A worker that updates or moves its parameters more slowly hangs.
+const PARAMETERS_PER_S: u64 = 10 << 20;
+
+/// What a [`TorchTrainer`] starts from.
+#[derive(Clone, Debug)]
+pub struct TorchStart {
+    pub python: Python,
+    pub placement: Placement,
+    /// `threads`, `nice` and `share_prefixes` are not read. Without `activation_bytes`, a GPU's free memory counts.
+    pub config: TrainerConfig,
+    /// The weights to train, or the frozen base of adapters.
+    pub base: Arc<ModelDir>,
+    /// Published adapters to go on from.
+    pub adapters: Option<Arc<[u8]>>,
+    /// Of either trainer. That of a former job's adapters is ignored when all weights are trained.
+    pub optimizer_state: Option<Arc<dyn FileBytes>>,
+    /// The weights that a KL penalty compares with. With adapters and without these, the base.
+    pub reference: Option<Arc<ModelDir>>,
+    /// Any thread may set it: the worker is then killed, and loading or the current call ends with `Stopped`.
+    pub stop: Arc<AtomicBool>,
+}
+
+/// All calls block. After `Lost` or `Stopped` the worker is gone; after any other error nothing has changed. Dropping
+/// the trainer ends its worker.
+#[derive(Debug)]
+pub struct TorchTrainer {
+    link: Link,
+    config: TrainerConfig,
+    base: Arc<ModelDir>,
+    /// Kept, as the worker may have mapped its files.
+    reference: Option<Arc<ModelDir>>,
+    placement: Placement,
+    numeric_class: String,
+    parameters: u64,
+    /// `None` when all weights are trained.
+    adapters: Option<AdapterLayout>,
+    /// The trained tensors in the order of the worker's indexes.
+    tensors: Vec<CheckpointTensor>,
+    limits: PassLimits,
+    /// Whether anything was added to the gradient since it was cleared.
+    has_gradient: bool,
+    updates: u64,
+    /// That of the current weights, once it was computed.
+    probe: Option<Probe>,
+    pass_time: Duration,
+}
+
+impl TorchTrainer {
+    /// Starts a worker, and loads the model and the state into it.
+    ///
+    /// # Errors
+    /// `InvalidOption`; `Unsupported` for a model or adapters that the libraries cannot train; `OptimizerState`,
+    /// `Adapters` or `Safetensors` for files that belong to another model; `Lost`; `Stopped`.
+    pub fn start(start: TorchStart) -> Result<Self, TrainError> {
+        let TorchStart { python, placement, config, base, adapters, optimizer_state, reference, stop } = start;
+        config.validate()?;
+        let is_base = |reference: &Arc<ModelDir>| config.lora.is_some() && Arc::ptr_eq(reference, &base);
+        let reference = reference.filter(|reference| config.algorithm.needs_reference() && !is_base(reference));
+        let mut link = Link::start(&python, &placement, stop)?;
+        let load = Call::Load {
+            path: base.path(),
+            reference: reference.as_deref().map(ModelDir::path),
+            device: if placement.gpu.is_some() { "cuda" } else { "cpu" },
+            dtype: placement.dtype,
+            published: if config.lora.is_some() { config.adapter_dtype } else { config.dtype },
+            lora: config.lora.as_ref(),
+            probe: &Probe::tokens(base.shape().vocab_size),
+        };
+        let files = reference.iter().chain([&base]).flat_map(|model| model.weights().values());
+        let bytes: u64 = files.map(|file| file.bytes().len() as u64).sum();
+        let patience = 2 * PATIENCE + Duration::from_secs(bytes / LOADED_BYTES_PER_S);
+        let loaded: Loaded = link.call(&load, &[], patience).map_err(|e| link.give_up(e))?;
+        let (layout, tensors) = files::trained(config.lora.as_ref(), loaded.trained);
+        let dtype = if placement.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
+        let mut trainer = Self {
+            numeric_class: format!("torch-{}-{}-{dtype}", loaded.version, loaded.device),
+            parameters: loaded.parameters,
+            limits: PassLimits {
+                tokens: config.micro_batch_tokens,
+                bytes: config.activation_bytes.or(loaded.free_bytes),
+                always_checkpoints: config.gradient_checkpointing,
+                activations: loaded.activations,
+            },
+            adapters: layout,
+            tensors,
+            link,
+            config,
+            base,
+            reference,
+            placement,
+            has_gradient: false,
+            updates: 0,
+            probe: None,
+            pass_time: Duration::ZERO,
+        };
+        trainer.restore(optimizer_state.as_deref(), adapters.as_deref())?;
+        Ok(trainer)
+    }
+
+    /// Learning rate of later updates. A value that is not finite and above 0 is ignored with a warning.
+    pub fn set_learning_rate(&mut self, lr: f64) {
+        self.config.set_learning_rate(lr);
+    }
+
+    /// One step of the configured algorithm, as [`starling_engine::Trainer::step`].
+    ///
+    /// # Errors
+    /// Those of the built-in trainer, and `Lost`: also for any error after the first of several updates, which cannot
+    /// be undone.
+    pub fn step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
+        let (config, before) = (self.config.clone(), self.updates);
+        self.pass_time = Duration::ZERO;
+        driver::step(self, &config, batch).map_err(|error| match error {
+            TrainError::Lost { .. } | TrainError::Stopped => error,
+            _ if self.updates == before => error,
+            _ => self.link.lose(format_args!("the step failed after its first update: {error}")),
+        })
+    }
+
+    /// Moves everything to host memory and frees the GPU's cache. The next step brings it back; writing adapters,
+    /// weights or optimizer state does not.
+    ///
+    /// # Errors
+    /// `Lost`, `Stopped`.
+    pub fn offload(&mut self) -> Result<(), TrainError> {
+        self.probe()?;
+        self.has_gradient = false;
+        self.call(&Call::Offload, &[])
+    }
+
+    /// Such as `torch-2.13-cpu-f32`.
+    #[must_use]
+    pub fn numeric_class(&self) -> &str {
+        &self.numeric_class
+    }
+
+    /// The id of the worker's process.
+    #[must_use]
+    pub fn process_id(&self) -> u32 {
+        self.link.process_id()
+    }
+
+    /// The time that the last step spent in the calls for the forward and backward passes of its gradients.
+    #[must_use]
+    pub fn pass_time(&self) -> Duration {
+        self.pass_time
+    }
+
+    /// The limit of a call that touches each parameter a few times.
+    fn patience(&self) -> Duration {
+        PATIENCE + Duration::from_secs(self.parameters / PARAMETERS_PER_S)
+    }
+
+    /// A call that is no pass.
+    fn call<T: DeserializeOwned>(&mut self, call: &Call<'_>, payload: &[u8]) -> Result<T, TrainError> {
+        self.link.call(call, payload, self.patience()).map_err(|e| self.link.give_up(e))
+    }
+}

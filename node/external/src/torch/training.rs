@@ -1,0 +1,138 @@
+//! The operations of a step, as calls of the worker.
+
+use super::calls::Call;
+use super::link::CallError;
+use super::passes::Pass;
+use super::{Probe, TorchTrainer};
+use starling_engine::train::driver::{BatchPart, LossSums, Policy, SampleLimits, TrainableModel, Update};
+use starling_engine::{Sample, TrainError};
+use std::time::{Duration, Instant};
+
+/// A worker whose passes are slower hangs. Any real CPU or GPU is ten times as fast.
+const CPU_FLOPS_PER_S: u64 = 1_000_000_000;
+const GPU_FLOPS_PER_S: u64 = 500_000_000_000;
+
+impl TorchTrainer {
+    /// The probe of the current weights.
+    pub(super) fn probe(&mut self) -> Result<Probe, TrainError> {
+        self.link.check()?;
+        if let Some(probe) = &self.probe {
+            return Ok(probe.clone());
+        }
+        let tokens = Probe::tokens(self.base.shape().vocab_size);
+        let sample = Sample { loss_mask: (0..tokens.len()).map(|t| t > 0).collect(), tokens, ..Sample::default() };
+        let logprobs = self.logprobs(Policy::Current, &[sample])?.concat();
+        if let Some(wrong) = logprobs.iter().find(|l| !l.is_finite()) {
+            return Err(self.link.lose(format_args!("the weights give the log-probability {wrong}")));
+        }
+        Ok(self.probe.insert(Probe { logprobs }).clone())
+    }
+
+    fn pass_patience(&self, pass: &Pass) -> Duration {
+        let shape = self.base.shape();
+        let attention = 2 * (shape.layers * shape.hidden_size * pass.width) as u64;
+        let flops = (8 * (self.parameters + attention)).saturating_mul((pass.samples.len() * pass.width) as u64);
+        let speed = if self.placement.gpu.is_some() { GPU_FLOPS_PER_S } else { CPU_FLOPS_PER_S };
+        self.patience() + Duration::from_secs(flops / speed)
+    }
+
+    /// Runs `work` over `samples`. If it lacks memory, it runs once more, with checkpointing and in passes of half the
+    /// size, which later steps keep.
+    fn within_memory<T>(
+        &mut self,
+        samples: &[Sample],
+        mut work: impl FnMut(&mut Self, &[Pass]) -> Result<T, CallError>,
+    ) -> Result<T, TrainError> {
+        let (passes, had_gradient) = (self.limits.cut(samples), self.has_gradient);
+        let outcome = match work(self, &passes) {
+            // What a failed pass has added to the gradient cannot be told from that of earlier calls.
+            Err(CallError::OutOfMemory(text)) if !had_gradient => {
+                let largest = passes.iter().map(|pass| pass.samples.len() * pass.width).max().unwrap_or(0);
+                (self.limits.tokens, self.limits.always_checkpoints) = (largest.min(self.limits.tokens) / 2, true);
+                tracing::warn!(tokens = self.limits.tokens, "PyTorch ran out of memory, so passes are halved: {text}");
+                self.clear_gradient()?;
+                let passes = self.limits.cut(samples);
+                work(self, &passes)
+            }
+            outcome => outcome,
+        };
+        outcome.map_err(|e| self.link.give_up(e))
+    }
+
+    fn add_pass(&mut self, part: BatchPart<'_>, pass: &Pass, sums: &mut LossSums) -> Result<(), CallError> {
+        let (samples, patience) = (&pass.message(part.samples()), self.pass_patience(pass));
+        let forward = Call::Forward { samples, checkpointing: self.limits.checkpoints(pass) };
+        self.has_gradient = true;
+        let start = Instant::now();
+        let rows = self.link.numbers(&forward, 2 * samples.targets.len(), patience)?;
+        self.pass_time += start.elapsed();
+        let mut derivatives = Vec::with_capacity(rows.len());
+        for (sample, rows) in pass.split(&rows) {
+            derivatives.extend(part.derivatives(sample, rows, sums)?);
+        }
+        let start = Instant::now();
+        self.link.call::<()>(&Call::Backward, bytemuck::cast_slice(&derivatives), patience)?;
+        self.pass_time += start.elapsed();
+        Ok(())
+    }
+}
+
+impl TrainableModel for TorchTrainer {
+    fn limits(&self) -> SampleLimits {
+        let shape = self.base.shape();
+        SampleLimits {
+            vocab_size: shape.vocab_size,
+            context_len: shape.context_len,
+            activation_bytes: self.limits.bytes,
+        }
+    }
+
+    fn pass_bytes(&self, tokens: usize) -> u64 {
+        self.limits.bytes_of(1, tokens, true)
+    }
+
+    fn logprobs(&mut self, policy: Policy, batch: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError> {
+        let of_reference = policy == Policy::Reference;
+        if of_reference && self.reference.is_none() && self.adapters.is_none() {
+            return Err(Policy::no_reference());
+        }
+        self.within_memory(batch, |trainer, passes| {
+            let mut logprobs = vec![Vec::new(); batch.len()];
+            for pass in passes {
+                let (samples, patience) = (&pass.message(batch), trainer.pass_patience(pass));
+                let call = Call::Logprobs { samples, of_reference };
+                let rows = trainer.link.numbers(&call, 2 * samples.targets.len(), patience)?;
+                pass.split(&rows).for_each(|(i, rows)| logprobs[i] = rows.iter().step_by(2).copied().collect());
+            }
+            Ok(logprobs)
+        })
+    }
+
+    fn clear_gradient(&mut self) -> Result<(), TrainError> {
+        self.has_gradient = false;
+        self.call(&Call::Clear, &[])
+    }
+
+    fn add_gradient(&mut self, part: BatchPart<'_>) -> Result<LossSums, TrainError> {
+        self.within_memory(part.samples(), |trainer, passes| {
+            let mut sums = LossSums::default();
+            passes.iter().try_for_each(|pass| trainer.add_pass(part, pass, &mut sums)).map(|()| sums)
+        })
+    }
+
+    fn gradient_norm(&mut self) -> Result<f64, TrainError> {
+        Ok(self.call::<Option<f64>>(&Call::Norm, &[])?.unwrap_or(f64::NAN))
+    }
+
+    fn apply_gradient(&mut self, update: &Update) -> Result<(), TrainError> {
+        let [of_vectors, of_matrices] =
+            [1, 2].map(|dimensions| update.scalars(self.updates + 1, dimensions).map(f64::from));
+        let is_finite = of_vectors.iter().chain(&of_matrices).all(|scalar| scalar.is_finite());
+        let call = Call::Update { of_vectors, of_matrices, may_overflow: update.may_overflow };
+        if !(is_finite && self.call::<bool>(&call, &[])?) {
+            return Err(TrainError::NonFinite { what: "AdamW's update", got: f64::INFINITY });
+        }
+        (self.updates, self.probe, self.has_gradient) = (self.updates + 1, None, false);
+        Ok(())
+    }
+}

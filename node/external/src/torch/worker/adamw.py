@@ -1,0 +1,80 @@
+"""AdamW on f32 master weights, with the scalars that the node computes (`Update::scalars`)."""
+
+from collections.abc import Sequence
+
+import torch
+
+# Values whose squares are summed at a time, in f64.
+NORM_BLOCK = 1 << 24
+
+
+class Slot:
+    """A trained parameter with its master weights, moments and gradient, all in f32.
+
+    The model computes with the master weights as they are published, so that it is the model that samplers get.
+    """
+
+    def __init__(self, parameter: torch.nn.Parameter, published: torch.dtype) -> None:
+        self.parameter, self.published = parameter, published
+        is_exact = parameter.dtype == published == torch.float32
+        self.own_master = None if is_exact else parameter.detach().to(torch.float32, copy=True)
+        self.first, self.second = torch.zeros_like(self.master), torch.zeros_like(self.master)
+        self.gradient: torch.Tensor | None = None
+        parameter.requires_grad_(True)
+        parameter.register_post_accumulate_grad_hook(self._collect)
+
+    @property
+    def master(self) -> torch.Tensor:
+        return self.parameter.data if self.own_master is None else self.own_master
+
+    def part(self, name: str) -> torch.Tensor:
+        return {"first_moment": self.first, "second_moment": self.second, "master": self.master}[name]
+
+    def _collect(self, parameter: torch.Tensor) -> None:
+        """Sums the gradients of passes in f32: in bf16 a small one would be lost beside the sum."""
+        if parameter.grad is not None:
+            self.gradient = parameter.grad.float() if self.gradient is None else self.gradient.add_(parameter.grad)
+            parameter.grad = None
+
+    def clear(self) -> None:
+        self.gradient = self.parameter.grad = None
+
+    def publish(self) -> None:
+        if self.own_master is not None:
+            self.parameter.data.copy_(self.own_master.to(self.published))
+
+    def follow_parameter(self) -> None:
+        device = self.parameter.device
+        self.first, self.second = self.first.to(device), self.second.to(device)
+        if self.own_master is not None:
+            self.own_master = self.own_master.to(device)
+
+    def updated(self, scalars: Sequence[float], in_place: bool) -> list[torch.Tensor]:
+        scale, keep, b1, b2, step, correction, eps = scalars
+        # A parameter that no pass has reached has a gradient of zero, and its moments decay.
+        gradient = torch.zeros_like(self.master) if self.gradient is None else self.gradient
+        g, w, m, v = (tensor if in_place else tensor.clone() for tensor in (gradient, self.master, self.first, self.second))
+        g.mul_(scale)
+        m.mul_(b1).add_(g, alpha=1 - b1)
+        v.mul_(b2).addcmul_(g, g, value=1 - b2)
+        denominator = torch.sqrt(v, out=g).mul_(correction).add_(eps)
+        w.mul_(keep).addcdiv_(m, denominator, value=-step)
+        return [w, m, v]
+
+
+def gradient_norm(slots: Sequence[Slot]) -> float:
+    blocks = [block for slot in slots if slot.gradient is not None for block in slot.gradient.reshape(-1).split(NORM_BLOCK)]
+    norms = [torch.linalg.vector_norm(block, dtype=torch.float64) for block in blocks]
+    return float(torch.linalg.vector_norm(torch.stack(norms))) if norms else 0.0
+
+
+def update(slots: Sequence[Slot], of_vectors: Sequence[float], of_matrices: Sequence[float], may_overflow: bool) -> bool:
+    """Returns whether the update was made. One that would overflow changes nothing."""
+    work = [(slot, of_matrices if slot.parameter.dim() > 1 else of_vectors) for slot in slots]
+    if may_overflow and not all(tensor.isfinite().all() for slot, scalars in work for tensor in slot.updated(scalars, in_place=False)):
+        return False
+    for slot, scalars in work:
+        slot.updated(scalars, in_place=True)
+        slot.clear()
+        slot.publish()
+    return True

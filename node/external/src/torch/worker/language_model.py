@@ -1,0 +1,212 @@
+"""A causal language model of transformers: log-probabilities and entropies of chosen tokens, and their backward pass."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+import transformers
+from checkpoint_names import Unsupported
+from torch.utils.checkpoint import checkpoint
+from transformers.modeling_layers import GradientCheckpointingLayer
+
+DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
+# Logits that are computed at a time: 256 MiB in f32.
+CHUNK_LOGITS = 1 << 26
+# A logit with its log-probability, its probability and their gradients.
+LOGIT_BYTES = 24
+# Tokens of the pass whose activations are measured. Linear attention pads shorter ones.
+MEASURED_TOKENS = 128
+# Names of the layers that choose or weigh experts.
+ROUTERS = {"gate", "router", "shared_expert_gate"}
+
+transformers.logging.disable_progress_bar()
+
+
+class Pass:
+    """Samples that are computed together, each in a row of its own, and the tokens that they predict.
+
+    Packed into one row, samples would leak into each other through linear attention. Padding follows a row's tokens, where a
+    causal model does not see it, so there is no mask.
+    """
+
+    def __init__(
+        self, device: torch.device, rows: list[list[int]], places: list[int], targets: list[int], temperatures: list[float]
+    ) -> None:
+        width = max(map(len, rows))
+        self.tokens = torch.tensor([row + row[-1:] * (width - len(row)) for row in rows], device=device)
+        self.places = torch.tensor(places, device=device)
+        self.targets = torch.tensor(targets, device=device)
+        self.temperatures = torch.tensor(temperatures, dtype=torch.float32, device=device)
+
+
+def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
+    options = dict(local_files_only=True, trust_remote_code=False)
+    try:
+        config = transformers.AutoConfig.from_pretrained(path, **options)
+        if getattr(config, "quantization_config", None):
+            raise Unsupported("config field `quantization_config`: expected none, as QLoRA is not supported; use the model in bf16")
+        model, found = transformers.AutoModelForCausalLM.from_pretrained(
+            path, dtype=dtype, device_map={"": device}, use_safetensors=True, output_loading_info=True, **options
+        )
+    except ValueError as error:
+        raise Unsupported(f"transformers {transformers.__version__} does not load it: {str(error).splitlines()[0][:300]}") from error
+    if found["missing_keys"]:
+        raise Unsupported(f"tensor `{min(found['missing_keys'])}`: expected it in the checkpoint, got none")
+    # Evaluation mode has no dropout, with which the trainer's policy would not be the sampler's.
+    return model.eval().requires_grad_(False)
+
+
+class LanguageModel:
+    def __init__(self, path: str, device: torch.device, dtype: torch.dtype, probe: list[int]) -> None:
+        self.module, self.device, self.dtype = load(path, device, dtype), device, dtype
+        self.config = self.module.config.get_text_config()
+        is_wrapper = self.config is not self.module.config
+        parts = [self.module.get_decoder(), self.module.get_output_embeddings()] if is_wrapper else [self.module]
+        self.language_modules = {module for part in parts for module in part.modules()}
+        self.adapters: list[Any] = []
+        self.pending: tuple[Pass, torch.Tensor] | None = None
+        self.checkpointing = False
+        self.layers = [module for module in self.language_modules if isinstance(module, GradientCheckpointingLayer)]
+        for layer in self.layers:
+            # The switch of transformers works in training mode only.
+            layer.forward = functools.partial(self._run_layer, layer.forward)
+        for module in self.language_modules:
+            # The padding token is often the one that ends a turn, and its embedding trains like any other.
+            if isinstance(module, torch.nn.Embedding):
+                module.padding_idx = None
+        self.has_own_head = self._finds_the_models_logits(torch.tensor([probe], device=device))
+        if not self.has_own_head:
+            print("the output layer is of an unknown kind, so all logits of a pass are held at once")
+
+    def _run_layer(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self.checkpointing and torch.is_grad_enabled():
+            return checkpoint(functools.partial(forward, **kwargs), *args, use_reentrant=False)
+        return forward(*args, **kwargs)
+
+    def _head(self, hidden: torch.Tensor) -> torch.Tensor:
+        """The output layer, with Cohere's and Granite's scales and Gemma's soft cap."""
+        logits = self.module.get_output_embeddings()(hidden)
+        if factor := getattr(self.config, "logit_scale", None):
+            logits = logits * factor
+        if divisor := getattr(self.config, "logits_scaling", None):
+            logits = logits / divisor
+        if cap := getattr(self.config, "final_logit_softcapping", None):
+            logits = torch.tanh(logits / cap) * cap
+        return logits
+
+    @torch.no_grad()
+    def _finds_the_models_logits(self, tokens: torch.Tensor) -> bool:
+        expected = self.module(input_ids=tokens, use_cache=False).logits
+        try:
+            found = self._head(self.module.base_model(input_ids=tokens, use_cache=False).last_hidden_state)
+            return found.shape == expected.shape and torch.allclose(found.float(), expected.float(), rtol=1e-5, atol=1e-5)
+        except (AttributeError, TypeError, RuntimeError):
+            return False
+
+    def _body(self, tokens: torch.Tensor) -> torch.Tensor:
+        """For each token the input of `_head`, or else the model's own logits."""
+        if self.has_own_head:
+            return self.module.base_model(input_ids=tokens, use_cache=False).last_hidden_state.flatten(0, 1)
+        return self.module(input_ids=tokens, use_cache=False).logits.flatten(0, 1)
+
+    def _chunks(self, batch: Pass) -> list[slice]:
+        rows = max(1, CHUNK_LOGITS // self.config.vocab_size)
+        return [slice(start, start + rows) for start in range(0, len(batch.targets), rows)]
+
+    def _rows(self, batch: Pass, chunk: slice, states: torch.Tensor) -> torch.Tensor:
+        """Log-probability and entropy of a chunk's tokens, at their temperatures."""
+        logits = self._head(states) if self.has_own_head else states
+        logprobs = (logits.float() / batch.temperatures[chunk, None]).log_softmax(-1)
+        return torch.stack([logprobs.gather(1, batch.targets[chunk, None])[:, 0], -(logprobs.exp() * logprobs).sum(-1)], 1)
+
+    @torch.no_grad()
+    def _all_rows(self, batch: Pass, states: torch.Tensor) -> torch.Tensor:
+        return torch.cat([self._rows(batch, chunk, states[chunk]) for chunk in self._chunks(batch)])
+
+    @torch.no_grad()
+    def score(self, batch: Pass) -> torch.Tensor:
+        return self._all_rows(batch, self._body(batch.tokens)[batch.places])
+
+    def forward(self, batch: Pass, checkpointing: bool) -> torch.Tensor:
+        """As `score`, and keeps the graph up to the output layer for `backward`."""
+        self.pending, self.checkpointing = None, checkpointing
+        states = self._body(batch.tokens)[batch.places]
+        rows = self._all_rows(batch, states)
+        self.pending = batch, states
+        return rows
+
+    def backward(self, derivatives: torch.Tensor) -> None:
+        """Computes the logits again, so that only those of one chunk exist at a time."""
+        assert self.pending is not None
+        (batch, states), self.pending = self.pending, None
+        by_states = []
+        for chunk in self._chunks(batch):
+            part = states[chunk].detach().requires_grad_()
+            self._rows(batch, chunk, part).backward(derivatives[chunk])
+            by_states.append(part.grad)
+        states.backward(torch.cat(by_states))
+
+    def measure(self, probe: list[int]) -> dict[str, int]:
+        """The memory of passes, from what a short one keeps for its backward pass."""
+        length = min(MEASURED_TOKENS, getattr(self.config, "max_position_embeddings", MEASURED_TOKENS))
+        kept: dict[int, torch.UntypedStorage] = {}
+
+        def keep(tensor: torch.Tensor) -> None:
+            kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
+
+        with torch.autograd.graph.saved_tensors_hooks(keep, lambda _: torch.empty(0)):
+            self._body(torch.tensor([(probe * length)[:length]], device=self.device))
+        weights = {parameter.untyped_storage().data_ptr() for parameter in self.module.parameters()}
+        all_layers = sum(storage.nbytes() for place, storage in kept.items() if place not in weights) // length
+        kept.clear()
+        layers = max(1, len(self.layers))
+        # The backward pass of a layer holds gradients of about twice its activations.
+        backward = 2 * all_layers // layers + (0 if self.has_own_head else LOGIT_BYTES * self.config.vocab_size)
+        between_layers = layers * self.config.hidden_size * self.dtype.itemsize
+        is_eager = self.config._attn_implementation == "eager"
+        mask = 4 if getattr(self.config, "sliding_window", None) else 0
+        return {
+            "token_bytes": all_layers + backward,
+            "checkpointed_token_bytes": between_layers + all_layers // layers + backward,
+            "pair_bytes": 12 * getattr(self.config, "num_attention_heads", 0) if is_eager else mask,
+            "logits_token_bytes": LOGIT_BYTES * self.config.vocab_size,
+            "logits_bytes_max": LOGIT_BYTES * CHUNK_LOGITS,
+        }
+
+    def language_parameters(self) -> dict[torch.nn.Parameter, list[str]]:
+        """Each parameter of the language model with its names, of which a tied one has several."""
+        own = {parameter for module in self.language_modules for parameter in module.parameters(recurse=False)}
+        found: dict[torch.nn.Parameter, list[str]] = {}
+        for name, parameter in self.module.named_parameters(remove_duplicate=False):
+            if parameter in own:
+                found.setdefault(parameter, []).append(name)
+        return found
+
+    def linear_layers(self, targets: Sequence[str]) -> list[str]:
+        """The linear layers of the language model that `targets` name, never the output layer or a router."""
+        candidates = self.language_modules - {self.module.get_output_embeddings()}
+        names = [name for name, module in self.module.named_modules() if module in candidates and isinstance(module, torch.nn.Linear)]
+        names = [name for name in names if ROUTERS.isdisjoint(name.split("."))]
+        return [name for name in names if "all-linear" in targets or name.rpartition(".")[2] in targets]
+
+    def add_adapters(self, layers: list[str], rank: int, alpha: float, dtype: torch.dtype) -> list[torch.nn.Parameter]:
+        """Returns `A` and `B` of each layer."""
+        # The import takes a second, which training all weights need not wait for.
+        from peft import LoraConfig, inject_adapter_in_model
+
+        inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=alpha, target_modules=layers), self.module)
+        self.module.eval().requires_grad_(False)
+        self.adapters = [self.module.get_submodule(name) for name in layers]
+        return [factor["default"].to(dtype).weight for layer in self.adapters for factor in (layer.lora_A, layer.lora_B)]
+
+    @contextlib.contextmanager
+    def without_adapters(self) -> Iterator[None]:
+        for layer in self.adapters:
+            layer.enable_adapters(False)
+        try:
+            yield
+        finally:
+            for layer in self.adapters:
+                layer.enable_adapters(True)
