@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Python and JavaScript: lints for all of it, types for what users copy or run. The tools are installed by exact versions, once.
+# Python and JavaScript: lints for all of it, types for what users copy or run, and for the engines' side. The tools are installed by exact versions, once.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
@@ -15,8 +15,9 @@ if ! cmp -s scripts/lint/package-lock.json "$target/lint/package-lock.json"; the
 fi
 
 "$target/venv-lint/bin/ruff" check --quiet
+typed=('examples/*.py' 'scripts/*.py' 'tasks/*.py' 'node/external/src/*.py' 'tests/python/vllm_cpu_plugin/*.py')
 # A folder at a time, as each is a program of its own: several have an `agent.py`. What their packages bring is not installed here.
-for folder in $(git ls-files 'examples/*.py' 'scripts/*.py' 'tasks/*.py' | xargs -n1 dirname | sort -u | grep -v '/coding/tasks/'); do
+for folder in $(git ls-files "${typed[@]}" | xargs -n1 dirname | sort -u | grep -v '/coding/tasks/'); do
   (cd "$folder" && "$target/venv-lint/bin/mypy" --cache-dir "$target/lint/mypy" --ignore-missing-imports --check-untyped-defs \
     --no-error-summary --no-pretty ./*.py) || { echo "lint: types in $folder" >&2; exit 1; }
 done

@@ -14,7 +14,8 @@ use calls::{Call, CheckpointTensor, Loaded};
 use link::Link;
 use passes::PassLimits;
 use serde::de::DeserializeOwned;
-use starling_engine::train::{AdapterLayout, driver};
+use starling_engine::train::AdapterLayout;
+use starling_engine::train::driver::{self, TrainableModel};
 use starling_engine::{Sample, StepReport, TrainError, TrainerConfig};
 use starling_protocol::files::FileBytes;
 use starling_protocol::job::WeightDtype;
@@ -138,6 +139,10 @@ impl TorchTrainer {
     pub fn step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
         let (config, before) = (self.config.clone(), self.updates);
         self.pass_time = Duration::ZERO;
+        // A step that failed, or whose gradient was zero, has left it in the memory that the first passes need.
+        if self.has_gradient {
+            self.clear_gradient()?;
+        }
         driver::step(self, &config, batch).map_err(|error| match error {
             TrainError::Lost { .. } | TrainError::Stopped => error,
             _ if self.updates == before => error,

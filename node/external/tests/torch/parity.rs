@@ -6,7 +6,7 @@ use starling_engine::train::driver::{self, Policy, TrainableModel};
 use starling_external::Probe;
 use starling_protocol::algorithm::{AlgorithmSpec, Bounds, KlEstimator, Preset, ReferenceKl};
 
-/// Most steps agree within 5e-5 in f32. On random tokens a trained model has a few that magnify rounding ten times.
+/// In f32 most steps agree within 6e-5, and the worst one within 5e-4. Other CPUs round otherwise.
 const ROUNDING: f64 = 2e-3;
 
 struct Pair {

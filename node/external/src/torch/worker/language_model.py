@@ -7,9 +7,10 @@ from typing import Any
 
 import torch
 import transformers
-from checkpoint_names import Unsupported
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_layers import GradientCheckpointingLayer
+
+from checkpoint_names import Unsupported
 
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 # Logits that are computed at a time: 256 MiB in f32.

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
+
 from adamw import Slot, gradient_norm, update
 from checkpoint_names import CheckpointNames, Piece, Unsupported
 from language_model import DTYPES, LanguageModel, Pass
