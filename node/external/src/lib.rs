@@ -7,6 +7,7 @@ mod plan;
 mod probe;
 mod process;
 mod python;
+mod torch;
 
 pub use cuda::{CudaError, CudaVersion, Driver, Gpu};
 pub use install::{
@@ -18,3 +19,4 @@ pub use plan::{Capacity, Plan, PlanInput, PlanRemedy, PlanShortage, Sharing};
 pub use probe::Probe;
 pub use process::Process;
 pub use python::{Placement, Python};
+pub use torch::{TorchStart, TorchTrainer};
