@@ -14,6 +14,12 @@ environment "$target/venv-tensorboard" tests/python/requirements-tensorboard.txt
 export STARLING_TEST_PYTHON="$target/venv/bin/python"
 export STARLING_TEST_PYTHON_TENSORBOARD="$target/venv-tensorboard/bin/python"
 export STARLING_TEST_PYTHON_ANTHROPIC="$target/venv-anthropic/bin/python"
+# vLLM and PyTorch on the CPU. Without them their tests are skipped, or fail with STARLING_TEST_SKIP=never.
+if engine_python="$(scripts/engine_cpu.sh)"; then
+  export STARLING_TEST_PYTHON_ENGINE="$engine_python"
+else
+  echo "test: could not install vLLM and PyTorch" >&2
+fi
 # Deadlines of the mesh tests are there to end a run that hangs, not to measure this machine: three times the usual.
 export STARLING_TEST_PATIENCE="${STARLING_TEST_PATIENCE:-3}"
 # Real networks are cut inside network namespaces, where miniupnpd plays a home's router, and agents run in bubblewrap's

@@ -1,0 +1,37 @@
+#!/usr/bin/env bash
+# engine_cpu.sh [DIR]: makes the Python in which tests run vLLM and PyTorch on the CPU, once (3 minutes), and prints its
+# path. That path is all that `--engine-python` and STARLING_TEST_PYTHON_ENGINE need.
+set -euo pipefail
+prefix="$(realpath -m "${1:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/engine-cpu}")"
+cd "$(dirname "$0")/.."
+python="$prefix/bin/python"
+requirements=tests/python/requirements-engine.txt
+# PyPI's PyTorch brings gigabytes of CUDA's libraries.
+conda=(python=3.12 pip pytorch-cpu=2.13 'torchvision=0.28=cpu*')
+wanted="$(echo "${conda[*]}" && cat "$requirements")"
+
+# Checkouts share the directory.
+mkdir -p "$(dirname "$prefix")"
+exec 9>"$prefix.lock"
+flock 9
+if [ "$(cat "$prefix/.requirements" 2>/dev/null)" != "$wanted" ]; then
+  echo "setup: making the Python environment $prefix" >&2
+  if ! compgen -G "$prefix/conda-meta/pytorch-cpu-2.13.*" >/dev/null; then
+    command -v micromamba >/dev/null || { echo "setup: micromamba is missing, which installs PyTorch for the CPU" >&2; exit 1; }
+    micromamba create -y --quiet -p "$prefix" -c conda-forge "${conda[@]}" >&2
+  fi
+  "$python" -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-deps -r "$requirements" >&2
+  echo "$wanted" >"$prefix/.requirements"
+fi
+
+site="$("$python" -S -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+mkdir -p "$site/vllm_cpu_plugin" "$site/vllm_cpu_plugin-0.dist-info"
+# put FILE: replaces it with the input at once, as another checkout's tests may be reading it.
+put() { cat >"$1.new" && mv "$1.new" "$1"; }
+for file in tests/python/vllm_cpu_plugin/*.py; do
+  put "$site/vllm_cpu_plugin/$(basename "$file")" <"$file"
+done
+printf 'Metadata-Version: 2.1\nName: vllm-cpu-plugin\nVersion: 0\n' | put "$site/vllm_cpu_plugin-0.dist-info/METADATA"
+printf '[vllm.general_plugins]\ncpu = vllm_cpu_plugin:register\n' | put "$site/vllm_cpu_plugin-0.dist-info/entry_points.txt"
+echo 'import vllm_cpu_plugin; vllm_cpu_plugin.set_environment()' | put "$site/vllm_cpu_plugin.pth"
+echo "$python"

@@ -1,0 +1,29 @@
+"""Lets vLLM's CUDA wheel run on a CPU, for tests: its model runner for GPUs, with Triton's interpreter.
+
+The wheel has no compiled operators for CPUs, so these are written in plain PyTorch here. This shows routes, scheduler,
+caches and loaders, and nothing about CUDA kernels. `scripts/engine_cpu.sh` installs it, and it never ships.
+"""
+
+import os
+
+ENVIRONMENT = {
+    "VLLM_TARGET_DEVICE": "cpu",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+    "TRITON_INTERPRET": "1",
+    "TORCHDYNAMO_DISABLE": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+}
+
+
+def set_environment() -> None:
+    """Runs at each start of the interpreter, so it imports nothing."""
+    os.environ.update(ENVIRONMENT)
+
+
+def register() -> None:
+    """The entry point in `vllm.general_plugins`."""
+    from . import layers, sampling
+
+    layers.install()
+    sampling.install()
