@@ -98,7 +98,8 @@ impl Grammars {
             let mut matcher = self.matcher(grammar)?;
             matcher.consume_tokens(answer).map_err(refused)?;
             let (stop_ids, masks) = (stop_ids.into(), Arc::clone(&self.masks));
-            let mut constraint = Constraint { matcher, end: self.end, stop_ids, masks, next: Ok(Allowed::default()) };
+            let (source, env, next) = (grammar.into(), self.factory.tok_env().clone(), Ok(Allowed::default()));
+            let mut constraint = Constraint { matcher, source, env, end: self.end, stop_ids, masks, next };
             constraint.next = constraint.allowed();
             match &constraint.next {
                 Ok(_) => Ok(constraint),
@@ -150,6 +151,8 @@ struct Allowed {
 #[derive(Clone)]
 pub struct Constraint {
     matcher: Matcher,
+    source: Arc<str>,
+    env: TokEnv,
     end: u32,
     stop_ids: Arc<[u32]>,
     masks: Arc<rayon::ThreadPool>,
@@ -163,6 +166,23 @@ impl fmt::Debug for Constraint {
 }
 
 impl Constraint {
+    /// The grammar's text.
+    #[must_use]
+    pub fn source(&self) -> &str {
+        &self.source
+    }
+
+    /// The tokens that may end the completion where the grammar is complete.
+    #[must_use]
+    pub fn stop_ids(&self) -> &[u32] {
+        &self.stop_ids
+    }
+
+    /// The bytes of each token as llguidance has them, and last those of the token that stands for the end.
+    pub fn vocabulary(&self) -> impl Iterator<Item = &[u8]> {
+        (0..=self.end).map(|id| self.env.tok_trie().token(id))
+    }
+
     /// The tokens that may follow, as a set over the vocabulary; ids beyond its end are not in it.
     ///
     /// # Errors
@@ -175,12 +195,8 @@ impl Constraint {
     #[must_use]
     pub fn forces(&self, token: u32) -> bool {
         let Ok(Allowed { tokens, forced }) = &self.next else { return false };
-        let same_text = || {
-            let env = self.matcher.tok_env().ok()?;
-            let bytes = env.tok_trie().token(token);
-            Some(!bytes.is_empty() && forced.starts_with(bytes))
-        };
-        same_text().unwrap_or(false) || tokens.num_set() == 1
+        let bytes = self.env.tok_trie().token(token);
+        (!bytes.is_empty() && forced.starts_with(bytes)) || tokens.num_set() == 1
     }
 
     /// Moves behind `token` and finds the tokens that may follow there.

@@ -65,6 +65,12 @@ impl Default for SamplingParams {
 }
 
 impl SamplingParams {
+    /// Whether the likeliest token is always taken.
+    #[must_use]
+    pub fn is_greedy(&self) -> bool {
+        self.temperature < GREEDY_BELOW
+    }
+
     /// Checks ranges.
     ///
     /// # Errors

@@ -74,14 +74,27 @@ pub(crate) fn check_tokens(
     tokens: &[u32],
     limit: usize,
 ) -> Result<(), EngineError> {
+    check_token_ids(cfg.vocab_size, field, tokens, limit)
+}
+
+/// Checks that a request's `field` has 1 to `limit` tokens of the vocabulary.
+///
+/// # Errors
+/// `EmptyPrompt`, `TooLong`, `TokenOutOfRange`.
+pub fn check_token_ids(
+    vocab_size: usize,
+    field: &'static str,
+    tokens: &[u32],
+    limit: usize,
+) -> Result<(), EngineError> {
     if tokens.is_empty() {
         return Err(EngineError::EmptyPrompt);
     }
     if tokens.len() > limit {
         return Err(EngineError::TooLong { field, got: tokens.len(), limit });
     }
-    match tokens.iter().enumerate().find(|(_, t)| **t as usize >= cfg.vocab_size) {
-        Some((index, &got)) => Err(EngineError::TokenOutOfRange { field, index, got, vocab_size: cfg.vocab_size }),
+    match tokens.iter().enumerate().find(|(_, t)| **t as usize >= vocab_size) {
+        Some((index, &got)) => Err(EngineError::TokenOutOfRange { field, index, got, vocab_size }),
         None => Ok(()),
     }
 }

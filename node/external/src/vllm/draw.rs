@@ -1,0 +1,189 @@
+//! A request's settings as vLLM takes them, and its tokens as vLLM reports them.
+//!
+//! vLLM reports one log-probability of a token, after all that the request does to the logits. That is the right one
+//! for a plain request, which does nothing to them. All others are drawn by `starling_sampling.py`, whose head says how
+//! it reports both log-probabilities.
+
+use super::client::Logprob;
+use serde::Serialize;
+use starling_engine::{EngineError, SamplingParams};
+use starling_protocol::penalties::Penalties;
+use std::path::Path;
+
+/// These two are those of `starling_sampling.py`.
+const OFFSET: f32 = 32.0;
+const ID_DIVISOR: f32 = 128.0;
+/// What vLLM reports in place of NaN.
+const NOT_FINITE: f32 = -9999.0;
+/// vLLM's `VLLM_MAX_STOP_TOKEN_IDS`.
+const STOP_TOKENS_MAX: usize = 128;
+
+/// vLLM's `SamplingParams`.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Params<'a> {
+    temperature: f32,
+    seed: u64,
+    max_tokens: usize,
+    stop_token_ids: &'a [u32],
+    ignore_eos: bool,
+    logprobs: usize,
+    prompt_logprobs: Option<usize>,
+    skip_reading_prefix_cache: Option<bool>,
+    extra_args: Option<Settings<'a>>,
+}
+
+/// `Request` of `starling_sampling.py`.
+#[derive(Debug, Serialize)]
+struct Settings<'a> {
+    temperature: f32,
+    top_p: f32,
+    top_k: u32,
+    min_p: f32,
+    presence_penalty: f32,
+    frequency_penalty: f32,
+    repetition_penalty: f32,
+    logit_bias: &'a [(u32, f32)],
+    seed: u64,
+    completion_start: usize,
+    top_logprobs: u8,
+    grammar: Option<Grammar<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Grammar<'a> {
+    pub(super) vocabulary: &'a Path,
+    pub(super) source: &'a str,
+    pub(super) stop_token_ids: &'a [u32],
+}
+
+impl Params<'_> {
+    /// Scores the prompt, with the `top` likeliest tokens at each place and after it.
+    pub(super) fn scoring(top: usize) -> Self {
+        Self { max_tokens: 1, logprobs: top, prompt_logprobs: Some(top), ..Self::default() }
+    }
+
+    /// Scores the prompt as a completion would compute it: with what the prefix cache has.
+    pub(super) fn probing() -> Self {
+        Self { skip_reading_prefix_cache: Some(false), ..Self::scoring(1) }
+    }
+}
+
+/// The settings of one completion.
+#[derive(Debug)]
+pub(super) struct Draws {
+    sampling: SamplingParams,
+    /// Where the completion begins among the tokens, with those that another server drew.
+    completion_start: usize,
+    vocab_size: usize,
+    is_plain: bool,
+}
+
+/// What vLLM reports of a token.
+#[derive(Debug)]
+pub(super) enum Draw {
+    Token { logprob: f32, sampling_logprob: f32, top: Vec<(u32, f32)> },
+    NotFinite,
+    Malformed,
+}
+
+impl Draws {
+    pub(super) fn new(
+        mut sampling: SamplingParams,
+        prompt_len: usize,
+        has_grammar: bool,
+        vocab_size: usize,
+    ) -> Result<Self, EngineError> {
+        sampling.validate()?;
+        // Ids beyond the vocabulary have no effect in the built-in engine, and vLLM refuses them.
+        sampling.stop_token_ids.retain(|id| (*id as usize) < vocab_size);
+        sampling.logit_bias.retain(|(id, _)| (*id as usize) < vocab_size);
+        let wrong = |field, expected, got: usize| EngineError::InvalidOption { field, expected, got: got.to_string() };
+        if sampling.stop_token_ids.len() > STOP_TOKENS_MAX {
+            return Err(wrong("stop_token_ids", "at most 128 tokens with vLLM", sampling.stop_token_ids.len()));
+        }
+        if 3 + 2 * usize::from(sampling.top_logprobs) > vocab_size {
+            return Err(wrong("top_logprobs", "less than half the vocabulary with vLLM", sampling.top_logprobs.into()));
+        }
+        // vLLM answers a seed of 64 bits with an error.
+        sampling.seed &= u64::MAX >> 1;
+        let is_greedy = sampling.is_greedy();
+        if is_greedy {
+            sampling.temperature = 0.0;
+        }
+        let is_whole = (sampling.temperature, sampling.top_p, sampling.top_k, sampling.min_p) == (1.0, 1.0, 0, 0.0);
+        let is_shaped = has_grammar || !sampling.logit_bias.is_empty() || sampling.penalties != Penalties::default();
+        let completion_start = prompt_len.saturating_sub(sampling.drawn as usize);
+        Ok(Self { sampling, completion_start, vocab_size, is_plain: (is_greedy || is_whole) && !is_shaped })
+    }
+
+    pub(super) fn stops_at(&self, token: u32) -> bool {
+        self.sampling.stop_token_ids.contains(&token)
+    }
+
+    /// vLLM's noise depends on the seed and the position, so a continued completion needs no further setting.
+    pub(super) fn params<'a>(&'a self, max_tokens: usize, grammar: Option<Grammar<'a>>) -> Params<'a> {
+        let SamplingParams { temperature, top_p, top_k, min_p, penalties, seed, top_logprobs, .. } = self.sampling;
+        let (stop_token_ids, logprobs) = (&self.sampling.stop_token_ids[..], usize::from(top_logprobs));
+        let plain =
+            Params { temperature, seed, max_tokens, stop_token_ids, ignore_eos: true, logprobs, ..Params::default() };
+        if self.is_plain {
+            return plain;
+        }
+        let settings = Settings {
+            temperature,
+            top_p,
+            top_k,
+            min_p,
+            presence_penalty: penalties.presence,
+            frequency_penalty: penalties.frequency,
+            repetition_penalty: penalties.repetition,
+            logit_bias: &self.sampling.logit_bias,
+            seed,
+            completion_start: self.completion_start,
+            top_logprobs,
+            grammar,
+        };
+        Params { temperature: 0.0, logprobs: 3 + 2 * logprobs, extra_args: Some(settings), ..plain }
+    }
+
+    pub(super) fn read(&self, token: &Logprob) -> Draw {
+        let wanted = usize::from(self.sampling.top_logprobs);
+        if token.token_id as usize >= self.vocab_size {
+            return Draw::Malformed;
+        }
+        if !is_finite(token.logprob) {
+            return Draw::NotFinite;
+        }
+        if self.is_plain {
+            let top = likeliest(token.top_logprobs.iter().map(|t| (t.token_id, t.logprob)), wanted);
+            return Draw::Token { logprob: token.logprob, sampling_logprob: token.logprob, top };
+        }
+        let number = |index: usize| {
+            let column = (token.token_id as usize + 1 + index) % self.vocab_size;
+            let found = token.top_logprobs.iter().find(|t| t.token_id as usize == column)?;
+            Some(found.logprob + OFFSET).filter(|number| *number <= 0.0)
+        };
+        let read = || {
+            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an id that f32 holds exactly")]
+            let pair = |i| Some(((-number(2 + 2 * i)? * ID_DIVISOR).round() as u32, number(3 + 2 * i)?));
+            let top = (0..wanted).map(pair).collect::<Option<_>>()?;
+            Some(Draw::Token { logprob: number(0)?, sampling_logprob: number(1)?, top })
+        };
+        read().unwrap_or(Draw::Malformed)
+    }
+}
+
+pub(super) fn is_finite(logprob: f32) -> bool {
+    logprob > NOT_FINITE
+}
+
+/// The best `count` tokens, best first; ties go to the lower id.
+pub(super) fn likeliest(tokens: impl Iterator<Item = (u32, f32)>, count: usize) -> Vec<(u32, f32)> {
+    if count == 0 {
+        return Vec::new();
+    }
+    let mut tokens: Vec<_> = tokens.collect();
+    tokens.sort_unstable_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
+    tokens.truncate(count);
+    tokens
+}

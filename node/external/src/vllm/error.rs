@@ -1,0 +1,35 @@
+//! Why a sampler does not start, or does not take weights.
+
+use starling_engine::{CheckpointError, TrainError};
+use std::io;
+
+/// After an error of a running sampler, [`super::VllmSampler::failure`] tells whether it still serves.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SamplerError {
+    /// vLLM has ended or was ended. The text has the cause and its last lines.
+    #[error("{0}")]
+    Failed(String),
+    #[error("cannot run {program}: {source}")]
+    Spawn { program: String, source: io::Error },
+    #[error("cannot write vLLM's files: {0}")]
+    Io(#[from] io::Error),
+    #[error("vLLM's {route} failed: {what}")]
+    Call { route: &'static str, what: String },
+    /// An option, or a tensor of the weights or adapters, is not what it must be.
+    #[error("{field}: expected {expected}, got {got}")]
+    Refused { field: String, expected: String, got: String },
+    /// vLLM computes something else than the weights that it was given.
+    #[error("the probe failed: {0}")]
+    Probe(String),
+    #[error("the weights cannot be read: {0}")]
+    Weights(#[from] CheckpointError),
+    #[error("the adapters cannot be read: {0}")]
+    Adapters(#[from] TrainError),
+}
+
+impl SamplerError {
+    pub(super) fn refused(field: impl ToString, expected: impl ToString, got: impl ToString) -> Self {
+        Self::Refused { field: field.to_string(), expected: expected.to_string(), got: got.to_string() }
+    }
+}

@@ -1,0 +1,123 @@
+//! The command line of `vllm serve`, and the files that it needs beside the model.
+
+use super::{SamplerError, SamplerOptions};
+use crate::{ModelDir, Process};
+use starling_protocol::job::WeightDtype;
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use tempfile::TempDir;
+
+/// The name under which vLLM serves the model without adapters.
+pub(super) const BASE_MODEL: &str = "base";
+/// The values that `--max-lora-rank` takes.
+const LORA_RANKS: [u32; 9] = [1, 8, 16, 32, 64, 128, 256, 320, 512];
+/// A socket's path has at most 103 bytes on macOS and 107 on Linux. Ours adds 16 for a directory, and vLLM 37 for a
+/// UUID.
+const SOCKET_PARENT_LEN_BYTES_MAX: usize = 50;
+
+/// The least rank that vLLM accepts and that holds `rank`; 0 for no adapters.
+pub(super) fn lora_rank(rank: u32) -> u32 {
+    LORA_RANKS.into_iter().find(|accepted| rank > 0 && *accepted >= rank).unwrap_or(rank)
+}
+
+/// Most tokens in a forward pass. A pass is the least sign of life, so it must not take a CPU long.
+pub(super) fn pass_tokens(options: &SamplerOptions) -> usize {
+    (options.max_batch + 1).max(if options.placement.gpu.is_some() { 2048 } else { 256 })
+}
+
+/// A sampler's private directories, which are deleted when this value is dropped.
+#[derive(Debug)]
+pub(super) struct Directories {
+    files: TempDir,
+    /// Whoever can reach the socket can run any method of vLLM's worker.
+    sockets: TempDir,
+}
+
+impl Directories {
+    pub(super) fn create(scratch: &Path) -> io::Result<Self> {
+        let private = |parent: &Path| {
+            tempfile::Builder::new().prefix("starling-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
+        };
+        let is_short = |path: &PathBuf| path.is_absolute() && path.as_os_str().len() <= SOCKET_PARENT_LEN_BYTES_MAX;
+        let parent = [scratch.to_owned(), std::env::temp_dir()].into_iter().find(is_short);
+        let directories =
+            Self { files: private(scratch)?, sockets: private(&parent.unwrap_or_else(|| "/tmp".into()))? };
+        std::fs::create_dir(directories.modules())?;
+        std::fs::write(directories.modules().join("starling_sampling.py"), include_str!("starling_sampling.py"))?;
+        Ok(directories)
+    }
+
+    pub(super) fn files(&self) -> &Path {
+        self.files.path()
+    }
+
+    pub(super) fn socket(&self) -> PathBuf {
+        self.sockets.path().join("http")
+    }
+
+    /// Python imports from here, so it never has a peer's files.
+    fn modules(&self) -> PathBuf {
+        self.files().join("modules")
+    }
+}
+
+pub(super) fn spawn(
+    options: &SamplerOptions,
+    model: &ModelDir,
+    directories: &Directories,
+) -> Result<Process, SamplerError> {
+    let mut command = options.python.command(&options.placement);
+    command.stdin(Stdio::null()).args(["-m", "vllm.entrypoints.cli.main", "serve"]).arg(model.path());
+    command.arg("--uds").arg(directories.socket()).args(flags(options, model));
+    command.env("PYTHONPATH", directories.modules()).env("VLLM_RPC_BASE_PATH", directories.sockets.path());
+    for switch in ["VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "VLLM_ALLOW_LONG_MAX_MODEL_LEN"] {
+        command.env(switch, "1");
+    }
+    let program = options.python.program().display().to_string();
+    Process::spawn("vllm", command).map_err(|source| SamplerError::Spawn { program, source })
+}
+
+fn flags(options: &SamplerOptions, model: &ModelDir) -> Vec<String> {
+    let dtype = match options.placement.dtype {
+        WeightDtype::F32 => "float32",
+        WeightDtype::Bf16 => "bfloat16",
+    };
+    let mut flags = vec![
+        format!("--served-model-name={BASE_MODEL}"),
+        format!("--dtype={dtype}"),
+        // To score a whole context vLLM must have room for one more token, which it never computes.
+        format!("--max-model-len={}", options.context_len + 1),
+        // The probe has a place of its own, and goes first.
+        format!("--max-num-seqs={}", options.max_batch + 1),
+        "--scheduling-policy=priority".into(),
+        format!("--max-num-batched-tokens={}", pass_tokens(options)),
+        format!("--kv-cache-memory-bytes={}", options.kv_cache_bytes),
+        // With a fixed KV cache this only says how much memory must be free at the start, and a trainer may have most.
+        "--gpu-memory-utilization=0.05".into(),
+        "--load-format=safetensors".into(),
+        "--generation-config=vllm".into(),
+        "--tokens-only".into(),
+        "--logits-processors=starling_sampling:Sampling".into(),
+        "--logprobs-mode=processed_logprobs".into(),
+        "--max-logprobs=-1".into(),
+        "--enable-prompt-tokens-details".into(),
+        "--disable-uvicorn-access-log".into(),
+    ];
+    if options.max_lora_rank > 0 {
+        // Completions of the previous version end beside those of the current one.
+        flags.extend(["--enable-lora", "--max-loras=2", "--max-cpu-loras=3"].map(String::from));
+        flags.push(format!("--max-lora-rank={}", options.max_lora_rank));
+    }
+    if model.shape().is_wrapped {
+        flags.push("--language-model-only".into());
+    }
+    match options.placement.gpu {
+        None => flags.extend(["--enforce-eager", r#"--compilation-config={"custom_ops":["none"]}"#].map(String::from)),
+        Some(_) if options.sleeps => flags.push("--enable-sleep-mode".into()),
+        Some(_) => {}
+    }
+    flags
+}

@@ -1,0 +1,294 @@
+//! A sampler on an unpatched `vllm serve`, which the node starts, watches and ends.
+//!
+//! `requests` streams completions and scores through `client`, on the routes that `loader` has loaded and probed.
+//! `server` is what the two share.
+
+mod adapters;
+mod client;
+mod draw;
+mod error;
+mod launch;
+mod loader;
+mod requests;
+mod server;
+
+pub use error::SamplerError;
+
+use crate::{ModelDir, Placement, Python};
+use client::Client;
+use draw::Draws;
+use launch::Directories;
+use loader::{Checked, Loader};
+use parking_lot::Mutex;
+use requests::{Completion, Requests};
+use server::Server;
+use starling_engine::score::check_token_ids;
+use starling_engine::{EngineError, GenerateRequest, InferenceStats, ModelShape, ScoreRequest, ScoreSink, TokenSink};
+use starling_protocol::job::WeightDtype;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use tokio::runtime::{Handle, Runtime};
+
+#[derive(Clone, Debug)]
+pub struct SamplerOptions {
+    pub python: Python,
+    pub placement: Placement,
+    /// Memory of the KV cache. It must hold one sequence of `context_len` tokens.
+    pub kv_cache_bytes: u64,
+    /// Tokens of the longest sequence. Longer ones within the model's context end with [`EngineError::NoRoom`].
+    pub context_len: usize,
+    /// Most sequences that run together. For each up to 16 further requests wait.
+    pub max_batch: usize,
+    /// The highest rank of adapters that a swap may bring; 0 for none.
+    pub max_lora_rank: u32,
+    /// Whether it may [sleep](VllmSampler::sleep).
+    pub sleeps: bool,
+}
+
+/// How long vLLM may take before it counts as failed.
+#[derive(Clone, Copy, Debug)]
+pub struct SamplerTimeouts {
+    /// Until it listens. The first start on a GPU compiles kernels.
+    pub start: Duration,
+    /// For each call that loads, probes, sleeps or wakes.
+    pub load: Duration,
+    /// Without a computed token, while it has requests.
+    pub stall: Duration,
+}
+
+impl Default for SamplerTimeouts {
+    fn default() -> Self {
+        Self { start: Duration::from_mins(30), load: Duration::from_mins(10), stall: Duration::from_mins(2) }
+    }
+}
+
+/// One version of a model.
+#[derive(Clone)]
+pub struct SamplerWeights {
+    pub base: Arc<ModelDir>,
+    /// As a trainer publishes them.
+    pub adapters: Option<Arc<[u8]>>,
+}
+
+impl std::fmt::Debug for SamplerWeights {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SamplerWeights").field("base", &self.base.path()).finish_non_exhaustive()
+    }
+}
+
+/// Ends vLLM and the runtime without waiting for either, so that it may be dropped on an async thread.
+#[derive(Debug)]
+struct Owner {
+    server: Arc<Server>,
+    runtime: Option<Runtime>,
+    directories: Directories,
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.server.stop();
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+/// Dropping it ends vLLM, and running requests with [`EngineError::Stopped`].
+///
+/// `start`, `swap_weights`, `sleep` and `wake` block, and must not be called from async code.
+#[derive(Debug)]
+pub struct VllmSampler {
+    owner: Owner,
+    runtime: Handle,
+    requests: Arc<Requests>,
+    loader: Mutex<Loader>,
+    shape: ModelShape,
+    context_len: usize,
+    version: AtomicU64,
+    name: String,
+    numeric_class: String,
+}
+
+impl VllmSampler {
+    /// Starts vLLM, and returns once it serves and the probe has passed. `max_lora_rank` is raised to the rank of the
+    /// adapters in `weights`.
+    ///
+    /// # Errors
+    /// [`SamplerError`]; no process is left.
+    pub fn start(options: SamplerOptions, weights: &SamplerWeights, version: u64) -> Result<Self, SamplerError> {
+        Self::start_with(options, SamplerTimeouts::default(), weights, version)
+    }
+
+    /// [`VllmSampler::start`] with other timeouts.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn start_with(
+        mut options: SamplerOptions,
+        timeouts: SamplerTimeouts,
+        weights: &SamplerWeights,
+        version: u64,
+    ) -> Result<Self, SamplerError> {
+        let (first, shape) = (Checked::new(weights)?, weights.base.shape().clone());
+        options.max_lora_rank = launch::lora_rank(options.max_lora_rank.max(first.rank()));
+        options.context_len = options.context_len.min(shape.context_len);
+        if !(1..=65_536).contains(&options.max_batch) {
+            return Err(SamplerError::refused("max_batch", "1 to 65536", options.max_batch));
+        }
+        if options.context_len < 2 {
+            return Err(SamplerError::refused("context_len", "at least 2", options.context_len));
+        }
+        let directories = Directories::create(&options.python.scratch())?;
+        let client = Client::new(directories.socket())?;
+        let server = Arc::new(Server::new(client, launch::spawn(&options, &weights.base, &directories)?));
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(1).thread_name("starling-vllm").enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let owner = Owner { server: server.clone(), runtime: Some(runtime), directories };
+        let watched = server.clone();
+        handle.spawn(async move { tokio::join!(watched.watch(timeouts.stall), watched.follow_metrics()) });
+        let release = handle.block_on(listening(&server, timeouts.start))?;
+
+        let files = owner.directories.files();
+        let vocabulary = files.join("vocabulary.json");
+        let requests = Requests::new(server.clone(), options.max_batch, launch::pass_tokens(&options), vocabulary);
+        let (numeric_class, context_len) = (numeric_class(&release, &options.placement), options.context_len);
+        let loader = Loader::start(server, handle.clone(), options, timeouts.load, files.to_owned(), (first, version))?;
+        Ok(Self {
+            owner,
+            runtime: handle,
+            requests: Arc::new(requests),
+            loader: Mutex::new(loader),
+            shape,
+            context_len,
+            version: version.into(),
+            name: format!("vllm {release}"),
+            numeric_class,
+        })
+    }
+
+    /// Queues a request and returns at once; tokens arrive at `sink` as they are drawn. `max_tokens` is cut down to what
+    /// fits behind the prompt.
+    ///
+    /// # Errors
+    /// As [`starling_engine::InferenceEngine::generate`].
+    pub fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
+        let GenerateRequest { prompt, sampling, constraint } = request;
+        let wanted = prompt.len().saturating_add(sampling.max_tokens as usize).min(self.shape.context_len);
+        let draws = Draws::new(sampling, prompt.len(), constraint.is_some(), self.shape.vocab_size)?;
+        check_token_ids(self.shape.vocab_size, "prompt", &prompt, self.shape.context_len - 1)?;
+        if prompt.len() >= self.context_len {
+            return Err(EngineError::NoRoom { limit: self.context_len });
+        }
+        let end = wanted.min(self.context_len);
+        let completion = Completion { tokens: prompt, end, is_cramped: end < wanted, draws, constraint };
+        let caller = self.requests.admit(sink, |sink| sink.finish(Err(EngineError::Stopped)))?;
+        let requests = self.requests.clone();
+        self.runtime.spawn(async move { requests.generate(completion, caller).await });
+        Ok(())
+    }
+
+    /// Queues a sequence whose tokens are to be scored, and returns at once.
+    ///
+    /// # Errors
+    /// As [`starling_engine::InferenceEngine::score`].
+    pub fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
+        check_token_ids(self.shape.vocab_size, "tokens", &request.tokens, self.shape.context_len)?;
+        if request.tokens.len() > self.context_len {
+            return Err(EngineError::NoRoom { limit: self.context_len });
+        }
+        let top = usize::from(request.top).clamp(1, self.shape.vocab_size);
+        let caller = self.requests.admit(sink, |sink| sink.finish(Err(EngineError::Stopped)))?;
+        let requests = self.requests.clone();
+        self.runtime.spawn(async move { requests.score(request, top, caller).await });
+        Ok(())
+    }
+
+    /// Replaces the weights; requests that are queued after this call get only the new ones.
+    ///
+    /// With the same base (by [`Arc::ptr_eq`]) nothing pauses, and running completions keep their version until the
+    /// swap after this one. With another base they wait for the reload, and continue with the new version. During sleep
+    /// the weights are loaded on waking.
+    ///
+    /// # Errors
+    /// Files that cannot be read and adapters that do not fit their base change nothing. After all other errors the
+    /// sampler has [failed](Self::failure), also where a new one could load these weights: with a higher rank, other
+    /// tensors or another configuration.
+    pub fn swap_weights(&self, weights: &SamplerWeights, version: u64) -> Result<(), SamplerError> {
+        let next = Checked::new(weights)?;
+        let mut loader = self.loader.lock();
+        loader.swap(next, version)?;
+        self.version.store(version, Relaxed);
+        Ok(())
+    }
+
+    /// Frees the GPU: the weights move to main memory, and the KV cache is dropped. Requests wait until [`Self::wake`].
+    ///
+    /// # Errors
+    /// `Refused` without [`SamplerOptions::sleeps`]; otherwise the sampler has failed.
+    pub fn sleep(&self) -> Result<(), SamplerError> {
+        self.loader.lock().sleep()
+    }
+
+    /// Takes the GPU again, whose memory must be free, and serves once the probe has passed.
+    ///
+    /// # Errors
+    /// The sampler has failed.
+    pub fn wake(&self) -> Result<(), SamplerError> {
+        self.loader.lock().wake()
+    }
+
+    /// Why it serves no more, with vLLM's last lines. Its requests have ended with a retryable error, and vLLM is killed.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.owner.server.failure()
+    }
+
+    /// Such as `vllm 0.35.0`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Such as `vllm-0.35-cuda-bf16`. Samplers of one class agree up to rounding, not bit for bit.
+    #[must_use]
+    pub fn numeric_class(&self) -> &str {
+        &self.numeric_class
+    }
+
+    /// The counters at this moment; those of prompts and of the KV cache are up to a second old.
+    #[must_use]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts that Prometheus has as floats")]
+    pub fn stats(&self) -> InferenceStats {
+        let (metrics, running) = (*self.owner.server.metrics.lock(), self.owner.server.running.load(Relaxed));
+        InferenceStats {
+            running,
+            waiting: self.requests.len().saturating_sub(running),
+            generated_tokens: self.requests.generated_tokens.load(Relaxed),
+            prompt_tokens: (metrics.prompt_tokens - metrics.cached_tokens) as u64,
+            cached_tokens: metrics.cached_tokens as u64,
+            cache_used: (metrics.cache_used * 1000.0) as usize,
+            policy_version: self.version.load(Relaxed),
+        }
+    }
+}
+
+/// Waits until vLLM responds, and returns its release.
+async fn listening(server: &Server, limit: Duration) -> Result<String, SamplerError> {
+    let started = Instant::now();
+    loop {
+        if let Ok(release) = server.client.version().await {
+            return Ok(release);
+        }
+        if server.stopped.is_cancelled() || started.elapsed() > limit {
+            return Err(server.fail(format_args!("vLLM did not start in {limit:?}")));
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn numeric_class(release: &str, placement: &Placement) -> String {
+    let minor = release.split('.').take(2).collect::<Vec<_>>().join(".");
+    let device = if placement.gpu.is_some() { "cuda" } else { "cpu" };
+    let dtype = if placement.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
+    format!("vllm-{minor}-{device}-{dtype}")
+}

@@ -1,0 +1,169 @@
+//! A running `vllm serve`: which weights requests may use now, and whether it still works.
+
+use super::SamplerError;
+use super::client::{Choice, Client, Metrics};
+use crate::Process;
+use parking_lot::Mutex;
+use starling_engine::EngineError;
+use starling_protocol::wire::Delay;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Time between two looks at the process, and between two reports to a request that waits.
+pub(super) const TICK: Duration = Duration::from_millis(500);
+/// Requests that may fail in a row before vLLM counts as broken. One alone may be the request's fault.
+const ERRORS_MAX: usize = 16;
+
+/// One load of weights, as requests name it.
+#[derive(Debug)]
+pub(super) struct Route {
+    /// The name of the adapter or of the base.
+    pub(super) model: String,
+    /// Keeps what other loads have left in the prefix cache out of reach.
+    pub(super) cache_salt: String,
+    /// What vLLM must report as the version of its base.
+    pub(super) base_version: String,
+    /// Once this is cancelled, its requests hang up and continue on the next route.
+    pub(super) closed: CancellationToken,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum State {
+    Serving {
+        route: Arc<Route>,
+        version: u64,
+    },
+    /// Requests wait, and hear why.
+    Held(Delay),
+}
+
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) client: Client,
+    process: Process,
+    pub(super) state: watch::Sender<State>,
+    /// Cancelled when it fails or is dropped. The tokens of routes are its children.
+    pub(super) stopped: CancellationToken,
+    cause: OnceLock<String>,
+    /// Requests that vLLM has now.
+    pub(super) running: AtomicUsize,
+    /// Grows whenever the engine shows that it computes.
+    heartbeats: AtomicU64,
+    errors: AtomicUsize,
+    pub(super) metrics: Mutex<Metrics>,
+}
+
+impl Server {
+    pub(super) fn new(client: Client, process: Process) -> Self {
+        Self {
+            client,
+            process,
+            state: watch::Sender::new(State::Held(Delay::Loading)),
+            stopped: CancellationToken::new(),
+            cause: OnceLock::new(),
+            running: AtomicUsize::new(0),
+            heartbeats: AtomicU64::new(0),
+            errors: AtomicUsize::new(0),
+            metrics: Mutex::default(),
+        }
+    }
+
+    /// Ends vLLM and all requests.
+    pub(super) fn stop(&self) {
+        self.stopped.cancel();
+        self.process.kill();
+    }
+
+    /// Ends vLLM for this cause, unless it has ended for another, and returns the error to show.
+    pub(super) fn fail(&self, cause: impl ToString) -> SamplerError {
+        let exited = self.process.exit_status().map(|status| format!("vLLM has ended ({status})"));
+        self.cause.get_or_init(|| exited.unwrap_or_else(|| cause.to_string()));
+        self.stop();
+        SamplerError::Failed(self.failure().unwrap_or_default())
+    }
+
+    pub(super) fn failure(&self) -> Option<String> {
+        let (cause, lines) = (self.cause.get()?, self.process.last_lines());
+        Some(if lines.is_empty() { cause.clone() } else { format!("{cause}. Its last lines:\n{}", lines.join("\n")) })
+    }
+
+    /// Waits until requests may run.
+    pub(super) async fn route(&self) -> Result<(Arc<Route>, u64), EngineError> {
+        let mut states = self.state.subscribe();
+        while !self.stopped.is_cancelled() {
+            if let State::Serving { route, version } = &*states.borrow_and_update()
+                && !route.closed.is_cancelled()
+            {
+                return Ok((route.clone(), *version));
+            }
+            self.stopped.run_until_cancelled(states.changed()).await;
+        }
+        Err(EngineError::Stopped)
+    }
+
+    pub(super) fn heartbeats(&self) -> u64 {
+        self.heartbeats.load(Relaxed)
+    }
+
+    /// Notes that a request got tokens or scores.
+    pub(super) fn heard(&self) {
+        self.heartbeats.fetch_add(1, Relaxed);
+        self.errors.store(0, Relaxed);
+    }
+
+    /// Notes that vLLM broke a request off, and returns the error with which it continues elsewhere.
+    pub(super) fn lost(&self, error: &SamplerError) -> EngineError {
+        tracing::warn!(%error, "vLLM did not finish a request");
+        if self.errors.fetch_add(1, Relaxed) + 1 >= ERRORS_MAX {
+            self.fail(format_args!("{ERRORS_MAX} requests in a row failed, the last because {error}"));
+        }
+        EngineError::Stopped
+    }
+
+    /// Checks the end of a completion for the weights that vLLM says it came from.
+    pub(super) fn check_version(&self, route: &Route, choice: &Choice) -> Result<(), SamplerError> {
+        let reported: Vec<&str> = choice.weight_versions.iter().flatten().map(|span| span.version.as_str()).collect();
+        if reported == [&route.base_version] {
+            return Ok(());
+        }
+        Err(self.fail(format_args!("vLLM sampled from the weights {reported:?} instead of {:?}", route.base_version)))
+    }
+
+    /// Fails when the process ends, or when it has requests and computes nothing for `stall_limit`. `/health` answers
+    /// even when the engine hangs.
+    pub(super) async fn watch(&self, stall_limit: Duration) {
+        let (mut heartbeats, mut since) = (self.heartbeats(), Instant::now());
+        while !self.stopped.is_cancelled() {
+            tokio::time::sleep(TICK).await;
+            let is_idle = self.running.load(Relaxed) == 0;
+            // A request that gives up and one that takes its place must not hide a stall, so only a tick resets the time.
+            if is_idle || heartbeats != self.heartbeats() {
+                (heartbeats, since) = (self.heartbeats(), Instant::now());
+            }
+            if self.process.exit_status().is_some() {
+                self.fail("vLLM has ended");
+            } else if since.elapsed() > stall_limit {
+                self.fail(format_args!("vLLM is stuck: it has requests, and computed no token for {stall_limit:?}"));
+            }
+        }
+    }
+
+    /// Keeps the metrics up to date. A long prompt gives no token for a while, but each of its chunks fills the cache.
+    pub(super) async fn follow_metrics(&self) {
+        let mut heartbeats = self.heartbeats();
+        loop {
+            tokio::time::sleep(TICK).await;
+            let has_worked = std::mem::replace(&mut heartbeats, self.heartbeats()) != heartbeats;
+            let may_change = has_worked || self.running.load(Relaxed) > 0 || self.metrics.lock().cache_used > 0.0;
+            if may_change
+                && let Ok(metrics) = self.client.metrics().await
+                && std::mem::replace(&mut *self.metrics.lock(), metrics).cache_used < metrics.cache_used
+            {
+                self.heartbeats.fetch_add(1, Relaxed);
+            }
+        }
+    }
+}
