@@ -2,3 +2,4 @@
 #![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
 mod common;
+mod vllm;
