@@ -8,6 +8,7 @@ mod probe;
 mod process;
 mod python;
 mod torch;
+mod vllm;
 
 pub use cuda::{CudaError, CudaVersion, Driver, Gpu};
 pub use install::{
@@ -20,3 +21,4 @@ pub use probe::Probe;
 pub use process::Process;
 pub use python::{Placement, Python};
 pub use torch::{TorchStart, TorchTrainer};
+pub use vllm::{SamplerError, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmSampler};

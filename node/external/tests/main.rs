@@ -4,3 +4,4 @@
 mod common;
 mod model_dir;
 mod torch;
+mod vllm;
