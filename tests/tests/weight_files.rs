@@ -127,8 +127,8 @@ async fn kills_during_a_collection_lose_nothing_that_is_committed() -> anyhow::R
 
     let data = mesh[server].data().to_owned();
     let mut left = vec![stored_files(&data)];
-    // Each file takes a synced write of the index and two calls of `unlink`: kills come before each of these in turn.
-    for call in ["unlink:when=1", "unlink:when=2"].repeat(KILLS as usize / 2) {
+    // A file goes by a synced write of the index and two calls of `unlink`: ten kills come before each of these in turn.
+    for call in ["unlink:when=1", "unlink:when=2"].repeat(5) {
         let mut command = tokio::process::Command::new("strace");
         command.args(["-f", "-o", "/dev/null", "--trace=unlink", &format!("--inject={call}:signal=KILL")]);
         for (path, _) in &left[0] {
