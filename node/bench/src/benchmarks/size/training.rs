@@ -34,14 +34,14 @@ pub(super) fn prompt(number: u64, len: u32) -> Vec<u64> {
 
 /// Trains a model that has taken no step.
 pub(super) async fn run(server: &mut Server, trainer: &TrainerConfig, size: &SizeArgs) -> anyhow::Result<Vec<Step>> {
-    let steps = size.steps;
+    let SizeArgs { steps, sampled_tokens, .. } = *size;
     let dtype = if trainer.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
     let lora = trainer.lora.as_ref().map(|lora| format!("lora = {{ rank = {} }}", lora.rank)).unwrap_or_default();
     // At the default learning rate the first steps would change no bf16 weight, and publish the same files again.
     let job = format!(
         "name = \"size\"\nsteps = {steps}\ngroups_per_step = 1\ngroup_size = 2\nstaleness_max = 0\ntasks = \"callers\"\n\
-         lease_ttl_s = 3600\n[model]\nname = \"{MODEL}\"\nfrom = \"mesh\"\n[trainer]\nlearning_rate = 1e-4\n\
-         dtype = \"{dtype}\"\n{lora}\n"
+         lease_ttl_s = 3600\n[sampling]\nmax_tokens = {sampled_tokens}\n[model]\nname = \"{MODEL}\"\nfrom = \"mesh\"\n\
+         [trainer]\nlearning_rate = 1e-4\ndtype = \"{dtype}\"\n{lora}\n"
     );
     let file = server.data.path().with_extension("toml");
     std::fs::write(&file, job)?;
@@ -53,7 +53,7 @@ pub(super) async fn run(server: &mut Server, trainer: &TrainerConfig, size: &Siz
         for (number, reward) in (2 * step..).zip(REWARDS) {
             let episode = server.until("an episode", async |_: &Server, _: &AdminClient| begin(&base).await).await?;
             let (key, ids) = (Some(episode.api_key.as_str()), prompt(number + 1, size.prompt_tokens()));
-            let call = json!({ "model": MODEL, "prompt": ids, "max_tokens": size.sampled_tokens }).to_string();
+            let call = json!({ "model": MODEL, "prompt": ids, "max_tokens": sampled_tokens }).to_string();
             let (url, end) = (format!("{base}/v1/completions"), format!("{base}/v1/episodes/{}/end", episode.episode));
             let complete = async |_: &Server, _: &AdminClient| agent.post(&url, key, call.clone()).await.map(Some);
             let asked = Instant::now();
