@@ -108,7 +108,7 @@ pub enum Command {
     Pretrain(PretrainArgs),
     /// Run benchmarks, and print the results as a table or JSON.
     #[command(after_help = "Examples:\n  starling bench episodes --json\n  starling bench failover --runs 20")]
-    Bench(BenchArgs),
+    Bench(Box<BenchArgs>),
     /// Simulate a mesh with injected faults in virtual time, and check every invariant after every event.
     #[command(
         after_help = "Examples:\n  starling sim --list\n  starling sim split --seeds 7 --report report\n  starling sim --seeds 1..200\n  starling sim my_scenario.toml --seeds 1..20 --json"

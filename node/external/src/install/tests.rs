@@ -197,7 +197,7 @@ fn the_pinned_packages_install_and_pass_the_self_test() {
     let driver = &Driver::find();
     let installer = Installer { engine_directory: &directory, python: None, disk_free_bytes: u64::MAX, driver };
     let start = std::time::Instant::now();
-    let environment = installer.install(|progress| println!("{:.0?} {progress:?}", start.elapsed())).unwrap();
-    println!("{:.0?} {environment:?}\n{:?}", start.elapsed(), pinned_gpus(driver).map_err(|error| error.to_string()));
+    let environment = installer.install(|progress| eprintln!("{:.0?} {progress:?}", start.elapsed())).unwrap();
+    eprintln!("{:.0?} {environment:?}\n{:?}", start.elapsed(), pinned_gpus(driver).map_err(|error| error.to_string()));
     assert_eq!((environment.versions.untested(), environment.cuda), (None, Some(PINNED_CUDA)));
 }

@@ -75,7 +75,6 @@ fn usual_models_get_the_first_plan_that_fits() {
         (qwen3_8b(), &full, &[80], 512, Sharing::ServeOnly, (0, None)),
     ] {
         let plan = Plan::new(input(&model, trainer, &gpus(sizes), host_gib)).unwrap();
-        println!("{sizes:?}: {plan}");
         assert_eq!((plan.sharing, plan.sampler_gpu, plan.trainer_gpu), (sharing, Some(places.0), places.1), "{plan}");
         assert!(plan.context_len >= 8192 && (plan.longest_sample >= 1024) == plan.cannot_train.is_none(), "{plan}");
     }
@@ -164,9 +163,6 @@ fn an_absurd_shape_is_refused_without_overflow() {
 #[test]
 fn a_gpu_serves_larger_models_than_it_trains() {
     let capacity = |gib, host_gib| Capacity::of(&gpus(&[gib])[0], host_gib * GIB, WeightDtype::Bf16);
-    for gib in [8, 12, 16, 24, 48, 80] {
-        println!("{gib}: {}; with little main memory it {}", capacity(gib, 256), capacity(gib, 12));
-    }
     let Capacity { served, lora, full } = capacity(24, 60);
     assert_eq!([served, lora, full].map(|parameters| parameters / 1_000_000_000), [9, 7, 1]);
     assert_eq!(capacity(24, 12).lora / 1_000_000_000, 3, "without main memory for turns");
