@@ -19,7 +19,7 @@ const GENERATION_CONFIG: &str = "generation_config.json";
 const TOKENIZER: &str = "tokenizer.json";
 const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
 /// The kinds of small files that a model may have, whether or not an engine gets them.
-const DATA_ENDINGS: [&str; 5] = [".json", ".jinja", ".txt", ".model", ".md"];
+const DATA_ENDINGS: [&str; 7] = [".json", ".jinja", ".txt", ".model", ".md", "LICENSE", "NOTICE"];
 const NAME_LEN_BYTES_MAX: usize = 128;
 const CONVERT: &str = "save the weights as safetensors with `save_pretrained`";
 

@@ -59,6 +59,7 @@ fn an_engine_gets_weights_configuration_and_a_tokenizer_without_a_chat_template(
     });
     let mut model = Model::embedded().with("tokenizer_config.json", &about);
     model.files.insert("adapter_config.json".into(), br#"{"base_model_name_or_path": "a/b"}"#.into());
+    model.files.extend(["LICENSE", "NOTICE", "README.md", "merges.txt"].map(|name| (name.to_owned(), Vec::new())));
     let written = model.written().unwrap();
     assert!(written.keys().eq(["config.json", SINGLE_FILE, "tokenizer.json", "tokenizer_config.json"]));
     assert!(written[SINGLE_FILE] == model.weights[SINGLE_FILE]);
