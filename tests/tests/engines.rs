@@ -5,7 +5,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use starling_fixtures::engine_python;
 use starling_protocol::control::StepCommitted;
-use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, repository, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, repository, starling_binary, until};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -143,6 +143,35 @@ async fn a_lone_server_trains_on_external_engines_and_loses_no_episode_with_them
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "a measurement: `make acceptance` runs it"]
+async fn the_node_passes_on_the_tokens_of_256_streams() -> anyhow::Result<()> {
+    const STREAMS: usize = 256;
+    const TOKENS: usize = 400;
+    let mut mesh = on_engines(TestMesh::new("scripted")?, &starling_binary()?.with_file_name("scripted-vllm"), "f32");
+    let model = format!("{MODEL}={}", repository().join("node/embedded").display());
+    mesh.add("server", Role::ServerWith { model }).await?;
+    serves(&mesh[0], 0).await?;
+    let (client, url) = (reqwest::Client::builder().no_proxy().build()?, format!("{}/v1/completions", mesh[0].http()));
+    for temperature in [1.0, 0.7] {
+        let request = json!({
+            "model": MODEL, "prompt": "Go.", "max_tokens": TOKENS, "temperature": temperature, "stream": true,
+            "stream_options": { "include_usage": true },
+        });
+        let begun = Instant::now();
+        let stream = |_| client.post(&url).json(&request).send();
+        let streams: JoinSet<_> = (0..STREAMS).map(stream).map(|sent| async { sent.await?.text().await }).collect();
+        for events in streams.join_all().await {
+            let events = events?;
+            ensure!(events.contains(&format!("\"completion_tokens\":{TOKENS}")), "{events}");
+        }
+        let rate = (STREAMS * TOKENS) as f64 / begun.elapsed().as_secs_f64();
+        eprintln!("temperature {temperature}: {rate:.0} tokens/s");
+    }
+    mesh.passed();
+    Ok(())
+}
+
 fn run_python(python: &Path, script: &str, arguments: &[&Path]) -> anyhow::Result<()> {
     let done = Command::new(python).arg(repository().join("tests/python").join(script)).args(arguments).output()?;
     ensure!(done.status.success(), "{script}: {}", String::from_utf8_lossy(&done.stderr));
@@ -201,7 +230,7 @@ async fn qwen3_moe_trains_all_weights_with_tool_calls() -> anyhow::Result<()> {
 #[tokio::test]
 #[ignore = "takes minutes: `make acceptance` runs it"]
 async fn gemma_4_trains_with_tool_calls() -> anyhow::Result<()> {
-    train_family("gemma4_wrapped", "gemma4.jinja", LORA).await
+    train_family("gemma4_wrapped", "gemma4_v10.jinja", LORA).await
 }
 
 #[tokio::test]

@@ -122,8 +122,7 @@ impl Compute for ExternalCompute {
             max_lora_rank: LORA_RANK,
             sleeps: plan.sampler_gpu.is_some(),
         };
-        let memory_bytes = plan.weights_bytes + plan.kv_cache_bytes;
-        Ok(self.samplers.start(|| Sampler::start(options, files, weights, version, memory_bytes))?)
+        Ok(self.samplers.start(|| Sampler::start(options, files, weights, version, plan.sampler_bytes))?)
     }
 
     fn start_trainer(

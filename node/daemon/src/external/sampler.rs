@@ -17,7 +17,7 @@ pub(super) struct Sampler {
     files: SmallFiles,
     /// The served base by its hash: adapters on it are swapped without a reload.
     base: Mutex<(Hash, Arc<ModelDir>)>,
-    /// Of its weights and its KV cache, which vLLM takes at its start.
+    /// All that vLLM takes, with its KV cache.
     memory_bytes: u64,
 }
 
@@ -32,7 +32,15 @@ impl Sampler {
         let python = options.python.clone();
         let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
-        let vllm = VllmSampler::start(options, &first, version.0).map_err(external)?;
+        let vllm = match VllmSampler::start(options.clone(), &first, version.0) {
+            // vLLM has no adapters for some architectures and precisions, which can still be trained in full.
+            Err(why) if first.adapters.is_none() => {
+                tracing::warn!("vLLM is started once more, without room for adapters: {why}");
+                VllmSampler::start(SamplerOptions { max_lora_rank: 0, ..options }, &first, version.0)
+            }
+            started => started,
+        };
+        let vllm = vllm.map_err(external)?;
         let base = Mutex::new((weights.base.manifest.hash, base));
         Ok(Self { vllm, python, files: files.clone(), base, memory_bytes })
     }

@@ -130,7 +130,7 @@ async fn start(
     }
     // Only this process has the store open, so no running agent uses this folder.
     starling_agents::remove_leftovers(&data.path().join("scratch"));
-    let (wanted, engine_directory) = (settings.clone(), data.path().join("engine"));
+    let (wanted, engine_directory) = (settings.clone(), data.engine());
     let (device, compute) = tokio::task::spawn_blocking(move || device::start(&wanted, &engine_directory)).await??;
     tracing::info!("computes on {}", describe_device(&device.probe.record));
     let token = data.admin_token()?;

@@ -1,5 +1,6 @@
 //! The sampler on vLLM, and what its tests share.
 
+mod acceptance;
 mod contract;
 mod scripted;
 
