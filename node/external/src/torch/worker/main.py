@@ -52,7 +52,8 @@ class Worker:
         pieces = {name: names.whole(f"{name}.weight") for name in self.model.linear_layers(lora["targets"])}
         adapted = {name: piece for name, piece in pieces.items() if piece}
         if not adapted:
-            raise Unsupported(f"trainer.lora.targets: expected linear layers of this model, got {lora['targets']}; try `all-linear`")
+            remedy = "train all weights instead" if "all-linear" in lora["targets"] else "try `all-linear`"
+            raise Unsupported(f"trainer.lora.targets: expected linear layers of this checkpoint, got {lora['targets']}; {remedy}")
         # Factors in f32 are not rounded for a pass, whatever the base is computed in.
         dtype = self.model.dtype if published == torch.bfloat16 else torch.float32
         for factor in self.model.add_adapters(list(adapted), lora["rank"], lora["alpha"], dtype):
