@@ -25,7 +25,15 @@ impl Process {
     ///
     /// # Errors
     /// As [`Command::spawn`].
-    pub fn spawn(name: &'static str, mut command: Command) -> io::Result<Self> {
+    pub fn spawn(name: &'static str, command: Command) -> io::Result<Self> {
+        Self::spawn_keeping(name, command, |_| false)
+    }
+
+    /// [`Process::spawn`], where the last line for which `is_cause` holds stays among the last lines, as the first.
+    ///
+    /// # Errors
+    /// As [`Command::spawn`].
+    pub fn spawn_keeping(name: &'static str, mut command: Command, is_cause: fn(&str) -> bool) -> io::Result<Self> {
         let (output, writer) = io::pipe()?;
         command.stdout(writer.try_clone()?).stderr(writer);
         let (child, _) = GuardedChild::spawn(&mut command)?;
@@ -41,7 +49,8 @@ impl Process {
                     let mut kept = kept.lock();
                     kept.push_back(text);
                     if kept.len() > LINES_KEPT {
-                        kept.pop_front();
+                        let stays = kept.iter().rposition(|line| is_cause(line)) == Some(0);
+                        kept.remove(usize::from(stays));
                     }
                 }
             }

@@ -111,6 +111,13 @@ def delta_rule_decode(
     return delta_rule(q, k, v, g, beta, initial_state_source, initial_state_indices, cu_seqlens.tolist()).unsqueeze(1)
 
 
+def keep_adapters_off_experts() -> None:
+    """With `--enable-lora` vLLM asks for kernels of experts that take adapters, even if no expert gets one. Only GPUs have those."""
+    from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
+
+    FusedMoEConfig.is_lora_enabled = property(lambda _: False, lambda _, __: None)
+
+
 def install() -> None:
     from vllm import _cpu_ops
 
@@ -126,6 +133,7 @@ def install() -> None:
         "fused_sigmoid_gating_delta_rule_update_cpu": delta_rule_decode,
     }
     vars(_cpu_ops).update(operators)
+    keep_adapters_off_experts()
     torch.ops._C.init_cpu_memory_env = lambda _nodes: None
     # With AVX-512, vLLM would choose further compiled operators.
     torch.cpu._is_avx512_bf16_supported = lambda: False

@@ -15,6 +15,17 @@ pub(super) fn shapes(model: &ModelDir) -> Result<Shapes, SamplerError> {
     Ok(TensorFiles::open(model.weights())?.iter().map(|tensor| (tensor.name.clone(), tensor.shape.clone())).collect())
 }
 
+/// The short names of a model's linear layers, without experts, their routers, embeddings and the output layer. The names
+/// are a peer's and become arguments, so only plain words are returned.
+pub(super) fn layers_beside_experts(shapes: &Shapes) -> BTreeSet<&str> {
+    let is_other = |part: &str| {
+        ["experts", "gate", "router", "shared_expert_gate", "lm_head"].contains(&part) || part.contains("embed")
+    };
+    let matrices = shapes.iter().filter(|(name, shape)| shape.len() == 2 && !name.split('.').any(is_other));
+    let names = matrices.filter_map(|(name, _)| name.strip_suffix(".weight")?.rsplit('.').next());
+    names.filter(|name| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')).collect()
+}
+
 /// The linear layers that have an adapter, each with its outputs and inputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Layout(BTreeMap<String, [usize; 2]>);
@@ -100,5 +111,18 @@ impl Layout {
         let targets: BTreeSet<_> = self.0.keys().filter_map(|layer| layer.rsplit('.').next()).collect();
         let config = json!({ "peft_type": "LORA", "r": 1, "lora_alpha": 1, "target_modules": targets }).to_string();
         Ok(PeftAdapter { config, weights: weights.map_err(TrainError::from)? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_expert_and_no_flag_is_a_target() {
+        let layers =
+            ["self_attn.q_proj", "mlp.shared_expert.up_proj", "mlp.experts.0.w1", "mlp.gate", "--trust-remote-code"];
+        let shapes = layers.map(|layer| (format!("model.layers.0.{layer}.weight"), vec![2, 2])).into();
+        assert_eq!(layers_beside_experts(&shapes), ["q_proj", "up_proj"].into());
     }
 }

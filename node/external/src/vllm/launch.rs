@@ -1,5 +1,6 @@
 //! The command line of `vllm serve`, and the files that it needs beside the model.
 
+use super::adapters::{Shapes, layers_beside_experts};
 use super::{SamplerError, SamplerOptions};
 use crate::{ModelDir, Process};
 use starling_protocol::job::WeightDtype;
@@ -67,20 +68,23 @@ impl Directories {
 pub(super) fn spawn(
     options: &SamplerOptions,
     model: &ModelDir,
+    shapes: &Shapes,
     directories: &Directories,
 ) -> Result<Process, SamplerError> {
     let mut command = options.python.command(&options.placement);
     command.stdin(Stdio::null()).args(["-m", "vllm.entrypoints.cli.main", "serve"]).arg(model.path());
-    command.arg("--uds").arg(directories.socket()).args(flags(options, model));
+    command.arg("--uds").arg(directories.socket()).args(flags(options, model, shapes));
     command.env("PYTHONPATH", directories.modules()).env("VLLM_RPC_BASE_PATH", directories.sockets.path());
     for switch in ["VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "VLLM_ALLOW_LONG_MAX_MODEL_LEN"] {
         command.env(switch, "1");
     }
     let program = options.python.program().display().to_string();
-    Process::spawn("vllm", command).map_err(|source| SamplerError::Spawn { program, source })
+    // When the engine dies, the last lines are the API server's, which only refer to the engine's exception.
+    let is_cause = |line: &str| line.starts_with("(EngineCore") && line.contains(" ERROR ") && line.contains("Error: ");
+    Process::spawn_keeping("vllm", command, is_cause).map_err(|source| SamplerError::Spawn { program, source })
 }
 
-fn flags(options: &SamplerOptions, model: &ModelDir) -> Vec<String> {
+fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<String> {
     let dtype = match options.placement.dtype {
         WeightDtype::F32 => "float32",
         WeightDtype::Bf16 => "bfloat16",
@@ -110,6 +114,11 @@ fn flags(options: &SamplerOptions, model: &ModelDir) -> Vec<String> {
         // Completions of the previous version end beside those of the current one.
         flags.extend(["--enable-lora", "--max-loras=2", "--max-cpu-loras=3"].map(String::from));
         flags.push(format!("--max-lora-rank={}", options.max_lora_rank));
+        if model.shape().has_experts {
+            // vLLM would reserve adapters for every expert, which are gigabytes, and experts are not trained.
+            flags.push("--lora-target-modules".into());
+            flags.extend(layers_beside_experts(shapes).into_iter().map(String::from));
+        }
     }
     if model.shape().is_wrapped {
         flags.push("--language-model-only".into());

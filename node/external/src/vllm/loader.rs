@@ -19,7 +19,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 
-/// The mean difference between two probes, in nats a token, that rounding may cause.
+/// The mean difference between two probes, in nats a token, that rounding may cause. The probe's tokens are unlikely
+/// ones, which differ more than drawn ones do.
 fn tolerance(dtype: WeightDtype) -> f32 {
     match dtype {
         WeightDtype::F32 => 0.01,
@@ -50,7 +51,7 @@ struct Loaded {
 pub(super) struct Checked {
     weights: SamplerWeights,
     adapters: Option<Adapters>,
-    shapes: Shapes,
+    pub(super) shapes: Shapes,
     config: Vec<u8>,
 }
 

@@ -137,9 +137,17 @@ impl VllmSampler {
         if options.context_len < 2 {
             return Err(SamplerError::refused("context_len", "at least 2", options.context_len));
         }
+        if options.max_lora_rank > 0 && options.placement.gpu.is_some() && options.placement.dtype == WeightDtype::F32 {
+            return Err(SamplerError::refused(
+                "--engine-dtype",
+                "bf16, as vLLM has no adapters in f32 on a GPU",
+                "f32",
+            ));
+        }
         let directories = Directories::create(&options.python.scratch())?;
         let client = Client::new(directories.socket())?;
-        let server = Arc::new(Server::new(client, launch::spawn(&options, &weights.base, &directories)?));
+        let server =
+            Arc::new(Server::new(client, launch::spawn(&options, &weights.base, &first.shapes, &directories)?));
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).thread_name("starling-vllm").enable_all().build()?;
         let handle = runtime.handle().clone();

@@ -8,7 +8,7 @@ use starling_engine::EngineError;
 use starling_protocol::wire::Delay;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -135,17 +135,18 @@ impl Server {
     /// Fails when the process ends, or when it has requests and computes nothing for `stall_limit`. `/health` answers
     /// even when the engine hangs.
     pub(super) async fn watch(&self, stall_limit: Duration) {
-        let (mut heartbeats, mut since) = (self.heartbeats(), Instant::now());
+        // Ticks are counted, so neither a suspended machine looks like a stall, nor does a pause between requests hide one.
+        let (mut heartbeats, mut silence) = (self.heartbeats(), Duration::ZERO);
         while !self.stopped.is_cancelled() {
             tokio::time::sleep(TICK).await;
-            let is_idle = self.running.load(Relaxed) == 0;
-            // A request that gives up and one that takes its place must not hide a stall, so only a tick resets the time.
-            if is_idle || heartbeats != self.heartbeats() {
-                (heartbeats, since) = (self.heartbeats(), Instant::now());
+            if heartbeats != self.heartbeats() {
+                (heartbeats, silence) = (self.heartbeats(), Duration::ZERO);
+            } else if self.running.load(Relaxed) > 0 {
+                silence += TICK;
             }
             if self.process.exit_status().is_some() {
                 self.fail("vLLM has ended");
-            } else if since.elapsed() > stall_limit {
+            } else if silence > stall_limit {
                 self.fail(format_args!("vLLM is stuck: it has requests, and computed no token for {stall_limit:?}"));
             }
         }

@@ -320,7 +320,7 @@ fn vllm_keeps_the_contract() {
     assert!(sampler.failure().is_some());
 }
 
-/// By hand, for each model below `STARLING_TEST_SAMPLER_MODELS` that `tests/python/tiny_models.py` has made.
+/// By hand, for models of `tests/python/tiny_models.py`, whose directories `STARLING_TEST_SAMPLER_MODELS` lists as `PATH` does.
 #[test]
 #[ignore = "starts vLLM for each model"]
 fn other_families_sample_and_take_adapters() {
@@ -330,7 +330,9 @@ fn other_families_sample_and_take_adapters() {
         let read = |name: &str| (name.to_owned(), std::fs::read(path.join(name)).unwrap());
         let (name, file) = read("model.safetensors");
         let tensors = SafeTensors::deserialize(&file).unwrap().tensors().into_iter();
-        let is_linear = |name: &str| name.contains("layers.") && name.contains("proj") && !name.contains("experts");
+        let is_linear = |name: &str| {
+            name.contains("proj") && !["experts", "vis", "router"].iter().any(|other| name.contains(other))
+        };
         let layers = tensors.filter(|(name, view)| is_linear(name) && view.shape().len() == 2);
         let layers: Vec<_> =
             layers.map(|(name, view)| (name.replace(".weight", ""), [view.shape()[0], view.shape()[1]])).collect();

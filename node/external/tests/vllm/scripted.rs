@@ -107,7 +107,9 @@ fn assert_is_whole(tokens: &[SampledToken]) {
 fn a_start_that_fails_shows_the_last_lines() {
     let script = Script::new("die");
     let error = VllmSampler::start(options(&script.python), &script.first, 1).unwrap_err().to_string();
-    assert_eq!(error, "vLLM has ended (exit status: 3). Its last lines:\nRuntimeError: scripted death");
+    let expected =
+        "vLLM has ended (exit status: 3). Its last lines:\n(EngineCore pid=1) ERROR RuntimeError: scripted death\n";
+    assert!(error.starts_with(expected), "{error}");
     let missing = Python::new("/no/python".into(), &script.directory.path().join("other")).unwrap();
     let error = VllmSampler::start(options(&missing), &script.first, 1).unwrap_err();
     assert!(error.to_string().starts_with("cannot run /no/python"), "{error}");
@@ -120,7 +122,7 @@ fn death_ends_completions_as_retryable() {
     script.set("die");
     assert!(stream.rest().1.unwrap_err().is_retryable());
     assert_failed(&sampler, "exit status: 3");
-    until(|| sampler.failure().unwrap().ends_with("scripted death"));
+    until(|| sampler.failure().unwrap().contains("scripted death"));
 }
 
 #[test]

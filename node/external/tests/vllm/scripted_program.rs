@@ -49,7 +49,10 @@ fn faults() -> Vec<Fault> {
     let faults: Vec<Fault> =
         words.split_whitespace().map(|word| serde_json::from_value(word.into()).unwrap()).collect();
     if faults.contains(&Fault::Die) {
-        eprintln!("RuntimeError: scripted death");
+        eprintln!(
+            "(EngineCore pid=1) ERROR RuntimeError: scripted death{}",
+            "\n(APIServer pid=2) see above".repeat(20)
+        );
         std::process::exit(3);
     }
     faults
@@ -204,6 +207,13 @@ async fn control(State(engine): State<Arc<Mutex<Engine>>>, uri: Uri, body: Bytes
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if arguments.iter().any(|argument| argument == "-I") {
+        // The node asks for the versions of the packages that follow `-I -c SCRIPT`.
+        let packages = arguments.iter().skip(3).map(String::as_str).chain(["python"]);
+        let versions: HashMap<_, _> =
+            packages.map(|name| (name, if name == "vllm" { "0.35.0" } else { "0" })).collect();
+        return writeln!(std::io::stdout(), "{}", json!({ "versions": versions, "can_compile": true })).unwrap();
+    }
     let Some(socket) = arguments.iter().skip_while(|argument| *argument != "--uds").nth(1) else {
         eprintln!("scripted-vllm only serves: expected --uds PATH, got {arguments:?}");
         std::process::exit(2);
