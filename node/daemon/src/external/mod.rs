@@ -1,10 +1,12 @@
 //! The node's computation on external engines: vLLM samples and PyTorch trains.
 
+mod bad_batch;
 mod sampler;
 mod trainer;
 mod turns;
 
 use crate::config::settings::RunSettings;
+use bad_batch::BadBatch;
 use sampler::Sampler;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
@@ -39,6 +41,7 @@ pub(crate) struct ExternalCompute {
     host_free_bytes: u64,
     cpu_flops_per_s: u64,
     samplers: Arc<Samplers<Sampler>>,
+    bad_batch: Arc<BadBatch>,
 }
 
 fn external(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
@@ -66,7 +69,8 @@ impl ExternalCompute {
             };
         }
         let (dtype, cache_bytes) = (settings.engine_dtype, settings.cache_bytes);
-        Self { installation, dtype, cache_bytes, trainer, host_free_bytes, cpu_flops_per_s, samplers: Arc::default() }
+        let (samplers, bad_batch) = Default::default();
+        Self { installation, dtype, cache_bytes, trainer, host_free_bytes, cpu_flops_per_s, samplers, bad_batch }
     }
 
     /// The outer error is the model's, the inner one this machine's.
@@ -144,6 +148,7 @@ impl Compute for ExternalCompute {
                 ..self.trainer.with(spec)
             },
             files: SmallFiles::from([("config.json".to_owned(), config.to_vec())]),
+            bad_batch: self.bad_batch.clone(),
             turns: matches!(plan.sharing, Sharing::InTurns).then(|| self.samplers.clone()),
         };
         Ok(Box::new(TrainerThread::spawn(start.place.take(), move |stop| setup.start(&start, stop))?))

@@ -1,5 +1,6 @@
 //! PyTorch as the trainer of a job.
 
+use super::bad_batch::BadBatch;
 use super::external;
 use super::sampler::Sampler;
 use super::turns::Samplers;
@@ -17,6 +18,7 @@ pub(super) struct Setup {
     pub(super) placement: Placement,
     pub(super) config: TrainerConfig,
     pub(super) files: SmallFiles,
+    pub(super) bad_batch: Arc<BadBatch>,
     /// The samplers that it takes turns with, if the GPU does not hold both.
     pub(super) turns: Option<Arc<Samplers<Sampler>>>,
 }
@@ -25,6 +27,7 @@ pub(super) struct Trainer {
     /// `None` once it is lost.
     torch: Option<TorchTrainer>,
     name: String,
+    bad_batch: Arc<BadBatch>,
     turns: Option<Arc<Samplers<Sampler>>>,
 }
 
@@ -35,7 +38,7 @@ fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
 impl Setup {
     /// Whatever keeps a trainer from starting is no fault of a batch.
     pub(super) fn start(self, start: &TrainerStart, stop: Arc<AtomicBool>) -> Result<Trainer, ComputeError> {
-        let Self { python, placement, config, files, turns } = self;
+        let Self { python, placement, config, files, bad_batch, turns } = self;
         let directory = |weights: &WeightFiles| ModelDir::create(&python, &files, &weights.files).map_err(lost);
         let base = directory(&start.weights.base)?;
         let is_base = |weights: &WeightFiles| weights.manifest == start.weights.base.manifest;
@@ -49,7 +52,7 @@ impl Setup {
             None => TorchTrainer::start(start),
         };
         let torch = torch.map_err(lost)?;
-        Ok(Trainer { name: torch.numeric_class().to_owned(), torch: Some(torch), turns })
+        Ok(Trainer { name: torch.numeric_class().to_owned(), torch: Some(torch), bad_batch, turns })
     }
 }
 
@@ -80,10 +83,16 @@ impl Trainer {
 
 impl BlockingTrainer for Trainer {
     fn step(&mut self, input: &StepInput) -> Result<Stepped, ComputeError> {
+        let bad_batch = self.bad_batch.clone();
+        bad_batch.check(&input.samples).map_err(|why| ComputeError::External(why.into()))?;
         self.run(true, |torch| {
             torch.set_learning_rate(input.learning_rate);
             // A batch whose groups all have equal rewards has no gradient.
-            let report = if input.samples.is_empty() { StepReport::default() } else { torch.step(&input.samples)? };
+            let report = if input.samples.is_empty() { Ok(StepReport::default()) } else { torch.step(&input.samples) };
+            if let (Err(why), true) = (&report, torch.is_lost_to_batch()) {
+                bad_batch.note(&input.samples, why.to_string());
+            }
+            let report = report?;
             Ok(Stepped { adapters: torch.published_adapters()?, report })
         })
     }

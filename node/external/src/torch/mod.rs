@@ -72,6 +72,7 @@ pub struct TorchTrainer {
     /// That of the current weights, once it was computed.
     probe: Option<Probe>,
     pass_time: Duration,
+    is_lost_to_batch: bool,
 }
 
 impl TorchTrainer {
@@ -121,6 +122,7 @@ impl TorchTrainer {
             updates: 0,
             probe: None,
             pass_time: Duration::ZERO,
+            is_lost_to_batch: false,
         };
         trainer.restore(optimizer_state.as_deref(), adapters.as_deref())?;
         Ok(trainer)
@@ -146,8 +148,17 @@ impl TorchTrainer {
         driver::step(self, &config, batch).map_err(|error| match error {
             TrainError::Lost { .. } | TrainError::Stopped => error,
             _ if self.updates == before => error,
-            _ => self.link.lose(format_args!("the step failed after its first update: {error}")),
+            _ => {
+                self.is_lost_to_batch = true;
+                self.link.lose(format_args!("the step failed after its first update: {error}"))
+            }
         })
+    }
+
+    /// Whether it was lost to a fault of its batch, which would end the next worker too.
+    #[must_use]
+    pub fn is_lost_to_batch(&self) -> bool {
+        self.is_lost_to_batch
     }
 
     /// Moves everything to host memory and frees the GPU's cache. The next step brings it back; writing adapters,
