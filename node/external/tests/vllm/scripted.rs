@@ -265,6 +265,7 @@ fn a_completion_keeps_its_adapter_for_one_swap() {
     script.set("slow");
     let stream = start(&sampler, 500);
     let (mut tokens, from) = (vec![stream.token()], script.log().len());
+    script.set("stall-long");
     sampler.swap_weights(&second, 2).unwrap();
     assert_eq!(start(&sampler, 1).tokens()[0].policy_version, 2);
     assert_eq!(script.calls(from), ["/v1/load_lora_adapter", "score", "generate"]);

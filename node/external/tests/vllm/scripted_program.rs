@@ -26,6 +26,8 @@ enum Fault {
     Slow,
     /// No tokens come, while all other routes respond.
     Stall,
+    /// Only completions of more than 100 tokens stall.
+    StallLong,
     /// The process ends.
     Die,
     /// Streams end before their completions.
@@ -154,6 +156,9 @@ async fn generate(State(engine): State<Arc<Mutex<Engine>>>, Json(request): Json<
         if is_scripted {
             tokio::time::sleep(Duration::from_millis(5)).await;
             outlast(Fault::Stall).await;
+            if end - start > 100 {
+                outlast(Fault::StallLong).await;
+            }
             if faults().contains(&Fault::Cut) {
                 return None;
             }
@@ -212,7 +217,8 @@ async fn main() {
         let packages = arguments.iter().skip(3).map(String::as_str).chain(["python"]);
         let versions: HashMap<_, _> =
             packages.map(|name| (name, if name == "vllm" { "0.35.0" } else { "0" })).collect();
-        return writeln!(std::io::stdout(), "{}", json!({ "versions": versions, "can_compile": true })).unwrap();
+        let line = format!("{}\n", json!({ "versions": versions, "can_compile": true }));
+        return std::io::stdout().write_all(line.as_bytes()).unwrap();
     }
     let Some(socket) = arguments.iter().skip_while(|argument| *argument != "--uds").nth(1) else {
         eprintln!("scripted-vllm only serves: expected --uds PATH, got {arguments:?}");
