@@ -294,11 +294,6 @@ pub enum Delay {
     Loading,
     /// The server's GPU trains, and samples again after the step.
     Training,
-    /// The server samples under a grammar, and sends the tokens once it has scored them.
-    Constrained {
-        /// Number of tokens that are sampled.
-        sampled: u32,
-    },
     /// A reason that only newer releases know.
     #[serde(other)]
     Newer,

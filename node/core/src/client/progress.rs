@@ -29,7 +29,7 @@ impl ProgressLimit {
 
     /// Takes a report about a context of `context_len` tokens. Returns whether it still counts as progress.
     pub(super) fn believes(&mut self, delay: Delay, context_len: usize) -> bool {
-        if let Delay::Prefill { computed } | Delay::Constrained { sampled: computed } = delay {
+        if let Delay::Prefill { computed } = delay {
             self.computed = self.computed.max(computed.min(u32::try_from(context_len).unwrap_or(u32::MAX)));
         }
         self.waited() < self.base + PER_TOKEN * self.computed

@@ -64,7 +64,7 @@ impl Trainer {
         work: impl FnOnce(&mut TorchTrainer) -> Result<T, TrainError>,
     ) -> Result<T, ComputeError> {
         let turns = self.turns.as_ref().filter(|_| computes);
-        let mut run = || {
+        let run = || {
             let torch = self.torch.as_mut().ok_or_else(|| lost(ComputeError::TrainerEnded))?;
             let done = match work(torch) {
                 Err(cause @ TrainError::Lost { .. }) => Err(lost(cause)),
