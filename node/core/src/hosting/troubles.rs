@@ -92,12 +92,12 @@ mod tests {
         let (mut troubles, model) = (Troubles::default(), ModelName::new("m").unwrap());
         let mut fail = || {
             troubles.note_engine_failure(&model, "it died");
-            troubles.engine_pause(&model).unwrap().as_secs_f64()
+            troubles.engine_pause(&model).unwrap().as_millis() / 500
         };
         let pauses: Vec<_> = (0..12).map(|_| fail()).collect();
-        assert_eq!(pauses, [0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 300.0, 300.0]);
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600], "in half seconds");
         tokio::time::advance(FORGOTTEN_AFTER).await;
-        assert_eq!(fail(), 0.5);
+        assert_eq!(fail(), 1);
         tokio::time::advance(PAUSE_FIRST).await;
         assert_eq!(troubles.engine_pause(&model), None);
     }
