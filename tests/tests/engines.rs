@@ -266,8 +266,14 @@ async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> an
     mesh.add("witness", Role::Witness).await?;
     mesh.meet().await?;
     let job = Job { groups_per_step: 32, group_size: 8, ..Job::tiny("mixed", STEPS) }.toml().replace("1e-5", "2e-4");
-    submit(&mesh, &format!("staleness_max = 4\n{job}\n[evaluate]\nat_start = true\nat_end = true\nsamples = 512\n"))
-        .await?;
+    let heldout = repository().join("tasks/sums/heldout.jsonl");
+    submit(
+        &mesh,
+        &format!(
+            "staleness_max = 4\n{job}heldout = {heldout:?}\n[evaluate]\nat_start = true\nat_end = true\nsamples = 512\n"
+        ),
+    )
+    .await?;
     serves(&mesh[external], 0).await?;
     mesh.all_vote(LIMIT).await?;
     // A pause hands leadership over, and a better device would take it back only after a step.

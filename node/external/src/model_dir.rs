@@ -181,8 +181,8 @@ struct AddedToken {
     content: String,
 }
 
-/// A `tokenizer_config.json` with a fixed class and only the special tokens of `about`. vLLM needs a tokenizer for
-/// grammars alone, and ends them with its `eos_token`: if `about` names none, the first of `configs` with an id does.
+/// A `tokenizer_config.json` with a fixed class and only the special tokens of `about`. vLLM loads a tokenizer for
+/// wrappers. If `about` names no `eos_token`, the first of `configs` with an id does.
 fn tokenizer_config(tokenizer: &[u8], about: &Value, configs: [&Value; 3]) -> Result<Value, ModelDirError> {
     let Tokenizer { added_tokens } = serde_json::from_slice(tokenizer)
         .map_err(|error| refused(TOKENIZER, "a tokenizer of the `tokenizers` library", quoted(&error.to_string())))?;

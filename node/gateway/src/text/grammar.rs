@@ -164,12 +164,7 @@ impl ChatFormat {
             (false, Some(_)) => "calls | output",
             (false, None) => "mixed",
         };
-        // vLLM's masks allow only the tokenizer's `eos_token` at the end, and a model may end its turns with another.
-        let ends = self.stop_ids.iter().filter(|id| self.specials.contains_key(id));
-        match &ends.map(|id| format!("<[{id}]>")).collect::<Vec<_>>()[..] {
-            [] | [_] => rules.add("answer", answer),
-            ends => rules.add("answer", &format!("({answer}) ({})?", ends.join(" | "))),
-        }
+        rules.add("answer", answer);
         let thoughts = form.thoughts;
         let ThoughtTags { open, label, close, .. } = self.thought_tags;
         let (opens, closes) = (self.spelled(&[open, label].concat()), self.spelled(close));

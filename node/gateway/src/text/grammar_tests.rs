@@ -179,8 +179,8 @@ fn forced_calls_are_found_again_in_every_format() {
         ("gemma4", model(GEMMA, &[])),
         ("gemma4, thinking, special tags", model("<|channel> <|tool_call>call:", &GEMMA_TOKENS)),
         ("qwen3-xml, thinking, special tags", model("<think> <function=", &["<think>", "</think>"])),
-        ("qwen3-xml, thinking, special to vLLM", model_with_added("<think> <function=", &QWEN_TOKENS, false)),
-        ("hermes, thinking, special to vLLM", model_with_added("<think> <tool_call>", &QWEN_TOKENS, false)),
+        ("qwen3-xml, thinking, added tags", model_with_added("<think> <function=", &QWEN_TOKENS, false)),
+        ("hermes, thinking, added tags", model_with_added("<think> <tool_call>", &QWEN_TOKENS, false)),
         ("hermes, thinking", model("<think> <tool_call>", &[])),
         (
             "hermes, thinking, special tags",
@@ -299,16 +299,14 @@ fn calls_of_gemma_match_their_schema_in_its_own_notation() {
         }
         let grammar = model.format.grammar(&form).unwrap().unwrap();
         for arguments in examples {
-            // The model ends its calls with the opening of their results, which engines must find in the grammar.
-            let ids =
-                model.format.encode(&(ToolFormat::Gemma4.write(&[("f", &arguments)]) + "<|tool_response>")).unwrap();
+            let ids = model.format.encode(&ToolFormat::Gemma4.write(&[("f", &arguments)])).unwrap();
             model.grammars.constrain(&grammar, &ids, &[byte_model::END]).unwrap_or_else(|e| panic!("{arguments}: {e}"));
         }
     }
 }
 
 #[test]
-fn added_tags_are_named_by_their_ids_as_vllm_masks_them_in_text() {
+fn added_tags_are_named_by_their_ids_and_end_the_thoughts() {
     let model = model_with_added("<think> <function=", &QWEN_TOKENS, false);
     let functions = vec![Function { name: "f", parameters: None, strict: false }];
     let form = Form { functions, must_call: true, thoughts: Thinking::Sampled, ..Form::default() };
@@ -316,6 +314,12 @@ fn added_tags_are_named_by_their_ids_as_vllm_masks_them_in_text() {
     for (tag, id) in QWEN_TOKENS.iter().zip(264..) {
         assert!(grammar.contains(&format!("<[{id}]>")) && !grammar.contains(tag), "{grammar}");
     }
+    let output = Output { schema: json!({ "enum": [1] }), strict: true };
+    let form = Form { output: Some(&output), thoughts: Thinking::Sampled, ..Form::default() };
+    let grammar = model.format.grammar(&form).unwrap().unwrap();
+    let fits =
+        |text| model.grammars.constrain(&grammar, &model.format.encode(text).unwrap(), &[byte_model::END]).is_ok();
+    assert_eq!([fits("<think>Hm.</think>1"), fits("<think>Hm.</think>x")], [true, false]);
 }
 
 #[test]

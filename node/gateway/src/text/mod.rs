@@ -102,7 +102,7 @@ pub struct ChatFormat {
     /// Special tokens and their text.
     specials: BTreeMap<u32, String>,
     /// The tokens that grammars name by their ids: the special ones, and added ones in angle brackets, such as Qwen's
-    /// `</think>`. vLLM takes these for special too, and masks them where a grammar has their text.
+    /// `</think>`. A model was trained on these tokens, and not on their text in pieces.
     tags: BTreeMap<u32, String>,
     /// Tokens by their names in `tokenizer_config.json`: `bos_token` and the like.
     named_tokens: Vec<(String, String)>,
