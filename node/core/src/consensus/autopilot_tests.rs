@@ -125,7 +125,7 @@ fn a_witness_fills_up_to_an_odd_number_and_no_further() {
     assert_eq!(with(&[1, 2], &[9], &[1, 2]), Some(Change::Promote(n(9))));
     assert_eq!(with(&[1, 2, 9], &[], &[1, 2]), None);
     assert_eq!(with(&[1], &[], &[1]), Some(Change::AddLearner(n(9))), "it holds the second replica");
-    assert_eq!(with(&[1], &[9], &[1]), None);
+    assert_eq!(with(&[1], &[9], &[1, 9]), None);
     assert_eq!(with(&[1, 2, 3], &[], &[1, 2, 3]), None);
 }
 

@@ -103,7 +103,9 @@ async fn world_in(
     world.as_node(id(1), creator.place_on_second(&model(), train.hash, vec![train.clone()])).await.unwrap();
     let spec = JobSpec { seed: 1, optimizer_state_every: moments_every, trainer, ..job_spec(train) };
     let entry = ControlEntry::JobSubmitted { job: JOB, spec: Box::new(spec), at: Timestamp(1) };
-    world.until("the model is known", 20 * SECOND, |w| leader(w).is_some()).await;
+    world
+        .until("the model is known", 20 * SECOND, |w| leader(w).is_some() && creator.models().get(&model()).is_some())
+        .await;
     world.as_node(id(1), world.core(id(1)).models().propose(&model(), entry)).await.unwrap();
     world
 }

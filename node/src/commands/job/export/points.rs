@@ -131,6 +131,7 @@ mod tests {
             trained_tokens: 9,
             rollout_stats: Some(RolloutStats::default()),
             equal_rewards_cause: Some(EqualRewardsCause::Greedy),
+            engines: Some(starling_protocol::step::StepEngines::default()),
             ..StepMetrics::default()
         };
         let (fields, tags) = (serde_json::to_value(&metrics).unwrap(), point(metrics).values);
