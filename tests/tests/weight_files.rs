@@ -114,9 +114,8 @@ async fn kills_during_a_collection_lose_nothing_that_is_committed() -> anyhow::R
     let mut mesh = TestMesh::new("collection-kills")?;
     let server = mesh.add("server", Role::Server).await?;
     mesh.add("client", Role::rust_agent(8)?).await?;
-    let job = mesh.submit(server, &Job { group_size: 16, groups_per_step: 2, ..Job::tiny("garbage", 16) }).await?;
+    mesh.submit(server, &Job { group_size: 16, groups_per_step: 2, ..Job::tiny("garbage", 16) }).await?;
     mesh.reach(16, LIMIT).await?;
-    mesh.settle(&job, LIMIT).await?;
     let root = mesh.root().to_owned();
     let export = async |node: &TestNode, name: &str| -> anyhow::Result<Vec<u8>> {
         node.cli_json(&["checkpoint", "export", MODEL, "--out", &root.join(name).display().to_string()]).await?;
