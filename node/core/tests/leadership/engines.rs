@@ -119,10 +119,11 @@ async fn a_lost_trainer_uses_up_no_batch_and_another_server_trains_it() {
     assert_eq!(state(&w, id(1)).version, PolicyVersion(0));
     let why = |w: &World| record_at(w, 99, 1).models.first().and_then(|hosted| hosted.cannot_train.clone());
     w.until("all know", 30 * SECOND, |w| why(w).is_some_and(|why| why.ends_with("out of memory"))).await;
+    let untrained = state(&w, id(1)).weights.clone();
     w.start_with(id(2), Role::Server, device(2, SECOND)).await;
     w.until("it is trained", 120 * SECOND, |w| state(w, id(1)).version == PolicyVersion(1)).await;
     let step = starling_storage::steps::step(&**w.core(id(1)).store(), &model(), PolicyVersion(1)).unwrap().unwrap();
-    assert!(step.consumed.len() == 2 && step.metrics.trained_tokens > 0, "{step:?}");
+    assert!(step.consumed.len() == 2 && state(&w, id(1)).weights != untrained, "{step:?}");
 }
 
 #[tokio::test(start_paused = true)]

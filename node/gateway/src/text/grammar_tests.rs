@@ -223,8 +223,8 @@ fn forced_calls_are_found_again_in_every_format() {
             }
         }
         assert!(several > 0, "{name}: several calls at once");
-        // A random answer ends its thoughts only by a special token: it never writes the eight letters of the text.
-        assert_eq!(thought > 0, name.contains("thinking, special"), "{name}");
+        // A random answer ends its thoughts only by the tag's own token: it never writes the eight letters of the text.
+        assert_eq!(thought > 0, name.contains("thinking, "), "{name}");
     }
 }
 
