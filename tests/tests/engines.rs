@@ -257,7 +257,7 @@ async fn smollm2_trains_adapters_for_ten_steps() -> anyhow::Result<()> {
 #[tokio::test]
 #[ignore = "takes a quarter of an hour: `make acceptance` runs it"]
 async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> anyhow::Result<()> {
-    const STEPS: u64 = 40;
+    const STEPS: u64 = 80;
     let Some(python) = engine_python() else { return Ok(()) };
     let mut mesh = on_engines(TestMesh::new("engines-mixed")?, &python, "f32");
     let external = mesh.add("vllm", Role::Server).await?;
@@ -275,7 +275,11 @@ async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> an
     )
     .await?;
     serves(&mesh[external], 0).await?;
-    mesh.all_vote(LIMIT).await?;
+    until("both servers and the witness vote", LIMIT, async || {
+        let view = mesh[builtin].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
+        if view["voters"].as_array().is_some_and(|voters| voters.len() == 3) { Ok(()) } else { Err(view.to_string()) }
+    })
+    .await?;
     // A pause hands leadership over, and a better device would take it back only after a step.
     let external_leads = async |mesh: &TestMesh| -> anyhow::Result<()> {
         mesh[builtin].cli_json(&["node", "pause"]).await?;
@@ -284,12 +288,16 @@ async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> an
         mesh[builtin].cli_json(&["node", "resume"]).await.map(drop)
     };
     external_leads(&mesh).await?;
-    mesh.add("client", Role::rust_agent(64)?).await?;
+    let client = mesh.add("client", Role::rust_agent(64)?).await?;
 
     mesh.reach(6, LIMIT).await?;
     kill_engine(&mesh[external], true).await?;
-    serves(&mesh[external], 7).await?;
-    mesh.reach(12, LIMIT).await?;
+    let version = mesh.reach(mesh.version().await + 3, LIMIT).await?;
+    // The built-in server alone would finish the job before vLLM has restarted.
+    mesh.kill(client)?;
+    serves(&mesh[external], version).await?;
+    mesh.start(client).await?;
+    mesh.reach(mesh.version().await + 4, LIMIT).await?;
     external_leads(&mesh).await?;
     kill_engine(&mesh[external], false).await?;
     mesh.reach(mesh.version().await + 4, LIMIT).await?;
