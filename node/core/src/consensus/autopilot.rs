@@ -2,7 +2,8 @@
 //! thinner.
 //!
 //! Sans-IO: [`Sightings`] turns the members' coming and going into steadily alive and gone for good, [`plan`] decides.
-//! A node that comes and goes faster than both times is neither, and causes no change.
+//! A node that comes and goes faster than both times is neither, and causes no change, unless it is a learner
+//! beside two voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -182,8 +183,11 @@ pub(super) fn plan(s: &Situation) -> Option<Change> {
     let staying: BTreeSet<_> = s.voters.iter().filter(|n| !leaving.contains(n)).copied().collect();
     let staying_witnesses: Vec<_> = staying.intersection(&s.witnesses).copied().collect();
     let servers_staying = staying.len() - staying_witnesses.len();
+    // Two voters survive no failure, and a third does not raise their quorum: a learner that just restarted will do.
+    let lacks_third = s.voters.len() == 2 && leaving.is_empty();
     let may_vote = |n: &&NodeId| {
-        s.steady.contains(*n) && s.live.contains(*n) && !s.voters.contains(*n) && !s.draining.contains(*n)
+        let is_steady_enough = s.steady.contains(*n) || lacks_third && s.learners.contains(*n) && !is_gone(n);
+        is_steady_enough && s.live.contains(*n) && !s.voters.contains(*n) && !s.draining.contains(*n)
     };
     let new_servers: Vec<_> = s.servers.iter().filter(may_vote).copied().collect();
     let new_witnesses: Vec<_> = s.witnesses.iter().filter(may_vote).copied().collect();

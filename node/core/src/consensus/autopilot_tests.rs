@@ -114,6 +114,18 @@ fn a_voter_that_is_gone_keeps_its_seat_while_its_leaving_helps_nobody() {
 }
 
 #[test]
+fn a_learner_that_just_restarted_is_promoted_only_beside_two_voters() {
+    let restarted = |voters: &[u8], live: &[u8]| {
+        let mut s = situation(voters, &[9], live);
+        s.steady.remove(&n(9));
+        plan(&s)
+    };
+    assert_eq!(restarted(&[1, 2], &[1, 2, 9]), Some(Change::Promote(n(9))));
+    assert_eq!(restarted(&[1], &[1, 9]), None);
+    assert_eq!(restarted(&[1, 2, 3], &[1, 2, 9]), None);
+}
+
+#[test]
 fn a_learner_that_is_gone_is_removed() {
     assert_eq!(plan(&situation(&[1, 2, 3], &[4], &[1, 2, 3])), Some(Change::Remove(n(4))));
 }

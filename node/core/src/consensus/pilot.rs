@@ -18,11 +18,12 @@ use super::groups::Groups;
 impl Groups {
     /// While this node leads: keeps the group's membership what it should be, one change at a time.
     pub(super) async fn pilot(self: Arc<Self>, group: Arc<Group>) {
+        let mut pause = self.config.autopilot_every;
         loop {
             tokio::select! {
                 biased;
                 () = group.closed.cancelled() => return,
-                () = sleep(self.config.autopilot_every) => {}
+                () = sleep(std::mem::replace(&mut pause, self.config.autopilot_every)) => {}
             }
             if !group.leadership.get().is_self {
                 *group.sightings.lock() = Sightings::default();
@@ -42,6 +43,12 @@ impl Groups {
                 () = group.closed.cancelled() => return,
                 done = timeout(limit, self.carry_out(&group, change)) => done,
             };
+            // Two voters survive no failure, so the third follows at once.
+            if matches!((change, &done), (Change::Promote(_), Ok(Ok(()))))
+                && group.metrics().membership_config.voter_ids().count() == 2
+            {
+                pause /= 20;
+            }
             match done {
                 Ok(Ok(())) => tracing::info!(model = %group.model, ?change, "membership changed"),
                 Ok(Err(e)) => {
