@@ -34,33 +34,32 @@ fn write_tasks(out: &mut impl Write, name: &str, count: usize, len_bytes: usize)
     Ok(())
 }
 
-/// The highest resident memory of a running process so far, in MiB.
-fn peak_mib(pid: u32) -> Option<usize> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.trim().strip_suffix(" kB")?;
-    Some(kib.parse::<usize>().ok()? >> 10)
+/// The largest anonymous memory among the processes that this test started, in MiB. Mapped files do not count, since the
+/// kernel can evict them.
+fn largest_child_mib() -> usize {
+    let anonymous_mib = |pid: &str| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.trim().strip_suffix(" kB")?;
+        Some(kib.parse::<usize>().ok()? >> 10)
+    };
+    let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let children: String =
+        tasks.filter_map(|task| std::fs::read_to_string(task.path().join("children")).ok()).collect();
+    children.split_whitespace().filter_map(anonymous_mib).max().unwrap_or(0)
 }
 
-/// Submits a job, and returns its id and the command's peak memory in MiB.
-async fn submit(data: &Path, file: &Path) -> anyhow::Result<(String, usize)> {
-    let report = file.with_extension("json");
+/// Submits a job and returns its id.
+async fn submit(data: &Path, file: &Path) -> anyhow::Result<String> {
     let mut command = tokio::process::Command::new(starling_binary()?);
-    command.arg("--data").arg(data).args(["job", "submit", "--json"]).arg(file);
-    let mut running = command.stdout(File::create(&report)?).kill_on_drop(true).spawn()?;
-    let (pid, mut peak) = (running.id().context("a process id")?, 0);
-    let status = until("the job is submitted", 4 * LIMIT, async || {
-        peak = peak_mib(pid).unwrap_or(peak);
-        running.try_wait().map_err(|e| e.to_string())?.ok_or_else(|| "the command runs".to_owned())
-    });
-    let status = status.await?;
-    ensure!(status.success(), "job submit ended with {status}");
-    let report: serde_json::Value = serde_json::from_slice(&std::fs::read(report)?)?;
-    Ok((report["job"].as_str().context("a job")?.to_owned(), peak))
+    command.arg("--data").arg(data).args(["job", "submit", "--json"]).arg(file).kill_on_drop(true);
+    let done = tokio::time::timeout(4 * LIMIT, command.output()).await.context("job submit")??;
+    ensure!(done.status.success(), "job submit: {}", String::from_utf8_lossy(&done.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&done.stdout)?;
+    Ok(report["job"].as_str().context("a job")?.to_owned())
 }
 
 /// Trains on a set of `set_mib` that has a task of `long_mib`, and on a set of that task alone, which each step takes.
-/// Returns the highest memory of any process, in MiB.
-async fn train(name: &str, set_mib: usize, long_mib: usize) -> anyhow::Result<usize> {
+async fn train(name: &str, set_mib: usize, long_mib: usize) -> anyhow::Result<()> {
     let mut mesh = TestMesh::new(name)?;
     for i in 1..=3 {
         mesh.add(&format!("server-{i}"), Role::Server).await?;
@@ -77,8 +76,8 @@ async fn train(name: &str, set_mib: usize, long_mib: usize) -> anyhow::Result<us
     let sets = ["large", "long"].map(|set| format!("\n[[tasks]]\nname = '{set}'\ntrain = '{set}.jsonl'\n"));
     std::fs::write(root.join("job.toml"), job.toml() + &sets.concat())?;
     let begun = Instant::now();
-    let (job, mut peak) = submit(mesh[0].data(), &root.join("job.toml")).await?;
-    eprintln!("submitted in {:.1?} with {peak} MiB", begun.elapsed());
+    let job = submit(mesh[0].data(), &root.join("job.toml")).await?;
+    eprintln!("submitted in {:.1?}", begun.elapsed());
     mesh.all_vote(LIMIT).await?;
 
     until("an agent gets the long task over HTTP", LIMIT, async || {
@@ -103,14 +102,11 @@ async fn train(name: &str, set_mib: usize, long_mib: usize) -> anyhow::Result<us
         if worker {
             // A server that is still copying the set has to lead all the same.
             let (leader, begun) = (mesh.leader().await.context("a leader")?, Instant::now());
-            peak = peak.max(mesh[leader].pid().and_then(peak_mib).context("the leader's memory")?);
             mesh.kill(leader)?;
             mesh.reach(mesh.version().await + 2, LIMIT).await?;
             eprintln!("two steps of the next leader after {:.1?}", begun.elapsed());
             mesh.start(leader).await?;
-        }
-        peak = mesh.nodes().iter().filter_map(|node| peak_mib(node.pid()?)).fold(peak, usize::max);
-        if !worker {
+        } else {
             mesh.stop(client).await?;
         }
     }
@@ -123,19 +119,25 @@ async fn train(name: &str, set_mib: usize, long_mib: usize) -> anyhow::Result<us
         ensure!(rewards.len() == 2 && rewards.values().all(|mean| *mean >= 1.0), "{}: {rewards:?}", step.version);
     }
     mesh.passed();
-    Ok(peak)
+    Ok(())
 }
 
 #[tokio::test]
 async fn long_tasks_of_a_large_set_reach_every_kind_of_agent() -> anyhow::Result<()> {
-    train("large-tasks", 24, 6).await.map(drop)
+    train("large-tasks", 24, 6).await
 }
 
 #[tokio::test]
 #[ignore = "writes 15 GB: `make acceptance` runs it"]
 async fn a_set_of_three_gigabytes_trains_in_bounded_memory() -> anyhow::Result<()> {
-    let peak = train("huge-tasks", 2900, 60).await?;
+    let (mut training, mut peak) = (Box::pin(train("huge-tasks", 2900, 60)), 0);
+    loop {
+        tokio::select! {
+            trained = &mut training => break trained?,
+            () = tokio::time::sleep(Duration::from_millis(20)) => peak = peak.max(largest_child_mib()),
+        }
+    }
     eprintln!("no process took more than {peak} MiB");
-    ensure!(peak < 1024, "a process took {peak} MiB");
+    ensure!((60..1024).contains(&peak), "a process took {peak} MiB");
     Ok(())
 }
