@@ -21,7 +21,12 @@ engines() {
   STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
   export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_TRL_TEMPLATES="$target/trl/trl/chat_templates"
   export STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
-  ignored engines && cargo test --release --locked -p starling-external -- --ignored --nocapture --test-threads=1 acceptance::
+  mkdir -p "$target/family-templates"
+  cp "$STARLING_TEST_TRL_TEMPLATES"/{qwen3,qwen3_5_think,gemma4_v10}.jinja "$target/family-templates" || return
+  STARLING_TEST_TEMPLATES="$target/family-templates" STARLING_TEST_PYTHON_TRANSFORMERS="$STARLING_TEST_PYTHON_ENGINE" \
+    cargo test --release --locked -p starling-gateway --test integration the_templates_of_a_directory -- --ignored || return
+  ignored engines && cargo test --release --locked -p starling-external -- --ignored --nocapture --test-threads=1 \
+    acceptance:: scripted::throughput
 }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
