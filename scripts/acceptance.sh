@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments engines publish homes large_tasks long_jobs simulation planted packages rustdoc)
+all=(conformance environments engines scaling install publish homes large_tasks long_jobs simulation planted packages rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -25,9 +25,23 @@ engines() {
   cp "$STARLING_TEST_TRL_TEMPLATES"/{qwen3,qwen3_5_think,gemma4_v10}.jinja "$target/family-templates" || return
   STARLING_TEST_TEMPLATES="$target/family-templates" STARLING_TEST_PYTHON_TRANSFORMERS="$STARLING_TEST_PYTHON_ENGINE" \
     cargo test --release --locked -p starling-gateway --test integration the_templates_of_a_directory -- --ignored || return
+  local family
+  export STARLING_TEST_SAMPLER_MODELS=
+  for family in qwen3_5 qwen3_moe gemma4; do
+    "$STARLING_TEST_PYTHON_ENGINE" tests/python/tiny_models.py "$target/models/$family" "$family" || return
+    STARLING_TEST_SAMPLER_MODELS+="${STARLING_TEST_SAMPLER_MODELS:+:}$target/models/$family"
+  done
   ignored engines && cargo test --release --locked -p starling-external -- --ignored --nocapture --test-threads=1 \
-    acceptance:: scripted::throughput
+    acceptance:: scripted::throughput other_families
 }
+scaling() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct SmolLM2-360M-Instruct || return
+  STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
+  export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
+  STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" ignored scaling
+}
+# The pinned packages from PyPI: 18 GiB for a while.
+install() { "$target/release/starling" --data "$target/installed" engine install && rm -r "$target/installed"; }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }

@@ -2,6 +2,7 @@
 # Brings models and tokenizers into DIR, each by hash, and says what comes from where. Nothing of it is committed. What is there
 # already is not fetched again. Exit code 1: something could not be had.
 #   SmolLM2-135M-Instruct  the Hugging Face folder of a small model to begin with, Apache-2.0
+#   SmolLM2-360M-Instruct  its larger sibling, on which the memory of several ranks is measured; only if it is named
 #   smollm2                the same model in 4 bits, smollm2.gguf, with which tests read a GGUF file that others made
 #   qwen3, llama3          tokenizers for tests: folders with tokenizer.json and tokenizer_config.json
 set -euo pipefail
@@ -32,20 +33,21 @@ arrived() {
   echo "done: $dir/$1, $(du -sm "$dir/$1" | cut -f 1) MiB"
 }
 
+# NAME SIZE REVISION HASH_OF_THE_WEIGHTS
 smollm2_folder() {
-  local name=SmolLM2-135M-Instruct
-  missing $name "HuggingFaceTB/$name from huggingface.co, 272 MB" || return 0
+  local name=$1
+  missing "$name" "HuggingFaceTB/$name from huggingface.co, $2" || return 0
   local hf=hf
   if ! command -v hf > /dev/null; then
     "$python" -m venv "$parts/venv"
     "$parts/venv/bin/pip" install --quiet --disable-pip-version-check huggingface_hub==2.8.0
     hf="$parts/venv/bin/hf"
   fi
-  "$hf" download "HuggingFaceTB/$name" --revision 12fd25f77366fa6b3b4b768ec3050bf629380bac --local-dir "$parts/$name" > /dev/null
-  check "$parts/$name/model.safetensors" 5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c
+  "$hf" download "HuggingFaceTB/$name" --revision "$3" --local-dir "$parts/$name" > /dev/null
+  check "$parts/$name/model.safetensors" "$4"
   check "$parts/$name/tokenizer.json" 9ca9acddb6525a194ec8ac7a87f24fbba7232a9a15ffa1af0c1224fcd888e47c
   rm -rf "$parts/$name/.cache"
-  arrived $name "$parts/$name"
+  arrived "$name" "$parts/$name"
 }
 
 smollm2_gguf() {
@@ -73,7 +75,14 @@ mkdir -p "$parts"
 [ $# -gt 0 ] || set -- "${all[@]}"
 for what in "$@"; do
   case "$what" in
-    SmolLM2-135M-Instruct) smollm2_folder ;;
+    SmolLM2-135M-Instruct)
+      smollm2_folder SmolLM2-135M-Instruct "272 MB" 12fd25f77366fa6b3b4b768ec3050bf629380bac \
+        5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c
+      ;;
+    SmolLM2-360M-Instruct)
+      smollm2_folder SmolLM2-360M-Instruct "727 MB" a10cc1512eabd3dde888204e902eca88bddb4951 \
+        e6bffe7435d7ddc10fd3b9a9efd429dafbacb1cb17015fb5562664e7532bf86e
+      ;;
     smollm2) smollm2_gguf ;;
     qwen3) tokenizer qwen3 c2b155e0a992e33b950ff75fd5d8b1e2a19f65da5d4cfc03897fe54eecd42da4 ;;
     llama3) tokenizer llama3 91179b031f08d607317a610ff4d5436038dc66ea7b3e3100279922b52b0f2dc2 ;;

@@ -66,7 +66,7 @@ pub enum Command {
     /// Run a node, or list the nodes of the mesh.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Install vLLM and PyTorch for NVIDIA GPUs, or check their installation.
+    /// Install vLLM and PyTorch for NVIDIA GPUs, check them, or run a rank of another machine's trainer.
     #[command(subcommand)]
     Engine(EngineCommand),
     /// Show this node's activity, its view of the mesh, and what it is waiting for.
@@ -246,6 +246,22 @@ pub enum EngineCommand {
     #[command(after_help = "Example:\n  starling engine status --json")]
     Status {
         /// Check this environment in place of the installed one, as with `starling node run --engine-python`.
+        #[arg(long, value_name = "PATH")]
+        engine_python: Option<PathBuf>,
+    },
+    /// Lend one GPU of this machine to the trainer of a server that runs with --rank-listen.
+    ///
+    /// Start it once for each GPU, as torchrun does: LOCAL_RANK names the GPU. It needs no ticket, no store and no copy
+    /// of the model. It waits while the server does not train, and joins again after a failure. PyTorch's ports have no
+    /// authentication, so all machines of the network must be trusted.
+    #[command(
+        after_help = "Example:\n  torchrun --standalone --nproc-per-node gpu --no-python starling engine rank 10.0.0.1:29500"
+    )]
+    Rank {
+        /// The server's --rank-listen, or a host name with that address.
+        #[arg(value_name = "HOST:PORT")]
+        address: String,
+        /// Your own environment in place of the installed one, as with `starling node run --engine-python`.
         #[arg(long, value_name = "PATH")]
         engine_python: Option<PathBuf>,
     },

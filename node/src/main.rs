@@ -121,6 +121,9 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Engine(EngineCommand::Status { engine_python }) => {
             tokio::task::block_in_place(|| engine::status(&data()?, engine_python.as_deref(), json))?;
         }
+        Command::Engine(EngineCommand::Rank { address, engine_python }) => {
+            tokio::task::block_in_place(|| engine::rank(&data()?, &address, engine_python.as_deref()))?;
+        }
         Command::Store(StoreCommand::Stat) => store::stat(&data()?, json).await?,
         Command::Store(StoreCommand::Fsck) => return tokio::task::block_in_place(|| store::fsck(&data()?, json)),
         Command::Store(StoreCommand::Upgrade) => tokio::task::block_in_place(|| store::upgrade(&data()?, json))?,

@@ -35,6 +35,14 @@ impl Space {
         self.address
     }
 
+    /// A command that runs `program` in the namespace, under the process id that it is started with.
+    #[must_use]
+    pub fn command(&self, program: &Path) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.name]).arg(program);
+        command
+    }
+
     /// The namespace, to be entered by [`enter`].
     pub(crate) fn open(&self) -> anyhow::Result<File> {
         let path = Path::new("/run/netns").join(&self.name);

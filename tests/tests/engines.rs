@@ -11,28 +11,30 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-const LIMIT: Duration = Duration::from_secs(600);
-const LORA: &str = "\n[trainer.lora]\nrank = 8\ntargets = 'all-linear'\n";
+pub(crate) const LIMIT: Duration = Duration::from_secs(600);
+pub(crate) const LORA: &str = "\n[trainer.lora]\nrank = 8\ntargets = 'all-linear'\n";
 
 fn on_engines(mesh: TestMesh, python: &Path, dtype: &str) -> TestMesh {
-    mesh.with_arguments(&[
-        "--engine",
-        "vllm",
-        "--engine-python",
-        &python.display().to_string(),
-        "--engine-dtype",
-        dtype,
-    ])
+    on_engines_with(mesh, python, dtype, &[])
 }
 
-async fn submit(mesh: &TestMesh, job: &str) -> anyhow::Result<Value> {
+pub(crate) fn on_engines_with(mesh: TestMesh, python: &Path, dtype: &str, more: &[&str]) -> TestMesh {
+    let python = python.display().to_string();
+    mesh.with_arguments(&[&["--engine", "vllm", "--engine-python", &python, "--engine-dtype", dtype], more].concat())
+}
+
+pub(crate) async fn doing(node: &TestNode) -> Result<String, String> {
+    Ok(node.admin("/status").await.map_err(|e| format!("{e:#}"))?["doing"].to_string())
+}
+
+pub(crate) async fn submit(mesh: &TestMesh, job: &str) -> anyhow::Result<Value> {
     let file = mesh.root().join("job.toml");
     std::fs::write(&file, job)?;
     mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await
 }
 
 /// Waits until `node` serves at least `version` on vLLM.
-async fn serves(node: &TestNode, version: u64) -> anyhow::Result<Value> {
+pub(crate) async fn serves(node: &TestNode, version: u64) -> anyhow::Result<Value> {
     until(&format!("{} serves version {version} on vLLM", node.name()), LIMIT, async || {
         let status = node.admin("/status").await.map_err(|e| format!("{e:#}"))?;
         let hosted = &status["serving"][0];
@@ -46,30 +48,33 @@ async fn serves(node: &TestNode, version: u64) -> anyhow::Result<Value> {
     .await
 }
 
-/// The children of `node` that run vLLM, or else those that run the trainer.
-fn engine_processes(node: &TestNode, is_sampler: bool) -> Vec<i32> {
-    let tasks = std::fs::read_dir(format!("/proc/{}/task", node.pid().unwrap_or_default())).into_iter().flatten();
-    let children = tasks.flatten().filter_map(|task| std::fs::read_to_string(task.path().join("children")).ok());
-    let children: String = children.collect();
-    let is_meant = |pid: &i32| {
-        let is_python =
-            std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe.to_string_lossy().contains("python"));
-        let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        is_python && words.contains("--uds") == is_sampler
-    };
-    children.split_whitespace().filter_map(|pid| pid.parse().ok()).filter(is_meant).collect()
+pub(crate) fn children(pid: i32) -> Vec<i32> {
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    let lists = tasks.flatten().filter_map(|task| std::fs::read_to_string(task.path().join("children")).ok());
+    lists.collect::<String>().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
-async fn kill_engine(node: &TestNode, is_sampler: bool) -> anyhow::Result<()> {
-    let found = async || engine_processes(node, is_sampler).pop().ok_or_else(|| "no such child".to_owned());
-    let pid = until("the engine runs", LIMIT, found).await?;
-    // SAFETY: `kill` takes numbers, and the process is a child of a node that this test started.
+/// The children of `node` that run vLLM, or else those that run the trainer.
+pub(crate) fn engine_processes(node: &TestNode, is_sampler: bool) -> Vec<i32> {
+    let mark = if is_sampler { "--uds" } else { "--devices" };
+    let is_meant =
+        |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|words| words.contains(mark));
+    children(node.pid().unwrap_or_default().cast_signed()).into_iter().filter(is_meant).collect()
+}
+
+pub(crate) fn kill(pid: i32) -> anyhow::Result<()> {
+    // SAFETY: `kill` takes numbers, and the process descends from one that this test started.
     ensure!(unsafe { libc::kill(pid, libc::SIGKILL) } == 0, "cannot kill {pid}");
     Ok(())
 }
 
+pub(crate) async fn kill_engine(node: &TestNode, is_sampler: bool) -> anyhow::Result<()> {
+    let found = async || engine_processes(node, is_sampler).pop().ok_or_else(|| "no such child".to_owned());
+    kill(until("the engine runs", LIMIT, found).await?)
+}
+
 /// Stops the mesh, checks that its stores are sound and no process is left, and returns its steps.
-async fn finish(mesh: &mut TestMesh) -> anyhow::Result<Vec<StepCommitted>> {
+pub(crate) async fn finish(mesh: &mut TestMesh) -> anyhow::Result<Vec<StepCommitted>> {
     mesh.stop_all().await?;
     let none_left =
         async || Some(mesh.processes()).filter(|left| !left.is_empty()).map_or(Ok(()), |left| Err(left.join("; ")));
@@ -80,7 +85,7 @@ async fn finish(mesh: &mut TestMesh) -> anyhow::Result<Vec<StepCommitted>> {
 }
 
 /// Checks that vLLM and PyTorch alone made `count` steps with a gradient, within a mismatch of `kl` nats.
-fn check_steps(steps: &[StepCommitted], count: usize, kl: f64) -> anyhow::Result<()> {
+pub(crate) fn check_steps(steps: &[StepCommitted], count: usize, kl: f64) -> anyhow::Result<()> {
     ensure!(steps.len() == count, "{} steps", steps.len());
     for StepCommitted { version, metrics: m, .. } in steps {
         let engines = m.engines.as_ref().context("the step names its engines")?;
@@ -95,7 +100,7 @@ fn check_steps(steps: &[StepCommitted], count: usize, kl: f64) -> anyhow::Result
 }
 
 /// Runs a group of episodes at once, each of which makes `request`. Every other one is rewarded.
-async fn run_group(node: &TestNode, size: u8, request: &Value) -> anyhow::Result<Vec<Value>> {
+pub(crate) async fn run_group(node: &TestNode, size: u8, request: &Value) -> anyhow::Result<Vec<Value>> {
     let mut episodes = JoinSet::new();
     for i in 0..size {
         let (caller, request) = (Caller::in_episode(node).await?, request.clone());
@@ -108,7 +113,7 @@ async fn run_group(node: &TestNode, size: u8, request: &Value) -> anyhow::Result
 }
 
 /// A job whose steps each take one group of four, sampled by the newest weights.
-fn fresh_job(name: &str, steps: u64, temperature: f64) -> String {
+pub(crate) fn fresh_job(name: &str, steps: u64, temperature: f64) -> String {
     let job = Job { group_size: 4, lease_ttl_s: 600, ..Job::tiny(name, steps) }.toml();
     let job = job.replace("max_tokens = 24", &format!("max_tokens = 128\ntemperature = {temperature:?}"));
     format!("staleness_max = 0\n{}", job.replace("1e-5", "1e-4"))
@@ -132,7 +137,7 @@ async fn a_lone_server_trains_on_external_engines_and_loses_no_episode_with_them
     kill_engine(&mesh[0], true).await?;
     kill_engine(&mesh[0], false).await?;
     until("the status has the cause", LIMIT, async || {
-        let doing = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?["doing"].to_string();
+        let doing = doing(&mesh[0]).await?;
         if doing.contains("the engine has failed") && doing.contains("SIGKILL") { Ok(()) } else { Err(doing) }
     })
     .await?;
@@ -255,7 +260,7 @@ async fn smollm2_trains_adapters_for_ten_steps() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "takes a quarter of an hour: `make acceptance` runs it"]
+#[ignore = "takes minutes: `make acceptance` runs it"]
 async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> anyhow::Result<()> {
     const STEPS: u64 = 80;
     let Some(python) = engine_python() else { return Ok(()) };

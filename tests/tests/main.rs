@@ -33,6 +33,7 @@ mod publish;
 mod real_model;
 mod released;
 mod releases;
+mod scaling;
 mod size;
 mod two_models;
 mod upgrade;

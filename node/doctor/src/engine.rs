@@ -5,8 +5,8 @@ use super::models::Model;
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_external::{
-    Capacity, CudaError, Driver, EngineChoice, Gpu, Plan, PlanInput, PlanShortage, SetupError, Survey, check_config,
-    is_installed, pinned_gpus,
+    Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, PlanShortage, SetupError,
+    Survey, check_config, is_installed, pinned_gpus,
 };
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::Role;
@@ -81,6 +81,10 @@ fn judge(target: &Target, surveyed: &Result<Survey, SetupError>, host_bytes: u64
             return vec![Outcome::Fault(finding)];
         }
     };
+    let gpus = &match target.settings.gpus.take(gpus) {
+        Ok(gpus) => gpus,
+        Err(error) => return vec![Outcome::Fault(refused_option(&error, "the node will not start"))],
+    };
     let mut outcomes = vec![Outcome::Fine(environment.versions.to_string())];
     outcomes.extend(warnings.iter().map(|warning| Outcome::Advice(format!("{warning}."))));
     outcomes.extend(gpus.iter().map(|gpu| Outcome::Fine(capacity(target, gpu, host_bytes))));
@@ -100,6 +104,10 @@ fn plan(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) -> R
         let remedy = "Use a model that transformers and vLLM load without code of its own.";
         Finding::new(Fault::ModelRefused, what, "this node cannot serve it", remedy).saying(error.to_string())
     })?;
+    let parallelism = target.settings.gpus.parallelism;
+    parallelism
+        .check_model(&shape)
+        .map_err(|error| refused_option(&error, &format!("it cannot serve {}", model.name)))?;
     Plan::new(PlanInput {
         shape: &shape,
         weights_len_bytes: model.len_bytes,
@@ -107,11 +115,16 @@ fn plan(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) -> R
         dtype: target.settings.engine_dtype,
         trainer: Some(target.trainer(model).unwrap_or(&TrainerSpec::default())),
         gpus,
+        parallelism,
         host_free_bytes,
         others_bytes: 0,
         cache_bytes: target.settings.cache_bytes,
     })
     .map_err(|shortage| short(&format!("serving {}", model.name), &shortage, "this node cannot serve it"))
+}
+
+fn refused_option(error: &ParallelismError, effect: &str) -> Finding {
+    Finding::new(Fault::Option, error.to_string(), effect, "Correct it: `starling node run --help`.")
 }
 
 fn short(doing: &str, shortage: &PlanShortage, effect: &str) -> Finding {
@@ -126,6 +139,8 @@ fn of_model(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) 
         Ok(Plan { cannot_train: Some(shortage), .. }) => {
             Outcome::Fault(short(&format!("training {name} {how}"), &shortage, NEVER_TRAINS))
         }
+        // Whoever divides GPUs wants to see the result.
+        Ok(plan) if target.settings.gpus.is_given() => Outcome::Advice(format!("To train {name} {how}: {plan}.")),
         Ok(plan) => Outcome::Fine(format!("serving {name}, and training it {how}: {plan}")),
         Err(finding) => Outcome::Fault(finding),
     }
@@ -134,7 +149,8 @@ fn of_model(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) 
 /// The parameters of a model that PyTorch would fully fine-tune here, or 0. Blocks.
 pub(super) fn trained_parameters(target: &Target, model: &Model) -> u64 {
     let Some(Ok(survey)) = survey(target) else { return 0 };
-    let plan = plan(target, model, &survey.gpus, starling_machine::memory().free_bytes);
+    let Ok(gpus) = target.settings.gpus.take(&survey.gpus) else { return 0 };
+    let plan = plan(target, model, &gpus, starling_machine::memory().free_bytes);
     let is_full = target.trainer(model).is_none_or(|trainer| trainer.lora.is_none());
     let fits = plan.is_ok_and(|plan| plan.cannot_train.is_none());
     if is_full && fits { model.len_bytes * 8 / model.dtype.bitsize() as u64 } else { 0 }

@@ -24,6 +24,7 @@ mod processor;
 mod quorum;
 mod reach;
 mod redactor;
+pub mod scaling;
 mod services;
 mod store;
 pub mod target;

@@ -2,7 +2,7 @@
 
 use starling_core::compute::ModelSize;
 use starling_engine::tensor_files::Dtype;
-use starling_engine::{Import, ImportLayout, LlamaConfig, declared_dtype};
+use starling_engine::{Import, ImportLayout, LlamaConfig, ModelShape, declared_dtype};
 use starling_protocol::ModelName;
 use std::path::Path;
 
@@ -40,8 +40,10 @@ pub(crate) fn inspect(name: ModelName, path: &Path) -> Option<Model> {
     }
     // `config.json` alone tells whether the weights are worth downloading.
     let config_json = std::fs::read(path.join("config.json")).ok()?;
-    let config = LlamaConfig::from_json(&config_json).ok()?;
+    let config = LlamaConfig::from_json(&config_json).ok();
+    let estimate = || ModelShape::from_json(&config_json).ok().map(|shape| shape.parameters);
+    let parameters = config.as_ref().map(LlamaConfig::parameter_count).or_else(estimate)?;
     let dtype = declared_dtype(&config_json).unwrap_or(Dtype::F32);
-    let len_bytes = dtype.bitsize() as u64 / 8 * config.parameter_count();
-    Some(Model { name, len_bytes, dtype, config: Some(config), config_json })
+    let len_bytes = parameters.checked_mul(dtype.bitsize() as u64)? / 8;
+    Some(Model { name, len_bytes, dtype, config, config_json })
 }

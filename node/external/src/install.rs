@@ -11,7 +11,7 @@ pub use environment::{Environment, Versions};
 pub use error::SetupError;
 pub use select::{EngineChoice, Installation, Survey, select};
 
-use crate::{CudaError, CudaVersion, Driver, Gpu, Placement, Python};
+use crate::{CudaError, CudaVersion, Devices, Driver, Gpu, Placement, Python};
 use run::run;
 use starling_protocol::job::WeightDtype;
 use std::fs::{self, File, TryLockError};
@@ -181,9 +181,10 @@ impl Installer<'_> {
         progress(Progress::Step(&format!("Testing the packages with a tiny model on {place}")));
         // A running node has its temporary files in `directory` itself.
         let python = Python::new(installed_python(directory), &directory.join("downloads"))?;
-        let placement = Placement { gpu: gpu.map(|gpu| gpu.index), dtype: WeightDtype::F32, threads: 1 };
+        let (devices, kind) = gpu.map_or((Devices::Cpu(1), "cpu"), |gpu| (Devices::Gpus(vec![gpu.index]), "cuda"));
+        let placement = Placement { devices, dtype: WeightDtype::F32, threads: 1 };
         let mut command = python.command(&placement);
-        command.args(["-c", include_str!("install/self_test.py"), placement.gpu.map_or("cpu", |_| "cuda")]);
+        command.args(["-c", include_str!("install/self_test.py"), kind]);
         run(command, SELF_TEST_SILENCE_MAX, |_| {}).map_err(|why| SetupError::Failed { doing: "the self-test", why })
     }
 }

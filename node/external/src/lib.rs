@@ -1,8 +1,10 @@
 //! External engines: vLLM samples and PyTorch trains, each as a child process that the node starts, watches and ends.
 
 mod cuda;
+mod devices;
 mod install;
 mod model_dir;
+mod parallelism;
 mod plan;
 mod probe;
 mod process;
@@ -11,14 +13,16 @@ mod torch;
 mod vllm;
 
 pub use cuda::{CudaError, CudaVersion, Driver, Gpu};
+pub use devices::{Devices, GpuChoice};
 pub use install::{
     EngineChoice, Environment, Installation, Installer, Progress, SetupError, Survey, Versions, is_installed,
     pinned_gpus, select,
 };
 pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_config};
-pub use plan::{Capacity, Plan, PlanInput, PlanRemedy, PlanShortage, Sharing};
+pub use parallelism::{Parallelism, ParallelismError, RemoteRanks, check_private};
+pub use plan::{Capacity, Plan, PlanInput, PlanRemedy, PlanShortage, Sharing, usual_trainer};
 pub use probe::Probe;
 pub use process::Process;
 pub use python::{Placement, Python};
-pub use torch::{TorchStart, TorchTrainer};
+pub use torch::{TorchStart, TorchTrainer, run_remote_rank};
 pub use vllm::{SamplerError, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmSampler};

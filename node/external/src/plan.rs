@@ -1,6 +1,7 @@
-//! How vLLM and PyTorch share a GPU, or main memory: decided before any weight is read.
+//! How vLLM and PyTorch share the GPUs, or main memory: decided before any weight is read.
 
 mod capacity;
+mod serving;
 mod shortage;
 mod sizes;
 #[cfg(test)]
@@ -9,7 +10,8 @@ mod tests;
 pub use capacity::Capacity;
 pub use shortage::{PlanRemedy, PlanShortage};
 
-use crate::Gpu;
+use crate::{Devices, Gpu, Parallelism};
+use serving::{Serving, numbered};
 use sizes::{PROCESS_BYTES, Sizes};
 use starling_engine::ModelShape;
 use starling_engine::memory::Bytes;
@@ -41,9 +43,11 @@ pub struct PlanInput<'a> {
     pub trainer: Option<&'a TrainerSpec>,
     /// With the memory that was free before any engine started; empty for the CPU.
     pub gpus: &'a [Gpu],
+    /// It has passed its checks of these GPUs and of this model.
+    pub parallelism: Parallelism,
     /// Main memory that was free then.
     pub host_free_bytes: u64,
-    /// Memory that other models take of the sampler's device.
+    /// Memory that other models take of each of the sampler's devices.
     pub others_bytes: u64,
     /// `--cache-memory`.
     pub cache_bytes: Option<u64>,
@@ -62,15 +66,16 @@ pub enum Sharing {
 }
 
 /// Where the engines run, and with how much memory. vLLM starts before a job is known, so nothing about the sampler
-/// depends on the trainer.
+/// depends on the trainer. Sizes are those of one process, and so of one GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     pub sharing: Sharing,
-    /// `None` for the CPU.
-    pub sampler_gpu: Option<u32>,
-    /// `None` for the CPU, or without a trainer.
-    pub trainer_gpu: Option<u32>,
-    /// One copy of the weights, in the precision of the computation.
+    /// The replicas of vLLM: at least one.
+    pub samplers: Vec<Devices>,
+    /// The trainer's ranks on this machine, if it trains.
+    pub trainer: Option<Devices>,
+    pub remote_ranks: usize,
+    /// vLLM's weights, in the precision of the computation.
     pub weights_bytes: u64,
     pub kv_cache_bytes: u64,
     /// Tokens of the longest sequence that the KV cache holds, at most the model's context.
@@ -87,14 +92,62 @@ pub struct Plan {
     pub cannot_train: Option<PlanShortage>,
 }
 
-/// A way to share the devices, with what it leaves to the trainer.
-#[derive(Clone, Copy)]
+/// A way to share the devices, with what it leaves to each rank of the trainer.
+#[derive(Clone)]
 struct Arrangement {
     sharing: Sharing,
-    gpu: Option<u32>,
+    devices: Devices,
+    /// The GPU that has the least memory free.
+    fullest: Option<u32>,
     free_bytes: u64,
     /// What the sampler holds of that while the trainer computes.
     held_bytes: u64,
+}
+
+impl Arrangement {
+    /// The trainer on GPUs of its own: on all that are left, and then without the fullest ones, as ranks get equal shares.
+    fn separate(input: &PlanInput<'_>, rest: &[&Gpu]) -> impl Iterator<Item = Self> {
+        let asked = input.parallelism.train_gpus;
+        (1..=rest.len()).rev().filter(move |count| asked.is_none_or(|asked| asked == *count)).filter_map(move |count| {
+            let fullest = rest[..count].iter().min_by_key(|gpu| gpu.free_bytes)?;
+            let (devices, free_bytes) = (numbered(&rest[..count]), fullest.free_bytes);
+            Some(Self {
+                sharing: Sharing::SeparateGpus,
+                devices,
+                fullest: Some(fullest.index),
+                free_bytes,
+                held_bytes: 0,
+            })
+        })
+    }
+
+    /// The trainer on the sampler's device.
+    fn beside(input: &PlanInput<'_>, serving: &Serving<'_>, sampler_bytes: u64) -> Self {
+        let (devices, free_bytes, held_bytes) = match serving.first {
+            Some(gpu) => (numbered(&[gpu]), gpu.free_bytes.saturating_sub(input.others_bytes), sampler_bytes),
+            None => {
+                let ranks = input.parallelism.train_gpus.unwrap_or(1);
+                let of_rank = |bytes: u64| bytes.saturating_mul(serving.processes()) / ranks as u64;
+                (Devices::Cpu(ranks), of_rank(serving.free_bytes), of_rank(sampler_bytes))
+            }
+        };
+        Self {
+            sharing: Sharing::SideBySide,
+            devices,
+            fullest: serving.first.map(|gpu| gpu.index),
+            free_bytes,
+            held_bytes,
+        }
+    }
+
+    fn room(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.held_bytes)
+    }
+
+    /// What each rank takes without activations. Remote ranks count as equal to the local ones.
+    fn trainer_bytes(&self, input: &PlanInput<'_>, sizes: &Sizes<'_>, spec: &TrainerSpec) -> u64 {
+        sizes.trainer(spec, self.devices.processes() + input.parallelism.remote_ranks())
+    }
 }
 
 impl Plan {
@@ -110,27 +163,24 @@ impl Plan {
     }
 
     fn without_remedies(input: PlanInput<'_>) -> Result<Self, PlanShortage> {
-        let sizes = Sizes::new(&input);
-        let mut gpus: Vec<&Gpu> = input.gpus.iter().collect();
-        // Whole GiB, so that equal GPUs keep their order.
-        gpus.sort_by_key(|gpu| std::cmp::Reverse(gpu.free_bytes >> 30));
-        let gpu = gpus.first().map(|gpu| gpu.index);
-        let free_bytes = gpus.first().map_or(input.host_free_bytes, |gpu| gpu.free_bytes);
-        let free_bytes = free_bytes.saturating_sub(input.others_bytes);
+        let whole = Sizes::new(&input);
+        let serving = Serving::new(&input, &whole);
+        let (sizes, free_bytes) = (whole.divided_by(serving.tensor_parallel_size()), serving.free_bytes);
         let least_cache = sizes.kv_cache(LEAST_TOKENS).max(input.cache_bytes.unwrap_or(0));
         let needed_bytes = sizes.sampler().saturating_add(least_cache);
         if needed_bytes > free_bytes {
-            return Err(PlanShortage { needed_bytes, free_bytes, gpu, remedies: Vec::new() });
+            return Err(PlanShortage::new(needed_bytes, free_bytes, serving.fullest, serving.processes()));
         }
         let kv_cache_bytes = match input.cache_bytes {
             Some(_) => least_cache,
-            None => default_cache_bytes(&sizes, free_bytes, &gpus, input.host_free_bytes).max(least_cache),
+            None => default_cache_bytes(&input, &sizes, &serving).max(least_cache),
         };
         let plan = Self {
             sharing: Sharing::ServeOnly,
-            sampler_gpu: gpu,
-            trainer_gpu: None,
-            weights_bytes: sizes.weights(),
+            samplers: serving.replicas.clone(),
+            trainer: None,
+            remote_ranks: input.parallelism.remote_ranks(),
+            weights_bytes: sizes.served_weights(),
             kv_cache_bytes,
             context_len: sizes.context_len(kv_cache_bytes),
             sampler_bytes: sizes.sampler() + kv_cache_bytes,
@@ -139,57 +189,86 @@ impl Plan {
             longest_sample: 0,
             cannot_train: None,
         };
-        let Some(trainer) = input.trainer else { return Ok(plan) };
-        let trainer_bytes = sizes.trainer(trainer);
-        let beside = Arrangement { sharing: Sharing::SideBySide, gpu, free_bytes, held_bytes: plan.sampler_bytes };
-        let separate = gpus.get(1).map(|second| Arrangement {
-            sharing: Sharing::SeparateGpus,
-            gpu: Some(second.index),
-            free_bytes: second.free_bytes,
-            held_bytes: 0,
-        });
-        let host_bytes = sizes.host_for_turns(trainer);
+        Ok(match input.trainer {
+            Some(trainer) => plan.with_trainer(&input, &sizes, &serving, trainer),
+            None => plan,
+        })
+    }
+
+    fn with_trainer(self, input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>, spec: &TrainerSpec) -> Self {
+        let beside = Arrangement::beside(input, serving, self.sampler_bytes);
+        let mut all: Vec<_> = Arrangement::separate(input, &serving.rest).collect();
+        let host_bytes = sizes.host_for_turns(spec, serving.replicas.len());
+        let may_share = all.is_empty() || input.parallelism.train_gpus.is_none();
+        // Shards cannot leave their GPUs.
+        let may_take_turns = may_share && serving.first.is_some() && self.remote_ranks == 0;
+        all.extend(may_share.then(|| beside.clone()));
         // The engine that waits keeps its CUDA context.
-        let turns = gpu
-            .filter(|_| host_bytes <= input.host_free_bytes && plan.sampler_bytes + PROCESS_BYTES <= free_bytes)
-            .map(|_| Arrangement { sharing: Sharing::InTurns, held_bytes: PROCESS_BYTES, ..beside });
-        let all = [separate, Some(beside), turns].into_iter().flatten();
-        let room = |way: &Arrangement| way.free_bytes.saturating_sub(way.held_bytes);
-        let needs = |tokens| trainer_bytes.saturating_add(sizes.activations(tokens));
-        let useful = all.clone().find(|way| room(way) >= needs(USEFUL_TOKENS));
-        let way = useful.or_else(|| all.max_by_key(room)).unwrap_or(beside);
-        if room(&way) < needs(LEAST_TOKENS) {
-            let needed_bytes = way.held_bytes.saturating_add(needs(LEAST_TOKENS));
-            let mut remedies = Vec::new();
-            if gpu.is_some() && host_bytes > input.host_free_bytes {
-                remedies.push(PlanRemedy::HostMemory(host_bytes));
-            }
-            let shortage = PlanShortage { needed_bytes, free_bytes: way.free_bytes, gpu: way.gpu, remedies };
-            return Ok(Self { cannot_train: Some(shortage), ..plan });
+        if may_take_turns && host_bytes <= input.host_free_bytes && beside.room() >= PROCESS_BYTES {
+            all.push(Arrangement { sharing: Sharing::InTurns, held_bytes: PROCESS_BYTES, ..beside.clone() });
         }
-        let activation_bytes = room(&way) - trainer_bytes;
-        let longest_sample = sizes.longest_sample(activation_bytes);
-        Ok(Self { sharing: way.sharing, trainer_gpu: way.gpu, trainer_bytes, activation_bytes, longest_sample, ..plan })
+        let needs =
+            |way: &Arrangement, tokens| way.trainer_bytes(input, sizes, spec).saturating_add(sizes.activations(tokens));
+        let useful = all.iter().find(|way| way.room() >= needs(way, USEFUL_TOKENS));
+        let roomiest = || all.iter().max_by_key(|way| i128::from(way.room()) - i128::from(needs(way, 0)));
+        let way = useful.or_else(roomiest).unwrap_or(&beside);
+        if way.room() < needs(way, LEAST_TOKENS) {
+            let needed_bytes = way.held_bytes.saturating_add(needs(way, LEAST_TOKENS));
+            let mut shortage =
+                PlanShortage::new(needed_bytes, way.free_bytes, way.fullest, way.devices.processes() as u64);
+            if may_take_turns && host_bytes > input.host_free_bytes {
+                shortage.remedies.push(PlanRemedy::HostMemory(host_bytes));
+            }
+            return Self { cannot_train: Some(shortage), ..self };
+        }
+        let trainer_bytes = way.trainer_bytes(input, sizes, spec);
+        let activation_bytes = way.room() - trainer_bytes;
+        let (sharing, trainer, longest_sample) =
+            (way.sharing, Some(way.devices.clone()), sizes.longest_sample(activation_bytes));
+        Self { sharing, trainer, trainer_bytes, activation_bytes, longest_sample, ..self }
+    }
+
+    /// The trainer's ranks on all machines; 0 if it does not train.
+    #[must_use]
+    pub fn ranks(&self) -> usize {
+        self.trainer.as_ref().map_or(0, |local| local.processes() + self.remote_ranks)
+    }
+
+    /// What vLLM takes of each of its GPUs, or of main memory with all its processes.
+    #[must_use]
+    pub fn device_bytes(&self) -> u64 {
+        let on_cpu = self.samplers.iter().filter(|devices| devices.is_cpu()).map(Devices::processes).sum::<usize>();
+        self.sampler_bytes * on_cpu.max(1) as u64
     }
 }
 
-/// The trainer for which room is left before a job is known.
-fn usual_lora() -> LoraSpec {
-    LoraSpec { rank: 16, alpha: 32.0, targets: vec![LoraTarget::AllLinear] }
+/// The trainer for which room is left before a job is known: LoRA of rank 16 on all linear layers.
+#[must_use]
+pub fn usual_trainer() -> TrainerSpec {
+    let lora = LoraSpec { rank: 16, alpha: 32.0, targets: vec![LoraTarget::AllLinear] };
+    TrainerSpec { lora: Some(lora), ..TrainerSpec::default() }
 }
 
-/// The KV cache where the operator has set none. `gpus` begins with the sampler's.
-fn default_cache_bytes(sizes: &Sizes<'_>, free_bytes: u64, gpus: &[&Gpu], host_free_bytes: u64) -> u64 {
-    let (left, useful) = (free_bytes - sizes.sampler(), sizes.kv_cache(2 * USEFUL_TOKENS));
-    let lora = TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() };
-    let trainer = |tokens| sizes.trainer(&lora).saturating_add(sizes.activations(tokens));
-    let beside = |tokens| left.saturating_sub(trainer(tokens));
-    let can_take_turns = sizes.host_for_turns(&lora) <= host_free_bytes;
-    let is_shared = match gpus {
-        [] => true,
-        [_, second, ..] if second.free_bytes >= trainer(USEFUL_TOKENS) => false,
-        _ => beside(if can_take_turns { USEFUL_TOKENS } else { LEAST_TOKENS }) >= useful,
+/// The KV cache where the operator has set none.
+fn default_cache_bytes(input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>) -> u64 {
+    let (left, useful) = (serving.free_bytes - sizes.sampler(), sizes.kv_cache(2 * USEFUL_TOKENS));
+    let lora = usual_trainer();
+    let trainer =
+        |way: &Arrangement, tokens| way.trainer_bytes(input, sizes, &lora).saturating_add(sizes.activations(tokens));
+    let shared = Arrangement::beside(input, serving, 0);
+    // On the CPU all processes of both engines draw on one memory.
+    let of_process = |bytes: u64| match shared.devices {
+        Devices::Cpu(ranks) => bytes.saturating_mul(ranks as u64) / serving.processes(),
+        Devices::Gpus(_) => bytes,
     };
+    let beside = |tokens| left.saturating_sub(of_process(trainer(&shared, tokens)));
+    let can_take_turns = input.parallelism.remote.is_none()
+        && sizes.host_for_turns(&lora, serving.replicas.len()) <= input.host_free_bytes;
+    let is_apart =
+        |way: Arrangement| input.parallelism.train_gpus.is_some() || way.room() >= trainer(&way, USEFUL_TOKENS);
+    let is_shared = serving.first.is_none()
+        || !Arrangement::separate(input, &serving.rest).any(is_apart)
+            && beside(if can_take_turns { USEFUL_TOKENS } else { LEAST_TOKENS }) >= useful;
     let bytes = if is_shared {
         // The rest is for longer samples, or a larger trainer.
         (beside(USEFUL_TOKENS) / 3).max(useful.min(left))
@@ -197,44 +276,59 @@ fn default_cache_bytes(sizes: &Sizes<'_>, free_bytes: u64, gpus: &[&Gpu], host_f
         // The rest is for the context of a trainer that waits for its turn, and for errors of the estimate.
         left.saturating_sub(PROCESS_BYTES) / 8 * 7
     };
-    match gpus {
-        [] => {
-            let modest = sizes.kv_cache(usize::MAX).saturating_mul(CPU_CACHE_CONTEXTS).min(left / 4);
-            bytes.min(modest.max(useful)).max(CPU_CACHE_BYTES_MIN.min(left / 2))
-        }
-        _ => bytes,
+    if serving.first.is_some() {
+        return bytes;
     }
+    let modest = sizes.kv_cache(input.shape.context_len).saturating_mul(CPU_CACHE_CONTEXTS).min(left / 4);
+    bytes.min(modest.max(useful)).max(CPU_CACHE_BYTES_MIN.min(left / 2))
 }
 
-/// A device for people.
-fn place(gpu: Option<u32>) -> String {
-    gpu.map_or("the CPU".into(), |index| format!("GPU {index}"))
+impl Plan {
+    /// What vLLM does, as a clause.
+    #[must_use]
+    pub fn serving(&self) -> String {
+        let (replicas, size) = (self.samplers.len(), self.samplers[0].processes());
+        let gpus: Vec<u32> = self.samplers.iter().flat_map(Devices::gpus).copied().collect();
+        let (each, all) =
+            if gpus.is_empty() { ("in each process", Devices::Cpu(1)) } else { ("on each", Devices::Gpus(gpus)) };
+        let taken = Bytes(self.sampler_bytes);
+        let how = match (replicas, size) {
+            (1, 1) => format!("takes {taken} on {all}"),
+            (1, _) => format!("runs on {all} with a tensor parallel size of {size}, and takes {taken} {each}"),
+            (_, 1) => format!("runs on {all} as {replicas} replicas, and takes {taken} {each}"),
+            _ => format!(
+                "runs on {all} as {replicas} replicas with a tensor parallel size of {size}, and takes {taken} {each}"
+            ),
+        };
+        let (weights, cache) = (Bytes(self.weights_bytes), Bytes(self.kv_cache_bytes));
+        format!("vLLM {how} (weights {weights}, KV cache {cache}) for contexts of up to {} tokens", self.context_len)
+    }
+
+    /// What PyTorch does, as a clause, if it trains.
+    #[must_use]
+    pub fn training(&self) -> Option<String> {
+        let local = self.trainer.as_ref()?;
+        let place = match self.sharing {
+            Sharing::InTurns => "in turns with it".into(),
+            Sharing::SeparateGpus => format!("on {local}"),
+            Sharing::SideBySide | Sharing::ServeOnly => "side by side with it".into(),
+        };
+        let ranks = match (self.ranks(), self.remote_ranks) {
+            (1, _) => ", with".into(),
+            (ranks, 0) => format!(" with FSDP over {ranks} ranks, each with"),
+            (ranks, remote) => format!(" with FSDP over {ranks} ranks, {remote} of them remote, each with"),
+        };
+        let (own, activations, tokens) = (Bytes(self.trainer_bytes), Bytes(self.activation_bytes), self.longest_sample);
+        Some(format!(
+            "PyTorch trains {place}{ranks} {own} and up to {activations} of activations, on samples of up to {tokens} tokens"
+        ))
+    }
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "vLLM takes {} on {} (weights {}, KV cache {}) for contexts of up to {} tokens",
-            Bytes(self.sampler_bytes),
-            place(self.sampler_gpu),
-            Bytes(self.weights_bytes),
-            Bytes(self.kv_cache_bytes),
-            self.context_len
-        )?;
-        let how = match (self.sharing, &self.cannot_train) {
-            (Sharing::ServeOnly, None) => return Ok(()),
-            (Sharing::ServeOnly, Some(shortage)) => return write!(f, "; it only serves, as training {shortage}"),
-            (Sharing::SideBySide, _) => "side by side with it".into(),
-            (Sharing::InTurns, _) => "in turns with it".into(),
-            (Sharing::SeparateGpus, _) => format!("on {}", place(self.trainer_gpu)),
-        };
-        write!(
-            f,
-            "; PyTorch trains {how}, with {} and up to {} of activations, on samples of up to {} tokens",
-            Bytes(self.trainer_bytes),
-            Bytes(self.activation_bytes),
-            self.longest_sample
-        )
+        let unfit = self.cannot_train.as_ref().map(|shortage| format!("it only serves, as training {shortage}"));
+        f.write_str(&self.serving())?;
+        self.training().or(unfit).map_or(Ok(()), |training| write!(f, "; {training}"))
     }
 }

@@ -1,5 +1,6 @@
 //! The Python environment of the engines, and what its processes may know.
 
+use crate::Devices;
 use crate::cuda::WSL_LIBRARIES;
 use starling_protocol::job::WeightDtype;
 use std::ffi::OsString;
@@ -37,11 +38,10 @@ pub struct Python {
 /// Where and how an engine computes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The GPU by its number among those that the node sees; `None` for the CPU.
-    pub gpu: Option<u32>,
+    pub devices: Devices,
     /// The precision of its weights and activations.
     pub dtype: WeightDtype,
-    /// Its threads on the CPU.
+    /// The threads on the CPU of each of its processes.
     pub threads: usize,
 }
 
@@ -75,14 +75,14 @@ impl Python {
         self.directory.join("home")
     }
 
-    /// The interpreter, offline, without the node's secrets, and with the GPU of `placement` as its only one.
+    /// The interpreter, offline, without the node's secrets, and with the GPUs of `placement` as its only ones.
     #[must_use]
     pub fn command(&self, placement: &Placement) -> Command {
         let mut command = Command::new(&self.program);
         command.env_clear().envs(inherited(std::env::vars_os())).envs(OFFLINE);
         let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
-        command
-            .env("CUDA_VISIBLE_DEVICES", placement.gpu.map(|gpu| device(gpu, visible.as_deref())).unwrap_or_default());
+        let gpus: Vec<_> = placement.devices.gpus().iter().map(|gpu| device(*gpu, visible.as_deref())).collect();
+        command.env("CUDA_VISIBLE_DEVICES", gpus.join(","));
         command.env("OMP_NUM_THREADS", placement.threads.to_string()).env("HOME", self.home());
         // vLLM compiles kernels with programs of its environment, such as ninja.
         let paths = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());

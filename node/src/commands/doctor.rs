@@ -16,7 +16,8 @@ use starling_daemon::config::args::RunArgs;
 use starling_doctor::job::JobTrainer;
 use starling_doctor::target::Target;
 use starling_doctor::trial::Task;
-use starling_doctor::{bundle, job};
+use starling_doctor::{bundle, job, scaling};
+use starling_external::Gpu;
 use starling_job::job_file::ReadJob;
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -41,10 +42,12 @@ const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 /// Time within which a starting node says where it is.
 const STARTS_WITHIN: Duration = Duration::from_millis(1500);
 /// Options of `starling node run` that its help shows. It takes all of them.
-const SHOWN: [&str; 15] = [
+const SHOWN: [&str; 17] = [
     "job",
     "engine",
     "engine_python",
+    "gpus",
+    "train_gpus",
     "verbose",
     "report",
     "ticket",
@@ -102,6 +105,9 @@ struct Facts<'a> {
 /// # Errors
 /// [`BadInput`] for its own options, or when standard output fails.
 pub async fn doctor(data: &DataDir, args: &DoctorArgs, json: bool) -> anyhow::Result<ExitCode> {
+    if let Some(gpus) = scaling::described_gpus(&args.run) {
+        return plans(data, args, &gpus, json).await;
+    }
     if let Some(file) = &args.report {
         bundle::check_name(file).map_err(BadInput::wrap)?;
     }
@@ -132,6 +138,23 @@ pub async fn doctor(data: &DataDir, args: &DoctorArgs, json: bool) -> anyhow::Re
         lines.join("\n")
     })?;
     Ok(if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// For GPUs that are only described nothing of this machine is checked. The exit code is 1 if a model cannot be trained.
+async fn plans(data: &DataDir, args: &DoctorArgs, gpus: &[Gpu], json: bool) -> anyhow::Result<ExitCode> {
+    let job = match &args.job {
+        Some(file) => {
+            Some(JobTrainer::from(&job::read(file).await.map_err(|why| BadInput::wrap(anyhow!(why)))?.submission))
+        }
+        None => None,
+    };
+    let planned = tokio::task::block_in_place(|| scaling::plans((*args.run).clone(), data.path(), gpus, job.as_ref()));
+    let models = planned.map_err(BadInput::wrap)?;
+    print(json, &serde_json::json!({ "models": models }), || {
+        let each: String = models.iter().map(|model| model.to_string() + "\n").collect();
+        each + "These are estimates, for idle GPUs and enough main memory."
+    })?;
+    Ok(if models.iter().all(scaling::ModelPlans::trains) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 struct Examination {

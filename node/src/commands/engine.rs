@@ -1,13 +1,17 @@
-//! `starling engine`: the installation of vLLM and PyTorch.
+//! `starling engine`: the installation of vLLM and PyTorch, and a rank of another machine's trainer.
 
-use anyhow::Context;
+use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use starling_api::data_dir::DataDir;
-use starling_api::print;
 use starling_api::terminal::{Passing, Terminal};
 use starling_api::units::harmless;
-use starling_external::{Capacity, Driver, Environment, Gpu, Installer, Progress, Survey, Versions, pinned_gpus};
+use starling_api::{BadInput, print};
+use starling_external::{
+    Capacity, Devices, Driver, Environment, Gpu, Installer, Placement, Progress, Python, Survey, Versions,
+    check_private, pinned_gpus, run_remote_rank,
+};
 use starling_protocol::job::WeightDtype;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 /// `engine install`. Blocks.
@@ -48,6 +52,53 @@ pub fn install(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Res
 pub fn status(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Result<()> {
     // A node may be using the GPUs.
     show(&Survey::new(python, &data.engine(), &Driver::list())?, json)
+}
+
+/// `engine rank`. Blocks until it is killed.
+///
+/// # Errors
+/// Why the rank cannot run, or that it was refused.
+pub fn rank(data: &DataDir, address: &str, python: Option<&Path>) -> anyhow::Result<()> {
+    let address = private_address(address).map_err(BadInput::wrap)?;
+    let local_rank = variable("LOCAL_RANK").map_err(BadInput::wrap)?.unwrap_or(0);
+    let Survey { environment, gpus, warnings } = Survey::new(python, &data.engine(), &Driver::list())?;
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let devices = match gpus.get(local_rank) {
+        Some(gpu) => Devices::Gpus(vec![gpu.index]),
+        None if gpus.is_empty() => Devices::Cpu(1),
+        None => {
+            let (count, remedy) = (gpus.len(), "start one rank for each with `--nproc-per-node gpu`");
+            let wrong = anyhow!(
+                "LOCAL_RANK: expected a number below {count}, the GPUs of this machine, got {local_rank}; {remedy}"
+            );
+            return Err(BadInput::wrap(wrong));
+        }
+    };
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let threads = variable("OMP_NUM_THREADS").ok().flatten().unwrap_or(cores).max(1);
+    // The machines of a cluster often share their home directory.
+    let own = format!("{}-{local_rank}", sysinfo::System::host_name().unwrap_or_default());
+    let directory = data.engine().join("ranks").join(own);
+    let python =
+        Python::new(environment.program, &directory).with_context(|| format!("cannot make {}", directory.display()))?;
+    // Rank 0 chooses the precision.
+    let placement = Placement { devices, dtype: WeightDtype::default(), threads };
+    let status = run_remote_rank(&python, &placement, address).context("cannot start the rank")?;
+    bail!("the rank ended with {status}, for the reason above")
+}
+
+fn private_address(text: &str) -> anyhow::Result<SocketAddr> {
+    let found: Vec<_> = text.to_socket_addrs().with_context(|| format!("expected HOST:PORT, got {text:?}"))?.collect();
+    ensure!(!found.is_empty(), "expected a host with an address, got {text:?}");
+    // A name may have both kinds, and servers mostly listen on IPv4.
+    let private =
+        found.iter().filter(|address| check_private(**address).is_ok()).min_by_key(|address| address.is_ipv6());
+    Ok(check_private(*private.unwrap_or(&found[0]))?)
+}
+
+fn variable(name: &str) -> anyhow::Result<Option<usize>> {
+    let parse = |text: String| text.parse().with_context(|| format!("{name}: expected a whole number, got {text:?}"));
+    std::env::var(name).ok().map(parse).transpose()
 }
 
 fn show(survey: &Survey, json: bool) -> anyhow::Result<()> {

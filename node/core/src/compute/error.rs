@@ -30,7 +30,7 @@ pub enum ComputeError {
     /// The operating system gave the trainer no thread.
     #[error("cannot start the trainer's thread: {0}")]
     Thread(std::io::Error),
-    /// The trainer could not be built. Every step reports this same error.
+    /// The trainer could not be built, or was lost between steps. Every step reports this same error.
     #[error(transparent)]
     NotBuilt(Arc<Self>),
     /// The trainer did not take the step. Nothing was changed.

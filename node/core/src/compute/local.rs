@@ -1,6 +1,6 @@
 //! The node's own device, through `starling-engine`.
 
-use super::{Compute, ComputeError, Engine, StepTrainer, TrainerStart, TrainingMemory};
+use super::{Compute, ComputeError, Engine, StepTrainer, TrainerHealth, TrainerStart, TrainingMemory};
 use super::{ModelSize, SmallFiles, StandIn, TrainerThread, local_trainer};
 use crate::blobs::{ModelWeights, WeightFiles};
 use starling_engine::device::UnusedGpu;
@@ -140,7 +140,7 @@ impl Compute for LocalCompute {
         options.activation_bytes = self
             .plan(size, |plan| self.free_bytes(size).map(|free_bytes| plan.activation_bytes(&options, free_bytes)))?;
         let (config_json, device) = (config_json.to_vec(), self.device.clone());
-        Ok(Box::new(TrainerThread::spawn(start.place.take(), move |stop| {
+        Ok(Box::new(TrainerThread::spawn(start.place.take(), TrainerHealth::Ready, move |stop| {
             let mut trainer = local_trainer::build(&config_json, &start, options, device)?;
             trainer.stop_when(stop);
             Ok(trainer)

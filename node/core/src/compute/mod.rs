@@ -226,10 +226,24 @@ pub trait StepTrainer: Send + Sync {
     /// Writes `part` as the steps so far have left it, and gives the writer back. A step that is begun meanwhile waits.
     fn save(&self, part: Saved, writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>>;
 
+    fn health(&self) -> TrainerHealth {
+        TrainerHealth::Ready
+    }
+
     /// As [`starling_protocol::step::StepEngines::trainer`]; known once it has made a step.
     fn name(&self) -> &str {
         BUILTIN_ENGINE
     }
+}
+
+/// What a trainer does between steps.
+#[derive(Clone, Debug)]
+pub enum TrainerHealth {
+    /// A step would wait; the sentence says for what.
+    Starting(String),
+    Ready,
+    /// As [`ComputeError::TrainerLost`].
+    Lost(Arc<ComputeError>),
 }
 
 /// What a trainer writes as files.

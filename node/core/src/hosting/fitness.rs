@@ -22,6 +22,10 @@ impl Hosting {
         self.change(|_| ());
     }
 
+    pub(crate) fn trainer_failure(&self, model: &ModelName) -> Option<String> {
+        self.troubles.lock().trainer_failure(model).map(str::to_owned)
+    }
+
     pub(crate) fn note_step(&self, model: &ModelName) {
         self.troubles.lock().note_step(model);
     }

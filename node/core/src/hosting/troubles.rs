@@ -76,6 +76,11 @@ impl Troubles {
         self.trainers.remove(model);
     }
 
+    /// The cause with which the last trainer for `model` failed, unless a step has succeeded since.
+    pub(super) fn trainer_failure(&self, model: &ModelName) -> Option<&str> {
+        self.trainers.get(model)?.why.lines().next()
+    }
+
     /// Why a new trainer for `model` still has to wait.
     pub(super) fn trainer_pause(&self, model: &ModelName) -> Option<String> {
         let Failures { why, pause, .. } = self.trainers.get(model).filter(|f| f.pause_left().is_some())?;

@@ -10,7 +10,7 @@ use super::publish::Published;
 use super::{BEAT, Leader, OpenJob, partners, words};
 use crate::TransferError;
 use crate::compute::Saved;
-use crate::compute::{ComputeError, StepInput, Stepped};
+use crate::compute::{ComputeError, StepInput, Stepped, TrainerHealth};
 use crate::consensus::ProposeError;
 use crate::runtime::{NodeScope, Stopped};
 use crate::watch;
@@ -372,6 +372,10 @@ impl<'a> JobRun<'a> {
         if Some(logged) != ours {
             return Err(TermError::Overtaken { logged });
         }
+        // A step that is under way brings the same error.
+        if let (None, Some(TrainerHealth::Lost(cause))) = (&self.training, self.trainer_health()) {
+            return Err(TermError::TrainerFails(ComputeError::NotBuilt(cause)));
+        }
         if self.training.is_none() && self.leader.announced.lock().elapsed() > QUIET {
             *self.leader.announced.lock() = Instant::now();
             self.intake.list(self.job.job, 0);
@@ -458,6 +462,20 @@ impl<'a> JobRun<'a> {
         Ok(())
     }
 
+    fn trainer_health(&self) -> Option<TrainerHealth> {
+        self.trainer.as_ref().map(|loaded| loaded.trainer.health())
+    }
+
+    /// What the trainer is doing, while it cannot take a step.
+    fn trainer_notice(&self) -> Option<String> {
+        match (self.trainer_health(), self.leader.context.hosting.trainer_failure(&self.leader.model)) {
+            (None, _) => Some("the trainer is loading the previous job's result".into()),
+            (Some(TrainerHealth::Starting(what)), Some(why)) => Some(format!("{what}, after it failed: {why}")),
+            (Some(TrainerHealth::Starting(what)), None) => Some(what),
+            (Some(TrainerHealth::Ready | TrainerHealth::Lost(_)), _) => None,
+        }
+    }
+
     fn report_progress(&self) {
         let view = self.leader.context.services.groups.leadership(&self.leader.model).map(|v| v.borrow().clone());
         if let Some(view) = view.filter(|v| !v.is_self) {
@@ -473,7 +491,7 @@ impl<'a> JobRun<'a> {
             .map(ToString::to_string)
             .chain(self.alarm.clone())
             .chain(self.left_out.map(|left_out| format!("last step: {left_out}")))
-            .chain(self.trainer.is_none().then(|| "the trainer is loading the previous job's result".into()))
+            .chain(self.trainer_notice())
             .map(|notice| format!("; {notice}"))
             .collect();
         let sentence = |ledger: &Ledger, quotes| {

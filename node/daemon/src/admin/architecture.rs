@@ -25,7 +25,7 @@ impl Architecture {
     pub(super) fn parameters(&self) -> u64 {
         match self {
             Self::Builtin(config) => config.parameter_count(),
-            Self::External(shape) => shape.parameter_estimate(),
+            Self::External(shape) => shape.parameters,
         }
     }
 

@@ -122,6 +122,39 @@ pub struct EngineArgs {
     /// The precision in which vLLM and PyTorch compute. f32 takes twice the memory.
     #[arg(long, default_value = "bf16", value_name = "bf16|f32")]
     pub engine_dtype: String,
+    /// Several GPUs and machines.
+    #[command(flatten)]
+    pub gpus: GpuArgs,
+}
+
+/// How vLLM and PyTorch divide GPUs and machines. Each of these selects `--engine vllm`.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Several GPUs and machines")]
+pub struct GpuArgs {
+    /// The GPUs for vLLM and PyTorch, such as 0-3,6. Default: all. `starling doctor` also takes the sizes of GPUs that
+    /// are not here, such as 8x80GB, and then prints only the plans for --model.
+    #[arg(long, value_name = "LIST")]
+    pub gpus: Option<String>,
+    /// How many of the GPUs train, with FSDP; vLLM gets the others. Default: half of them, unless vLLM needs more.
+    /// Without a GPU: the number of ranks on the CPU.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    pub train_gpus: Option<u8>,
+    /// The GPUs over which each replica of vLLM divides the model. Default: the fewest that leave room for the KV cache.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    pub tensor_parallel_size: Option<u8>,
+    /// The replicas of vLLM. Default: as many as its GPUs hold.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    pub data_parallel_size: Option<u8>,
+    /// The ranks on other machines that train with this server's own; start each with `starling engine rank`.
+    #[arg(long, value_name = "N", requires = "rank_listen", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pub remote_ranks: Option<u16>,
+    /// This machine's private address at which remote ranks join. PyTorch's ports have no authentication, so all
+    /// machines of that network must be trusted.
+    #[arg(long, value_name = "IP:PORT", requires = "remote_ranks")]
+    pub rank_listen: Option<std::net::SocketAddr>,
+    /// How long a trainer that starts waits for its remote ranks.
+    #[arg(long, default_value = "2m", value_name = "TIME")]
+    pub rank_timeout: String,
 }
 
 /// What a volunteer gives.

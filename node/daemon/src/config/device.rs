@@ -30,11 +30,12 @@ pub struct Opened {
 pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<(Opened, Arc<dyn Compute>)> {
     let choice = if settings.roles.contains(&Role::Server) { settings.engine_choice() } else { EngineChoice::Builtin };
     let selected = starling_external::select(choice, settings.engine_python.as_deref(), directory);
-    let Some(installation) = selected.context("--engine").map_err(BadInput::wrap)? else {
+    let Some(mut installation) = selected.context("--engine").map_err(BadInput::wrap)? else {
         let opened = open(settings)?;
         let compute = Arc::new(compute(settings, &opened));
         return Ok((opened, compute));
     };
+    installation.gpus = settings.gpus.take(&installation.gpus).map_err(BadInput::wrap)?;
     installation.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let (device, probe) = measured(Device::Cpu.into(), settings.threads)?;
     let mut opened = Opened { device, trainer_free_bytes: probe.memory_free_bytes, probe };

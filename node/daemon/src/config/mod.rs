@@ -3,6 +3,7 @@
 pub mod args;
 pub mod device;
 pub mod external;
+pub mod gpus;
 pub mod hours;
 pub mod listening;
 pub mod refusal;

@@ -1,6 +1,7 @@
 //! The command line's options turned into a node's settings; every error names the option.
 
 use super::args::RunArgs;
+use super::gpus::GpuSettings;
 use super::refusal::Refused;
 use crate::config::external::External;
 use crate::config::hours::Hours;
@@ -67,12 +68,14 @@ pub struct RunSettings {
     pub bring: Vec<(ModelName, PathBuf)>,
     /// The device that computes.
     pub device: DeviceChoice,
-    /// `--engine` as it was given; [`Self::engine_choice`] also considers `--device`.
+    /// `--engine`, or vLLM where options for several GPUs are given; [`Self::engine_choice`] also considers `--device`.
     pub engine: EngineChoice,
     /// The operator's own environment for vLLM and PyTorch.
     pub engine_python: Option<PathBuf>,
     /// The precision in which vLLM and PyTorch compute.
     pub engine_dtype: WeightDtype,
+    /// How they divide GPUs and machines.
+    pub gpus: GpuSettings,
     pub threads: usize,
     /// Format of the weights in generation.
     pub weight_format: WeightFormat,
@@ -135,6 +138,12 @@ impl RunSettings {
         if engine == EngineChoice::Builtin && args.engine.engine_python.is_some() {
             bail!("--engine-python: not with --engine builtin, which needs no Python");
         }
+        let mut gpus = GpuSettings::new(&args.engine.gpus)?;
+        let engine = if engine == EngineChoice::Auto && gpus.is_given() { EngineChoice::Vllm } else { engine };
+        if engine == EngineChoice::Builtin && gpus.is_given() {
+            bail!("--engine builtin: expected one device, got options for several GPUs or machines, which need vLLM");
+        }
+        gpus.numbers = gpus.numbers.or_else(|| Some(vec![args.device.strip_prefix("cuda:")?.parse().ok()?]));
         // Whoever names the address has made the router forward a port.
         let port_mapping = external.is_empty() && !args.no_port_mapping;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -164,6 +173,7 @@ impl RunSettings {
             weight_format: args.weight_format.parse().context("--weight-format")?,
             device: args.device.parse().context("--device")?,
             engine,
+            gpus,
             engine_python: args.engine.engine_python.clone(),
             engine_dtype: engine_dtype(&args.engine.engine_dtype).context("--engine-dtype")?,
             threads: args.threads.unwrap_or(cores).clamp(1, 256),
@@ -258,7 +268,10 @@ pub(crate) fn model_source(text: &str) -> anyhow::Result<(ModelName, PathBuf)> {
             path.display()
         );
     }
-    let found = path.canonicalize().with_context(|| format!("--model {text}"))?;
+    // In a cache of the hub the file is a link to a place without the others.
+    let directory =
+        std::path::absolute(path).ok().filter(|path| path.ends_with("config.json")).map(|path| path.with_file_name(""));
+    let found = directory.as_deref().unwrap_or(path).canonicalize().with_context(|| format!("--model {text}"))?;
     let of_path = || {
         let stem = if found.is_file() { found.file_stem() } else { found.file_name() };
         stem.unwrap_or_default().to_string_lossy().parse()
@@ -304,15 +317,22 @@ mod tests {
             (&["--device", "vulkan:1"], EngineChoice::Builtin),
             (&["--device", "cpu", "--engine-python", "python"], EngineChoice::Auto),
             (&["--device", "cpu", "--engine", "vllm"], EngineChoice::Vllm),
+            (&["--train-gpus", "2"], EngineChoice::Vllm),
         ] {
             assert_eq!(settings(options).unwrap().engine_choice(), expected, "{options:?}");
         }
+        let numbers = |device| settings(&["--device", device]).unwrap().gpus.numbers;
+        assert_eq!([numbers("cuda"), numbers("cuda:1")], [None, Some(vec![1])]);
         assert_eq!(settings(&[]).unwrap().engine_dtype, WeightDtype::Bf16);
         assert_eq!(settings(&["--engine-dtype", "f32"]).unwrap().engine_dtype, WeightDtype::F32);
         for (bad, message) in [
             (&["--engine", "sglang"][..], "--engine: expected auto, builtin or vllm, got \"sglang\""),
             (&["--engine-dtype", "f16"], "--engine-dtype: expected bf16 or f32, got \"f16\""),
             (&["--engine", "builtin", "--engine-python", "python"], "--engine-python: not with --engine builtin"),
+            (&["--engine", "builtin", "--gpus", "0-1"], "--engine builtin: expected one device"),
+            (&["--gpus", "0-1,1"], "--gpus: expected each GPU once, got GPU 1 twice"),
+            (&["--gpus", "8x80GB"], "--gpus: expected numbers such as 0-7"),
+            (&["--remote-ranks", "1", "--rank-listen", "0.0.0.0:1"], "--rank-listen: expected an address of a private"),
         ] {
             let error = format!("{:#}", settings(bad).unwrap_err());
             assert!(error.starts_with(message), "{error}");

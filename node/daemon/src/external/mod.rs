@@ -1,6 +1,7 @@
 //! The node's computation on external engines: vLLM samples and PyTorch trains.
 
 mod bad_batch;
+mod routing;
 mod sampler;
 mod trainer;
 mod turns;
@@ -10,16 +11,18 @@ use bad_batch::BadBatch;
 use sampler::Sampler;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
-    Compute, ComputeError, Engine, ModelSize, SmallFiles, StepTrainer, TrainerOptions, TrainerStart, TrainerThread,
-    TrainingMemory,
+    Compute, ComputeError, Engine, ModelSize, SmallFiles, StepTrainer, TrainerHealth, TrainerOptions, TrainerStart,
+    TrainerThread, TrainingMemory,
 };
 use starling_engine::{ModelShape, TrainerConfig, declared_dtype};
 use starling_external::{
-    Installation, Placement, Plan, PlanInput, PlanShortage, SamplerOptions, Sharing, check_config,
+    Devices, Installation, Parallelism, Placement, Plan, PlanInput, PlanShortage, SamplerOptions, Sharing,
+    check_config, usual_trainer,
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_protocol::record::DeviceRecord;
+use starling_protocol::words::count;
 use std::sync::Arc;
 use turns::Samplers;
 
@@ -34,6 +37,7 @@ const FLOPS_PER_GPU_BYTE: u64 = 2000;
 #[derive(Debug)]
 pub(crate) struct ExternalCompute {
     installation: Installation,
+    parallelism: Parallelism,
     dtype: WeightDtype,
     cache_bytes: Option<u64>,
     trainer: TrainerOptions,
@@ -61,16 +65,29 @@ impl ExternalCompute {
         // Each model's engine has a class of its own.
         device.numeric_class.clear();
         if let Some(gpu) = installation.gpus.first() {
+            let others = installation.gpus.len() - 1;
+            let more = if others == 0 { String::new() } else { format!(" and {others} more") };
             *device = DeviceRecord {
-                name: format!("cuda:{} {}", gpu.index, gpu.name),
+                name: format!("cuda:{} {}{more}", gpu.index, gpu.name),
                 memory_bytes: gpu.total_bytes,
                 compute_capability: Some(gpu.compute_capability),
                 ..DeviceRecord::default()
             };
         }
-        let (dtype, cache_bytes) = (settings.engine_dtype, settings.cache_bytes);
+        let (parallelism, dtype, cache_bytes) =
+            (settings.gpus.parallelism, settings.engine_dtype, settings.cache_bytes);
         let (samplers, bad_batch) = Default::default();
-        Self { installation, dtype, cache_bytes, trainer, host_free_bytes, cpu_flops_per_s, samplers, bad_batch }
+        Self {
+            installation,
+            parallelism,
+            dtype,
+            cache_bytes,
+            trainer,
+            host_free_bytes,
+            cpu_flops_per_s,
+            samplers,
+            bad_batch,
+        }
     }
 
     /// The outer error is the model's, the inner one this machine's.
@@ -79,8 +96,11 @@ impl ExternalCompute {
         size: ModelSize<'_>,
         trainer: Option<&TrainerSpec>,
     ) -> Result<Result<Plan, PlanShortage>, ComputeError> {
+        let shape = &check_config(size.config).map_err(external)?;
+        self.parallelism.check_model(shape).map_err(external)?;
         Ok(Plan::new(PlanInput {
-            shape: &check_config(size.config).map_err(external)?,
+            shape,
+            parallelism: self.parallelism,
             weights_len_bytes: size.weights_len_bytes,
             stored_dtype: declared_dtype(size.config),
             dtype: self.dtype,
@@ -98,8 +118,9 @@ impl ExternalCompute {
         plan.cannot_train.take_if(|_| trainer.is_some()).map_or(Ok(plan), |shortage| Err(external(shortage)))
     }
 
-    fn placement(&self, gpu: Option<u32>) -> Placement {
-        Placement { gpu, dtype: self.dtype, threads: self.trainer.threads }
+    /// An engine's `processes` share the node's threads.
+    fn placement(&self, devices: Devices, processes: usize) -> Placement {
+        Placement { devices, dtype: self.dtype, threads: (self.trainer.threads / processes).max(1) }
     }
 }
 
@@ -117,16 +138,18 @@ impl Compute for ExternalCompute {
         };
         let plan = self.fitting_plan(size, None)?;
         tracing::info!("starting vLLM: {plan}");
-        let options = SamplerOptions {
+        let processes = plan.samplers.iter().map(Devices::processes).sum();
+        let options = |devices: &Devices| SamplerOptions {
             python: self.installation.python.clone(),
-            placement: self.placement(plan.sampler_gpu),
+            placement: self.placement(devices.clone(), processes),
             kv_cache_bytes: plan.kv_cache_bytes,
             context_len: plan.context_len,
             max_batch: SEQUENCES,
             max_lora_rank: LORA_RANK,
-            sleeps: plan.sampler_gpu.is_some(),
+            sleeps: !devices.is_cpu(),
         };
-        Ok(self.samplers.start(|| Sampler::start(options, files, weights, version, plan.sampler_bytes))?)
+        let replicas: Vec<_> = plan.samplers.iter().map(options).collect();
+        Ok(self.samplers.start(|| Sampler::start(&replicas, files, weights, version, plan.device_bytes()))?)
     }
 
     fn start_trainer(
@@ -139,9 +162,13 @@ impl Compute for ExternalCompute {
         let plan =
             self.fitting_plan(ModelSize { config, weights_len_bytes, others_bytes: start.others_bytes }, Some(spec))?;
         tracing::info!("starting PyTorch: {plan}");
+        let (devices, remote) = (plan.trainer.unwrap_or(Devices::Cpu(1)), self.parallelism.remote);
+        let needs = remote.map(|it| format!(", with {} at {}", count(it.count, "remote rank"), it.listen));
+        let starting = TrainerHealth::Starting(format!("PyTorch is starting{}", needs.unwrap_or_default()));
         let setup = trainer::Setup {
             python: self.installation.python.clone(),
-            placement: self.placement(plan.trainer_gpu),
+            placement: self.placement(devices.clone(), devices.processes()),
+            remote,
             config: TrainerConfig {
                 seed: start.seed,
                 activation_bytes: Some(plan.activation_bytes),
@@ -151,7 +178,7 @@ impl Compute for ExternalCompute {
             bad_batch: self.bad_batch.clone(),
             turns: matches!(plan.sharing, Sharing::InTurns).then(|| self.samplers.clone()),
         };
-        Ok(Box::new(TrainerThread::spawn(start.place.take(), move |stop| setup.start(&start, stop))?))
+        Ok(Box::new(TrainerThread::spawn(start.place.take(), starting, move |stop| setup.start(&start, stop))?))
     }
 
     fn training_memory(&self, model: ModelSize<'_>, spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
@@ -171,9 +198,12 @@ impl Compute for ExternalCompute {
 
     fn rating(&self, model: ModelSize<'_>) -> Option<u32> {
         let of_gpus = self.installation.gpus.iter().map(|gpu| gpu.total_bytes * FLOPS_PER_GPU_BYTE).max();
-        let parameters = ModelShape::from_json(model.config).map_or(1, |shape| shape.parameter_estimate());
+        let parameters = ModelShape::from_json(model.config).map_or(1, |shape| shape.parameters.max(1));
+        // The job is not known, and hardly changes which GPUs train.
+        let plan = self.plan(model, Some(&usual_trainer())).ok().and_then(Result::ok);
+        let ranks = plan.map_or(1, |plan| plan.ranks().max(1)) as u64;
         // A token takes six operations for each parameter, and a CPU reaches half of its peak.
-        let tokens_per_s = of_gpus.unwrap_or(self.cpu_flops_per_s / 2) / 6 / parameters;
+        let tokens_per_s = of_gpus.map_or(self.cpu_flops_per_s / 2, |one| one * ranks) / 6 / parameters;
         Some(u32::try_from(tokens_per_s).unwrap_or(u32::MAX).max(1))
     }
 }

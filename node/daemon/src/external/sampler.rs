@@ -1,58 +1,89 @@
-//! vLLM as one of the node's engines.
+//! The replicas of vLLM as one of the node's engines. If one fails, all are restarted.
 
 use super::external;
+use super::routing::Router;
 use super::turns::Sleeper;
 use parking_lot::Mutex;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{ComputeError, Engine, SmallFiles};
 use starling_engine::{EngineError, GenerateRequest, InferenceStats, ScoreRequest, ScoreSink, TokenSink};
-use starling_external::{ModelDir, Python, SamplerOptions, SamplerWeights, VllmSampler};
+use starling_external::{ModelDir, Python, SamplerError, SamplerOptions, SamplerWeights, VllmSampler};
 use starling_protocol::{Hash, PolicyVersion};
 use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct Sampler {
-    vllm: VllmSampler,
+    /// At least one.
+    replicas: Vec<VllmSampler>,
+    router: Router,
     python: Python,
     files: SmallFiles,
     /// The served base by its hash: adapters on it are swapped without a reload.
     base: Mutex<(Hash, Arc<ModelDir>)>,
-    /// All that vLLM takes, with its KV cache.
+    /// All that vLLM takes of a device, with its KV cache.
     memory_bytes: u64,
+}
+
+/// Calls `work` for all `items` at the same time: a start or a reload takes minutes.
+fn for_all<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<T> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
 }
 
 impl Sampler {
     pub(super) fn start(
-        options: SamplerOptions,
+        replicas: &[SamplerOptions],
         files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
         memory_bytes: u64,
     ) -> Result<Self, ComputeError> {
-        let python = options.python.clone();
+        let python = replicas[0].python.clone();
         let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
-        let vllm = match VllmSampler::start(options.clone(), &first, version.0) {
+        let start = |max_lora_rank| -> Result<Vec<_>, SamplerError> {
+            let one = |options: &SamplerOptions| {
+                VllmSampler::start(SamplerOptions { max_lora_rank, ..options.clone() }, &first, version.0)
+            };
+            for_all(replicas, one).into_iter().collect()
+        };
+        let replicas = match start(replicas[0].max_lora_rank) {
             // vLLM has no adapters for some architectures and precisions, which can still be trained in full.
             Err(why) if first.adapters.is_none() => {
                 tracing::warn!("vLLM is started once more, without room for adapters: {why}");
-                VllmSampler::start(SamplerOptions { max_lora_rank: 0, ..options }, &first, version.0)
+                start(0)
             }
             started => started,
         };
-        let vllm = vllm.map_err(external)?;
+        let replicas = replicas.map_err(external)?;
         let base = Mutex::new((weights.base.manifest.hash, base));
-        Ok(Self { vllm, python, files: files.clone(), base, memory_bytes })
+        Ok(Self { replicas, router: Router::new(), python, files: files.clone(), base, memory_bytes })
+    }
+
+    fn queues(&self) -> impl Iterator<Item = usize> {
+        self.replicas.iter().map(VllmSampler::stats).map(|stats| stats.running + stats.waiting)
+    }
+
+    fn replica_for(&self, tokens: &[u32]) -> &VllmSampler {
+        match &self.replicas[..] {
+            [only] => only,
+            all => &all[self.router.choose(tokens, &self.queues().collect::<Vec<_>>())],
+        }
     }
 }
 
 impl Engine for Sampler {
     fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
-        self.vllm.generate(request, sink)
+        self.replica_for(&request.prompt).generate(request, sink)
     }
 
     fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
-        self.vllm.score(request, sink)
+        self.replica_for(&request.tokens).score(request, sink)
     }
 
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
@@ -62,21 +93,23 @@ impl Engine for Sampler {
             false => ModelDir::create(&self.python, &self.files, &weights.base.files).map_err(external)?,
         };
         let next = SamplerWeights { base, adapters: weights.adapters.clone() };
-        self.vllm.swap_weights(&next, version.0).map_err(external)?;
+        for_all(&self.replicas, |vllm| vllm.swap_weights(&next, version.0))
+            .into_iter()
+            .try_for_each(|done| done.map_err(external))?;
         *served = (hash, next.base);
         Ok(())
     }
 
     fn failure(&self) -> Option<String> {
-        self.vllm.failure()
+        self.replicas.iter().find_map(VllmSampler::failure)
     }
 
     fn name(&self) -> &str {
-        self.vllm.name()
+        self.replicas[0].name()
     }
 
     fn numeric_class(&self) -> &str {
-        self.vllm.numeric_class()
+        self.replicas[0].numeric_class()
     }
 
     fn weights_bytes(&self) -> u64 {
@@ -84,22 +117,30 @@ impl Engine for Sampler {
     }
 
     fn queue(&self) -> usize {
-        let stats = self.vllm.stats();
-        stats.running + stats.waiting
+        self.queues().sum()
     }
 
     fn stats(&self) -> InferenceStats {
-        self.vllm.stats()
+        let add = |a: InferenceStats, b: InferenceStats| InferenceStats {
+            running: a.running + b.running,
+            waiting: a.waiting + b.waiting,
+            generated_tokens: a.generated_tokens + b.generated_tokens,
+            prompt_tokens: a.prompt_tokens + b.prompt_tokens,
+            cached_tokens: a.cached_tokens + b.cached_tokens,
+            cache_used: a.cache_used.max(b.cache_used),
+            policy_version: a.policy_version.min(b.policy_version),
+        };
+        self.replicas.iter().map(VllmSampler::stats).reduce(add).unwrap_or_default()
     }
 }
 
 /// A sampler that cannot sleep or wake reports a failure, and is restarted.
 impl Sleeper for Sampler {
     fn sleep(&self) {
-        drop(self.vllm.sleep());
+        for_all(&self.replicas, VllmSampler::sleep);
     }
 
     fn wake(&self) {
-        drop(self.vllm.wake());
+        for_all(&self.replicas, VllmSampler::wake);
     }
 }

@@ -7,15 +7,17 @@ use super::turns::Samplers;
 use starling_core::blobs::WeightFiles;
 use starling_core::compute::{BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, Stepped, TrainerStart};
 use starling_engine::{StepReport, TrainError, TrainerConfig};
-use starling_external::{ModelDir, Placement, Python, TorchStart, TorchTrainer};
+use starling_external::{ModelDir, Placement, Python, RemoteRanks, TorchStart, TorchTrainer};
 use starling_protocol::files::FileSink;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
 /// What a trainer needs besides its weights.
 pub(super) struct Setup {
     pub(super) python: Python,
     pub(super) placement: Placement,
+    pub(super) remote: Option<RemoteRanks>,
     pub(super) config: TrainerConfig,
     pub(super) files: SmallFiles,
     pub(super) bad_batch: Arc<BadBatch>,
@@ -38,7 +40,7 @@ fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
 impl Setup {
     /// Whatever keeps a trainer from starting is no fault of a batch.
     pub(super) fn start(self, start: &TrainerStart, stop: Arc<AtomicBool>) -> Result<Trainer, ComputeError> {
-        let Self { python, placement, config, files, bad_batch, turns } = self;
+        let Self { python, placement, remote, config, files, bad_batch, turns } = self;
         let directory = |weights: &WeightFiles| ModelDir::create(&python, &files, &weights.files).map_err(lost);
         let base = directory(&start.weights.base)?;
         let is_base = |weights: &WeightFiles| weights.manifest == start.weights.base.manifest;
@@ -46,7 +48,7 @@ impl Setup {
         let reference = reference.transpose()?;
         let optimizer_state = start.optimizer_state.as_ref().and_then(|state| state.files.values().next().cloned());
         let adapters = start.weights.adapters.clone();
-        let start = TorchStart { python, placement, config, base, adapters, optimizer_state, reference, stop };
+        let start = TorchStart { python, placement, remote, config, base, adapters, optimizer_state, reference, stop };
         let torch = match &turns {
             Some(turns) => turns.asleep(|| TorchTrainer::start(start).and_then(|mut it| it.offload().map(|()| it))),
             None => TorchTrainer::start(start),
@@ -86,14 +88,16 @@ impl BlockingTrainer for Trainer {
         let bad_batch = self.bad_batch.clone();
         bad_batch.check(&input.samples).map_err(|why| ComputeError::External(why.into()))?;
         self.run(true, |torch| {
+            let start = Instant::now();
             torch.set_learning_rate(input.learning_rate);
             // A batch whose groups all have equal rewards has no gradient.
             let report = if input.samples.is_empty() { Ok(StepReport::default()) } else { torch.step(&input.samples) };
             if let (Err(why), true) = (&report, torch.is_lost_to_batch()) {
                 bad_batch.note(&input.samples, why.to_string());
             }
-            let report = report?;
-            Ok(Stepped { adapters: torch.published_adapters()?, report })
+            let (report, adapters) = (report?, torch.published_adapters()?);
+            tracing::debug!(all = ?start.elapsed(), forward_and_backward = ?torch.pass_time(), "PyTorch made a step");
+            Ok(Stepped { adapters, report })
         })
     }
 
@@ -102,6 +106,10 @@ impl BlockingTrainer for Trainer {
             Saved::Weights => self.run(true, |torch| torch.write_weights(sink)),
             Saved::OptimizerState => self.run(false, |torch| torch.write_optimizer_state(sink)),
         }
+    }
+
+    fn check(&mut self) -> Result<(), ComputeError> {
+        self.torch.as_mut().map_or(Ok(()), |torch| torch.check().map_err(lost))
     }
 
     fn name(&self) -> &str {

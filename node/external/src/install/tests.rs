@@ -189,15 +189,3 @@ fn a_real_environment_for_the_cpu_is_accepted_even_beside_a_gpu() {
     assert_eq!((survey.environment.versions.vllm.as_str(), survey.gpus.len()), (PINS[0].1, 0));
     assert!(survey.warnings.last().unwrap().contains("run on the CPU"), "{:?}", survey.warnings);
 }
-
-#[test]
-#[ignore = "downloads 4 GiB from PyPI into the directory that STARLING_TEST_ENGINE_DIRECTORY names"]
-fn the_pinned_packages_install_and_pass_the_self_test() {
-    let directory = PathBuf::from(std::env::var_os("STARLING_TEST_ENGINE_DIRECTORY").unwrap());
-    let driver = &Driver::find();
-    let installer = Installer { engine_directory: &directory, python: None, disk_free_bytes: u64::MAX, driver };
-    let start = std::time::Instant::now();
-    let environment = installer.install(|progress| eprintln!("{:.0?} {progress:?}", start.elapsed())).unwrap();
-    eprintln!("{:.0?} {environment:?}\n{:?}", start.elapsed(), pinned_gpus(driver).map_err(|error| error.to_string()));
-    assert_eq!((environment.versions.untested(), environment.cuda), (None, Some(PINNED_CUDA)));
-}

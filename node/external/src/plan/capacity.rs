@@ -1,7 +1,7 @@
 //! The largest models that a GPU holds.
 
-use super::{Plan, PlanInput, USEFUL_TOKENS, usual_lora};
-use crate::Gpu;
+use super::{Plan, PlanInput, USEFUL_TOKENS, usual_trainer};
+use crate::{Gpu, Parallelism};
 use starling_engine::ModelShape;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use std::fmt;
@@ -33,6 +33,7 @@ impl Capacity {
                     dtype,
                     trainer,
                     gpus: std::slice::from_ref(gpu),
+                    parallelism: Parallelism::default(),
                     host_free_bytes,
                     others_bytes: 0,
                     cache_bytes: None,
@@ -43,7 +44,7 @@ impl Capacity {
             };
             (1..=STEPS_MAX).rev().map(|steps| steps * STEP).find(fits).unwrap_or(0)
         };
-        let lora = TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() };
+        let lora = usual_trainer();
         Self { served: largest(None), lora: largest(Some(&lora)), full: largest(Some(&TrainerSpec::default())) }
     }
 }
@@ -62,6 +63,12 @@ fn typical_shape(parameters: u64) -> ModelShape {
         context_len: 40_960,
         hidden_size: usize::try_from((parameters / 13 / layers as u64).isqrt()).unwrap_or(usize::MAX),
         layers,
+        attention_heads: 32,
+        kv_heads: 8,
+        linear_attention_heads: 0,
+        parameters,
+        // They count only for several ranks.
+        embedding_parameters: 0,
         cached_values_per_token: 2 * 1024 * layers,
         is_wrapped: false,
         has_experts: false,

@@ -1,6 +1,7 @@
 //! A model or job that does not fit: both numbers, and what would help.
 
-use super::{Plan, PlanInput, usual_lora};
+use super::{Plan, PlanInput, usual_trainer};
+use crate::Parallelism;
 use starling_engine::memory::Bytes;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use std::fmt;
@@ -29,15 +30,24 @@ pub enum PlanRemedy {
     HostMemory(u64),
     /// No other model on the device.
     ServeAlone,
+    /// So many of the GPUs for training.
+    TrainGpus(usize),
 }
 
 impl PlanShortage {
+    /// The sizes are those of one of `processes`, which add up on the CPU.
+    pub(super) fn new(needed_bytes: u64, free_bytes: u64, gpu: Option<u32>, processes: u64) -> Self {
+        let [needed_bytes, free_bytes] =
+            [needed_bytes, free_bytes].map(|bytes| bytes.saturating_mul(if gpu.is_some() { 1 } else { processes }));
+        Self { needed_bytes, free_bytes, gpu, remedies: Vec::new() }
+    }
+
     /// Keeps the remedies with which `input` fits, among the usual ones and those that it has.
     pub(super) fn with_remedies(mut self, input: PlanInput<'_>) -> Self {
         let serving = Plan::without_remedies(PlanInput { trainer: None, ..input });
         // If not even serving fits, it is enough to achieve that.
         let input = PlanInput { trainer: input.trainer.filter(|_| serving.is_ok()), ..input };
-        let lora = input.trainer.map(|trainer| TrainerSpec { lora: Some(usual_lora()), ..trainer.clone() });
+        let lora = input.trainer.map(|trainer| TrainerSpec { lora: usual_trainer().lora, ..trainer.clone() });
         let helps = |remedy: &PlanRemedy| {
             let changed = match *remedy {
                 PlanRemedy::Lora => PlanInput { trainer: lora.as_ref(), ..input },
@@ -45,11 +55,16 @@ impl PlanShortage {
                 PlanRemedy::CacheMemory(mib) => PlanInput { cache_bytes: Some(mib << 20), ..input },
                 PlanRemedy::HostMemory(host_free_bytes) => PlanInput { host_free_bytes, ..input },
                 PlanRemedy::ServeAlone => PlanInput { others_bytes: 0, ..input },
+                PlanRemedy::TrainGpus(count) => {
+                    PlanInput { parallelism: Parallelism { train_gpus: Some(count), ..input.parallelism }, ..input }
+                }
             };
-            Plan::without_remedies(changed).is_ok_and(|plan| plan.cannot_train.is_none())
+            changed.parallelism.check_count(changed.gpus.len()).is_ok()
+                && Plan::without_remedies(changed).is_ok_and(|plan| plan.cannot_train.is_none())
         };
         let cache = (8..18).rev().map(|power| PlanRemedy::CacheMemory(1 << power)).find(helps);
-        let usual = [PlanRemedy::Lora, PlanRemedy::Bf16, PlanRemedy::ServeAlone].into_iter().chain(cache);
+        let split = (1..input.gpus.len()).map(PlanRemedy::TrainGpus).find(helps);
+        let usual = split.into_iter().chain([PlanRemedy::Lora, PlanRemedy::Bf16, PlanRemedy::ServeAlone]).chain(cache);
         self.remedies = usual.chain(self.remedies).filter(helps).collect();
         self
     }
@@ -88,6 +103,7 @@ impl fmt::Display for PlanRemedy {
             Self::CacheMemory(mib) => write!(f, "--cache-memory {mib}MiB"),
             Self::HostMemory(bytes) => write!(f, "{} of free main memory, in turns with inference", Bytes(*bytes)),
             Self::ServeAlone => f.write_str("no other model on this server"),
+            Self::TrainGpus(count) => write!(f, "--train-gpus {count}"),
         }
     }
 }

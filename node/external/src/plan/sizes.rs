@@ -26,11 +26,19 @@ const ALL_LINEAR_WIDTHS: u64 = 24;
 /// A parameter that is trained: its value, gradient and two moments in f32.
 const TRAINED_BYTES: u64 = 16;
 
+/// NCCL's buffers in a process that computes together with others.
+const COLLECTIVES_BYTES: u64 = 1 << 29;
+/// Sequences of the longest context that count as any number of them.
+const CONTEXTS_MAX: u64 = 4;
+
+#[derive(Clone, Copy)]
 pub(super) struct Sizes<'a> {
     shape: &'a ModelShape,
     parameters: u64,
     /// Bytes of a value in the precision of the computation.
     value_bytes: u64,
+    /// The sampler's tensor parallel size. Its sizes are those of one process.
+    shards: u64,
 }
 
 fn product<const N: usize>(factors: [u64; N]) -> u64 {
@@ -41,6 +49,10 @@ fn sum<const N: usize>(terms: [u64; N]) -> u64 {
     terms.into_iter().fold(0, u64::saturating_add)
 }
 
+fn process(processes: u64) -> u64 {
+    if processes > 1 { PROCESS_BYTES + COLLECTIVES_BYTES } else { PROCESS_BYTES }
+}
+
 impl<'a> Sizes<'a> {
     pub(super) fn new(input: &PlanInput<'a>) -> Self {
         let stored_bits = input.stored_dtype.map_or(16, |dtype| dtype.bitsize() as u64);
@@ -48,10 +60,23 @@ impl<'a> Sizes<'a> {
             WeightDtype::F32 => 4,
             WeightDtype::Bf16 => 2,
         };
-        Self { shape: input.shape, parameters: input.weights_len_bytes.saturating_mul(8) / stored_bits, value_bytes }
+        Self {
+            shape: input.shape,
+            parameters: input.weights_len_bytes.saturating_mul(8) / stored_bits,
+            value_bytes,
+            shards: 1,
+        }
     }
 
-    pub(super) fn weights(&self) -> u64 {
+    pub(super) fn divided_by(&self, tensor_parallel_size: usize) -> Self {
+        Self { shards: tensor_parallel_size as u64, ..*self }
+    }
+
+    pub(super) fn served_weights(&self) -> u64 {
+        self.weights() / self.shards
+    }
+
+    fn weights(&self) -> u64 {
         product([self.parameters, self.value_bytes])
     }
 
@@ -60,12 +85,12 @@ impl<'a> Sizes<'a> {
         let layer = product([SAMPLER_LAYER_WIDTHS, self.shape.hidden_size as u64, self.value_bytes]);
         let pass = product([self.within(SAMPLER_PASS_TOKENS), layer + 4 * self.shape.vocab_size as u64]);
         let adapters = product([self.adapted(SAMPLER_RANKS, ALL_LINEAR_WIDTHS), self.value_bytes]);
-        sum([PROCESS_BYTES, self.weights(), adapters, pass])
+        sum([process(self.shards), self.served_weights(), adapters, pass])
     }
 
-    /// A KV cache for one sequence of `tokens`.
+    /// A KV cache for `tokens` in all.
     pub(super) fn kv_cache(&self, tokens: usize) -> u64 {
-        product([self.within(tokens), self.cached_token()])
+        product([(tokens as u64).min(CONTEXTS_MAX * self.shape.context_len as u64), self.cached_token()])
     }
 
     pub(super) fn context_len(&self, kv_cache_bytes: u64) -> usize {
@@ -75,11 +100,13 @@ impl<'a> Sizes<'a> {
     /// With an eighth more for the blocks that vLLM reserves or fills in part, and for the states of linear attention.
     fn cached_token(&self) -> u64 {
         let bytes = product([self.shape.cached_values_per_token.max(1) as u64, self.value_bytes]);
+        // Where there are fewer key-value heads than processes, several keep the same one.
+        let bytes = bytes.div_ceil(self.shards.min(self.shape.kv_heads as u64));
         bytes.saturating_add(bytes / 8)
     }
 
-    /// PyTorch without activations.
-    pub(super) fn trainer(&self, spec: &TrainerSpec) -> u64 {
+    /// One of PyTorch's `ranks` without activations.
+    pub(super) fn trainer(&self, spec: &TrainerSpec, ranks: usize) -> u64 {
         let trained = match &spec.lora {
             Some(lora) if lora.is_all_linear() => self.adapted(lora.rank, ALL_LINEAR_WIDTHS),
             Some(lora) => self.adapted(lora.rank, (5 * lora.targets.len() as u64).min(ALL_LINEAR_WIDTHS)),
@@ -88,7 +115,17 @@ impl<'a> Sizes<'a> {
         // In f32 the weights of the computation are the trained values themselves.
         let computed = if spec.lora.is_none() && self.value_bytes == 4 { 0 } else { self.weights() };
         let reference = if spec.lora.is_none() && spec.algorithm.needs_reference() { self.weights() } else { 0 };
-        sum([PROCESS_BYTES, computed, reference, product([trained, TRAINED_BYTES])])
+        let sharded = sum([computed, reference, product([trained, TRAINED_BYTES])]) / ranks as u64;
+        sum([process(ranks as u64), sharded, if ranks > 1 { self.gathered(spec) } else { 0 }])
+    }
+
+    /// What FSDP gathers at a time: the embeddings with the output layer, and two layers. Each value is there twice, and
+    /// if it is trained also as a gradient and in f32 for the sum.
+    fn gathered(&self, spec: &TrainerSpec) -> u64 {
+        let embeddings = self.shape.embedding_parameters.min(self.parameters);
+        let layer = (self.parameters - embeddings) / self.shape.layers as u64;
+        let bytes = if spec.lora.is_some() { 2 * self.value_bytes } else { 3 * self.value_bytes + 4 };
+        product([sum([embeddings, layer, layer]), bytes])
     }
 
     /// The parameters of adapters. Each matrix adds the rank times its two sides, which in a layer sum to `widths`.
@@ -97,8 +134,8 @@ impl<'a> Sizes<'a> {
     }
 
     /// Main memory for engines that take turns. vLLM keeps the memory of its sleep when it wakes.
-    pub(super) fn host_for_turns(&self, spec: &TrainerSpec) -> u64 {
-        sum([HOST_PROCESSES_BYTES, self.weights(), self.trainer(spec)])
+    pub(super) fn host_for_turns(&self, spec: &TrainerSpec, replicas: usize) -> u64 {
+        sum([HOST_PROCESSES_BYTES, product([self.weights(), replicas as u64]), self.trainer(spec, 1)])
     }
 
     /// A pass over `tokens` with gradient checkpointing.

@@ -12,6 +12,11 @@ fn qwen3(hidden_size: usize, layers: usize, millions: u64) -> Model {
         context_len: 40_960,
         hidden_size,
         layers,
+        attention_heads: 32,
+        kv_heads: 8,
+        linear_attention_heads: 0,
+        parameters: 1_000_000 * millions,
+        embedding_parameters: 151_936 * hidden_size as u64,
         cached_values_per_token: 2 * 1024 * layers,
         is_wrapped: false,
         has_experts: false,
@@ -40,7 +45,7 @@ fn gpus(gib: &[u64]) -> Vec<Gpu> {
 }
 
 fn lora() -> TrainerSpec {
-    TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() }
+    usual_trainer()
 }
 
 fn input<'a>(model: &'a Model, trainer: &'a TrainerSpec, gpus: &'a [Gpu], host_gib: u64) -> PlanInput<'a> {
@@ -51,6 +56,7 @@ fn input<'a>(model: &'a Model, trainer: &'a TrainerSpec, gpus: &'a [Gpu], host_g
         dtype: WeightDtype::Bf16,
         trainer: Some(trainer),
         gpus,
+        parallelism: Parallelism::default(),
         host_free_bytes: host_gib * GIB,
         others_bytes: 0,
         cache_bytes: None,
@@ -75,7 +81,12 @@ fn usual_models_get_the_first_plan_that_fits() {
         (qwen3_8b(), &full, &[80], 512, Sharing::ServeOnly, (0, None)),
     ] {
         let plan = Plan::new(input(&model, trainer, &gpus(sizes), host_gib)).unwrap();
-        assert_eq!((plan.sharing, plan.sampler_gpu, plan.trainer_gpu), (sharing, Some(places.0), places.1), "{plan}");
+        let one = |gpu| Devices::Gpus(vec![gpu]);
+        assert_eq!(
+            (plan.sharing, &plan.samplers, &plan.trainer),
+            (sharing, &vec![one(places.0)], &places.1.map(one)),
+            "{plan}"
+        );
         assert!(plan.context_len >= 8192 && (plan.longest_sample >= 1024) == plan.cannot_train.is_none(), "{plan}");
     }
 }
@@ -84,7 +95,7 @@ fn usual_models_get_the_first_plan_that_fits() {
 fn no_plan_takes_more_than_is_free_and_the_sampler_does_not_depend_on_the_job() {
     let models = [qwen3(64, 2, 1), qwen3(1024, 28, 596), qwen3_4b(), qwen3_8b()];
     for (model, gib) in models.iter().flat_map(|model| (2..100).map(move |gib| (model, gib))) {
-        for (gpus, trainer) in [vec![], gpus(&[gib]), gpus(&[gib, 24])]
+        for (gpus, trainer) in [vec![], gpus(&[gib]), gpus(&[gib, 24]), gpus(&[24, gib, 12, gib, 48]), gpus(&[gib; 8])]
             .iter()
             .flat_map(|gpus| [lora(), TrainerSpec::default()].map(|trainer| (gpus, trainer)))
         {
@@ -96,14 +107,22 @@ fn no_plan_takes_more_than_is_free_and_the_sampler_does_not_depend_on_the_job() 
                     continue;
                 }
             };
-            let sampler = |plan: &Plan| (plan.sampler_gpu, plan.kv_cache_bytes, plan.context_len);
+            let sampler = |plan: &Plan| (plan.samplers.clone(), plan.kv_cache_bytes, plan.context_len);
             assert_eq!(sampler(&plan), sampler(&idle));
-            let free = |gpu: Option<u32>| gpu.map_or(gib * GIB, |index| gpus[index as usize].free_bytes);
+            let free =
+                |all: &Devices| all.gpus().iter().map(|i| gpus[*i as usize].free_bytes).min().unwrap_or(gib * GIB);
+            let apart = plan.trainer.iter().filter(|_| plan.sharing == Sharing::SeparateGpus);
+            let used: Vec<_> = plan.samplers.iter().chain(apart).flat_map(Devices::gpus).collect();
+            assert_eq!(used.iter().collect::<std::collections::BTreeSet<_>>().len(), used.len(), "{plan}");
             let beside = if plan.sharing == Sharing::SideBySide { plan.sampler_bytes } else { 0 };
-            assert!(plan.sampler_bytes <= free(plan.sampler_gpu), "{plan}");
-            assert!(beside + plan.trainer_bytes + plan.activation_bytes <= free(plan.trainer_gpu), "{plan}");
+            assert!(plan.samplers.iter().all(|own| plan.sampler_bytes <= free(own)), "{plan}");
+            assert!(
+                plan.trainer.iter().all(|own| beside + plan.trainer_bytes + plan.activation_bytes <= free(own)),
+                "{plan}"
+            );
             assert!(plan.context_len >= LEAST_TOKENS, "{plan}");
-            assert!(2 * (plan.context_len * model.0.cached_values_per_token) as u64 <= plan.kv_cache_bytes, "{plan}");
+            let cache_bytes = plan.kv_cache_bytes * plan.samplers[0].processes() as u64;
+            assert!(2 * (plan.context_len * model.0.cached_values_per_token) as u64 <= cache_bytes, "{plan}");
             assert!(plan.cannot_train.is_none_or(|shortage| shortage.needed_bytes > shortage.free_bytes));
         }
     }
@@ -132,11 +151,37 @@ fn the_cpu_has_a_modest_cache_and_never_takes_turns() {
     let (mut tiny, lora) = (qwen3(64, 2, 1), lora());
     tiny.0.context_len = 512;
     let plan = Plan::new(input(&tiny, &lora, &[], 200)).unwrap();
-    assert_eq!((plan.sharing, plan.sampler_gpu, plan.kv_cache_bytes), (Sharing::SideBySide, None, 256 << 20));
+    assert_eq!(
+        (plan.sharing, &plan.samplers[..], plan.kv_cache_bytes),
+        (Sharing::SideBySide, &[Devices::Cpu(1)][..], 256 << 20)
+    );
     assert_eq!((plan.context_len, plan.longest_sample), (512, 512));
     let chosen = Plan::new(PlanInput { cache_bytes: Some(8 << 20), ..input(&tiny, &lora, &[], 200) }).unwrap();
     assert_eq!(chosen.kv_cache_bytes, 8 << 20);
     assert_eq!(Plan::new(input(&qwen3_8b(), &lora, &[], 24)).unwrap().sharing, Sharing::ServeOnly);
+}
+
+#[test]
+fn several_gpus_are_divided_by_their_free_memory_or_as_asked() {
+    let (model, lora) = (qwen3_8b(), lora());
+    let divide = |sizes: &[u64], train_gpus, tensor_parallel| {
+        let (gpus, parallelism) = (gpus(sizes), Parallelism { train_gpus, tensor_parallel, ..Parallelism::default() });
+        let plan = Plan::new(PlanInput { parallelism, ..input(&model, &lora, &gpus, 16) }).unwrap();
+        plan.samplers.iter().chain(&plan.trainer).map(ToString::to_string).collect::<Vec<_>>().join(" | ")
+    };
+    assert_eq!(divide(&[80; 4], None, None), "GPU 0 | GPU 1 | GPUs 2-3");
+    assert_eq!(divide(&[80; 8], Some(2), Some(2)), "GPUs 0-1 | GPUs 2-3 | GPUs 4-5 | GPUs 6-7");
+    assert_eq!(divide(&[24, 4, 80, 80], None, None), "GPU 2 | GPU 3 | GPU 0", "GPU 1 would hold no equal share");
+    assert_eq!(divide(&[16, 16], None, None), "GPUs 0-1", "vLLM needs both");
+}
+
+#[test]
+fn the_processes_of_the_cpu_add_up() {
+    let (model, full) = (qwen3(1024, 28, 596), TrainerSpec::default());
+    let parallelism = Parallelism { train_gpus: Some(3), replicas: Some(2), ..Parallelism::default() };
+    let plan = Plan::new(PlanInput { parallelism, ..input(&model, &full, &[], 48) }).unwrap();
+    assert_eq!((plan.samplers.len(), plan.ranks(), plan.device_bytes()), (2, 3, 2 * plan.sampler_bytes));
+    assert!(plan.device_bytes() + 3 * (plan.trainer_bytes + plan.activation_bytes) <= 48 * GIB + 3, "{plan}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What the node and the worker say to each other. `worker/main.py` has a method for each call.
+//! What the node and the worker say to each other. `worker/coordinator.py` has a method for each call.
 
 use serde::{Deserialize, Serialize};
 use starling_engine::train::StatePart;
@@ -14,7 +14,6 @@ pub(super) enum Call<'a> {
     Load {
         path: &'a Path,
         reference: Option<&'a Path>,
-        device: &'static str,
         /// The precision of passes.
         dtype: WeightDtype,
         /// The precision in which the trained tensors are published, and to which they are rounded for passes.
@@ -23,10 +22,10 @@ pub(super) enum Call<'a> {
         /// Tokens on which the worker checks its output layer and measures activations.
         probe: &'a [u32],
     },
-    /// The reply's payload has the log-probability and the entropy of each target.
-    Logprobs { samples: &'a PassSamples<'a>, of_reference: bool },
+    /// One pass for each of the first ranks. The reply's payload has the log-probability and the entropy of each target.
+    Logprobs { passes: &'a [PassSamples<'a>], of_reference: bool },
     /// As `Logprobs`, and the worker keeps the graph.
-    Forward { samples: &'a PassSamples<'a>, checkpointing: bool },
+    Forward { passes: &'a [PassSamples<'a>], checkpointing: Vec<bool> },
     /// The payload has the loss's derivatives by the last `Forward`'s numbers. Adds to the gradient.
     Backward,
     /// Drops the gradient and the graph.
@@ -39,7 +38,7 @@ pub(super) enum Call<'a> {
     Read { tensor: usize, part: Part, dtype: WeightDtype },
     /// The payload replaces a part of the trained tensor with this index.
     Write { tensor: usize, part: Part },
-    /// Moves everything to host memory, until a call computes again.
+    /// Moves everything to host memory, until a call computes again. Only for a single rank.
     Offload,
 }
 
@@ -77,7 +76,7 @@ pub(super) struct PassSamples<'a> {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Reply<T> {
     Done(T),
-    /// The worker goes on, and its gradient may have a part of the pass.
+    /// Only a single rank replies so. It goes on, and its gradient may have a part of the pass.
     OutOfMemory(String),
     Unsupported(String),
 }
@@ -93,7 +92,7 @@ pub(super) struct Loaded {
     /// matrix `i` have the indexes `2i` and `2i + 1`.
     pub(super) trained: Vec<CheckpointTensor>,
     pub(super) activations: Activations,
-    /// What a GPU has left for passes.
+    /// What the fullest GPU has left for passes.
     pub(super) free_bytes: Option<u64>,
 }
 

@@ -131,16 +131,18 @@ impl TorchTrainer {
         let state = file.map(|file| OptimizerState::read(&self.config, file.bytes())).transpose()?;
         if let Some(state) = &state {
             self.updates = state.updates;
+            // Each check also gives the pages back that have been read, of which there may be hundreds of gigabytes.
             for tensor in 0..self.tensors.len() {
                 for part in [StatePart::FirstMoment, StatePart::SecondMoment] {
                     let values = state.tensor(part, self.tensors[tensor].name(), &self.tensors[tensor].shape)?;
                     self.call::<()>(&Call::Write { tensor, part: part.into() }, values)?;
                 }
+                file.map_or(Ok(()), FileBytes::check).map_err(CheckpointError::Changed)?;
             }
         }
         match (self.adapters.clone(), adapters) {
             (Some(layout), _) => self.restore_adapters(&layout, state.as_ref(), adapters)?,
-            (None, None) => self.restore_masters(state.as_ref())?,
+            (None, None) => self.restore_masters(state.as_ref(), file)?,
             (None, Some(_)) => {
                 let (field, expected) = ("weights", "a base without adapters");
                 return Err(TrainError::InvalidOption { field, expected, got: "adapters".into() });
@@ -173,7 +175,11 @@ impl TorchTrainer {
 
     /// Sends the master weights that are more exact than what the worker has loaded: those of the state, and those of
     /// a checkpoint that it has rounded.
-    fn restore_masters(&mut self, state: Option<&OptimizerState<'_>>) -> Result<(), TrainError> {
+    fn restore_masters(
+        &mut self,
+        state: Option<&OptimizerState<'_>>,
+        file: Option<&dyn FileBytes>,
+    ) -> Result<(), TrainError> {
         let (base, patience) = (TensorFiles::open(self.base.weights())?, self.patience());
         for (tensor, trained) in self.tensors.iter().enumerate() {
             let (name, shape, count) = (trained.name(), &trained.shape, trained.count());
@@ -194,8 +200,10 @@ impl TorchTrainer {
                 self.link.send(bytemuck::cast_slice(&values))?;
             }
             self.link.reply::<()>(0).map_err(|e| self.link.give_up(e))?;
+            file.map_or(Ok(()), FileBytes::check).map_err(CheckpointError::Changed)?;
+            base.check()?;
         }
-        Ok(base.check()?)
+        Ok(())
     }
 }
 

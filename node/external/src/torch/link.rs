@@ -1,7 +1,8 @@
-//! The worker's process, and the socket to it. No wait is endless, and the flag to stop ends each one.
+//! The process of the worker's rank 0, and the socket to it. No wait is endless, and the flag to stop ends each one.
 
 use super::calls::{Call, Reply};
-use crate::{Placement, Process, Python};
+use super::sources::Sources;
+use crate::{Placement, Process, Python, RemoteRanks};
 use serde::de::DeserializeOwned;
 use starling_engine::TrainError;
 use std::fmt::Display;
@@ -13,12 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const SOURCES: [(&str, &str); 4] = [
-    ("main.py", include_str!("worker/main.py")),
-    ("adamw.py", include_str!("worker/adamw.py")),
-    ("checkpoint_names.py", include_str!("worker/checkpoint_names.py")),
-    ("language_model.py", include_str!("worker/language_model.py")),
-];
 /// How often a wait looks at the flag and at the process.
 const POLL: Duration = Duration::from_millis(50);
 /// A Python that has closed its socket gets this long to print its traceback and end.
@@ -51,17 +46,27 @@ pub(super) struct Link {
     patience: Duration,
     /// Why the worker is gone. Every later call fails with it.
     lost: Option<String>,
-    _sources: Option<tempfile::TempDir>,
+    sources: Option<Sources>,
 }
 
 impl Link {
-    pub(super) fn start(python: &Python, placement: &Placement, stop: Arc<AtomicBool>) -> Result<Self, TrainError> {
+    pub(super) fn start(
+        python: &Python,
+        placement: &Placement,
+        remote: Option<RemoteRanks>,
+        stop: Arc<AtomicBool>,
+    ) -> Result<Self, TrainError> {
         let start = || {
-            let sources = tempfile::Builder::new().prefix("trainer-").tempdir_in(python.scratch())?;
-            SOURCES.iter().try_for_each(|(name, text)| std::fs::write(sources.path().join(name), text))?;
-            let mut command = python.command(placement);
-            command.arg(sources.path().join(SOURCES[0].0));
-            Ok(Self { _sources: Some(sources), ..Self::spawn(command, stop)? })
+            let sources = Sources::write(python)?;
+            let mut command = sources.command(python, placement);
+            if let Some(RemoteRanks { listen, count, wait }) = remote {
+                command.args([
+                    format!("--listen={listen}"),
+                    format!("--remote-ranks={count}"),
+                    format!("--wait-seconds={}", wait.as_secs_f64()),
+                ]);
+            }
+            Ok(Self { sources: Some(sources), ..Self::spawn(command, stop)? })
         };
         let program = python.program().display();
         start().map_err(|e: io::Error| TrainError::Lost { why: format!("cannot start {program}: {e}") })
@@ -73,7 +78,7 @@ impl Link {
         socket.set_write_timeout(Some(POLL))?;
         command.stdin(OwnedFd::from(theirs));
         let process = Process::spawn("pytorch", command)?;
-        Ok(Self { process, socket, stop, patience: Duration::ZERO, lost: None, _sources: None })
+        Ok(Self { process, socket, stop, patience: Duration::ZERO, lost: None, sources: None })
     }
 
     pub(super) fn process_id(&self) -> u32 {
@@ -119,6 +124,9 @@ impl Link {
         }
         // Another thread reads its output.
         std::thread::sleep(POLL);
+        if let Some(cause) = self.sources.as_ref().and_then(|sources| sources.cause(self.process.id())) {
+            return self.lose(cause);
+        }
         match self.process.exit_status() {
             Some(status) => self.lose(format_args!("PyTorch ended with {status}")),
             None => self.lose("PyTorch closed its socket"),

@@ -1,15 +1,19 @@
 //! The PyTorch trainer: a Python worker that computes with transformers and PEFT, under the engine's driver of a step.
 //!
 //! The worker knows no algorithm and no file format. The loss stays in [`starling_engine::train::driver`], and the
-//! worker's tensors are read and written one by one.
+//! worker's tensors are read and written one by one, whole and by name, however many ranks share them.
 
 mod calls;
 mod files;
 mod link;
 mod passes;
+mod remote_rank;
+mod sources;
 mod training;
 
-use crate::{ModelDir, Placement, Probe, Python};
+pub use remote_rank::run_remote_rank;
+
+use crate::{ModelDir, Placement, Probe, Python, RemoteRanks};
 use calls::{Call, CheckpointTensor, Loaded};
 use link::Link;
 use passes::PassLimits;
@@ -34,8 +38,10 @@ const PARAMETERS_PER_S: u64 = 10 << 20;
 #[derive(Clone, Debug)]
 pub struct TorchStart {
     pub python: Python,
+    /// One rank for each of its processes. Several ranks shard the model with FSDP.
     pub placement: Placement,
-    /// `threads`, `nice` and `share_prefixes` are not read. Without `activation_bytes`, a GPU's free memory counts.
+    pub remote: Option<RemoteRanks>,
+    /// `threads`, `nice` and `share_prefixes` are not read. `activation_bytes` is that of a rank, and at most what its GPU has free.
     pub config: TrainerConfig,
     /// The weights to train, or the frozen base of adapters.
     pub base: Arc<ModelDir>,
@@ -82,15 +88,14 @@ impl TorchTrainer {
     /// `InvalidOption`; `Unsupported` for a model or adapters that the libraries cannot train; `OptimizerState`,
     /// `Adapters` or `Safetensors` for files that belong to another model; `Lost`; `Stopped`.
     pub fn start(start: TorchStart) -> Result<Self, TrainError> {
-        let TorchStart { python, placement, config, base, adapters, optimizer_state, reference, stop } = start;
+        let TorchStart { python, placement, remote, config, base, adapters, optimizer_state, reference, stop } = start;
         config.validate()?;
         let is_base = |reference: &Arc<ModelDir>| config.lora.is_some() && Arc::ptr_eq(reference, &base);
         let reference = reference.filter(|reference| config.algorithm.needs_reference() && !is_base(reference));
-        let mut link = Link::start(&python, &placement, stop)?;
+        let mut link = Link::start(&python, &placement, remote, stop)?;
         let load = Call::Load {
             path: base.path(),
             reference: reference.as_deref().map(ModelDir::path),
-            device: if placement.gpu.is_some() { "cuda" } else { "cpu" },
             dtype: placement.dtype,
             published: if config.lora.is_some() { config.adapter_dtype } else { config.dtype },
             lora: config.lora.as_ref(),
@@ -98,7 +103,9 @@ impl TorchTrainer {
         };
         let files = reference.iter().chain([&base]).flat_map(|model| model.weights().values());
         let bytes: u64 = files.map(|file| file.bytes().len() as u64).sum();
-        let patience = 2 * PATIENCE + Duration::from_secs(bytes / LOADED_BYTES_PER_S);
+        let patience = 2 * PATIENCE
+            + Duration::from_secs(bytes / LOADED_BYTES_PER_S)
+            + remote.map_or(Duration::ZERO, |it| it.wait);
         let loaded: Loaded = link.call(&load, &[], patience).map_err(|e| link.give_up(e))?;
         let (layout, tensors) = files::trained(config.lora.as_ref(), loaded.trained);
         let dtype = if placement.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
@@ -107,7 +114,8 @@ impl TorchTrainer {
             parameters: loaded.parameters,
             limits: PassLimits {
                 tokens: config.micro_batch_tokens,
-                bytes: config.activation_bytes.or(loaded.free_bytes),
+                bytes: config.activation_bytes.into_iter().chain(loaded.free_bytes).min(),
+                ranks: placement.devices.processes() + remote.map_or(0, |remote| remote.count),
                 always_checkpoints: config.gradient_checkpointing,
                 activations: loaded.activations,
             },
@@ -155,6 +163,14 @@ impl TorchTrainer {
         })
     }
 
+    /// Fails if a rank was lost since the last call. It does not wait.
+    ///
+    /// # Errors
+    /// `Lost`, `Stopped`.
+    pub fn check(&mut self) -> Result<(), TrainError> {
+        self.link.check()
+    }
+
     /// Whether it was lost to a fault of its batch, which would end the next worker too.
     #[must_use]
     pub fn is_lost_to_batch(&self) -> bool {
@@ -178,7 +194,7 @@ impl TorchTrainer {
         &self.numeric_class
     }
 
-    /// The id of the worker's process.
+    /// The id of rank 0's process, and of the group that the other local ranks are in.
     #[must_use]
     pub fn process_id(&self) -> u32 {
         self.link.process_id()

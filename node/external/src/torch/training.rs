@@ -2,7 +2,7 @@
 
 use super::calls::Call;
 use super::link::CallError;
-use super::passes::Pass;
+use super::passes::{Pass, Round};
 use super::{Probe, TorchTrainer};
 use starling_engine::train::driver::{BatchPart, LossSums, Policy, SampleLimits, TrainableModel, Update};
 use starling_engine::{Sample, TrainError};
@@ -28,11 +28,16 @@ impl TorchTrainer {
         Ok(self.probe.insert(Probe { logprobs }).clone())
     }
 
-    fn pass_patience(&self, pass: &Pass) -> Duration {
+    /// The ranks may share the CPU, and they gather all weights over the network.
+    fn round_patience(&self, round: &Round) -> Duration {
         let shape = self.base.shape();
-        let attention = 2 * (shape.layers * shape.hidden_size * pass.width) as u64;
-        let flops = (8 * (self.parameters + attention)).saturating_mul((pass.samples.len() * pass.width) as u64);
-        let speed = if self.placement.gpu.is_some() { GPU_FLOPS_PER_S } else { CPU_FLOPS_PER_S };
+        let attention = |width| 2 * (shape.layers * shape.hidden_size * width) as u64;
+        let flops = round
+            .0
+            .iter()
+            .map(|pass| (8 * (self.parameters + attention(pass.width))).saturating_mul(pass.tokens() as u64));
+        let flops = flops.fold(0, u64::saturating_add);
+        let speed = if self.placement.devices.is_cpu() { CPU_FLOPS_PER_S } else { GPU_FLOPS_PER_S };
         self.patience() + Duration::from_secs(flops / speed)
     }
 
@@ -41,33 +46,33 @@ impl TorchTrainer {
     fn within_memory<T>(
         &mut self,
         samples: &[Sample],
-        mut work: impl FnMut(&mut Self, &[Pass]) -> Result<T, CallError>,
+        mut work: impl FnMut(&mut Self, &[Round]) -> Result<T, CallError>,
     ) -> Result<T, TrainError> {
-        let (passes, had_gradient) = (self.limits.cut(samples), self.has_gradient);
-        let outcome = match work(self, &passes) {
+        let (rounds, had_gradient) = (self.limits.cut(samples), self.has_gradient);
+        let outcome = match work(self, &rounds) {
             // What a failed pass has added to the gradient cannot be told from that of earlier calls.
             Err(CallError::OutOfMemory(text)) if !had_gradient => {
-                let largest = passes.iter().map(|pass| pass.samples.len() * pass.width).max().unwrap_or(0);
+                let largest = rounds.iter().flat_map(|round| &round.0).map(Pass::tokens).max().unwrap_or(0);
                 (self.limits.tokens, self.limits.always_checkpoints) = (largest.min(self.limits.tokens) / 2, true);
                 tracing::warn!(tokens = self.limits.tokens, "PyTorch ran out of memory, so passes are halved: {text}");
                 self.clear_gradient()?;
-                let passes = self.limits.cut(samples);
-                work(self, &passes)
+                let rounds = self.limits.cut(samples);
+                work(self, &rounds)
             }
             outcome => outcome,
         };
         outcome.map_err(|e| self.link.give_up(e))
     }
 
-    fn add_pass(&mut self, part: BatchPart<'_>, pass: &Pass, sums: &mut LossSums) -> Result<(), CallError> {
-        let (samples, patience) = (&pass.message(part.samples()), self.pass_patience(pass));
-        let forward = Call::Forward { samples, checkpointing: self.limits.checkpoints(pass) };
+    fn add_round(&mut self, part: BatchPart<'_>, round: &Round, sums: &mut LossSums) -> Result<(), CallError> {
+        let (passes, patience) = (&round.messages(part.samples()), self.round_patience(round));
+        let checkpointing = round.0.iter().map(|pass| self.limits.checkpoints(pass)).collect();
         self.has_gradient = true;
         let start = Instant::now();
-        let rows = self.link.numbers(&forward, 2 * samples.targets.len(), patience)?;
+        let rows = self.link.numbers(&Call::Forward { passes, checkpointing }, 2 * round.targets(), patience)?;
         self.pass_time += start.elapsed();
         let mut derivatives = Vec::with_capacity(rows.len());
-        for (sample, rows) in pass.split(&rows) {
+        for (sample, rows) in round.split(&rows) {
             derivatives.extend(part.derivatives(sample, rows, sums)?);
         }
         let start = Instant::now();
@@ -96,13 +101,13 @@ impl TrainableModel for TorchTrainer {
         if of_reference && self.reference.is_none() && self.adapters.is_none() {
             return Err(Policy::no_reference());
         }
-        self.within_memory(batch, |trainer, passes| {
+        self.within_memory(batch, |trainer, rounds| {
             let mut logprobs = vec![Vec::new(); batch.len()];
-            for pass in passes {
-                let (samples, patience) = (&pass.message(batch), trainer.pass_patience(pass));
-                let call = Call::Logprobs { samples, of_reference };
-                let rows = trainer.link.numbers(&call, 2 * samples.targets.len(), patience)?;
-                pass.split(&rows).for_each(|(i, rows)| logprobs[i] = rows.iter().step_by(2).copied().collect());
+            for round in rounds {
+                let (passes, patience) = (&round.messages(batch), trainer.round_patience(round));
+                let rows =
+                    trainer.link.numbers(&Call::Logprobs { passes, of_reference }, 2 * round.targets(), patience)?;
+                round.split(&rows).for_each(|(i, rows)| logprobs[i] = rows.iter().step_by(2).copied().collect());
             }
             Ok(logprobs)
         })
@@ -114,9 +119,9 @@ impl TrainableModel for TorchTrainer {
     }
 
     fn add_gradient(&mut self, part: BatchPart<'_>) -> Result<LossSums, TrainError> {
-        self.within_memory(part.samples(), |trainer, passes| {
+        self.within_memory(part.samples(), |trainer, rounds| {
             let mut sums = LossSums::default();
-            passes.iter().try_for_each(|pass| trainer.add_pass(part, pass, &mut sums)).map(|()| sums)
+            rounds.iter().try_for_each(|round| trainer.add_round(part, round, &mut sums)).map(|()| sums)
         })
     }
 

@@ -26,7 +26,7 @@ pub(super) fn lora_rank(rank: u32) -> u32 {
 
 /// Most tokens in a forward pass. A pass is the least sign of life, so it must not take a CPU long.
 pub(super) fn pass_tokens(options: &SamplerOptions) -> usize {
-    (options.max_batch + 1).max(if options.placement.gpu.is_some() { 2048 } else { 256 })
+    (options.max_batch + 1).max(if options.placement.devices.is_cpu() { 256 } else { 2048 })
 }
 
 /// A sampler's private directories, which are deleted when this value is dropped.
@@ -78,9 +78,15 @@ pub(super) fn spawn(
     for switch in ["VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "VLLM_ALLOW_LONG_MAX_MODEL_LEN"] {
         command.env(switch, "1");
     }
+    // Its processes listen for each other without authentication.
+    command.env("GLOO_SOCKET_IFNAME", "lo").env("NCCL_SOCKET_IFNAME", "=lo");
     let program = options.python.program().display().to_string();
     // When the engine dies, the last lines are the API server's, which only refer to the engine's exception.
-    let is_cause = |line: &str| line.starts_with("(EngineCore") && line.contains(" ERROR ") && line.contains("Error: ");
+    let is_cause = |line: &str| {
+        (line.starts_with("(EngineCore") || line.starts_with("(Worker"))
+            && line.contains(" ERROR ")
+            && line.contains("Error: ")
+    };
     Process::spawn_keeping("vllm", command, is_cause).map_err(|source| SamplerError::Spawn { program, source })
 }
 
@@ -92,6 +98,7 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
     let mut flags = vec![
         format!("--served-model-name={BASE_MODEL}"),
         format!("--dtype={dtype}"),
+        format!("--tensor-parallel-size={}", options.placement.devices.processes()),
         // To score a whole context vLLM must have room for one more token, which it never computes.
         format!("--max-model-len={}", options.context_len + 1),
         // The probe has a place of its own, and goes first.
@@ -123,10 +130,10 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
     if model.shape().is_wrapped {
         flags.push("--language-model-only".into());
     }
-    match options.placement.gpu {
-        None => flags.extend(["--enforce-eager", r#"--compilation-config={"custom_ops":["none"]}"#].map(String::from)),
-        Some(_) if options.sleeps => flags.push("--enable-sleep-mode".into()),
-        Some(_) => {}
+    if options.placement.devices.is_cpu() {
+        flags.extend(["--enforce-eager", r#"--compilation-config={"custom_ops":["none"]}"#].map(String::from));
+    } else if options.sleeps {
+        flags.push("--enable-sleep-mode".into());
     }
     flags
 }

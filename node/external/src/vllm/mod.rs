@@ -33,8 +33,9 @@ use tokio::runtime::{Handle, Runtime};
 #[derive(Clone, Debug)]
 pub struct SamplerOptions {
     pub python: Python,
+    /// Several processes divide the model by tensor parallelism.
     pub placement: Placement,
-    /// Memory of the KV cache. It must hold one sequence of `context_len` tokens.
+    /// Memory of the KV cache in each process. It must hold one sequence of `context_len` tokens.
     pub kv_cache_bytes: u64,
     /// Tokens of the longest sequence. Longer ones within the model's context end with [`EngineError::NoRoom`].
     pub context_len: usize,
@@ -137,7 +138,10 @@ impl VllmSampler {
         if options.context_len < 2 {
             return Err(SamplerError::refused("context_len", "at least 2", options.context_len));
         }
-        if options.max_lora_rank > 0 && options.placement.gpu.is_some() && options.placement.dtype == WeightDtype::F32 {
+        if options.max_lora_rank > 0
+            && !options.placement.devices.is_cpu()
+            && options.placement.dtype == WeightDtype::F32
+        {
             return Err(SamplerError::refused(
                 "--engine-dtype",
                 "bf16, as vLLM has no adapters in f32 on a GPU",
@@ -296,7 +300,7 @@ async fn listening(server: &Server, limit: Duration) -> Result<String, SamplerEr
 
 fn numeric_class(release: &str, placement: &Placement) -> String {
     let minor = release.split('.').take(2).collect::<Vec<_>>().join(".");
-    let device = if placement.gpu.is_some() { "cuda" } else { "cpu" };
+    let device = if placement.devices.is_cpu() { "cpu" } else { "cuda" };
     let dtype = if placement.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
     format!("vllm-{minor}-{device}-{dtype}")
 }

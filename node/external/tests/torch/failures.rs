@@ -1,10 +1,7 @@
 //! A worker that is killed, lacks memory, or gets what it cannot train.
 
 use super::*;
-use starling_engine::TrainError;
-use starling_protocol::algorithm::Preset;
 use starling_protocol::files::FileSink;
-use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::Ordering;
 
 /// The model lacks memory for more than 150 tokens, gives NaN for a pass of 33, and is killed in one of 34. The output
@@ -19,28 +16,14 @@ def frail(tokens, *args):
         os.kill(os.getpid(), 9)
     return embed(tokens, *args) * (float('nan') if tokens.numel() == 33 else 1)
 torch.nn.functional.embedding = frail
-language_model.CHUNK_LOGITS = 7 * 264
+CHUNK_LOGITS = 7 * 264
 ";
 
-/// A start on the tiny Llama with the real worker, before which `patch` runs.
+/// A start on the tiny Llama with the real worker and `patch`.
 fn patched(directory: &Path, patch: &str, config: TrainerConfig) -> Option<TorchStart> {
-    let script = format!(
-        "import os, runpy, sys, torch\nsys.path.insert(0, os.path.dirname(sys.argv[1]))\nimport language_model\n{patch}\n\
-         runpy.run_path(sys.argv[1], run_name='__main__')"
-    );
-    let (program, real) = (directory.join("python"), starling_fixtures::engine_python()?);
-    std::fs::write(&program, format!("#!/bin/sh\nexec '{}' -c \"{script}\" \"$@\"\n", real.display())).unwrap();
-    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700)).unwrap();
-    let (python, (config_json, weights)) = (Python::new(program, directory).unwrap(), llama());
+    let (python, (config_json, weights)) = (patched_python(directory, "language_model.py", patch)?, llama());
     let config = TrainerConfig { algorithm: Preset::Supervised.spec(16), ..config };
     Some(start(&python, &model_dir(&python, &config_json, &weights), &config))
-}
-
-fn why_lost<T: std::fmt::Debug>(outcome: Result<T, TrainError>) -> String {
-    match outcome {
-        Err(TrainError::Lost { why }) => why,
-        other => panic!("{other:?}"),
-    }
 }
 
 /// A sink on a full disk.
@@ -124,7 +107,7 @@ fn a_step_that_fails_after_its_first_update_loses_the_worker() {
 #[test]
 fn an_output_layer_that_the_worker_gets_wrong_is_left_to_the_model() {
     let directory = tempfile::tempdir().unwrap();
-    let wrong = "language_model.LanguageModel._head = lambda self, hidden: 1.1 * self.module.lm_head(hidden)";
+    let wrong = "LanguageModel._head = lambda self, hidden: 1.1 * self.module.lm_head(hidden)";
     let Some(start) = patched(directory.path(), wrong, TrainerConfig::default()) else { return };
     let ours = builtin(&llama().1, &start.config).step(&batch(0)).unwrap();
     let theirs = TorchTrainer::start(start).unwrap().step(&batch(0)).unwrap();

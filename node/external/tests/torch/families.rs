@@ -2,9 +2,7 @@
 
 use super::*;
 use starling_engine::lora::{MergePrecision, merge_files, peft_adapter};
-use starling_engine::train::driver::{Policy, TrainableModel};
 use starling_external::Probe;
-use starling_protocol::algorithm::Preset;
 use std::process::Command;
 
 fn output(mut command: Command) -> Vec<u8> {
@@ -82,13 +80,17 @@ fn trains_and_publishes(family: &str, adapted: &[&str], only_full: &[&str], froz
     let names = changed(&weights, &trained);
     assert!(adapted.iter().chain(only_full).all(|part| has(&names, part)), "{names:?}");
     assert!(!frozen.iter().any(|part| has(&names, part)), "{names:?}");
-    if base.shape().has_experts {
-        // The state has each expert's own tensors, which the next worker fuses again.
-        let (state, base) = (state_of(&mut trainer), model_dir(&python, &config_json, &named_files(trained.clone())));
-        let next = TorchStart { optimizer_state: Some(Arc::new(state.clone())), ..start(&python, &base, &full) };
-        let mut next = TorchTrainer::start(next).unwrap();
-        assert!(state_of(&mut next) == state && weights_of(&mut next) == trained);
-    }
+
+    // Two ranks load the same checkpoint without transformers' loader, and go on from one rank's state.
+    let (state, trained_base) =
+        (state_of(&mut trainer), model_dir(&python, &config_json, &named_files(trained.clone())));
+    let next = TorchStart { optimizer_state: Some(Arc::new(state.clone())), ..start(&python, &trained_base, &full) };
+    let mut next = TorchTrainer::start(on_ranks(2, next)).unwrap();
+    assert!(state_of(&mut next) == state && changed(trained_base.weights(), &weights_of(&mut next)).is_empty());
+    let [one, two] = [&mut trainer, &mut next]
+        .map(|trainer| trainer.step(&batch(1)).map(|_| values(&state_of(trainer), "m.")).unwrap());
+    let error = relative_error(&two, &one, &values(&state, "m."));
+    assert!(error < 1e-4, "{error}");
 
     let mut score = python.command(&CPU);
     score.arg(scripts.join("transformers_logprobs.py")).arg(format!("{:?}", Probe::tokens(base.shape().vocab_size)));

@@ -3,20 +3,24 @@
 mod failures;
 mod families;
 mod parity;
+mod ranks;
 
 use starling_engine::tensor_files::{TensorFiles, named_files};
-use starling_engine::{Device, LlamaConfig, Sample, Trainer, TrainerConfig, Weights};
-use starling_external::{ModelDir, Placement, Python, TorchStart, TorchTrainer};
+use starling_engine::train::driver::{Policy, TrainableModel};
+use starling_engine::{Device, LlamaConfig, Sample, TrainError, Trainer, TrainerConfig, Weights};
+use starling_external::{Devices, ModelDir, Placement, Python, TorchStart, TorchTrainer};
+use starling_protocol::algorithm::Preset;
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 type Files = BTreeMap<String, Vec<u8>>;
 
-const CPU: Placement = Placement { gpu: None, dtype: WeightDtype::F32, threads: 1 };
+const CPU: Placement = Placement { devices: Devices::Cpu(1), dtype: WeightDtype::F32, threads: 1 };
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -57,6 +61,7 @@ fn start(python: &Python, base: &Arc<ModelDir>, config: &TrainerConfig) -> Torch
     TorchStart {
         python: python.clone(),
         placement: CPU,
+        remote: None,
         config: config.clone(),
         base: base.clone(),
         adapters: None,
@@ -64,6 +69,29 @@ fn start(python: &Python, base: &Arc<ModelDir>, config: &TrainerConfig) -> Torch
         reference: None,
         stop: Arc::default(),
     }
+}
+
+/// A Python that adds `patch` to one of the worker's files, for all local ranks.
+fn patched_python(directory: &Path, module: &str, patch: &str) -> Option<Python> {
+    let (program, file, real) =
+        (directory.join("python"), directory.join("patch.py"), starling_fixtures::engine_python()?);
+    std::fs::write(&file, format!("import os\n{patch}\n")).unwrap();
+    let (file, real) = (file.display(), real.display());
+    let script = format!("#!/bin/sh\ncat '{file}' >>\"$(dirname \"$1\")/{module}\"\nexec '{real}' \"$@\"\n");
+    std::fs::write(&program, script).unwrap();
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700)).unwrap();
+    Some(Python::new(program, directory).unwrap())
+}
+
+fn why_lost<T: std::fmt::Debug>(outcome: Result<T, TrainError>) -> String {
+    match outcome {
+        Err(TrainError::Lost { why }) => why,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn on_ranks(ranks: usize, start: TorchStart) -> TorchStart {
+    TorchStart { placement: Placement { devices: Devices::Cpu(ranks), ..start.placement.clone() }, ..start }
 }
 
 fn all_linear() -> LoraSpec {
@@ -88,6 +116,32 @@ fn batch(seed: u32) -> Vec<Sample> {
     (batch[1].episode, batch[2].episode) = (Some(1), Some(1));
     batch[0].temperatures = (0..21).map(|t| if t < 12 { 0.7 } else { 1.3 }).collect();
     batch[4].staleness = vec![2; 17];
+    batch
+}
+
+fn options(lora: Option<LoraSpec>, dtype: WeightDtype) -> TrainerConfig {
+    TrainerConfig {
+        // It has a KL penalty, so that the reference is loaded.
+        algorithm: Preset::ReinforcePlusPlus.spec(16),
+        learning_rate: if lora.is_some() { 1e-3 } else { 1e-4 },
+        weight_decay: 0.5,
+        micro_batch_tokens: 48,
+        threads: 1,
+        lora,
+        dtype,
+        adapter_dtype: dtype,
+        ..TrainerConfig::default()
+    }
+}
+
+/// Samples that a policy near the current one has drawn, so that some ratios are clipped and others are not.
+fn sampled(trainer: &mut TorchTrainer, mut batch: Vec<Sample>) -> Vec<Sample> {
+    let logprobs = trainer.logprobs(Policy::Current, &batch).unwrap();
+    for (sample, logprobs) in batch.iter_mut().zip(logprobs) {
+        let trained = sample.behaviour_logprobs.iter_mut().zip(&sample.loss_mask).filter(|(_, trains)| **trains);
+        let offsets = [0.03, -0.4, 0.0, 0.35, -0.1, -0.05, 0.1].into_iter().cycle();
+        trained.zip(logprobs).zip(offsets).for_each(|(((own, _), l), offset)| *own = (l + offset).min(-1e-3));
+    }
     batch
 }
 

@@ -2,9 +2,9 @@
 
 use super::*;
 use starling_engine::StepReport;
-use starling_engine::train::driver::{self, Policy, TrainableModel};
+use starling_engine::train::driver::{self};
 use starling_external::Probe;
-use starling_protocol::algorithm::{AlgorithmSpec, Bounds, KlEstimator, Preset, ReferenceKl};
+use starling_protocol::algorithm::{AlgorithmSpec, Bounds, KlEstimator, ReferenceKl};
 
 /// In f32 most steps agree within 6e-5, and the worst one within 5e-4. Other CPUs round otherwise.
 const ROUNDING: f64 = 2e-3;
@@ -14,21 +14,6 @@ struct Pair {
     builtin: Trainer,
     config: TrainerConfig,
     _directory: tempfile::TempDir,
-}
-
-fn options(lora: Option<LoraSpec>, dtype: WeightDtype) -> TrainerConfig {
-    TrainerConfig {
-        // It has a KL penalty, so that the reference is loaded.
-        algorithm: Preset::ReinforcePlusPlus.spec(16),
-        learning_rate: if lora.is_some() { 1e-3 } else { 1e-4 },
-        weight_decay: 0.5,
-        micro_batch_tokens: 48,
-        threads: 1,
-        lora,
-        dtype,
-        adapter_dtype: dtype,
-        ..TrainerConfig::default()
-    }
 }
 
 impl Pair {
@@ -77,21 +62,9 @@ impl Pair {
         [self.builtin.optimizer_state().unwrap(), state_of(&mut self.torch)].map(|state| values(&state, prefix))
     }
 
-    /// Samples that a policy near the current one has drawn, so that some ratios are clipped and others are not.
-    fn sampled(&mut self, seed: u32) -> Vec<Sample> {
-        let mut batch = batch(seed);
-        let logprobs = self.torch.logprobs(Policy::Current, &batch).unwrap();
-        for (sample, logprobs) in batch.iter_mut().zip(logprobs) {
-            let trained = sample.behaviour_logprobs.iter_mut().zip(&sample.loss_mask).filter(|(_, trains)| **trains);
-            let offsets = [0.03, -0.4, 0.0, 0.35, -0.1, -0.05, 0.1].into_iter().cycle();
-            trained.zip(logprobs).zip(offsets).for_each(|(((own, _), l), offset)| *own = (l + offset).min(-1e-3));
-        }
-        batch
-    }
-
     /// Both make a step. Their reports, moments and updates must agree within `tolerance`.
     fn step(&mut self, seed: u32, tolerance: f64) -> StepReport {
-        let (batch, [before, _]) = (self.sampled(seed), self.masters());
+        let (batch, [before, _]) = (sampled(&mut self.torch, batch(seed)), self.masters());
         let ours = self.builtin.step(&batch).unwrap();
         let theirs = driver::step(&mut self.torch, &self.config, &batch).unwrap();
         let case = format!("{:?}, {} minibatches", self.config.algorithm.preset, self.config.minibatches);

@@ -3,7 +3,7 @@
 use super::*;
 use starling_engine::train::driver::{Policy, TrainableModel};
 use starling_engine::{Sample, TrainerConfig};
-use starling_external::{SamplerWeights, TorchStart, TorchTrainer, VllmSampler};
+use starling_external::{Devices, SamplerWeights, TorchStart, TorchTrainer, VllmSampler};
 
 /// `<|im_start|>user\nTell me a story.<|im_end|>\n<|im_start|>assistant\n` for SmolLM2.
 const PROMPT: [u32; 14] = [1, 4093, 198, 31530, 549, 253, 1977, 30, 2, 198, 1, 520, 9531, 198];
@@ -43,7 +43,7 @@ fn sampler_and_trainer_agree_on_smollm2_with_trained_adapters() {
     let files = ["config.json", "tokenizer.json"].map(read).into();
     let base = ModelDir::create(&python, &files, &named_files([read("model.safetensors")])).unwrap();
     for (dtype, limit) in [(WeightDtype::F32, 0.001), (WeightDtype::Bf16, 0.1)] {
-        let placement = Placement { gpu: None, dtype, threads: 1 };
+        let placement = Placement { devices: Devices::Cpu(1), dtype, threads: 1 };
         let options = SamplerOptions { placement: placement.clone(), max_lora_rank: 16, ..options(&python) };
         let sampler = VllmSampler::start(options, &SamplerWeights { base: base.clone(), adapters: None }, 0).unwrap();
         let lora = Some(LoraSpec { rank: 16, alpha: 32.0, targets: vec![LoraTarget::AllLinear] });
@@ -51,8 +51,17 @@ fn sampler_and_trainer_agree_on_smollm2_with_trained_adapters() {
             TrainerConfig { lora, learning_rate: 3e-4, adapter_dtype: WeightDtype::Bf16, ..Default::default() };
         let (adapters, optimizer_state, reference, stop) = Default::default();
         let (python, base) = (python.clone(), base.clone());
-        let start =
-            TorchStart { python, placement, config, base: base.clone(), adapters, optimizer_state, reference, stop };
+        let start = TorchStart {
+            python,
+            placement,
+            remote: None,
+            config,
+            base: base.clone(),
+            adapters,
+            optimizer_state,
+            reference,
+            stop,
+        };
         let mut trainer = TorchTrainer::start(start).unwrap();
         assert!(trainer.step(&sample(&sampler, 1.0)).unwrap().changed);
         let adapters = trainer.published_adapters().unwrap().map(Arc::from);

@@ -320,9 +320,9 @@ fn vllm_keeps_the_contract() {
     assert!(sampler.failure().is_some());
 }
 
-/// By hand, for models of `tests/python/tiny_models.py`, whose directories `STARLING_TEST_SAMPLER_MODELS` lists as `PATH` does.
+/// For models of `tests/python/tiny_models.py`, whose directories `STARLING_TEST_SAMPLER_MODELS` lists as `PATH` does.
 #[test]
-#[ignore = "starts vLLM for each model"]
+#[ignore = "starts vLLM for each model: `make acceptance` runs it"]
 fn other_families_sample_and_take_adapters() {
     for path in std::env::split_paths(&std::env::var_os("STARLING_TEST_SAMPLER_MODELS").unwrap()) {
         let directory = tempfile::tempdir().unwrap();

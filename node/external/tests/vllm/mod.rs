@@ -10,7 +10,7 @@ use starling_engine::tensor_files::named_files;
 use starling_engine::{
     EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, ScoreSink, TokenScores, TokenSink,
 };
-use starling_external::{ModelDir, ModelFiles, Placement, Probe, Python, SamplerOptions};
+use starling_external::{Devices, ModelDir, ModelFiles, Placement, Probe, Python, SamplerOptions};
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
@@ -79,7 +79,7 @@ fn adapters(rank: u32, size: f32, probe: Option<Probe>) -> Arc<[u8]> {
 fn options(python: &Python) -> SamplerOptions {
     SamplerOptions {
         python: python.clone(),
-        placement: Placement { gpu: None, dtype: WeightDtype::F32, threads: 1 },
+        placement: Placement { devices: Devices::Cpu(1), dtype: WeightDtype::F32, threads: 1 },
         kv_cache_bytes: 64 << 20,
         context_len: 512,
         max_batch: 16,

@@ -4,20 +4,24 @@ from collections.abc import Sequence
 
 import torch
 
+from sharding import local
+
 # Values whose squares are summed at a time, in f64.
 NORM_BLOCK = 1 << 24
 
 
 class Slot:
-    """A trained parameter with its master weights, moments and gradient, all in f32.
+    """This rank's share of a trained parameter with its master weights, moments and gradient, all in f32.
 
     The model computes with the master weights as they are published, so that it is the model that samplers get.
     """
 
     def __init__(self, parameter: torch.nn.Parameter, published: torch.dtype) -> None:
         self.parameter, self.published = parameter, published
+        if not parameter.is_contiguous():
+            parameter.data = parameter.data.contiguous()
         is_exact = parameter.dtype == published == torch.float32
-        self.own_master = None if is_exact else parameter.detach().to(torch.float32, copy=True)
+        self.own_master = None if is_exact else local(parameter).to(torch.float32, copy=True)
         self.first, self.second = torch.zeros_like(self.master), torch.zeros_like(self.master)
         self.gradient: torch.Tensor | None = None
         parameter.requires_grad_(True)
@@ -25,7 +29,7 @@ class Slot:
 
     @property
     def master(self) -> torch.Tensor:
-        return self.parameter.data if self.own_master is None else self.own_master
+        return local(self.parameter) if self.own_master is None else self.own_master
 
     def part(self, name: str) -> torch.Tensor:
         return {"first_moment": self.first, "second_moment": self.second, "master": self.master}[name]
@@ -33,15 +37,15 @@ class Slot:
     def _collect(self, parameter: torch.Tensor) -> None:
         """Sums the gradients of passes in f32: in bf16 a small one would be lost beside the sum."""
         if parameter.grad is not None:
-            self.gradient = parameter.grad.float() if self.gradient is None else self.gradient.add_(parameter.grad)
-            parameter.grad = None
+            more, parameter.grad = local(parameter.grad), None
+            self.gradient = more.float() if self.gradient is None else self.gradient.add_(more)
 
     def clear(self) -> None:
         self.gradient = self.parameter.grad = None
 
     def publish(self) -> None:
         if self.own_master is not None:
-            self.parameter.data.copy_(self.own_master.to(self.published))
+            local(self.parameter).copy_(self.own_master.to(self.published))
 
     def follow_parameter(self) -> None:
         device = self.parameter.device
@@ -49,8 +53,8 @@ class Slot:
         if self.own_master is not None:
             self.own_master = self.own_master.to(device)
 
-    def updated(self, scalars: Sequence[float], in_place: bool) -> list[torch.Tensor]:
-        scale, keep, b1, b2, step, correction, eps = scalars
+    def updated(self, of_vectors: Sequence[float], of_matrices: Sequence[float], in_place: bool) -> list[torch.Tensor]:
+        scale, keep, b1, b2, step, correction, eps = of_matrices if self.parameter.dim() > 1 else of_vectors
         # A parameter that no pass has reached has a gradient of zero, and its moments decay.
         gradient = torch.zeros_like(self.master) if self.gradient is None else self.gradient
         g, w, m, v = (tensor if in_place else tensor.clone() for tensor in (gradient, self.master, self.first, self.second))
@@ -68,13 +72,12 @@ def gradient_norm(slots: Sequence[Slot]) -> float:
     return float(torch.linalg.vector_norm(torch.stack(norms))) if norms else 0.0
 
 
-def update(slots: Sequence[Slot], of_vectors: Sequence[float], of_matrices: Sequence[float], may_overflow: bool) -> bool:
-    """Returns whether the update was made. One that would overflow changes nothing."""
-    work = [(slot, of_matrices if slot.parameter.dim() > 1 else of_vectors) for slot in slots]
-    if may_overflow and not all(tensor.isfinite().all() for slot, scalars in work for tensor in slot.updated(scalars, in_place=False)):
-        return False
-    for slot, scalars in work:
-        slot.updated(scalars, in_place=True)
+def stays_finite(slots: Sequence[Slot], of_vectors: Sequence[float], of_matrices: Sequence[float]) -> bool:
+    return all(tensor.isfinite().all() for slot in slots for tensor in slot.updated(of_vectors, of_matrices, in_place=False))
+
+
+def update(slots: Sequence[Slot], of_vectors: Sequence[float], of_matrices: Sequence[float]) -> None:
+    for slot in slots:
+        slot.updated(of_vectors, of_matrices, in_place=True)
         slot.clear()
         slot.publish()
-    return True

@@ -1,6 +1,7 @@
 """Where a model's parameters are in its checkpoint. transformers renames tensors when it loads them, and fuses experts."""
 
 import functools
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,14 +26,13 @@ class Piece:
     # The place of each of its values in the flattened parameter; `None` if it is the parameter.
     places: Callable[[], torch.Tensor] | None = None
 
-    def take(self, whole: torch.Tensor) -> torch.Tensor:
-        return whole if self.places is None else whole.take(self.places().to(whole.device))
-
-    def put(self, whole: torch.Tensor, values: torch.Tensor) -> None:
+    def extent(self) -> tuple[range, torch.Tensor | None]:
+        """The stretch of the flattened parameter that holds its values, and their places in it unless they fill it in order."""
         if self.places is None:
-            whole.copy_(values.view(whole.shape))
-        else:
-            whole.put_(self.places().to(whole.device), values.to(whole.device))
+            return range(math.prod(self.shape)), None
+        places = self.places().reshape(-1)
+        first = int(places.min())
+        return range(first, int(places.max()) + 1), places - first
 
 
 class CheckpointNames:
@@ -40,12 +40,14 @@ class CheckpointNames:
 
     def __init__(self, model: PreTrainedModel, directory: str) -> None:
         self.model = model
-        self.shapes = {name: parameter.shape for name, parameter in model.named_parameters(remove_duplicate=False)}
+        self.shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
         self.stored: dict[str, list[int]] = {}
+        self.files: dict[str, Path] = {}
         for path in Path(directory).glob("*.safetensors"):
             with safe_open(path, "pt") as file:
                 names = file.keys()
                 self.stored.update((name, file.get_slice(name).get_shape()) for name in names)
+                self.files.update(dict.fromkeys(names, path))
         # Files are written in the order of names, in which the pieces of a layer's two fused parameters alternate.
         self.places = functools.lru_cache(maxsize=2)(self._places)
 
@@ -90,6 +92,17 @@ class CheckpointNames:
             if not self._is_stored(piece):
                 raise Unsupported(
                     f"parameter `{aliases[0]}`: expected a tensor `{piece.names[0]}` of shape {piece.shape} in the checkpoint, "
-                    "got none; train adapters instead, or save the model again with transformers"
+                    "got none; save the model again with transformers, or train adapters on one GPU"
                 )
         return pieces
+
+    def read(self, aliases: Sequence[str], dtype: torch.dtype) -> torch.Tensor:
+        """The values of the parameter with these names, flattened."""
+        values = torch.empty(self.shapes[aliases[0]].numel(), dtype=dtype)
+        for piece in self.pieces(aliases):
+            name = next(name for name in piece.names if self.stored.get(name) == piece.shape)
+            # The file is mapped, and would count as this process's memory for as long as it is open.
+            with safe_open(self.files[name], "pt") as file:
+                stored = file.get_tensor(name).reshape(-1).to(dtype)
+                values[slice(None) if piece.places is None else piece.places().reshape(-1)] = stored
+        return values

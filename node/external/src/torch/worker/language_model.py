@@ -2,9 +2,10 @@
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+import accelerate
 import torch
 import transformers
 from torch.utils.checkpoint import checkpoint
@@ -59,9 +60,32 @@ def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
     return model.eval().requires_grad_(False)
 
 
+def empty(config: dict[str, Any], dtype: torch.dtype) -> Any:
+    """The model of a `config.json`, with its parameters on the meta device and its buffers computed."""
+    parsed = transformers.CONFIG_MAPPING[config["model_type"]].from_dict(config)
+    with accelerate.init_empty_weights(include_buffers=False):
+        model = transformers.AutoModelForCausalLM.from_config(parsed, dtype=dtype, trust_remote_code=False)
+    model.tie_weights()
+    return model.eval().requires_grad_(False)
+
+
+class Root(torch.nn.Module):
+    """All computation begins here. FSDP gathers the embeddings and the output layer then, and keeps them until `reshard`."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        super().__init__()
+        self.module = module
+
+    def forward(self, compute: Callable[[], Any]) -> Any:
+        return compute()
+
+
 class LanguageModel:
-    def __init__(self, path: str, device: torch.device, dtype: torch.dtype, probe: list[int]) -> None:
-        self.module, self.device, self.dtype = load(path, device, dtype), device, dtype
+    def __init__(self, module: Any, device: torch.device, dtype: torch.dtype) -> None:
+        self.module, self.device, self.dtype = module, device, dtype
+        self.root = Root(module)
+        self.reshard: Callable[[], None] = lambda: None
+        self.has_own_head = False
         self.config = self.module.config.get_text_config()
         is_wrapper = self.config is not self.module.config
         parts = [self.module.get_decoder(), self.module.get_output_embeddings()] if is_wrapper else [self.module]
@@ -69,7 +93,7 @@ class LanguageModel:
         self.adapters: list[Any] = []
         self.pending: tuple[Pass, torch.Tensor] | None = None
         self.checkpointing = False
-        self.layers = [module for module in self.language_modules if isinstance(module, GradientCheckpointingLayer)]
+        self.layers = [m for m in self.module.modules() if m in self.language_modules and isinstance(m, GradientCheckpointingLayer)]
         for layer in self.layers:
             # The switch of transformers works in training mode only.
             layer.forward = functools.partial(self._run_layer, layer.forward)
@@ -77,7 +101,14 @@ class LanguageModel:
             # The padding token is often the one that ends a turn, and its embedding trains like any other.
             if isinstance(module, torch.nn.Embedding):
                 module.padding_idx = None
-        self.has_own_head = self._finds_the_models_logits(torch.tensor([probe], device=device))
+
+    @torch.no_grad()
+    def check_head(self, probe: list[int]) -> None:
+        tokens = torch.tensor([probe], device=self.device)
+        # FSDP expects each layer once in a pass.
+        expected = self.root(lambda: self.module(input_ids=tokens, use_cache=False).logits)
+        self.has_own_head = self.root(lambda: self._finds(expected, tokens))
+        self.reshard()
         if not self.has_own_head:
             print("the output layer is of an unknown kind, so all logits of a pass are held at once")
 
@@ -97,9 +128,8 @@ class LanguageModel:
             logits = torch.tanh(logits / cap) * cap
         return logits
 
-    @torch.no_grad()
-    def _finds_the_models_logits(self, tokens: torch.Tensor) -> bool:
-        expected = self.module(input_ids=tokens, use_cache=False).logits
+    def _finds(self, expected: torch.Tensor, tokens: torch.Tensor) -> bool:
+        """Whether `_head` gives the model's own logits."""
         try:
             found = self._head(self.module.base_model(input_ids=tokens, use_cache=False).last_hidden_state)
             return found.shape == expected.shape and torch.allclose(found.float(), expected.float(), rtol=1e-5, atol=1e-5)
@@ -111,6 +141,9 @@ class LanguageModel:
         if self.has_own_head:
             return self.module.base_model(input_ids=tokens, use_cache=False).last_hidden_state.flatten(0, 1)
         return self.module(input_ids=tokens, use_cache=False).logits.flatten(0, 1)
+
+    def _states(self, batch: Pass) -> torch.Tensor:
+        return self.root(lambda: self._body(batch.tokens)[batch.places])
 
     def _chunks(self, batch: Pass) -> list[slice]:
         rows = max(1, CHUNK_LOGITS // self.config.vocab_size)
@@ -128,15 +161,21 @@ class LanguageModel:
 
     @torch.no_grad()
     def score(self, batch: Pass) -> torch.Tensor:
-        return self._all_rows(batch, self._body(batch.tokens)[batch.places])
+        rows = self._all_rows(batch, self._states(batch))
+        self.reshard()
+        return rows
 
     def forward(self, batch: Pass, checkpointing: bool) -> torch.Tensor:
         """As `score`, and keeps the graph up to the output layer for `backward`."""
         self.pending, self.checkpointing = None, checkpointing
-        states = self._body(batch.tokens)[batch.places]
+        states = self._states(batch)
         rows = self._all_rows(batch, states)
         self.pending = batch, states
         return rows
+
+    def drop_graph(self) -> None:
+        self.pending = None
+        self.reshard()
 
     def backward(self, derivatives: torch.Tensor) -> None:
         """Computes the logits again, so that only those of one chunk exist at a time."""
@@ -158,10 +197,12 @@ class LanguageModel:
             kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
 
         with torch.autograd.graph.saved_tensors_hooks(keep, lambda _: torch.empty(0)):
-            self._body(torch.tensor([(probe * length)[:length]], device=self.device))
-        weights = {parameter.untyped_storage().data_ptr() for parameter in self.module.parameters()}
+            self._states(Pass(self.device, [(probe * length)[:length]], [0], [0], [1.0]))
+        # The layers that FSDP has gathered are empty again by now.
+        weights = {p.untyped_storage().data_ptr() for p in self.module.parameters() if type(p) is torch.nn.Parameter}
         all_layers = sum(storage.nbytes() for place, storage in kept.items() if place not in weights) // length
         kept.clear()
+        self.reshard()
         layers = max(1, len(self.layers))
         # The backward pass of a layer holds gradients of about twice its activations.
         backward = 2 * all_layers // layers + (0 if self.has_own_head else LOGIT_BYTES * self.config.vocab_size)
@@ -175,6 +216,34 @@ class LanguageModel:
             "logits_token_bytes": LOGIT_BYTES * self.config.vocab_size,
             "logits_bytes_max": LOGIT_BYTES * CHUNK_LOGITS,
         }
+
+    def gathered_bytes(self) -> int:
+        """What a rank holds in a pass beyond its share: the root and two layers, with FSDP's buffers and their gradients."""
+        if not torch.distributed.is_initialized():
+            return 0
+
+        def count(parameters: Iterable[torch.nn.Parameter]) -> int:
+            return sum(p.numel() * (3 * p.element_size() + 4 if p.requires_grad else 2 * p.element_size()) for p in parameters)
+
+        layers = [count(layer.parameters()) for layer in self.layers]
+        return count(self.language_parameters()) - sum(layers) + 2 * max(layers)
+
+    def tensor(self, name: str) -> torch.Tensor:
+        """The parameter or buffer that had this name before adapters were added."""
+        path, _, own = name.rpartition(".")
+        module = self.module.get_submodule(path)
+        return getattr(getattr(module, "base_layer", module), own)
+
+    def stored_buffers(self) -> list[str]:
+        """The buffers of the language model that a checkpoint may have, such as Gemma's factors of layers."""
+        saved = self.module.state_dict().keys()
+        names = (name for name, _ in self.module.named_buffers(remove_duplicate=False) if name in saved)
+        return [name for name in names if self.module.get_submodule(name.rpartition(".")[0]) in self.language_modules]
+
+    def trained_parameters(self) -> list[torch.nn.Parameter]:
+        """`A` and `B` of each adapter, or else all parameters of the language model."""
+        factors = [factor["default"].weight for layer in self.adapters for factor in (layer.lora_A, layer.lora_B)]
+        return factors or list(self.language_parameters())
 
     def language_parameters(self) -> dict[torch.nn.Parameter, list[str]]:
         """Each parameter of the language model with its names, of which a tied one has several."""
@@ -192,15 +261,17 @@ class LanguageModel:
         names = [name for name in names if ROUTERS.isdisjoint(name.split("."))]
         return [name for name in names if "all-linear" in targets or name.rpartition(".")[2] in targets]
 
-    def add_adapters(self, layers: list[str], rank: int, alpha: float, dtype: torch.dtype) -> list[torch.nn.Parameter]:
-        """Returns `A` and `B` of each layer."""
+    def add_adapters(self, layers: list[str], rank: int, alpha: float, dtype: torch.dtype) -> None:
         # The import takes a second, which training all weights need not wait for.
         from peft import LoraConfig, inject_adapter_in_model
 
         inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=alpha, target_modules=layers), self.module)
         self.module.eval().requires_grad_(False)
         self.adapters = [self.module.get_submodule(name) for name in layers]
-        return [factor["default"].to(dtype).weight for layer in self.adapters for factor in (layer.lora_A, layer.lora_B)]
+        for layer in self.adapters:
+            layer.lora_A.to(dtype)
+            layer.lora_B.to(dtype)
+            self.language_modules.update(layer.modules())
 
     @contextlib.contextmanager
     def without_adapters(self) -> Iterator[None]:

@@ -1,0 +1,148 @@
+//! What would fit on GPUs that are only described, such as `--gpus 8x80GB`, by a model's `config.json` alone.
+
+use super::job::JobTrainer;
+use super::models;
+use anyhow::{Context, ensure};
+use serde::Serialize;
+use starling_daemon::config::args::RunArgs;
+use starling_daemon::config::settings::RunSettings;
+use starling_external::{Devices, Gpu, GpuChoice, Plan, PlanInput, check_config, usual_trainer};
+use starling_protocol::ModelName;
+use starling_protocol::job::TrainerSpec;
+use std::fmt;
+use std::path::Path;
+
+/// The plans for one model.
+#[derive(Debug, Serialize)]
+pub struct ModelPlans {
+    model: ModelName,
+    parameters: u64,
+    /// Serving, and then each kind of training unless serving does not fit.
+    plans: Vec<Verdict>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Work {
+    Serving,
+    Lora,
+    Full,
+    Job,
+}
+
+#[derive(Debug, Serialize)]
+struct Verdict {
+    work: Work,
+    fits: bool,
+    /// The GPUs of each replica of vLLM, or those of the trainer.
+    gpus: Vec<Vec<u32>>,
+    /// What the engine takes of each, without a trainer's activations.
+    bytes: u64,
+    /// The longest context or sample.
+    tokens: usize,
+    /// The plan, or what is lacking and what helps.
+    text: String,
+}
+
+/// The GPUs that `--gpus` describes by their sizes, if it does.
+#[must_use]
+pub fn described_gpus(args: &RunArgs) -> Option<Vec<Gpu>> {
+    match args.engine.gpus.gpus.as_deref()?.parse() {
+        Ok(GpuChoice::Described(gpus)) => Some(gpus),
+        Ok(GpuChoice::Numbered(_)) | Err(_) => None,
+    }
+}
+
+/// The plans of a server with these options and `gpus` for each model of `--model` and of the job. Its main memory is
+/// taken to suffice. Blocks.
+///
+/// # Errors
+/// For options that a server would refuse, and a model that cannot be read.
+pub fn plans(
+    mut args: RunArgs,
+    data: &Path,
+    gpus: &[Gpu],
+    job: Option<&JobTrainer>,
+) -> anyhow::Result<Vec<ModelPlans>> {
+    args.engine.gpus.gpus = None;
+    let settings = RunSettings::new(&args, data)?;
+    let (gpus, parallelism) = (&settings.gpus.take(gpus)?, settings.gpus.parallelism);
+    let mut sources = settings.bring.clone();
+    let of_job = job.filter(|job| sources.iter().all(|(name, _)| *name != job.model));
+    sources.extend(of_job.and_then(|job| Some((job.model.clone(), job.path.clone()?))));
+    ensure!(!sources.is_empty(), "--model: expected a model's directory or its config.json to plan for, got none");
+    let of_model = |(name, path): (ModelName, std::path::PathBuf)| {
+        let model = models::inspect(name.clone(), &path);
+        let unread =
+            || format!("--model {name}: expected a language model's config.json, got none at {}", path.display());
+        let model = model.with_context(unread)?;
+        let shape = &check_config(&model.config_json)?;
+        parallelism.check_model(shape)?;
+        let input = PlanInput {
+            shape,
+            weights_len_bytes: model.len_bytes,
+            stored_dtype: Some(model.dtype),
+            dtype: settings.engine_dtype,
+            trainer: None,
+            gpus,
+            parallelism,
+            host_free_bytes: u64::MAX,
+            others_bytes: 0,
+            cache_bytes: settings.cache_bytes,
+        };
+        let trainers = match job.filter(|job| job.model == name) {
+            Some(job) => vec![(Work::Job, job.trainer.clone())],
+            None => vec![(Work::Lora, usual_trainer()), (Work::Full, TrainerSpec::default())],
+        };
+        let mut plans = vec![Verdict::new(Work::Serving, input)];
+        if plans[0].fits {
+            plans.extend(
+                trainers.iter().map(|(work, spec)| Verdict::new(*work, PlanInput { trainer: Some(spec), ..input })),
+            );
+        }
+        Ok(ModelPlans { model: name, parameters: model.len_bytes * 8 / model.dtype.bitsize() as u64, plans })
+    };
+    sources.into_iter().map(of_model).collect()
+}
+
+impl Verdict {
+    fn new(work: Work, input: PlanInput<'_>) -> Self {
+        let numbers = |devices: &[Devices]| devices.iter().map(|devices| devices.gpus().to_vec()).collect();
+        let (fits, gpus, bytes, tokens, text) = match Plan::new(input) {
+            Err(short) | Ok(Plan { cannot_train: Some(short), .. }) => {
+                (false, Vec::new(), short.needed_bytes, 0, format!("does not fit: it {short}"))
+            }
+            Ok(plan) => match plan.training() {
+                Some(text) => (true, numbers(plan.trainer.as_slice()), plan.trainer_bytes, plan.longest_sample, text),
+                None => (true, numbers(&plan.samplers), plan.sampler_bytes, plan.context_len, plan.serving()),
+            },
+        };
+        Self { work, fits, gpus, bytes, tokens, text }
+    }
+}
+
+impl ModelPlans {
+    /// Whether the model can be served, and trained in at least one of the ways.
+    #[must_use]
+    pub fn trains(&self) -> bool {
+        self.plans.iter().any(|plan| plan.fits && plan.work != Work::Serving)
+    }
+}
+
+impl fmt::Display for ModelPlans {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, {:.2}B parameters:", self.model, self.parameters as f64 / 1e9)?;
+        self.plans.iter().try_for_each(|Verdict { work, text, .. }| {
+            let work = match work {
+                Work::Serving => "Serving",
+                Work::Lora => "LoRA of rank 16",
+                Work::Full => "Full fine-tuning",
+                Work::Job => "The job",
+            };
+            write!(f, "\n  {work}: {text}.")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,152 @@
+"""What each rank computes: passes over its own samples, and the optimizer for its own share of the parameters."""
+
+import gc
+import hashlib
+import importlib.metadata
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+import adamw
+from calls import DONE, Reply
+from language_model import DTYPES, LanguageModel, Pass, empty
+from sharding import local, shard
+
+# All ranks must make the same passes through the layers, so one without samples computes this, with derivatives of zero.
+FILLER = {"rows": [[0, 0]], "places": [1], "targets": [0], "temperatures": [1.0]}
+
+
+def free_cache() -> None:
+    if torch.cuda.is_initialized():
+        gc.collect()
+        torch.cuda.empty_cache()
+
+
+class Rank:
+    """Methods that return a `Reply` are calls of rank 0."""
+
+    def __init__(self, device: str) -> None:
+        self.device = torch.device(device)
+        if self.device.type == "cuda":
+            if not torch.cuda.is_available():
+                raise RuntimeError(f"PyTorch {torch.__version__} finds no GPU; `starling doctor` checks the driver")
+            torch.cuda.set_device(self.device)
+        # The trained model, and the reference if it has weights of its own.
+        self.models: list[LanguageModel] = []
+        self.slots: list[adamw.Slot] = []
+        self.is_offloaded, self.is_stale = False, True
+
+    def describe(self) -> dict[str, Any]:
+        """All ranks need the same `software`, and each its own `gpu`."""
+        code = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py"))))
+        software = {
+            "the version of torch": str(torch.__version__),
+            **{f"the version of {name}": importlib.metadata.version(name) for name in ("transformers", "peft")},
+            "the hash of Starling's trainer": code.hexdigest()[:12],
+            "the kind of device": self.device.type,
+        }
+        gpu = f"GPU-{torch.cuda.get_device_properties(self.device).uuid}" if self.device.type == "cuda" else None
+        return {"software": software, "gpu": gpu}
+
+    def create(self, config: dict[str, Any], dtype: str) -> Reply:
+        """Adds a model without weights."""
+        self.models.append(LanguageModel(empty(config, DTYPES[dtype]), self.device, DTYPES[dtype]))
+        return DONE
+
+    def add_adapters(self, layers: list[str], rank: int, alpha: float, dtype: str) -> Reply:
+        self.models[0].add_adapters(layers, rank, alpha, DTYPES[dtype])
+        return DONE
+
+    def shard(self) -> Reply:
+        for model in self.models:
+            shard(model, self.device)
+        return DONE
+
+    def fill(self, model: int, name: str, dtype: str, payload: torch.Tensor) -> Reply:
+        """Sets this rank's share of a parameter, or a whole buffer."""
+        values = local(self.models[model].tensor(name))
+        values.copy_(payload.view(DTYPES[dtype]).view(values.shape))
+        return DONE
+
+    def start(self, published: str, probe: list[int]) -> Reply:
+        """Ends the loading. Returns the memory that passes need, and what a GPU has left for them."""
+        self.slots = [adamw.Slot(parameter, DTYPES[published]) for parameter in self.models[0].trained_parameters()]
+        for model in self.models:
+            model.check_head(probe)
+        return {"activations": self.models[0].measure(probe), "free_bytes": self._free_bytes()}, None
+
+    def _free_bytes(self) -> int | None:
+        if self.device.type != "cuda":
+            return None
+        torch.cuda.empty_cache()
+        sizes = [slot.master.numel() for slot in self.slots]
+        # The gradients, the temporary copies of the largest tensor, and what is gathered from other ranks.
+        return max(0, torch.cuda.mem_get_info()[0] * 9 // 10 - 4 * (sum(sizes) + max(sizes)) - self.models[0].gathered_bytes())
+
+    def _move(self, device: torch.device) -> None:
+        for model in self.models:
+            model.module.to(device)
+        for slot in self.slots:
+            slot.follow_parameter()
+
+    def _prepare(self) -> None:
+        """Brings everything to the device, and the model up to date with its master weights."""
+        if self.is_offloaded:
+            self._move(self.device)
+        if self.is_stale:
+            for slot in self.slots:
+                slot.publish()
+        self.is_offloaded = self.is_stale = False
+
+    def logprobs(self, samples: Any, of_reference: bool) -> Reply:
+        self._prepare()
+        batch, model = Pass(self.device, **(samples or FILLER)), self.models[-1 if of_reference else 0]
+        if not of_reference or len(self.models) > 1:
+            return None, model.score(batch)
+        with model.without_adapters():
+            return None, model.score(batch)
+
+    def forward(self, samples: Any, checkpointing: bool) -> Reply:
+        self._prepare()
+        return None, self.models[0].forward(Pass(self.device, **(samples or FILLER)), checkpointing)
+
+    def backward(self, payload: torch.Tensor | None = None) -> Reply:
+        derivatives = torch.zeros(2) if payload is None else payload.view(torch.float32)
+        self.models[0].backward(derivatives.to(self.device).view(-1, 2))
+        return DONE
+
+    def clear(self) -> Reply:
+        self.models[0].drop_graph()
+        for slot in self.slots:
+            slot.clear()
+        return DONE
+
+    def norm(self) -> Reply:
+        return adamw.gradient_norm(self.slots), None
+
+    def stays_finite(self, of_vectors: Sequence[float], of_matrices: Sequence[float]) -> Reply:
+        self._prepare()
+        return adamw.stays_finite(self.slots, of_vectors, of_matrices), None
+
+    def update(self, of_vectors: Sequence[float], of_matrices: Sequence[float]) -> Reply:
+        self._prepare()
+        adamw.update(self.slots, of_vectors, of_matrices)
+        return DONE
+
+    def read(self, slot: int, part: str, start: int, stop: int, dtype: str) -> Reply:
+        """`start` and `stop` count within this rank's share."""
+        return None, self.slots[slot].part(part).view(-1)[start:stop].to(DTYPES[dtype])
+
+    def write(self, slot: int, part: str, start: int, stop: int, payload: torch.Tensor) -> Reply:
+        self.slots[slot].part(part).view(-1)[start:stop].copy_(payload.view(torch.float32))
+        self.is_stale = True
+        return DONE
+
+    def offload(self) -> Reply:
+        self.clear()
+        self.is_offloaded = True
+        self._move(torch.device("cpu"))
+        free_cache()
+        return DONE
