@@ -27,6 +27,7 @@ use crate::store::{Batch, Durability, Family, FileOp, Store};
 use starling_protocol::Hash;
 use starling_protocol::codec::stored;
 use starling_protocol::files::FileBytes;
+use starling_protocol::ids::Hasher;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, FileList, Manifest, ManifestError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -114,11 +115,21 @@ pub fn map_checked(store: &dyn Store, manifest: &Manifest) -> Result<Option<Arc<
         return Ok(None);
     }
     let mapped = store.map_file(&manifest.hash.to_string())?;
-    let intact = mapped.filter(|file| Hash::of(file.bytes()) == manifest.hash && file.check().is_ok());
+    let intact = mapped.filter(|file| hash_of(&**file).is_ok_and(|hash| hash == manifest.hash));
     if intact.is_none() {
         mark_corrupt(store, manifest.hash)?;
     }
     Ok(intact)
+}
+
+/// Each check gives back the pages that were read, so that a file of any size takes little memory.
+fn hash_of(file: &dyn FileBytes) -> std::io::Result<Hash> {
+    let mut hasher = Hasher::default();
+    for part in file.bytes().chunks(64 << 20) {
+        hasher.update(part);
+        file.check()?;
+    }
+    Ok(hasher.finish())
 }
 
 /// The files that have `chunk`, each with the chunk's offset.

@@ -167,7 +167,7 @@ async fn ranks_on_other_machines_survive_a_kill_and_a_cut_link() -> anyhow::Resu
                 _ => mesh.network()?.separate(&[&[0, 1, 2], &[3]]).map(|()| "on 10.77.0.4 has not answered")?,
             };
             ensure!(shows(&mesh[0], &[cause]).await? < NAMED_WITHIN);
-            ensure!(mesh.version().await == version, "the broken step was committed");
+            ensure!(mesh.version_of(0).await? == version, "the broken step was committed");
             mesh.network()?.heal()?;
         }
     }

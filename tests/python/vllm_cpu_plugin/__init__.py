@@ -23,7 +23,8 @@ def set_environment() -> None:
 
 def register() -> None:
     """The entry point in `vllm.general_plugins`."""
-    from . import layers, sampling
+    from . import adapters, layers, sampling
 
+    adapters.install()
     layers.install()
     sampling.install()

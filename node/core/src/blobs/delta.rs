@@ -33,18 +33,18 @@ fn write_patch(old: &WeightFiles, new: &WeightFiles, writer: &mut FilesWriter) -
     let (mut read, mut written) = (0, 0);
     for ((name, old), new) in old.files.iter().zip(new.files.values()) {
         writer.begin(name, 0)?;
-        for (old, new) in old.bytes().chunks(BLOCK_LEN_BYTES).zip(new.bytes().chunks(BLOCK_LEN_BYTES)) {
-            let patch = delta::encode(old, new)?;
-            (read, written) = (read + new.len(), written + patch.len());
-            // The first blocks tell, so that a patch which is of no use costs little.
-            if written > read / 4 * 3 && read >= 4 * BLOCK_LEN_BYTES {
+        for (before, after) in old.bytes().chunks(BLOCK_LEN_BYTES).zip(new.bytes().chunks(BLOCK_LEN_BYTES)) {
+            let patch = delta::encode(before, after)?;
+            (read, written) = (read + after.len(), written + patch.len());
+            // A check also gives back the pages that were read. The first blocks tell whether a patch is of use.
+            if old.check().and(new.check()).is_err() || written > read / 4 * 3 && read >= 4 * BLOCK_LEN_BYTES {
                 return Ok(false);
             }
             writer.append(&(patch.len() as u64).to_le_bytes())?;
             writer.append(&patch)?;
         }
     }
-    Ok(written <= read / 4 * 3 && old.check().and(new.check()).is_ok())
+    Ok(written <= read / 4 * 3)
 }
 
 /// Writes the files that `patch` makes of `old`.

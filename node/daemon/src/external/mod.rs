@@ -8,6 +8,7 @@ mod turns;
 
 use crate::config::settings::RunSettings;
 use bad_batch::BadBatch;
+use parking_lot::Mutex;
 use sampler::Sampler;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
@@ -46,6 +47,8 @@ pub(crate) struct ExternalCompute {
     cpu_flops_per_s: u64,
     samplers: Arc<Samplers<Sampler>>,
     bad_batch: Arc<BadBatch>,
+    /// The limit of a pass since ranks ran out of memory.
+    smaller_passes: Arc<Mutex<Option<usize>>>,
 }
 
 fn external(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
@@ -76,7 +79,7 @@ impl ExternalCompute {
         }
         let (parallelism, dtype, cache_bytes) =
             (settings.gpus.parallelism, settings.engine_dtype, settings.cache_bytes);
-        let (samplers, bad_batch) = Default::default();
+        let (samplers, bad_batch, smaller_passes) = Default::default();
         Self {
             installation,
             parallelism,
@@ -87,6 +90,7 @@ impl ExternalCompute {
             cpu_flops_per_s,
             samplers,
             bad_batch,
+            smaller_passes,
         }
     }
 
@@ -176,6 +180,7 @@ impl Compute for ExternalCompute {
             },
             files: SmallFiles::from([("config.json".to_owned(), config.to_vec())]),
             bad_batch: self.bad_batch.clone(),
+            smaller_passes: self.smaller_passes.clone(),
             turns: matches!(plan.sharing, Sharing::InTurns).then(|| self.samplers.clone()),
         };
         Ok(Box::new(TrainerThread::spawn(start.place.take(), starting, move |stop| setup.start(&start, stop))?))

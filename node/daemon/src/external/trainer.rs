@@ -4,6 +4,7 @@ use super::bad_batch::BadBatch;
 use super::external;
 use super::sampler::Sampler;
 use super::turns::Samplers;
+use parking_lot::Mutex;
 use starling_core::blobs::WeightFiles;
 use starling_core::compute::{BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, Stepped, TrainerStart};
 use starling_engine::{StepReport, TrainError, TrainerConfig};
@@ -21,14 +22,17 @@ pub(super) struct Setup {
     pub(super) config: TrainerConfig,
     pub(super) files: SmallFiles,
     pub(super) bad_batch: Arc<BadBatch>,
+    /// What [`TorchTrainer::smaller_passes`] of an earlier trainer said.
+    pub(super) smaller_passes: Arc<Mutex<Option<usize>>>,
     /// The samplers that it takes turns with, if the GPU does not hold both.
     pub(super) turns: Option<Arc<Samplers<Sampler>>>,
 }
 
 pub(super) struct Trainer {
-    /// `None` once it is lost.
-    torch: Option<TorchTrainer>,
+    /// Once it is lost, the reason.
+    torch: Result<TorchTrainer, String>,
     name: String,
+    smaller_passes: Arc<Mutex<Option<usize>>>,
     bad_batch: Arc<BadBatch>,
     turns: Option<Arc<Samplers<Sampler>>>,
 }
@@ -40,7 +44,11 @@ fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
 impl Setup {
     /// Whatever keeps a trainer from starting is no fault of a batch.
     pub(super) fn start(self, start: &TrainerStart, stop: Arc<AtomicBool>) -> Result<Trainer, ComputeError> {
-        let Self { python, placement, remote, config, files, bad_batch, turns } = self;
+        let Self { python, placement, remote, mut config, files, bad_batch, smaller_passes, turns } = self;
+        if let Some(tokens) = *smaller_passes.lock() {
+            tracing::warn!(tokens, "a rank has run out of memory before, so passes are smaller and checkpointed");
+            (config.micro_batch_tokens, config.gradient_checkpointing) = (tokens, true);
+        }
         let directory = |weights: &WeightFiles| ModelDir::create(&python, &files, &weights.files).map_err(lost);
         let base = directory(&start.weights.base)?;
         let is_base = |weights: &WeightFiles| weights.manifest == start.weights.base.manifest;
@@ -54,7 +62,7 @@ impl Setup {
             None => TorchTrainer::start(start),
         };
         let torch = torch.map_err(lost)?;
-        Ok(Trainer { name: torch.numeric_class().to_owned(), torch: Some(torch), bad_batch, turns })
+        Ok(Trainer { name: torch.numeric_class().to_owned(), torch: Ok(torch), bad_batch, smaller_passes, turns })
     }
 }
 
@@ -67,13 +75,18 @@ impl Trainer {
     ) -> Result<T, ComputeError> {
         let turns = self.turns.as_ref().filter(|_| computes);
         let run = || {
-            let torch = self.torch.as_mut().ok_or_else(|| lost(ComputeError::TrainerEnded))?;
+            let torch = self.torch.as_mut().map_err(|why| ComputeError::TrainerLost(why.as_str().into()))?;
             let done = match work(torch) {
-                Err(cause @ TrainError::Lost { .. }) => Err(lost(cause)),
+                Err(cause @ TrainError::Lost { .. }) => {
+                    torch.smaller_passes().inspect(|tokens| *self.smaller_passes.lock() = Some(*tokens));
+                    Err(lost(cause))
+                }
                 done => turns.map_or(Ok(()), |_| torch.offload()).map_err(lost).and(done.map_err(external)),
             };
             // Its process must have left the GPU before the samplers wake.
-            self.torch.take_if(|_| matches!(done, Err(ComputeError::TrainerLost(_))));
+            if let Err(ComputeError::TrainerLost(why)) = &done {
+                self.torch = Err(why.to_string());
+            }
             done
         };
         match turns {
@@ -109,7 +122,7 @@ impl BlockingTrainer for Trainer {
     }
 
     fn check(&mut self) -> Result<(), ComputeError> {
-        self.torch.as_mut().map_or(Ok(()), |torch| torch.check().map_err(lost))
+        self.run(false, TorchTrainer::check)
     }
 
     fn name(&self) -> &str {

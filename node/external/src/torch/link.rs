@@ -22,6 +22,8 @@ const ENDING: Duration = Duration::from_secs(3);
 const JSON_LEN_BYTES_MAX: usize = 64 << 20;
 /// Bytes of a payload that are held at a time.
 const BLOCK_BYTES: usize = 4 << 20;
+/// The exit code after one of several ranks has run out of memory, as in `group.py`.
+const OUT_OF_MEMORY: i32 = 4;
 
 /// Why a call has no result.
 #[derive(Debug)]
@@ -85,12 +87,16 @@ impl Link {
         self.process.id()
     }
 
+    pub(super) fn ended_for_lack_of_memory(&self) -> bool {
+        self.process.exit_status().and_then(|status| status.code()) == Some(OUT_OF_MEMORY)
+    }
+
     /// Ends the worker, and returns the error of this call and of all later ones.
     pub(super) fn lose(&mut self, what: impl Display) -> TrainError {
         self.process.kill();
         let why = self.lost.get_or_insert_with(|| match self.process.last_lines().join("\n") {
             lines if lines.is_empty() => what.to_string(),
-            lines => format!("{what}; its last lines:\n{lines}"),
+            lines => format!("{what}\nIts last lines:\n{lines}"),
         });
         TrainError::Lost { why: why.clone() }
     }
@@ -266,7 +272,7 @@ mod tests {
     fn a_worker_that_ends_is_lost_with_its_last_lines_for_all_later_calls() {
         let mut link = scripted("echo ImportError >&2; sleep 0.3; exit 3");
         let why = why_lost(&mut link, LONG);
-        assert_eq!(why, "PyTorch ended with exit status: 3; its last lines:\nImportError");
+        assert_eq!(why, "PyTorch ended with exit status: 3\nIts last lines:\nImportError");
         assert_eq!(why_lost(&mut link, LONG), why);
     }
 

@@ -72,6 +72,8 @@ pub struct TorchTrainer {
     /// The trained tensors in the order of the worker's indexes.
     tensors: Vec<CheckpointTensor>,
     limits: PassLimits,
+    /// Half the tokens of the largest pass of the last samples.
+    halved_tokens: usize,
     /// Whether anything was added to the gradient since it was cleared.
     has_gradient: bool,
     updates: u64,
@@ -119,6 +121,7 @@ impl TorchTrainer {
                 always_checkpoints: config.gradient_checkpointing,
                 activations: loaded.activations,
             },
+            halved_tokens: config.micro_batch_tokens,
             adapters: layout,
             tensors,
             link,
@@ -175,6 +178,13 @@ impl TorchTrainer {
     #[must_use]
     pub fn is_lost_to_batch(&self) -> bool {
         self.is_lost_to_batch
+    }
+
+    /// The `micro_batch_tokens` for the next trainer, if this one was lost because a rank ran out of memory. Unlike a single
+    /// rank, several cannot try again themselves.
+    #[must_use]
+    pub fn smaller_passes(&self) -> Option<usize> {
+        self.link.ended_for_lack_of_memory().then_some(self.halved_tokens)
     }
 
     /// Moves everything to host memory and frees the GPU's cache. The next step brings it back; writing adapters,

@@ -49,11 +49,12 @@ impl TorchTrainer {
         mut work: impl FnMut(&mut Self, &[Round]) -> Result<T, CallError>,
     ) -> Result<T, TrainError> {
         let (rounds, had_gradient) = (self.limits.cut(samples), self.has_gradient);
+        let largest = rounds.iter().flat_map(|round| &round.0).map(Pass::tokens).max().unwrap_or(0);
+        self.halved_tokens = (largest.min(self.limits.tokens) / 2).max(1);
         let outcome = match work(self, &rounds) {
             // What a failed pass has added to the gradient cannot be told from that of earlier calls.
             Err(CallError::OutOfMemory(text)) if !had_gradient => {
-                let largest = rounds.iter().flat_map(|round| &round.0).map(Pass::tokens).max().unwrap_or(0);
-                (self.limits.tokens, self.limits.always_checkpoints) = (largest.min(self.limits.tokens) / 2, true);
+                (self.limits.tokens, self.limits.always_checkpoints) = (self.halved_tokens, true);
                 tracing::warn!(tokens = self.limits.tokens, "PyTorch ran out of memory, so passes are halved: {text}");
                 self.clear_gradient()?;
                 let rounds = self.limits.cut(samples);

@@ -62,12 +62,17 @@ fn gradient_error(trainers: &mut [TorchTrainer; 2], config: &TrainerConfig, batc
 fn two_ranks_equal_one(lora: Option<LoraSpec>) {
     let directory = tempfile::tempdir().unwrap();
     let Some(python) = crate::common::python(directory.path()) else { return };
-    let config = TrainerConfig { gradient_checkpointing: lora.is_some(), ..options(lora, WeightDtype::F32) };
+    // Each sample has a pass of its own in both trainers. Matrices of other shapes would round otherwise, by up to 7e-6.
+    let config = TrainerConfig {
+        gradient_checkpointing: lora.is_some(),
+        micro_batch_tokens: 1,
+        ..options(lora, WeightDtype::F32)
+    };
     let start = warmed_up(&python, &config);
     let mut trainers = [1, 2].map(|ranks| TorchTrainer::start(on_ranks(ranks, start.clone())).unwrap());
     for (seed, preset) in (0..).zip(Preset::ALL) {
         let config = TrainerConfig { algorithm: preset.spec(16), ..config.clone() };
-        // With the long sample, the last round leaves one rank without any.
+        // Five samples of the first batch train, so its last round leaves one rank without any.
         for batch in [batch(seed), [batch(seed), vec![sample(130, seed)]].concat()] {
             let error = gradient_error(&mut trainers, &config, batch);
             eprintln!("{preset:?}: {error:.1e}");
@@ -102,14 +107,24 @@ fn a_planted_per_rank_denominator_is_found() {
     assert!(error > 1000.0 * GRADIENT_ERROR_MAX, "{error}");
 }
 
-/// The tiny Llama has 264 tokens and widths that three ranks cannot share equally.
+/// The tiny Llama's weights with its tied matrix under both names, as the checkpoints of the small Qwen3 have it.
+fn with_output_layer(weights: &NamedFiles) -> NamedFiles {
+    let file = safetensors::SafeTensors::deserialize(weights["model.safetensors"].bytes()).unwrap();
+    let copy = ("lm_head.weight".to_owned(), file.tensor("model.embed_tokens.weight").unwrap());
+    named_files([(
+        "model.safetensors".to_owned(),
+        safetensors::serialize(file.tensors().into_iter().chain([copy]), None).unwrap(),
+    )])
+}
+
+/// The tiny Llama has widths that three ranks cannot share equally.
 fn a_state_continues_on_other_layouts(lora: Option<LoraSpec>) {
     let directory = tempfile::tempdir().unwrap();
     let Some(python) = crate::common::python(directory.path()) else { return };
     // With weights in bf16 the state also has the master weights.
     let config = TrainerConfig { algorithm: Preset::Supervised.spec(16), ..options(lora, WeightDtype::Bf16) };
     let (config_json, first) = llama();
-    let base = model_dir(&python, &config_json, &first);
+    let base = model_dir(&python, &config_json, &with_output_layer(&first));
     let mut two = TorchTrainer::start(on_ranks(2, start(&python, &base, &config))).unwrap();
     assert!((0..2).all(|seed| two.step(&batch(seed)).unwrap().changed));
     let (state, adapters) = (state_of(&mut two), two.published_adapters().unwrap());
@@ -187,7 +202,27 @@ fn a_rank_that_is_killed_in_a_step_is_named_and_nothing_is_published() {
     assert!(why.starts_with("rank 1 has ended"), "{why}");
     let mut files = Files::new();
     assert_eq!(why_lost(trainer.write_weights(&mut files)), why);
-    assert!(files.is_empty());
+    assert!(files.is_empty() && trainer.smaller_passes().is_none());
+}
+
+#[test]
+fn a_rank_that_runs_out_of_memory_is_named_and_the_next_trainer_gets_smaller_passes() {
+    const FULL: &str = "
+roomy = Rank.backward
+def full(self, payload=None):
+    if torch.distributed.get_rank() == 1:
+        raise torch.OutOfMemoryError('no room')
+    return roomy(self, payload)
+Rank.backward = full
+";
+    let directory = tempfile::tempdir().unwrap();
+    let Some(python) = patched_python(directory.path(), "rank.py", FULL) else { return };
+    let (config_json, weights) = llama();
+    let start = start(&python, &model_dir(&python, &config_json, &weights), &TrainerConfig::default());
+    let mut trainer = TorchTrainer::start(on_ranks(2, start)).unwrap();
+    let why = why_lost(trainer.step(&[0, 1, 2, 3].map(|seed| sample(41, seed))));
+    assert!(why.starts_with("rank 1 ran out of memory (no room)"), "{why}");
+    assert_eq!(trainer.smaller_passes(), Some(40), "one sample in place of two");
 }
 
 fn free_address() -> SocketAddr {

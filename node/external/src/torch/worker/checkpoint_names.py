@@ -100,9 +100,14 @@ class CheckpointNames:
         """The values of the parameter with these names, flattened."""
         values = torch.empty(self.shapes[aliases[0]].numel(), dtype=dtype)
         for piece in self.pieces(aliases):
-            name = next(name for name in piece.names if self.stored.get(name) == piece.shape)
-            # The file is mapped, and would count as this process's memory for as long as it is open.
-            with safe_open(self.files[name], "pt") as file:
-                stored = file.get_tensor(name).reshape(-1).to(dtype)
-                values[slice(None) if piece.places is None else piece.places().reshape(-1)] = stored
+            first, *copies = (self._stored(name).to(dtype) for name in piece.names if self.stored.get(name) == piece.shape)
+            if not all(first.equal(copy) for copy in copies):
+                remedy = "set `tie_word_embeddings` to false"
+                raise Unsupported(f"tensors {piece.names}: expected equal values, as config.json ties them, got others; {remedy}")
+            values[slice(None) if piece.places is None else piece.places().reshape(-1)] = first
         return values
+
+    def _stored(self, name: str) -> torch.Tensor:
+        # The file is mapped, and would count as this process's memory for as long as it is open.
+        with safe_open(self.files[name], "pt") as file:
+            return file.get_tensor(name).reshape(-1)

@@ -78,7 +78,8 @@ class Coordinator:
         return list(adapted.values())
 
     def _train_weights(self, model: LanguageModel, names: CheckpointNames) -> list[Piece]:
-        self.tensors = [(slot, piece) for slot, aliases in enumerate(model.language_parameters().values()) for piece in names.pieces(aliases)]
+        aliases = model.language_parameters().values()
+        self.tensors = [(slot, piece) for slot, own in enumerate(aliases) for piece in names.pieces(own)]
         return [piece for _, piece in self.tensors]
 
     def _send_weights(self, index: int, model: LanguageModel, names: CheckpointNames, dtype: str) -> None:

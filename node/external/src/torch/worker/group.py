@@ -27,8 +27,8 @@ from rank import Rank
 
 Address = tuple[str, int]
 DIRECTORY = Path(__file__).parent
-# Exit codes, as in `remote_rank.rs`. After the second, a remote rank is started again.
-REFUSED, TRAINER_ENDED = 2, 3
+# Exit codes, as in `remote_rank.rs` and `link.rs`. After the second, a remote rank is started again. Only rank 0 has the third.
+REFUSED, TRAINER_ENDED, OUT_OF_MEMORY = 2, 3, 4
 # A connection counts as lost when the other machine's kernel has not answered for so long.
 SILENCE_SECONDS = 15
 # For the process group, once all ranks are there. A firewall that drops its packets would make it wait for ever.
@@ -50,13 +50,14 @@ def end(cause: str, code: int = TRAINER_ENDED) -> NoReturn:
     os._exit(code)
 
 
-def describe_failure(error: Exception) -> str:
+def describe_failure(error: Exception) -> tuple[str, int]:
+    """The cause, and the exit code of rank 0."""
     traceback.print_exception(error)
     time.sleep(CAUSE_SECONDS)
     text = str(error).partition("\n")[0][:400]
     if is_out_of_memory(error):
-        return f"ran out of memory ({text}); more ranks, shorter samples or `trainer.gradient_checkpointing` need less"
-    return f"failed with {type(error).__name__}: {text}"
+        return f"ran out of memory ({text}); adapters, shorter samples or more ranks need less", OUT_OF_MEMORY
+    return f"failed with {type(error).__name__}: {text}", TRAINER_ENDED
 
 
 class Peer:
@@ -89,7 +90,7 @@ class Peer:
 
     def _take(self, message: dict[str, Any], payload: bytearray) -> None:
         if "failed" in message:
-            end(f"{self.name} {message['failed']}")
+            end(f"{self.name} {message['failed']}", message["code"])
         if "refused" in message:
             end(f"rank 0 refuses this rank: {message['refused']}", REFUSED)
         self.messages.put((message, payload))
@@ -157,8 +158,8 @@ def follow(own: Rank, connection: socket.socket) -> NoReturn:
             value, numbers = dispatch(own, first.messages.get())
             first.send({"done": value}, numbers)
     except Exception as error:
-        cause = describe_failure(error)
-        first.send({"failed": cause})
+        cause, code = describe_failure(error)
+        first.send({"failed": cause, "code": code})
         end(f"this rank {cause}")
 
 
@@ -180,7 +181,8 @@ class Group:
         except Exception as error:
             if not self.peers:
                 raise
-            end(f"rank 0 {describe_failure(error)}")
+            cause, code = describe_failure(error)
+            end(f"rank 0 {cause}", code)
 
     def form(self, local: Sequence[socket.socket], listen: Address | None, remote_ranks: int, wait_seconds: float) -> None:
         self.peers = [Peer(connection, f"rank {rank}") for rank, connection in enumerate(local, 1)]
@@ -259,7 +261,7 @@ def greeting(connection: socket.socket) -> dict[str, Any] | None:
     connection.settimeout(GREETING_SECONDS)
     try:
         description, _ = wire.receive(connection, GREETING_BYTES)
-    except (OSError, EOFError, ValueError):
+    except (OSError, EOFError, ValueError, RecursionError):
         return None
     is_rank = isinstance(description, dict) and isinstance(description.get("software"), dict) and "gpu" in description
     return description if is_rank else None

@@ -56,6 +56,9 @@ def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
         raise Unsupported(f"transformers {transformers.__version__} does not load it: {str(error).splitlines()[0][:300]}") from error
     if found["missing_keys"]:
         raise Unsupported(f"tensor `{min(found['missing_keys'])}`: expected it in the checkpoint, got none")
+    if device.type == "meta":
+        # Where a checkpoint has a tied matrix twice, as the small Qwen3 do, the loader ties only what it can compare.
+        model.tie_weights()
     # Evaluation mode has no dropout, with which the trainer's policy would not be the sampler's.
     return model.eval().requires_grad_(False)
 

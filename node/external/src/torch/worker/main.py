@@ -21,7 +21,7 @@ def start_local_rank(device: str) -> socket.socket:
     """It is in this process group, with which the node ends it."""
     ours, theirs = socket.socketpair()
     with theirs:
-        subprocess.Popen([sys.executable, __file__, "--follow", "--devices", device], stdin=theirs)
+        subprocess.Popen([sys.executable, __file__, "--follow", "--devices", device], stdin=theirs.fileno())
     return ours
 
 

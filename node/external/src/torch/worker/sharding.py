@@ -1,5 +1,7 @@
 """FSDP2: each rank has some rows of every parameter, and a layer is gathered only while it computes."""
 
+import ctypes
+
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
@@ -8,6 +10,9 @@ from torch.distributed.tensor import DTensor
 
 from checkpoint_names import Unsupported
 from language_model import LanguageModel
+
+# glibc's option for the size from which a block is mapped, and given back when it is freed.
+M_MMAP_THRESHOLD = -3
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
@@ -27,6 +32,9 @@ def shard(model: LanguageModel, device: torch.device) -> None:
     """Gives a model whose parameters are on the meta device this rank's share of them, as zeros."""
     if not model.layers:
         raise Unsupported("expected a model with decoder layers that transformers marks as such, got none; train it on one GPU")
+    if device.type == "cpu":
+        # On the heap, the holes that gathered layers leave between the gradients would take a third more memory.
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2 << 20)
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
     # A vision tower is never computed, so it stays on the meta device.
     ignored = set(model.module.parameters()) - model.language_parameters().keys()

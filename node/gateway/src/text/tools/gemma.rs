@@ -3,7 +3,7 @@
 
 use super::parameters::Spelling;
 use super::xml::{Miss, NAME_LEN_BYTES_MAX, after};
-use super::{Gap, Piece, ToolCallParser, content};
+use super::{Gap, Piece, ToolCallParser, content_after};
 use crate::text::stop::partial_suffix;
 use serde_json::Value;
 
@@ -109,18 +109,6 @@ fn arguments(json: impl Into<String>, out: &mut Vec<Piece>) {
 }
 
 impl GemmaFormat {
-    fn content(&mut self, text: &str, out: &mut Vec<Piece>) {
-        match &mut self.gap {
-            None => content(text, out),
-            Some(gap) => {
-                if let Some(text) = gap.push(text) {
-                    content(&text, out);
-                    self.gap = None;
-                }
-            }
-        }
-    }
-
     /// Parses the next part of `text`, and returns the rest.
     fn step<'a>(&mut self, text: &'a str, out: &mut Vec<Piece>) -> Result<&'a str, Miss> {
         let dense = text.trim_start();
@@ -167,7 +155,7 @@ impl GemmaFormat {
         let mut starts = text.match_indices('<').map(|(at, _)| at);
         let at = starts.find(|at| head(&text[*at..]) != Err(Miss::Other)).unwrap_or(text.len());
         if at > 0 {
-            self.content(&text[..at], out);
+            content_after(&mut self.gap, &text[..at], out);
             return Ok(&text[at..]);
         }
         let (name, rest) = head(text)?;
@@ -222,7 +210,7 @@ impl ToolCallParser for GemmaFormat {
     fn finish(&mut self, out: &mut Vec<Piece>) {
         let held = std::mem::take(&mut self.held);
         match std::mem::take(&mut self.state) {
-            State::Text => self.content(&held, out),
+            State::Text => content_after(&mut self.gap, &held, out),
             State::End => out.push(Piece::CallEnd),
             State::Member { .. } | State::Value | State::String | State::AfterValue => {}
         }

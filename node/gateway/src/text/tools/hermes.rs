@@ -1,7 +1,7 @@
 //! Calls between tags, as Hermes, Qwen and SmolLM write them.
 
 use super::object::Calls;
-use super::{Gap, Piece, ToolCallParser, content};
+use super::{Gap, Piece, ToolCallParser, content_after};
 use crate::text::stop::partial_suffix;
 
 /// `<tool_call>{"name": …, "arguments": {…}}</tool_call>`, with one call or a list of them in it.
@@ -20,18 +20,6 @@ pub(crate) const OPEN: &str = "<tool_call>";
 pub(crate) const CLOSE: &str = "</tool_call>";
 
 impl HermesFormat {
-    fn content(&mut self, text: &str, out: &mut Vec<Piece>) {
-        match &mut self.gap {
-            None => content(text, out),
-            Some(gap) => {
-                if let Some(text) = gap.push(text) {
-                    content(&text, out);
-                    self.gap = None;
-                }
-            }
-        }
-    }
-
     /// Passes on the pieces of calls; a call's end is held back until its tag ends.
     fn pass(&mut self, pieces: Vec<Piece>, out: &mut Vec<Piece>) {
         for piece in pieces {
@@ -62,9 +50,9 @@ impl HermesFormat {
         self.end_call(out);
         if calls.any {
             self.gap = Some(Gap::default());
-            self.content(&loose, out);
+            content_after(&mut self.gap, &loose, out);
         } else {
-            self.content(&format!("{OPEN}{loose}{}", if closed { CLOSE } else { "" }), out);
+            content_after(&mut self.gap, &format!("{OPEN}{loose}{}", if closed { CLOSE } else { "" }), out);
         }
     }
 }
@@ -88,12 +76,12 @@ impl ToolCallParser for HermesFormat {
                 let rest = self.held.split_off(at + OPEN.len());
                 let mut before = std::mem::replace(&mut self.held, rest);
                 before.truncate(at);
-                self.content(&before, out);
+                content_after(&mut self.gap, &before, out);
                 self.inside = Some(Calls::default());
             } else {
                 let certain = self.held.len() - partial_suffix(&self.held, OPEN);
                 let text: String = self.held.drain(..certain).collect();
-                self.content(&text, out);
+                content_after(&mut self.gap, &text, out);
                 return;
             }
         }
@@ -109,6 +97,6 @@ impl ToolCallParser for HermesFormat {
     fn finish(&mut self, out: &mut Vec<Piece>) {
         self.leave(false, out);
         let rest = std::mem::take(&mut self.held);
-        self.content(&rest, out);
+        content_after(&mut self.gap, &rest, out);
     }
 }

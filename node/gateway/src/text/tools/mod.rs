@@ -78,6 +78,18 @@ impl Gap {
     }
 }
 
+/// Content that may follow a call, whose `gap` ends with the first text.
+fn content_after(gap: &mut Option<Gap>, text: &str, out: &mut Vec<Piece>) {
+    match gap.as_mut().map(|gap| gap.push(text)) {
+        None => content(text, out),
+        Some(None) => {}
+        Some(Some(text)) => {
+            content(&text, out);
+            *gap = None;
+        }
+    }
+}
+
 /// A parser for answers without tools: all text is content, special tokens are not shown.
 #[derive(Debug)]
 pub struct PlainText;

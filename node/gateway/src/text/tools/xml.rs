@@ -3,7 +3,7 @@
 
 use super::format::spaced;
 use super::parameters::{Parameters, Spelling};
-use super::{CALL_CLOSE, CALL_OPEN, Gap, Piece, ToolCallParser, content};
+use super::{CALL_CLOSE, CALL_OPEN, Gap, Piece, ToolCallParser, content_after};
 use crate::text::Function;
 use crate::text::stop::partial_suffix;
 use serde_json::Value;
@@ -140,18 +140,6 @@ impl XmlFormat {
         Self { dialect, functions, held, state, called: None, has_arguments: false, gap: None }
     }
 
-    fn content(&mut self, text: &str, out: &mut Vec<Piece>) {
-        match &mut self.gap {
-            None => content(text, out),
-            Some(gap) => {
-                if let Some(text) = gap.push(text) {
-                    content(&text, out);
-                    self.gap = None;
-                }
-            }
-        }
-    }
-
     /// The name of the function whose call begins `text`, and the text from its first parameter on.
     fn head<'a>(&self, text: &'a str) -> Result<(&'a str, &'a str), Miss> {
         let (text, bare) = match after(text, CALL_OPEN) {
@@ -207,7 +195,7 @@ impl XmlFormat {
         let heads = text.match_indices('<').map(|(at, _)| (at, self.head(&text[at..])));
         let (at, head) =
             { heads }.find(|(_, head)| *head != Err(Miss::Other)).unwrap_or((text.len(), Err(Miss::Other)));
-        self.content(&text[..at], out);
+        content_after(&mut self.gap, &text[..at], out);
         let Ok((name, rest)) = head else { return (&text[at..], true) };
         out.extend([Piece::Call(name.to_owned()), Piece::Arguments("{".into())]);
         self.called = self.functions.iter().position(|(offered, _)| offered == name);
@@ -302,7 +290,7 @@ impl ToolCallParser for XmlFormat {
     fn finish(&mut self, out: &mut Vec<Piece>) {
         let held = std::mem::take(&mut self.held);
         match std::mem::replace(&mut self.state, State::Text) {
-            State::Text => self.content(&held, out),
+            State::Text => content_after(&mut self.gap, &held, out),
             State::Wrapper => self.end_call(out),
             State::Function | State::ValueStart(_) | State::Value(..) => {}
         }
