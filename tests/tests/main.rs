@@ -7,6 +7,7 @@ mod coding_agents;
 mod dashboard;
 mod doctor;
 mod engines;
+mod exported_template;
 mod failing_agents;
 mod gpu;
 mod helpers;

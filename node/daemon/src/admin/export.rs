@@ -2,6 +2,7 @@
 
 use super::AdminError;
 use crate::serving::model_files;
+use anyhow::Context;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -193,10 +194,13 @@ impl<'a> Export<'a> {
         precision: Precision,
     ) -> Result<CheckpointFiles, AdminError> {
         let mut files = model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)?;
-        let config = files.remove("config.json").ok_or_else(|| AdminError::failed("the model has no config.json"))?;
         let version = self.version;
         let prepare = move || -> anyhow::Result<CheckpointFiles> {
-            // What former releases have stored is exported byte for byte as they export it.
+            if let Err(error) = model_files::add_tools_to_template(&mut files) {
+                tracing::warn!("the export has the model's own chat template, which may render no tools: {error:#}");
+            }
+            let config = files.remove("config.json").context("the model has no config.json")?;
+            // Weights that former releases have stored are exported byte for byte as they export them.
             let (config, merge) = match layout {
                 Layout::SingleFile => {
                     (LlamaConfig::from_json(&config)?.to_json().into_bytes(), MergePrecision::Described)

@@ -13,20 +13,41 @@ use std::collections::BTreeMap;
 /// # Errors
 /// [`FormatError`] naming the file.
 pub fn chat_format(files: &BTreeMap<String, Vec<u8>>) -> Result<ChatFormat, FormatError> {
-    let file = |name: &str| files.get(name).map(Vec::as_slice);
-    let config = file("config.json").unwrap_or_default();
+    let files = format_files(files);
     // A key that the file leaves out has the architecture's default, which only the engine knows.
-    let completed = LlamaConfig::from_json(config).map(|config| config.to_json());
-    ChatFormat::apart(
-        crate::serving::template_worker::program(),
-        &FormatFiles {
-            tokenizer: file("tokenizer.json").unwrap_or_default(),
-            tokenizer_config: file("tokenizer_config.json"),
-            chat_template: file("chat_template.jinja"),
-            config: completed.as_ref().map_or(config, String::as_bytes),
-            generation_config: file("generation_config.json"),
-        },
-    )
+    let completed = LlamaConfig::from_json(files.config).map(|config| config.to_json());
+    let config = completed.as_ref().map_or(files.config, String::as_bytes);
+    ChatFormat::apart(crate::serving::template_worker::program(), &FormatFiles { config, ..files })
+}
+
+fn format_files(files: &BTreeMap<String, Vec<u8>>) -> FormatFiles<'_> {
+    let file = |name: &str| files.get(name).map(Vec::as_slice);
+    FormatFiles {
+        tokenizer: file("tokenizer.json").unwrap_or_default(),
+        tokenizer_config: file("tokenizer_config.json"),
+        chat_template: file("chat_template.jinja"),
+        config: file("config.json").unwrap_or_default(),
+        generation_config: file("generation_config.json"),
+    }
+}
+
+/// Gives the files of an export [the template that renders tools](ChatFormat::template_with_tools), if the model needs
+/// one. Blocks.
+///
+/// # Errors
+/// When the files make no chat format; they are unchanged then.
+pub(crate) fn add_tools_to_template(files: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
+    let Some(template) = chat_format(files)?.template_with_tools(&format_files(files))? else { return Ok(()) };
+    // llama.cpp prefers the template in this file, and transformers the other one.
+    if let Some(file) = files.get_mut("tokenizer_config.json") {
+        let mut about: serde_json::Value = serde_json::from_slice(file)?;
+        if let Some(own) = about.get_mut("chat_template") {
+            *own = template.as_str().into();
+            *file = format!("{about:#}\n").into_bytes();
+        }
+    }
+    files.insert("chat_template.jinja".into(), template.into_bytes());
+    Ok(())
 }
 
 /// The model's status, from this node's group or from a node that is in it.

@@ -15,6 +15,7 @@ mod template;
 mod template_worker;
 mod thinking;
 mod tokenizer;
+mod tool_prelude;
 mod tools;
 mod transcript;
 mod xml_grammar;
@@ -168,6 +169,7 @@ impl ChatFormat {
         let found = template_source(files, &tokenizer_config)?;
         let has_template = found.is_some();
         let (source, with_tools) = found.unwrap_or_default();
+        let source = tool_prelude::without_prelude(source);
         let prints_tool_call_id = source.contains("tool_call_id");
         let prints_name = source.contains("message.name") || source.contains("message['name']");
         let special_tokens: Vec<_> = SPECIAL_TOKENS
