@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments engines scaling install publish homes large_tasks long_jobs simulation planted packages rustdoc)
+all=(conformance environments python engines scaling install publish homes large_tasks long_jobs simulation planted packages rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -14,6 +14,16 @@ ignored() {
 
 conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
+# The wheel in a new environment, as a notebook's kernel sees it.
+python() {
+  local venv="$target/venv-python-api" packages="$target/python-api"
+  . scripts/environment.sh
+  environment "$venv" tests/python/requirements-notebook.txt || return
+  scripts/packages.sh "$target/release/starling" "$packages" || return
+  # TRL's reward functions need none of its dependencies.
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps --force-reinstall trl==1.20.0 "$packages"/*.whl || return
+  "$venv/bin/python" tests/python/notebook.py
+}
 engines() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
   # The families' real chat templates are in TRL's package.

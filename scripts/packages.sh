@@ -25,7 +25,9 @@ common="$work/common"
 share="$common/share"
 mkdir -p "$share"/{bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
 strip -o "$common/starling" "$program"
-cp examples/helpers/starling.py "$common/"
+# The single-file helper is a link there, which the packages need as a file.
+mkdir -p "$common/python/starling"
+cp -L python/starling/*.py python/starling/py.typed "$common/python/starling/"
 "$program" completions bash > "$share/bash-completion/completions/starling"
 "$program" completions zsh > "$share/zsh/site-functions/_starling"
 "$program" completions fish > "$share/fish/vendor_completions.d/starling.fish"

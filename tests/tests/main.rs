@@ -30,6 +30,7 @@ mod packages;
 mod partition;
 mod pause;
 mod publish;
+mod python_api;
 mod real_model;
 mod released;
 mod releases;

@@ -69,7 +69,7 @@ fn a_wheel_brings_the_command_the_module_and_the_demo_within_a_minute() -> anyho
     let version = output(within("starling").arg("--version"))?;
     ensure!(begun.elapsed() < patience(INSTALL_LIMIT), "{:?}", begun.elapsed());
     ensure!(wheel.to_string_lossy().contains(&format!("-{}-py3-none-manylinux", version[8..].trim())), "{wheel:?}");
-    output(within("python").args(["-c", "import starling; starling.run, starling.Unavailable"]))?;
+    output(within("python").args(["-c", "import starling; starling.run, starling.Unavailable, starling.train"]))?;
     for file in ["man/man1/starling-node-run.1", "bash-completion/completions/starling"] {
         ensure!(venv.join("share").join(file).is_file(), "{file}");
     }

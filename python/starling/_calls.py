@@ -1,0 +1,74 @@
+"""Decides on which thread the user's functions run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+import queue
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
+from typing import Any
+
+# Threads for `asyncio.to_thread`, whose default of a few would limit the concurrent episodes. They start on demand.
+_THREADS_MAX = 1024
+
+
+class Calls:
+    """Takes calls from the episodes' threads to the thread that iterates the job, or to the event loop, until `closed` is set."""
+
+    def __init__(self) -> None:
+        self.closed = threading.Event()
+        # Each episode has at most one entry.
+        self._waiting: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = queue.SimpleQueue()
+
+    def in_caller(self, function: Callable[[], Any]) -> Any:
+        """TRL calls reward functions one at a time on the main thread, so they may use signals and need no locks."""
+        future: Future[Any] = Future()
+        self._waiting.put((function, future))
+        return self._result(future)
+
+    def awaited(self, value: Any) -> Any:
+        """The result of an awaitable, or any other value as it is."""
+
+        async def result() -> Any:
+            return await value
+
+        if not inspect.isawaitable(value):
+            return value
+        with _loop_lock:
+            loop = _loop()
+        return self._result(asyncio.run_coroutine_threadsafe(result(), loop))
+
+    def serve(self, seconds: float) -> None:
+        """Runs the functions of `in_caller` for this long."""
+        deadline = time.monotonic() + seconds
+        with contextlib.suppress(queue.Empty):
+            while (left := deadline - time.monotonic()) > 0:
+                function, future = self._waiting.get(timeout=left)
+                try:
+                    future.set_result(function())
+                except Exception as error:
+                    future.set_exception(error)
+
+    def _result(self, future: Future[Any]) -> Any:
+        while not wait([future], 0.2).done:
+            if self.closed.is_set():
+                future.cancel()
+                raise CancelledError
+        return future.result()
+
+
+_loop_lock = threading.Lock()
+
+
+@functools.cache
+def _loop() -> asyncio.AbstractEventLoop:
+    """A notebook's own loop is blocked while a cell iterates. One loop serves all jobs, as async clients are bound to their first."""
+    loop = asyncio.new_event_loop()
+    loop.set_default_executor(ThreadPoolExecutor(_THREADS_MAX))
+    threading.Thread(target=loop.run_forever, name="starling-asyncio", daemon=True).start()
+    return loop

@@ -1,0 +1,115 @@
+"""A job of the mesh, as the process that runs its episodes sees it."""
+
+from __future__ import annotations
+
+import functools
+import os
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from ._agent import Episode
+from ._calls import Calls
+from ._episodes import Episodes
+from ._errors import Error, notify
+from ._metrics import Evaluation, Step, evaluation_of, step_of
+from ._node import PATIENCE_S, Node
+from ._rewards import Rewards
+
+Agent = Callable[[Episode], Any]
+
+_LOOK_EVERY_S = 0.2
+
+
+class Job:
+    """Iterating over a job runs its episodes and yields its steps. `train` and `attach` make one."""
+
+    def __init__(self, node: Node, job: str, solver: Rewards | Agent | None, concurrency: int) -> None:
+        self.id = job
+        self._node, self._solver, self._concurrency = node, solver, concurrency
+        entry = self._entry()
+        self.name: str = entry["name"]
+        self.model: str = entry["model"]
+        self._yielded = Step(0, 0, 0.0, {})
+
+    def __repr__(self) -> str:
+        return f"Job(id={self.id!r}, name={self.name!r}, model={self.model!r})"
+
+    def __iter__(self) -> Iterator[Step]:
+        """Yields the steps that this object has not yielded yet. Leaving the loop pauses this process's episodes, not the job."""
+        calls, episodes, solver = Calls(), None, self._solver
+        entry = self._entry()
+        try:
+            while True:
+                if isinstance(solver, Rewards):
+                    solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
+                if episodes is None and solver is not None and entry["end"] is None:
+                    agent = functools.partial(solver.solve, self._node, calls) if isinstance(solver, Rewards) else solver
+                    episodes = Episodes(self._node, self.id, agent, calls, self._concurrency)
+                if entry["steps"] > self._yielded.number:
+                    for summary in self._steps_after(self._yielded.version):
+                        self._yielded = step_of(self._yielded.number + 1, summary)
+                        yield self._yielded
+                if episodes is not None and episodes.failure is not None:
+                    raise episodes.failure
+                if entry["end"] is not None:
+                    return
+                calls.serve(_LOOK_EVERY_S)
+                entry = self._entry()
+        finally:
+            if entry["end"] is None:
+                notify(f"job {self.name} is not over. {how_to_go_on(self._node, self.id)}")
+            if episodes is not None:
+                episodes.close()
+
+    def wait(self) -> Job:
+        """Runs episodes until the job is over."""
+        for _ in self:
+            pass
+        return self
+
+    def stop(self) -> None:
+        """Ends the job for good. Its steps stay committed."""
+        if self._entry()["end"] is None:
+            self._node.command("job", "stop", self.id)
+
+    @property
+    def evaluations(self) -> list[Evaluation]:
+        """The evaluations that have finished, the oldest first."""
+        entry = self._entry()
+        return [evaluation_of(evaluation, entry["steps"]) for evaluation in entry["evaluations"]]
+
+    def export(self, folder: str | os.PathLike[str], *, adapter: bool = False, dtype: str | None = None) -> Path:
+        """Writes the weights of the job's newest step for transformers, or with `adapter` its LoRA adapters for PEFT."""
+        steps = self._steps_after(max(self._yielded.version - 1, 0))
+        if not steps:
+            raise Error(f"job {self.name} has no step to export: iterate over it, or call `wait()`")
+        options = [*(["--adapter"] if adapter else []), *(["--dtype", dtype] if dtype else [])]
+        path = Path(folder).expanduser().absolute()
+        self._node.command("checkpoint", "export", self.model, "--version", str(steps[-1]["version"]), "--out", str(path), *options)
+        return path
+
+    def _steps_after(self, version: int) -> list[dict[str, Any]]:
+        steps = self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}")["steps"]
+        return [step for step in steps if step["job"] == self.id]
+
+    def _entry(self) -> dict[str, Any]:
+        """A node that has just started, or whose model elects a leader, does not list the job for a while."""
+        deadline = time.monotonic() + PATIENCE_S
+        while time.monotonic() < deadline:
+            for entry in listed_jobs(self._node):
+                if entry["job"] == self.id:
+                    return entry
+            time.sleep(_LOOK_EVERY_S)
+        raise Error(f"the node on {self._node.data} has not listed job {self.id} for {PATIENCE_S} s: see `starling status`")
+
+
+def listed_jobs(node: Node) -> list[dict[str, Any]]:
+    """The jobs whose progress the node knows, the oldest first."""
+    return sorted((job for job in node.insist("/starling/v1/jobs")["jobs"] if "submitted" in job), key=lambda job: job["submitted"])
+
+
+def how_to_go_on(node: Node, job: str) -> str:
+    call = f"starling.attach({job[:8]!r}, data={str(node.data)!r}, …)"
+    return f"Go on with {call} and its reward or agent, or end it with that job's stop()."

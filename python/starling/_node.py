@@ -1,0 +1,164 @@
+"""The node of a data directory: finds or starts it, and calls its routes and its command line."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import http.client
+import importlib.metadata
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ._errors import Error, notify
+
+# How long a node may take to start, to end, or to answer again after a restart or an election.
+PATIENCE_S = 120
+# A completion may wait for a server; the node ends what takes too long by itself.
+_ANSWER_TIME_MAX_S = 3600
+# The shell becomes the node. Its child ends the node when the pipe from Python closes, which also happens after a SIGKILL.
+_TIED_TO_STDIN = 'exec 3<&0; (read -r _ <&3; kill $$ 2>/dev/null) & exec "$@" 3<&- </dev/null'
+
+
+class Refused(Error):
+    """A request failed with this HTTP status, which is 503 too if the node did not answer."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class Node:
+    """Uses the node that runs on `data`, or starts one with `options` that ends with this process."""
+
+    def __init__(self, data: str | os.PathLike[str] | None, options: Sequence[str]) -> None:
+        self.data = Path(data or os.environ.get("STARLING_DATA") or "~/.starling").expanduser().absolute()
+        self._program = [_program(), "--data", str(self.data)]
+        if not self._answers():
+            self._start(options)
+        elif options and _started.get(self.data) != list(options):
+            notify(f"node_options are not applied, because a node already runs on {self.data}")
+
+    def request(self, path: str, body: Any = None, key: str | None = None, timeout_s: float = _ANSWER_TIME_MAX_S) -> Any:
+        """Posts `body`, or gets `path` if there is none. The default key is the admin token."""
+        data = None if body is None else json.dumps(body).encode()
+        try:
+            # A node that was restarted may have another port.
+            address = json.loads((self.data / "node.json").read_text())["http"]
+            key = key or (self.data / "admin.token").read_text().strip()
+            _bypass_proxy(address)
+            request = urllib.request.Request(address + path, data, {"Authorization": f"Bearer {key}", "Content-Type": "application/json"})
+            with urllib.request.urlopen(request, timeout=timeout_s) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            message = error.read().decode(errors="replace")
+            with contextlib.suppress(ValueError, LookupError, TypeError):
+                message = json.loads(message)["error"]["message"]
+            raise Refused(error.code, message) from None
+        except (OSError, http.client.HTTPException) as error:
+            raise Refused(503, f"the node on {self.data} does not answer: {error}") from None
+
+    def insist(self, path: str, body: Any = None, key: str | None = None) -> Any:
+        """A `request` that is repeated while the node or the mesh is unavailable."""
+        deadline = time.monotonic() + PATIENCE_S
+        while True:
+            try:
+                return self.request(path, body, key, PATIENCE_S)
+            except Refused as error:
+                if error.status != 503 or time.monotonic() > deadline:
+                    raise
+            time.sleep(0.5)
+
+    def command(self, *arguments: str) -> Any:
+        """Runs a command, passes its progress and warnings on, and returns its result."""
+        with tempfile.TemporaryFile() as result:
+            words = [*self._program, "--json", *arguments]
+            with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=result, stderr=subprocess.PIPE, text=True) as process:
+                failure = ""
+                try:
+                    for line in process.stderr or ():
+                        if failure or line.startswith(("starling: ", "error: ")):
+                            failure += line
+                        else:
+                            sys.stderr.write(line)
+                    process.wait()
+                finally:
+                    # A notebook's interrupt may reach Python alone.
+                    process.kill()
+            if process.returncode:
+                raise Error(failure.partition(": ")[2].strip() or f"`starling {' '.join(arguments)}` exited with {process.returncode}")
+            result.seek(0)
+            return json.load(result)
+
+    def _answers(self) -> bool:
+        try:
+            self.request("/starling/v1/status", timeout_s=PATIENCE_S)
+        except Refused:
+            return False
+        return True
+
+    def _start(self, options: Sequence[str]) -> None:
+        self.data.mkdir(parents=True, exist_ok=True)
+        log = self.data / "node.log"
+        has_port = any(option.split("=")[0] == "--http" for option in options)
+        words = [*self._program, "node", "run", *([] if has_port else ["--http", "127.0.0.1:0"]), *options]
+        with log.open("ab") as output:
+            offset = output.tell()
+            # In its own session it misses the terminal's Ctrl-C, so that open episodes can be given back first.
+            process = subprocess.Popen(
+                ["sh", "-c", _TIED_TO_STDIN, "sh", *words], stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True
+            )
+        atexit.register(_stop, process, os.getpid())
+        while not self._answers():
+            if process.poll() is not None:
+                _stop(process, os.getpid())
+                raise Error(f"the node on {self.data} did not start:\n{log.read_bytes()[offset:][-2000:].decode(errors='replace')}")
+            time.sleep(0.05)
+        _started[self.data] = list(options)
+        notify(f"started a node that ends with this process; its log is {log}")
+
+
+# The options of the nodes that this process started.
+_started: dict[Path, list[str]] = {}
+
+
+def _stop(process: subprocess.Popen[bytes], parent: int) -> None:
+    if os.getpid() != parent:  # A forked child inherits the exit handlers.
+        return
+    try:
+        process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(PATIENCE_S)
+    finally:
+        process.kill()
+        process.communicate()
+
+
+def _program() -> str:
+    """The wheel's own program, whose directory is not in the PATH of a kernel or of an environment that was not activated."""
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        for file in importlib.metadata.files("starling-mesh") or ():
+            if file.name == "starling" and os.path.isfile(file.locate()):
+                return str(file.locate())
+    found = shutil.which("starling")
+    if found is None:
+        raise Error("expected the program `starling` from the wheel starling-mesh or in PATH, found neither")
+    return found
+
+
+def _bypass_proxy(address: str) -> None:
+    """Keeps the node's keys and prompts from a proxy. It takes the environment to reach the SDKs that agents use."""
+    host = urllib.parse.urlsplit(address).hostname or ""
+    proxies = urllib.request.getproxies()
+    if proxies.keys() & {"http", "all"} and not urllib.request.proxy_bypass(host):
+        os.environ["no_proxy"] = ",".join(filter(None, [proxies.get("no"), host]))
