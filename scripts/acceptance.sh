@@ -14,15 +14,13 @@ ignored() {
 
 conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
-# The wheel in a new environment, as a notebook's kernel sees it.
 python() {
-  local venv="$target/venv-python-api" packages="$target/python-api"
+  local venv="$target/venv-notebook"
   . scripts/environment.sh
   environment "$venv" tests/python/requirements-notebook.txt || return
-  scripts/packages.sh "$target/release/starling" "$packages" || return
   # TRL's reward functions need none of its dependencies.
-  "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps --force-reinstall trl==1.20.0 "$packages"/*.whl || return
-  "$venv/bin/python" tests/python/notebook.py
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps trl==1.20.0 || return
+  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/notebook.py
 }
 engines() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return

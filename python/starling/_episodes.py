@@ -76,7 +76,7 @@ class Episodes:
     def _end(self, lease: dict[str, Any], result: Any) -> None:
         try:
             reward, metrics = result if isinstance(result, tuple) else (result, {})
-            reward = float(reward) if isinstance(reward, bool) or reward is None else reward
+            reward = reward if isinstance(reward, (list, dict)) else float(reward)
             # NumPy's numbers are none for JSON.
             body = json.loads(json.dumps({"reward": reward, "metrics": metrics}, default=float, allow_nan=False))
         except (TypeError, ValueError):

@@ -87,7 +87,7 @@ def attach(
     """
     solver = _solver(reward, reward_weights, agent, concurrency)
     if isinstance(job, Job):
-        job, data = job.id, data or job._node.data
+        data, job = data or job._node.data, job.id
     node = Node(data, node_options)
     deadline = time.monotonic() + _JOB_KNOWN_WITHIN_S
     while True:
