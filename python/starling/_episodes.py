@@ -11,12 +11,11 @@ from typing import Any
 from ._agent import Episode, ModelError, Unavailable
 from ._calls import Calls
 from ._errors import EpisodeError, Error, notify
+from ._leases import ABORT_TIME_MAX_S, abort, abort_orphans, noted
 from ._node import Node, Refused
 
 _ASK_EVERY_S = 0.05
 _PAUSE_AFTER_FAILURE_S = 0.2
-# Giving a lease back only saves time, so it must not hold up a Ctrl-C.
-_ABORT_TIME_MAX_S = 2
 # So many causes of retries are shown, each once.
 _CAUSES_SHOWN_MAX = 20
 
@@ -30,13 +29,14 @@ class Episodes:
         self._slots = threading.Semaphore(concurrency)
         self._open: dict[str, dict[str, Any]] = {}
         self._shown: set[str] = set()
+        abort_orphans(node)
         self._leasing = threading.Thread(target=self._lease, name="starling-leases", daemon=True)
         self._leasing.start()
 
     def close(self) -> None:
         """Gives the open episodes back, so that others can run them at once. Their agents fail at their next call."""
         self._calls.closed.set()
-        self._leasing.join(_ABORT_TIME_MAX_S)
+        self._leasing.join(ABORT_TIME_MAX_S)
         for lease in list(self._open.values()):
             if not self._abort(lease, "its Python process stopped running episodes"):
                 break
@@ -64,7 +64,8 @@ class Episodes:
         try:
             purpose = "train" if lease["purpose"] == "train" else "eval"
             episode = Episode(lease["task"], lease["base_url"], lease["api_key"], lease["model"], lease["seed"], lease["task_set"], purpose)
-            self._end(lease, self._calls.awaited(self._agent(episode)))
+            with noted(self._node, lease["episode"], lease["api_key"]):
+                self._end(lease, self._calls.awaited(self._agent(episode)))
         except BaseException as error:  # Even `sys.exit` in an agent has to reach the caller.
             if not self._calls.closed.is_set():
                 self._fail(lease, error)
@@ -112,9 +113,4 @@ class Episodes:
         return False
 
     def _abort(self, lease: dict[str, Any], cause: str) -> bool:
-        """Returns whether the node answered."""
-        try:
-            self._node.request(f"/v1/episodes/{lease['episode']}/abort", {"cause": cause}, lease["api_key"], _ABORT_TIME_MAX_S)
-        except Refused as error:
-            return error.status != 503
-        return True
+        return abort(self._node, lease["episode"], lease["api_key"], cause)

@@ -141,6 +141,12 @@ class Training(unittest.TestCase):
 
         self.assertEqual([step.reward for step in self.train(agent=agent, steps=1)], [1])
 
+    def test_the_episodes_of_a_killed_script_are_run_again_at_once(self):
+        job = self.train(reward=correct)
+        code = f"import os, starling; starling.attach({job.id!r}, agent=lambda _: os.kill(os.getpid(), 9), **{NODE}).wait()"
+        self.assertEqual(subprocess.run([sys.executable, "-c", code], cwd=PACKAGE).returncode, -signal.SIGKILL)
+        self.assertEqual([step.number for step in job], [1, 2])
+
     def test_bad_arguments_name_their_field(self):
         for keys, message in [
             ({"tasks": [ROWS[0], {"question": "?"}]}, "row 1: expected a column `prompt`"),
