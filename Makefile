@@ -19,7 +19,7 @@ help:
 	@echo "make packages a Python wheel and a .deb of the program, in target/packages"
 	@echo "make test     all tests, with a Python environment of its own for the SDK test"
 	@echo "make conformance   usual SDKs, unmodified, against a mesh with a real model (ONLY=litellm: one of them)"
-	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (about 30 minutes)"
+	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (ONLY=mcp: one of them)"
 	@echo "make acceptance    both of them, and the other proofs that take too long for every change (ONLY=packages: one part)"
 	@echo "make soak     hours of churn, cuts and kills, judged (HOURS=2 SEED=1); root, for the cuts"
 	@echo "make cuda-check    compile for GPUs and test the engine on the first one, if there is one (brings a CUDA toolkit)"

@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments python engines scaling install publish homes large_tasks long_jobs simulation planted packages rustdoc)
+all=(conformance environments notebook engines scaling engine_install publish homes large_tasks long_jobs simulation planted packages rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -14,7 +14,7 @@ ignored() {
 
 conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
-python() {
+notebook() {
   local venv="$target/venv-notebook"
   . scripts/environment.sh
   environment "$venv" tests/python/requirements-notebook.txt || return
@@ -49,7 +49,7 @@ scaling() {
   STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" ignored scaling
 }
 # The pinned packages from PyPI: 18 GiB for a while.
-install() { "$target/release/starling" --data "$target/installed" engine install && rm -r "$target/installed"; }
+engine_install() { "$target/release/starling" --data "$target/installed" engine install && rm -r "$target/installed"; }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }

@@ -14,7 +14,7 @@ Model = Union[str, os.PathLike[str], Mapping[str, Any]]
 Source = Union[str, os.PathLike[str], Mapping[str, Any], Iterable[Mapping[str, Any]]]
 
 _EMBEDDED_MODEL = "starling-byte"
-_HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(@.+)?")
+_HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 
 
 class TaskSet:
@@ -25,20 +25,19 @@ class TaskSet:
 
 
 def model_table(model: Model) -> dict[str, Any]:
-    """The job file's `model` for a path, a hub name, the name of a model of the mesh, or such a table."""
+    """The job file's `model` for a path, the name of a model of the mesh, or such a table."""
     if isinstance(model, Mapping):
         return {**(model_table(model["path"]) if model.get("path") else {}), **{k: v for k, v in model.items() if k != "path"}}
     if not isinstance(model, (str, os.PathLike)):
         raise TypeError(f"model: expected a name, a path or a dict, got {type(model).__name__}")
     if isinstance(model, str) and not os.path.exists(model):
         if _HUB_NAME.fullmatch(model):
-            model = f"hf://{model}"
-        elif "/" not in model and not model.endswith(".gguf"):
+            raise FileNotFoundError(f"model: {model} does not exist here. If it is on the Hugging Face Hub, download it first")
+        if "/" not in model and not model.endswith(".gguf"):
             # Without `from`, a mistyped name would train a copy of the embedded model.
             return {"name": model, "from": "embedded" if model == _EMBEDDED_MODEL else "mesh"}
     path = _location(model)
-    last = (path.split("@")[0] if path.startswith("hf://") else path).rstrip("/").rsplit("/", 1)[-1]
-    return {"name": re.sub(r"[^A-Za-z0-9._-]", "-", last.removesuffix(".gguf"))[:128], "path": path}
+    return {"name": re.sub(r"[^A-Za-z0-9._-]", "-", Path(path).name.removesuffix(".gguf"))[:128], "path": path}
 
 
 def write(folder: Path, sets: list[TaskSet], keys: Mapping[str, Any], needs_prompt: bool) -> Path:
@@ -60,8 +59,7 @@ def write(folder: Path, sets: list[TaskSet], keys: Mapping[str, Any], needs_prom
 
 def _location(path: str | os.PathLike[str]) -> str:
     """Paths become absolute, because the job file is not in the caller's directory."""
-    text = os.fspath(path)
-    return text if text.startswith("hf://") else os.path.abspath(os.path.expanduser(text))
+    return os.path.abspath(os.path.expanduser(path))
 
 
 def _source(source: Source, file: Path, field: str, needs_prompt: bool) -> Any:

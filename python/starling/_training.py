@@ -39,7 +39,7 @@ def train(
     """Submits a job and returns it. Its episodes run in this process while you iterate over it or call its `wait`.
 
     Args:
-        model: A Hugging Face directory, a GGUF file, a hub name, the name of a model of the mesh, or a job file's `model` as a dict.
+        model: A Hugging Face directory, a GGUF file, the name of a model of the mesh, or a job file's `model` as a dict.
         tasks: Rows as dicts, a source that a job file accepts, or a list of `TaskSet`.
         steps: The number of training steps; 0 only evaluates.
         heldout: Tasks that are evaluated before the first and after the last step, unless `evaluate` says otherwise.

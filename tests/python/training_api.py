@@ -212,19 +212,17 @@ def process_stats():
 
 
 class JobFile(unittest.TestCase):
-    def test_hub_names_are_left_to_the_command(self):
-        for model, name, path in [
-            ("org/Model-1.5B", "Model-1.5B", "hf://org/Model-1.5B"),
-            ("org/name@refs/pr/1", "name", "hf://org/name@refs/pr/1"),
-            ("hf://org/name@v2", "name", "hf://org/name@v2"),
-            ({"name": "mine", "path": "org/name"}, "mine", "hf://org/name"),
-            ("./absent/my model.gguf", "my-model", os.path.abspath("absent/my model.gguf")),
-        ]:
+    def test_paths_become_absolute_and_name_the_model(self):
+        for model, name in [("./absent/my model.gguf", "my-model"), ({"name": "mine", "path": "./absent/my model.gguf"}, "mine")]:
             with self.subTest(model), tempfile.TemporaryDirectory() as folder:
-                sets = [starling.TaskSet("t", "hf://datasets/org/set")]
+                sets = [starling.TaskSet("t", "tasks.csv")]
                 text = _job_file.write(pathlib.Path(folder), sets, {"model": _job_file.model_table(model)}, True).read_text()
-                want = f'"model" = {{ "name" = "{name}", "path" = "{path}" }}\n'
-                self.assertEqual(text, want + '"tasks" = [{ "name" = "t", "train" = "hf://datasets/org/set" }]\n')
+                want = f'"model" = {{ "name" = "{name}", "path" = "{os.path.abspath("absent/my model.gguf")}" }}\n'
+                self.assertEqual(text, want + f'"tasks" = [{{ "name" = "t", "train" = "{os.path.abspath("tasks.csv")}" }}]\n')
+
+    def test_a_hub_name_is_refused_with_advice(self):
+        with self.assertRaisesRegex(FileNotFoundError, "org/Model-1.5B does not exist here.*download it first"):
+            _job_file.model_table("org/Model-1.5B")
 
     def test_an_existing_path_is_no_hub_name(self):
         self.addCleanup(os.chdir, os.getcwd())
