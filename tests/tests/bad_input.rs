@@ -148,6 +148,9 @@ async fn a_job_file_is_refused_with_its_field_and_line() -> anyhow::Result<()> {
         }
     }
     ensure!(wrong.is_empty(), "{wrong}");
+    let huge = mesh.submit(0, &Job { groups_per_step: 4096, group_size: 32, ..Job::tiny("huge", 1) }).await;
+    let why = format!("{:#}", huge.err().context("no log entry holds such a batch")?);
+    ensure!(why.contains("at most 130000 episodes, got 131072"), "{why}");
     let missing = mesh[0].cli(&["job", "submit", "/nowhere/job.toml"]).await?;
     missing.ensure_refused(&["/nowhere/job.toml"])?;
     for (arguments, message) in [

@@ -27,6 +27,8 @@ const LEADER_PAUSE: Duration = Duration::from_millis(500);
 const HEARS_WITHIN: Duration = Duration::from_secs(4);
 /// How long a job waits for its model's `config.json` only to have the architecture checked.
 const CONFIG_WITHIN: Duration = Duration::from_secs(2);
+/// A step's log entry has 32 bytes for each rollout that it consumed, and must fit in one message of 4 MiB.
+const EPISODES_PER_STEP_MAX: u64 = 130_000;
 /// Most models that an error names.
 const NAMED_MAX: usize = 8;
 
@@ -40,6 +42,12 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         s.spec.strangers = Strangers::Off;
     }
     s.spec.validate().map_err(AdminError::bad)?;
+    let episodes = s.spec.episodes_per_step();
+    if episodes > EPISODES_PER_STEP_MAX {
+        return Err(AdminError::bad(format!(
+            "`groups_per_step` times `group_size`: expected at most {EPISODES_PER_STEP_MAX} episodes, got {episodes}"
+        )));
+    }
     let core = &node.core;
     let model = s.spec.model.clone();
     // Otherwise the embedded model could take the name of a model that this node is still reading.
