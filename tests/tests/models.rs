@@ -54,6 +54,28 @@ async fn a_model_is_moved_and_dropped_while_it_trains() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn servers_that_join_with_a_small_model_wait_for_their_admission() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("join-with-model")?;
+    mesh.add("server-0", Role::Server).await?;
+    mesh.submit(0, &Job::tiny("first", 1)).await?;
+    // Whether the roster or the admission arrives first is a race, so several servers try.
+    let embedded = repository().join("node/embedded");
+    for i in 1..=3 {
+        let model = format!("brought-{i}");
+        mesh.add(&format!("server-{i}"), Role::ServerWith { model: format!("{model}={}", embedded.display()) }).await?;
+        until("the mesh has the model", LIMIT, async || {
+            let list = mesh[0].admin("/models").await.map_err(|e| e.to_string())?;
+            let mut models = list["models"].as_array().into_iter().flatten();
+            if models.any(|known| known["model"] == model) { Ok(()) } else { Err(list.to_string()) }
+        })
+        .await?;
+    }
+    mesh.ensure_all_run()?;
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_model_answers_and_trains_on_a_gpu() -> anyhow::Result<()> {
     if std::env::var_os("VK_DRIVER_FILES").is_none() {
         starling_fixtures::skip("no driver computes Vulkan on the processor: scripts/vulkan.sh brings one");

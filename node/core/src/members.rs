@@ -21,6 +21,8 @@ const TRIES: usize = 8;
 const HEARS_WITHIN: Duration = Duration::from_secs(4);
 /// A decision that the leader confirmed and kept back is logged within this time, by the leader that replaces it.
 const SHOWN_WITHIN: Duration = Duration::from_secs(15);
+/// A leader adds a node with a valid invitation to its roster within this time, an election included.
+const ADMITTED_WITHIN: Duration = Duration::from_secs(15);
 /// Members that are asked whether the mesh has a model that this node has not heard of yet.
 const ASKED_FOR_MODELS: usize = 8;
 /// An invitation is shown for so long after its end: clocks of a mesh are less than a day apart.
@@ -118,6 +120,18 @@ impl NodeCore {
         let rosters = self.authorization().rosters();
         let is_of_use = rosters.is_empty() || rosters.values().any(|r| r.level(self.node()) == Level::Stranger);
         is_of_use.then(|| credential.clone())
+    }
+
+    /// This node's level. A node that has just joined can know a roster before the leader has added it, so it waits for
+    /// that while it shows an invitation.
+    pub(crate) async fn level_once_admitted(&self) -> Level {
+        let level = || self.authorization().level(self.node());
+        let mut changes = self.authorization().watch();
+        let admitted = async {
+            while level() == Level::Stranger && self.shown_invitation().is_some() && changes.changed().await.is_ok() {}
+        };
+        let _ = timeout(ADMITTED_WITHIN, admitted).await;
+        level()
     }
 }
 

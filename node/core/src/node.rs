@@ -368,7 +368,7 @@ impl NodeCore {
             return Err(CreateModelError::NotAServer);
         }
         self.welcome();
-        let level = self.services.authorization.level(self.node());
+        let level = self.level_once_admitted().await;
         if level < Level::Invited {
             return Err(Unauthorized::not_a_member(self.node(), level).into());
         }
