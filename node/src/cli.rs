@@ -3,6 +3,7 @@
 use crate::commands::dashboard::DashboardArgs;
 use crate::commands::doctor::DoctorArgs;
 use crate::commands::job::{Evaluation, ExportArgs};
+use crate::commands::model::ModelVersion;
 use crate::commands::shell::{CompletionsArgs, ManArgs};
 use clap::{Args, Parser, Subcommand};
 use starling_bench::benchmarks::BenchArgs;
@@ -431,6 +432,17 @@ pub enum ModelCommand {
         /// The model's name.
         model: ModelName,
     },
+    /// Create a model from a version of another one. Both share the stored weights, unless LoRA adapters are merged.
+    #[command(
+        after_help = "Examples:\n  starling model copy planner-7b@best planner-2\n  starling model copy planner-7b trial-1"
+    )]
+    Copy {
+        /// The model, with the number of a version or a pin. Default: its newest version.
+        #[arg(value_name = "MODEL[@VERSION]")]
+        model: ModelVersion,
+        /// The new model's name.
+        name: ModelName,
+    },
     /// Drop a model: its jobs stop, and its weights are deleted on all nodes. Save them first with `starling checkpoint
     /// export`.
     ///
@@ -484,27 +496,45 @@ pub enum CheckpointCommand {
     /// Write a committed version to a directory that `transformers` can load.
     #[command(after_help = "Example:\n  starling checkpoint export starling-byte --out ./trained")]
     Export {
-        /// The model's name.
+        /// The model's name, or NAME@VERSION in place of --version.
         model: String,
         /// The output directory, which must be empty or not exist yet.
         #[arg(long)]
         out: PathBuf,
-        /// The version to write, as `starling checkpoint list` shows it. Nodes keep the weights of the newest five
-        /// versions. Default: the newest.
-        #[arg(long, conflicts_with = "base")]
+        /// The version to write, as `starling checkpoint list` shows it, or a pin such as `best`. Nodes keep the
+        /// weights of the newest five versions and of pinned ones. Default: the newest.
+        #[arg(long)]
         version: Option<String>,
         /// Write the LoRA adapters of a job with `[trainer.lora]` instead, in PEFT format: `adapter_config.json` and
         /// `adapter_model.safetensors`. They apply to the weights that the job started from, which --base writes.
         #[arg(long)]
         adapter: bool,
         /// Write the base weights that the newest job started from, if its adapters or its KL penalty need them.
+        /// With a version, write the base of that version's adapters.
         #[arg(long, conflicts_with = "adapter")]
         base: bool,
         /// The data type of the weights: f32, bf16, or auto for the type in which the version is stored. Default: f32.
         #[arg(long, conflicts_with = "adapter")]
         dtype: Option<starling_api::types::models::ExportDtype>,
     },
-    /// List the committed versions of the models that this node hosts.
+    /// Keep a version under a name, however many steps follow. A job that evaluates pins its best version by itself.
+    #[command(after_help = "Example:\n  starling checkpoint pin starling-byte@40 before-dapo")]
+    Pin {
+        /// The model, with the number of a version or a pin. Default: its newest version.
+        #[arg(value_name = "MODEL[@VERSION]")]
+        model: ModelVersion,
+        /// The pin's name.
+        name: String,
+    },
+    /// Remove a pin. The version's weights are deleted, unless it is among the newest five or has another pin.
+    #[command(after_help = "Example:\n  starling checkpoint unpin starling-byte before-dapo")]
+    Unpin {
+        /// The model's name.
+        model: ModelName,
+        /// The pin's name.
+        name: String,
+    },
+    /// List the committed and the pinned versions of the models that this node hosts.
     #[command(after_help = "Example:\n  starling checkpoint list")]
     List,
 }

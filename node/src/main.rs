@@ -19,6 +19,7 @@ use starling_node::cli::{
     AgentCommand, CheckpointCommand, Cli, Command, EngineCommand, GroupCommand, JobCommand, MemberCommand,
     ModelCommand, NodeCommand, OwnerCommand, RolloutCommand, StoreCommand,
 };
+use starling_node::commands::model::ModelVersion;
 use starling_node::commands::{
     agent, checkpoint, dashboard, doctor, engine, group, job, member, model, node, rollout, shell, sim, status, store,
     top,
@@ -156,7 +157,13 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
                 _ => ExportPart::Model,
             };
             let query = CheckpointQuery { part, version, dtype };
-            checkpoint::export_command(&client()?, &model, &out, &query, json).await?;
+            checkpoint::export_command(&client()?, &model, &out, query, json).await?;
+        }
+        Command::Checkpoint(CheckpointCommand::Pin { model: ModelVersion { model, version }, name }) => {
+            model::change(&client()?, &model, ModelChange::Pin { version, name }, json).await?;
+        }
+        Command::Checkpoint(CheckpointCommand::Unpin { model, name }) => {
+            model::change(&client()?, &model, ModelChange::Unpin(name), json).await?;
         }
         Command::Checkpoint(CheckpointCommand::List) => checkpoint::list(&client()?, json).await?,
         Command::Pretrain(args) => tokio::task::block_in_place(|| pretrain::pretrain(&args, json))?,
@@ -172,6 +179,9 @@ async fn on_models(client: &AdminClient, command: ModelCommand, json: bool) -> a
         ModelCommand::List => model::list(client, json).await,
         ModelCommand::Move { model, servers } => model::change(client, &model, ModelChange::Move(servers), json).await,
         ModelCommand::Upgrade { model } => model::change(client, &model, ModelChange::Upgrade, json).await,
+        ModelCommand::Copy { model: ModelVersion { model, version }, name } => {
+            model::change(client, &model, ModelChange::Copy { version, name }, json).await
+        }
         ModelCommand::Drop { model } => model::change(client, &model, ModelChange::Drop, json).await,
     }
 }

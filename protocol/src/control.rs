@@ -13,6 +13,7 @@ use crate::lineage::{Branch, Lineage};
 use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
 use crate::mix::SetProgress;
 use crate::next_release;
+use crate::pin::{PinError, PinnedVersion, Pins};
 use crate::planted::{self, Bug};
 use crate::roster::{Credential, Roster, RosterError, SignedDecision};
 use crate::signed::Verifier;
@@ -129,6 +130,13 @@ pub enum ControlEntry {
     DecidedLate(Box<SignedDecision>),
     /// Later steps name their weights as files, which nodes of former releases can neither hold nor serve.
     ModelUpgraded,
+    /// A version is kept under a name, or no longer.
+    VersionPinned {
+        /// The pin's name.
+        name: String,
+        /// `None` removes the pin.
+        pin: Option<Box<PinnedVersion>>,
+    },
     /// An entry that only newer releases know.
     #[serde(other)]
     Newer,
@@ -151,7 +159,7 @@ impl ControlEntry {
     pub fn revision(&self) -> u32 {
         match self {
             Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
-            Self::DecidedLate(_) | Self::ModelUpgraded => 1,
+            Self::DecidedLate(_) | Self::ModelUpgraded | Self::VersionPinned { .. } => 1,
             Self::ModelCreated { weights, .. } => weights.layout().revision(),
             Self::JobSubmitted { spec, .. } => spec.revision(),
             Self::StepCommitted(step) => step.revision(),
@@ -197,6 +205,10 @@ impl ControlEntry {
             }
             Self::OptimizerStateKept { version, state, holders } => {
                 Self::OptimizerStateKept { version: renumber(version), state, holders }
+            }
+            Self::VersionPinned { name, pin } => {
+                let pin = pin.map(|pin| Box::new(PinnedVersion { version: renumber(pin.version), ..*pin }));
+                Self::VersionPinned { name, pin }
             }
             other => other,
         }
@@ -277,6 +289,9 @@ pub enum Refusal {
     /// An invitation or a decision is refused.
     #[error(transparent)]
     Roster(#[from] RosterError),
+    /// A pin is refused.
+    #[error(transparent)]
+    Pin(#[from] PinError),
 }
 
 /// A job with its progress.
@@ -364,6 +379,8 @@ pub struct ModelState {
     /// The steps whose rollouts `consumed` has, once those of older steps have left it. A replica of release 951351b
     /// does not know this field, and so does not lead with a state that lacks them.
     pub consumed_window: Option<ConsumedWindow>,
+    /// The versions that are kept by name.
+    pub pins: Pins,
 }
 
 impl ModelState {
@@ -432,8 +449,8 @@ impl ModelState {
     }
 
     /// The manifests whose chunks must not get lost: weights or the adapters that make them, optimizer state,
-    /// reference, files, agents, and the task sets of jobs that are not over. The difference to former weights can be
-    /// lost, as the weights themselves remain.
+    /// reference, files, agents, pinned versions, and the task sets of jobs that are not over. The difference to former
+    /// weights can be lost, as the weights themselves remain.
     pub fn needed_manifests(&self) -> impl Iterator<Item = &Manifest> {
         let weights = self.served_manifests();
         let tasks = self.task_sets();
@@ -441,7 +458,16 @@ impl ModelState {
         let reference = self.reference.iter().map(|r| &r.weights);
         let reference = reference.filter(|first| self.served_manifests().all(|served| served != *first));
         let agents = self.agents.manifests();
-        weights.chain(optimizer).chain(reference).chain(self.files.values()).chain(agents).chain(tasks)
+        let pinned = self.pins.iter().flat_map(|(_, pin)| pin.manifests());
+        let pinned = pinned.filter(|pinned| self.served_manifests().all(|served| served != *pinned));
+        weights.chain(optimizer).chain(reference).chain(self.files.values()).chain(agents).chain(tasks).chain(pinned)
+    }
+
+    /// The current version as a pin would keep it.
+    #[must_use]
+    pub fn current_version(&self) -> Option<PinnedVersion> {
+        let adapters = self.made_by_adapters().cloned();
+        Some(PinnedVersion { version: self.version, weights: self.weights.clone()?, adapters })
     }
 
     /// Task sets of the jobs that are not over, with their indexes.
@@ -465,6 +491,7 @@ impl ModelState {
         }
         let gone: BTreeSet<PolicyVersion> = given_up.iter().map(|s| s.version).collect();
         self.consumed.retain(|by| !gone.contains(&by));
+        self.pins.retain(|version| !gone.contains(&version));
         if let Some(window) = &mut self.consumed_window {
             window.after = window.after.min(self.lineage.back(to.version, CONSUMED_STEPS_KEPT));
             window.total = window.total.saturating_sub(given_up.iter().map(|s| s.consumed.len() as u64).sum());
@@ -546,11 +573,15 @@ impl ModelState {
                     return Ok(Applied::Already);
                 }
                 job.end = Some(end.clone());
+                let warm_start = job.spec.warm_start;
                 // The weights under a job's adapters stay until the next job's first step: until then both can be
                 // exported.
                 if job.spec.trainer.lora.is_none() {
                     let over = job.job;
                     self.reference.take_if(|r| r.job == over);
+                }
+                if let Some(job) = warm_start.filter(|first| self.jobs.iter().any(|j| j.job == *first)) {
+                    self.try_apply(log_term, &ControlEntry::JobEnded { job, end: JobEnd::Stopped })?;
                 }
             }
             ControlEntry::AgentOrdered(signed) => {
@@ -579,7 +610,7 @@ impl ModelState {
                 self.files.clear();
                 (self.weights, self.weights_delta) = (None, None);
                 (self.optimizer_state, self.reference) = (None, None);
-                self.agents = Deployments::default();
+                (self.agents, self.pins) = Default::default();
                 self.dropped = true;
             }
             ControlEntry::OptimizerStateKept { version, state, holders } => {
@@ -605,6 +636,13 @@ impl ModelState {
             ControlEntry::DecidedLate(signed) => return Ok(done(self.roster.decide(signed)?)),
             ControlEntry::ModelUpgraded => {
                 return Ok(done(std::mem::replace(&mut self.layout, Layout::Files) != Layout::Files));
+            }
+            ControlEntry::VersionPinned { name, pin } => {
+                // A branch may have gone back behind the version.
+                if pin.as_ref().is_some_and(|pin| !self.lineage.contains(pin.version) || pin.version > self.version) {
+                    return Ok(Applied::Already);
+                }
+                return Ok(done(self.pins.set(name, pin.as_deref())?));
             }
             ControlEntry::Newer => return Err(Refusal::Newer),
         }

@@ -10,6 +10,7 @@ use crate::manifest::Manifest;
 use crate::mix::{TaskWeight, silent_step};
 use crate::role::{self, Roles};
 use crate::roster::Strangers;
+use crate::teacher::TeacherSpec;
 use crate::timeline::HistoryRule;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -222,6 +223,9 @@ pub struct EvaluateSpec {
     pub greedy: u32,
     /// Lowest reward that passes, for pass@k.
     pub pass_reward: f32,
+    /// The job ends after this many evaluations in a row that are no better than its best; 0 for never.
+    #[serde(default)]
+    pub patience: u32,
 }
 
 impl EvaluateSpec {
@@ -282,6 +286,18 @@ pub struct JobSpec {
     /// Whether copies of the optimizer's state are left out so that they take at most a tenth of the job's time.
     #[serde(default)]
     pub optimizer_state_paced: bool,
+    /// Whether the job's one set has transcripts, of which a step trains on `groups_per_step`. No episodes run then.
+    #[serde(default)]
+    pub supervised: bool,
+    /// The model that is distilled into this one.
+    #[serde(default)]
+    pub teacher: Option<TeacherSpec>,
+    /// The datasets of the Hugging Face Hub that its sets were read from, each as `owner/name@commit`.
+    #[serde(default)]
+    pub datasets: Vec<String>,
+    /// The supervised job that was submitted with this one, and runs before it. Stopping this job stops that too.
+    #[serde(default)]
+    pub warm_start: Option<JobId>,
 }
 
 /// Most deployers of a job.
@@ -304,7 +320,9 @@ impl JobSpec {
     #[must_use]
     pub fn revision(&self) -> u32 {
         let is_all_linear = self.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
-        u32::from(is_all_linear || self.tasks.iter().any(|set| set.indexes().next().is_some()))
+        let has_indexes = self.tasks.iter().any(|set| set.indexes().next().is_some());
+        let is_extended = self.supervised || self.teacher.is_some() || self.evaluate.patience > 0;
+        u32::from(is_all_linear || has_indexes || is_extended || !self.datasets.is_empty() || self.warm_start.is_some())
     }
 
     /// The id of this job when submitted at `at_ms` (milliseconds since the epoch).
@@ -420,6 +438,13 @@ impl JobSpec {
         role::validate(&self.roles, &self.model)?;
         self.judging.validate(self.has_callers_tasks())?;
         need(self.deployers.len() <= DEPLOYERS_MAX, "deployers", "at most 64 node ids", self.deployers.len())?;
+        if self.supervised {
+            crate::transcript::validate(self)?;
+        }
+        self.teacher.as_ref().map_or(Ok(()), |teacher| teacher.validate(self))?;
+        let are_names = self.datasets.len() <= 128 && self.datasets.iter().all(|name| name.len() <= 256);
+        need(are_names, "datasets", "at most 128 names of 256 bytes", self.datasets.len())?;
+        need(evaluate.patience == 0 || evaluate.every > 0, "evaluate.every", "a number of steps, for `patience`", 0)?;
         let evaluates = evaluate.is_some();
         need(
             evaluate.every == 0 || self.steps / evaluate.every <= EVALUATIONS_MAX,

@@ -25,6 +25,7 @@ mod order;
 mod sets;
 mod stragglers;
 mod strangers;
+mod transcripts;
 
 pub use admission::{Admission, ModelLimits, Surplus};
 pub use batch::{RolloutGroup, TrainingBatch};
@@ -214,6 +215,8 @@ pub struct Ledger {
     /// Results of the newest episodes, to tell when agents fail.
     outcomes: Outcomes,
     counts: LedgerCounts,
+    /// [`JobState::stops_early`], which changes only with an evaluation.
+    stops_early: bool,
 }
 
 impl Ledger {
@@ -230,6 +233,7 @@ impl Ledger {
         sets.resize(tasks.len(), SetProgress::default());
         let lens = tasks.iter().flat_map(|t| t.train.line_lens());
         let mut ledger = Self {
+            stops_early: job.stops_early(),
             job,
             term,
             version,
@@ -368,10 +372,10 @@ impl Ledger {
     pub fn adopted_groups(&self) -> u64 {
         self.groups.keys().filter(|id| self.is_adopted(id)).count() as u64
     }
-    /// Whether all steps and evaluations of the job are done.
+    /// Whether all steps and evaluations of the job are done, or it stops early.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.evaluation.is_none() && self.job.steps >= self.job.spec.steps
+        self.evaluation.is_none() && (self.job.steps >= self.job.spec.steps || self.stops_early)
     }
     /// Most episodes accepted and running at once: `(η + 1)·B`, and under dynamic sampling as many more as replace
     /// whole groups without a gradient, up to `4·B`. Callers' tasks have those `4·B` always, for groups that may not

@@ -1,11 +1,13 @@
 //! The status of a model, as one member of its group sees it: version, jobs, and the leader's progress with the next step.
 
+use crate::algorithm::Preset;
 use crate::control::{EvaluationCompleted, JobEnd, JobState, ModelFiles};
 use crate::deployment::DeploymentsReport;
-use crate::ids::{JobId, NodeId, PolicyVersion, Term};
+use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, Term};
 use crate::ledger::{FailingShare, Failures, Ledger};
 use crate::lineage::Lineage;
 use crate::manifest::{DeltaManifest, Layout, Manifest};
+use crate::pin::Pins;
 use crate::record::Fitness;
 use crate::time::Timestamp;
 use schemars::JsonSchema;
@@ -61,6 +63,9 @@ pub struct ModelStatus {
     /// The form of the model's weights; `starling model upgrade` leaves that of former releases.
     #[serde(default)]
     pub layout: Layout,
+    /// The versions that are kept by name.
+    #[serde(default)]
+    pub pins: Pins,
 }
 
 /// What a running job lacks so that its next step comes.
@@ -113,6 +118,35 @@ pub struct JobStatus {
     pub callers: bool,
     /// Episodes of a group.
     pub group_size: u32,
+    /// The version of its best evaluation.
+    #[serde(default)]
+    pub best: Option<PolicyVersion>,
+    /// Null from a node of an older release.
+    #[serde(default)]
+    pub settings: Option<JobSettings>,
+}
+
+/// The settings of a job that a model card names.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct JobSettings {
+    /// Whether it trains on transcripts.
+    pub supervised: bool,
+    /// The preset that its algorithm starts from.
+    pub algorithm: Preset,
+    /// The model that is distilled into its own.
+    pub teacher: Option<ModelName>,
+    /// The highest learning rate of its schedule.
+    pub learning_rate: f64,
+    /// Null if it trains all weights.
+    pub lora_rank: Option<u32>,
+    /// Groups in a step, or transcripts.
+    pub groups_per_step: u32,
+    /// The seed of its tasks' order and of its sampling.
+    pub seed: u64,
+    /// Its datasets from the Hugging Face Hub, each as `owner/name@commit`.
+    pub datasets: Vec<String>,
+    /// The supervised job that runs before it.
+    pub warm_start: Option<JobId>,
 }
 
 impl From<&JobState> for JobStatus {
@@ -127,6 +161,18 @@ impl From<&JobState> for JobStatus {
             at: job.at,
             callers: job.spec.has_callers_tasks(),
             group_size: job.spec.group_size,
+            best: job.best_evaluation().map(|best| best.version),
+            settings: Some(JobSettings {
+                supervised: job.spec.supervised,
+                algorithm: job.spec.trainer.algorithm.preset,
+                teacher: job.spec.teacher.as_ref().map(|teacher| teacher.model.clone()),
+                learning_rate: job.spec.trainer.learning_rate,
+                lora_rank: job.spec.trainer.lora.as_ref().map(|lora| lora.rank),
+                groups_per_step: job.spec.groups_per_step,
+                seed: job.spec.seed,
+                datasets: job.spec.datasets.clone(),
+                warm_start: job.spec.warm_start,
+            }),
         }
     }
 }

@@ -115,6 +115,8 @@ pub struct StepMetrics {
     pub left_out: Option<LeftOutSamples>,
     /// The engines that made the step; null while a voter runs an older release.
     pub engines: Option<StepEngines>,
+    /// Estimate of the reverse KL divergence from the job's teacher, nats a token; null without a teacher.
+    pub teacher_kl: Option<f64>,
 }
 
 /// The engines behind a step.
@@ -243,6 +245,18 @@ pub struct EvalScore {
     /// Completion lengths and agents' metrics of the sampled episodes, or of the greedy ones if there are no others;
     /// null while a voter runs an older release.
     pub rollout_stats: Option<RolloutStats>,
+    /// Cross-entropy on the held-out transcripts of a supervised job, nats a token.
+    pub loss: Option<f64>,
+    /// Estimate of the reverse KL divergence from the job's teacher on the sampled episodes, nats a token.
+    pub teacher_kl: Option<f64>,
+}
+
+impl EvalScore {
+    /// The loss and the KL divergence from the teacher for people, as far as it has them.
+    pub fn token_means(&self) -> impl Iterator<Item = String> {
+        let loss = self.loss.map(|loss| format!("loss {loss:.4}"));
+        loss.into_iter().chain(self.teacher_kl.map(|kl| format!("KL from the teacher {kl:.4}")))
+    }
 }
 
 /// A finished evaluation.

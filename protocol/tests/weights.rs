@@ -111,3 +111,21 @@ fn copies_of_the_optimizers_state_follow_their_steps_in_any_order() {
     assert_eq!(state.optimizer_state, None);
     apply(&mut state, &[kept(1)]);
 }
+
+#[test]
+fn a_pinned_version_is_needed_until_it_is_unpinned_or_given_up() {
+    let mut state = model();
+    let steps = [1, 2, 3].map(|v| step(FIRST, v, &format!("weights {v}"), Some(("base", &format!("adapters {v}")))));
+    for (step, name) in steps.iter().zip(["one", "two", "three"]) {
+        apply(&mut state, &[ControlEntry::StepCommitted(Box::new(step.clone()))]);
+        let pinned = ControlEntry::VersionPinned { name: name.into(), pin: state.current_version().map(Box::new) };
+        assert_eq!(pinned.revision(), 1);
+        apply(&mut state, &[pinned]);
+    }
+    assert_eq!(["adapters 1", "adapters 2", "weights 1"].map(|m| needs(&state, m)), [true, true, false]);
+    apply(&mut state, &[ControlEntry::VersionPinned { name: "one".into(), pin: None }]);
+    state.go_back(&steps[1], &steps[2..], None);
+    assert_eq!(["adapters 1", "adapters 2", "adapters 3"].map(|m| needs(&state, m)), [false, true, false]);
+    apply(&mut state, &[ControlEntry::ModelDropped]);
+    assert_eq!(state.needed_manifests().count(), 0);
+}

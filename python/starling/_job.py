@@ -32,6 +32,8 @@ class Job:
         self.name: str = entry["name"]
         self.model: str = entry["model"]
         self._yielded = Step(0, 0, 0.0, {})
+        first = entry.get("warm_start")
+        self.warm_start: Job | None = Job(node, first, None, concurrency) if first else None
 
     def __repr__(self) -> str:
         return f"Job(id={self.id!r}, name={self.name!r}, model={self.model!r})"
@@ -41,6 +43,9 @@ class Job:
         calls, episodes, solver = Calls(), None, self._solver
         entry = self._entry()
         try:
+            if self.warm_start is not None and self.warm_start._entry()["end"] is None:
+                notify(f"job {self.name} begins after its warm start, whose steps `job.warm_start` yields")
+                self.warm_start.wait()
             while True:
                 if isinstance(solver, Rewards):
                     solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
@@ -70,7 +75,7 @@ class Job:
         return self
 
     def stop(self) -> None:
-        """Ends the job for good. Its steps stay committed."""
+        """Ends the job for good, with its warm start. Their steps stay committed."""
         if self._entry()["end"] is None:
             self._node.command("job", "stop", self.id)
 
@@ -80,15 +85,40 @@ class Job:
         entry = self._entry()
         return [evaluation_of(evaluation, entry["steps"]) for evaluation in entry["evaluations"]]
 
-    def export(self, folder: str | os.PathLike[str], *, adapter: bool = False, dtype: str | None = None) -> Path:
-        """Writes the weights of the job's newest step for transformers, or with `adapter` its LoRA adapters for PEFT."""
-        steps = self._steps_after(max(self._yielded.version - 1, 0))
-        if not steps:
-            raise Error(f"job {self.name} has no step to export: iterate over it, or call `wait()`")
+    @property
+    def best(self) -> Evaluation | None:
+        """The best of the evaluations, whose version is pinned."""
+        version = self._entry().get("best")
+        return next((evaluation for evaluation in self.evaluations if evaluation.version == version), None)
+
+    def export(
+        self, folder: str | os.PathLike[str], *, version: int | str | None = None, adapter: bool = False, dtype: str | None = None
+    ) -> Path:
+        """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT.
+
+        `version` is `"best"`, a pin's name or a version's number. The default is the job's newest step.
+        """
         options = [*(["--adapter"] if adapter else []), *(["--dtype", dtype] if dtype else [])]
         path = Path(folder).expanduser().absolute()
-        self._node.command("checkpoint", "export", self.model, "--version", str(steps[-1]["version"]), "--out", str(path), *options)
+        self._node.command("checkpoint", "export", "--out", str(path), *options, "--", self._versioned(version))
         return path
+
+    def pin(self, name: str, version: int | str | None = None) -> None:
+        """Keeps a version under `name`, however many steps follow. `version` is as for `export`."""
+        self._node.command("checkpoint", "pin", "--", self._versioned(version), name)
+
+    def _versioned(self, version: int | str | None) -> str:
+        if version == "best":
+            if self.best is None:
+                raise Error(f"job {self.name} has no best version, because it has finished no evaluation: give it `heldout`")
+            # The model's own `best` is that of its newest job.
+            version = f"best-{self.id[:8]}"
+        elif version is None:
+            steps = self._steps_after(max(self._yielded.version - 1, 0))
+            if not steps:
+                raise Error(f"job {self.name} has no step to export: iterate over it, or call `wait()`")
+            version = steps[-1]["version"]
+        return f"{self.model}@{version}"
 
     def _steps_after(self, version: int) -> list[dict[str, Any]]:
         steps = self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}")["steps"]

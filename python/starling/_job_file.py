@@ -14,7 +14,9 @@ Model = Union[str, os.PathLike[str], Mapping[str, Any]]
 Source = Union[str, os.PathLike[str], Mapping[str, Any], Iterable[Mapping[str, Any]]]
 
 _EMBEDDED_MODEL = "starling-byte"
-_HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*")
+_HUB = "hf://"
+_HUB_NAME = re.compile(r"(?P<owner>\w[\w.-]*)/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
+_FILE_ENDINGS = (".jsonl", ".json", ".csv", ".tsv", ".parquet", ".txt", ".gz", ".gguf", ".safetensors")
 
 
 class TaskSet:
@@ -25,19 +27,36 @@ class TaskSet:
 
 
 def model_table(model: Model) -> dict[str, Any]:
-    """The job file's `model` for a path, the name of a model of the mesh, or such a table."""
+    """The job file's `model` for a name on the Hub or in the mesh, a path, or such a table."""
     if isinstance(model, Mapping):
-        return {**(model_table(model["path"]) if model.get("path") else {}), **{k: v for k, v in model.items() if k != "path"}}
+        table = {**(model_table(model["path"]) if model.get("path") else {}), **{k: v for k, v in model.items() if k != "path"}}
+        return {**table, "adapter": _location(model["adapter"])} if model.get("adapter") else table
     if not isinstance(model, (str, os.PathLike)):
         raise TypeError(f"model: expected a name, a path or a dict, got {type(model).__name__}")
-    if isinstance(model, str) and not os.path.exists(model):
-        if _HUB_NAME.fullmatch(model):
-            raise FileNotFoundError(f"model: {model} does not exist here. If it is on the Hugging Face Hub, download it first")
-        if "/" not in model and not model.endswith(".gguf"):
-            # Without `from`, a mistyped name would train a copy of the embedded model.
-            return {"name": model, "from": "embedded" if model == _EMBEDDED_MODEL else "mesh"}
+    if isinstance(model, str) and not os.path.exists(model) and "/" not in model and not model.endswith(".gguf"):
+        # Without `from`, a mistyped name would train a copy of the embedded model.
+        return {"name": model, "from": "embedded" if model == _EMBEDDED_MODEL else "mesh"}
     path = _location(model)
+    if path.startswith(_HUB):
+        return {"name": path.removeprefix(_HUB).partition("@")[0], "path": path}
     return {"name": re.sub(r"[^A-Za-z0-9._-]", "-", Path(path).name.removesuffix(".gguf"))[:128], "path": path}
+
+
+def teacher_table(teacher: Model, has_reward: bool) -> dict[str, Any]:
+    """The job file's `teacher` for a model, or for such a table."""
+    table = dict(teacher) if isinstance(teacher, Mapping) and "model" in teacher else {"model": teacher}
+    return {"alone": not has_reward, **table, "model": model_table(table["model"])}
+
+
+def transcripts_table(folder: Path, transcripts: Source, heldout: Source | None = None) -> dict[str, Any]:
+    """The job file's `transcripts` for a source, or for such a table. Rows are written into `folder`."""
+    table = dict(transcripts) if isinstance(transcripts, Mapping) and "train" in transcripts else {"train": transcripts}
+    if heldout is not None:
+        table["heldout"] = heldout
+    for split in ("train", "heldout"):
+        if table.get(split) is not None:
+            table[split] = _source(table[split], folder / f"transcripts-{split}.jsonl", f"transcripts.{split}", needs_prompt=False)
+    return table
 
 
 def write(folder: Path, sets: list[TaskSet], keys: Mapping[str, Any], needs_prompt: bool) -> Path:
@@ -49,8 +68,8 @@ def write(folder: Path, sets: list[TaskSet], keys: Mapping[str, Any], needs_prom
             if source is not None:
                 table[split] = _source(source, folder / f"{split}-{index}.jsonl", f"{tasks.name}.{split}", needs_prompt)
         tables.append(table)
-    job = {**keys, "tasks": tables}
-    if all("heldout" in table for table in tables):
+    job = {**keys, "tasks": tables or None}
+    if tables and all("heldout" in table for table in tables):
         job.setdefault("evaluate", {"at_start": True, "at_end": job.get("steps") != 0})
     file = folder / "job.toml"
     file.write_text("".join(f"{pair}\n" for pair in _pairs(job, "")), encoding="utf-8")
@@ -58,7 +77,13 @@ def write(folder: Path, sets: list[TaskSet], keys: Mapping[str, Any], needs_prom
 
 
 def _location(path: str | os.PathLike[str]) -> str:
-    """Paths become absolute, because the job file is not in the caller's directory."""
+    """The job file is not in the caller's directory, so paths become absolute, and names of the Hub are marked as such."""
+    if isinstance(path, str):
+        if path.startswith(_HUB):
+            return path
+        name = _HUB_NAME.fullmatch(path)
+        if name and not os.path.exists(name["owner"]) and not path.lower().endswith(_FILE_ENDINGS):
+            return _HUB + path
     return os.path.abspath(os.path.expanduser(path))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from typing import Any
 
 _COUNTS = ("groups_uninformative", "trained_tokens", "ratios_out_of_range", "staleness_max", "staleness_mean", "timelines")
@@ -16,7 +17,7 @@ _OF_UPDATES = (
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """A committed step. `number` counts from 1 in its job, and `reward` is the mean over its episodes."""
+    """A committed step. `number` counts from 1 in its job, and `reward` is the mean over its episodes, or NaN without any."""
 
     number: int
     version: int
@@ -37,6 +38,7 @@ class Evaluation:
 def step_of(number: int, summary: dict[str, Any]) -> Step:
     given = summary["metrics"]
     flat = {f"train/{name}": given[name] for name in _COUNTS + _TOKENS + (_OF_UPDATES if given["trained_tokens"] else ())}
+    flat["train/teacher_kl"] = given.get("teacher_kl")
     flat["train/mismatch_alarm"] = given["mismatch_alarm"] is not None
     flat["train/left_out"] = (given["left_out"] or {}).get("samples", 0)
     flat.update({f"time/{phase}_seconds": given[f"{phase}_ms"] / 1000 for phase in ("collect", "train", "replicate")})
@@ -44,14 +46,15 @@ def step_of(number: int, summary: dict[str, Any]) -> Step:
     for group, values in {**groups, **_series(given["rollout_stats"])}.items():
         flat.update({f"{group}/{name}": value for name, value in values.items()})
     episodes = given["episodes"]
-    reward = sum(mean * episodes[name] for name, mean in given["reward"].items()) / max(sum(episodes.values()), 1)
+    reward = sum(mean * episodes[name] for name, mean in given["reward"].items()) / (sum(episodes.values()) or math.nan)
     return Step(number, summary["version"], reward, _floats(flat))
 
 
 def evaluation_of(evaluation: dict[str, Any], last_step: int) -> Evaluation:
     flat, means = {}, []
     for tasks, score in evaluation["scores"].items():
-        means.append(score["mean" if score["samples"] else "greedy_mean"])
+        means.append(score["mean"] if score["samples"] else score["greedy_mean"] if score["greedy_samples"] else math.nan)
+        flat.update({f"heldout_{name}/{tasks}": score.get(name) for name in ("loss", "teacher_kl")})
         if score["samples"]:
             flat[f"heldout/{tasks}"] = score["mean"]
             flat[f"heldout_ci95/{tasks}"] = score["ci95"]

@@ -21,8 +21,8 @@ class Rewards:
     def __init__(self, functions: RewardFunction | Sequence[RewardFunction], weights: Sequence[float] | None) -> None:
         listed = list(functions) if isinstance(functions, (list, tuple)) else [functions]
         weights = [1.0] * len(listed) if weights is None else weights
-        if not listed or len(weights) != len(listed):
-            raise ValueError(f"reward: expected at least one function and a weight for each, got {len(listed)} and {len(weights)}")
+        if len(weights) != len(listed):
+            raise ValueError(f"reward_weights: expected one for each of {len(listed)} reward functions, got {len(weights)}")
         self._functions: dict[str, tuple[RewardFunction, float]] = {}
         for index, (function, weight) in enumerate(zip(listed, weights)):
             if not callable(function):
@@ -36,6 +36,8 @@ class Rewards:
     def solve(self, node: Node, calls: Calls, episode: Episode) -> tuple[float, dict[str, float]]:
         """The weighted sum of the rewards, and each of them as a metric."""
         completion, ids = _complete(node, episode)
+        if not self._functions:
+            return 0.0, {}
         metrics: dict[str, float] = {}
         arguments: dict[str, Any] = {name: [value] for name, value in episode.task.items() if name not in ("prompt", "completion")}
         arguments.update(prompts=[episode.task["prompt"]], completions=[completion], completion_ids=[ids], trainer_state=self.state)

@@ -1,4 +1,4 @@
-"""The two ways to a job: submitting a new one, and attaching to one of the mesh."""
+"""The package's functions: submitting a job, attaching to one of the mesh, and copying and dropping models."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any
 
 from ._errors import EpisodeError, Error, notify
 from ._job import Agent, Job, how_to_go_on, listed_jobs
-from ._job_file import Model, Source, TaskSet, model_table, write
+from ._job_file import Model, Source, TaskSet, model_table, teacher_table, transcripts_table, write
 from ._metrics import Evaluation, Step
 from ._node import Node
 from ._rewards import RewardFunction, Rewards
 
-__all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Step", "TaskSet", "attach", "train"]
+__all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Step", "TaskSet", "attach", "copy_model", "drop_model", "train"]
 
 # A node that has just started needs a moment to hear of the mesh's jobs.
 _JOB_KNOWN_WITHIN_S = 10
@@ -25,9 +25,11 @@ _JOB_KNOWN_WITHIN_S = 10
 def train(
     *,
     model: Model,
-    tasks: Source | Sequence[TaskSet],
     steps: int,
+    tasks: Source | Sequence[TaskSet] | None = None,
     heldout: Source | None = None,
+    transcripts: Source | None = None,
+    teacher: Model | None = None,
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
     reward_weights: Sequence[float] | None = None,
     agent: Agent | None = None,
@@ -39,10 +41,13 @@ def train(
     """Submits a job and returns it. Its episodes run in this process while you iterate over it or call its `wait`.
 
     Args:
-        model: A Hugging Face directory, a GGUF file, the name of a model of the mesh, or a job file's `model` as a dict.
-        tasks: Rows as dicts, a source that a job file accepts, or a list of `TaskSet`.
+        model: A name on the Hugging Face Hub or in the mesh, a directory, a GGUF file, or a job file's `model` as a dict.
         steps: The number of training steps; 0 only evaluates.
+        tasks: Rows as dicts, a dataset's name on the Hub, another source that a job file accepts, or a list of `TaskSet`.
         heldout: Tasks that are evaluated before the first and after the last step, unless `evaluate` says otherwise.
+        transcripts: Conversations for supervised training, or a job file's `transcripts` as a dict. With `tasks` they are
+            a warm start; without, `steps` and `heldout` are theirs.
+        teacher: The model to distil, or a job file's `teacher` as a dict. Without `reward` or `agent` it trains alone.
         reward: One or several reward functions as TRL calls them, for tasks with a column `prompt`.
         reward_weights: The weight of each reward function.
         agent: In place of `reward`, a function or coroutine function that takes an `Episode` and returns its reward.
@@ -51,13 +56,20 @@ def train(
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: Other keys of a job file, with dicts for its tables.
     """
-    solver = _solver(reward, reward_weights, agent, concurrency)
-    if solver is None:
-        raise TypeError("expected `reward` or `agent`, got neither")
+    has_reward = agent is not None or reward not in (None, [], ())
+    if tasks is None and (transcripts is None or has_reward):
+        raise TypeError("expected `tasks`, or `transcripts` without a reward or an agent")
+    if tasks is not None and not has_reward and teacher is None:
+        raise TypeError("expected `reward`, `agent` or `teacher`, got none of them")
+    solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency)
     table = model_table(model)
     with tempfile.TemporaryDirectory(prefix="starling-") as folder:
         keys = {"name": table.get("name"), "steps": steps, "model": table, **keys}
-        file = write(Path(folder), _task_sets(tasks, heldout), keys, needs_prompt=reward is not None)
+        if teacher is not None:
+            keys["teacher"] = teacher_table(teacher, has_reward)
+        if transcripts is not None:
+            keys["transcripts"] = transcripts_table(Path(folder), transcripts, heldout if tasks is None else None)
+        file = write(Path(folder), [] if tasks is None else _task_sets(tasks, heldout), keys, needs_prompt=agent is None)
         node = Node(data, node_options)
         # The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C.
         for job in listed_jobs(node):
@@ -83,7 +95,8 @@ def attach(
 ) -> Job:
     """Returns the newest job with this name, id or id prefix. The other arguments are those of `train`.
 
-    Without `reward` or `agent`, iterating only watches the episodes of other clients.
+    Without `reward` or `agent`, iterating only watches the episodes of other clients. `reward=[]` samples completions
+    for a job whose teacher trains alone.
     """
     solver = _solver(reward, reward_weights, agent, concurrency)
     if isinstance(job, Job):
@@ -100,6 +113,17 @@ def attach(
             known = ", ".join(f"{entry['name']} ({entry['job'][:8]})" for entry in jobs[-10:]) or "none"
             raise Error(f"job: expected the name or id of one job on {node.data}, got {job!r}; the newest jobs are: {known}")
         time.sleep(0.2)
+
+
+def copy_model(model: str, name: str, *, data: str | os.PathLike[str] | None = None, node_options: Sequence[str] = ()) -> str:
+    """Creates the model `name` from `model`, which may name a version as in `"solver@best"`, and returns `name`."""
+    Node(data, node_options).command("model", "copy", "--", model, name)
+    return name
+
+
+def drop_model(name: str, *, data: str | os.PathLike[str] | None = None, node_options: Sequence[str] = ()) -> None:
+    """Stops the model's jobs and deletes its weights, pinned ones too. Its name cannot be used again."""
+    Node(data, node_options).command("model", "drop", "--", name)
 
 
 def _solver(

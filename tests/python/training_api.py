@@ -220,9 +220,8 @@ class JobFile(unittest.TestCase):
                 want = f'"model" = {{ "name" = "{name}", "path" = "{os.path.abspath("absent/my model.gguf")}" }}\n'
                 self.assertEqual(text, want + f'"tasks" = [{{ "name" = "t", "train" = "{os.path.abspath("tasks.csv")}" }}]\n')
 
-    def test_a_hub_name_is_refused_with_advice(self):
-        with self.assertRaisesRegex(FileNotFoundError, "org/Model-1.5B does not exist here.*download it first"):
-            _job_file.model_table("org/Model-1.5B")
+    def test_a_hub_name_is_also_the_name_in_the_mesh(self):
+        self.assertEqual(_job_file.model_table("org/Model-1.5B@v2"), {"name": "org/Model-1.5B", "path": "hf://org/Model-1.5B@v2"})
 
     def test_an_existing_path_is_no_hub_name(self):
         self.addCleanup(os.chdir, os.getcwd())

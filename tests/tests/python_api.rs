@@ -7,15 +7,38 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-#[tokio::test]
-async fn a_python_script_trains_attaches_and_exports() -> anyhow::Result<()> {
+/// Runs the `classes` of tests in a file, or all of them.
+async fn unittest(file: &str, classes: &[&str]) -> anyhow::Result<()> {
     let program = starling_binary()?;
     let folder = program.parent().context("a program lies in a folder")?;
     let mut tests = tokio::process::Command::new(python()?);
-    tests.arg(repository().join("tests/python/training_api.py")).stdin(Stdio::null()).kill_on_drop(true);
+    tests.arg(repository().join("tests/python").join(file)).args(classes).stdin(Stdio::null()).kill_on_drop(true);
     tests.env("PATH", format!("{}:{}", folder.display(), std::env::var("PATH")?));
     let output = tokio::time::timeout(patience(LIMIT), tests.output()).await.context("the tests did not end")??;
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     ensure!(output.status.success(), "{out}{err}");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_python_script_trains_attaches_and_exports() -> anyhow::Result<()> {
+    unittest("training_api.py", &[]).await
+}
+
+#[tokio::test]
+async fn models_and_datasets_come_from_a_hub() -> anyhow::Result<()> {
+    unittest("journey.py", &["HubNames"]).await
+}
+
+#[tokio::test]
+async fn transcripts_and_teachers_train_and_the_best_version_is_kept() -> anyhow::Result<()> {
+    unittest("journey.py", &["Transcripts", "Teachers", "Pins"]).await
+}
+
+#[tokio::test]
+async fn supervised_losses_and_imported_adapters_are_those_of_transformers() -> anyhow::Result<()> {
+    match starling_fixtures::engine_python() {
+        Some(_) => unittest("journey.py", &["References"]).await,
+        None => Ok(()),
+    }
 }

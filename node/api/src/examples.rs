@@ -8,6 +8,8 @@ use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, Term, Timestamp};
 #[must_use]
 pub fn job(id: u8, name: &str) -> Job {
     Job {
+        best: None,
+        warm_start: None,
         job: JobId([id; 16]),
         name: name.into(),
         model: ModelName::new("m").expect("a letter is a name"),

@@ -4,7 +4,9 @@ use crate::checkpoint::CheckpointFiles;
 use crate::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
-use crate::types::jobs::{JobList, JobStopped, StepList, StepsQuery, StoredChunk, Submission, SubmitReport};
+use crate::types::jobs::{
+    JobChecked, JobList, JobStopped, StepList, StepsQuery, StoredChunk, Submission, SubmitReport,
+};
 use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersRequest, TicketQuery, TicketResponse};
 use crate::types::models::{
     CheckpointQuery, ExportRequest, Exported, ModelChange, ModelChanged, ModelDetails, ModelList, ModelQuery, Reopened,
@@ -156,6 +158,8 @@ routes! {
     JOBS: GET "/jobs", Route<(), JobList>;
     /// Submits a job.
     SUBMIT_JOB: POST "/jobs", Route<Body<Submission>, SubmitReport>;
+    /// Checks a job by its models' configurations and tokenizers, before their weights are downloaded.
+    CHECK_JOB: POST "/jobs/check", Route<Body<Submission>, JobChecked>;
     /// Stores a chunk of a task set, so that a job can name the set without bringing it.
     STORE_TASK_CHUNK: POST "/tasks/chunks", Route<Chunk, StoredChunk>;
     /// Stops a job.
@@ -164,7 +168,7 @@ routes! {
     MODELS: GET "/models", Route<(), ModelList>;
     /// A model's Raft group, version and jobs.
     MODEL: GET "/models/{*model}", Route<Query<ModelQuery>, ModelDetails, ModelName>;
-    /// Moves a model to certain servers, upgrades it, or drops it.
+    /// Moves, upgrades, copies or drops a model, or pins one of its versions.
     CHANGE_MODEL: POST "/models/{*model}", Route<Body<ModelChange>, ModelChanged, ModelName>;
     /// The committed training steps of a model.
     STEPS: GET "/steps/{*model}", Route<Query<StepsQuery>, StepList, ModelName>;

@@ -56,7 +56,7 @@ pub async fn submission(job: &str, steps: u64, seed: u64) -> anyhow::Result<Subm
     let mut job = JobFile::parse(job)?;
     job.steps = steps;
     job.seed = seed;
-    for t in job.tasks.sets_mut() {
+    for t in job.tasks.iter_mut().flat_map(|tasks| tasks.sets_mut()) {
         t.rebase("../");
     }
     job.into_submission(dir.path()).await

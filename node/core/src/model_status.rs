@@ -66,11 +66,12 @@ impl NodeCore {
             jobs: state.jobs.iter().map(JobStatus::from).collect(),
             servers: state.servers.clone(),
             layout: state.layout,
+            pins: state.pins.clone(),
         }
     }
 
-    /// The status for `peer`. An untrusted node gets what it needs for its work: no optimizer state, no text of other
-    /// nodes' agents, and no job that does not trust it.
+    /// The status for `peer`. An untrusted node gets what it needs for its work: no optimizer state or pins, no text of
+    /// other nodes' agents, and no job that does not trust it.
     pub(crate) fn status_for(&self, peer: NodeId, model: &ModelName) -> LeaderReply {
         let (Some(_), Some(state)) = (self.leader(model), self.groups().state(model)) else {
             return LeaderReply::NotLeader(None);
@@ -78,7 +79,7 @@ impl NodeCore {
         let mut status = self.model_status(model);
         if self.groups().level_for(model, peer) < Level::Invited {
             let state = state.get();
-            status.optimizer_state = None;
+            (status.optimizer_state, status.pins) = Default::default();
             status.activity.doing.clone_from(&status.activity.redacted);
             status.agents.redact();
             if let Some(ledger) = &mut status.ledger {

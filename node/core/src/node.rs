@@ -192,6 +192,7 @@ impl NodeCore {
             hosting: hosting.clone(),
             trainers,
             judges: Arc::default(),
+            client: Arc::default(),
             shutdown: shutdown.clone(),
         };
         let core = Arc::new(Self {
@@ -332,6 +333,11 @@ impl NodeCore {
         self.context.trainers.try_write().is_err()
     }
 
+    /// Sets the client through which leaders ask servers for log-probabilities; later calls have no effect.
+    pub(crate) fn scored_by(&self, client: crate::client::WeakClient) {
+        let _ = self.context.client.set(client);
+    }
+
     /// Sets the judges of jobs; later calls have no effect.
     pub fn judged_by(&self, judges: Arc<dyn Judges>) {
         let _ = self.context.judges.set(judges);
@@ -353,17 +359,11 @@ impl NodeCore {
         self.leaders.lock().get(model).cloned()
     }
 
-    /// Creates a model on this node and the other live servers: base weights and files first on a second holder,
-    /// then the group, then its first entry. Creating a model that exists is refused.
+    /// Checks that this node may create a model of this name.
     ///
     /// # Errors
     /// [`CreateModelError`]
-    pub async fn create_model(
-        self: &Arc<Self>,
-        model: &ModelName,
-        weights: Manifest,
-        files: BTreeMap<String, Vec<u8>>,
-    ) -> Result<(), CreateModelError> {
+    pub async fn check_new_model(self: &Arc<Self>, model: &ModelName) -> Result<(), CreateModelError> {
         if !self.has(Role::Server) {
             return Err(CreateModelError::NotAServer);
         }
@@ -378,6 +378,21 @@ impl NodeCore {
         if self.services.models.get(model).is_some() || self.services.groups.state(model).is_some() {
             return Err(CreateModelError::Exists(model.clone()));
         }
+        Ok(())
+    }
+
+    /// Creates a model on this node and the other live servers: base weights and files first on a second holder,
+    /// then the group, then its first entry. Creating a model that exists is refused.
+    ///
+    /// # Errors
+    /// [`CreateModelError`]
+    pub async fn create_model(
+        self: &Arc<Self>,
+        model: &ModelName,
+        weights: Manifest,
+        files: BTreeMap<String, Vec<u8>>,
+    ) -> Result<(), CreateModelError> {
+        self.check_new_model(model).await?;
         let mut manifests: ModelFiles = BTreeMap::new();
         for (name, bytes) in files {
             manifests.insert(name, self.services.blobs.put(bytes).await?);

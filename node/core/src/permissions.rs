@@ -80,6 +80,7 @@ actions! {
     MoveModel: Member, "move {}";
     DropModel: Member, "drop {}";
     UpgradeModel: Member, "upgrade {}";
+    PinVersion: Member, "pin a version of {}";
     LogAsLeader: Lead, "speak for the leader of {}";
 }
 
@@ -158,6 +159,7 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::ModelMoved { .. } => Action::MoveModel,
             ControlEntry::ModelDropped => Action::DropModel,
             ControlEntry::ModelUpgraded => Action::UpgradeModel,
+            ControlEntry::VersionPinned { .. } => Action::PinVersion,
             ControlEntry::Decided(_) => Action::Decide,
             // The leader refuses it with the advice to update.
             ControlEntry::Newer => Action::SubmitJob,

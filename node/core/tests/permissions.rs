@@ -102,6 +102,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         }
         Action::MoveModel => propose(ControlEntry::ModelMoved { servers: Default::default() }),
         Action::UpgradeModel => propose(ControlEntry::ModelUpgraded),
+        Action::PinVersion => propose(ControlEntry::VersionPinned { name: "kept".into(), pin: None }),
         Action::DropModel => propose(ControlEntry::ModelDropped),
         Action::LogAsLeader => propose(ControlEntry::RosterFounded { roster: Roster::default() }),
     })

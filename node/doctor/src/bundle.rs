@@ -228,6 +228,8 @@ mod tests {
     fn of_the_status_only_numbers_and_own_sentences_remain() {
         let secret = || Some("SECRET".to_owned());
         let job = JobStatus {
+            best: None,
+            settings: None,
             job: JobId::default(),
             name: "SECRET".into(),
             steps: 1,

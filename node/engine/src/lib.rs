@@ -59,5 +59,5 @@ pub use weights::Weights;
 pub mod lora {
     pub use crate::convert::merge_files;
     pub use crate::train::merging::MergePrecision;
-    pub use crate::train::{has_adapters, peft_adapter};
+    pub use crate::train::{has_adapters, peft_adapter, read_peft};
 }

@@ -23,12 +23,14 @@ mod ending;
 mod episode;
 mod gateway;
 mod http;
+mod modelfile;
 pub mod null;
 mod one_to_many;
 mod request;
 mod role_bindings;
 mod room;
 mod settings;
+pub mod supervised;
 pub mod text;
 
 pub use api::agentjet;
@@ -38,4 +40,5 @@ pub use backend::{
 };
 pub use gateway::{AbortError, BeginError, EndError, EpisodeHandle, EpisodeInfo, Gateway, GatewayConfig};
 pub use http::{ApiKey, KeyLimits, permissions, with_request_ids};
+pub use modelfile::modelfile;
 pub use one_to_many::{Candidate, Judge, JudgeError, ModelJudge, asked_again, number_in, winner_in};

@@ -4,36 +4,34 @@
 //! task files it names.
 
 mod learning_rate;
+mod reading;
+mod transcripts;
 
-use crate::task_counts::TaskCount;
-use crate::task_file::{Sink, TaskFile};
+use crate::model_source::ModelChoice;
 use crate::task_source::TaskSource;
-use crate::task_source::dataset::{HELDOUT, TRAIN};
-use anyhow::{Context, anyhow, bail, ensure};
+use crate::text_or_table::text_or_table;
+use anyhow::{Context, anyhow, bail};
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
-use starling_api::types::jobs::{ModelOrigin, ModelSource, Submission};
 use starling_protocol::advantage::AdvantageRule;
 use starling_protocol::algorithm::{
     Aggregation, AlgorithmSpec, Bounds, Correction, Objective, OldPolicy, Preset, ReferenceKl,
 };
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
-use starling_protocol::job::{
-    CollectionRule, EvaluateSpec, JobSpec, Sampling, Schedule, SetSettings, TaskSetSpec, TrainerSpec, WeightDtype,
-};
-use starling_protocol::judge::{JudgeModel, JudgeSpec, JudgedBy, Judging};
+use starling_protocol::job::{CollectionRule, EvaluateSpec, Sampling, Schedule, TrainerSpec, WeightDtype};
+use starling_protocol::judge::{JudgeModel, JudgeSpec, JudgedBy};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::mix::TaskWeight;
 use starling_protocol::role::RoleSpec;
-use starling_protocol::roster::Strangers;
 use starling_protocol::text_file::lookalike;
 use starling_protocol::timeline::HistoryRule;
 use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
-use std::path::Path;
 
-pub use learning_rate::learning_rate;
+pub use learning_rate::{learning_rate, supervised_learning_rate};
+pub use reading::{ReadJob, read_job};
+pub use transcripts::TranscriptsChoice;
 
 /// The keys of `job.toml`.
 #[derive(Debug, Clone, Deserialize)]
@@ -41,7 +39,7 @@ pub use learning_rate::learning_rate;
 pub struct JobFile {
     /// A name for people.
     pub name: String,
-    pub model: ModelSource,
+    pub model: ModelChoice,
     /// Seed of task order and sampling.
     #[serde(default)]
     pub seed: u64,
@@ -77,8 +75,12 @@ pub struct JobFile {
     /// Advantages and loss.
     #[serde(default)]
     pub algorithm: AlgorithmChoice,
-    /// At least one set, or `"callers"`.
-    pub tasks: TasksChoice,
+    /// At least one set, or `"callers"`. A job without them trains on `transcripts` alone.
+    pub tasks: Option<TasksChoice>,
+    /// Conversations for supervised training, which runs before that on `tasks`.
+    pub transcripts: Option<TranscriptsChoice>,
+    /// The model that is distilled into this one.
+    pub teacher: Option<TeacherChoice>,
     #[serde(default)]
     pub evaluate: EvaluateTable,
     /// Nodes that may deploy agents; if left out, the submitting node.
@@ -87,6 +89,9 @@ pub struct JobFile {
     /// Whether work of nodes without an invitation trains.
     #[serde(default)]
     pub strangers: StrangersChoice,
+    /// Whether such nodes may get weights that are gated or private on the Hub.
+    #[serde(default)]
+    pub share_gated_weights: bool,
     /// Models that take part in the job's episodes, by the names under which agents call them.
     #[serde(default)]
     pub roles: BTreeMap<String, RoleTable>,
@@ -96,6 +101,28 @@ pub struct JobFile {
     /// Judges that score episodes besides the agent.
     #[serde(default)]
     pub judges: Vec<JudgeTable>,
+}
+
+/// `teacher = "…"`, or `[teacher]`.
+#[derive(Debug, Clone)]
+pub struct TeacherChoice(TeacherTable);
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TeacherTable {
+    model: ModelChoice,
+    #[serde(default = "one")]
+    weight: f32,
+    #[serde(default)]
+    alone: bool,
+}
+
+impl<'de> Deserialize<'de> for TeacherChoice {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        let from_text =
+            |name: &str| Ok(TeacherTable { model: ModelChoice::of_text(name)?, weight: one(), alone: false });
+        text_or_table(d, "a model's name, or a table with `model`", from_text).map(Self)
+    }
 }
 
 /// `strangers`.
@@ -278,22 +305,12 @@ struct AlgorithmTable {
 
 impl<'de> Deserialize<'de> for AlgorithmChoice {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        // Deserialized by hand, as an untagged enum would forget the mistake's place in the file.
-        struct NameOrTable;
-        impl<'de> Visitor<'de> for NameOrTable {
-            type Value = AlgorithmChoice;
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("an algorithm's name, or a table of its parts")
-            }
-            fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<Self::Value, E> {
-                let preset = Preset::deserialize(name.into_deserializer())?;
-                Ok(AlgorithmChoice(AlgorithmTable { preset, ..AlgorithmTable::default() }))
-            }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
-                AlgorithmTable::deserialize(MapAccessDeserializer::new(map)).map(AlgorithmChoice)
-            }
-        }
-        d.deserialize_any(NameOrTable)
+        let from_text = |name: &str| {
+            let preset =
+                Preset::deserialize(name.into_deserializer()).map_err(|e: serde::de::value::Error| e.to_string())?;
+            Ok(AlgorithmTable { preset, ..AlgorithmTable::default() })
+        };
+        text_or_table(d, "an algorithm's name, or a table of its parts", from_text).map(Self)
     }
 }
 
@@ -446,6 +463,7 @@ pub struct EvaluateTable {
     samples: Option<u32>,
     greedy: Option<u32>,
     pass_reward: f32,
+    patience: u32,
 }
 
 /// Default number of sampled episodes in a set's evaluation: their mean is within 0.06 of the model's.
@@ -453,14 +471,15 @@ pub const EVALUATED: u32 = 256;
 
 impl Default for EvaluateTable {
     fn default() -> Self {
-        Self { at_start: false, at_end: false, every: 0, samples: None, greedy: None, pass_reward: 1.0 }
+        Self { at_start: false, at_end: false, every: 0, samples: None, greedy: None, pass_reward: 1.0, patience: 0 }
     }
 }
 
 impl EvaluateTable {
     fn spec(&self) -> EvaluateSpec {
-        let Self { at_start, at_end, every, samples, greedy, pass_reward } = *self;
-        let spec = EvaluateSpec { at_start, at_end, every, samples: 0, greedy: greedy.unwrap_or(0), pass_reward };
+        let Self { at_start, at_end, every, samples, greedy, pass_reward, patience } = *self;
+        let spec =
+            EvaluateSpec { at_start, at_end, every, samples: 0, greedy: greedy.unwrap_or(0), pass_reward, patience };
         let samples = samples.unwrap_or(if spec.is_some() && greedy.is_none() { EVALUATED } else { 0 });
         EvaluateSpec { samples, ..spec }
     }
@@ -506,26 +525,6 @@ pub fn from_toml<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     })
 }
 
-/// A job whose tasks were read.
-#[derive(Debug)]
-pub struct ReadJob {
-    pub submission: Submission,
-    /// The sizes of its sets, in the job's order.
-    pub task_sets: Vec<TaskCount>,
-    /// The line of the first set's first task.
-    pub first_task: Option<String>,
-}
-
-/// Reads a job file and the task sets that it names, as [`JobFile::read_tasks`] does.
-///
-/// # Errors
-/// Names the field or the file at fault.
-pub async fn read_job(file: &Path, upload: &mut Sink<'_>) -> anyhow::Result<ReadJob> {
-    let text = starling_protocol::text_file::read(std::fs::read(file)?)?;
-    let base = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    JobFile::parse(&text)?.read_tasks(base, Some(upload)).await
-}
-
 impl JobFile {
     /// Parses the text of a `job.toml`.
     ///
@@ -558,7 +557,7 @@ impl JobFile {
         };
         Self {
             name,
-            model: ModelSource::named(model),
+            model: ModelChoice::of_mesh(model),
             seed: 0,
             steps: 0,
             groups_per_step: default_groups(),
@@ -572,7 +571,10 @@ impl JobFile {
             timelines: HistoryRule::default(),
             trainer: TrainerTable::default(),
             algorithm: AlgorithmChoice::default(),
-            tasks: TasksChoice::Sets(vec![set]),
+            tasks: Some(TasksChoice::Sets(vec![set])),
+            transcripts: None,
+            teacher: None,
+            share_gated_weights: false,
             evaluate,
             deployers: Vec::new(),
             strangers: StrangersChoice::Off,
@@ -580,114 +582,6 @@ impl JobFile {
             reward_weight: one(),
             judges: Vec::new(),
         }
-    }
-
-    /// The submission with all of its task sets in it, for small ones.
-    ///
-    /// # Errors
-    /// As [`Self::read_tasks`].
-    pub async fn into_submission(self, base: &Path) -> anyhow::Result<Submission> {
-        Ok(self.read_tasks(base, None).await?.submission)
-    }
-
-    /// Reads the task files, relative to `base`, checks everything and makes the submission. A set of more than one
-    /// chunk is not in it if there is an `upload`, which gets its chunks while they are read.
-    ///
-    /// # Errors
-    /// Names the file and line, or the field.
-    pub async fn read_tasks(self, base: &Path, mut upload: Option<&mut Sink<'_>>) -> anyhow::Result<ReadJob> {
-        let SamplingTable { temperature, top_p, top_k, max_tokens } = self.sampling;
-        let sampling = Sampling { temperature, top_p, top_k, max_tokens };
-        let (mut files, mut tasks, mut task_sets, mut first_task) = (Vec::new(), Vec::new(), Vec::new(), None);
-        for t in match &self.tasks {
-            TasksChoice::Sets(sets) => sets.as_slice(),
-            TasksChoice::Callers => &[],
-        } {
-            let heldout = match &t.heldout {
-                Some(source) => Some(TaskFile::read(source, (base, HELDOUT), upload.as_deref_mut()).await?),
-                None => None,
-            };
-            let train = match &heldout {
-                // A job without steps does not train, so its dataset may lack a split for training.
-                Some(heldout) if self.steps == 0 && t.heldout.as_ref() == Some(&t.train) => {
-                    TaskFile { text: None, ..heldout.clone() }
-                }
-                _ => TaskFile::read(&t.train, (base, TRAIN), upload.as_deref_mut()).await?,
-            };
-            task_sets.push(TaskCount {
-                name: t.name.clone(),
-                train: train.tasks,
-                heldout: heldout.as_ref().map(|h| h.tasks),
-            });
-            first_task.get_or_insert(train.first);
-            let (heldout, heldout_text) = heldout.map(|file| (file.manifest, file.text)).unzip();
-            files.extend(heldout_text.flatten().into_iter().chain(train.text));
-            let own = SetSettings { advantage: t.advantage, scale: t.scale, sampling: t.sampling.over(&sampling) };
-            tasks.push(TaskSetSpec { heldout, own, ..TaskSetSpec::new(t.name.clone(), t.weight.0, train.manifest) });
-        }
-        let own = &self.model.name;
-        let roles = self.roles.into_iter().map(|(name, role)| Ok((name.clone(), role.spec(&name, own)?)));
-        let roles = roles.collect::<anyhow::Result<_>>()?;
-        let judges = self.judges.into_iter().enumerate().map(|(i, judge)| judge.spec(i));
-        let judges = judges.collect::<anyhow::Result<_>>()?;
-        let t = &self.trainer;
-        let spec = JobSpec {
-            name: self.name,
-            model: self.model.name.clone(),
-            seed: self.seed,
-            steps: self.steps,
-            groups_per_step: self.groups_per_step,
-            group_size: self.group_size,
-            collection: self.collection.unwrap_or(self.algorithm.0.preset.collection()),
-            staleness_max: self.staleness_max,
-            replication: self.replication,
-            lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),
-            optimizer_state_every: self.optimizer_state_every.unwrap_or(1),
-            optimizer_state_paced: self.optimizer_state_every.is_none(),
-            sampling,
-            timelines: self.timelines,
-            trainer: TrainerSpec {
-                learning_rate: t.learning_rate.unwrap_or(TrainerSpec::default().learning_rate),
-                weight_decay: t.weight_decay,
-                betas: (t.betas[0], t.betas[1]),
-                max_grad_norm: t.max_grad_norm,
-                minibatches: t.minibatches,
-                schedule: t.schedule,
-                mismatch_kl_alarm: t.mismatch_kl_alarm,
-                algorithm: self.algorithm.spec(self.sampling.max_tokens),
-                lora: t.lora.as_ref().map(LoraTable::spec),
-                gradient_checkpointing: t.gradient_checkpointing,
-                dtype: t.dtype,
-            },
-            tasks,
-            evaluate: self.evaluate.spec(),
-            deployers: self.deployers,
-            roles,
-            judging: Judging { reward_weight: self.reward_weight, judges },
-            strangers: match self.strangers {
-                StrangersChoice::Off => Strangers::Off,
-                StrangersChoice::Trusted => Strangers::Trusted,
-            },
-        };
-        spec.validate()?;
-        let mut model = self.model;
-        if let Some(path) = &mut model.path {
-            ensure!(
-                model.from.is_none(),
-                "model.from: expected nothing, as `model.path` specifies where the model comes from"
-            );
-            *path = base.join(&*path).canonicalize().with_context(|| format!("model.path {}", path.display()))?;
-            if !path.is_file() && !path.join("config.json").is_file() {
-                bail!(
-                    "model.path {}: expected a Hugging Face directory with config.json, or a GGUF file",
-                    path.display()
-                );
-            }
-        }
-        let only_existing = model.from == Some(ModelOrigin::Mesh);
-        let chooses_learning_rate = t.learning_rate.is_none() && spec.steps > 0;
-        let submission = Submission { model, spec, files, only_existing, chooses_learning_rate };
-        Ok(ReadJob { submission, task_sets, first_task })
     }
 }
 

@@ -12,12 +12,16 @@ pub struct TaskCount {
     pub train: usize,
     /// Held-out tasks; `None` for a set without `heldout`.
     pub heldout: Option<usize>,
+    /// The datasets of the Hub that they came from, each as `owner/name@commit`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub datasets: Vec<String>,
 }
 
 impl fmt::Display for TaskCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "task set {}: {}", self.name, count(self.train, "training task"))?;
-        self.heldout.map_or(Ok(()), |heldout| write!(f, ", {}", count(heldout, "held-out task")))
+        self.heldout.map_or(Ok(()), |heldout| write!(f, ", {}", count(heldout, "held-out task")))?;
+        if self.datasets.is_empty() { Ok(()) } else { write!(f, ", from {}", self.datasets.join(" and ")) }
     }
 }
 

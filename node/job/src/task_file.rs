@@ -1,7 +1,6 @@
 //! A task set on its way into a submission: checked, and cut into chunks.
 
 use crate::task_source::TaskSource;
-use starling_core::TaskIdError;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use starling_protocol::task::{TaskIndexer, TaskSetError};
 use std::path::Path;
@@ -18,20 +17,30 @@ pub(crate) struct TaskFile {
     pub(crate) first: String,
     /// The whole set, unless its chunks were passed on.
     pub(crate) text: Option<String>,
+    /// `owner/name@commit`, if it came from the Hub.
+    pub(crate) dataset: Option<String>,
+}
+
+/// Checks a line, and returns its id.
+pub(crate) type LineCheck = fn(&str) -> Result<String, String>;
+
+/// The [`LineCheck`] of tasks.
+pub(crate) fn task_id(line: &str) -> Result<String, String> {
+    starling_core::task_id(line).map_err(|e| e.to_string())
 }
 
 impl TaskFile {
     /// Reads and checks `source`. The chunks of a set that has several go to `upload`, if there is one.
     pub(crate) async fn read(
         source: &TaskSource,
-        (base, splits): (&Path, &[&str]),
+        (base, splits, id_of): (&Path, &[&str], LineCheck),
         upload: Option<&mut Sink<'_>>,
     ) -> anyhow::Result<Self> {
-        let indexer = TaskIndexer::new(starling_core::task_id);
+        let indexer = TaskIndexer::new(id_of);
         let mut chunks =
             Chunks { indexer, upload, chunk: Vec::new(), kept: Vec::new(), first: Vec::new(), has_first: false };
         let read = source.read(base, splits, &mut |bytes| chunks.write(bytes)).await;
-        read.and_then(|()| chunks.finish()).map_err(|error| match error.downcast::<TaskSetError>() {
+        read.and_then(|dataset| chunks.finish(dataset)).map_err(|error| match error.downcast::<TaskSetError>() {
             Ok(wrong) => anyhow::Error::new(wrong).context(source.to_string()),
             Err(other) => other,
         })
@@ -39,7 +48,7 @@ impl TaskFile {
 }
 
 struct Chunks<'a, 'b> {
-    indexer: TaskIndexer<TaskIdError>,
+    indexer: TaskIndexer<String>,
     upload: Option<&'a mut Sink<'b>>,
     /// The newest chunk. It is passed on only when more follows, so that a small set can travel with its job.
     chunk: Vec<u8>,
@@ -77,14 +86,14 @@ impl Chunks<'_, '_> {
         self.indexer.add_chunk(&self.chunk)
     }
 
-    fn finish(mut self) -> anyhow::Result<TaskFile> {
+    fn finish(mut self, dataset: Option<String>) -> anyhow::Result<TaskFile> {
         self.check_chunk()?;
         let (manifest, index) = self.indexer.finish()?;
         let text = match self.upload.filter(|_| manifest.chunks.len() > 1) {
             Some(upload) => upload(&self.chunk).map(|()| None)?,
             None => Some(String::from_utf8([self.kept, self.chunk].concat())?),
         };
-        Ok(TaskFile { manifest, tasks: index.len() as usize, first: String::from_utf8(self.first)?, text })
+        Ok(TaskFile { manifest, tasks: index.len() as usize, first: String::from_utf8(self.first)?, text, dataset })
     }
 }
 
@@ -118,7 +127,7 @@ mod tests {
                 came.push(chunk.to_vec());
                 Ok(())
             };
-            let file = TaskFile::read(&source, (dir.path(), &[]), Some(&mut upload)).await.unwrap();
+            let file = TaskFile::read(&source, (dir.path(), &[], task_id), Some(&mut upload)).await.unwrap();
             let whole = came.concat();
             assert!(Manifest::chunks_of(&whole).eq(came.iter().map(Vec::as_slice)), "{name}");
             assert_eq!((file.manifest, file.tasks, file.text), (Manifest::of(&whole), 3000, None), "{name}");

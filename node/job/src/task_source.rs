@@ -10,6 +10,7 @@ mod table;
 mod text;
 
 use crate::http_client::{client_for, explain};
+use crate::hub::{HubName, Snapshot};
 use crate::task_file::Sink;
 use anyhow::{Context, anyhow, ensure};
 use reqwest::Url;
@@ -33,7 +34,7 @@ const SERVICE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// `train` or `heldout` of a set in `job.toml`: a path, or a table.
 #[derive(Debug, Clone, PartialEq)]
 pub enum TaskSource {
-    /// A file of JSON, a table, a Parquet file, or the folder of a Hugging Face dataset.
+    /// A file of JSON, a table, a Parquet file, or a Hugging Face dataset by its directory or its name on the Hub.
     Path {
         /// The path, relative to the job file.
         path: PathBuf,
@@ -96,15 +97,26 @@ impl<'de> Deserialize<'de> for TaskSource {
 
 impl TaskSource {
     /// Writes the tasks to `out` as JSON lines. Of `splits` the first that a dataset's folder has is read; paths
-    /// and programs are relative to `base`.
+    /// and programs are relative to `base`. Returns `owner/name@commit` for a dataset of the Hub.
     ///
     /// # Errors
     /// Names the file, program or address.
-    pub async fn read(&self, base: &Path, splits: &[&str], out: &mut Sink<'_>) -> anyhow::Result<()> {
+    pub async fn read(&self, base: &Path, splits: &[&str], out: &mut Sink<'_>) -> anyhow::Result<Option<String>> {
         // The span names the source, as its warnings name lines only.
         let about = tracing::warn_span!("tasks", from = %self);
-        match self {
+        let read = match self {
             Self::Path { path, subset, split } => {
+                if let Some(name) = HubName::in_path(path, base)? {
+                    let snapshot = Snapshot::of_dataset(&name).await?;
+                    let files =
+                        dataset::listed_files(snapshot.files.keys(), subset.as_deref(), split.as_deref(), splits);
+                    let files = files.with_context(|| name.to_string())?;
+                    snapshot
+                        .download(&files.iter().map(|file| file.to_string_lossy().into()).collect::<Vec<_>>())
+                        .await?;
+                    let files: Vec<_> = files.iter().map(|file| snapshot.dir.join(file)).collect();
+                    return about.in_scope(|| read_files(&snapshot.dir, &files, out)).map(|()| Some(snapshot.pinned()));
+                }
                 let path = base.join(path);
                 let read = about.in_scope(|| read_path(&path, subset.as_deref(), split.as_deref(), splits, out));
                 read.with_context(|| path.display().to_string())
@@ -117,7 +129,8 @@ impl TaskSource {
                 let read = fetch(url).await.and_then(|(file, kind)| about.in_scope(|| rows::read(file, kind, out)));
                 read.with_context(|| format!("tasks of {url}"))
             }
-        }
+        };
+        read.map(|()| None)
     }
 
     /// Removes the leading `prefix` from its path: for a job whose files were moved along.
@@ -153,9 +166,13 @@ fn read_path(
         ensure!(!dataset::is_metadata(path), "expected tasks, got a file that only describes a dataset");
         return rows::read(open(path)?, Kind::of_name(&path.to_string_lossy()), out);
     }
+    read_files(path, &dataset::files(path, subset, split, usual)?, out)
+}
+
+/// Reads the `files` of the dataset in the directory `path`.
+fn read_files(path: &Path, files: &[PathBuf], out: &mut Sink<'_>) -> anyhow::Result<()> {
     let mut tasks = TaskLines::new(out);
-    let files = dataset::files(path, subset, split, usual)?;
-    for file in &files {
+    for file in files {
         let _about = tracing::warn_span!("file", name = %file.strip_prefix(path).unwrap_or(file).display()).entered();
         let kind = Kind::of_name(&file.to_string_lossy());
         let added = open(file).and_then(|file| rows::add_file(file, kind, files.len() == 1, &mut tasks));

@@ -1,5 +1,6 @@
 //! `starling checkpoint`.
 
+use super::model::ModelVersion;
 use starling_api::checkpoint::check_empty;
 use starling_api::client::AdminClient;
 use starling_api::routes;
@@ -7,7 +8,8 @@ use starling_api::types::jobs::StepsQuery;
 use starling_api::types::models::{CheckpointQuery, ExportPart, Exported};
 use starling_api::units::short;
 use starling_api::{BadInput, print};
-use starling_protocol::ModelName;
+use starling_protocol::pin;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// `checkpoint export`. The command writes the files itself, since the node may not see `out`.
@@ -18,13 +20,17 @@ pub async fn export_command(
     client: &AdminClient,
     model: &str,
     out: &Path,
-    query: &CheckpointQuery,
+    mut query: CheckpointQuery,
     json: bool,
 ) -> anyhow::Result<()> {
-    let model: ModelName = model.parse().map_err(BadInput::wrap)?;
+    let ModelVersion { model, version } = model.parse().map_err(BadInput::wrap)?;
+    if let (Some(named), Some(option)) = (&version, &query.version) {
+        return Err(BadInput::wrap(anyhow::anyhow!("expected one version, got @{named} and --version {option}")));
+    }
+    query.version = query.version.or(version);
     let out = std::path::absolute(out)?;
     check_empty(&out)?;
-    let version = client.download(routes::CHECKPOINT.at(&model), query, &out).await?;
+    let version = client.download(routes::CHECKPOINT.at(&model), &query, &out).await?;
     let exported = Exported { model: model.clone(), version, out: out.clone() };
     print(json, &exported, || {
         let what = match query.part {
@@ -41,16 +47,28 @@ pub async fn export_command(
 /// # Errors
 /// When the node cannot be asked.
 pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let mut all = Vec::new();
+    let (mut all, mut pins) = (Vec::new(), BTreeMap::new());
     for view in client.fetch(routes::STATUS).await?.models {
+        pins.insert(view.model.clone(), view.replica.map(|replica| replica.pins).unwrap_or_default());
         all.push(client.call(routes::STEPS.at(&view.model), &StepsQuery::default()).await?);
     }
-    print(json, &serde_json::json!({ "models": all }), || {
+    print(json, &serde_json::json!({ "models": all, "pins": pins }), || {
         let mut lines = Vec::new();
         for list in &all {
             for step in &list.steps {
                 let (model, weights) = (&list.model, short(&step.weights));
                 lines.push(format!("{model}  version {:>5}  term {:>3}  weights {weights}", step.version, step.term));
+            }
+        }
+        for (model, pins) in &pins {
+            let best = pins.iter().filter(|(name, _)| pin::is_automatic(name)).max_by_key(|(_, version)| **version);
+            for (name, version) in pins {
+                let also = if best.is_some_and(|(best, _)| best == name) {
+                    format!(" and {model}@best")
+                } else {
+                    String::new()
+                };
+                lines.push(format!("{model}  version {version:>5}  pinned as {model}@{name}{also}"));
             }
         }
         if lines.is_empty() { "no committed steps in this node's store".into() } else { lines.join("\n") }

@@ -7,6 +7,23 @@ use starling_api::types::models::{ModelChange, ModelEntry};
 use starling_api::units::short;
 use starling_protocol::ModelName;
 
+/// `NAME`, or `NAME@VERSION` with a version's number or a pin.
+#[derive(Clone, Debug)]
+pub struct ModelVersion {
+    pub model: ModelName,
+    /// `None` for the newest.
+    pub version: Option<String>,
+}
+
+impl std::str::FromStr for ModelVersion {
+    type Err = <ModelName as std::str::FromStr>::Err;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (model, version) = text.split_once('@').map_or((text, None), |(model, at)| (model, Some(at.to_owned())));
+        Ok(Self { model: model.parse()?, version })
+    }
+}
+
 /// `model list`.
 ///
 /// # Errors
@@ -25,13 +42,23 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     })
 }
 
-/// `model move`, `model upgrade` and `model drop`.
+/// `model move`, `upgrade`, `copy` and `drop`, and `checkpoint pin` and `unpin`.
 ///
 /// # Errors
 /// When no node runs, or the model's leader refuses, with its reason.
 pub async fn change(client: &AdminClient, model: &ModelName, change: ModelChange, json: bool) -> anyhow::Result<()> {
-    let changed = client.call(routes::CHANGE_MODEL.at(model), &change).await?;
+    let route = routes::CHANGE_MODEL.at(model);
+    let changed = match change {
+        ModelChange::Copy { .. } | ModelChange::Pin { .. } => {
+            client.call_long(route, &change, || "it has two nodes hold the version's weights".into()).await?
+        }
+        _ => client.call(route, &change).await?,
+    };
+    let version = changed.version.unwrap_or_default();
     print(json, &changed, || match &change {
+        ModelChange::Copy { name, .. } => format!("{name} is a copy of version {version} of {model}"),
+        ModelChange::Pin { name, .. } => format!("version {version} is pinned as {model}@{name}"),
+        ModelChange::Unpin(name) => format!("version {version} is no longer pinned as {model}@{name}"),
         ModelChange::Upgrade => {
             format!("{model} is upgraded: nodes of former releases can no longer serve or train it")
         }

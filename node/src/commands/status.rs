@@ -199,6 +199,8 @@ mod tests {
             ", aborted: 112 agent, 1 time limit"
         );
         let job = |name: &str, of, end| JobStatus {
+            best: None,
+            settings: None,
             job: JobId::default(),
             name: name.into(),
             steps: 1,

@@ -53,6 +53,11 @@ impl Step {
         }
     }
 
+    /// Whether it trained on transcripts.
+    pub(crate) fn is_supervised(&self) -> bool {
+        self.metrics.episodes.is_empty() && self.metrics.reward.is_empty() && self.metrics.timelines > 0
+    }
+
     /// Number of consumed groups, if the job's groups all have `group_size` episodes.
     pub(crate) fn groups(&self, group_size: Option<u64>) -> Option<u64> {
         let episodes: u64 = self.metrics.episodes.values().sum();
@@ -109,7 +114,8 @@ impl JobHistory {
     /// The names of all task sets with a reward.
     pub(crate) fn sets(&self) -> Vec<&str> {
         let trained = self.steps.iter().flat_map(|s| s.reward.keys());
-        let evaluated = self.evaluations.iter().flat_map(|e| e.scores.keys());
+        let evaluated = self.evaluations.iter().flat_map(|e| &e.scores).filter(|(_, score)| score.loss.is_none());
+        let evaluated = evaluated.map(|(set, _)| set);
         let all: BTreeSet<&str> = trained.chain(evaluated).map(String::as_str).collect();
         all.into_iter().collect()
     }
@@ -135,7 +141,28 @@ impl JobHistory {
         for (tag, sample) in self.steps.iter().flat_map(|s| samples(s.step, &s.metrics.rollout_stats)) {
             all.entry(tag).or_default().steps.push(sample);
         }
+        for s in &self.steps {
+            for (tag, value) in [
+                ("train/loss", s.is_supervised().then_some(s.metrics.loss)),
+                ("train/teacher_kl", s.metrics.teacher_kl),
+            ] {
+                if let Some(value) = value {
+                    all.entry(tag.into()).or_default().steps.push(Sample { step: s.step, value, episodes: 1 });
+                }
+            }
+        }
         for e in &self.evaluations {
+            for (tag, value) in
+                e.scores.values().flat_map(|it| [("train/loss", it.loss), ("train/teacher_kl", it.teacher_kl)])
+            {
+                if let Some(value) = value {
+                    all.entry(tag.into()).or_default().held_out.push(Sample {
+                        step: self.step_of(e),
+                        value,
+                        episodes: 1,
+                    });
+                }
+            }
             for (tag, sample) in e.scores.values().flat_map(|score| samples(self.step_of(e), &score.rollout_stats)) {
                 all.entry(tag).or_default().held_out.push(sample);
             }

@@ -75,7 +75,7 @@ impl Ledger {
             return;
         };
         let mut slots = Vec::new();
-        for (set, tasks) in self.tasks.iter().enumerate() {
+        for (set, tasks) in self.tasks.iter().enumerate().filter(|_| !spec.supervised) {
             let n = tasks.heldout.len().max(1);
             for (greedy, count) in [(false, spec.evaluate.samples), (true, spec.evaluate.greedy)] {
                 slots.extend((0..count).map(|i| EvalSlot {
@@ -146,6 +146,8 @@ impl Ledger {
                 greedy_mean: mean(&greedy),
                 pass_at: pass_at(&self.tried(e, set)),
                 rollout_stats: Some(RolloutStats::of(counted.map(|s| &s.figures), EVAL_NAMES_MAX)),
+                loss: None,
+                teacher_kl: None,
             }
         };
         let scores = self.job.spec.tasks.iter().enumerate().map(|(i, t)| (t.name.clone(), score(i))).collect();
@@ -166,6 +168,7 @@ impl Ledger {
     /// Ends the evaluation, whose scores are in the log now.
     pub fn handle_evaluated(&mut self, e: EvaluationCompleted) {
         self.job.evaluations.push(e);
+        self.stops_early = self.job.stops_early();
         self.leases.retain(|_, l| matches!(l.place, LeaseTarget::Group(_)));
         self.plan_evaluation();
     }

@@ -119,6 +119,9 @@ impl Ledger {
     }
 
     pub(super) fn next_place(&mut self, now: Timestamp) -> Result<LeaseTarget, WaitReason> {
+        if self.job.spec.supervised {
+            return Err(WaitReason::Supervised);
+        }
         if let Some(e) = &self.evaluation {
             if self.leases.len() >= EVAL_RUNNING_MAX {
                 return Err(WaitReason::EvaluationFull);

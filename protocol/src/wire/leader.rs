@@ -157,6 +157,8 @@ pub enum WaitReason {
     ShutOut,
     /// The caller is a stranger, and the job evaluates, which invited nodes alone do.
     EvaluationOfInvited,
+    /// The job trains on transcripts, and has no episodes.
+    Supervised,
     /// A reason that only newer releases know.
     #[serde(other)]
     Newer,

@@ -8,6 +8,7 @@ use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::job::JobSpec;
 use starling_protocol::status::JobStatus;
 use starling_protocol::step::StepSummary;
+use starling_protocol::words::count;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, Timestamp};
 use std::path::PathBuf;
 
@@ -116,13 +117,20 @@ pub struct Job {
     pub end: Option<JobEnd>,
     pub evaluations: Vec<EvaluationCompleted>,
     pub submitted: Timestamp,
-    /// The number of episodes in a group; null if callers bring the tasks.
+    /// The number of episodes in a group; null if callers bring the tasks, or the job is supervised.
     pub group_size: Option<u32>,
+    /// The version of its best evaluation.
+    #[serde(default)]
+    pub best: Option<PolicyVersion>,
+    /// The supervised job that runs before it.
+    #[serde(default)]
+    pub warm_start: Option<JobId>,
 }
 
 impl Job {
     #[must_use]
     pub fn new(model: &ModelName, job: &JobStatus) -> Self {
+        let is_supervised = job.settings.as_ref().is_some_and(|settings| settings.supervised);
         Self {
             job: job.job,
             name: job.name.clone(),
@@ -132,7 +140,9 @@ impl Job {
             end: job.end.clone(),
             evaluations: job.evaluations.clone(),
             submitted: job.at,
-            group_size: (!job.callers && job.group_size > 0).then_some(job.group_size),
+            group_size: (!job.callers && !is_supervised && job.group_size > 0).then_some(job.group_size),
+            best: job.best,
+            warm_start: job.settings.as_ref().and_then(|settings| settings.warm_start),
         }
     }
 }
@@ -194,6 +204,48 @@ pub struct Submission {
     /// The file names no learning rate, so the node, which knows the model, chooses it.
     #[serde(default)]
     pub chooses_learning_rate: bool,
+    /// A supervised job that runs before this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warm_start: Option<WarmStart>,
+    /// The source of the job's teacher. Left out: the mesh must have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub teacher: Option<ModelSource>,
+    /// Confirms that untrusted servers may get the weights of a model that is gated or private on the Hub.
+    #[serde(default)]
+    pub share_gated_weights: bool,
+}
+
+impl Submission {
+    /// A job without files, which leaves nothing to the node.
+    #[must_use]
+    pub fn new(model: ModelSource, spec: JobSpec) -> Self {
+        Self {
+            model,
+            spec,
+            files: Vec::new(),
+            only_existing: false,
+            chooses_learning_rate: false,
+            warm_start: None,
+            teacher: None,
+            share_gated_weights: false,
+        }
+    }
+}
+
+/// The supervised first stage of a job.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct WarmStart {
+    /// Its set has rows with messages, which the node tokenizes.
+    pub spec: JobSpec,
+    /// The file names no learning rate for it.
+    #[serde(default)]
+    pub chooses_learning_rate: bool,
+}
+
+/// A job whose models the node would take.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct JobChecked {
+    pub model: ModelName,
 }
 
 /// A chunk of a task set that the node has stored.
@@ -215,13 +267,32 @@ pub struct ModelSource {
     /// The source that is meant if there is no path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<ModelOrigin>,
+    /// A directory with a PEFT adapter, which is merged into the weights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adapter: Option<PathBuf>,
+    /// The repository that `path` was downloaded from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hub: Option<HubOrigin>,
+}
+
+/// A model on the Hugging Face Hub.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct HubOrigin {
+    /// `owner/name`.
+    pub repository: String,
+    /// The commit.
+    pub revision: String,
+    /// Whether it is gated or private, or the Hub could not be asked.
+    pub gated: bool,
+    /// The length of its weights.
+    pub len_bytes: u64,
 }
 
 impl ModelSource {
     /// A model by its name.
     #[must_use]
     pub fn named(name: ModelName) -> Self {
-        Self { name, path: None, from: None }
+        Self { name, path: None, from: None, adapter: None, hub: None }
     }
 }
 
@@ -249,6 +320,17 @@ pub struct SubmitReport {
     /// Sentences for people about risks of this job on this mesh's engines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The supervised job that runs first, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warm_start: Option<WarmStartReport>,
+}
+
+/// A warm start that was submitted.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct WarmStartReport {
+    pub job: JobId,
+    pub steps: u64,
+    pub learning_rate: f64,
 }
 
 impl SubmitReport {
@@ -270,6 +352,12 @@ impl SubmitReport {
             format!("\nlearning rate {rate:e}, by the model's size: `trainer.learning_rate` is left to the node")
         });
         let warnings: String = self.warnings.iter().flat_map(|warning| ["\nwarning: ", warning]).collect();
-        format!("job {} trains {} ({how}){}{warnings}", self.job, self.model, rate.unwrap_or_default())
+        let hub = source.hub.as_ref().filter(|_| self.created);
+        let hub = hub.map(|hub| format!(", from {} at commit {}", hub.repository, hub.revision)).unwrap_or_default();
+        let first = self.warm_start.as_ref().map(|WarmStartReport { job, steps, learning_rate }| {
+            format!("\nits warm start is job {job}: {} at the learning rate {learning_rate:e}", count(*steps, "step"))
+        });
+        let (rate, first) = (rate.unwrap_or_default(), first.unwrap_or_default());
+        format!("job {} trains {} ({how}{hub}){rate}{first}{warnings}", self.job, self.model)
     }
 }

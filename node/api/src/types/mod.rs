@@ -61,7 +61,19 @@ mod tests {
     #[test]
     fn only_a_member_reports_a_replica_and_a_broken_one_is_an_error() {
         let Job { job, name, steps, of, end, evaluations, submitted: at, .. } = evaluated();
-        let jobs = vec![JobStatus { job, name, steps, of, end, evaluations, at, callers: false, group_size: 8 }];
+        let jobs = vec![JobStatus {
+            job,
+            name,
+            steps,
+            of,
+            end,
+            evaluations,
+            at,
+            callers: false,
+            group_size: 8,
+            best: None,
+            settings: None,
+        }];
         let written = |member| {
             let local = ModelView::new(
                 "m".parse().unwrap(),

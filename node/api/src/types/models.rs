@@ -8,7 +8,7 @@ use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
 use starling_protocol::status::{Activity, JobStatus, LedgerStatus, ModelStatus};
 use starling_protocol::{Branch, JobId, ModelName, NodeId, PolicyVersion, Term};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// The models of the mesh.
@@ -93,6 +93,9 @@ pub struct Replica {
     pub ledger: Option<LedgerStatus>,
     /// The model's jobs in the order of submission.
     pub jobs: Vec<JobStatus>,
+    /// The pinned versions by name.
+    #[serde(default)]
+    pub pins: BTreeMap<String, PolicyVersion>,
 }
 
 impl ModelView {
@@ -115,6 +118,7 @@ impl ModelView {
             activity: status.activity,
             ledger: status.ledger,
             jobs: status.jobs,
+            pins: status.pins.iter().map(|(name, pin)| (name.clone(), pin.version)).collect(),
         });
         Self { model, member, version, term, leader, replica }
     }
@@ -191,12 +195,30 @@ pub enum ModelChange {
     /// Has a model of a former release keep its weights as this release does. Nodes of former releases can no longer
     /// serve or train it, and there is no way back.
     Upgrade,
+    /// Creates a model from a version of this one.
+    Copy {
+        /// A committed version or a pin. Default: the newest.
+        version: Option<String>,
+        /// The new model's name.
+        name: ModelName,
+    },
+    /// Keeps a version under a name.
+    Pin {
+        /// A committed version or a pin. Default: the newest.
+        version: Option<String>,
+        name: String,
+    },
+    /// Removes the pin of this name.
+    Unpin(String),
 }
 
 /// A model that was changed.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ModelChanged {
     pub model: ModelName,
+    /// The version that was copied, pinned or unpinned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<PolicyVersion>,
 }
 
 /// The new generation of a model.
@@ -221,7 +243,7 @@ pub struct ExportRequest {
 pub struct CheckpointQuery {
     #[serde(default)]
     pub part: ExportPart,
-    /// A committed version, such as `42` or `g1.42`. Default: the newest.
+    /// A committed version, such as `42` or `g1.42`, or a pin, such as `best`. Default: the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// The data type of the weights. Default: `f32`. Adapters alone are always f32.
@@ -259,6 +281,7 @@ pub enum ExportPart {
     /// The LoRA adapters alone.
     Adapter,
     /// The weights that the newest job started from, if it needs them as the base of adapters or for a KL penalty.
+    /// With a version: the base of its adapters.
     Base,
 }
 

@@ -130,7 +130,7 @@ async fn measure(name: BenchName, args: &BenchArgs) -> anyhow::Result<Vec<Row>> 
         BenchName::Calls => calls::measure(runs).await,
         BenchName::Replicate => replicate::measure(runs).await,
         BenchName::Weights => weights::measure(runs, args.iroh_blobs.as_deref()).await,
-        BenchName::Failover => failover::measure(runs).await,
+        BenchName::Failover => Box::pin(failover::measure(runs)).await,
         BenchName::Generation => tokio::task::block_in_place(|| engine::generation(runs)),
         BenchName::Generate => tokio::task::block_in_place(|| generate::measure(args)),
         BenchName::Training => tokio::task::block_in_place(|| engine::training(runs)),

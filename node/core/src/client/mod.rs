@@ -150,11 +150,21 @@ impl Inner {
 #[derive(Clone, Debug)]
 pub struct Client(Arc<Inner>);
 
+/// A [`Client`] for the node's own parts, which the client keeps alive.
+#[derive(Debug)]
+pub(crate) struct WeakClient(std::sync::Weak<Inner>);
+
+impl WeakClient {
+    pub(crate) fn upgrade(&self) -> Option<Client> {
+        self.0.upgrade().map(Client)
+    }
+}
+
 impl Client {
     /// A client of the node `core`.
     #[must_use]
     pub fn new(core: Arc<NodeCore>, config: ClientConfig) -> Self {
-        Self(Arc::new(Inner {
+        let client = Self(Arc::new(Inner {
             core,
             config,
             leases: Leases::default(),
@@ -167,7 +177,9 @@ impl Client {
             requests: Mutex::default(),
             scorers: Scorers::default(),
             last_line: long_tasks::LastLine::default(),
-        }))
+        }));
+        client.core().scored_by(WeakClient(Arc::downgrade(&client.0)));
+        client
     }
 
     #[must_use]
@@ -599,6 +611,7 @@ fn describe(model: &ModelName, wait: &WaitReason) -> String {
         }
         WaitReason::LeaderStarting => format!("{model}: the leader catches up with its log"),
         WaitReason::EvaluationFull => format!("{model}: all episodes of the evaluation are running"),
+        WaitReason::Supervised => format!("{model}: its job trains on transcripts, and has no episodes"),
         WaitReason::TasksOfCallers => format!("{model}: its job gives episodes only to callers that bring their tasks"),
         WaitReason::TasksOfJob { .. } => format!("{model}: the job that runs has tasks of its own"),
         WaitReason::LeaderPaused => format!("{model}: its leader is paused, and no other server can lead"),

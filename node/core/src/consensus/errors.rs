@@ -98,9 +98,11 @@ fn short(nodes: &[NodeId]) -> String {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProposalRefusal {
     #[error(
-        "only the `deployers` of the model's job, or its leader's own operator, move or drop it; they or an owner upgrade it"
+        "only the `deployers` of the model's job, or its leader's own operator, move or drop it or unpin its versions; they or an owner upgrade it"
     )]
     DeployersOnly,
+    #[error("name: {0} is reserved for the best versions of jobs")]
+    ReservedPin(String),
     #[error(transparent)]
     Job(#[from] JobError),
     #[error(transparent)]

@@ -6,6 +6,7 @@ use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use starling_protocol::codec::Verbatim;
 use starling_protocol::control::{Applied, ControlEntry};
+use starling_protocol::pin;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::{RosterError, SignedDecision};
 use starling_protocol::wire::{self, LeaderReply};
@@ -83,8 +84,15 @@ impl Groups {
             // on it.
             ControlEntry::JobSubmitted { spec, .. } => Ok(spec.validate()?),
             ControlEntry::Decided(decision) => self.check_decision(from, group, decision),
+            // The names of the best versions are the leader's, and each new one replaces the oldest.
+            ControlEntry::VersionPinned { name, pin: Some(_) } if pin::is_automatic(name) => {
+                Err(ProposalRefusal::ReservedPin(name.clone()))
+            }
             // These cannot be undone.
-            ControlEntry::ModelMoved { .. } | ControlEntry::ModelDropped | ControlEntry::ModelUpgraded => {
+            ControlEntry::ModelMoved { .. }
+            | ControlEntry::ModelDropped
+            | ControlEntry::ModelUpgraded
+            | ControlEntry::VersionPinned { pin: None, .. } => {
                 let owner_upgrades = *entry == ControlEntry::ModelUpgraded && state.roster.owners.contains(&from);
                 if from == self.node || owner_upgrades || state.may_deploy(from) || planted::has(Bug::TrustEverybody) {
                     return Ok(());
@@ -93,6 +101,7 @@ impl Groups {
                 let action = match entry {
                     ControlEntry::ModelDropped => Action::DropModel,
                     ControlEntry::ModelUpgraded => Action::UpgradeModel,
+                    ControlEntry::VersionPinned { .. } => Action::PinVersion,
                     _ => Action::MoveModel,
                 };
                 self.authorization.refuse(from, action.describe(model.as_str()), &why, self.membership.now());

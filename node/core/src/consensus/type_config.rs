@@ -27,6 +27,10 @@ impl fmt::Display for LogPayload {
             ControlEntry::ModelMoved { servers } => write!(f, "the model moves to {} servers", servers.len()),
             ControlEntry::ModelDropped => f.write_str("the model is dropped"),
             ControlEntry::ModelUpgraded => f.write_str("the model is upgraded"),
+            ControlEntry::VersionPinned { name, pin: Some(pin) } => {
+                write!(f, "version {} pinned as {name}", pin.version)
+            }
+            ControlEntry::VersionPinned { name, pin: None } => write!(f, "{name} unpinned"),
             ControlEntry::Newer => f.write_str("an entry of a newer release"),
             ControlEntry::JobEnded { job, end } => write!(f, "job {job} ended: {end:?}"),
             ControlEntry::AgentOrdered(signed) => write!(f, "deployments changed by {}", signed.by()),

@@ -20,39 +20,69 @@ use std::collections::BTreeMap;
 /// advantages. Groups without advantages and timelines without trained tokens carry no gradient and are left out; so
 /// are, for the supervised objective, rollouts that are not better than their group.
 pub(crate) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec) -> Vec<Sample> {
-    let version = batch.version.steps();
+    let only_better = algorithm.objective == Objective::Supervised;
+    let of_episode = |(episode, (accepted, credit)): (u64, (&AcceptedRollout, &Credit))| {
+        samples_of_rollout(&accepted.rollout, credit, only_better, (episode, batch.version.steps()))
+    };
+    (0..).zip(scored(batch)).flat_map(of_episode).collect()
+}
+
+/// The samples of the episode with this number, for a trainer that has made `version` steps.
+pub(super) fn samples_of_rollout(
+    rollout: &Rollout,
+    credit: &Credit,
+    only_better: bool,
+    (episode, version): (u64, u64),
+) -> Vec<Sample> {
     let mut samples = Vec::new();
-    for (episode, (rollout, credit)) in (0..).zip(scored(batch)) {
-        for (i, t) in rollout.rollout.timelines.one_by_one().enumerate() {
-            let (advantage, token_advantages) = advantages(&rollout.rollout, i, t.tokens.len(), credit);
-            let mut loss_mask = t.loss_mask.clone();
-            if algorithm.objective == Objective::Supervised {
-                let better = |at: usize| token_advantages.get(at).copied().unwrap_or(advantage) > 0.0;
-                loss_mask.iter_mut().enumerate().for_each(|(at, trains)| *trains &= better(at));
-            }
-            // Tokens behind the last trained one have no gradient.
-            let Some(last) = loss_mask.iter().rposition(|trains| *trains) else { continue };
-            let len = last + 1;
-            loss_mask.truncate(len);
-            let behind = |v: &PolicyVersion| u32::try_from(version.saturating_sub(v.steps())).unwrap_or(u32::MAX);
-            let staleness = t.policy_versions.iter().zip(&loss_mask).map(|(v, m)| if *m { behind(v) } else { 0 });
-            let (mut behaviour_logprobs, mut temperatures) =
-                behaviour(&rollout.rollout, i, t.behaviour_logprobs.clone());
-            behaviour_logprobs.truncate(len);
-            temperatures.truncate(len);
-            samples.push(Sample {
-                tokens: t.tokens[..len].to_vec(),
-                staleness: staleness.collect(),
-                loss_mask,
-                behaviour_logprobs,
-                temperatures,
-                advantage,
-                token_advantages: token_advantages.into_iter().take(len).collect(),
-                episode: Some(episode),
-            });
+    for (i, t) in rollout.timelines.one_by_one().enumerate() {
+        let (advantage, token_advantages) = advantages(rollout, i, t.tokens.len(), credit);
+        let mut loss_mask = t.loss_mask.clone();
+        if only_better {
+            let better = |at: usize| token_advantages.get(at).copied().unwrap_or(advantage) > 0.0;
+            loss_mask.iter_mut().enumerate().for_each(|(at, trains)| *trains &= better(at));
         }
+        // Tokens behind the last trained one have no gradient.
+        let Some(last) = loss_mask.iter().rposition(|trains| *trains) else { continue };
+        let len = last + 1;
+        loss_mask.truncate(len);
+        let behind = |v: &PolicyVersion| u32::try_from(version.saturating_sub(v.steps())).unwrap_or(u32::MAX);
+        let staleness = t.policy_versions.iter().zip(&loss_mask).map(|(v, m)| if *m { behind(v) } else { 0 });
+        let (mut behaviour_logprobs, mut temperatures) = behaviour(rollout, i, t.behaviour_logprobs.clone());
+        behaviour_logprobs.truncate(len);
+        temperatures.truncate(len);
+        samples.push(Sample {
+            tokens: t.tokens[..len].to_vec(),
+            staleness: staleness.collect(),
+            loss_mask,
+            behaviour_logprobs,
+            temperatures,
+            advantage,
+            token_advantages: token_advantages.into_iter().take(len).collect(),
+            episode: Some(episode),
+        });
     }
     samples
+}
+
+/// Samples that the batch alone does not give: those of transcripts, or those that a teacher has scored.
+#[derive(Debug)]
+pub(super) struct PreparedSamples {
+    pub(super) samples: Vec<Sample>,
+    pub(super) teacher_kl: Option<f64>,
+}
+
+impl PreparedSamples {
+    /// Corrects the figures that [`metrics_of`] takes from the batch's rollouts.
+    pub(super) fn amend(&self, metrics: &mut StepMetrics, is_supervised: bool) {
+        metrics.teacher_kl = self.teacher_kl;
+        if is_supervised {
+            metrics.timelines = self.samples.len() as u64;
+            metrics.tokens = self.samples.iter().map(|sample| sample.tokens.len() as u64).sum();
+            // Nothing sampled these tokens.
+            (metrics.mismatch_kl, metrics.ratios_out_of_range, metrics.rollout_stats) = (0.0, 0, None);
+        }
+    }
 }
 
 /// The behaviour logprob of each token of a timeline, and the temperature at which it holds. The loss takes every policy

@@ -89,12 +89,19 @@ pub(super) async fn load_trainer(
     };
     let before_job = state.version.steps().saturating_sub(job.steps);
     let optimizer_state = async {
-        let of_job = |version: &PolicyVersion| !has_adapters || version.steps() > before_job;
+        // Gradients of transcripts and of rewards differ in scale, so neither kind of job takes the other's moments.
+        let previous = state.jobs.iter().rfind(|other| other.job != job.job && other.steps > 0);
+        let goes_on = !has_adapters && previous.is_none_or(|other| other.spec.supervised == job.spec.supervised);
+        let of_job = |version: &PolicyVersion| goes_on || version.steps() > before_job;
         let found = state.optimizer_state.as_ref().filter(|(version, _)| of_job(version));
         let Some((version, m)) = found else { return Ok(None) };
         // Moments some versions old are better than none; they must not keep a model from training.
         Ok(match blobs.open(m, &with_holders(&state.optimizer_holders)).await {
-            Ok(files) => Some(files),
+            Ok(files) => {
+                let behind = state.version.steps().saturating_sub(version.steps());
+                tracing::info!(model = %leader.model, %version, behind, "the optimizer continues from its stored state");
+                Some(files)
+            }
             // Steps of former releases have their adapters there alone.
             Err(cause) if has_adapters && adapters.is_none() => {
                 return Err(TermError::Adapters { version: *version, cause });

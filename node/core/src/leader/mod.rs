@@ -5,6 +5,7 @@
 //! ```text
 //! claims ─▶ Leader ─ ledger ─▶ assignments          announced ids ─▶ fetched ─▶ verified ─▶ ledger
 //! ledger ─ whole groups ─▶ judges, if the job has some ─ scores ─▶ ledger
+//! ledger ─ batch ─▶ the teacher, if the job has one ─ advantages ─▶ trainer thread
 //! ledger ─ batch ─▶ trainer thread ─ weights or adapters ─▶ stored here ─▶ held by a second node ─▶ proposed (fenced by the term)
 //!                                    └ optimizer's state ─▶ the same, after the step
 //! ```
@@ -15,6 +16,7 @@ mod agents;
 mod batch;
 mod claims;
 mod errors;
+mod heldout;
 mod intake;
 mod judging;
 mod loading;
@@ -23,7 +25,10 @@ mod partners;
 mod placing;
 mod publish;
 mod tasks;
+mod teacher;
 mod term;
+mod token_scores;
+mod transcripts;
 mod words;
 
 pub use judging::{JudgeFailure, Judges};
@@ -31,6 +36,7 @@ pub use judging::{JudgeFailure, Judges};
 use claims::Claim;
 use errors::TermError;
 
+use crate::client::WeakClient;
 use crate::compute::{Compute, DevicePermit};
 use crate::hosting::Hosting;
 use crate::runtime::spawn;
@@ -75,6 +81,8 @@ pub(crate) struct LeaderContext {
     pub(crate) trainers: Arc<RwLock<()>>,
     /// Scores episodes of jobs that have judges; there once the node has it.
     pub(crate) judges: Arc<OnceLock<Arc<dyn Judges>>>,
+    /// Asks servers for the log-probabilities of given tokens; there once the node has a client.
+    pub(crate) client: Arc<OnceLock<WeakClient>>,
     /// Ends with the node.
     pub(crate) shutdown: CancellationToken,
 }
@@ -213,12 +221,12 @@ impl Leader {
     /// What the running job lacks so that its next step comes, if this node leads it.
     #[must_use]
     pub fn blocker(&self) -> Option<Blocker> {
-        let ledger = self.with_ledger(|l| (l.failures().is_some(), l.running()));
+        let ledger = self.with_ledger(|l| (l.failures().is_some(), l.running() == 0 && !l.job().spec.supervised));
         match ledger {
             None => Some(Blocker::Trainer),
             Some((true, _)) => Some(Blocker::SoundAgents),
             Some(_) if self.awaits_judge.load(Ordering::Relaxed) => Some(Blocker::Judges),
-            Some((false, 0)) if self.is_unclaimed() => Some(Blocker::Clients),
+            Some((false, true)) if self.is_unclaimed() => Some(Blocker::Clients),
             Some(_) => None,
         }
     }
@@ -236,6 +244,9 @@ impl Leader {
 
     /// The nodes that are to begin the job's episodes, in words, for the status.
     fn who_begins(&self, job: &JobSpec) -> String {
+        if job.supervised {
+            return String::new();
+        }
         let is_quiet = self.is_unclaimed();
         let evaluates = || self.with_ledger(|l| l.evaluation_progress().is_some()) == Some(true);
         if is_quiet && job.strangers == Strangers::Trusted && evaluates() {

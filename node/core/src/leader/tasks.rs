@@ -86,7 +86,7 @@ impl Leader {
 
     /// The reply to a client that may not be able to fetch the job's long lines; `None` if it can, or there are none.
     pub(super) fn refuse_outdated(&self, open: &OpenJob, from: NodeId, running: &[SignedLease]) -> Option<LeaderReply> {
-        if !open.ledger.has_long_tasks() {
+        if !open.ledger.has_long_tasks() || open.ledger.job().spec.supervised {
             return None;
         }
         let nothing = |revoked, wait| LeaderReply::Assigned {

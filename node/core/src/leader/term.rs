@@ -1,20 +1,25 @@
 //! One term of leadership, from the barrier at its start to the loss of the quorum.
 
-use super::batch::{Idle, engines_of, judged_means, lacks_tempered_logprobs, metrics_of, samples_of};
+use super::batch::{Idle, PreparedSamples, engines_of, judged_means, lacks_tempered_logprobs, metrics_of, samples_of};
 use super::errors::TermError;
+use super::heldout::{HeldOutMeans, for_teacher};
 use super::intake::{Came, Intake};
 use super::judging::PendingScores;
 use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, obstacle};
 use super::placing::place_on_second;
 use super::publish::Published;
-use super::{BEAT, Leader, OpenJob, partners, words};
+use super::token_scores::Scorer;
+use super::{BEAT, Leader, OpenJob, partners, teacher, transcripts, words};
 use crate::TransferError;
 use crate::compute::Saved;
 use crate::compute::{ComputeError, StepInput, Stepped, TrainerHealth};
 use crate::consensus::ProposeError;
 use crate::runtime::{NodeScope, Stopped};
+use crate::task_sets::TaskReadError;
 use crate::watch;
 use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use starling_engine::{LlamaConfig, ModelShape};
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, JobState, ModelState, StepCommitted};
@@ -23,6 +28,7 @@ use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Admission, Ledger, ModelLimits, TrainingBatch, continuing};
 use starling_protocol::manifest::{Content, Layout};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
+use starling_protocol::pin;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::step::LeftOutSamples;
 use starling_protocol::wire::RolloutAnnouncement;
@@ -206,6 +212,11 @@ struct JobRun<'a> {
     /// Rollouts that the ledger has dealt with, apart from consumed ones. Holders list them again and again: no step
     /// ever consumes those of evaluations and those that came too late.
     settled: HashSet<RolloutId>,
+    scorer: Scorer,
+    held_out: HeldOutMeans,
+    /// Whether an evaluation may have found a best version that is not pinned yet.
+    may_lack_pin: bool,
+    preparing: Option<Preparing>,
     training: Option<Training>,
     collecting_since: Instant,
 }
@@ -220,8 +231,18 @@ enum Attempt {
     Skip,
 }
 
+/// A batch that waits for its transcripts, or for its teacher.
+struct Preparing {
+    batch: TrainingBatch,
+    /// Never locked: the lock makes the run of a job one that threads may share.
+    samples: Mutex<BoxFuture<'static, Result<PreparedSamples, TaskReadError>>>,
+    collect_ms: u64,
+    since: Instant,
+}
+
 struct Training {
     batch: TrainingBatch,
+    prepared: Option<PreparedSamples>,
     attempt: Attempt,
     done: oneshot::Receiver<Result<Stepped, ComputeError>>,
     collect_ms: u64,
@@ -273,6 +294,10 @@ impl<'a> JobRun<'a> {
             pending_scores: PendingScores::default(),
             intake: Intake::new(context.services.rollouts.clone(), leader.model.clone()),
             settled: HashSet::new(),
+            scorer: Scorer::new(leader),
+            held_out: HeldOutMeans::default(),
+            may_lack_pin: true,
+            preparing: None,
             training: None,
             collecting_since: Instant::now(),
         };
@@ -303,7 +328,12 @@ impl<'a> JobRun<'a> {
                 self.leader.distrust(gateway, why);
                 continue;
             }
-            match (self.leader.with_ledger(|l| l.handle_rollout(v)), bundle) {
+            let to_score = for_teacher(&self.spec, &v.rollout);
+            let admission = self.leader.with_ledger(|l| l.handle_rollout(v));
+            if let (Some(Admission::Accepted), Some(samples)) = (&admission, to_score) {
+                self.held_out.ask_teacher(&self.scorer, &self.spec, samples);
+            }
+            match (admission, bundle) {
                 (Some(Admission::Invalid(why)), _) => {
                     tracing::warn!(model = %self.leader.model, rollout = %id.short(), %why, "rollout not admitted");
                     self.leader.distrust(gateway, why);
@@ -335,6 +365,12 @@ impl<'a> JobRun<'a> {
                     None => std::future::pending().await,
                 }
             };
+            let prepared = async {
+                match &mut self.preparing {
+                    Some(preparing) => preparing.samples.get_mut().await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 biased;
                 stepped = trained => {
@@ -347,6 +383,11 @@ impl<'a> JobRun<'a> {
                         Err(why) => self.on_failed(training, why)?,
                     }
                 }
+                prepared = prepared => {
+                    let Preparing { batch, collect_ms, since, .. } = self.preparing.take().ok_or(TermError::NoStep)?;
+                    self.train(batch, Some(prepared?), Attempt::First, (collect_ms, since));
+                }
+                scored = self.held_out.advance() => scored?,
                 loaded = &mut loading, if self.trainer.is_none() => self.trainer = Some(loaded?),
                 n = announcements.recv_many(&mut announced, INTAKE_BATCH), if self.intake.has_room() => {
                     if n == 0 { return Err(Stopped.into()); }
@@ -395,15 +436,23 @@ impl<'a> JobRun<'a> {
             self.propose(entry).await?;
         }
         self.pending_scores.ask_next(self.leader, &self.spec);
-        if let Some(e) = self.leader.with_ledger(|l| l.finished_evaluation()).flatten() {
+        let evaluated = self.leader.with_ledger(|l| l.finished_evaluation()).flatten();
+        if let Some(e) = evaluated.and_then(|e| self.held_out.complete((self.leader, &self.scorer), &self.spec, e)) {
             let (when, scores) = (words::when(e.phase), words::scores(&e.scores));
             tracing::info!(model = %self.leader.model, version = %e.version, "evaluated {when}: {scores}");
             let entry = ControlEntry::EvaluationCompleted;
             self.propose_or(entry(e.clone()), || entry(e.clone().for_older_voters())).await?;
             self.leader.with_ledger(|l| l.handle_evaluated(e));
-            self.collecting_since = Instant::now();
+            (self.collecting_since, self.may_lack_pin) = (Instant::now(), true);
+        }
+        if std::mem::take(&mut self.may_lack_pin) {
+            self.pin_best(&state.get()).await?;
         }
         if self.leader.with_ledger(|l| l.is_done()) == Some(true) {
+            if self.leader.with_ledger(|l| l.job().stops_early()) == Some(true) {
+                let evaluations = count(self.spec.evaluate.patience, "evaluation");
+                tracing::info!(model = %self.leader.model, "the job stops early, after {evaluations} without a gain");
+            }
             self.propose(ControlEntry::JobEnded { job: self.job.job, end: JobEnd::Finished }).await?;
             *self.leader.open.lock() = None;
             tracing::info!(model = %self.leader.model, job = %self.job.job.short(), "job finished");
@@ -414,32 +463,73 @@ impl<'a> JobRun<'a> {
             self.leader.doing(why);
             return Ok(ControlFlow::Continue(()));
         }
-        if self.training.is_none()
-            && self.trainer.is_some()
-            && let Some(batch) = self.leader.with_ledger(Ledger::take_batch).flatten()
-        {
-            if planted::has(Bug::ConsumeBeforeCommit) {
-                self.leader.context.services.rollouts.mark_consumed_early(&batch.consumed(), batch.next);
-            }
-            self.train(batch, Attempt::First, millis(self.collecting_since));
+        if self.training.is_none() && self.preparing.is_none() && self.trainer.is_some() {
+            self.begin_step();
         }
         self.report_progress();
         Ok(ControlFlow::Continue(()))
     }
 
-    fn train(&mut self, batch: TrainingBatch, attempt: Attempt, collect_ms: u64) {
+    /// Pins the current version if the job's best evaluation is of it. No step begins before that, so a leader that is
+    /// lost in between leaves it to the next one.
+    async fn pin_best(&self, state: &ModelState) -> Result<(), TermError> {
+        let name = pin::best_of(self.job.job);
+        let best = self.leader.with_ledger(|l| Some(l.job().best_evaluation()?.version)).flatten();
+        let is_pinned = state.pins.get(&name).map(|(_, pin)| pin.version) == best;
+        let is_due = self.spec.steps > 0 && best == Some(state.version) && !is_pinned;
+        let Some(pin) = state.current_version().filter(|_| is_due) else { return Ok(()) };
+        match self.propose(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) }).await {
+            Err(TermError::Propose(why @ ProposeError::Outdated(_))) => {
+                tracing::warn!(model = %self.leader.model, "the best version is not pinned: {why}");
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Begins the next step if its batch is complete.
+    fn begin_step(&mut self) {
+        let (collect_ms, since) = (millis(self.collecting_since), Instant::now());
+        let (batch, samples) = if self.spec.supervised {
+            let Some((batch, places)) = self.leader.with_ledger(Ledger::take_transcripts).flatten() else { return };
+            let read = transcripts::read(self.leader, places);
+            (batch, read.map(|samples| Ok(PreparedSamples { samples: samples?, teacher_kl: None })).boxed())
+        } else {
+            let Some(mut batch) = self.leader.with_ledger(Ledger::take_batch).flatten() else { return };
+            if planted::has(Bug::ConsumeBeforeCommit) {
+                self.leader.context.services.rollouts.mark_consumed_early(&batch.consumed(), batch.next);
+            }
+            let Some(spec) = self.spec.teacher.clone() else {
+                return self.train(batch, None, Attempt::First, (collect_ms, since));
+            };
+            self.scorer.forget_trouble();
+            teacher::include_all_groups(&mut batch, &spec);
+            let samples = samples_of(&batch, &self.spec.trainer.algorithm);
+            (batch, teacher::teach(self.scorer.clone(), spec, samples).map(Ok).boxed())
+        };
+        self.preparing = Some(Preparing { batch, samples: Mutex::new(samples), collect_ms, since });
+    }
+
+    fn train(
+        &mut self,
+        batch: TrainingBatch,
+        prepared: Option<PreparedSamples>,
+        attempt: Attempt,
+        (collect_ms, since): (u64, Instant),
+    ) {
         let Some(LoadedTrainer { trainer, .. }) = &self.trainer else { return };
         let spec = &self.job.spec;
         let done_steps = self.leader.with_ledger(|l| l.job().steps).unwrap_or_default();
-        let samples = match attempt {
-            Attempt::First | Attempt::Second => samples_of(&batch, &spec.trainer.algorithm),
-            Attempt::Skip => Vec::new(),
+        let samples = match (attempt, &prepared) {
+            (Attempt::Skip, _) => Vec::new(),
+            (_, Some(prepared)) => prepared.samples.clone(),
+            (_, None) => samples_of(&batch, &spec.trainer.algorithm),
         };
         let done = trainer.step(StepInput {
             samples,
             learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
         });
-        self.training = Some(Training { batch, attempt, done, collect_ms, since: Instant::now() });
+        self.training = Some(Training { batch, prepared, attempt, done, collect_ms, since });
     }
 
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer
@@ -458,7 +548,7 @@ impl<'a> JobRun<'a> {
             }
             Attempt::Second | Attempt::Skip => return Err(TermError::TrainerFails(why)),
         };
-        self.train(t.batch, attempt, t.collect_ms);
+        self.train(t.batch, t.prepared, attempt, (t.collect_ms, Instant::now()));
         Ok(())
     }
 
@@ -476,6 +566,19 @@ impl<'a> JobRun<'a> {
         }
     }
 
+    /// The model whose log-probabilities the job waits for, if it waits for any.
+    fn scoring_notice(&self) -> Option<String> {
+        let teacher = self.spec.teacher.as_ref().map(|teacher| &teacher.model);
+        let waits = self.held_out.is_waiting() || (teacher.is_some() && self.preparing.is_some());
+        let model = waits.then(|| teacher.unwrap_or(&self.leader.model))?;
+        let invited = &self.leader.context.services.invited;
+        let servers = self.leader.context.services.models.servers_of(model);
+        Some(match servers.into_iter().any(|server| invited.has_for(model, server)) {
+            true => format!("{model} scores the tokens"),
+            false => format!("waiting for an invited server of {model}, to score the tokens"),
+        })
+    }
+
     fn report_progress(&self) {
         let view = self.leader.context.services.groups.leadership(&self.leader.model).map(|v| v.borrow().clone());
         if let Some(view) = view.filter(|v| !v.is_self) {
@@ -483,7 +586,7 @@ impl<'a> JobRun<'a> {
             self.leader.doing(format!("term {} is held up: {why}", self.term));
             return;
         }
-        let trains = self.training.as_ref().map(|t| t.batch.next);
+        let trains = self.training.as_ref().map(|t| t.batch.next).or(self.preparing.as_ref().map(|p| p.batch.next));
         let callers = if trains.is_none() { self.leader.who_begins(&self.job.spec) } else { String::new() };
         let notices: String = self
             .idle
@@ -492,6 +595,8 @@ impl<'a> JobRun<'a> {
             .chain(self.alarm.clone())
             .chain(self.left_out.map(|left_out| format!("last step: {left_out}")))
             .chain(self.trainer_notice())
+            .chain(self.scoring_notice())
+            .chain(self.scorer.trouble())
             .map(|notice| format!("; {notice}"))
             .collect();
         let sentence = |ledger: &Ledger, quotes| {
@@ -544,6 +649,9 @@ impl<'a> JobRun<'a> {
         let version = t.batch.next;
         let consumed = t.batch.consumed();
         let mut metrics = metrics_of(&t.batch, &stepped.report, self.limits.context_len);
+        if let Some(prepared) = &t.prepared {
+            prepared.amend(&mut metrics, self.spec.supervised);
+        }
         if !self.warned_of_temperature && lacks_tempered_logprobs(&t.batch) {
             self.warned_of_temperature = true;
             tracing::warn!(
@@ -561,7 +669,7 @@ impl<'a> JobRun<'a> {
                 format!("mismatch KL {what}: {kl:.2e}, limit {limit}")
             });
         }
-        if t.attempt != Attempt::Skip {
+        if t.attempt != Attempt::Skip && !self.spec.supervised {
             let idle = Idle::of(&metrics, t.batch.groups.len(), self.idle.take());
             if let Some(idle) = idle.as_ref().filter(|idle| idle.is_news()) {
                 tracing::warn!(model = %self.leader.model, %version, "{idle}");
@@ -595,25 +703,7 @@ impl<'a> JobRun<'a> {
             metrics,
             merged: new_base.filter(|_| before.weights.as_ref().is_some_and(|w| w.content == Content::Adapted)),
         };
-        let m = &step.metrics;
-        let facts = format!(
-            "reward {}, loss {:.4}, gradient {:.3}, mismatch KL {:.2e}, entropy {:.3}, clipped {:.1} %, masked {:.1} %, \
-             staleness {:.2}, {}{}",
-            words::by_name(&m.reward, |reward| format!("{reward:.3}")),
-            m.loss,
-            m.grad_norm,
-            m.mismatch_kl,
-            m.entropy,
-            100.0 * m.clip_fraction,
-            100.0 * m.masked_fraction,
-            m.staleness_mean,
-            count(m.timelines, "timeline"),
-            if m.fork_causes.is_empty() {
-                String::new()
-            } else {
-                format!(", forks: {}", words::by_name(&m.fork_causes, u64::to_string))
-            }
-        );
+        let facts = words::step(&step.metrics);
         let entry = |step| ControlEntry::StepCommitted(Box::new(step));
         self.propose_or(entry(step.clone()), || entry(step.for_older_voters())).await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");

@@ -1,7 +1,7 @@
 //! The leader's status of the running job: the progress of the next step, and the reason for a wait.
 
 use starling_protocol::assignment::EvalPhase;
-use starling_protocol::control::EvalScore;
+use starling_protocol::control::{EvalScore, StepMetrics};
 use starling_protocol::ledger::{FailedEpisode, FailingShare, Failures, Ledger, gist};
 use starling_protocol::words::{Quotes, and_time_left, count};
 use starling_protocol::{ModelName, PolicyVersion};
@@ -11,6 +11,10 @@ use std::collections::BTreeMap;
 pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Quotes) -> String {
     let mut message = match (trains, ledger.evaluation_progress()) {
         (Some(version), _) => format!("training version {version}"),
+        (None, Some((phase, ..))) if ledger.job().spec.supervised => {
+            format!("evaluating {}: the loss on held-out transcripts", when(phase))
+        }
+        (None, None) if ledger.job().spec.supervised => format!("preparing version {}", ledger.next_version()),
         (None, Some((phase, have, of, elapsed))) => {
             // Those that came first are the start of the time, and no part of the pace.
             let left = and_time_left(have.saturating_sub(1), of.saturating_sub(1), elapsed);
@@ -56,17 +60,38 @@ pub(super) fn when(phase: EvalPhase) -> String {
     }
 }
 
+/// A step's main figures, for the log.
+pub(super) fn step(m: &StepMetrics) -> String {
+    let (loss, gradient, entropy) = (m.loss, m.grad_norm, m.entropy);
+    if m.episodes.is_empty() {
+        return format!("loss {loss:.4}, gradient {gradient:.3}, entropy {entropy:.3}, {}", count(m.tokens, "token"));
+    }
+    let forks = (!m.fork_causes.is_empty()).then(|| format!(", forks: {}", by_name(&m.fork_causes, u64::to_string)));
+    format!(
+        "reward {}, loss {loss:.4}, gradient {gradient:.3}, mismatch KL {:.2e}, entropy {entropy:.3}, clipped {:.1} %, \
+         masked {:.1} %, staleness {:.2}, {}{}{}",
+        by_name(&m.reward, |reward| format!("{reward:.3}")),
+        m.mismatch_kl,
+        100.0 * m.clip_fraction,
+        100.0 * m.masked_fraction,
+        m.staleness_mean,
+        count(m.timelines, "timeline"),
+        m.teacher_kl.map(|kl| format!(", KL from the teacher {kl:.3}")).unwrap_or_default(),
+        forks.unwrap_or_default(),
+    )
+}
+
 /// The mean reward of each task set with its interval, and that of greedy episodes.
 pub(super) fn scores(scores: &BTreeMap<String, EvalScore>) -> String {
     by_name(scores, |s| {
         let sampled = (s.samples > 0).then(|| format!("{:.3} ± {:.3}", s.mean, s.ci95));
         let greedy = (s.greedy_samples > 0).then(|| format!("{:.3} greedy", s.greedy_mean));
-        sampled.into_iter().chain(greedy).collect::<Vec<_>>().join(" and ")
+        sampled.into_iter().chain(greedy).chain(s.token_means()).collect::<Vec<_>>().join(" and ")
     })
 }
 
 /// Values by name, as `name value, name value`.
-pub(super) fn by_name<T>(values: &BTreeMap<String, T>, say: impl Fn(&T) -> String) -> String {
+fn by_name<T>(values: &BTreeMap<String, T>, say: impl Fn(&T) -> String) -> String {
     let message: Vec<String> = values.iter().map(|(name, value)| format!("{name} {}", say(value))).collect();
     message.join(", ")
 }

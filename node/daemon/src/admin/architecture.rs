@@ -46,7 +46,10 @@ impl Architecture {
                     .to_owned()
             }));
         }
-        if (has_external || matches!(self, Self::External(_))) && spec.trainer.algorithm.ignores_sampler() {
+        if (has_external || matches!(self, Self::External(_)))
+            && !spec.supervised
+            && spec.trainer.algorithm.ignores_sampler()
+        {
             warnings.push(
                 "the algorithm ignores the sampler's probabilities, which differ from the trainer's with vLLM: set \
                  `algorithm.correction`"

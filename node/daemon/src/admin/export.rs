@@ -1,7 +1,10 @@
 //! Exports of trained models as files that other programs read.
 
 use super::AdminError;
+use super::model_card::{BASE_CARD, Card};
+use super::versions::Version;
 use crate::serving::model_files;
+use crate::serving::origin::StoredOrigin;
 use anyhow::Context;
 use axum::body::{Body, Bytes};
 use axum::http::header;
@@ -9,16 +12,15 @@ use axum::response::{IntoResponse, Response};
 use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER, write_file};
 use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportPart};
 use starling_core::NodeCore;
-use starling_core::blobs::{BlobError, ModelWeights};
-use starling_core::maintenance::MaintenanceConfig;
+use starling_core::blobs::ModelWeights;
 use starling_core::runtime::blocking;
 use starling_engine::lora::{self, MergePrecision};
 use starling_engine::{Conversion, LlamaConfig, Precision};
+use starling_gateway::text::ChatFormat;
+use starling_protocol::ModelName;
 use starling_protocol::files::FileSink;
-use starling_protocol::manifest::{DeltaManifest, Layout, Manifest};
-use starling_protocol::status::ModelStatus;
-use starling_protocol::{ModelName, PolicyVersion};
-use starling_storage::steps;
+use starling_protocol::manifest::{Layout, Manifest};
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 use tokio::sync::mpsc;
 
@@ -27,14 +29,16 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Pieces that wait for a slow caller: 4 MiB for each download.
 const PIECES_WAITING: usize = 4;
 
-/// A committed version of a model, and the way to its weights.
-struct Export<'a> {
-    core: &'a NodeCore,
-    model: &'a ModelName,
-    status: ModelStatus,
-    version: PolicyVersion,
-    weights: Manifest,
-    delta: Option<DeltaManifest>,
+const CARD: &str = "README.md";
+
+type SmallFiles = BTreeMap<String, Vec<u8>>;
+
+/// Gives `files` the chat template that renders tools, and returns their chat format. Blocks.
+fn add_tools(files: &mut SmallFiles) -> Option<ChatFormat> {
+    let warn = |error: &anyhow::Error| {
+        tracing::warn!("the export has the model's own chat template, which may render no tools: {error:#}");
+    };
+    model_files::add_tools_to_template(files).inspect_err(warn).ok()
 }
 
 /// The files of a checkpoint, from wherever the mesh has its weights.
@@ -51,17 +55,11 @@ pub(super) async fn files(
         (ExportDtype::Bf16, _) => Precision::Bf16,
         (ExportDtype::Auto, _) => Precision::Own,
     };
-    let mut export = Export::newest(core, model).await?;
-    if let Some(version) = version {
-        if part == ExportPart::Base {
-            return Err(AdminError::bad("version: expected none, as only the newest job's base weights are kept"));
-        }
-        export = export.at(&version)?;
-    }
+    let export = Version::named(core, model, version.as_deref()).await?;
     match part {
         ExportPart::Model => export.merged(precision).await,
         ExportPart::Adapter => export.adapter().await,
-        ExportPart::Base => export.base(precision).await,
+        ExportPart::Base => export.base(version.is_some(), precision).await,
     }
 }
 
@@ -96,65 +94,47 @@ impl Write for Pieces {
     }
 }
 
-impl<'a> Export<'a> {
-    /// The version and its weights come from one status, so a step that commits meanwhile cannot mislabel them.
-    async fn newest(core: &'a NodeCore, model: &'a ModelName) -> Result<Self, AdminError> {
-        let mut status = core.model_status(model);
-        if !status.member {
-            let unknown = || AdminError::missing(format!("model {model} is not known on this mesh"));
-            core.models().get(model).ok_or_else(unknown)?;
-            status = core.status_at_group(model).await.map_err(AdminError::failed)?;
-        }
-        let (version, weights) = (status.version.zip(status.weights.clone()))
-            .ok_or_else(|| AdminError::failed(format!("model {model} has no weights yet")))?;
-        Ok(Self { core, model, version, weights, delta: status.weights_delta.clone(), status })
-    }
-
-    /// Goes back to the version that `name` means: `42`, or `g1.42` in a later generation.
-    fn at(self, name: &str) -> Result<Self, AdminError> {
-        let (model, newest) = (self.model, self.version);
-        let number = name.rsplit('.').next().and_then(|number| number.parse().ok()).map(PolicyVersion);
-        let back = number.and_then(|number| newest.steps().checked_sub(number.steps()));
-        let is_named =
-            |v: &PolicyVersion| [v.to_string(), v.0.to_string(), v.steps().to_string()].contains(&name.into());
-        let version = back.map(|back| self.status.lineage.back(newest, back)).filter(is_named).ok_or_else(|| {
-            AdminError::bad(format!("version: expected a version of {model} up to {newest}, got {name:?}"))
-        })?;
-        if version == newest {
-            return Ok(self);
-        }
-        if version.steps() == 0 {
-            return Err(AdminError::missing(format!(
-                "version 0 of {model} is the model that you imported, and cannot be exported after a step; `--base` \
-                 exports the weights that the newest job started from"
-            )));
-        }
-        let step = steps::step(&**self.core.store(), model, version).map_err(AdminError::failed)?;
-        let step = step.ok_or_else(|| {
-            AdminError::missing(format!(
-                "this node does not store the step that made version {version} of {model}: export it on a server that \
-                 took part in that step"
-            ))
-        })?;
-        Ok(Self { version, weights: step.weights, delta: step.weights_delta, ..self })
-    }
-
+impl Version<'_> {
     async fn merged(self, precision: Precision) -> Result<CheckpointFiles, AdminError> {
-        let sources = self.core.models().sources_of(self.model);
-        let weights = self.core.blobs().open_version(&self.weights, self.delta.as_ref(), &sources).await;
-        self.hugging_face(weights.map_err(|e| self.unavailable(&e))?, self.weights.layout(), precision).await
+        let (weights, mut files) = (self.open().await?, self.small_files().await?);
+        let origin = StoredOrigin::take(&mut files);
+        if self.version.steps() > 0 || origin.is_some() {
+            let card = self.card(&files, origin.as_ref(), None);
+            let base_card = files.insert(CARD.into(), card);
+            files.extend(base_card.map(|card| (BASE_CARD.to_owned(), card)));
+        }
+        self.hugging_face(weights, files, self.weights.layout(), precision).await
     }
 
-    /// The weights that the newest job started from, to which its adapters apply.
-    async fn base(self, precision: Precision) -> Result<CheckpointFiles, AdminError> {
+    async fn small_files(&self) -> Result<SmallFiles, AdminError> {
+        model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)
+    }
+
+    fn card(&self, files: &SmallFiles, origin: Option<&StoredOrigin>, adapter_on_origin: Option<bool>) -> Vec<u8> {
+        let (model, version, base_card) = (self.model, self.version, files.get(CARD).map(Vec::as_slice));
+        Card { model, version, jobs: &self.status.jobs, origin, base_card, adapter_on_origin }.text().into_bytes()
+    }
+
+    /// The weights that the newest job started from, or those to which the adapters of a version that `is_named` apply.
+    async fn base(self, is_named: bool, precision: Precision) -> Result<CheckpointFiles, AdminError> {
+        let mut files = self.small_files().await?;
+        StoredOrigin::take(&mut files);
+        if is_named {
+            let ModelWeights { base, adapters } = self.open().await?;
+            adapters.ok_or_else(|| {
+                AdminError::bad("version: expected none, or one that has LoRA adapters, for its base")
+            })?;
+            let layout = base.manifest.layout();
+            return self.hugging_face(base.into(), files, layout, precision).await;
+        }
         let base = self.status.reference.as_ref().ok_or_else(|| {
             AdminError::failed(format!(
                 "model {}: the weights before a job are kept for adapters or a KL, and its last step had neither",
                 self.model
             ))
         })?;
-        let files = self.core.blobs().open(base, &self.core.models().sources_of(self.model)).await;
-        self.hugging_face(files.map_err(AdminError::failed)?.into(), base.layout(), precision).await
+        let weights = self.core.blobs().open(base, &self.core.models().sources_of(self.model)).await;
+        self.hugging_face(weights.map_err(AdminError::failed)?.into(), files, base.layout(), precision).await
     }
 
     /// The adapters, as PEFT loads them.
@@ -176,28 +156,48 @@ impl<'a> Export<'a> {
             }
             (None, _) => return Err(none()),
         };
-        let base = model.to_string();
-        let adapter = blocking(move || lora::peft_adapter(&bytes, &base)).await.map_err(AdminError::failed)?;
-        let adapter = adapter.map_err(AdminError::failed)?.ok_or_else(none)?;
-        let files = vec![
-            ("adapter_model.safetensors".into(), adapter.weights),
-            ("adapter_config.json".into(), adapter.config.into()),
-        ];
-        Ok(CheckpointFiles::small(version, files))
+        let mut small = self.small_files().await?;
+        let origin = StoredOrigin::take(&mut small);
+        let lies_on = self.delta.as_ref().map(|delta| delta.base.hash);
+        let hub =
+            origin.as_ref().filter(|origin| lies_on.is_some() && origin.weights == lies_on).map(|it| it.hub.clone());
+        let card = self.card(&small, origin.as_ref(), Some(hub.is_some()));
+        let base = hub.as_ref().map_or_else(|| model.to_string(), |hub| hub.repository.clone());
+        let prepare = move || -> anyhow::Result<_> {
+            let Some(adapter) = lora::peft_adapter(&bytes, &base)? else { return Ok(None) };
+            let mut config: serde_json::Value = serde_json::from_str(&adapter.config)?;
+            if let Some(hub) = hub {
+                config["revision"] = hub.revision.into();
+            }
+            let mut files = vec![(CARD.to_owned(), card)];
+            files.extend(small.remove(CARD).map(|card| (BASE_CARD.to_owned(), card)));
+            // With the tokenizer beside them, the adapters get the prompts that they were trained on.
+            add_tools(&mut small);
+            files.extend(
+                small
+                    .into_iter()
+                    .filter(|(name, _)| name.starts_with("tokenizer") || name.starts_with("chat_template")),
+            );
+            files.push(("adapter_model.safetensors".into(), adapter.weights));
+            files.push(("adapter_config.json".into(), format!("{config:#}\n").into_bytes()));
+            Ok(Some(files))
+        };
+        let files = blocking(prepare).await.map_err(AdminError::failed)?.map_err(AdminError::failed)?;
+        Ok(CheckpointFiles::small(version, files.ok_or_else(none)?))
     }
 
     /// The files of a Hugging Face directory with these weights, which a log names in `layout`.
     async fn hugging_face(
         &self,
         weights: ModelWeights,
+        mut files: SmallFiles,
         layout: Layout,
         precision: Precision,
     ) -> Result<CheckpointFiles, AdminError> {
-        let mut files = model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)?;
         let version = self.version;
         let prepare = move || -> anyhow::Result<CheckpointFiles> {
-            if let Err(error) = model_files::add_tools_to_template(&mut files) {
-                tracing::warn!("the export has the model's own chat template, which may render no tools: {error:#}");
+            if let Some(format) = add_tools(&mut files) {
+                files.insert("Modelfile".into(), starling_gateway::modelfile(&format).into_bytes());
             }
             let config = files.remove("config.json").context("the model has no config.json")?;
             // Weights that former releases have stored are exported byte for byte as they export them.
@@ -230,21 +230,5 @@ impl<'a> Export<'a> {
         let files = files.map_err(AdminError::failed)?;
         let copy = lora::has_adapters(files.first()).then(|| files.first().to_vec());
         files.check().map(|()| copy).map_err(AdminError::failed)
-    }
-
-    fn is_newest(&self) -> bool {
-        self.status.version == Some(self.version)
-    }
-
-    fn unavailable(&self, error: &BlobError) -> AdminError {
-        if self.is_newest() || !matches!(error, BlobError::Unavailable { .. }) {
-            return AdminError::failed(error);
-        }
-        let (version, model, newest) = (self.version, self.model, self.status.version.unwrap_or_default());
-        let kept = MaintenanceConfig::default().versions_kept;
-        AdminError::missing(format!(
-            "the weights of version {version} of {model} are gone: no node that responds stores them. Nodes keep the \
-             newest version, which is {newest}, and the {kept} versions before it"
-        ))
     }
 }

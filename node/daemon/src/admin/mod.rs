@@ -4,8 +4,10 @@ mod agents;
 mod architecture;
 mod error;
 mod export;
+mod job_models;
 pub(crate) mod jobs;
 mod members;
+mod model_card;
 pub(crate) mod models;
 mod nearest;
 mod paths;
@@ -18,6 +20,8 @@ mod store;
 pub(crate) mod submission;
 mod task_sets;
 mod trained;
+mod transcripts;
+mod versions;
 pub mod waits;
 
 pub(crate) use agents::list as list_agents;
@@ -53,12 +57,13 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::CHANGE_MEMBERS, |node, (), request| to_the_end(members::change(node, request)))
         .add(routes::JOBS, async |node, (), ()| Ok(jobs::list(&node).await))
         .add(routes::SUBMIT_JOB, |node, (), job| to_the_end(async move { submission::submit_job(&node, job).await }))
+        .add(routes::CHECK_JOB, async |node, (), mut job| submission::check_job(&node, &mut job).await)
         .add(routes::STORE_TASK_CHUNK, |node, (), chunk| task_sets::store_chunk(node, chunk))
         .add(routes::STOP_JOB, |node, job, ()| submission::stop(node, job))
         .add(routes::STEPS, jobs::steps)
         .add(routes::MODELS, async |node, (), ()| Ok(models::list(&node)))
         .add(routes::MODEL, async |node, model, query| Ok(models::details(&node, model, &query).await))
-        .add(routes::CHANGE_MODEL, models::change)
+        .add(routes::CHANGE_MODEL, |node, model, change| to_the_end(models::change(node, model, change)))
         .add(routes::EXPORT, |node, model, request| to_the_end(models::export(node, model, request)))
         .add(routes::CHECKPOINT, async |node, model, query| export::files(&node.core, &model, query).await)
         .add(routes::REOPEN, |node, model, ()| models::reopen(node, model))

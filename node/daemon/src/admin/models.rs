@@ -1,5 +1,6 @@
 //! The control routes about models.
 
+use super::versions::Version;
 use super::{AdminError, export, waits};
 use crate::node::Node;
 use starling_api::checkpoint::check_empty;
@@ -56,7 +57,23 @@ pub(super) async fn details(node: &Node, model: ModelName, query: &ModelQuery) -
 
 pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) -> Result<ModelChanged, AdminError> {
     let core = &node.core;
+    let mut version = None;
     let entry = match change {
+        ModelChange::Copy { version: named, name } => {
+            let source = Version::named(core, &model, named.as_deref()).await?;
+            source.copy(core, &name).await?;
+            return Ok(ModelChanged { version: Some(source.version), model });
+        }
+        ModelChange::Pin { version: named, name } => {
+            let pinned = Version::named(core, &model, named.as_deref()).await?;
+            version = Some(pinned.version);
+            pinned.pin(name).await?
+        }
+        ModelChange::Unpin(name) => {
+            let (entry, unpinned) = Version::named(core, &model, None).await?.unpin(&name)?;
+            version = Some(unpinned);
+            entry
+        }
         ModelChange::Drop => ControlEntry::ModelDropped,
         ModelChange::Upgrade => {
             let outdated: Vec<_> = core.outdated_holders().iter().map(|node| node.short()).collect();
@@ -80,7 +97,7 @@ pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) ->
         LeaderError::Refused(_) => AdminError::conflict(e),
         LeaderError::NoLeader { .. } => AdminError::failed(e),
     })?;
-    Ok(ModelChanged { model })
+    Ok(ModelChanged { model, version })
 }
 
 /// The server whose id begins with `id`.

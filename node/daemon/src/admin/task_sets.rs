@@ -8,7 +8,7 @@ use starling_core::NodeCore;
 use starling_core::blobs::BlobError;
 use starling_core::runtime::blocking;
 use starling_core::task_sets::{TaskReadError, TaskReader};
-use starling_protocol::job::JobSpec;
+use starling_protocol::job::{JobSpec, TrainerSpec};
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use starling_storage::blobs::put_blob;
 use starling_storage::{Batch, Durability};
@@ -24,12 +24,9 @@ pub(super) async fn store_chunk(node: Node, chunk: Bytes) -> Result<StoredChunk,
     Ok(StoredChunk { hash: stored.map_err(AdminError::failed)? })
 }
 
-/// Stores `files`, checks that every set of `spec` is here and is a task set, and adds the indexes that large sets need.
+/// Checks that every set of `spec` is here and is a task set, and adds the indexes that large sets need.
 /// Returns the manifests of all these, whose chunks are durable.
-pub(super) async fn take(core: &NodeCore, spec: &mut JobSpec, files: Vec<String>) -> Result<Vec<Manifest>, AdminError> {
-    for text in files {
-        core.blobs().put(text.into_bytes()).await.map_err(AdminError::failed)?;
-    }
+pub(super) async fn take(core: &NodeCore, spec: &mut JobSpec) -> Result<Vec<Manifest>, AdminError> {
     let mut checked: Vec<(Manifest, Option<Manifest>)> = Vec::new();
     for (i, set) in spec.tasks.iter_mut().enumerate() {
         let files = [
@@ -73,9 +70,11 @@ async fn check(core: &NodeCore, file: &Manifest, field: &str) -> Result<Option<M
     core.blobs().put(bytes).await.map(Some).map_err(AdminError::failed)
 }
 
-/// Refuses a job with sets that a voter of its model could not read as a leader. The log would refuse it too, but a
+/// Refuses a job that a voter of its model could not lead. The log would refuse it too, but a
 /// leader of release 951351b names no nodes.
 pub(super) fn check_voters(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminError> {
+    // The node spells these layers out where it can.
+    let spec = &JobSpec { trainer: TrainerSpec { lora: None, ..spec.trainer.clone() }, ..spec.clone() };
     let voters = core.models().get(&spec.model).map(|announced| announced.voters).unwrap_or_default();
     let is_old =
         |voter: &_| core.membership().of_record(*voter, |record| record.revision < spec.revision()) == Some(true);
@@ -83,9 +82,12 @@ pub(super) fn check_voters(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminE
     if old.is_empty() {
         return Ok(());
     }
+    let feature = match spec.tasks.iter().any(|set| set.indexes().next().is_some()) {
+        true => "a task set has more than 256 MiB or a task of more than 64 KiB",
+        false => "the job has `transcripts`, `teacher` or `evaluate.patience`",
+    };
     Err(AdminError::conflict(format!(
-        "a task set has more than 256 MiB or a task of more than 64 KiB, which takes a newer release on all voters of \
-         {}: update {}",
+        "{feature}, which takes a newer release on all voters of {}: update {}",
         spec.model,
         old.join(", ")
     )))

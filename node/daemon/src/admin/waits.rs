@@ -298,7 +298,9 @@ fn why_no_episodes(node: &Node) -> Reason {
 
 fn by_leader(why: &WaitReason) -> Reason {
     match why {
-        WaitReason::NoJob | WaitReason::TasksOfCallers | WaitReason::TasksOfJob { .. } => Reason::NoJob,
+        WaitReason::NoJob | WaitReason::Supervised | WaitReason::TasksOfCallers | WaitReason::TasksOfJob { .. } => {
+            Reason::NoJob
+        }
         WaitReason::QuotaFull { .. } | WaitReason::EvaluationFull | WaitReason::StrangerFull { .. } => {
             Reason::QuotaFull
         }

@@ -73,6 +73,7 @@ const RULES: &[Rule] = &[
         permission: Permission::Member,
         routes: &[
             "POST /starling/v1/jobs",
+            "POST /starling/v1/jobs/check",
             "POST /starling/v1/tasks/chunks",
             "POST /starling/v1/jobs/{job}/stop",
             "GET /starling/v1/steps/{*model}",

@@ -9,5 +9,6 @@ pub mod judge;
 pub mod model_files;
 pub(crate) mod model_import;
 pub mod model_loading;
+pub(crate) mod origin;
 pub mod services;
 pub mod template_worker;

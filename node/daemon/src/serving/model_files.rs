@@ -32,12 +32,13 @@ fn format_files(files: &BTreeMap<String, Vec<u8>>) -> FormatFiles<'_> {
 }
 
 /// Gives the files of an export [the template that renders tools](ChatFormat::template_with_tools), if the model needs
-/// one. Blocks.
+/// one, and returns their chat format. Blocks.
 ///
 /// # Errors
 /// When the files make no chat format; they are unchanged then.
-pub(crate) fn add_tools_to_template(files: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
-    let Some(template) = chat_format(files)?.template_with_tools(&format_files(files))? else { return Ok(()) };
+pub(crate) fn add_tools_to_template(files: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<ChatFormat> {
+    let format = chat_format(files)?;
+    let Some(template) = format.template_with_tools(&format_files(files))? else { return Ok(format) };
     // llama.cpp prefers the template in this file, and transformers the other one.
     if let Some(file) = files.get_mut("tokenizer_config.json") {
         let mut about: serde_json::Value = serde_json::from_slice(file)?;
@@ -47,7 +48,7 @@ pub(crate) fn add_tools_to_template(files: &mut BTreeMap<String, Vec<u8>>) -> an
         }
     }
     files.insert("chat_template.jinja".into(), template.into_bytes());
-    Ok(())
+    Ok(format)
 }
 
 /// The model's status, from this node's group or from a node that is in it.

@@ -3,11 +3,14 @@
 use super::embedded;
 use super::model_files::chat_format;
 use super::model_loading::Arrivals;
+use super::origin::StoredOrigin;
 use anyhow::{Context, ensure};
 use starling_api::checkpoint::write_file;
+use starling_api::types::jobs::HubOrigin;
 use starling_core::NodeCore;
 use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
+use starling_engine::lora::{self, MergePrecision};
 use starling_engine::tensor_files::SINGLE_FILE;
 use starling_engine::{CheckpointError, Import, ImportLayout};
 use starling_protocol::ModelName;
@@ -45,6 +48,8 @@ pub(crate) struct NewModel {
     weights: FilesWriter,
     layout: Layout,
     small_files: BTreeMap<String, Vec<u8>>,
+    origin: Option<HubOrigin>,
+    has_adapter: bool,
 }
 
 impl NewModel {
@@ -95,7 +100,7 @@ impl NewModel {
         let (import, written) = (import.clone(), arrivals.count(model, len_bytes));
         let write = move || import.write(form, &mut weights, &written).map(|()| weights);
         match blocking(write).await.map_err(ImportError::failed)? {
-            Ok(weights) => Ok(Self { weights, layout, small_files }),
+            Ok(weights) => Ok(Self::new(weights, layout, small_files)),
             Err(e @ CheckpointError::Write { .. }) => Err(ImportError::failed(e)),
             Err(e) => Err(ImportError::refused(path, e)),
         }
@@ -106,12 +111,38 @@ impl NewModel {
         let mut weights = core.blobs().writer();
         let write = move || write_file(&mut weights, SINGLE_FILE, embedded::WEIGHTS).map(|()| weights);
         let weights = blocking(write).await.map_err(ImportError::failed)?.map_err(ImportError::Failed)?;
-        Ok(Self { weights, layout: core.layout_for_new_model(), small_files: embedded::small_files() })
+        Ok(Self::new(weights, core.layout_for_new_model(), embedded::small_files()))
+    }
+
+    fn new(weights: FilesWriter, layout: Layout, small_files: BTreeMap<String, Vec<u8>>) -> Self {
+        Self { weights, layout, small_files, origin: None, has_adapter: false }
+    }
+
+    pub(crate) fn with_origin(self, origin: Option<HubOrigin>) -> Self {
+        Self { origin, ..self }
+    }
+
+    /// The model with `adapters` merged into its weights. The collector deletes those from before.
+    pub(crate) async fn merged(self, core: &NodeCore, adapters: Vec<u8>) -> Result<Self, ImportError> {
+        let base = core.blobs().finish(self.weights, self.layout).await.map_err(ImportError::failed)?;
+        let base = core.blobs().open(&base, &[]).await.map_err(ImportError::failed)?;
+        let mut weights = core.blobs().writer();
+        let merge = move || {
+            lora::merge_files(&base.files, &adapters, MergePrecision::Described, &mut weights).map(|()| weights)
+        };
+        match blocking(merge).await.map_err(ImportError::failed)? {
+            Ok(weights) => Ok(Self { weights, has_adapter: true, ..self }),
+            Err(e @ starling_engine::TrainError::Adapters { .. }) => Err(ImportError::Refused(e.into())),
+            Err(e) => Err(ImportError::failed(e)),
+        }
     }
 
     /// Makes the weights durable, and creates `model` on the mesh.
-    pub(crate) async fn create(self, core: &Arc<NodeCore>, model: &ModelName) -> Result<(), String> {
+    pub(crate) async fn create(mut self, core: &Arc<NodeCore>, model: &ModelName) -> Result<(), String> {
         let weights = core.blobs().finish(self.weights, self.layout).await.map_err(|e| e.to_string())?;
+        if let Some(hub) = self.origin {
+            StoredOrigin { hub, weights: (!self.has_adapter).then_some(weights.hash) }.add_to(&mut self.small_files);
+        }
         core.create_model(model, weights, self.small_files).await.map_err(|e| e.to_string())
     }
 }

@@ -94,6 +94,19 @@ impl Import {
         Ok(Self { model, shards: Some(shards), config_json, companions: companions::read(path)? })
     }
 
+    /// [`Import::small_files`] of a model whose weights need not be there yet.
+    ///
+    /// # Errors
+    /// As [`Import::inspect`].
+    pub fn read_small_files(path: &Path) -> Result<BTreeMap<String, Vec<u8>>, CheckpointError> {
+        if path.is_file() {
+            return Ok(Self::inspect(path)?.small_files(ImportLayout::Original));
+        }
+        let mut files = companions::read(path)?;
+        files.insert("config.json".to_owned(), folder::read_json(&path.join("config.json"))?);
+        Ok(files)
+    }
+
     /// The configuration with which the built-in engine computes the model.
     ///
     /// # Errors

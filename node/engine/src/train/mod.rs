@@ -13,6 +13,7 @@ pub(crate) mod merging;
 pub(crate) mod optim;
 mod options;
 mod passes;
+mod peft_import;
 mod published_adapters;
 mod resident;
 #[cfg(test)]
@@ -40,6 +41,7 @@ use lora::LoraLayout;
 use loss::Loss;
 use optim::Slot;
 pub use options::TrainerConfig;
+pub use peft_import::read_peft;
 pub use published_adapters::AdapterLayout;
 use resident::Resident;
 pub use state::{OptimizerState, StatePart};

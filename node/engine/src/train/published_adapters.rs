@@ -18,7 +18,7 @@ use crate::tensors::{to_host, with_f32};
 use crate::weights::to_f32;
 
 /// Metadata entry with the adapters' description and the format of the merged weights, in JSON.
-const ADAPTERS: &str = "adapters";
+pub(super) const ADAPTERS: &str = "adapters";
 
 /// What the metadata of published adapters says.
 pub(super) struct Description {
@@ -27,7 +27,7 @@ pub(super) struct Description {
     pub(super) merged: WeightDtype,
 }
 
-fn refused(field: &str, expected: impl Into<String>, got: impl Into<String>) -> TrainError {
+pub(super) fn refused(field: &str, expected: impl Into<String>, got: impl Into<String>) -> TrainError {
     TrainError::Adapters { field: field.into(), expected: expected.into(), got: got.into() }
 }
 

@@ -106,6 +106,16 @@ impl ThoughtTags {
         }
     }
 
+    /// What a model writes after `prompt` to give the answer that `whole` ends with. A template may open or close a
+    /// reasoning block in prompts only, and print none in `whole`.
+    pub(crate) fn answer_after(self, prompt: &str, whole: &str, reasoning: &str) -> Option<String> {
+        let rest = whole.strip_prefix(prompt).or_else(|| whole.strip_prefix(self.before_empty_thinking(prompt)?));
+        rest.map(str::to_owned).or_else(|| {
+            let rest = whole.strip_prefix(self.before_opening(prompt)?)?;
+            Some([reasoning.trim(), self.line, self.close, self.line, self.line, rest].concat())
+        })
+    }
+
     /// The part of `prompt` before the empty reasoning block at its end, if it has one.
     pub(super) fn before_empty_thinking(self, prompt: &str) -> Option<&str> {
         self.before_opening(prompt.trim_end().strip_suffix(self.close)?)

@@ -241,6 +241,33 @@ impl Model {
         let turn = |turn| transcript.iter().find(|message| message.turn == Some(turn)).unwrap();
         assert_eq!([&turn(0).reasoning, &turn(0).tool_calls[0].name], [text(&trip["reasoning"]), "forecast"], "{what}");
         assert_eq!(turn(1).content, "It rains.", "{what}");
+        if (path, stream) == (CHAT, false) && trip["end"] == end {
+            self.check_transcript(&what, body(Some(&call)), [&first, &completion], end).await;
+        }
+    }
+
+    /// The transcript of a round trip trains on the call that transformers renders, and has the prompts of an episode
+    /// in which the model samples its answers.
+    async fn check_transcript(&self, what: &str, mut row: Value, first_turn: [&str; 2], end: &str) {
+        let mut asked = vec![row.clone(), row.clone()];
+        asked[0]["messages"].as_array_mut().unwrap().truncate(1);
+        row["messages"].as_array_mut().unwrap().push(json!({ "role": "assistant", "content": "It rains." }));
+        let sequences = starling_gateway::supervised::tokenize(&self.format, &row).unwrap();
+        let turns = sequences.iter().flat_map(|sequence| {
+            let text = |range: std::ops::Range<usize>| self.format.decode_all(&sequence.tokens[range]);
+            sequence.trained.iter().map(move |(start, end)| [text(0..*start), text(*start..*end)])
+        });
+        let turns: Vec<_> = turns.collect();
+        assert_eq!(turns.len(), 2, "{what}");
+        let dense = |text: &str| text.replace(['\n', ' '], "");
+        assert_eq!([&turns[0][0], &dense(&turns[0][1])], [first_turn[0], &dense(first_turn[1])], "{what}, {end}");
+        let agent = self.world.begin().await;
+        for (body, [prompt, answer]) in asked.into_iter().zip(&turns) {
+            let (got, reply) = self.ask(CHAT, Some(&agent.key), body, answer).await;
+            assert_eq!(&got, prompt, "{what}");
+            assert!(reply.name == "forecast" || reply.content == "It rains.", "{what}: {reply:?}");
+        }
+        agent.done().await;
     }
 }
 
@@ -296,6 +323,35 @@ async fn the_templates_of_a_directory_agree_with_transformers() {
     let made = Command::new(python).arg(goldens().join("make_templates.py")).arg(&dir).arg("--every").output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     check(&dir, &serde_json::from_slice(&made.stdout).unwrap()).await;
+}
+
+#[test]
+fn only_the_answers_of_a_transcript_that_are_meant_to_train_do() {
+    let format = format(&own("no_tools"), &SPECIALS);
+    let trained = |row: Value| {
+        let sequences = starling_gateway::supervised::tokenize(&format, &row).map_err(|e| e.to_string())?;
+        let spans = sequences.iter().flat_map(|it| it.trained.iter().map(|(start, end)| &it.tokens[*start..*end]));
+        Ok::<_, String>(spans.map(|answer| format.decode(answer)).collect::<Vec<_>>())
+    };
+    let say = |text: &str| json!({ "role": "assistant", "content": text, "tool_calls": null });
+    let unweighted = json!({ "role": "assistant", "content": "a", "weight": 0 });
+    assert_eq!(trained(json!({ "messages": [user("1"), unweighted, user("2"), say("b"), user("3")] })).unwrap(), ["b"]);
+    assert_eq!(trained(json!({ "prompt": [user("1"), say("a"), user("2")], "completion": [say("b")] })).unwrap(), ["b"]);
+    let call = json!({ "role": "assistant", "tool_calls": [{ "function": { "name": "calc", "arguments": { "x": 1 } } }] });
+    let messages = json!([user("1"), call, { "role": "tool", "name": "calc", "content": "2" }, say("b")]);
+    let as_texts = json!({ "messages": messages.to_string(), "tools": calc().to_string() });
+    assert_eq!(trained(as_texts).unwrap(), [r#"{"name": "calc", "arguments": {"x": 1}}"#, "b"]);
+    assert!(trained(json!({ "messages": [user("1"), unweighted] })).unwrap_err().starts_with("expected an assistant's"));
+}
+
+#[test]
+fn a_modelfile_has_a_template_only_where_fixed_text_surrounds_json_calls() {
+    let modelfile = |name: &str| starling_gateway::modelfile(&format(&own(name), &SPECIALS));
+    let plain = modelfile("no_tools");
+    for part in ["You can call these functions:", "{{ json $tool.Function }}", "{{- if .ToolCalls }}{\"name\": \"{{", "stop \"</s>\""] {
+        assert!(plain.contains(part), "{part} in {plain}");
+    }
+    assert!(modelfile("xml_lines").ends_with("FROM .\n"));
 }
 
 /// Gemma 4's template would move the text beside calls behind their results, and end the turn there.

@@ -27,6 +27,14 @@ pub fn learning_rate(parameters: u64, adapters: bool) -> f64 {
     format!("{rate:.1e}").parse().unwrap_or(rate)
 }
 
+/// AdamW's learning rate for transcripts. They give every token a target, and trainers ship about ten times the rate of
+/// reinforcement learning for them: 1e-5 to 2e-5 for 7 B parameters, and 1e-4 for adapters.
+#[must_use]
+pub fn supervised_learning_rate(parameters: u64, adapters: bool) -> f64 {
+    let rate = (10.0 * learning_rate(parameters, adapters)).min(ADAPTERS_MOST);
+    format!("{rate:.1e}").parse().unwrap_or(rate)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,11 @@
 use super::*;
 use futures::executor::block_on;
+use starling_api::types::jobs::ModelOrigin;
+use starling_protocol::job::JobSpec;
+use starling_protocol::judge::Judging;
 use starling_protocol::mix::{BySuccess, Ramp};
 use starling_protocol::timeline::CompareLevel;
+use std::path::Path;
 
 #[test]
 fn an_unknown_key_is_refused_by_name() {

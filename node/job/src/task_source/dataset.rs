@@ -91,22 +91,23 @@ fn begins_with_word(text: &str, word: &str) -> bool {
 
 /// Whether `path` describes a dataset and has none of its rows: it has such a name, and is a single JSON object.
 pub(super) fn is_metadata(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
-    let last_word = name.strip_suffix(".json").and_then(|stem| stem.rsplit(['_', '-', '.']).next());
     let is_one_object =
         |file: File| serde_json::from_reader::<_, BTreeMap<String, IgnoredAny>>(BufReader::new(file)).is_ok();
-    last_word.is_some_and(|word| METADATA.contains(&word)) && File::open(path).is_ok_and(is_one_object)
+    is_named_as_metadata(path) && File::open(path).is_ok_and(is_one_object)
+}
+
+fn is_named_as_metadata(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let last_word = name.strip_suffix(".json").and_then(|stem| stem.rsplit(['_', '-', '.']).next());
+    last_word.is_some_and(|word| METADATA.contains(&word))
 }
 
 pub(super) fn is_arrow(path: &Path) -> bool {
     path.extension().is_some_and(|end| end == "arrow")
 }
 
-/// Files with rows below `dir`, ordered by name.
-///
-/// # Errors
-/// Names some of the files if none can be read.
-fn all_files(dir: &Path) -> anyhow::Result<Vec<DataFile>> {
+/// The files below `dir` that may have rows.
+fn walk(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let (mut paths, mut folders) = (Vec::new(), vec![(dir.to_owned(), 0)]);
     while let Some((folder, depth)) = folders.pop() {
         for entry in std::fs::read_dir(folder)? {
@@ -124,6 +125,14 @@ fn all_files(dir: &Path) -> anyhow::Result<Vec<DataFile>> {
             }
         }
     }
+    Ok(paths)
+}
+
+/// Those of `paths` that have rows, ordered by name.
+///
+/// # Errors
+/// Names some of the files if none can be read.
+fn all_files(dir: &Path, mut paths: Vec<PathBuf>) -> anyhow::Result<Vec<DataFile>> {
     paths.sort_unstable();
     let kind_of = |path: &Path| {
         let end = path.extension()?.to_str()?;
@@ -151,7 +160,22 @@ pub(super) fn files(
     split: Option<&str>,
     usual: &[&str],
 ) -> anyhow::Result<Vec<PathBuf>> {
-    let all = all_files(dir)?;
+    choose(&all_files(dir, walk(dir)?)?, subset, split, usual)
+}
+
+/// As [`files`], among the `listed` ones of a repository, which are not downloaded yet.
+pub(super) fn listed_files<'a>(
+    listed: impl Iterator<Item = &'a String>,
+    subset: Option<&str>,
+    split: Option<&str>,
+    usual: &[&str],
+) -> anyhow::Result<Vec<PathBuf>> {
+    let is_hidden = |path: &Path| path.iter().any(|part| part.to_string_lossy().starts_with(['.', '_']));
+    let paths = listed.map(PathBuf::from).filter(|path| !is_hidden(path) && !is_named_as_metadata(path));
+    choose(&all_files(Path::new(""), paths.collect())?, subset, split, usual)
+}
+
+fn choose(all: &[DataFile], subset: Option<&str>, split: Option<&str>, usual: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
     let wanted = split.map_or(usual.to_vec(), |split| vec![split]);
     let of = |splits: &[&str], subset: Option<&str>| {
         let of_split = |split: &str| {

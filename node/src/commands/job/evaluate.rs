@@ -7,11 +7,14 @@ use super::pause::Pause;
 use super::scores::scores;
 use super::submit::SUBMITTING;
 use super::upload::uploading;
+use crate::commands::model::ModelVersion;
 use anyhow::{Context, bail};
 use starling_api::client::AdminClient;
 use starling_api::print;
 use starling_api::routes;
 use starling_api::terminal::Terminal;
+use starling_api::types::jobs::Submission;
+use starling_api::types::models::ModelChange;
 use starling_job::job_file::JobFile;
 use starling_job::task_source::TaskSource;
 use starling_protocol::control::EvaluationCompleted;
@@ -21,11 +24,11 @@ use std::path::{Path, PathBuf};
 /// What `job evaluate` is to find out.
 #[derive(Debug, clap::Args)]
 pub struct Evaluation {
-    /// The tasks: a JSON lines, CSV or Parquet file, or the directory of a Hugging Face dataset.
+    /// The tasks: a JSON lines, CSV or Parquet file, or a Hugging Face dataset by its directory or name.
     tasks: PathBuf,
-    /// The model to evaluate.
-    #[arg(long)]
-    model: ModelName,
+    /// The model to evaluate. An earlier version, such as NAME@best, is served as a copy while it is evaluated.
+    #[arg(long, value_name = "NAME[@VERSION]")]
+    model: ModelVersion,
     /// The number of sampled episodes, distributed round-robin over the tasks [default: 256, without --greedy].
     #[arg(long)]
     samples: Option<u32>,
@@ -43,18 +46,35 @@ pub struct Evaluation {
 /// # Errors
 /// [`starling_api::BadInput`] for the tasks, or the node's refusal.
 pub async fn evaluate(client: &AdminClient, asked: Evaluation, json: bool) -> anyhow::Result<()> {
-    let Evaluation { tasks, model, samples, greedy, pass_reward } = asked;
+    let Evaluation { tasks, model: ModelVersion { model, version }, samples, greedy, pass_reward } = asked;
+    // The name of a dropped model stays taken.
+    let copy = |_| format!("evaluation-{}", starling_api::wall_clock().0).parse();
+    let copy: Option<ModelName> = version.as_ref().map(copy).transpose()?;
     let source = TaskSource::Path { path: tasks, subset: None, split: None };
-    let file = JobFile::evaluation(model.clone(), source, samples, greedy, pass_reward);
+    let file = JobFile::evaluation(copy.clone().unwrap_or(model.clone()), source, samples, greedy, pass_reward);
     let read = uploading(client, async |upload| file.read_tasks(Path::new("."), Some(upload)).await);
-    let mut submission = read.await?.submission;
-    submission.only_existing = true;
-    let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
-    tokio::select! {
-        evaluation = evaluated(client, report.job, &model) => {
-            let evaluation = evaluation?;
-            print(json, &evaluation, || scores(&evaluation))
+    let submission = read.await?.submission;
+    let evaluation = match copy {
+        None => run(client, &submission).await?,
+        Some(copy) => {
+            let change = ModelChange::Copy { version, name: copy.clone() };
+            let copied = client.call_long(routes::CHANGE_MODEL.at(&model), &change, || "it copies the version".into());
+            let version = copied.await?.version.unwrap_or_default();
+            let evaluation = run(client, &submission).await;
+            let dropped = client.call(routes::CHANGE_MODEL.at(&copy), &ModelChange::Drop).await;
+            if let Err(error) = dropped {
+                tracing::warn!("the copy is left, until `starling model drop {copy}`: {error:#}");
+            }
+            EvaluationCompleted { version, ..evaluation? }
         }
+    };
+    print(json, &evaluation, || scores(&evaluation))
+}
+
+async fn run(client: &AdminClient, submission: &Submission) -> anyhow::Result<EvaluationCompleted> {
+    let report = client.call_long(routes::SUBMIT_JOB, submission, || SUBMITTING.into()).await?;
+    tokio::select! {
+        evaluation = evaluated(client, report.job, &report.model) => evaluation,
         _ = tokio::signal::ctrl_c() => {
             // Nobody waits for the scores any more, but the model's other jobs would wait for this one.
             client.fetch(routes::STOP_JOB.at(&report.job)).await?;

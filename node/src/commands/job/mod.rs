@@ -1,6 +1,7 @@
 //! `starling job`.
 
 mod choice;
+mod download;
 mod evaluate;
 mod export;
 mod leader;

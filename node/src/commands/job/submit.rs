@@ -1,5 +1,6 @@
 //! `starling job submit`.
 
+use super::download::download_models;
 use super::upload::uploading;
 use anyhow::Context;
 use serde::Serialize;
@@ -13,7 +14,7 @@ use std::path::Path;
 
 /// The reason for a long submission.
 pub(super) const SUBMITTING: &str =
-    "it reads the job's model, checks and copies its tasks, or the model's servers elect a leader";
+    "it reads the job's model, checks and copies its tasks or transcripts, or the model's servers elect a leader";
 
 /// The node's report, and what the command read.
 #[derive(Serialize)]
@@ -30,7 +31,9 @@ struct Submitted {
 pub async fn submit(client: &AdminClient, file: &Path, json: bool) -> anyhow::Result<()> {
     let read =
         uploading(client, async |upload| read_job(file, upload).await.with_context(|| file.display().to_string()));
-    let ReadJob { submission, task_sets, .. } = read.await?;
+    let mut job = read.await?;
+    download_models(client, &mut job).await?;
+    let ReadJob { submission, task_sets, .. } = job;
     let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
     let submitted = Submitted { report, task_sets };
     print(json, &submitted, || {

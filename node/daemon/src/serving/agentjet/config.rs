@@ -229,6 +229,10 @@ pub(super) fn read(
         lease_ttl_ms: 60_000,
         optimizer_state_every: 1,
         optimizer_state_paced: true,
+        supervised: false,
+        teacher: None,
+        datasets: Vec::new(),
+        warm_start: None,
         trainer: trainer(&mut keys, steps, sampling.max_tokens)?,
         sampling,
         timelines: HistoryRule::default(),
@@ -246,7 +250,7 @@ pub(super) fn read(
         let key = KEYS_OF_FIELDS.iter().find(|(ours, _)| *ours == field).map_or(field.as_str(), |(_, theirs)| theirs);
         ConfigError { key: key.into(), expected: expected.into(), got }
     })?;
-    let submission = Submission { model, spec, files: Vec::new(), only_existing: false, chooses_learning_rate: false };
+    let submission = Submission::new(model, spec);
     Ok((submission, keys.report()))
 }
 

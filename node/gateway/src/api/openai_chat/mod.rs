@@ -8,6 +8,7 @@ mod stream;
 use super::{ApiError, IgnoredFields, admit, new_id, sse, template_variables};
 use crate::call::Calls;
 use crate::gateway::Gateway;
+use crate::request::{Chat, Prompt};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -15,6 +16,14 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use request::ChatRequest;
 use std::sync::Arc;
+
+/// The conversation in the body of a request.
+pub(crate) fn chat_of(body: &[u8]) -> Result<Chat<'_>, ApiError> {
+    match ChatRequest::parse(body)?.into_request(&mut IgnoredFields::default())?.prompt {
+        Prompt::Chat(chat) => Ok(chat),
+        Prompt::Text(_) | Prompt::Tokens(_) => Err(ApiError::invalid("messages", "a conversation")),
+    }
+}
 
 /// Answers with a whole completion or with a stream.
 pub(crate) async fn complete(

@@ -54,6 +54,7 @@ impl Point {
                 ("mfu", m.mfu),
             ]);
         }
+        train.extend(m.teacher_kl.map(|kl| ("teacher_kl", kl)));
         let mut values: BTreeMap<_, _> =
             train.into_iter().map(|(name, value)| (format!("train/{name}"), value)).collect();
         for (phase, ms) in [("collect", m.collect_ms), ("train", m.train_ms), ("replicate", m.replicate_ms)] {
@@ -81,6 +82,8 @@ impl Point {
             if score.greedy_samples > 0 {
                 values.insert(format!("heldout_greedy/{set}"), score.greedy_mean);
             }
+            values.extend(score.loss.map(|loss| (format!("heldout_loss/{set}"), loss)));
+            values.extend(score.teacher_kl.map(|kl| (format!("heldout_teacher_kl/{set}"), kl)));
             values.extend(score.pass_at.iter().map(|(k, share)| (format!("heldout_pass_at_{k}/{set}"), *share)));
             let series = score.rollout_stats.iter().flat_map(RolloutStats::series);
             values.extend(series.map(|(group, name, mean)| (format!("heldout_{group}/{set}/{name}"), mean)));

@@ -46,7 +46,8 @@ impl Lines {
             so_far.push(Sample { step: step.step, value: *value, episodes });
         }
         let digits = history.of.to_string().len();
-        let head = format!("step {:>digits$}/{}  reward", step.step, history.of);
+        let figure = if step.is_supervised() { format!("loss {:.4}", step.metrics.loss) } else { "reward".into() };
+        let head = format!("step {:>digits$}/{}  {figure}", step.step, history.of);
         let mut parts = Vec::new();
         for (set, so_far) in &self.rewards {
             let now = step.reward.get(set).map_or("  –  ".into(), |r| show(*r));
@@ -63,6 +64,7 @@ impl Lines {
         if !judges.is_empty() {
             parts.push(Part::new(format!("judges {}", judges.join(", ")), None));
         }
+        parts.extend(step.metrics.teacher_kl.map(|kl| Part::new(format!("KL from the teacher {kl:.3}"), None)));
         let seconds = |ms: u64| show_seconds(ms as f64 / 1000.0);
         let times = format!("collect {}  train {}", seconds(step.metrics.collect_ms), seconds(step.metrics.train_ms));
         parts.push(Part::new(times, Colour::Soft));

@@ -18,7 +18,8 @@ use starling_api::terminal::{Colour, Terminal, plain};
 use starling_api::types::jobs::{Job, StepsQuery};
 use starling_protocol::PolicyVersion;
 use starling_protocol::assignment::EvalPhase;
-use starling_protocol::control::EvaluationCompleted;
+use starling_protocol::control::{EvaluationCompleted, JobEnd};
+use starling_protocol::pin;
 use starling_protocol::step::StepSummary;
 
 /// `job watch`: prints each step that the job commits, until it is over. Without a name it is the only job that runs.
@@ -130,6 +131,19 @@ fn ended(job: &Job, history: &JobHistory, out: Terminal) -> String {
     let took = history.steps.last().map_or(String::new(), |s| format!(" in {}", show_seconds(s.at_s)));
     let end = job.end.as_ref().map(ToString::to_string).unwrap_or_default();
     let mut message = format!("{end}: {} of {} steps{took}", history.steps.len(), history.of);
+    if job.end == Some(JobEnd::Finished) && job.steps < job.of {
+        message += ", as its evaluations stopped improving";
+    }
+    if let Some(best) = job
+        .best
+        .filter(|_| job.of > 0 && history.steps.last().is_some_and(|s| Some(s.version) != job.best.map(|v| v.steps())))
+    {
+        message += &format!(
+            "\nits best version is {best}: `starling checkpoint export {}@{} --out DIR`",
+            job.model,
+            pin::best_of(job.job)
+        );
+    }
     let curves = plot::plot(history, out);
     if !curves.is_empty() {
         message += &format!("\n\n{curves}");

@@ -1,0 +1,100 @@
+"""Teaches SmolLM2-135M to look up stock with a tool: a warm start from a few transcripts, and then GRPO."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import re
+from typing import Any
+
+import starling
+
+PARAMETERS = {"type": "object", "properties": {"item": {"type": "string"}}, "required": ["item"]}
+TOOLS = [{"type": "function", "function": {"name": "stock", "description": "Units of an item in stock.", "parameters": PARAMETERS}}]
+QUESTIONS = [
+    "How many {} are in stock?",
+    "Do we have any {} left?",
+    "A customer asks for {}. How many can we sell?",
+    "Count the {}, please.",
+    "I am out of {} at home. What does the shop have?",
+]
+KINDS = ["red", "blue", "green", "small", "large", "old", "cheap", "wooden", "steel", "paper"]
+TRAINED = ["cups", "chairs", "lamps", "boxes", "pens", "hats", "spoons", "clocks", "bags", "plates", "ropes", "nails"]
+HELD_OUT = ["bowls", "desks", "keys", "shoes", "mirrors", "baskets", "hammers", "bottles"]
+TURNS_MAX = 3
+
+
+def tasks(things: list[str], seed: int) -> list[dict[str, Any]]:
+    draw = random.Random(seed)
+    items = [f"{kind} {thing}" for kind in KINDS for thing in things]
+    rows = [{"question": question.format(item), "item": item, "units": draw.randrange(2, 500)} for item in items for question in QUESTIONS]
+    return draw.sample(rows, len(rows))
+
+
+def stock(task: dict[str, Any], arguments: str) -> str:
+    try:
+        return str(task["units"]) if json.loads(arguments)["item"] == task["item"] else "unknown item"
+    except (ValueError, TypeError, KeyError):
+        return "expected an item"
+
+
+def solve(episode: starling.Episode) -> float:
+    """The reward is 1 for an answer whose only number is the right one, which only the tool knows."""
+    messages = [{"role": "user", "content": episode.task["question"]}]
+    for _ in range(TURNS_MAX):
+        reply = episode.chat(messages, tools=TOOLS)
+        if not reply.get("tool_calls"):
+            return float(re.findall(r"\d+", reply["content"] or "") == [str(episode.task["units"])])
+        messages.append(reply)
+        for call in reply["tool_calls"]:
+            messages.append({"role": "tool", "tool_call_id": call["id"], "content": stock(episode.task, call["function"]["arguments"])})
+    return 0.0
+
+
+def transcript(task: dict[str, Any]) -> dict[str, Any]:
+    call = {"type": "function", "function": {"name": "stock", "arguments": {"item": task["item"]}}}
+    messages = [
+        {"role": "user", "content": task["question"]},
+        {"role": "assistant", "tool_calls": [call]},
+        {"role": "tool", "content": str(task["units"])},
+        {"role": "assistant", "content": f"We have {task['units']}."},
+    ]
+    return {"messages": messages, "tools": TOOLS}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--warm-start-steps", type=int, default=8)
+    parser.add_argument("--steps", type=int, default=8)
+    parser.add_argument("--episodes", type=int, default=300, help="held-out episodes in an evaluation")
+    parser.add_argument("--out", default="trained-stock")
+    options = parser.parse_args()
+    train, heldout = tasks(TRAINED, options.seed), tasks(HELD_OUT, 0)
+    common: dict[str, Any] = {"tasks": train, "heldout": heldout, "agent": solve, "seed": options.seed, "sampling": {"max_tokens": 24}}
+    model = {"name": f"stock-{options.seed}", "path": options.model}
+
+    before = starling.train(model=model, steps=0, evaluate={"at_start": True, "samples": options.episodes}, **common)
+    print(f"at first: {before.wait().evaluations[0].reward:.3f}", flush=True)
+    job = starling.train(
+        model=model["name"],
+        transcripts={"train": map(transcript, train[:32]), "batch_size": 4, "steps": options.warm_start_steps},
+        steps=options.steps,
+        groups_per_step=4,
+        trainer={"lora": {"rank": 8}, "learning_rate": 3e-4},
+        evaluate={"at_start": True, "at_end": True, "samples": options.episodes},
+        **common,
+    )
+    for step in job.warm_start or ():
+        print(f"warm start, step {step.number}: loss {step.metrics['train/loss']:.3f}", flush=True)
+    for step in job:
+        print(f"step {step.number}: reward {step.reward:.3f}", flush=True)
+    warm, trained = job.evaluations
+    print(f"after the warm start: {warm.reward:.3f}\nafter GRPO: {trained.reward:.3f}")
+    print("exported to", job.export(options.out, version="best"))
+
+
+if __name__ == "__main__":
+    main()

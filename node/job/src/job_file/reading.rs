@@ -1,0 +1,209 @@
+//! From the keys of a job file to a submission, with the task sets that they name.
+
+use super::transcripts::{self, TranscriptsChoice};
+use super::{AlgorithmChoice, JobFile, LoraTable, SamplingTable, StrangersChoice, TasksChoice};
+use crate::model_source::HubParts;
+use crate::task_counts::TaskCount;
+use crate::task_file::{LineCheck, Sink, TaskFile, task_id};
+use crate::task_source::TaskSource;
+use crate::task_source::dataset::{HELDOUT, TRAIN};
+use anyhow::{Context, bail, ensure};
+use starling_api::types::jobs::{ModelOrigin, Submission, WarmStart};
+use starling_protocol::job::{JobSpec, Sampling, SetSettings, TaskSetSpec, TrainerSpec};
+use starling_protocol::judge::Judging;
+use starling_protocol::roster::Strangers;
+use starling_protocol::teacher::TeacherSpec;
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// A job whose tasks were read.
+#[derive(Debug)]
+pub struct ReadJob {
+    pub submission: Submission,
+    /// The sizes of its sets, in the job's order, and then that of its transcripts.
+    pub task_sets: Vec<TaskCount>,
+    /// The line of the first set's first task.
+    pub first_task: Option<String>,
+    /// What must be downloaded of its model, unless the mesh has that.
+    pub model_on_hub: HubParts,
+    /// The same for its teacher.
+    pub teacher_on_hub: HubParts,
+}
+
+/// Reads a job file and the task sets that it names, as [`JobFile::read_tasks`] does.
+///
+/// # Errors
+/// Names the field or the file at fault.
+pub async fn read_job(file: &Path, upload: &mut Sink<'_>) -> anyhow::Result<ReadJob> {
+    let text = starling_protocol::text_file::read(std::fs::read(file)?)?;
+    let base = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    JobFile::parse(&text)?.read_tasks(base, Some(upload)).await
+}
+
+/// Reads a job's sets one after another.
+struct SetReader<'a, 'b> {
+    base: &'a Path,
+    upload: Option<&'a mut Sink<'b>>,
+    has_steps: bool,
+    /// The sets that travel with the job.
+    files: Vec<String>,
+    counts: Vec<TaskCount>,
+}
+
+impl SetReader<'_, '_> {
+    /// The set with the job's settings, and its first line.
+    async fn read(
+        &mut self,
+        name: &str,
+        (train, heldout): (&TaskSource, Option<&TaskSource>),
+        id_of: LineCheck,
+    ) -> anyhow::Result<(TaskSetSpec, String)> {
+        let is_one_source = heldout == Some(train);
+        let heldout = match heldout {
+            Some(source) => {
+                Some(TaskFile::read(source, (self.base, HELDOUT, id_of), self.upload.as_deref_mut()).await?)
+            }
+            None => None,
+        };
+        let train = match &heldout {
+            // A job without steps does not train, so its dataset may lack a split for training.
+            Some(heldout) if !self.has_steps && is_one_source => TaskFile { text: None, ..heldout.clone() },
+            _ => TaskFile::read(train, (self.base, TRAIN, id_of), self.upload.as_deref_mut()).await?,
+        };
+        let datasets: BTreeSet<_> = heldout.iter().chain([&train]).filter_map(|file| file.dataset.clone()).collect();
+        self.counts.push(TaskCount {
+            name: name.into(),
+            train: train.tasks,
+            heldout: heldout.as_ref().map(|file| file.tasks),
+            datasets: datasets.into_iter().collect(),
+        });
+        let (heldout, heldout_text) = heldout.map(|file| (file.manifest, file.text)).unzip();
+        self.files.extend(heldout_text.flatten().into_iter().chain(train.text));
+        Ok((TaskSetSpec { heldout, ..TaskSetSpec::new(name.into(), 1.0.into(), train.manifest) }, train.first))
+    }
+}
+
+impl JobFile {
+    /// The submission with all of its task sets in it, for small ones.
+    ///
+    /// # Errors
+    /// As [`Self::read_tasks`].
+    pub async fn into_submission(self, base: &Path) -> anyhow::Result<Submission> {
+        Ok(self.read_tasks(base, None).await?.submission)
+    }
+
+    /// Reads the task files, relative to `base`, checks everything and makes the submission. A set of more than one
+    /// chunk is not in it if there is an `upload`, which gets its chunks while they are read.
+    ///
+    /// # Errors
+    /// Names the file and line, or the field.
+    pub async fn read_tasks(self, base: &Path, upload: Option<&mut Sink<'_>>) -> anyhow::Result<ReadJob> {
+        let mut spec = self.without_tasks()?;
+        let mut reader = SetReader { base, upload, has_steps: self.steps > 0, files: Vec::new(), counts: Vec::new() };
+        let mut first_task = None;
+        for t in match (&self.tasks, &self.transcripts) {
+            (Some(TasksChoice::Sets(sets)), _) => sets.as_slice(),
+            (None, None) => bail!("missing field `tasks`: expected `tasks`, `transcripts` or both"),
+            _ => &[],
+        } {
+            let (set, first) = reader.read(&t.name, (&t.train, t.heldout.as_ref()), task_id).await?;
+            let own = SetSettings { advantage: t.advantage, scale: t.scale, sampling: t.sampling.over(&spec.sampling) };
+            spec.tasks.push(TaskSetSpec { weight: t.weight.0, own, ..set });
+            first_task.get_or_insert(first);
+        }
+        let datasets: BTreeSet<_> = reader.counts.iter().flat_map(|set| set.datasets.clone()).collect();
+        spec.datasets = datasets.into_iter().collect();
+        let (mut warm_start, mut has_rate) = (None, self.trainer.learning_rate.is_some());
+        if let Some(TranscriptsChoice(t)) = &self.transcripts {
+            let batch_size = t.batch_size.unwrap_or(1);
+            ensure!((1..=4096).contains(&batch_size), "transcripts.batch_size: expected 1 to 4096, got {batch_size}");
+            let (set, _) = reader.read(transcripts::SET, (&t.train, t.heldout.as_ref()), transcripts::id_of).await?;
+            let (count, datasets) = reader.counts.last().map(|it| (it.train, it.datasets.clone())).unwrap_or_default();
+            if self.tasks.is_some() {
+                let spec = JobSpec { datasets, ..t.warm_start(&spec, set, count) };
+                spec.validate().context("transcripts")?;
+                warm_start = Some(WarmStart { spec, chooses_learning_rate: t.learning_rate.is_none() });
+            } else {
+                ensure!(
+                    t.steps.is_none(),
+                    "transcripts.steps: expected none in a job without `tasks`, whose `steps` count"
+                );
+                ensure!(
+                    self.algorithm == AlgorithmChoice::default(),
+                    "algorithm: expected none in a job without `tasks`"
+                );
+                spec = JobSpec { datasets, ..t.supervised(spec, set) };
+                has_rate |= t.learning_rate.is_some();
+            }
+        }
+        spec.validate()?;
+        let (model, model_on_hub) = self.model.locate(base, "model")?;
+        let teacher = self.teacher.map(|teacher| teacher.0.model.locate(base, "teacher.model"));
+        let (teacher, teacher_on_hub) = teacher.transpose()?.unzip();
+        let submission = Submission {
+            only_existing: model.from == Some(ModelOrigin::Mesh),
+            chooses_learning_rate: !has_rate && spec.steps > 0,
+            model,
+            spec,
+            files: reader.files,
+            warm_start,
+            teacher,
+            share_gated_weights: self.share_gated_weights,
+        };
+        let (task_sets, teacher_on_hub) = (reader.counts, teacher_on_hub.unwrap_or_default());
+        Ok(ReadJob { submission, task_sets, first_task, model_on_hub, teacher_on_hub })
+    }
+
+    fn without_tasks(&self) -> anyhow::Result<JobSpec> {
+        let SamplingTable { temperature, top_p, top_k, max_tokens } = self.sampling;
+        let (own, t) = (self.model.name(), &self.trainer);
+        let roles = self.roles.iter().map(|(name, role)| Ok((name.clone(), role.clone().spec(name, own)?)));
+        let judges = self.judges.iter().enumerate().map(|(i, judge)| judge.clone().spec(i));
+        Ok(JobSpec {
+            name: self.name.clone(),
+            model: own.clone(),
+            seed: self.seed,
+            steps: self.steps,
+            groups_per_step: self.groups_per_step,
+            group_size: self.group_size,
+            collection: self.collection.unwrap_or(self.algorithm.0.preset.collection()),
+            staleness_max: self.staleness_max,
+            replication: self.replication,
+            lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),
+            optimizer_state_every: self.optimizer_state_every.unwrap_or(1),
+            optimizer_state_paced: self.optimizer_state_every.is_none(),
+            sampling: Sampling { temperature, top_p, top_k, max_tokens },
+            timelines: self.timelines,
+            trainer: TrainerSpec {
+                learning_rate: t.learning_rate.unwrap_or(TrainerSpec::default().learning_rate),
+                weight_decay: t.weight_decay,
+                betas: (t.betas[0], t.betas[1]),
+                max_grad_norm: t.max_grad_norm,
+                minibatches: t.minibatches,
+                schedule: t.schedule,
+                mismatch_kl_alarm: t.mismatch_kl_alarm,
+                algorithm: self.algorithm.spec(max_tokens),
+                lora: t.lora.as_ref().map(LoraTable::spec),
+                gradient_checkpointing: t.gradient_checkpointing,
+                dtype: t.dtype,
+            },
+            tasks: Vec::new(),
+            evaluate: self.evaluate.spec(),
+            deployers: self.deployers.clone(),
+            roles: roles.collect::<anyhow::Result<_>>()?,
+            judging: Judging { reward_weight: self.reward_weight, judges: judges.collect::<anyhow::Result<_>>()? },
+            strangers: match self.strangers {
+                StrangersChoice::Off => Strangers::Off,
+                StrangersChoice::Trusted => Strangers::Trusted,
+            },
+            supervised: false,
+            teacher: self.teacher.as_ref().map(|it| TeacherSpec {
+                model: it.0.model.name().clone(),
+                weight: it.0.weight,
+                alone: it.0.alone,
+            }),
+            datasets: Vec::new(),
+            warm_start: None,
+        })
+    }
+}

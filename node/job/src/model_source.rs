@@ -1,0 +1,224 @@
+//! `model` of a job file: a name in the mesh, files on this machine, or repositories of the Hugging Face Hub.
+
+use crate::hub::{HubName, Snapshot};
+use crate::text_or_table::text_or_table;
+use anyhow::{Context, bail, ensure};
+use hf_hub::repository::RepoTypeModel;
+use serde::{Deserialize, Deserializer};
+use starling_api::types::jobs::{HubOrigin, ModelOrigin, ModelSource};
+use starling_protocol::ModelName;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+const CONFIG: &str = "config.json";
+const WEIGHTS: &str = "model.safetensors";
+const INDEX: &str = "model.safetensors.index.json";
+const ADAPTER_CONFIG: &str = "adapter_config.json";
+const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
+/// Largest file beside the weights that is downloaded; a node reads no larger one.
+const SMALL_LEN_BYTES_MAX: u64 = 64 << 20;
+
+/// `model = "…"`, or a table.
+#[derive(Debug, Clone)]
+pub struct ModelChoice(ModelTable);
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ModelTable {
+    name: ModelName,
+    path: Option<PathBuf>,
+    from: Option<ModelOrigin>,
+    adapter: Option<PathBuf>,
+}
+
+impl<'de> Deserialize<'de> for ModelChoice {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        let expected = "a model's name in the mesh or on the Hugging Face Hub, or a table with `name` and `path`";
+        text_or_table(d, expected, |text| Self::of_text(text).map(|choice| choice.0)).map(Self)
+    }
+}
+
+/// The parts of a model that are still on the Hub.
+#[derive(Debug, Default)]
+pub struct HubParts {
+    weights: Option<HubName>,
+    adapter: Option<HubName>,
+}
+
+impl ModelChoice {
+    /// A name on the Hub, which is also the name in the mesh, or a name in the mesh.
+    pub(crate) fn of_text(text: &str) -> Result<Self, String> {
+        let (name, path) = match HubName::parse(text.trim_start_matches("hf://")) {
+            Some(hub) => (hub.repository(), Some(text.into())),
+            None if text.contains('/') => {
+                return Err(format!("expected a name, got the path {text:?}: write {{ name = …, path = {text:?} }}"));
+            }
+            None => (text.to_owned(), None),
+        };
+        let name = ModelName::new(name).map_err(|e| e.to_string())?;
+        Ok(Self(ModelTable { name, path, from: None, adapter: None }))
+    }
+
+    /// A model that the mesh has.
+    pub(crate) fn of_mesh(name: ModelName) -> Self {
+        Self(ModelTable { name, path: None, from: Some(ModelOrigin::Mesh), adapter: None })
+    }
+
+    pub(crate) fn name(&self) -> &ModelName {
+        &self.0.name
+    }
+
+    /// Finds the model's files, relative to `base`. `field` is the key that named it.
+    pub(crate) fn locate(self, base: &Path, field: &str) -> anyhow::Result<(ModelSource, HubParts)> {
+        let ModelTable { name, path, from, adapter } = self.0;
+        let (mut source, mut hub) = (ModelSource { from, ..ModelSource::named(name) }, HubParts::default());
+        let place = |key: &str, path: &Path, base: &Path| -> anyhow::Result<_> {
+            Ok(match HubName::in_path(path, base).with_context(|| format!("{field}.{key}"))? {
+                Some(name) => (None, Some(name)),
+                None => {
+                    let found = base.join(path).canonicalize();
+                    (Some(found.with_context(|| format!("{field}.{key} {}", path.display()))?), None)
+                }
+            })
+        };
+        if let Some(adapter) = &adapter {
+            (source.adapter, hub.adapter) = place("adapter", adapter, base)?;
+        }
+        if let Some(path) = &path {
+            ensure!(
+                from.is_none(),
+                "{field}.from: expected nothing, as `{field}.path` specifies where the model comes from"
+            );
+            (source.path, hub.weights) = place("path", path, base)?;
+        } else if from.is_none() && adapter.is_none() {
+            hub.weights = HubName::parse(source.name.as_str());
+        }
+        let is_adapter = |dir: &mut PathBuf| dir.join(ADAPTER_CONFIG).is_file() && !dir.join(CONFIG).is_file();
+        if adapter.is_none() {
+            source.adapter = source.path.take_if(is_adapter);
+        }
+        if let (Some(adapter), None, None) = (&source.adapter, &source.path, &hub.weights) {
+            let named = base_of(adapter).and_then(|named| place("path", Path::new(&named), base));
+            (source.path, hub.weights) = named.with_context(|| {
+                format!(
+                    "the base model of the adapter {}, which `{field}.path` can name beside `{field}.adapter`",
+                    adapter.display()
+                )
+            })?;
+        }
+        if let Some(path) = source.path.as_ref().filter(|path| !path.is_file() && !path.join(CONFIG).is_file()) {
+            bail!(
+                "{field}.path {}: expected a Hugging Face directory with config.json, or a GGUF file",
+                path.display()
+            );
+        }
+        Ok((source, hub))
+    }
+}
+
+/// The base model that the PEFT adapter in `dir` names, with its revision if it names that.
+fn base_of(dir: &Path) -> anyhow::Result<String> {
+    #[derive(Deserialize)]
+    struct AdapterConfig {
+        base_model_name_or_path: Option<String>,
+        revision: Option<String>,
+    }
+    let text = starling_protocol::text_file::read(std::fs::read(dir.join(ADAPTER_CONFIG)).context(ADAPTER_CONFIG)?)?;
+    let config: AdapterConfig = serde_json::from_str(&text).context(ADAPTER_CONFIG)?;
+    let name = config.base_model_name_or_path.filter(|name| !name.is_empty());
+    let name = name.context("expected `base_model_name_or_path` in adapter_config.json, got none")?;
+    Ok(config.revision.filter(|_| HubName::parse(&name).is_some()).map_or(name.clone(), |at| format!("{name}@{at}")))
+}
+
+/// Weights that are to be downloaded once the node has accepted all else.
+#[derive(Debug, Default)]
+pub struct PendingWeights(Vec<(Snapshot<RepoTypeModel>, Vec<String>)>);
+
+impl PendingWeights {
+    /// Downloads them. Standard error shows the progress.
+    ///
+    /// # Errors
+    /// With the repository and the file.
+    pub async fn download(self) -> anyhow::Result<()> {
+        for (snapshot, files) in self.0 {
+            snapshot.download(&files).await?;
+        }
+        Ok(())
+    }
+}
+
+impl HubParts {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.weights.is_none() && self.adapter.is_none()
+    }
+
+    /// Downloads all but the model's weights, which are added to `pending`, and has `source` name the directories.
+    ///
+    /// # Errors
+    /// For a repository that is missing or gated, or is no model in safetensors.
+    pub async fn describe(self, source: &mut ModelSource, pending: &mut PendingWeights) -> anyhow::Result<()> {
+        let (mut model, mut adapter) = (None, None);
+        for (name, snapshot) in [(&self.weights, &mut model), (&self.adapter, &mut adapter)] {
+            if let Some(name) = name {
+                *snapshot = Some(Snapshot::of_model(name).await?);
+            }
+        }
+        let has_weights = |it: &Snapshot<_>| it.files.contains_key(WEIGHTS) || it.files.contains_key(INDEX);
+        if adapter.is_none() && source.adapter.is_none() {
+            adapter = model.take_if(|it| it.files.contains_key(ADAPTER_CONFIG) && !has_weights(it));
+        }
+        if let Some(adapter) = &adapter {
+            adapter.download(&[ADAPTER_CONFIG.into(), ADAPTER_WEIGHTS.into()]).await?;
+            source.adapter = Some(adapter.dir.clone());
+            if model.is_none() && source.path.is_none() {
+                // A stranger's file must not name a directory of this machine.
+                let named = base_of(&adapter.dir)?;
+                let base = HubName::parse(&named).with_context(|| {
+                    format!("{}: expected a base model on the Hub, got {named:?}: name one in `path`", adapter.name)
+                })?;
+                model = Some(Snapshot::of_model(&base).await?);
+            }
+        }
+        let Some(model) = model else { return Ok(()) };
+        ensure!(
+            model.files.contains_key(CONFIG) && has_weights(&model),
+            "{}: expected {CONFIG} and weights in safetensors, got {:?}; a GGUF file must be downloaded first, and named \
+             by its path",
+            model.name,
+            model.files.keys().filter(|file| !file.starts_with('.')).take(8).collect::<Vec<_>>()
+        );
+        let small = model.files.iter().filter(|(file, len)| is_small(file) && **len <= SMALL_LEN_BYTES_MAX);
+        model.download(&small.map(|(file, _)| file.clone()).collect::<Vec<_>>()).await?;
+        let weights = weights_of(&model)?;
+        source.path = Some(model.dir.clone());
+        source.hub = Some(HubOrigin {
+            repository: model.name.repository(),
+            revision: model.commit.clone(),
+            gated: model.is_gated || adapter.is_some_and(|adapter| adapter.is_gated),
+            len_bytes: weights.iter().filter_map(|file| model.files.get(file)).sum(),
+        });
+        pending.0.push((model, weights));
+        Ok(())
+    }
+}
+
+/// Whether a file may be a configuration, a tokenizer, a template or a licence.
+fn is_small(file: &str) -> bool {
+    let file = file.strip_prefix("additional_chat_templates/").unwrap_or(file);
+    let is_text = [".json", ".jinja", ".txt", ".md", "LICENSE", "NOTICE"].iter().any(|ending| file.ends_with(ending));
+    is_text && !file.contains('/') && file != ADAPTER_CONFIG && (file == INDEX || !file.ends_with(".index.json"))
+}
+
+/// The files that transformers would load. Repositories often have the same weights in other files too.
+fn weights_of(model: &Snapshot<RepoTypeModel>) -> anyhow::Result<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Index {
+        weight_map: BTreeMap<String, String>,
+    }
+    if !model.files.contains_key(INDEX) {
+        return Ok(vec![WEIGHTS.into()]);
+    }
+    let index: Index = serde_json::from_slice(&std::fs::read(model.dir.join(INDEX))?).context(INDEX)?;
+    Ok(index.weight_map.into_values().collect::<BTreeSet<_>>().into_iter().collect())
+}

@@ -1,0 +1,30 @@
+//! The download of a job's models from the Hugging Face Hub.
+
+use starling_api::client::AdminClient;
+use starling_api::types::models::ModelQuery;
+use starling_api::{BadInput, routes};
+use starling_job::job_file::ReadJob;
+use starling_job::model_source::PendingWeights;
+
+/// Downloads the models that the mesh lacks, and has the submission name their directories. The node checks the job
+/// by their small files first, so that a refusal comes before the weights.
+///
+/// # Errors
+/// [`BadInput`] for a name that the Hub does not give out, or the node's refusal.
+pub(super) async fn download_models(client: &AdminClient, job: &mut ReadJob) -> anyhow::Result<()> {
+    let (mut pending, mut is_needed) = (PendingWeights::default(), false);
+    let model = ("model", &mut job.model_on_hub, Some(&mut job.submission.model));
+    for (field, parts, source) in [model, ("teacher.model", &mut job.teacher_on_hub, job.submission.teacher.as_mut())] {
+        let Some(source) = source.filter(|_| !parts.is_empty()) else { continue };
+        let known = client.call(routes::MODEL.at(&source.name), &ModelQuery { at_leader: false }).await?;
+        if known.local.version.is_none() {
+            let described = std::mem::take(parts).describe(source, &mut pending).await;
+            described.map_err(|error| BadInput::wrap(error.context(field)))?;
+            is_needed = true;
+        }
+    }
+    if is_needed {
+        client.call_long(routes::CHECK_JOB, &job.submission, || "it checks the job's models".into()).await?;
+    }
+    pending.download().await
+}

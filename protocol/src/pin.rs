@@ -1,0 +1,159 @@
+//! Pinned versions: weights that a model keeps under a name, however many steps follow.
+
+use crate::ids::{JobId, PolicyVersion};
+use crate::manifest::{DeltaManifest, Manifest};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The name of the newest job's best version. Each job's own is [`best_of`] it.
+pub const BEST: &str = "best";
+/// Jobs whose best version stays pinned: a new job must not cost the result of the one before at once.
+pub const BEST_PINS_MAX: usize = 3;
+/// Most pins that users name. Each keeps a model's weights on two disks.
+pub const NAMED_PINS_MAX: usize = 32;
+const NAME_LEN_BYTES_MAX: usize = 64;
+
+/// The name under which a job's best version is pinned.
+#[must_use]
+pub fn best_of(job: JobId) -> String {
+    format!("{BEST}-{}", job.short())
+}
+
+/// Whether leaders set the pin of this name.
+#[must_use]
+pub fn is_automatic(name: &str) -> bool {
+    name.strip_prefix(BEST).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+}
+
+/// A version with the way to its weights.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PinnedVersion {
+    /// The version, which may be 0.
+    pub version: PolicyVersion,
+    /// Its weights, which are not stored if `adapters` make them.
+    pub weights: Manifest,
+    /// Its LoRA adapters with their base.
+    pub adapters: Option<DeltaManifest>,
+}
+
+impl PinnedVersion {
+    /// The manifests whose chunks must not get lost.
+    pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
+        let adapted = self.adapters.iter().flat_map(|adapters| [&adapters.patch, &adapters.base]);
+        adapted.chain(self.adapters.is_none().then_some(&self.weights))
+    }
+}
+
+/// Why a version is not pinned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum PinError {
+    /// The name could be taken for a version's number, or has other characters than the allowed ones.
+    #[error("name: expected a letter and up to 63 more of A-Z a-z 0-9 _ -, got {0:?}")]
+    Name(String),
+    /// There are [`NAMED_PINS_MAX`] already.
+    #[error("a model has at most {NAMED_PINS_MAX} pinned versions: unpin one with `starling checkpoint unpin`")]
+    TooMany,
+    /// The name stands for another version, which would be deleted.
+    #[error("name: {name} is already that of version {version}: unpin it first, or choose another")]
+    Taken {
+        /// The name.
+        name: String,
+        /// The version that has it.
+        version: PolicyVersion,
+    },
+}
+
+/// A model's pinned versions by name.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Pins(BTreeMap<String, PinnedVersion>);
+
+impl Pins {
+    /// The pins in the order of their names.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &PinnedVersion)> {
+        self.0.iter()
+    }
+
+    /// The pin of this name, with the name under which it is stored: [`BEST`] stands for that of the newest job.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<(&String, &PinnedVersion)> {
+        if name == BEST { self.automatic().max_by_key(|(_, pin)| pin.version) } else { self.0.get_key_value(name) }
+    }
+
+    /// Jobs run one after another, so a later job's best version is never the older one.
+    fn automatic(&self) -> impl Iterator<Item = (&String, &PinnedVersion)> {
+        self.iter().filter(|(name, _)| is_automatic(name))
+    }
+
+    /// Checks that `name` can be given to `version`.
+    ///
+    /// # Errors
+    /// [`PinError`]
+    pub fn check(&self, name: &str, version: PolicyVersion) -> Result<(), PinError> {
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+        let begins_well = name.starts_with(|first: char| first.is_ascii_alphabetic());
+        if !(is_plain && begins_well) || name.len() > NAME_LEN_BYTES_MAX || name == BEST {
+            return Err(PinError::Name(name.into()));
+        }
+        match self.0.get(name) {
+            _ if is_automatic(name) => Ok(()),
+            Some(pin) if pin.version != version => Err(PinError::Taken { name: name.into(), version: pin.version }),
+            None if self.0.len() - self.automatic().count() >= NAMED_PINS_MAX => Err(PinError::TooMany),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets or removes a pin, and returns whether that changed anything.
+    pub(crate) fn set(&mut self, name: &str, pin: Option<&PinnedVersion>) -> Result<bool, PinError> {
+        let Some(pin) = pin else { return Ok(self.0.remove(name).is_some()) };
+        self.check(name, pin.version)?;
+        let before = self.0.insert(name.into(), pin.clone());
+        if self.automatic().count() > BEST_PINS_MAX {
+            let others = self.automatic().filter(|(other, _)| *other != name);
+            let oldest = others.min_by_key(|(_, pin)| pin.version).map(|(name, _)| name.clone());
+            self.0.remove(&oldest.unwrap_or_default());
+        }
+        Ok(before.as_ref() != Some(pin))
+    }
+
+    pub(crate) fn retain(&mut self, stays: impl Fn(PolicyVersion) -> bool) {
+        self.0.retain(|_, pin| stays(pin.version));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pin(version: u64) -> PinnedVersion {
+        PinnedVersion { version: PolicyVersion(version), weights: Manifest::of(&version.to_be_bytes()), adapters: None }
+    }
+
+    #[test]
+    fn the_best_versions_of_the_newest_jobs_stay_beside_the_named_ones() {
+        let mut pins = Pins::default();
+        assert_eq!(pins.set("first", Some(&pin(0))), Ok(true));
+        for job in 1..=4 {
+            for version in [10 * u64::from(job), 10 * u64::from(job) + 2] {
+                assert_eq!(pins.set(&best_of(JobId([0xf0 - job; 16])), Some(&pin(version))), Ok(true));
+            }
+        }
+        let versions: Vec<u64> = pins.iter().map(|(_, pin)| pin.version.0).collect();
+        assert_eq!(versions, [42, 32, 22, 0]);
+        assert_eq!(pins.get(BEST), Some((&"best-ecececec".to_owned(), &pin(42))));
+        assert_eq!((pins.set("first", None), pins.set("first", None)), (Ok(true), Ok(false)));
+    }
+
+    #[test]
+    fn a_name_is_no_version_and_replaces_none() {
+        let mut pins = Pins::default();
+        for name in ["", "7", "g1.7", "a b", "best", &"a".repeat(65)] {
+            assert_eq!(pins.set(name, Some(&pin(1))), Err(PinError::Name(name.into())));
+        }
+        (0..NAMED_PINS_MAX).for_each(|i| assert_eq!(pins.set(&format!("bestow{i}"), Some(&pin(1))), Ok(true)));
+        assert_eq!(pins.set("bestow0", Some(&pin(1))), Ok(false));
+        assert!(matches!(pins.set("bestow0", Some(&pin(2))), Err(PinError::Taken { .. })));
+        assert_eq!(pins.set("more", Some(&pin(2))), Err(PinError::TooMany));
+        assert_eq!(pins.set(&best_of(JobId([1; 16])), Some(&pin(2))), Ok(true));
+    }
+}

@@ -1,0 +1,253 @@
+"""From a name on the Hub to an export, on the embedded model: warm starts, teachers and pins. `starling` must be in PATH."""
+
+import json
+import math
+import os
+import pathlib
+import subprocess
+import sys
+import tempfile
+import unittest
+from unittest import mock
+
+REPOSITORY = pathlib.Path(__file__).parents[2]
+sys.path.insert(0, str(REPOSITORY / "python"))
+
+from hub_stand_in import TOKEN, Hub, Repository  # noqa: E402
+
+import starling  # noqa: E402
+from starling import _node  # noqa: E402
+
+# The nodes end before this directory is removed, because exit handlers run in reverse order.
+TEMPORARY = tempfile.TemporaryDirectory()
+ROOT = pathlib.Path(TEMPORARY.name)
+NODE = {"data": ROOT / "node", "node_options": ["--threads", "2", "--no-port-mapping", "--device", "cpu", "--election-timeout", "1s"]}
+SMALL = {"steps": 1, "groups_per_step": 2, "group_size": 2, "sampling": {"max_tokens": 5}}
+EMBEDDED = {file.name: file.read_bytes() for file in (REPOSITORY / "node/embedded").iterdir()}
+SUMS = [(a, b) for a in range(11, 99, 2) for b in (17, 28, 39, 44)]
+ROWS = [{"prompt": [{"role": "user", "content": f"{a}+{b}"}], "answer": str(a + b)} for a, b in SUMS]
+HUB = Hub()
+os.environ.update(HF_ENDPOINT=HUB.endpoint, HF_HOME=str(ROOT / "hf"), no_proxy="127.0.0.1")
+for variable in ("HF_TOKEN", "HF_HUB_CACHE", "HF_HUB_OFFLINE"):
+    os.environ.pop(variable, None)
+
+
+def correct(completions, answer, **kwargs):
+    return [float(c[0]["content"] == a) for c, a in zip(completions, answer)]
+
+
+def lines(rows):
+    return "".join(json.dumps(row) + "\n" for row in rows).encode()
+
+
+def chats(rows, answer=lambda row: row["answer"]):
+    return [{"messages": [*row["prompt"], {"role": "assistant", "content": answer(row)}]} for row in rows]
+
+
+def command(*arguments):
+    return _node.Node(NODE["data"], NODE["node_options"]).command(*map(str, arguments))
+
+
+def weights(folder):
+    return (folder / "model.safetensors").read_bytes()
+
+
+class Case(unittest.TestCase):
+    def setUp(self):
+        self.name = self._testMethodName[5:60]
+        self.out = ROOT / self.name
+        HUB.downloads.clear()
+
+    def train(self, **keys):
+        return starling.train(**{"model": {"name": self.name, "from": "embedded"}, **NODE, **SMALL, **keys})
+
+    def publish(self, suffix="", gated=False, **files):
+        name = f"org/{self.name}{suffix}"
+        card = {"README.md": b"---\nlicense: mit\n---\n# Base\n", "pytorch_model.bin": b"pickle", "onnx/config.json": b"{}"}
+        HUB.repositories["models", name] = Repository({**EMBEDDED, **card, **files}, gated)
+        return name
+
+    def assert_no_weights_moved(self):
+        self.assertEqual([file for file in HUB.downloads if file.endswith("/model.safetensors")], [])
+
+
+class HubNames(Case):
+    def test_a_model_and_a_dataset_by_name_reach_the_export(self):
+        model = self.publish()
+        files = {"data/train-00000-of-00001.jsonl": lines(ROWS[:8]), "data/test.jsonl": lines(ROWS[8:12]), "data/other.jsonl": b"x"}
+        dataset = HUB.repositories["datasets", "org/sums"] = Repository(files)
+        keys = {"tasks": "org/sums", "heldout": "org/sums", "reward": correct, "evaluate": {"at_end": True, "samples": 4}}
+        job = self.train(model=model, name="a | <b>", trainer={"lora": {"rank": 2}}, **keys).wait()
+        self.assertEqual(job.model, model)
+        self.assertEqual([file for file in HUB.downloads if any(word in file for word in ("other", "onnx", ".bin"))], [])
+
+        commit = HUB.repositories["models", model].commit
+        export = job.export(self.out / "whole")
+        card = (export / "README.md").read_text()
+        for part in [f'base_model: "{model}"', 'license: "mit"', 'datasets: ["org/sums"]', commit, f"org/sums@{dataset.commit}"]:
+            self.assertIn(part, card)
+        for part in ["## Job a \\| \\<b\\>", "| algorithm | grpo |", f"| 1 (this version) | tasks | mean reward {job.best.reward:.3f}"]:
+            self.assertIn(part, card)
+        self.assertIn("# Base", (export / "BASE_MODEL.md").read_text())
+        self.assertIn("FROM .", (export / "Modelfile").read_text())
+        adapter = json.loads((job.export(self.out / "adapter", adapter=True) / "adapter_config.json").read_text())
+        self.assertEqual((adapter["base_model_name_or_path"], adapter["revision"]), (model, commit))
+
+        HUB.downloads.clear()
+        again = self.train(model={"name": "from-adapter", "path": self.out / "adapter"}, tasks=ROWS, reward=correct)
+        again.stop()
+        command("checkpoint", "export", "from-adapter", "--out", self.out / "imported")
+        self.assertEqual(weights(self.out / "imported"), weights(export))
+        self.assertEqual(HUB.downloads, [], "the cache has the base")
+
+        with mock.patch.dict(os.environ, HF_HUB_OFFLINE="1"):
+            self.train(model={"name": "offline", "path": model}, tasks=ROWS, reward=correct).wait()
+
+    def test_gated_weights_need_a_token_that_goes_nowhere_and_consent_for_strangers(self):
+        keys = {"model": self.publish(gated=True), "tasks": ROWS, "reward": correct}
+        with self.assertRaisesRegex(starling.Error, "is gated: accept its terms.*HF_TOKEN"):
+            self.train(**keys)
+        with mock.patch.dict(os.environ, HF_TOKEN=TOKEN):
+            with self.assertRaisesRegex(starling.Error, "share_gated_weights = true"):
+                self.train(**keys, strangers="trusted")
+            self.assert_no_weights_moved()
+            self.train(**keys).wait().export(self.out)
+        starling.copy_model(keys["model"], "gated-copy", **NODE)
+        with self.assertRaisesRegex(starling.Error, "gated-copy has gated or private weights"):
+            self.train(**{**keys, "model": "gated-copy"}, strangers="trusted")
+        self.train(**keys, strangers="trusted", share_gated_weights=True).wait()
+        stored = [file for folder in (NODE["data"], self.out) for file in folder.rglob("*") if file.is_file()]
+        self.assertEqual([file for file in stored if file.exists() and TOKEN.encode() in file.read_bytes()], [])
+
+    def test_bad_names_are_refused_before_the_weights(self):
+        model, tokenizer = self.publish(), json.loads(EMBEDDED["tokenizer.json"])
+        tokenizer["added_tokens"][0]["content"] = "<other>"
+        other = self.publish("-other", **{"tokenizer.json": json.dumps(tokenizer).encode()})
+        remote = self.publish("-remote", **{"config.json": b'{"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}'})
+        HUB.repositories["models", "org/pickled"] = Repository({"config.json": b"{}", "pytorch_model.bin": b""})
+        for keys, message in [
+            ({"model": "org/absent"}, "org/absent is neither a path on this machine nor a model of the Hugging Face Hub"),
+            ({"model": {"name": "org/absent"}}, "org/absent is neither"),
+            ({"model": f"{model}@v9"}, "@v9 is neither"),
+            ({"model": "org/pickled"}, "expected config.json and weights in safetensors, got .*pytorch_model.bin"),
+            ({"model": remote}, "auto_map"),
+            ({"model": model, "tasks": "org/absent"}, "org/absent is neither a path on this machine nor a dataset"),
+            ({"model": model, "teacher": other}, 'teacher.model: expected the tokenizer of .* token 256 .* "<other>"'),
+            ({"model": model, "teacher": "absent"}, 'teacher.model.name: no model "absent"'),
+            ({"model": model, "transcripts": [*chats(ROWS[:1]), {"messages": ROWS[0]["prompt"]}]}, "row-000001: expected an assistant"),
+            ({"model": model, "transcripts": [{"conversations": []}]}, "row-000000: expected a list of messages.*conversations"),
+        ]:
+            with self.subTest(keys), self.assertRaisesRegex(starling.Error, message):
+                self.train(**{"tasks": ROWS, "reward": correct, **keys})
+        self.assert_no_weights_moved()
+
+    def test_a_failed_download_does_not_stay_in_the_cache(self):
+        keys = {"model": self.publish(), "tasks": ROWS, "reward": correct}
+        HUB.failing.add("model.safetensors")
+        with self.assertRaisesRegex(starling.Error, "model.safetensors of .*: expected 3[0-9]+ bytes"):
+            self.train(**keys)
+        HUB.failing.clear()
+        self.train(**keys).wait()
+
+
+class Transcripts(Case):
+    def test_a_warm_start_teaches_what_no_episode_would_find(self):
+        def exclaims(completions, **kwargs):
+            return [completions[0][0]["content"].endswith("!")]
+
+        transcripts = {"train": chats(ROWS[16:], lambda row: row["answer"] + "!"), "heldout": chats(ROWS[:16], lambda row: row["answer"] + "!")}
+        job = self.train(transcripts=transcripts, tasks=ROWS[16:], heldout=ROWS[:16], reward=exclaims, evaluate={"at_start": True, "samples": 32})
+        steps = list(job.warm_start)
+        self.assertEqual([step.number for step in steps], list(range(1, 11)), "one pass over 160 transcripts")
+        self.assertTrue(math.isnan(steps[0].reward) and steps[0].metrics["train/mismatch_kl"] == 0)
+        before, after = (evaluation.metrics["heldout_loss/transcripts"] for evaluation in job.warm_start.evaluations)
+        self.assertLess(after, before / 2)
+        self.assertEqual(job.warm_start.best.step, 10)
+        self.assertGreater(starling.attach(job, reward=exclaims).wait().evaluations[0].reward, 0.5)
+        command("job", "report", job.warm_start.id, "--out", self.out)
+        self.assertIn("loss", (self.out / "index.html").read_text())
+
+    def test_stopping_a_job_stops_its_warm_start(self):
+        job = self.train(transcripts={"train": chats(ROWS), "steps": 100_000}, tasks=ROWS, reward=correct)
+        job.stop()
+        self.assertLess(len(list(job.warm_start)), 100_000)
+
+    def test_rows_that_the_model_cannot_take_are_named(self):
+        long = {"id": "long", "messages": [{"role": "user", "content": "1" * 600}, {"role": "assistant", "content": "2"}]}
+        for rows, message in [
+            ([long], "transcript long: expected an answer within the model's context of 512 tokens"),
+            ([{"messages": [{"role": "robot", "content": ""}, {"role": "assistant", "content": ""}]}], r"row-000000: `messages\[0\].role`"),
+        ]:
+            with self.subTest(message), self.assertRaisesRegex(starling.Error, message):
+                self.train(transcripts=rows)
+
+
+class Teachers(Case):
+    def test_a_student_follows_its_teacher_alone_and_beside_a_reward(self):
+        self.train(model={"name": "teacher", "from": "embedded"}, transcripts=chats(ROWS, lambda _: "7"), steps=12, groups_per_step=8).wait()
+        keys = {"tasks": ROWS[32:], "heldout": ROWS[:32], "teacher": "teacher", "groups_per_step": 16}
+        job = self.train(**keys, steps=12, trainer={"learning_rate": 1e-3}, evaluate={"at_start": True, "at_end": True, "samples": 64})
+        self.assertTrue(all(step.metrics["train/trained_tokens"] > 0 and step.metrics["train/teacher_kl"] != 0 for step in job))
+        before, after = (evaluation.metrics["heldout_teacher_kl/tasks"] for evaluation in job.evaluations)
+        self.assertLess(after, 0.8 * before)
+        self.assertEqual(job.best.step, 12)
+        (step,) = self.train(**keys, reward=lambda **_: [1], evaluate={})
+        self.assertEqual((step.reward, step.metrics["train/teacher_kl"] > 0, step.metrics["train/grad_norm"] > 0), (1, True, True))
+
+
+class Pins(Case):
+    def test_a_job_that_gets_worse_stops_early_and_keeps_its_best(self):
+        def wrong_on_purpose(episode):
+            is_right = episode.chat(episode.task["prompt"])["content"] == episode.task["answer"]
+            return float(is_right == (episode.purpose == "eval"))
+
+        evaluate = {"at_start": True, "every": 3, "samples": 64, "patience": 2}
+        keys = {"groups_per_step": 8, "group_size": 4, "trainer": {"learning_rate": 3e-3}, "evaluate": evaluate}
+        job = self.train(tasks=ROWS[64:], heldout=ROWS[:64], agent=wrong_on_purpose, steps=100, **keys)
+        self.assertEqual(len(list(job)), 6)
+        self.assertEqual(job.best.step, 0)
+        self.assertEqual(weights(job.export(self.out / "best", version="best")), EMBEDDED["model.safetensors"])
+
+        job.pin("ruined")
+        for name, message in [("best", "reserved"), ("7", "expected a letter")]:
+            with self.assertRaisesRegex(starling.Error, message):
+                job.pin(name)
+        self.assertEqual(command("checkpoint", "list")["pins"][job.model], {f"best-{job.id[:8]}": 0, "ruined": 6})
+        self.assertEqual(weights(job.export(self.out / "ruined", version="ruined")), weights(job.export(self.out / "last")))
+        command("checkpoint", "unpin", job.model, "ruined")
+        with self.assertRaisesRegex(starling.Error, 'one of its pins.*got "ruined"'):
+            job.export(self.out / "gone", version="ruined")
+
+        copy = starling.copy_model(f"{job.model}@best", "restored", **NODE)
+        with self.assertRaisesRegex(starling.Error, "restored"):
+            starling.copy_model(job.model, copy, **NODE)
+        restored = self.train(model=copy, tasks=ROWS, heldout=ROWS[:64], reward=correct, steps=0).wait()
+        self.assertGreater(restored.evaluations[0].reward, job.evaluations[-1].reward + 0.2)
+        starling.drop_model(copy, **NODE)
+
+
+class References(Case):
+    """`STARLING_TEST_PYTHON_ENGINE` must have transformers and PEFT."""
+
+    def run_reference(self, *arguments):
+        words = [os.environ["STARLING_TEST_PYTHON_ENGINE"], pathlib.Path(__file__).with_name("journey_references.py"), *arguments]
+        return json.loads(subprocess.run(words, stdout=subprocess.PIPE, check=True).stdout)
+
+    def test_losses_adapters_and_the_cache_are_those_of_hugging_face(self):
+        model = self.publish()
+        self.out.mkdir()
+        rows = [{"messages": first["messages"] + second["messages"]} for first, second in zip(chats(ROWS[:4]), chats(ROWS[40:44]))]
+        (self.out / "rows.json").write_text(json.dumps(rows))
+        expected = self.run_reference(model, self.out)
+
+        HUB.downloads.clear()
+        keys = {"steps": 3, "groups_per_step": 4, "trainer": {"learning_rate": 1e-3}}
+        job = self.train(model={"name": self.name, "adapter": self.out / "adapter"}, transcripts=rows, heldout=rows, **keys)
+        losses = [step.metrics["train/loss"] for step in job] + [job.evaluations[-1].metrics["heldout_loss/transcripts"]]
+        for loss, reference in zip(losses, expected):
+            self.assertAlmostEqual(loss, reference, delta=1e-3 * reference, msg=(losses, expected))
+        self.assert_no_weights_moved()
+
+
+if __name__ == "__main__":
+    unittest.main()
