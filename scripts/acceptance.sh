@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook engines scaling engine_install publish homes large_tasks long_jobs simulation planted packages rustdoc)
+all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs simulation planted packages rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -21,6 +21,22 @@ notebook() {
   # TRL's reward functions need none of its dependencies.
   "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps trl==1.20.0 || return
   PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/notebook.py
+}
+# TRL and Optuna lie beside the engine's PyTorch, and not in its environment, which stays as users get it.
+recipe() {
+  local python packages="$target/recipes/packages"
+  python="$(scripts/engine_cpu.sh)" || return
+  if [ ! -d "$packages/trl" ]; then
+    local install=("$python" -m pip install --quiet --disable-pip-version-check --target "$packages")
+    "${install[@]}" optuna==5.1.0 datasets==5.2.0 && "${install[@]}" --no-deps trl==1.20.0 || return
+  fi
+  PATH="$target/release:$PATH:$target/recipes/servers/bin" "$python" tests/python/recipes.py "$target/recipes" "$@"
+}
+recipes() { recipe Recipes && ignored pins; }
+exports() {
+  local servers="$target/recipes/servers"
+  [ -d "$servers" ] || micromamba create -q -y -p "$servers" -c conda-forge 'ollama=*=cpu*' 'llama.cpp=*=cpu*' || return
+  recipe Exports
 }
 engines() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return

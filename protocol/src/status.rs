@@ -121,7 +121,7 @@ pub struct JobStatus {
     /// The version of its best evaluation.
     #[serde(default)]
     pub best: Option<PolicyVersion>,
-    /// Null from a node of an older release.
+    /// Null from a node of an older release, and on an untrusted node.
     #[serde(default)]
     pub settings: Option<JobSettings>,
 }

@@ -9,7 +9,7 @@ import threading
 import urllib.parse
 
 TOKEN = "hf_stand_in_secret"
-API = re.compile(r"/api/(?P<kind>models|datasets)/(?P<name>[^/]+/[^/]+)(/(?P<route>revision|tree)/(?P<revision>[^/]+))?/?")
+API = re.compile(r"/api/(?P<kind>models|datasets)/(?P<name>[^/]+/[^/]+)(/(?P<route>revision|tree)/(?P<revision>[^/]+)(?P<folder>/.+)?)?/?")
 FILE = re.compile(r"(/(?P<kind>datasets))?/(?P<name>[^/]+/[^/]+)/resolve/(?P<revision>[^/]+)/(?P<file>.+)")
 
 
@@ -42,6 +42,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             return self.refuse(401, "RepoNotFound")
         if found["revision"] not in (None, "main", repository.commit):
             return self.refuse(404, "RevisionNotFound")
+        if found.re is API and found["folder"]:
+            return self.refuse(404, "EntryNotFound")
         if found.re is API:
             return self.reply(200, json.dumps(self.describe(repository, found)).encode())
         if repository.gated and self.headers["Authorization"] != f"Bearer {TOKEN}":

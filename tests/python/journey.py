@@ -155,15 +155,16 @@ class Transcripts(Case):
         def exclaims(completions, **kwargs):
             return [completions[0][0]["content"].endswith("!")]
 
-        transcripts = {"train": chats(ROWS[16:], lambda row: row["answer"] + "!"), "heldout": chats(ROWS[:16], lambda row: row["answer"] + "!")}
-        job = self.train(transcripts=transcripts, tasks=ROWS[16:], heldout=ROWS[:16], reward=exclaims, evaluate={"at_start": True, "samples": 32})
+        shown = chats(ROWS, lambda row: row["answer"] + "!")
+        keys = {"tasks": ROWS[16:], "heldout": ROWS[:16], "reward": exclaims, "evaluate": {"at_start": True, "samples": 32}}
+        job = self.train(transcripts={"train": shown[16:], "heldout": shown[:16], "batch_size": 4}, **keys)
         steps = list(job.warm_start)
-        self.assertEqual([step.number for step in steps], list(range(1, 11)), "one pass over 160 transcripts")
+        self.assertEqual([step.number for step in steps], list(range(1, 41)), "one pass over 160 transcripts")
         self.assertTrue(math.isnan(steps[0].reward) and steps[0].metrics["train/mismatch_kl"] == 0)
         before, after = (evaluation.metrics["heldout_loss/transcripts"] for evaluation in job.warm_start.evaluations)
         self.assertLess(after, before / 2)
-        self.assertEqual(job.warm_start.best.step, 10)
-        self.assertGreater(starling.attach(job, reward=exclaims).wait().evaluations[0].reward, 0.5)
+        self.assertEqual(job.warm_start.best.step, 40)
+        self.assertGreater(job.wait().evaluations[0].reward, 0.5)
         command("job", "report", job.warm_start.id, "--out", self.out)
         self.assertIn("loss", (self.out / "index.html").read_text())
 

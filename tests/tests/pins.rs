@@ -16,7 +16,8 @@ enum Collection {
 
 async fn export(node: &TestNode, version: &str) -> anyhow::Result<Vec<u8>> {
     let out = tempfile::tempdir()?;
-    node.cli_json(&["checkpoint", "export", &format!("{MODEL}@{version}"), "--out", &out.path().display().to_string()]).await?;
+    node.cli_json(&["checkpoint", "export", &format!("{MODEL}@{version}"), "--out", &out.path().display().to_string()])
+        .await?;
     Ok(std::fs::read(out.path().join("model.safetensors"))?)
 }
 
@@ -28,7 +29,8 @@ async fn the_best_version_outlives_its_leader(collection: Collection) -> anyhow:
     mesh.add("client", Role::rust_agent(16)?).await?;
     mesh.meet().await?;
     // The warm start gives the best version a number above 0, and the learning rate then ruins it.
-    let chat = json!({ "messages": [{ "role": "user", "content": "12+34" }, { "role": "assistant", "content": "46" }] });
+    let chat =
+        json!({ "messages": [{ "role": "user", "content": "12+34" }, { "role": "assistant", "content": "46" }] });
     std::fs::write(mesh.root().join("chats.jsonl"), chat.to_string())?;
     let sums = repository().join("tasks/sums").display().to_string();
     let job = format!(

@@ -71,7 +71,8 @@ async fn a_leader_that_is_killed_after_its_optimizer_state_was_replicated_change
         for node in mesh.nodes() {
             logs += &std::fs::read_to_string(node.log()).context("a node's log")?;
         }
-        let loads = logs.lines().filter(|line| line.contains("continues from its stored state") && line.contains(&model));
+        let loads =
+            logs.lines().filter(|line| line.contains("continues from its stored state") && line.contains(&model));
         let is_whole: Vec<bool> = loads.map(|line| line.contains("behind=0")).collect();
         if terms > 1 && !is_whole.is_empty() && is_whole.iter().all(|it| *it) {
             ensure!(weights == expected, "expected {expected}, got {weights}");

@@ -70,7 +70,7 @@ impl NodeCore {
         }
     }
 
-    /// The status for `peer`. An untrusted node gets what it needs for its work: no optimizer state or pins, no text of
+    /// The status for `peer`. An untrusted node gets what it needs for its work: no optimizer state, pins or settings, no text of
     /// other nodes' agents, and no job that does not trust it.
     pub(crate) fn status_for(&self, peer: NodeId, model: &ModelName) -> LeaderReply {
         let (Some(_), Some(state)) = (self.leader(model), self.groups().state(model)) else {
@@ -87,6 +87,7 @@ impl NodeCore {
             }
             let trusts = |job| state.jobs.iter().any(|j| j.job == job && j.spec.strangers.are_trusted());
             status.jobs.retain(|job| trusts(job.job));
+            status.jobs.iter_mut().for_each(|job| job.settings = None);
         }
         LeaderReply::Status(Box::new(status))
     }

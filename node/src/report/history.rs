@@ -9,6 +9,10 @@ use starling_protocol::step::{RolloutStats, StepMetrics, StepSummary};
 use starling_protocol::{Term, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The tag of a supervised job's loss.
+pub(crate) const LOSS: &str = "train/loss";
+const TEACHER_KL: &str = "train/teacher_kl";
+
 /// A committed step. `steps.json` is a list of them.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Step {
@@ -111,6 +115,12 @@ impl JobHistory {
         }
     }
 
+    /// Whether the job trains on transcripts, as far as its steps and evaluations tell.
+    pub(crate) fn is_supervised(&self) -> bool {
+        let mut scores = self.evaluations.iter().flat_map(|e| e.scores.values());
+        self.steps.iter().any(Step::is_supervised) || scores.any(|score| score.loss.is_some())
+    }
+
     /// The names of all task sets with a reward.
     pub(crate) fn sets(&self) -> Vec<&str> {
         let trained = self.steps.iter().flat_map(|s| s.reward.keys());
@@ -142,19 +152,16 @@ impl JobHistory {
             all.entry(tag).or_default().steps.push(sample);
         }
         for s in &self.steps {
-            for (tag, value) in [
-                ("train/loss", s.is_supervised().then_some(s.metrics.loss)),
-                ("train/teacher_kl", s.metrics.teacher_kl),
-            ] {
+            for (tag, value) in
+                [(LOSS, s.is_supervised().then_some(s.metrics.loss)), (TEACHER_KL, s.metrics.teacher_kl)]
+            {
                 if let Some(value) = value {
                     all.entry(tag.into()).or_default().steps.push(Sample { step: s.step, value, episodes: 1 });
                 }
             }
         }
         for e in &self.evaluations {
-            for (tag, value) in
-                e.scores.values().flat_map(|it| [("train/loss", it.loss), ("train/teacher_kl", it.teacher_kl)])
-            {
+            for (tag, value) in e.scores.values().flat_map(|it| [(LOSS, it.loss), (TEACHER_KL, it.teacher_kl)]) {
                 if let Some(value) = value {
                     all.entry(tag.into()).or_default().held_out.push(Sample {
                         step: self.step_of(e),

@@ -3,7 +3,7 @@
 use super::bars::{Bars, Part};
 use super::curve::{mean_curve, reward_curve};
 use super::frame::{Mark, escape};
-use super::history::{JobHistory, Step};
+use super::history::{JobHistory, LOSS, Step};
 use super::notes::{Note, Tone, of_steps};
 use super::series::show_seconds;
 use super::tables;
@@ -91,7 +91,8 @@ impl Page<'_> {
                 escape(&note.text)
             );
         }
-        if let Some(table) = tables::held_out(self.history) {
+        let is_supervised = self.history.is_supervised();
+        if let Some(table) = tables::held_out(self.history).filter(|_| !is_supervised) {
             section(
                 &mut out,
                 "Reward on held-out tasks",
@@ -101,6 +102,9 @@ impl Page<'_> {
         }
         if self.history.steps.is_empty() {
             section(&mut out, "Training reward", "<p>No step is committed yet.</p>", "");
+        } else if is_supervised {
+            self.loss(&mut out);
+            self.time(&mut out);
         } else {
             self.curves(&mut out);
             self.means(&mut out);
@@ -152,6 +156,12 @@ impl Page<'_> {
             message += " Diamonds: held-out tasks, with their 95 % interval.";
         }
         section(out, "Training reward", &body, message.trim());
+    }
+
+    fn loss(&self, out: &mut String) {
+        let means = self.history.means().remove(LOSS).unwrap_or_default();
+        let curve = sized(|width| mean_curve(self.history, LOSS, means.clone(), (width, 320.0)));
+        section(out, "Loss on transcripts", &curve, "Cross-entropy in nats per token. Diamonds: held-out transcripts.");
     }
 
     fn means(&self, out: &mut String) {

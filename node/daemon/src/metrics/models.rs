@@ -137,7 +137,8 @@ fn show_newest(page: &mut Part<'_>, led: &[Led]) {
         let scores = led.state.jobs.iter().rev().find_map(|job: &JobState| Some(&job.evaluations.last()?.scores));
         scores.into_iter().flatten().map(move |(set, score)| (with(&led.model, "set", set), score))
     });
-    let heldout = scores.clone().map(|(labels, score)| (labels, mean(score)));
+    let with_episodes = scores.clone().filter(|(_, score)| score.samples > 0 || score.greedy_samples > 0);
+    let heldout = with_episodes.map(|(labels, score)| (labels, mean(score)));
     page.gauges("heldout_reward", "Mean reward of the newest evaluation", heldout);
     let stats = scores.filter_map(|(labels, score)| Some((labels, score.rollout_stats.as_ref()?)));
     show_stats(page, ("heldout_", "evaluation"), &stats.collect::<Vec<_>>());

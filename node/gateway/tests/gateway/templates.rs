@@ -336,19 +336,30 @@ fn only_the_answers_of_a_transcript_that_are_meant_to_train_do() {
     let say = |text: &str| json!({ "role": "assistant", "content": text, "tool_calls": null });
     let unweighted = json!({ "role": "assistant", "content": "a", "weight": 0 });
     assert_eq!(trained(json!({ "messages": [user("1"), unweighted, user("2"), say("b"), user("3")] })).unwrap(), ["b"]);
-    assert_eq!(trained(json!({ "prompt": [user("1"), say("a"), user("2")], "completion": [say("b")] })).unwrap(), ["b"]);
-    let call = json!({ "role": "assistant", "tool_calls": [{ "function": { "name": "calc", "arguments": { "x": 1 } } }] });
+    assert_eq!(
+        trained(json!({ "prompt": [user("1"), say("a"), user("2")], "completion": [say("b")] })).unwrap(),
+        ["b"]
+    );
+    let call =
+        json!({ "role": "assistant", "tool_calls": [{ "function": { "name": "calc", "arguments": { "x": 1 } } }] });
     let messages = json!([user("1"), call, { "role": "tool", "name": "calc", "content": "2" }, say("b")]);
     let as_texts = json!({ "messages": messages.to_string(), "tools": calc().to_string() });
     assert_eq!(trained(as_texts).unwrap(), [r#"{"name": "calc", "arguments": {"x": 1}}"#, "b"]);
-    assert!(trained(json!({ "messages": [user("1"), unweighted] })).unwrap_err().starts_with("expected an assistant's"));
+    assert!(
+        trained(json!({ "messages": [user("1"), unweighted] })).unwrap_err().starts_with("expected an assistant's")
+    );
 }
 
 #[test]
 fn a_modelfile_has_a_template_only_where_fixed_text_surrounds_json_calls() {
     let modelfile = |name: &str| starling_gateway::modelfile(&format(&own(name), &SPECIALS));
     let plain = modelfile("no_tools");
-    for part in ["You can call these functions:", "{{ json $tool.Function }}", "{{- if .ToolCalls }}{\"name\": \"{{", "stop \"</s>\""] {
+    for part in [
+        "You can call these functions:",
+        "{{ json $tool.Function }}",
+        "{{- if .ToolCalls }}{\"name\": \"{{",
+        "stop \"</s>\"",
+    ] {
         assert!(plain.contains(part), "{part} in {plain}");
     }
     assert!(modelfile("xml_lines").ends_with("FROM .\n"));

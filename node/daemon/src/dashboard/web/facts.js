@@ -27,6 +27,8 @@ export function progress(job, left) {
  * @returns {Verdict}
  */
 export function learns(set, job, steps) {
+  const losses = (job.evaluations ?? []).flatMap((/** @type {any} */ e) => e.scores[set]?.loss ?? []);
+  if (losses.length) return falls(set, "held-out loss", losses);
   const scores = (job.evaluations ?? [])
     .map((/** @type {any} */ e) => e.scores[set])
     .filter((/** @type {any} */ s) => s?.samples);
@@ -41,6 +43,16 @@ export function learns(set, job, steps) {
   const part = Math.max(5, Math.floor(rewards.length / 5));
   const [first, last] = [mean(rewards.slice(0, part)), mean(rewards.slice(-part))];
   return compare(set, "reward in training", first.mean, last.mean, Math.hypot(first.half, last.half));
+}
+
+/** Whether a figure that training lowers has fallen. @param {string} set @param {string} what @param {number[]} values @returns {Verdict} */
+export function falls(set, what, values) {
+  const [first, last] = [values[0], values[values.length - 1]];
+  if (values.length < 2) return { tone: "calm", text: `${set}: the ${what} was measured once`, why: first.toFixed(3) };
+  const why = `${first.toFixed(3)} → ${last.toFixed(3)}`;
+  return last < first
+    ? { tone: "good", text: `${set}: the ${what} is falling`, why }
+    : { tone: "look", text: `${set}: the ${what} is not falling`, why };
 }
 
 /** @param {string} set @param {string} what @param {number} from @param {number} to @param {number} half @returns {Verdict} */

@@ -3,7 +3,7 @@
 import { chart } from "../chart.js";
 import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
-import { alarms, learns, phases, progress, sentence } from "../facts.js";
+import { alarms, falls, learns, phases, progress, sentence } from "../facts.js";
 import { count, short, span, took } from "../format.js";
 import { lacking, steps } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
@@ -38,6 +38,8 @@ function view(view) {
     ]),
   ].sort();
   const learned = sets.map((set) => learns(set, job, own));
+  const fromTeacher = own.flatMap((step) => step.metrics?.teacher_kl ?? []);
+  if (fromTeacher.length) learned.push(falls("teacher", "KL divergence in training", fromTeacher));
   const loud = alarms(own);
   /** @type {import("../facts.js").Wait[]} */
   const waits = view.told("now")?.waits ?? [];
@@ -199,6 +201,7 @@ function means(own) {
     const named = [
       ["Completion length in tokens", stats.completion_length_mean],
       ["Share of truncated completions", stats.truncated_fraction],
+      ...(typeof metrics.teacher_kl === "number" ? [["KL divergence from the teacher", metrics.teacher_kl]] : []),
       ...Object.entries(stats.metrics).map(([name, mean]) => [`Metric ${name}`, mean]),
       ...Object.entries(stats.agent_rewards).map(([name, mean]) => [`Reward of agent ${name}`, mean]),
       ...Object.entries(stats.turn_rewards).map(([turn, mean]) => [`Reward of turn ${Number(turn) + 1}`, mean]),

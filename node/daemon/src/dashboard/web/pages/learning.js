@@ -42,7 +42,12 @@ export function rewards(own, sets, other) {
           }))
       : []),
   ];
-  if (!curves.length) return empty("No episode that trained had a reward.");
+  if (!curves.length) {
+    const values = own.map((step) => (step.metrics?.trained_tokens ? step.metrics.loss : null));
+    if (values.every((loss) => loss === null)) return empty("No episode that trained had a reward.");
+    const loss = { label: "Loss on transcripts", values };
+    return chart({ name: loss.label, x: x.slice(0, own.length), curves: [loss], height: 280, min: 0 });
+  }
   const points =
     own.length < NEAR_MIN
       ? "Each point is the mean reward of one step."
@@ -137,18 +142,26 @@ export function scores(job, sets) {
     );
   const phase = (/** @type {any} */ p) => (typeof p === "string" ? `at the ${p}` : `after step ${p.step}`);
   const cell = (/** @type {any} */ score) =>
-    score ? `${score.mean.toFixed(3)} ± ${score.ci95.toFixed(3)}` : "not measured";
+    [
+      score?.samples && `${score.mean.toFixed(3)} ± ${score.ci95.toFixed(3)}`,
+      score?.greedy_samples && !score.samples && `greedy ${score.greedy_mean.toFixed(3)}`,
+      typeof score?.loss === "number" && `loss ${score.loss.toFixed(3)}`,
+      typeof score?.teacher_kl === "number" && `KL from the teacher ${score.teacher_kl.toFixed(3)}`,
+    ]
+      .filter(Boolean)
+      .join(", ") || "not measured";
+  const best = evaluations.length > 1 && evaluations.find((/** @type {any} */ e) => e.version === job.best);
   const row = (/** @type {any} */ e) =>
     h(
       "tr",
       { key: JSON.stringify(e.phase) },
-      h("th", { scope: "row" }, phase(e.phase)),
+      h("th", { scope: "row" }, phase(e.phase) + (e === best ? " (best)" : "")),
       sets.map((set) => h("td", { key: set, class: "right", "data-label": set }, cell(e.scores[set]))),
     );
   return h(
     "table",
     { key: "scores", class: "narrow" },
-    h("caption", null, "Reward on held-out tasks"),
+    h("caption", null, job.group_size ? "Reward on held-out tasks" : "Held-out transcripts"),
     h(
       "thead",
       null,

@@ -1,0 +1,199 @@
+"""recipes.py FOLDER [TEST...]: the README's example and those of examples/python on SmolLM2, and their export in other programs.
+
+FOLDER has TRL and Optuna in `packages`, and keeps the export of `Recipes` for `Exports`. `starling` must be in PATH.
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+import urllib.request
+
+REPOSITORY = pathlib.Path(__file__).parents[2]
+EXAMPLES = REPOSITORY / "examples/python"
+FOLDER = pathlib.Path(sys.argv.pop(1)).absolute()
+sys.path += [str(REPOSITORY / "python"), str(EXAMPLES), str(FOLDER / "packages")]
+
+import stock  # noqa: E402
+import torch  # noqa: E402
+import transformers as hf  # noqa: E402
+
+import starling  # noqa: E402
+from starling import _node  # noqa: E402
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+# The nodes end before this directory is removed, because exit handlers run in reverse order.
+TEMPORARY = tempfile.TemporaryDirectory()
+ROOT = pathlib.Path(TEMPORARY.name)
+
+
+def run(*arguments):
+    """Runs a script with a node of its own, and returns what it printed."""
+    with tempfile.TemporaryDirectory() as folder:
+        environment = {**os.environ, "STARLING_DATA": f"{folder}/node", "PYTHONPATH": f"{REPOSITORY}/python:{FOLDER}/packages"}
+        begun = time.monotonic()
+        out = subprocess.run([sys.executable, *map(str, arguments)], cwd=folder, env=environment, stdout=subprocess.PIPE, check=True).stdout
+    print(*out.decode().splitlines()[-5:], f"{time.monotonic() - begun:.0f} s", sep="\n")
+    return out.decode()
+
+
+class Recipes(unittest.TestCase):
+    def test_the_readme_example_gains_20_points_in_10_minutes(self):
+        code = re.search(r"```python\n(import itertools.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]
+        self.assertLessEqual(len(code.splitlines()), 15)
+        begun = time.monotonic()
+        before, after = map(float, re.findall(r"reward=([\d.]+)", run("-c", code)))
+        self.assertGreaterEqual(after - before, 0.2)
+        self.assertLess(time.monotonic() - begun, 600)
+
+    def test_a_warm_start_and_grpo_teach_a_tool_on_three_seeds(self):
+        for seed in (1, 2, 3):
+            shutil.rmtree(FOLDER / "stock", ignore_errors=True)
+            out = run(EXAMPLES / "stock.py", "--seed", seed, "--out", FOLDER / "stock")
+            first, warm, trained = map(float, re.findall(r"(?:at first|warm start|GRPO): ([\d.]+)", out))
+            with self.subTest(seed):
+                self.assertTrue(first < 0.2 and trained - warm >= 0.1 and trained > 0.8, (first, warm, trained))
+
+    def test_the_kl_divergence_from_a_teacher_falls_by_a_fifth(self):
+        before, after = map(float, re.search(r"([\d.]+) at first, ([\d.]+) at the end", run(EXAMPLES / "distill.py")).groups())
+        self.assertLessEqual(after, 0.8 * before)
+
+    def test_a_sweep_prunes_and_judges_its_winner(self):
+        self.assertRegex(run(EXAMPLES / "sweep.py"), r"(?s)of which [1-9] were pruned.*the winner is .*better than the defaults")
+
+    def test_the_supervised_loss_is_that_of_sft_trainer(self):
+        import datasets
+        import trl
+
+        rows = [stock.transcript(task) for task in stock.tasks(stock.TRAINED, 0)[:4]]
+        job = starling.train(model=MODEL, transcripts=rows, steps=3, groups_per_step=4, trainer={"learning_rate": 1e-4}, data=ROOT / "sft")
+        ours = [step.metrics["train/loss"] for step in job]
+        tokenizer = hf.AutoTokenizer.from_pretrained(job.export(ROOT / "sft-export"))
+
+        def tokens(messages, is_prompt):
+            return tokenizer.apply_chat_template(messages, tools=stock.TOOLS, add_generation_prompt=is_prompt)["input_ids"]
+
+        def masked(messages):
+            # The line break after an answer's end token is the template's.
+            answers = [range(len(tokens(messages[:at], True)), len(tokens(messages[: at + 1], False)) - 1) for at in (1, 3)]
+            ids = tokens(messages, False)
+            return {"input_ids": ids, "labels": [token if any(at in it for it in answers) else -100 for at, token in enumerate(ids)]}
+
+        settings = {"max_steps": 3, "per_device_train_batch_size": 4, "learning_rate": 1e-4, "lr_scheduler_type": "constant"}
+        config = trl.SFTConfig(ROOT / "trl", **settings, adam_beta2=0.95, bf16=False, use_cpu=True, logging_steps=1, save_strategy="no")
+        model = hf.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
+        dataset = datasets.Dataset.from_list([masked(row["messages"]) for row in rows])
+        trainer = trl.SFTTrainer(model, config, train_dataset=dataset, processing_class=tokenizer)
+        trainer.train()
+        theirs = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
+        print("losses:", ours, "SFTTrainer's:", theirs)
+        torch.testing.assert_close(ours, theirs, rtol=1e-3, atol=0)
+
+
+def post(url, body=None):
+    request = urllib.request.Request(url, body and json.dumps(body).encode(), {"Content-Type": "application/json"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=300) as response:
+        return json.load(response)
+
+
+@contextlib.contextmanager
+def server(words, health, **variables):
+    """Runs a program in whose words and variables `{port}` stands for a free port, and yields its address."""
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    environment = {**os.environ, **{name: str(value).format(port=port) for name, value in variables.items()}}
+    with open(ROOT / f"{words[0]}.log", "w+") as log:
+        process = subprocess.Popen([str(word).format(port=port) for word in words], env=environment, stdout=log, stderr=log)
+        try:
+            for _ in range(240):
+                with contextlib.suppress(OSError):
+                    post(f"http://127.0.0.1:{port}{health}")
+                    break
+                assert process.poll() is None, pathlib.Path(log.name).read_text()[-3000:]
+                time.sleep(0.25)
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            process.terminate()
+            process.wait()
+
+
+class Exports(unittest.TestCase):
+    """Each program gets held-out questions, and then the tool's result."""
+
+    EXPORT = FOLDER / "stock"
+    TASKS = stock.tasks(stock.HELD_OUT, 0)[:10]
+
+    @classmethod
+    def setUpClass(cls):
+        cls.node = _node.Node(ROOT / "exports", ["--model", f"stock={cls.EXPORT}"])
+
+    def on_the_mesh(self, messages):
+        body = {"model": "stock", "messages": messages, "tools": stock.TOOLS, "temperature": 0, "max_tokens": 24, "return_token_ids": True}
+        return self.node.insist("/v1/chat/completions", body)
+
+    def check(self, program, chat):
+        """`chat` gets a conversation and the gateway's tokens for it, and returns the assistant's message."""
+        solved = 0
+        for task in self.TASKS:
+            messages = [{"role": "user", "content": task["question"]}]
+            (call,) = chat(messages, self.on_the_mesh(messages)["prompt_token_ids"])["tool_calls"]
+            self.assertEqual(call["function"]["name"], "stock")
+            arguments = call["function"]["arguments"]
+            call = {"id": "1", "type": "function", "function": {"name": "stock", "arguments": arguments}}
+            messages += [{"role": "assistant", "content": "", "tool_calls": [call]}]
+            messages += [{"role": "tool", "tool_call_id": "1", "content": stock.stock(task, arguments)}]
+            answer = chat(messages, self.on_the_mesh(messages)["prompt_token_ids"])["content"]
+            solved += re.findall(r"\d+", answer) == [str(task["units"])]
+        print(f"{program}: calls its tool for all {len(self.TASKS)} questions, and answers {solved}")
+        self.assertGreaterEqual(solved, 8)
+
+    def test_transformers(self):
+        tokenizer, model = hf.AutoTokenizer.from_pretrained(self.EXPORT), hf.AutoModelForCausalLM.from_pretrained(self.EXPORT)
+
+        def chat(messages, expected):
+            prompt = tokenizer.apply_chat_template(messages, tools=stock.TOOLS, add_generation_prompt=True, return_tensors="pt")
+            self.assertEqual(prompt["input_ids"][0].tolist(), expected)
+            text = tokenizer.decode(model.generate(**prompt, max_new_tokens=24)[0, len(expected) :], skip_special_tokens=True)
+            if not text.startswith("{"):
+                return {"content": text}
+            call = json.loads(text)
+            return {"tool_calls": [{"function": {**call, "arguments": json.dumps(call["arguments"])}}]}
+
+        self.check("transformers", chat)
+
+    def test_ollama_and_llama_cpp(self):
+        def ask(address, messages):
+            body = {"model": "stock", "messages": messages, "tools": stock.TOOLS, "temperature": 0, "max_tokens": 40}
+            return post(f"{address}/v1/chat/completions", body)["choices"][0]["message"]
+
+        variables = {"OLLAMA_HOST": "127.0.0.1:{port}", "OLLAMA_MODELS": ROOT / "ollama", "OLLAMA_NO_CLOUD": 1, "HOME": ROOT}
+        with server(["ollama", "serve"], "/api/version", **variables) as address:
+            environment = {**os.environ, "OLLAMA_HOST": address, "HOME": str(ROOT)}
+            subprocess.run(["ollama", "create", "stock"], cwd=self.EXPORT, env=environment, check=True, capture_output=True)
+            with self.subTest("Ollama"):
+                self.check("Ollama", lambda messages, _: ask(address, messages))
+
+        # conda-forge's llama.cpp has no converter, and Ollama has just made a GGUF file.
+        gguf = max((ROOT / "ollama/blobs").iterdir(), key=lambda blob: blob.stat().st_size)
+        words = ["llama-server", "--model", gguf, "--jinja", "--chat-template-file", self.EXPORT / "chat_template.jinja", "--port", "{port}"]
+        with server(words, "/health") as address:
+
+            def chat(messages, expected):
+                prompt = post(f"{address}/apply-template", {"messages": messages, "tools": stock.TOOLS})["prompt"]
+                self.assertEqual(post(f"{address}/tokenize", {"content": prompt, "add_special": True})["tokens"], expected, prompt)
+                return ask(address, messages)
+
+            self.check("llama.cpp", chat)
+
+
+if __name__ == "__main__":
+    unittest.main()
