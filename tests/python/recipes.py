@@ -145,7 +145,9 @@ class Exports(unittest.TestCase):
         solved = 0
         for task in self.TASKS:
             messages = [{"role": "user", "content": task["question"]}]
-            (call,) = chat(messages, self.on_the_mesh(messages)["prompt_token_ids"])["tool_calls"]
+            reply = chat(messages, self.on_the_mesh(messages)["prompt_token_ids"])
+            self.assertEqual(len(reply.get("tool_calls", ())), 1, reply)
+            (call,) = reply["tool_calls"]
             self.assertEqual(call["function"]["name"], "stock")
             arguments = call["function"]["arguments"]
             call = {"id": "1", "type": "function", "function": {"name": "stock", "arguments": arguments}}
@@ -183,8 +185,10 @@ class Exports(unittest.TestCase):
                 self.check("Ollama", lambda messages, _: ask(address, messages))
 
         # conda-forge's llama.cpp has no converter, and Ollama has just made a GGUF file.
-        gguf = max((ROOT / "ollama/blobs").iterdir(), key=lambda blob: blob.stat().st_size)
-        words = ["llama-server", "--model", gguf, "--jinja", "--chat-template-file", self.EXPORT / "chat_template.jinja", "--port", "{port}"]
+        (gguf,) = (blob for blob in (ROOT / "ollama/blobs").iterdir() if blob.read_bytes().startswith(b"GGUF"))
+        words = ["llama-server", "--model", gguf, "--port", "{port}", "--chat-template-file", self.EXPORT / "chat_template.jinja"]
+        # llama.cpp's converter names SmolLM2's pre-tokenizer, and Ollama's does not.
+        words += ["--override-kv", "tokenizer.ggml.pre=str:smollm"]
         with server(words, "/health") as address:
 
             def chat(messages, expected):
