@@ -90,7 +90,9 @@ class Recipes(unittest.TestCase):
         settings = {"max_steps": 3, "per_device_train_batch_size": 4, "learning_rate": 1e-4, "lr_scheduler_type": "constant"}
         config = trl.SFTConfig(ROOT / "trl", **settings, adam_beta2=0.95, bf16=False, use_cpu=True, logging_steps=1, save_strategy="no")
         model = hf.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-        dataset = datasets.Dataset.from_list([masked(row["messages"]) for row in rows])
+        # datasets 5.2 cannot compute the fingerprint of a table of pyarrow 27.
+        table = datasets.table.InMemoryTable.from_pylist([masked(row["messages"]) for row in rows])
+        dataset, config.dataset_kwargs = datasets.Dataset(table, fingerprint="rows"), {"skip_prepare_dataset": True}
         trainer = trl.SFTTrainer(model, config, train_dataset=dataset, processing_class=tokenizer)
         trainer.train()
         theirs = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
