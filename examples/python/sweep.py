@@ -14,7 +14,6 @@ import time
 from typing import Any
 
 import optuna
-
 import starling
 
 # Student's t at 97.5 %, by the number of seeds.

@@ -13,9 +13,8 @@ from unittest import mock
 REPOSITORY = pathlib.Path(__file__).parents[2]
 sys.path.insert(0, str(REPOSITORY / "python"))
 
-from hub_stand_in import TOKEN, Hub, Repository  # noqa: E402
-
 import starling  # noqa: E402
+from hub_stand_in import TOKEN, Hub, Repository  # noqa: E402
 from starling import _node  # noqa: E402
 
 # The nodes end before this directory is removed, because exit handlers run in reverse order.
@@ -185,7 +184,8 @@ class Transcripts(Case):
 
 class Teachers(Case):
     def test_a_student_follows_its_teacher_alone_and_beside_a_reward(self):
-        self.train(model={"name": "teacher", "from": "embedded"}, transcripts=chats(ROWS, lambda _: "7"), steps=12, groups_per_step=8).wait()
+        sevens = chats(ROWS, lambda _: "7")
+        self.train(model={"name": "teacher", "from": "embedded"}, transcripts=sevens, steps=12, groups_per_step=8).wait()
         keys = {"tasks": ROWS[32:], "heldout": ROWS[:32], "teacher": "teacher", "groups_per_step": 16}
         job = self.train(**keys, steps=12, trainer={"learning_rate": 1e-3}, evaluate={"at_start": True, "at_end": True, "samples": 64})
         self.assertTrue(all(step.metrics["train/trained_tokens"] > 0 and step.metrics["train/teacher_kl"] != 0 for step in job))

@@ -22,11 +22,10 @@ EXAMPLES = REPOSITORY / "examples/python"
 FOLDER = pathlib.Path(sys.argv.pop(1)).absolute()
 sys.path += [str(REPOSITORY / "python"), str(EXAMPLES), str(FOLDER / "packages")]
 
+import starling  # noqa: E402
 import stock  # noqa: E402
 import torch  # noqa: E402
 import transformers as hf  # noqa: E402
-
-import starling  # noqa: E402
 from starling import _node  # noqa: E402
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
