@@ -195,6 +195,12 @@ class Teachers(Case):
         (step,) = self.train(**keys, reward=lambda **_: [1], evaluate={})
         self.assertEqual((step.reward, step.metrics["train/teacher_kl"] > 0, step.metrics["train/grad_norm"] > 0), (1, True, True))
 
+    def test_a_teacher_whose_context_is_too_short_does_not_hold_up_the_job(self):
+        config = {**json.loads(EMBEDDED["config.json"]), "max_position_embeddings": 4}
+        (step,) = self.train(tasks=ROWS, teacher=self.publish(**{"config.json": json.dumps(config).encode()}))
+        self.assertNotIn("train/teacher_kl", step.metrics)
+        self.assertIn("did not score a sequence", (NODE["data"] / "node.log").read_text())
+
 
 class Pins(Case):
     def test_a_job_that_gets_worse_stops_early_and_keeps_its_best(self):

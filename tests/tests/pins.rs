@@ -32,13 +32,14 @@ async fn the_best_version_outlives_its_leader(collection: Collection) -> anyhow:
     let chat =
         json!({ "messages": [{ "role": "user", "content": "12+34" }, { "role": "assistant", "content": "46" }] });
     std::fs::write(mesh.root().join("chats.jsonl"), chat.to_string())?;
-    let sums = repository().join("tasks/sums").display().to_string();
+    let [train, sums] =
+        ["train", "heldout"].map(|split| format!("{}/tasks/sums/{split}.jsonl", repository().display()));
     let job = format!(
         "name = 'ruined'\nsteps = 8\ngroups_per_step = 8\nmodel = '{MODEL}'\nsampling.max_tokens = 6\n\
          trainer.learning_rate = 0.05\ntranscripts = {{ train = 'chats.jsonl', steps = 2, learning_rate = 1e-6 }}\n\
          teacher = {{ model = {{ name = 'teacher', from = 'embedded' }}, weight = 0.01 }}\n\
          evaluate = {{ at_start = true, at_end = true, every = 4, greedy = 300 }}\n\
-         tasks = [{{ name = 'sums', train = {sums:?}, heldout = {sums:?} }}]"
+         tasks = [{{ name = 'sums', train = {train:?}, heldout = {sums:?} }}]"
     );
     let file = mesh.root().join("job.toml");
     std::fs::write(&file, job)?;
@@ -64,6 +65,12 @@ async fn the_best_version_outlives_its_leader(collection: Collection) -> anyhow:
     mesh.kill(leader)?;
     mesh.erase(leader)?;
     ensure!(export(&mesh[other], "best").await? == expected);
+    // The evaluation makes a copy, and a new model needs all servers that count as alive.
+    until("the former leader counts as down", LIMIT, async || {
+        let members = mesh[other].admin("/status").await.map_err(|e| e.to_string())?["members"].take();
+        if members.as_array().is_some_and(|members| members.len() == 3) { Ok(()) } else { Err(members.to_string()) }
+    })
+    .await?;
     let model = format!("{MODEL}@best");
     let again = mesh[other].cli_json(&["job", "evaluate", &sums, "--model", &model, "--greedy", "300"]).await?;
     ensure!(again["version"] == 2 && again["scores"]["tasks"]["greedy_mean"].as_f64() == Some(best), "{again}");

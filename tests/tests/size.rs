@@ -73,6 +73,8 @@ async fn export(mesh: &TestMesh, name: &str, options: &[&str]) -> anyhow::Result
     let out = mesh.root().join(name);
     let path = out.display().to_string();
     mesh[0].cli_json(&[&["checkpoint", "export", MODEL, "--out", &path], options].concat()).await?;
+    // It is the one file that an untrained model gains.
+    std::fs::remove_file(Path::new(&path).join("Modelfile"))?;
     Ok(out)
 }
 

@@ -44,7 +44,7 @@ pub fn tokenize(format: &ChatFormat, row: &Value) -> Result<Vec<TokenSequence>, 
             None => TokenSequence { tokens: format.encode(&prompt)?, trained: Vec::new() },
         };
         let whole = format.render_full(&with_answer.messages, &with_answer.context, false)?;
-        let reasoning = chat.messages[at].reasoning.as_deref().unwrap_or_default();
+        let reasoning = chat.messages[at].reasoning.as_deref().filter(|_| format.thinks()).unwrap_or_default();
         let answer = format.thought_tags().answer_after(&prompt, &whole, reasoning);
         let mut answer = format.encode(&answer.ok_or(TranscriptError::NotAfterPrompt(at))?)?;
         // Sampling ends at the first stop token, and the template's text after it belongs to the next prompt.

@@ -107,12 +107,21 @@ impl ThoughtTags {
     }
 
     /// What a model writes after `prompt` to give the answer that `whole` ends with. A template may open or close a
-    /// reasoning block in prompts only, and print none in `whole`.
+    /// reasoning block in prompts only, and may print no `reasoning` in `whole`.
     pub(crate) fn answer_after(self, prompt: &str, whole: &str, reasoning: &str) -> Option<String> {
-        let rest = whole.strip_prefix(prompt).or_else(|| whole.strip_prefix(self.before_empty_thinking(prompt)?));
-        rest.map(str::to_owned).or_else(|| {
-            let rest = whole.strip_prefix(self.before_opening(prompt)?)?;
-            Some([reasoning.trim(), self.line, self.close, self.line, self.line, rest].concat())
+        let Self { open, label, close, line } = self;
+        if let Some(stem) = self.before_empty_thinking(prompt) {
+            return whole.strip_prefix(prompt).or_else(|| whole.strip_prefix(stem)).map(str::to_owned);
+        }
+        let (opened, reasoning) = (self.before_opening(prompt), reasoning.trim());
+        let rest = whole.strip_prefix(prompt).or_else(|| whole.strip_prefix(opened?))?;
+        let (printed, answer) =
+            rest.split_once(close).map_or((None, rest), |(it, answer)| (Some(it), answer.trim_start()));
+        let is_whole = printed.map_or(reasoning.is_empty() && opened.is_none(), |it| it.contains(reasoning));
+        let opening = if opened.is_some() { String::new() } else { [open, label, line].concat() };
+        Some(match is_whole && whole.starts_with(prompt) {
+            true => rest.to_owned(),
+            false => [&opening, reasoning, line, close, line, line, answer].concat(),
         })
     }
 

@@ -242,7 +242,8 @@ impl Model {
         assert_eq!([&turn(0).reasoning, &turn(0).tool_calls[0].name], [text(&trip["reasoning"]), "forecast"], "{what}");
         assert_eq!(turn(1).content, "It rains.", "{what}");
         if (path, stream) == (CHAT, false) && trip["end"] == end {
-            self.check_transcript(&what, body(Some(&call)), [&first, &completion], end).await;
+            let row = serde_json::from_str(&body(Some(&call)).to_string().replace(&call.id, id)).unwrap();
+            self.check_transcript(&what, row, [&first, &completion], end).await;
         }
     }
 

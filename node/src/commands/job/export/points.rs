@@ -135,6 +135,7 @@ mod tests {
             rollout_stats: Some(RolloutStats::default()),
             equal_rewards_cause: Some(EqualRewardsCause::Greedy),
             engines: Some(starling_protocol::step::StepEngines::default()),
+            teacher_kl: Some(0.5),
             ..StepMetrics::default()
         };
         let (fields, tags) = (serde_json::to_value(&metrics).unwrap(), point(metrics).values);
