@@ -57,7 +57,7 @@ async fn the_best_version_outlives_its_leader(collection: Collection) -> anyhow:
     let (expected, other) = (export(&mesh[leader], "best").await?, (leader + 1) % 3);
     if collection == Collection::Awaited {
         let is_gone = async || match export(&mesh[other], "3").await {
-            Err(error) if error.to_string().contains("are gone") => Ok(()),
+            Err(error) if format!("{error:#}").contains("are gone") => Ok(()),
             _ => Err("version 3 is still there".to_owned()),
         };
         until("versions that are not pinned are deleted", LIMIT, is_gone).await?;

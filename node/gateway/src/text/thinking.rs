@@ -111,15 +111,15 @@ impl ThoughtTags {
     pub(crate) fn answer_after(self, prompt: &str, whole: &str, reasoning: &str) -> Option<String> {
         let Self { open, label, close, line } = self;
         if let Some(stem) = self.before_empty_thinking(prompt) {
-            return whole.strip_prefix(prompt).or_else(|| whole.strip_prefix(stem)).map(str::to_owned);
+            return after(whole, prompt).or_else(|| after(whole, stem)).map(str::to_owned);
         }
         let (opened, reasoning) = (self.before_opening(prompt), reasoning.trim());
-        let rest = whole.strip_prefix(prompt).or_else(|| whole.strip_prefix(opened?))?;
+        let rest = after(whole, prompt).or_else(|| after(whole, opened?))?;
         let (printed, answer) =
             rest.split_once(close).map_or((None, rest), |(it, answer)| (Some(it), answer.trim_start()));
         let is_whole = printed.map_or(reasoning.is_empty() && opened.is_none(), |it| it.contains(reasoning));
         let opening = if opened.is_some() { String::new() } else { [open, label, line].concat() };
-        Some(match is_whole && whole.starts_with(prompt) {
+        Some(match is_whole && after(whole, prompt).is_some() {
             true => rest.to_owned(),
             false => [&opening, reasoning, line, close, line, line, answer].concat(),
         })
@@ -129,4 +129,12 @@ impl ThoughtTags {
     pub(super) fn before_empty_thinking(self, prompt: &str) -> Option<&str> {
         self.before_opening(prompt.trim_end().strip_suffix(self.close)?)
     }
+}
+
+/// What `whole` has behind `start`. Some templates put other white space behind a message if it is the last one.
+fn after<'a>(whole: &'a str, start: &str) -> Option<&'a str> {
+    whole.strip_prefix(start).or_else(|| {
+        let mut printed = start.chars().filter(|c| !c.is_whitespace());
+        printed.try_fold(whole, |rest, c| rest.trim_start().strip_prefix(c)).map(str::trim_start)
+    })
 }
