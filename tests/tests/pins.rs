@@ -56,11 +56,10 @@ async fn the_best_version_outlives_its_leader(collection: Collection) -> anyhow:
     let leader = mesh.leader().await.context("a leader")?;
     let (expected, other) = (export(&mesh[leader], "best").await?, (leader + 1) % 3);
     if collection == Collection::Awaited {
-        let is_gone = async || match export(&mesh[other], "3").await {
-            Err(error) if format!("{error:#}").contains("are gone") => Ok(()),
-            _ => Err("version 3 is still there".to_owned()),
-        };
-        until("versions that are not pinned are deleted", LIMIT, is_gone).await?;
+        // An export opens the weights, which keeps them for another minute, so it cannot be polled.
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        let error = export(&mesh[other], "3").await.err().context("version 3 is still there")?;
+        ensure!(format!("{error:#}").contains("are gone"), "{error:#}");
     }
     mesh.kill(leader)?;
     mesh.erase(leader)?;
@@ -74,7 +73,7 @@ async fn the_best_version_outlives_its_leader(collection: Collection) -> anyhow:
     let model = format!("{MODEL}@best");
     let again = mesh[other].cli_json(&["job", "evaluate", &sums, "--model", &model, "--greedy", "300"]).await?;
     ensure!(again["version"] == 2 && again["scores"]["tasks"]["greedy_mean"].as_f64() == Some(best), "{again}");
-    println!("held out: {best} at the best version, {last} at the last");
+    eprintln!("held out: {best} at the best version, {last} at the last");
     mesh.passed();
     Ok(())
 }
