@@ -32,6 +32,7 @@ class Job:
         self.name: str = entry["name"]
         self.model: str = entry["model"]
         self._yielded = Step(0, 0, 0.0, {})
+        self._is_stopped = False
         first = entry.get("warm_start")
         self.warm_start: Job | None = Job(node, first, None, concurrency) if first else None
 
@@ -63,7 +64,7 @@ class Job:
                 calls.serve(_LOOK_EVERY_S)
                 entry = self._entry()
         finally:
-            if entry["end"] is None:
+            if entry["end"] is None and not self._is_stopped:
                 notify(f"job {self.name} is not over. {how_to_go_on(self._node, self.id)}")
             if episodes is not None:
                 episodes.close()
@@ -78,6 +79,7 @@ class Job:
         """Ends the job for good, with its warm start. Their steps stay committed."""
         if self._entry()["end"] is None:
             self._node.command("job", "stop", self.id)
+        self._is_stopped = True
 
     @property
     def evaluations(self) -> list[Evaluation]:

@@ -172,6 +172,14 @@ class Transcripts(Case):
         job.stop()
         self.assertLess(len(list(job.warm_start)), 100_000)
 
+    def test_a_job_that_is_stopped_in_its_loop_is_not_advised_to_go_on(self):
+        job = self.train(transcripts=chats(ROWS), steps=100_000)
+        with mock.patch("starling._job.notify") as notify:
+            for _ in job:
+                job.stop()
+                break
+        notify.assert_not_called()
+
     def test_rows_that_the_model_cannot_take_are_named(self):
         long = {"id": "long", "messages": [{"role": "user", "content": "1" * 600}, {"role": "assistant", "content": "2"}]}
         for rows, message in [
