@@ -165,7 +165,7 @@ class Transcripts(Case):
         self.assertEqual(job.warm_start.best.step, 40)
         self.assertGreater(job.wait().evaluations[0].reward, 0.5)
         command("job", "report", job.warm_start.id, "--out", self.out)
-        self.assertIn("loss", (self.out / "index.html").read_text())
+        self.assertIn("Loss on transcripts", (self.out / "index.html").read_text())
 
     def test_stopping_a_job_stops_its_warm_start(self):
         job = self.train(transcripts={"train": chats(ROWS), "steps": 100_000}, tasks=ROWS, reward=correct)
