@@ -1,4 +1,4 @@
-//! Weights as files: shards come back as they came, what cannot fit is refused unread, and `starling bench size` runs.
+//! Weights as files: shards come back as they came, what cannot fit is refused unread, and `bench size` and `step` run.
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -177,5 +177,34 @@ async fn the_benchmark_runs_every_case_on_a_tiny_model_and_leaves_nothing() -> a
     let exported_bytes = 1e3 * number("export: files", "ours")? / number("parameters", "ours")?;
     ensure!((2.0..2.2).contains(&exported_bytes), "expected 2 bytes a parameter in bf16, got {exported_bytes}");
     ensure!(std::fs::read_dir(dir.path())?.count() == 0, "files are left");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_step_benchmark_trains_on_every_token_that_it_samples() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (model, problems) = (dir.path().join("model"), dir.path().join("problems.jsonl"));
+    // The embedded model has a token for each byte, so the few-shot prompt needs a longer context.
+    let mut files = read_all(&repository().join("node/embedded"))?;
+    files.extend(small_files(&json!({ "max_position_embeddings": 1024 }))?);
+    write_all(&model, &files)?;
+    std::fs::write(&problems, r#"{"question": "How many legs do 3 cats have?"}"#)?;
+    let (model, problems) = (model.display().to_string(), problems.display().to_string());
+    let mut command = tokio::process::Command::new(starling_binary()?);
+    command.args(["bench", "step", "--json", "--workload", "short,gsm8k", "--runs", "1", "--threads", "1"]);
+    command.args(["--model", &model, "--gsm8k", &problems]).env_remove("STARLING_PEER_TRL").kill_on_drop(true);
+    let done = tokio::time::timeout(patience(LIMIT), command.output()).await.context("the benchmark did not end")??;
+    ensure!(done.status.success(), "{}: {}", done.status, String::from_utf8_lossy(&done.stderr));
+    let report: Value = serde_json::from_slice(&done.stdout)?;
+    let rows = report["rows"].as_array().context("a list of rows")?;
+    for (workload, trained_tokens) in [("short answers", 4 * 8 * 6), ("GSM8K", 2 * 8 * 128)] {
+        let number = |what: &str| {
+            let row = rows.iter().find(|row| row["what"] == format!("{workload}: {what}"));
+            row.and_then(|row| row["ours"].as_f64()).with_context(|| format!("no {what:?} in {report:#}"))
+        };
+        ensure!((number("trained tokens")? - f64::from(trained_tokens)).abs() < 0.5, "{report:#}");
+        ensure!(number("whole step")? > number("generation")? + number("training")?, "{report:#}");
+        ensure!(number("peak resident memory")? > 0.0, "{report:#}");
+    }
     Ok(())
 }

@@ -1,13 +1,15 @@
 //! The options of `starling bench`.
 
 use super::size::SizeArgs;
+use super::step::StepArgs;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
 /// `bench`.
 #[derive(Debug, Args)]
 pub struct BenchArgs {
-    /// The benchmark to run. `all` runs every benchmark except `train`, `generate`, `operators`, `publish` and `size`.
+    /// The benchmark to run. `all` runs every benchmark except `train`, `generate`, `operators`, `publish`, `size`
+    /// and `step`.
     #[arg(value_enum)]
     pub name: BenchName,
     /// The number of runs per measurement. The median is reported.
@@ -17,10 +19,10 @@ pub struct BenchArgs {
     #[arg(long, env = "STARLING_PEER_IROH_BLOBS", value_name = "FILE")]
     pub iroh_blobs: Option<PathBuf>,
     /// For `generate`, `train` and `size`: a Hugging Face model directory or a .gguf file. `train` defaults to
-    /// SmolLM2-135M, and `size` to random weights.
+    /// SmolLM2-135M, and `size` to random weights. `step` needs a directory.
     #[arg(long, value_name = "PATH")]
     pub model: Option<PathBuf>,
-    /// For `generate` and `size`: the number of inference threads. Default: the number of CPU cores.
+    /// For `generate`, `size` and `step`: the number of inference threads. Default: the number of CPU cores.
     #[arg(long)]
     pub threads: Option<usize>,
     /// For `generate`, `train` and `size`: the device, as in `starling node run --device`.
@@ -42,6 +44,8 @@ pub struct BenchArgs {
     pub torch: Option<PathBuf>,
     #[command(flatten)]
     pub size: SizeArgs,
+    #[command(flatten)]
+    pub step: StepArgs,
 }
 
 /// Benchmarks.
@@ -82,9 +86,11 @@ pub enum BenchName {
     Publish,
     /// The time, memory and disk that a model of real size takes, from its import to its export.
     Size,
+    /// Whole training steps of a real node on three workloads, compared with TRL.
+    Step,
     /// The second part of `publish`, in a network of its own.
     #[value(hide = true)]
     Commits,
-    /// All benchmarks except `train`, `generate`, `operators`, `publish` and `size`.
+    /// All benchmarks except `train`, `generate`, `operators`, `publish`, `size` and `step`.
     All,
 }

@@ -25,6 +25,7 @@ mod replicate;
 mod report;
 mod script;
 mod size;
+mod step;
 mod tcp;
 mod timelines;
 mod train;
@@ -41,7 +42,7 @@ use starling_engine::{ComputeDevice, DeviceChoice};
 /// Most runs of a measurement: 50 of the slowest one take five minutes.
 const RUNS_MAX: usize = 50;
 
-/// The benchmarks of `all`. `generate`, `train`, `publish` and `size` need a large model, and minutes.
+/// The benchmarks of `all`. `generate`, `train`, `publish`, `size` and `step` need a large model, and minutes.
 const ALL: [BenchName; 10] = [
     BenchName::Episodes,
     BenchName::Agents,
@@ -115,6 +116,7 @@ fn text_of(name: BenchName) -> &'static str {
         BenchName::Failover => "failover",
         BenchName::Publish => "publish",
         BenchName::Size => "size",
+        BenchName::Step => "step",
         BenchName::NullServers => null_servers::COMMAND,
         BenchName::Commits => commits::COMMAND,
         BenchName::All => "all",
@@ -139,6 +141,7 @@ async fn measure(name: BenchName, args: &BenchArgs) -> anyhow::Result<Vec<Row>> 
         BenchName::Timelines => timelines::measure(runs).await,
         BenchName::Publish => publish::measure().await,
         BenchName::Size => size::measure(args).await,
+        BenchName::Step => step::measure(args).await,
         BenchName::NullServers | BenchName::Commits | BenchName::All => Ok(Vec::new()), // the caller sees to them
     }
 }

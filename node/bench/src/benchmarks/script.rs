@@ -13,7 +13,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// The running program; dropping it ends the program.
 pub(super) struct Script {
     name: &'static str,
-    _child: Child,
+    child: Child,
     ask: ChildStdin,
     stdout: Lines<BufReader<ChildStdout>>,
 }
@@ -35,11 +35,17 @@ impl Script {
         let mut child = command.spawn().with_context(|| format!("cannot start {}", python.display()))?;
         let ask = child.stdin.take().context("its standard input is a pipe")?;
         let stdout = BufReader::new(child.stdout.take().context("its standard output is a pipe")?).lines();
-        let mut this = Self { name, _child: child, ask, stdout };
+        let mut this = Self { name, child, ask, stdout };
         match this.line().await?.as_str() {
             "ready" => Ok(this),
             other => bail!("{name} said {other:?}, expected \"ready\""),
         }
+    }
+
+    /// # Errors
+    /// When the program ended.
+    pub(super) fn pid(&self) -> anyhow::Result<u32> {
+        self.child.id().with_context(|| format!("{} ended", self.name))
     }
 
     /// The program's answer to a line.

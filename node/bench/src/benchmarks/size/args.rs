@@ -42,7 +42,8 @@ pub struct SizeArgs {
     /// For `size`: the precision in which vLLM and PyTorch compute.
     #[arg(long, default_value = "bf16", value_parser = ["bf16", "f32"])]
     pub engine_dtype: String,
-    /// For `size`: a Python with TRL, PEFT and vLLM, whose GRPO steps those of the case `lora` are compared with.
+    /// For `step`, and the case `lora` of `size`: a Python with TRL and PEFT, whose GRPO steps ours are compared with.
+    /// On a GPU, `size` needs vLLM in it too.
     #[arg(long, env = "STARLING_PEER_TRL", value_name = "PYTHON")]
     pub trl: Option<PathBuf>,
 }

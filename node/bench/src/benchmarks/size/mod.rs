@@ -16,7 +16,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use args::Case;
 pub(super) use args::SizeArgs;
 use serde_json::json;
-use server::Server;
+pub(super) use server::Server;
 use starling_api::client::AdminClient;
 use starling_api::types::members::TicketQuery;
 use starling_api::{BadInput, routes};
@@ -30,10 +30,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::block_in_place;
+pub(super) use training::begin;
 use training::{REWARDS, Step};
 
 /// The model's name on the mesh.
-const MODEL: &str = "size";
+pub(super) const MODEL: &str = "size";
 /// The length of the prompt before a first token.
 const PROMPT_TOKENS: u32 = 8;
 /// The word in `--llama-cpp` that stands for the random weights.
@@ -44,11 +45,18 @@ const GGUF_WORD: &str = "{gguf}";
 /// # Errors
 /// When the model cannot be written or read, a node refuses it or ends, or a step has no gradient.
 pub(super) async fn measure(args: &BenchArgs) -> anyhow::Result<Vec<Row>> {
+    in_temporary_dir(async |dir: &Path| Bench::prepare(args, dir)?.run().await).await
+}
+
+/// Runs a benchmark of real nodes in a directory that is deleted afterwards, also after an interruption.
+pub(super) async fn in_temporary_dir(
+    run: impl AsyncFnOnce(&Path) -> anyhow::Result<Vec<Row>>,
+) -> anyhow::Result<Vec<Row>> {
     let dir = tempfile::tempdir().context("cannot make a folder for the nodes")?;
     let (mut interrupted, mut terminated) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     // Returning ends the nodes and deletes their gigabytes, which the signals' default action would leave behind.
     tokio::select! {
-        rows = async { Bench::prepare(args, dir.path())?.run().await } => rows,
+        rows = run(dir.path()) => rows,
         _ = interrupted.recv() => bail!("interrupted"),
         _ = terminated.recv() => bail!("terminated"),
     }
@@ -322,6 +330,6 @@ fn disk_bytes(path: &Path) -> u64 {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
-fn number(count: u64) -> f64 {
+pub(super) fn number(count: u64) -> f64 {
     count as f64
 }

@@ -24,7 +24,7 @@ const TELL_EVERY: Duration = Duration::from_secs(30);
 
 /// Dropping it kills the process.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(in crate::benchmarks) struct Server {
     child: Child,
     pub(super) data: DataDir,
     log: PathBuf,
@@ -34,7 +34,12 @@ pub(super) struct Server {
 
 impl Server {
     /// Starts `starling WORDS…` as a server whose data directory is `dir/name`.
-    pub(super) fn start(args: &BenchArgs, dir: &Path, name: &str, words: &[&str]) -> anyhow::Result<Self> {
+    pub(in crate::benchmarks) fn start(
+        args: &BenchArgs,
+        dir: &Path,
+        name: &str,
+        words: &[&str],
+    ) -> anyhow::Result<Self> {
         let (data, log) = (DataDir::open(Some(&dir.join(name)))?, dir.join(format!("{name}.log")));
         data.clear_running();
         let mut command = program(&data)?;
@@ -57,8 +62,12 @@ impl Server {
         Ok(Self { child, data, log, peak_bytes, _cgroup: cgroup })
     }
 
+    pub(in crate::benchmarks) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// The address of the node's HTTP server.
-    pub(super) fn base(&self) -> anyhow::Result<String> {
+    pub(in crate::benchmarks) fn base(&self) -> anyhow::Result<String> {
         Ok(self.data.running()?.http)
     }
 
@@ -67,7 +76,7 @@ impl Server {
     }
 
     /// Runs a command of the command line against the node.
-    pub(super) async fn command(&self, words: &[&str]) -> anyhow::Result<()> {
+    pub(in crate::benchmarks) async fn command(&self, words: &[&str]) -> anyhow::Result<()> {
         let mut command = tokio::process::Command::from(program(&self.data)?);
         let done = command.args(words).kill_on_drop(true).output().await?;
         ensure!(done.status.success(), "starling {}: {}", words.join(" "), String::from_utf8_lossy(&done.stderr));
@@ -75,7 +84,7 @@ impl Server {
     }
 
     /// Repeats `ask` until it has an answer.
-    pub(super) async fn until<T>(
+    pub(in crate::benchmarks) async fn until<T>(
         &mut self,
         what: &str,
         ask: impl AsyncFn(&Self, &AdminClient) -> anyhow::Result<Option<T>>,
@@ -111,7 +120,7 @@ impl Server {
     }
 
     /// Waits until the node answers with the weights after `steps` steps.
-    pub(super) async fn serves(&mut self, steps: u64) -> anyhow::Result<()> {
+    pub(in crate::benchmarks) async fn serves(&mut self, steps: u64) -> anyhow::Result<()> {
         let served = async |_: &Self, client: &AdminClient| {
             let serving = client.fetch(routes::STATUS).await?.serving;
             Ok(serving

@@ -46,12 +46,13 @@ pub(super) async fn run(server: &mut Server, trainer: &TrainerConfig, size: &Siz
     let file = server.data.path().with_extension("toml");
     std::fs::write(&file, job)?;
     server.command(&["job", "submit", &file.to_string_lossy()]).await?;
-    let (agent, base) = (Agent::new()?, server.base()?);
+    let (agent, http, base) = (Agent::new()?, local_http().build()?, server.base()?);
     let mut durations = Vec::new();
     for step in 0..steps {
         let (mut ending, mut completion) = (Instant::now(), Duration::ZERO);
         for (number, reward) in (2 * step..).zip(REWARDS) {
-            let episode = server.until("an episode", async |_: &Server, _: &AdminClient| begin(&base).await).await?;
+            let episode =
+                server.until("an episode", async |_: &Server, _: &AdminClient| begin(&http, &base).await).await?;
             let (key, ids) = (Some(episode.api_key.as_str()), prompt(number + 1, size.prompt_tokens()));
             let call = json!({ "model": MODEL, "prompt": ids, "max_tokens": sampled_tokens }).to_string();
             let (url, end) = (format!("{base}/v1/completions"), format!("{base}/v1/episodes/{}/end", episode.episode));
@@ -76,9 +77,9 @@ pub(super) async fn run(server: &mut Server, trainer: &TrainerConfig, size: &Siz
 }
 
 /// Begins an episode, unless the job has no work yet.
-async fn begin(base: &str) -> anyhow::Result<Option<Begun>> {
+pub(in crate::benchmarks) async fn begin(http: &reqwest::Client, base: &str) -> anyhow::Result<Option<Begun>> {
     let body = json!({ "model": MODEL, "brings_task": true }).to_string();
-    let request = local_http().build()?.post(format!("{base}/v1/episodes")).header("content-type", "application/json");
+    let request = http.post(format!("{base}/v1/episodes")).header("content-type", "application/json");
     let response = request.body(body).send().await?;
     let (status, answer) = (response.status(), response.text().await?);
     if status == StatusCode::SERVICE_UNAVAILABLE {
