@@ -23,14 +23,21 @@ notebook() {
   PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/notebook.py
 }
 # TRL and Optuna lie beside the engine's PyTorch, and not in its environment, which stays as users get it.
-recipe() {
+with_trl() {
   local python packages="$target/recipes/packages"
   python="$(scripts/engine_cpu.sh)" || return
   if [ ! -d "$packages/trl" ]; then
     local install=("$python" -m pip install --quiet --disable-pip-version-check --target "$packages")
     "${install[@]}" optuna==5.1.0 datasets==5.2.0 && "${install[@]}" --no-deps trl==1.20.0 || return
   fi
-  PATH="$target/release:$PATH:$target/recipes/servers/bin" "$python" tests/python/recipes.py "$target/recipes" "$@"
+  PATH="$target/release:$PATH:$target/recipes/servers/bin" "$python" "$@"
+}
+recipe() { with_trl tests/python/recipes.py "$target/recipes" "$@"; }
+# It runs only when it is named, because it takes an hour and needs BANKING77, a folder with train.csv and test.csv.
+learning() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
+  PYTHONPATH="$target/recipes/packages" with_trl tests/learning/curves.py --model "$target/models/SmolLM2-135M-Instruct" \
+    --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/learning"
 }
 recipes() { recipe Recipes && ignored pins; }
 exports() {
@@ -80,7 +87,7 @@ rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace 
 
 [ $# -gt 0 ] || set -- "${all[@]}"
 for part in "$@"; do
-  [[ " ${all[*]} " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]}, got $part" >&2; exit 2; }
+  [[ " ${all[*]} learning " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]} learning, got $part" >&2; exit 2; }
 done
 failed=()
 for part in "$@"; do
