@@ -4,6 +4,7 @@ use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_engine::device::numeric_class;
 use starling_engine::{Device, WeightFormat};
+use starling_protocol::job::WeightDtype;
 
 /// Families and models of processors with AVX-512, by the Linux kernel's `intel-family.h` and `cpu/amd.c`.
 const WITH_AVX512: [(&str, u32, std::ops::RangeInclusive<u32>); 9] = [
@@ -29,7 +30,7 @@ struct Facts {
 }
 
 pub(super) fn look(target: &Target) -> Vec<Outcome> {
-    let class = numeric_class(&Device::Cpu.into(), WeightFormat::F32);
+    let class = numeric_class(&Device::Cpu.into(), WeightFormat::F32, WeightDtype::F32);
     judge(&Facts {
         level: class.rsplit('-').next().unwrap_or_default().to_owned(),
         cpuinfo: std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default(),

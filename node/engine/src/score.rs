@@ -1,6 +1,7 @@
 //! Log-probabilities of given tokens, which trainers and verifiers compare with the sampled ones.
 
 use candle_core::Device;
+use starling_protocol::job::WeightDtype;
 
 use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
@@ -40,6 +41,17 @@ pub(crate) fn logprobs_on(
     compute: &ComputeDevice,
     tokens: &[u32],
 ) -> Result<Vec<f32>, EngineError> {
+    logprobs_with(cfg, weights, compute, WeightDtype::F32, tokens)
+}
+
+/// [`logprobs_on`], where a Vulkan GPU holds keys and values in the format `kv`.
+pub(crate) fn logprobs_with(
+    cfg: &LlamaConfig,
+    weights: &Weights,
+    compute: &ComputeDevice,
+    kv: WeightDtype,
+    tokens: &[u32],
+) -> Result<Vec<f32>, EngineError> {
     let device = compute.tensors();
     check_tokens(cfg, "tokens", tokens, cfg.max_position_embeddings)?;
     weights.check(cfg)?;
@@ -49,7 +61,7 @@ pub(crate) fn logprobs_on(
     let batch = PackedSequences::new([(tokens, vec![true; tokens.len()].as_slice())]);
     let rows = if let Some(gpu) = compute.gpu() {
         let gpu = &*gpu.vulkan;
-        let mut pass = GpuPass::new(gpu, GpuModel::new(gpu, cfg, &weights.params(cfg)?, Holding::Exact)?)?;
+        let mut pass = GpuPass::new(gpu, GpuModel::new(gpu, cfg, &weights.params(cfg)?, Holding::Exact)?, kv)?;
         weights.check_files()?;
         pass.adapters = GpuAdapters::new(gpu, &pass.model, weights.adapters())?;
         pass.logprobs(&batch)?

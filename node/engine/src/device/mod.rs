@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use candle_core::Device;
 use starling_machine::memory;
+use starling_protocol::job::WeightDtype;
 use starling_protocol::record::DeviceRecord;
 use sysinfo::{CpuRefreshKind, RefreshKind, System};
 
@@ -321,14 +322,15 @@ pub fn probe(device: &ComputeDevice) -> Result<Probe, DeviceError> {
 }
 
 /// Numeric class of generation on `device`: within one, the same weights and the same draw give the same bits,
-/// unless the class ends in `-batch-dependent`.
+/// unless the class ends in `-batch-dependent`. `kv` is the format of keys and values on a Vulkan GPU.
 #[must_use]
-pub fn numeric_class(device: &ComputeDevice, format: WeightFormat) -> String {
+pub fn numeric_class(device: &ComputeDevice, format: WeightFormat, kv: WeightDtype) -> String {
     match device.gpu() {
         // GPUs and drivers differ in how they round; those that gave the same bits in the self-test are one class.
         Some(gpu) => {
             let Numerics { fingerprint, batch_invariant } = gpu.numerics;
-            format!("vulkan-{format}-{fingerprint:08x}{}", if batch_invariant { "" } else { "-batch-dependent" })
+            let kv = if kv == WeightDtype::Bf16 { "-kv-bf16" } else { "" };
+            format!("vulkan-{format}{kv}-{fingerprint:08x}{}", if batch_invariant { "" } else { "-batch-dependent" })
         }
         None if device.tensors.is_cpu() => format!("cpu-{format}-{}", simd_level().name()),
         None => format!("cuda-{format}"),
@@ -378,7 +380,7 @@ mod tests {
         let UnusedGpu { why, lacks_room } = device.unused_gpu().unwrap();
         assert!(why.contains("a model computes on the CPU, as the GPU's memory is full: 1 MiB"), "{why}");
         assert!(lacks_room);
-        let class = |device| numeric_class(device, WeightFormat::F32);
+        let class = |device| numeric_class(device, WeightFormat::F32, WeightDtype::F32);
         assert!(class(&device).starts_with("vulkan-f32-") && class(&again).starts_with("cpu-f32-"));
         drop(again);
         assert!(device.unused_gpu().is_none());
@@ -391,7 +393,7 @@ mod tests {
         let Some(mut device) = crate::testing::devices().into_iter().nth(1) else { return };
         let mut class = |batch_invariant| {
             Arc::get_mut(device.gpu.as_mut().unwrap()).unwrap().numerics = Numerics { fingerprint: 7, batch_invariant };
-            numeric_class(&device, WeightFormat::F32)
+            numeric_class(&device, WeightFormat::F32, WeightDtype::F32)
         };
         assert_eq!(class(true), "vulkan-f32-00000007");
         assert_eq!(class(false), "vulkan-f32-00000007-batch-dependent");

@@ -1,10 +1,11 @@
 //! Operators with operands, for comparisons between devices: in tests, in the self-test at a start, and measured.
 
 use half::bf16;
+use starling_protocol::job::WeightDtype;
 
 use super::Gpu;
 use super::cases_back::BackCase;
-use super::ops::{Layout, Memory as _, Op, Table};
+use super::ops::{Layout, Memory as _, Op, Table, place_words};
 use super::paths::Paths;
 use super::reference::Reference;
 use crate::error::GpuError;
@@ -40,11 +41,13 @@ pub(crate) enum Case {
         rows: usize,
         shape: AttentionShape,
         norms: bool,
+        kv: WeightDtype,
     },
     /// For each sequence the tokens that it has, and the new ones.
     Attend {
         sequences: Vec<(usize, usize)>,
         shape: AttentionShape,
+        kv: WeightDtype,
     },
     Swiglu {
         rows: usize,
@@ -70,6 +73,15 @@ fn value(operand: usize, at: usize) -> f32 {
 
 pub(super) fn floats(operand: usize, len: usize, scale: f32) -> Vec<u32> {
     (0..len).map(|at| (value(operand, at) * scale).to_bits()).collect()
+}
+
+/// Keys and values of so many places.
+pub(super) fn cache(places: usize, shape: AttentionShape, kv: WeightDtype) -> Vec<u32> {
+    let words = floats(1, places * 2 * shape.kv_len(), 1.0);
+    match kv {
+        WeightDtype::F32 => words,
+        WeightDtype::Bf16 => words.as_chunks::<2>().0.iter().map(|[a, b]| a >> 16 | b & 0xffff_0000).collect(),
+    }
 }
 
 /// A table's numbers in its layout.
@@ -118,20 +130,22 @@ impl Case {
                 floats(2, *columns, 1.0),
                 floats(3, rows * columns, 1.0),
             ],
-            Self::Heads { rows, shape, .. } => vec![
+            Self::Heads { rows, shape, kv, .. } => vec![
                 floats(0, rows * shape.qkv_len(), 1.0),
-                floats(1, rows * shape.head_dim, 1.0),
+                // Angles of 8 bits make the rotation's products exact. So without norms all devices round the same
+                // keys to bf16, whether they fuse multiplications and additions or not.
+                floats(1, rows * shape.head_dim, 1.0).into_iter().map(|bits| bits & 0xffff_0000).collect(),
                 // Every second place, the last first.
                 (0..*rows).rev().map(|r| u32::try_from(2 * r).unwrap_or_default()).collect(),
                 floats(2, 2 * shape.head_dim, 1.0),
                 vec![0; rows * shape.q_len()],
-                vec![0; 2 * rows * 2 * shape.kv_len()],
+                vec![0; 2 * rows * place_words(*shape, *kv)],
             ],
-            Self::Attend { sequences, shape } => {
+            Self::Attend { sequences, shape, kv } => {
                 let paths = paths(sequences, *shape);
                 let places = SEQUENCES * paths.longest.next_multiple_of(BLOCK);
                 let len = paths.rows * shape.q_len();
-                let cache = floats(1, places * 2 * shape.kv_len(), 1.0);
+                let cache = cache(places, *shape, *kv);
                 let log_sums = vec![0; paths.rows * shape.heads];
                 vec![floats(0, len, 3.0), cache, paths.blocks, paths.tiles, vec![0; len], log_sums]
             }
@@ -160,16 +174,41 @@ impl Case {
                 let weight = Table { data: &m[1], first: 0, rows: columns, width: inner, layout };
                 Op::Product { x: &m[0], weight, bias: bias.then_some(&m[2]), rows, columns, add, out: &m[3] }
             }
-            Self::Heads { rows, shape, norms } => {
+            Self::Heads { rows, shape, norms, kv } => {
                 let norms = norms.then_some(&m[3]);
                 let (queries, cache) = (&m[4], &m[5]);
-                Op::Heads { qkv: &m[0], angles: &m[1], places: &m[2], norms, eps: 1e-6, shape, rows, queries, cache }
+                Op::Heads {
+                    qkv: &m[0],
+                    angles: &m[1],
+                    places: &m[2],
+                    norms,
+                    eps: 1e-6,
+                    shape,
+                    rows,
+                    queries,
+                    cache,
+                    kv,
+                }
             }
-            Self::Attend { ref sequences, shape } => {
-                let Paths { count, longest, rows, .. } = paths(sequences, shape);
+            Self::Attend { ref sequences, shape, kv } => {
+                let Paths { count, narrow, longest, rows, .. } = paths(sequences, shape);
                 let (queries, cache, paths, tiles, out, log_sums) = (&m[0], &m[1], &m[2], &m[3], &m[4], &m[5]);
                 let block = BLOCK;
-                Op::Attend { queries, cache, paths, block, tiles, count, longest, shape, rows, out, log_sums }
+                Op::Attend {
+                    queries,
+                    cache,
+                    kv,
+                    paths,
+                    block,
+                    tiles,
+                    count,
+                    narrow,
+                    longest,
+                    shape,
+                    rows,
+                    out,
+                    log_sums,
+                }
             }
             Self::Swiglu { rows, inner } => Op::Swiglu { x: &m[0], rows, inner, out: &m[1] },
             Self::Logprob { rows, vocab } => Op::Logprob { logits: &m[0], targets: &m[1], rows, vocab, out: &m[2] },

@@ -1,6 +1,8 @@
 //! The backward operators with operands.
 
-use super::cases::{floats, targets, weights};
+use starling_protocol::job::WeightDtype;
+
+use super::cases::{cache, floats, targets, weights};
 use super::ops::{Layout, Op, SQUARES_PER_SUM, Table};
 use super::paths::{KeyVisibility, Paths};
 use super::reference::{self, HostMemory};
@@ -34,6 +36,7 @@ pub(crate) enum BackCase {
     Attend {
         segments: Vec<Segment>,
         shape: AttentionShape,
+        kv: WeightDtype,
     },
     Heads {
         rows: usize,
@@ -69,15 +72,6 @@ pub(crate) enum BackCase {
     },
 }
 
-fn paths(segments: &[Segment], shape: AttentionShape) -> Paths {
-    let mut paths = Paths::default();
-    for s in segments {
-        let rows = s.path().map(|row| u32::try_from(row).unwrap_or_default());
-        paths.push(shape, s.start(), s.rows.len(), rows);
-    }
-    paths
-}
-
 impl BackCase {
     /// The operands' content; the results are the last ones.
     pub(super) fn operands(&self) -> Vec<Vec<u32>> {
@@ -96,7 +90,7 @@ impl BackCase {
                 let of = |operand| floats(operand, rows * width, 1.0);
                 vec![of(0), floats(1, *width, 1.0), of(2), of(3), vec![0; rows * width]]
             }
-            Self::Attend { segments, shape } => attend_operands(segments, *shape),
+            Self::Attend { segments, shape, kv } => attend_operands(segments, *shape, *kv),
             Self::Heads { rows, shape, .. } => vec![
                 floats(0, rows * shape.qkv_len(), 1.0),
                 floats(1, rows * shape.head_dim, 1.0),
@@ -156,11 +150,12 @@ impl BackCase {
                 let (x, weight, g, dx, shares) = (&m[0], &m[1], &m[2], &m[3], &m[4]);
                 Op::NormBack { x, weight, g, eps: 1e-5, rows, width, dx, shares }
             }
-            Self::Attend { ref segments, shape } => {
-                let Paths { count, longest, rows, .. } = paths(segments, shape);
+            Self::Attend { ref segments, shape, kv } => {
+                let Paths { count, longest, rows, .. } = Paths::packed(shape, segments);
                 Op::AttendBack {
                     queries: &m[0],
                     cache: &m[1],
+                    kv,
                     paths: &m[2],
                     tiles: &m[3],
                     mixed: &m[4],
@@ -209,15 +204,29 @@ impl BackCase {
 }
 
 /// Operands of attention's gradient, with what the forward pass gives.
-fn attend_operands(segments: &[Segment], shape: AttentionShape) -> Vec<Vec<u32>> {
-    let Paths { blocks, tiles, count, longest, rows } = paths(segments, shape);
+fn attend_operands(segments: &[Segment], shape: AttentionShape, kv: WeightDtype) -> Vec<Vec<u32>> {
+    let Paths { blocks, tiles, count, narrow, longest, rows } = Paths::packed(shape, segments);
     let (len, pairs) = (rows * shape.q_len(), rows * 2 * shape.kv_len());
     let forward =
-        [floats(0, len, 2.0), floats(1, pairs, 1.0), blocks, tiles, vec![0; len], vec![0; rows * shape.heads]];
+        [floats(0, len, 2.0), cache(rows, shape, kv), blocks, tiles, vec![0; len], vec![0; rows * shape.heads]];
     let m = forward.map(HostMemory::new);
     let [queries, cache, paths, tiles, out, log_sums] = &m;
     let block = 1;
-    reference::run(&Op::Attend { queries, cache, paths, block, tiles, count, longest, shape, rows, out, log_sums });
+    reference::run(&Op::Attend {
+        queries,
+        cache,
+        kv,
+        paths,
+        block,
+        tiles,
+        count,
+        narrow,
+        longest,
+        shape,
+        rows,
+        out,
+        log_sums,
+    });
     let rest = [
         floats(6, len, 1.0),
         KeyVisibility::new(segments).words,

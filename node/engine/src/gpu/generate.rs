@@ -3,12 +3,14 @@
 use parking_lot::Mutex;
 use std::sync::Arc;
 
+use starling_protocol::job::WeightDtype;
+
 use super::Gpu;
 use super::adapters::GpuAdapters;
 use super::layer::{Activations, Lists, fit, list};
 use super::matrix::written;
 use super::model::GpuModel;
-use super::ops::{Layout, Memory as _, Op, Table};
+use super::ops::{Layout, Memory as _, Op, Table, place_words};
 use super::paths::Paths;
 use crate::error::GpuError;
 use crate::infer::kv::{Blocks, KvCache, Room};
@@ -77,6 +79,10 @@ pub(crate) struct GpuRunner<G: Gpu> {
     activations: Activations<G::Memory>,
     /// The residual stream.
     x: G::Memory,
+    /// Whether the layers of the pass in `lists` have yet to run. They wait to be submitted with the output layer.
+    layers_due: bool,
+    /// The rows of `x` whose logits are wanted.
+    picks: G::Memory,
     picked: G::Memory,
     logits: G::Memory,
     draws: G::Memory,
@@ -88,12 +94,13 @@ fn word(n: usize) -> u32 {
 }
 
 impl<G: Gpu> GpuRunner<G> {
-    /// A runner for at most `slots` sequences.
+    /// A runner for at most `slots` sequences, whose keys and values have the format `kv`.
     pub(crate) fn new(
         gpu: Arc<G>,
         model: Arc<GpuModel<G::Memory>>,
         slots: usize,
         room: Room,
+        kv: WeightDtype,
     ) -> Result<Self, GpuError> {
         Ok(Self {
             adapters: GpuAdapters::new(&*gpu, &model, None)?,
@@ -102,9 +109,11 @@ impl<G: Gpu> GpuRunner<G> {
             caches: Vec::new(),
             pages: 0,
             pages_max: room.blocks,
-            lists: Lists::new(&*gpu, BLOCK)?,
+            lists: Lists::new(&*gpu, BLOCK, kv)?,
             activations: Activations::new(&*gpu)?,
             x: gpu.alloc(0)?,
+            layers_due: false,
+            picks: gpu.alloc(0)?,
             picked: gpu.alloc(0)?,
             logits: gpu.alloc(0)?,
             draws: gpu.alloc(0)?,
@@ -158,14 +167,7 @@ impl<G: Gpu> GpuRunner<G> {
         let mut out = Vec::with_capacity(rows.len());
         let at_once = (LOGITS_MAX / self.model.vocab).max(1);
         for (rows, draws) in rows.chunks(at_once).zip(draws.chunks(at_once)) {
-            self.leave_logits(rows)?;
-            let words: Vec<u32> =
-                draws.iter().flat_map(|d| [d.inverse_temperature, d.place]).map(f32::to_bits).collect();
-            let (gpu, n, vocab) = (&*self.gpu, rows.len(), self.model.vocab);
-            list(gpu, &mut self.draws, &words)?;
-            fit(gpu, &mut self.drawn, 3 * n)?;
-            gpu.run(&[Op::Draw { logits: &self.logits, draws: &self.draws, rows: n, vocab, out: &self.drawn }])?;
-            let words = gpu.read(&self.drawn, 0..3 * n)?;
+            let words = self.output(rows, Some(draws))?;
             out.extend(words.as_chunks::<3>().0.iter().map(|words| {
                 let [id, logprob, sampling_logprob] = words.map(f32::from_bits);
                 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "ids are below 2^24")]
@@ -181,6 +183,7 @@ impl<G: Gpu> GpuRunner<G> {
         out.clear();
         self.pass(segments, |runner, part| {
             let rows: usize = part.iter().map(|s| s.tokens.len()).sum();
+            runner.run_layers()?;
             let words = runner.gpu.read(&runner.x, 0..rows * runner.model.hidden)?;
             out.extend_from_slice(bytemuck::cast_slice(&words));
             Ok(())
@@ -214,27 +217,30 @@ impl<G: Gpu> GpuRunner<G> {
                 part.push(Segment { tokens: now, wanted: segment.wanted && later.is_empty(), ..*segment });
                 (tokens, room) = (later, room - now.len());
                 if room == 0 {
-                    self.layers(&part)?;
+                    self.prepare(&part)?;
                     take(self, &part)?;
+                    self.run_layers()?;
                     part.clear();
                     room = rows_max;
                 }
             }
         }
         if !part.is_empty() {
-            self.layers(&part)?;
+            self.prepare(&part)?;
             take(self, &part)?;
+            self.run_layers()?;
         }
         Ok(())
     }
 
-    /// Leaves the residual stream after the last layer in `x`.
-    fn layers(&mut self, segments: &[Segment<'_>]) -> Result<(), GpuError> {
+    /// Writes the lists of a pass and makes room for it. Its layers are due afterwards.
+    fn prepare(&mut self, segments: &[Segment<'_>]) -> Result<(), GpuError> {
         let mut caches = Vec::with_capacity(segments.len());
         for segment in segments {
             caches.push(self.slots.take(segment.slot, segment.tokens.len()));
         }
-        let outcome = self.run(segments, &caches);
+        let outcome = self.make_room(segments, &caches);
+        self.layers_due = outcome.is_ok();
         for (segment, mut cache) in segments.iter().zip(caches) {
             cache.len += segment.tokens.len();
             self.slots.put(segment.slot, cache);
@@ -242,14 +248,24 @@ impl<G: Gpu> GpuRunner<G> {
         outcome
     }
 
-    fn run(&mut self, segments: &[Segment<'_>], caches: &[KvCache<Arc<Page>>]) -> Result<(), GpuError> {
+    fn make_room(&mut self, segments: &[Segment<'_>], caches: &[KvCache<Arc<Page>>]) -> Result<(), GpuError> {
         self.fill_lists(segments, caches)?;
         let highest = caches.iter().flat_map(|c| &c.blocks).map(|page| page.number as usize + 1).max().unwrap_or(0);
         self.grow(highest)?;
         let (gpu, model, lists) = (&*self.gpu, &*self.model, &self.lists);
         fit(gpu, &mut self.x, lists.rows * model.hidden)?;
         self.activations.fit(gpu, model, lists.rows)?;
-        self.adapters.fit(gpu, lists.rows)?;
+        self.adapters.fit(gpu, lists.rows)
+    }
+
+    /// Runs the layers if they are still due.
+    fn run_layers(&mut self) -> Result<(), GpuError> {
+        if std::mem::take(&mut self.layers_due) { self.gpu.run(&self.layers()) } else { Ok(()) }
+    }
+
+    /// The operators that leave the residual stream after the last layer in `x`.
+    fn layers(&self) -> Vec<Op<'_, G::Memory>> {
+        let (model, lists) = (&*self.model, &self.lists);
         let (x, a, rows) = (&self.x, &self.activations, lists.rows);
         let mut ops = Vec::with_capacity(12 * model.layers);
         model.embed(&lists.ids, rows, x, &mut ops);
@@ -260,7 +276,7 @@ impl<G: Gpu> GpuRunner<G> {
             model.feed_forward(&layer, x, rows, a, &mut ops);
             layer.down.product(&a.inner, None, rows, true, x, &mut ops);
         }
-        gpu.run(&ops)
+        ops
     }
 
     fn fill_lists(&mut self, segments: &[Segment<'_>], caches: &[KvCache<Arc<Page>>]) -> Result<(), GpuError> {
@@ -283,7 +299,7 @@ impl<G: Gpu> GpuRunner<G> {
         if pages <= self.pages {
             return Ok(());
         }
-        let page = BLOCK * 2 * self.model.shape.kv_len();
+        let page = BLOCK * place_words(self.model.shape, self.lists.kv);
         let most = self.pages_max.min(self.gpu.longest() / page);
         let pages = pages.next_power_of_two().max(FIRST_PAGES).min(most).max(pages);
         for layer in 0..self.model.layers {
@@ -303,26 +319,35 @@ impl<G: Gpu> GpuRunner<G> {
     /// Appends the logits of some rows of `x`.
     fn head(&mut self, rows: &[u32], logits: &mut Vec<f32>) -> Result<(), GpuError> {
         for rows in rows.chunks((LOGITS_MAX / self.model.vocab).max(1)) {
-            self.leave_logits(rows)?;
-            let words = self.gpu.read(&self.logits, 0..rows.len() * self.model.vocab)?;
+            let words = self.output(rows, None)?;
             logits.extend_from_slice(bytemuck::cast_slice(&words));
         }
         Ok(())
     }
 
-    /// Leaves the logits of some rows of `x` in `logits`.
-    fn leave_logits(&mut self, rows: &[u32]) -> Result<(), GpuError> {
-        let (gpu, model, width) = (&*self.gpu, &*self.model, self.model.hidden);
-        list(gpu, &mut self.lists.ids, rows)?;
+    /// Returns the logits of some rows of `x`, or what [`Op::Draw`] makes of them.
+    fn output(&mut self, rows: &[u32], draws: Option<&[PlainDraw]>) -> Result<Vec<u32>, GpuError> {
+        let (gpu, model, width, vocab) = (&*self.gpu, &*self.model, self.model.hidden, self.model.vocab);
+        list(gpu, &mut self.picks, rows)?;
         let rows = rows.len();
         fit(gpu, &mut self.picked, rows * width)?;
         fit(gpu, &mut self.activations.normed, rows * width)?;
-        fit(gpu, &mut self.logits, rows * model.vocab)?;
-        let (ids, picked, normed) = (&self.lists.ids, &self.picked, &self.activations.normed);
+        fit(gpu, &mut self.logits, rows * vocab)?;
+        if let Some(draws) = draws {
+            let words: Vec<u32> =
+                draws.iter().flat_map(|d| [d.inverse_temperature, d.place]).map(f32::to_bits).collect();
+            list(gpu, &mut self.draws, &words)?;
+            fit(gpu, &mut self.drawn, 3 * rows)?;
+        }
+        let mut ops = if std::mem::take(&mut self.layers_due) { self.layers() } else { Vec::new() };
+        let (ids, picked, normed, logits) = (&self.picks, &self.picked, &self.activations.normed, &self.logits);
         let table = Table { data: &self.x, first: 0, rows: self.x.words() / width, width, layout: Layout::Rows };
-        let mut ops =
-            vec![Op::Rows { table, ids, rows, out: picked }, model.normed(picked, model.norm(), rows, normed)];
-        model.head().product(normed, None, rows, false, &self.logits, &mut ops);
-        gpu.run(&ops)
+        ops.extend([Op::Rows { table, ids, rows, out: picked }, model.normed(picked, model.norm(), rows, normed)]);
+        model.head().product(normed, None, rows, false, logits, &mut ops);
+        if draws.is_none() {
+            return gpu.run_and_read(&ops, logits, 0..rows * vocab);
+        }
+        ops.push(Op::Draw { logits, draws: &self.draws, rows, vocab, out: &self.drawn });
+        gpu.run_and_read(&ops, &self.drawn, 0..3 * rows)
     }
 }

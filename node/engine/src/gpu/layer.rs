@@ -1,5 +1,7 @@
 //! What a pass does with each layer, for generation and for training alike: so both have the same bits.
 
+use starling_protocol::job::WeightDtype;
+
 use super::Gpu;
 use super::model::{GpuModel, Layer};
 use super::ops::{Memory, Op};
@@ -18,7 +20,10 @@ pub(crate) struct Lists<M> {
     pub(crate) tiles: M,
     /// Places in a block of a path.
     pub(crate) block: usize,
+    /// The format of keys and values.
+    pub(crate) kv: WeightDtype,
     pub(crate) count: usize,
+    narrow: usize,
     pub(crate) longest: usize,
     pub(crate) rows: usize,
 }
@@ -57,10 +62,10 @@ pub(crate) fn list<G: Gpu>(gpu: &G, memory: &mut G::Memory, words: &[u32]) -> Re
 
 impl<M: Memory> Lists<M> {
     /// Lists whose paths have blocks of `block` places.
-    pub(crate) fn new<G: Gpu<Memory = M>>(gpu: &G, block: usize) -> Result<Self, GpuError> {
+    pub(crate) fn new<G: Gpu<Memory = M>>(gpu: &G, block: usize, kv: WeightDtype) -> Result<Self, GpuError> {
         let none = || gpu.alloc(0);
         let (ids, angles, places, paths, tiles) = (none()?, none()?, none()?, none()?, none()?);
-        Ok(Self { ids, angles, places, paths, tiles, block, count: 0, longest: 0, rows: 0 })
+        Ok(Self { ids, angles, places, paths, tiles, block, kv, count: 0, narrow: 0, longest: 0, rows: 0 })
     }
 
     /// Writes the lists of a pass: its tokens with their positions and places, and the paths to their keys.
@@ -81,7 +86,7 @@ impl<M: Memory> Lists<M> {
         list(gpu, &mut self.places, places)?;
         list(gpu, &mut self.paths, &paths.blocks)?;
         list(gpu, &mut self.tiles, &paths.tiles)?;
-        (self.count, self.longest, self.rows) = (paths.count, paths.longest, ids.len());
+        (self.count, self.narrow, self.longest, self.rows) = (paths.count, paths.narrow, paths.longest, ids.len());
         Ok(())
     }
 
@@ -140,14 +145,16 @@ impl<M> GpuModel<M> {
         layer.qkv.product(&a.normed, layer.bias, rows, false, &a.qkv, ops);
         let norms = layer.head_norms;
         let (qkv, angles, places, queries) = (&a.qkv, &lists.angles, &lists.places, &a.queries);
-        ops.push(Op::Heads { qkv, angles, places, norms, eps, shape, rows, queries, cache });
+        ops.push(Op::Heads { qkv, angles, places, norms, eps, shape, rows, queries, cache, kv: lists.kv });
         ops.push(Op::Attend {
             queries,
             cache,
             paths: &lists.paths,
             block: lists.block,
             tiles: &lists.tiles,
+            kv: lists.kv,
             count: lists.count,
+            narrow: lists.narrow,
             longest: lists.longest,
             shape,
             rows,

@@ -70,4 +70,15 @@ pub(crate) trait Gpu {
     /// Waits for all that was run, and reads. Whatever went wrong until now is an error here, so that no wrong number
     /// leaves the device.
     fn read(&self, from: &Self::Memory, words: Range<usize>) -> Result<Vec<u32>, GpuError>;
+
+    /// [`Gpu::run`] and then [`Gpu::read`], which a device may do in one submission.
+    fn run_and_read(
+        &self,
+        ops: &[Op<'_, Self::Memory>],
+        from: &Self::Memory,
+        words: Range<usize>,
+    ) -> Result<Vec<u32>, GpuError> {
+        self.run(ops)?;
+        self.read(from, words)
+    }
 }

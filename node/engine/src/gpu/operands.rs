@@ -1,6 +1,6 @@
 //! The lengths that operators need of their operands.
 
-use super::ops::{Memory, Op, SQUARES_PER_SUM, TILE_WORDS};
+use super::ops::{Memory, Op, SQUARES_PER_SUM, TILE_WORDS, place_words};
 use crate::error::GpuError;
 
 /// An operand's name, its memory and the words that the operator touches there.
@@ -76,11 +76,13 @@ impl<'a, B: Memory> Op<'a, B> {
                 let len = rows * width;
                 vec![("x", x, len), ("weight", weight, *width), ("g", g, len), ("dx", dx, len), ("shares", shares, len)]
             }
-            Self::AttendBack { queries, cache, mixed, log_sums, g, shape, rows, deltas, dqueries, dcache, .. } => {
+            Self::AttendBack {
+                queries, cache, kv, mixed, log_sums, g, shape, rows, deltas, dqueries, dcache, ..
+            } => {
                 let (len, pairs) = (rows * shape.q_len(), rows * 2 * shape.kv_len());
                 vec![
                     ("queries", queries, len),
-                    ("cache", cache, pairs),
+                    ("cache", cache, rows * place_words(*shape, *kv)),
                     ("mixed", mixed, len),
                     ("log_sums", log_sums, rows * shape.heads),
                     ("g", g, len),

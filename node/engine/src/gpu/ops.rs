@@ -1,5 +1,7 @@
 //! The operators that a GPU computes: names, operands, shapes. Whatever computes them all can run a model.
 
+use starling_protocol::job::WeightDtype;
+
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::matmul::PANEL;
 use crate::kernels::rounded::BLOCK;
@@ -11,8 +13,10 @@ const PARTS_MAX: usize = 32;
 const PART_STEP: usize = 16;
 /// Keys whose softmax is summed together; attention joins such parts in order.
 pub(crate) const KEYS_PER_PART: usize = 256;
-/// Query vectors that share the reading of keys and values.
-pub(crate) const TILE_VECTORS: usize = 8;
+/// Query vectors that share the reading of keys and values in decoding.
+pub(crate) const NARROW_VECTORS: usize = 8;
+/// The same in prompts and in training, and the keys whose gradients one workgroup sums.
+pub(crate) const WIDE_VECTORS: usize = 64;
 /// Numbers whose squares are one sum of [`Op::Squares`].
 pub(crate) const SQUARES_PER_SUM: usize = 1 << 14;
 /// Words of a [`Tile`].
@@ -60,17 +64,22 @@ pub(crate) enum Op<'a, B> {
         queries: &'a B,
         /// `[places, k | v]`.
         cache: &'a B,
+        /// The format of the cache, to which keys and values are rounded.
+        kv: WeightDtype,
     },
     /// Causal attention of the tiles' query vectors over the keys on their paths.
     Attend {
         queries: &'a B,
         cache: &'a B,
+        kv: WeightDtype,
         /// Paths of all sequences: numbers of blocks of `block` places.
         paths: &'a B,
         block: usize,
         /// [`Tile`]s, [`TILE_WORDS`] words each.
         tiles: &'a B,
         count: usize,
+        /// The first so many tiles have at most [`NARROW_VECTORS`].
+        narrow: usize,
         /// Most keys that a query sees.
         longest: usize,
         shape: AttentionShape,
@@ -97,6 +106,7 @@ pub(crate) enum Op<'a, B> {
     AttendBack {
         queries: &'a B,
         cache: &'a B,
+        kv: WeightDtype,
         mixed: &'a B,
         log_sums: &'a B,
         /// `[rows, heads · head_dim]`.
@@ -106,7 +116,7 @@ pub(crate) enum Op<'a, B> {
         count: usize,
         /// Most keys that a query sees.
         longest: usize,
-        /// The queries that see each sixteen keys: see [`super::paths::KeyVisibility`].
+        /// The queries that see each tile of keys: see [`super::paths::KeyVisibility`].
         seen: &'a B,
         key_tiles: usize,
         shape: AttentionShape,
@@ -114,7 +124,7 @@ pub(crate) enum Op<'a, B> {
         /// Scratch, `[rows, heads]`.
         deltas: &'a B,
         dqueries: &'a B,
-        /// `[rows, k | v]`.
+        /// `[rows, k | v]` in f32. The gradient passes through the rounding of keys and values unchanged.
         dcache: &'a B,
     },
     /// The gradient of [`Op::Heads`], and each row's share of the norms' weights.
@@ -202,7 +212,7 @@ pub(crate) struct Tile {
     pub(crate) path: u32,
     /// The tile's first vector.
     pub(crate) first: u32,
-    /// Number of vectors, at most [`TILE_VECTORS`].
+    /// Number of vectors, at most [`WIDE_VECTORS`].
     pub(crate) vectors: u32,
 }
 
@@ -216,6 +226,14 @@ impl Tile {
     pub(crate) fn from_words(words: [u32; TILE_WORDS]) -> Self {
         let [row, position, path, first, vectors] = words;
         Self { row, position, path, first, vectors }
+    }
+}
+
+/// Words of one token's keys and values in one layer's cache.
+pub(crate) fn place_words(shape: AttentionShape, kv: WeightDtype) -> usize {
+    match kv {
+        WeightDtype::F32 => 2 * shape.kv_len(),
+        WeightDtype::Bf16 => shape.kv_len(),
     }
 }
 

@@ -1,11 +1,11 @@
 //! Where the keys of a pass's sequences lie, and how their query vectors are shared out.
 
-use super::ops::{TILE_VECTORS, Tile};
+use super::ops::{NARROW_VECTORS, TILE_WORDS, Tile, WIDE_VECTORS};
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
 
-/// Keys whose gradients one workgroup sums.
-const KEYS: usize = 16;
+/// New tokens from which a sequence gets wide tiles. With fewer, one or two workgroups would walk its whole context.
+const WIDE_TOKENS: usize = 32;
 
 /// The lists that [`super::ops::Op::Attend`] reads.
 #[derive(Debug, Default)]
@@ -16,6 +16,8 @@ pub(crate) struct Paths {
     pub(crate) tiles: Vec<u32>,
     /// Number of tiles.
     pub(crate) count: usize,
+    /// Number of narrow tiles, which come first.
+    pub(crate) narrow: usize,
     /// Most keys that a query sees.
     pub(crate) longest: usize,
     /// Number of new tokens.
@@ -23,6 +25,15 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
+    /// The paths of a packed batch, in blocks of one row. All tiles are wide, as those of the backward pass are.
+    pub(crate) fn packed(shape: AttentionShape, segments: &[Segment]) -> Self {
+        let mut paths = Self::default();
+        for s in segments {
+            paths.push_tiles(shape, s.start(), s.rows.len(), s.path().map(word), WIDE_VECTORS);
+        }
+        paths
+    }
+
     /// Adds a sequence's next tokens, of which the first has this position.
     pub(crate) fn push(
         &mut self,
@@ -31,16 +42,32 @@ impl Paths {
         tokens: usize,
         blocks: impl IntoIterator<Item = u32>,
     ) {
+        let width = if tokens < WIDE_TOKENS { NARROW_VECTORS } else { WIDE_VECTORS };
+        self.push_tiles(shape, position, tokens, blocks, width);
+    }
+
+    fn push_tiles(
+        &mut self,
+        shape: AttentionShape,
+        position: usize,
+        tokens: usize,
+        blocks: impl IntoIterator<Item = u32>,
+        width: usize,
+    ) {
         let vectors = tokens * shape.heads / shape.kv_heads;
-        for first in (0..vectors).step_by(TILE_VECTORS) {
+        for first in (0..vectors).step_by(width) {
             let tile = Tile {
                 row: word(self.rows),
                 position: word(position),
                 path: word(self.blocks.len()),
                 first: word(first),
-                vectors: word(TILE_VECTORS.min(vectors - first)),
+                vectors: word(width.min(vectors - first)),
             };
             self.tiles.extend(tile.to_words());
+            if width == NARROW_VECTORS {
+                self.tiles[self.narrow * TILE_WORDS..].rotate_right(TILE_WORDS);
+                self.narrow += 1;
+            }
             self.count += 1;
         }
         self.blocks.extend(blocks);
@@ -49,7 +76,7 @@ impl Paths {
     }
 }
 
-/// For each sixteen keys of a packed batch the queries that see them, so that gradients of keys are summed by one
+/// For each 64 keys of a packed batch the queries that see them, so that gradients of keys are summed by one
 /// workgroup, in one order.
 #[derive(Debug)]
 pub(crate) struct KeyVisibility {
@@ -63,11 +90,11 @@ pub(crate) struct KeyVisibility {
 impl KeyVisibility {
     /// The lists of a batch's segments.
     pub(crate) fn new(segments: &[Segment]) -> Self {
-        let tiles: usize = segments.iter().map(|s| s.rows.len().div_ceil(KEYS)).sum();
+        let tiles: usize = segments.iter().map(|s| s.rows.len().div_ceil(WIDE_VECTORS)).sum();
         let (mut heads, mut entries) = (Vec::with_capacity(tiles), Vec::new());
         for segment in segments {
-            for first in segment.rows.clone().step_by(KEYS) {
-                let end = (first + KEYS).min(segment.rows.end);
+            for first in segment.rows.clone().step_by(WIDE_VECTORS) {
+                let end = (first + WIDE_VECTORS).min(segment.rows.end);
                 let begin = tiles + entries.len();
                 entries.push([first, segment.rows.end, first, end]);
                 for other in segments {

@@ -1,14 +1,18 @@
 //! How much of a GPU's memory a model takes: weights, the optimizer, one pass, and keys and values with the rest.
 
+use starling_protocol::job::WeightDtype;
+
 use super::Gpu as _;
 use super::generate::{self, ROWS_MAX};
 use super::layer::roomy;
+use super::ops::place_words;
 use super::train;
 use super::vulkan::Vulkan;
 use crate::config::LlamaConfig;
 use crate::error::GpuError;
-use crate::infer::kv::{KvLayout, Room};
+use crate::infer::kv::Room;
 use crate::kernels::attention::BLOCK;
+use crate::params::attention_shape;
 
 /// Part of the free memory that stays free, for the desktop that the GPU shows among others, and its least bytes.
 const SPARE_SHARE: u64 = 10;
@@ -65,9 +69,14 @@ pub(crate) fn main_memory_bytes(gpu: &Vulkan, cfg: &LlamaConfig, trained: Traine
     (4 * (weights(cfg) + state) as u64).min(gpu.memory().total)
 }
 
+/// Bytes of a block of keys and values in all layers.
+pub(crate) fn block_bytes(cfg: &LlamaConfig, kv: WeightDtype) -> u64 {
+    4 * (cfg.num_hidden_layers * BLOCK * place_words(attention_shape(cfg), kv)) as u64
+}
+
 /// Words of a layer's activations for `rows` tokens.
 fn activations(cfg: &LlamaConfig, rows: usize) -> [usize; 7] {
-    let shape = KvLayout::new(cfg).shape;
+    let shape = attention_shape(cfg);
     let (inner, queries) = (cfg.intermediate_size, shape.q_len());
     // The normed input, projections, queries, attention's output, its logarithms, and the feed-forward part's.
     [cfg.hidden_size, shape.qkv_len(), queries, queries, shape.heads, 2 * inner, inner].map(|width| rows * width)
@@ -83,7 +92,7 @@ pub(crate) fn generates(cfg: &LlamaConfig, rows: usize, wanted: usize) -> usize 
 /// Words of one training pass of `rows` tokens, of which `picked` are predicted: the residual stream before each layer,
 /// one layer's activations with their gradients, and the output layer for some rows at a time.
 pub(crate) fn trains(cfg: &LlamaConfig, rows: usize, picked: usize) -> usize {
-    let shape = KvLayout::new(cfg).shape;
+    let shape = attention_shape(cfg);
     let (hidden, pairs) = (cfg.hidden_size, 2 * shape.kv_len());
     let stream = std::iter::repeat_n(rows * hidden, cfg.num_hidden_layers + 2);
     let at_once = picked.min((train::LOGITS_MAX / cfg.vocab_size).max(1));
@@ -178,23 +187,30 @@ impl GpuPlan {
     ///
     /// # Errors
     /// `OutOfMemory` if not even short sequences fit.
-    pub(crate) fn new(gpu: &Vulkan, cfg: &LlamaConfig, wanted: Room, coming_bytes: u64) -> Result<Self, GpuError> {
-        Self::within(cfg, Usable::now(gpu), gpu.longest(), wanted, coming_bytes)
+    pub(crate) fn new(
+        gpu: &Vulkan,
+        cfg: &LlamaConfig,
+        kv: WeightDtype,
+        wanted: Room,
+        coming_bytes: u64,
+    ) -> Result<Self, GpuError> {
+        Self::within(cfg, kv, Usable::now(gpu), gpu.longest(), wanted, coming_bytes)
     }
 
     /// The plan for so many bytes, in buffers of at most `buffer_words`.
     pub(super) fn within(
         cfg: &LlamaConfig,
+        kv: WeightDtype,
         usable: Usable,
         buffer_words: usize,
         wanted: Room,
         coming_bytes: u64,
     ) -> Result<Self, GpuError> {
-        let layout = KvLayout::new(cfg);
+        let block_bytes = block_bytes(cfg, kv);
         let context = cfg.max_position_embeddings;
         let serves = coming_bytes + 4 * generates(cfg, ROWS_MAX, ROWS_MAX) as u64;
         // The longest sequence leaves half of the room to others.
-        let least = 2 * context.min(SEQUENCE_TOKENS_MIN).div_ceil(BLOCK) as u64 * layout.block_bytes();
+        let least = 2 * context.min(SEQUENCE_TOKENS_MIN).div_ceil(BLOCK) as u64 * block_bytes;
         if serves + least > usable.beside(0) {
             return Err(GpuError::OutOfMemory { asked_bytes: serves + least });
         }
@@ -207,8 +223,8 @@ impl GpuPlan {
                 (left >= least).then_some((Some(trained), left))
             })
             .unwrap_or((None, usable.beside(0) - serves));
-        let layer = usize::try_from(layout.block_bytes() / 4).unwrap_or(usize::MAX) / layout.layers.max(1);
-        let all = usize::try_from(left / layout.block_bytes()).unwrap_or(usize::MAX).min(buffer_words / layer.max(1));
+        let layer = BLOCK * place_words(attention_shape(cfg), kv);
+        let all = usize::try_from(left / block_bytes).unwrap_or(usize::MAX).min(buffer_words / layer.max(1));
         let longest = context.div_ceil(BLOCK).min(all / 2);
         Ok(Self {
             trained,

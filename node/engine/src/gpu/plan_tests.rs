@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use candle_core::{Device, Tensor};
+use starling_protocol::job::WeightDtype::{Bf16, F32};
 
 use super::Gpu;
 use super::generate::GpuRunner;
@@ -16,7 +17,7 @@ use super::train::GpuPass;
 use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
 use crate::error::GpuError;
-use crate::infer::kv::{KvLayout, Room};
+use crate::infer::kv::Room;
 use crate::infer::runner::{PassOutput, Segment};
 use crate::kernels::attention::BLOCK;
 use crate::packing::PackedSequences;
@@ -108,7 +109,7 @@ fn training_takes_what_is_planned_for_weights_optimizer_and_one_pass() {
         Arc::new(GpuModel::new(&gpu, &cfg, &varied_weights(&cfg, 5).params(&cfg).unwrap(), Holding::F32).unwrap());
     let mut optimizer = Optimizer::new(&gpu, Arc::clone(&model), &params, [&params, &params]).unwrap();
     assert_planned(plan::weights(&cfg) + plan::optimizer(&cfg), &gpu);
-    let mut pass = GpuPass::new(&gpu, model).unwrap();
+    let mut pass = GpuPass::new(&gpu, model, F32).unwrap();
     let tokens: Vec<u32> = (0..100).collect();
     let sample = |len: usize| (&tokens[..len], vec![true; len]);
     for lengths in [&[40, 70, 100][..], &[100, 100, 100, 77], &[20]] {
@@ -122,20 +123,22 @@ fn training_takes_what_is_planned_for_weights_optimizer_and_one_pass() {
 
 #[test]
 fn generation_takes_what_is_planned_for_weights_a_pass_and_pages() {
-    let (gpu, cfg) = (Arc::new(Counting::default()), config());
-    let model = GpuModel::new(&*gpu, &cfg, &varied_weights(&cfg, 5).params(&cfg).unwrap(), Holding::F32).unwrap();
-    let room = Room { blocks: 100 };
-    let mut runner = GpuRunner::new(Arc::clone(&gpu), Arc::new(model), 12, room).unwrap();
-    let tokens: Vec<u32> = (0..128).collect();
-    (0..12).for_each(|slot| assert_eq!(runner.slots.open(slot, &tokens), 0));
-    for tokens in [&tokens[..100], &tokens[..20]] {
-        let segment = |slot| Segment { slot, tokens, wanted: true, draw: None };
-        runner.forward(&(0..12).map(segment).collect::<Vec<_>>(), &mut PassOutput::default()).unwrap();
+    for (kv, bytes) in [(F32, 4), (Bf16, 2)] {
+        let (gpu, cfg) = (Arc::new(Counting::default()), config());
+        let model = GpuModel::new(&*gpu, &cfg, &varied_weights(&cfg, 5).params(&cfg).unwrap(), Holding::F32).unwrap();
+        let room = Room { blocks: 100 };
+        let mut runner = GpuRunner::new(Arc::clone(&gpu), Arc::new(model), 12, room, kv).unwrap();
+        let tokens: Vec<u32> = (0..128).collect();
+        (0..12).for_each(|slot| assert_eq!(runner.slots.open(slot, &tokens), 0));
+        for tokens in [&tokens[..100], &tokens[..20]] {
+            let segment = |slot| Segment { slot, tokens, wanted: true, draw: None };
+            runner.forward(&(0..12).map(segment).collect::<Vec<_>>(), &mut PassOutput::default()).unwrap();
+        }
+        // Twelve sequences of eight blocks, which is more than half of the room.
+        let pages = 100 * BLOCK * cfg.num_hidden_layers * 2 * cfg.num_key_value_heads * cfg.head_dim * bytes / 4;
+        assert_eq!(120_usize.div_ceil(BLOCK), 8);
+        assert_planned(plan::weights(&cfg) + plan::generates(&cfg, 1024, 12) + pages, &gpu);
     }
-    // Twelve sequences of eight blocks, which is more than half of the room.
-    let pages = 100 * usize::try_from(KvLayout::new(&cfg).block_bytes()).unwrap() / 4;
-    assert_eq!(120_usize.div_ceil(BLOCK), 8);
-    assert_planned(plan::weights(&cfg) + plan::generates(&cfg, 1024, 12) + pages, &gpu);
 }
 
 #[test]
@@ -163,7 +166,7 @@ fn an_integrated_gpu_leaves_main_memory_for_the_copies_on_the_host() {
     let trained = |main_gib: Option<u64>| {
         let usable = Usable { gpu_bytes: 21 << 30, main_bytes: main_gib.map(|gib| gib << 30) };
         let wanted = Room { blocks: 1 << 20 };
-        GpuPlan::within(&cfg, usable, 1 << 29, wanted, 4 * cfg.parameter_count()).map(|plan| plan.trained)
+        GpuPlan::within(&cfg, F32, usable, 1 << 29, wanted, 4 * cfg.parameter_count()).map(|plan| plan.trained)
     };
     assert_eq!(trained(None), Ok(Some(Trained::Weights)));
     assert_eq!(trained(Some(40)), Ok(Some(Trained::Weights)));
@@ -178,8 +181,8 @@ fn an_integrated_gpu_leaves_main_memory_for_the_copies_on_the_host() {
 fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
     let cfg = qwen3_600m();
     let card = |gib: u64| Usable { gpu_bytes: gib << 30, main_bytes: None };
-    let (layout, weights) = (KvLayout::new(&cfg), 4 * cfg.parameter_count());
-    let within = |gib: u64| GpuPlan::within(&cfg, card(gib), 1 << 29, Room { blocks: 1 << 20 }, weights);
+    let (block_bytes, weights) = (plan::block_bytes(&cfg, F32), 4 * cfg.parameter_count());
+    let within = |gib: u64| GpuPlan::within(&cfg, F32, card(gib), 1 << 29, Room { blocks: 1 << 20 }, weights);
     assert!(matches!(within(3), Err(GpuError::OutOfMemory { .. })));
     let cards = [(5, None), (6, Some(Trained::Adapters)), (21, Some(Trained::Weights)), (70, Some(Trained::Weights))];
     for (gib, trained) in cards {
@@ -187,8 +190,15 @@ fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
         assert_eq!(plan.trained, trained, "{gib} GiB: {plan}");
         assert!(plan.sequence_tokens >= 4096 && (plan.sequence_tokens == 40_960) == (gib == 70), "{gib} GiB: {plan}");
         let longest = plan.sequence_tokens.div_ceil(BLOCK);
-        let pages = plan.room.blocks as u64 * layout.block_bytes();
+        let pages = plan.room.blocks as u64 * block_bytes;
         let trainer = trained.map_or(0, |trained| 4 * plan::trainer(&cfg, trained, 64) as u64);
         assert!(plan.room.blocks >= 2 * longest && weights + trainer + pages <= gib << 30, "{gib} GiB: {plan}");
     }
+}
+
+#[test]
+fn a_card_holds_twice_the_tokens_in_bf16() {
+    let (cfg, card) = (qwen3_600m(), Usable { gpu_bytes: 70 << 30, main_bytes: None });
+    let blocks = |kv| GpuPlan::within(&cfg, kv, card, 1 << 30, Room { blocks: 1 << 20 }, 0).unwrap().room.blocks;
+    assert_eq!(blocks(Bf16) / 2, blocks(F32));
 }

@@ -4,12 +4,13 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 use half::bf16;
+use starling_protocol::job::WeightDtype;
 
 use super::ops::{Layout, Memory, Op, TILE_WORDS, Table, Tile};
 use super::{Gpu, reference_back};
 use crate::error::GpuError;
-use crate::kernels::attention::{AttentionShape, BLOCK, attend, block_dots, store_rows, store_transposed};
-use crate::kernels::logprob::{log_sum_exp, logprob_entropy};
+use crate::kernels::attention::AttentionShape;
+use crate::kernels::logprob::logprob_entropy;
 use crate::kernels::matmul::{Lhs, PANEL, Packed};
 use crate::kernels::rope::rotate;
 use crate::kernels::rounded::{InWord, Rounded};
@@ -40,6 +41,16 @@ impl HostMemory {
 
     pub(super) fn floats(&self) -> Vec<f32> {
         bytemuck::cast_slice(&self.0.borrow()).to_vec()
+    }
+
+    /// The numbers of a cache of keys and values.
+    pub(super) fn cached(&self, kv: WeightDtype) -> Vec<f32> {
+        match kv {
+            WeightDtype::F32 => self.floats(),
+            WeightDtype::Bf16 => {
+                bytemuck::cast_slice(&self.0.borrow()).iter().map(|bits| bf16::from_bits(*bits).to_f32()).collect()
+            }
+        }
     }
 
     /// Calls `f` with the memory as floats.
@@ -132,7 +143,7 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
                 }
             });
         }
-        Op::Heads { qkv, angles, places, norms, eps, shape, rows, queries, cache } => {
+        Op::Heads { qkv, angles, places, norms, eps, shape, rows, queries, cache, kv } => {
             let (mut qkv, angles, places) = (qkv.floats(), angles.floats(), places.0.borrow());
             qkv.truncate(rows * shape.qkv_len());
             if let Some(norms) = norms {
@@ -145,11 +156,21 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
                 let (query, pair) = row.split_at(ql);
                 let place = places[r] as usize;
                 queries.fill(|queries| queries[r * ql..(r + 1) * ql].copy_from_slice(query));
-                cache.fill(|cache| cache[place * width..(place + 1) * width].copy_from_slice(pair));
+                cache.fill(|cache| match kv {
+                    WeightDtype::F32 => cache[place * width..][..width].copy_from_slice(pair),
+                    WeightDtype::Bf16 => {
+                        let halves: &mut [u16] = bytemuck::cast_slice_mut(cache);
+                        halves[place * width..]
+                            .iter_mut()
+                            .zip(pair)
+                            .for_each(|(to, v)| *to = bf16::from_f32(*v).to_bits());
+                    }
+                });
             }
         }
-        Op::Attend { queries, cache, paths, block, tiles, count, shape, out, log_sums, .. } => {
-            let (queries, cache, paths, tiles) = (queries.floats(), cache.floats(), paths.0.borrow(), tiles.0.borrow());
+        Op::Attend { queries, cache, kv, paths, block, tiles, count, shape, out, log_sums, .. } => {
+            let (queries, cache, paths, tiles) =
+                (queries.floats(), cache.cached(kv), paths.0.borrow(), tiles.0.borrow());
             for words in tiles.as_chunks::<TILE_WORDS>().0.iter().take(count) {
                 let tile = Tile::from_words(*words);
                 let path =
@@ -228,7 +249,7 @@ pub(super) fn rows_of(table: &Table<'_, HostMemory>) -> Vec<f32> {
     }
 }
 
-/// Each vector as a sequence of one head, whose keys and values are copied together.
+/// Attention from its formula, one pair of a query and a key after the other.
 fn attend_tile(
     tile: Tile,
     shape: AttentionShape,
@@ -238,27 +259,23 @@ fn attend_tile(
     log_sums: &mut [f32],
 ) {
     let (d, group) = (shape.head_dim, shape.heads / shape.kv_heads);
-    let alone = AttentionShape { heads: 1, kv_heads: 1, head_dim: d };
     for key_head in 0..shape.kv_heads {
         for vector in tile.first as usize..(tile.first + tile.vectors) as usize {
             let len = tile.position as usize + vector / group + 1;
-            let blocks = len.div_ceil(BLOCK);
-            let (mut keys, mut values) = (vec![0f32; blocks * BLOCK * d], vec![0f32; blocks * BLOCK * d]);
-            for position in 0..len {
-                let at = path(position) * 2 * shape.kv_len() + key_head * d;
-                let block = position / BLOCK * BLOCK * d..(position / BLOCK + 1) * BLOCK * d;
-                store_transposed(&cache[at..at + d], position % BLOCK, &mut keys[block.clone()]);
-                let at = at + shape.kv_len();
-                store_rows(&cache[at..at + d], position % BLOCK, d, &mut values[block]);
-            }
             let head = (tile.row as usize + vector / group) * shape.heads + key_head * group + vector % group;
-            let at = head * d;
-            let (keys, values): (Vec<_>, Vec<_>) =
-                keys.chunks_exact(BLOCK * d).zip(values.chunks_exact(BLOCK * d)).unzip();
-            let mut scores = vec![0f32; blocks * BLOCK];
-            attend(&queries[at..at + d], &keys, &values, len, alone, &mut scores, &mut out[at..at + d]);
-            block_dots::<false>(&queries[at..at + d], &keys, 0, shape.scale(), &mut scores);
-            log_sums[head] = log_sum_exp(&scores[..len]);
+            let (query, out) = (&queries[head * d..][..d], &mut out[head * d..][..d]);
+            let keys: Vec<usize> =
+                (0..len).map(|position| path(position) * 2 * shape.kv_len() + key_head * d).collect();
+            let score = |key: &usize| query.iter().zip(&cache[*key..]).map(|(q, k)| q * k).sum::<f32>() * shape.scale();
+            let scores: Vec<f32> = keys.iter().map(score).collect();
+            let most = scores.iter().copied().fold(f32::MIN, f32::max);
+            let sum: f32 = scores.iter().map(|score| (score - most).exp()).sum();
+            out.fill(0.0);
+            for (key, score) in keys.iter().zip(&scores) {
+                let probability = (score - most).exp() / sum;
+                out.iter_mut().zip(&cache[key + shape.kv_len()..]).for_each(|(out, v)| *out += probability * v);
+            }
+            log_sums[head] = most + sum.ln();
         }
     }
 }

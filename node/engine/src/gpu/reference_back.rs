@@ -36,8 +36,8 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
             });
             shares.fill(|shares| share(&x[..len], &g[..len], eps, width, shares));
         }
-        Op::AttendBack { queries, cache, g, paths, tiles, count, shape, rows, dqueries, dcache, .. } => {
-            let (queries, cache, g) = (queries.floats(), cache.floats(), g.floats());
+        Op::AttendBack { queries, cache, kv, g, paths, tiles, count, shape, rows, dqueries, dcache, .. } => {
+            let (queries, cache, g) = (queries.floats(), cache.cached(kv), g.floats());
             let (paths, tiles) = (paths.0.borrow(), tiles.0.borrow());
             dcache.fill(|dcache| dcache[..rows * 2 * shape.kv_len()].fill(0.0));
             for words in tiles.as_chunks::<TILE_WORDS>().0.iter().take(count) {

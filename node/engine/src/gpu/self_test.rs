@@ -1,5 +1,7 @@
 //! The test that a GPU passes before a model runs on it. Drivers are part of the machine, and some compute wrongly.
 
+use starling_protocol::job::WeightDtype;
+
 use super::Gpu;
 use super::cases::Case;
 use super::cases_back::BackCase;
@@ -13,20 +15,26 @@ use crate::packing::Segment;
 const DIFFERENCE_MAX: f32 = 1e-4;
 
 /// Operators with few rows and with many.
-fn cases(rows: usize) -> [Case; 12] {
+fn cases(rows: usize) -> [Case; 15] {
     let shape = AttentionShape { heads: 6, kv_heads: 2, head_dim: 64 };
     let sequences = [(0, 21), (300, 1), (40, 9)];
-    let layout = Layout::F32;
+    // Only products of more than 128 rows are computed in tiles.
+    let tiled = if rows > 1 { 130 } else { 1 };
+    let (layout, kv) = (Layout::F32, WeightDtype::F32);
     [
         Case::Rows { rows, width: 64, table: 100, layout: Layout::F32 },
         Case::Rows { rows, width: 64, table: 100, layout: Layout::Q8 },
         Case::Norm { rows, width: 576 },
-        Case::Product { rows, inner: 576, columns: 200, layout, bias: true, add: false },
-        Case::Product { rows, inner: 1536, columns: 64, layout, bias: false, add: true },
-        Case::Product { rows, inner: 576, columns: 64, layout: Layout::Bf16, bias: false, add: false },
-        Case::Product { rows, inner: 576, columns: 64, layout: Layout::Q8, bias: false, add: false },
-        Case::Heads { rows, shape, norms: true },
-        Case::Attend { sequences: sequences[..rows.min(3)].to_vec(), shape },
+        Case::Product { rows: tiled, inner: 576, columns: 200, layout, bias: true, add: false },
+        Case::Product { rows: tiled, inner: 1536, columns: 64, layout, bias: false, add: true },
+        Case::Product { rows: tiled, inner: 576, columns: 64, layout: Layout::Bf16, bias: false, add: false },
+        Case::Product { rows: tiled, inner: 576, columns: 64, layout: Layout::Q8, bias: false, add: false },
+        Case::Heads { rows, shape, norms: true, kv },
+        Case::Heads { rows, shape, norms: false, kv: WeightDtype::Bf16 },
+        Case::Attend { sequences: sequences[..rows.min(3)].to_vec(), shape, kv },
+        // One row is decoded, and many are a prompt, which has a shader of its own.
+        Case::Attend { sequences: vec![(300, rows)], shape, kv },
+        Case::Attend { sequences: vec![(300, rows)], shape, kv: WeightDtype::Bf16 },
         Case::Swiglu { rows, inner: 100 },
         Case::Logprob { rows, vocab: 1000 },
         Case::Draw { rows, vocab: 1000 },
@@ -34,7 +42,7 @@ fn cases(rows: usize) -> [Case; 12] {
 }
 
 /// What training adds.
-fn back_cases() -> [BackCase; 13] {
+fn back_cases() -> [BackCase; 14] {
     let shape = AttentionShape { heads: 6, kv_heads: 2, head_dim: 64 };
     let trunk = Segment { prefix: Vec::new(), rows: 0..20 };
     let fork = Segment { prefix: std::iter::once(0..9).collect(), rows: 20..40 };
@@ -44,7 +52,8 @@ fn back_cases() -> [BackCase; 13] {
         BackCase::Inputs { rows, inner: 64, columns: 200, layout: Layout::Bf16, beside: 0, add: false },
         BackCase::Weights { rows, inner: 576, columns: 64, beside: 0, layout: Layout::F32 },
         BackCase::Norm { rows, width: 576 },
-        BackCase::Attend { segments: vec![trunk, fork], shape },
+        BackCase::Attend { segments: vec![trunk.clone(), fork.clone()], shape, kv: WeightDtype::F32 },
+        BackCase::Attend { segments: vec![trunk, fork], shape, kv: WeightDtype::Bf16 },
         BackCase::Heads { rows, shape, norms: true },
         BackCase::Swiglu { rows, inner: 100 },
         BackCase::Logprob { rows, vocab: 1000 },

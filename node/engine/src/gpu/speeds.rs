@@ -2,9 +2,11 @@
 
 use std::fmt;
 
+use starling_protocol::job::WeightDtype;
+
 use super::cases::Case;
 use super::cases_back::BackCase;
-use super::ops::Layout;
+use super::ops::{Layout, place_words};
 use super::rates::seconds;
 use super::reference::Reference;
 use super::vulkan::{Vulkan, find};
@@ -31,7 +33,7 @@ pub struct OperatorSpeed {
 /// Shapes of a model of half a billion parameters, at one token, at some, and at many.
 fn cases() -> Vec<Case> {
     let shape = AttentionShape { heads: 14, kv_heads: 2, head_dim: 64 };
-    let (hidden, inner, layout) = (896, 4864, Layout::F32);
+    let (hidden, inner, layout, kv) = (896, 4864, Layout::F32, WeightDtype::F32);
     [
         Case::Rows { rows: 64, width: hidden, table: 4096, layout: Layout::F32 },
         Case::Norm { rows: 64, width: hidden },
@@ -40,9 +42,9 @@ fn cases() -> Vec<Case> {
         Case::Product { rows: 1, inner: hidden, columns: 2 * inner, layout: Layout::Q8, bias: false, add: false },
         Case::Product { rows: 16, inner, columns: hidden, layout, bias: false, add: true },
         Case::Product { rows: 128, inner: hidden, columns: 1152, layout, bias: true, add: false },
-        Case::Heads { rows: 64, shape, norms: false },
-        Case::Attend { sequences: vec![(1023, 1); 8], shape },
-        Case::Attend { sequences: vec![(0, 256)], shape },
+        Case::Heads { rows: 64, shape, norms: false, kv },
+        Case::Attend { sequences: vec![(1023, 1); 8], shape, kv },
+        Case::Attend { sequences: vec![(0, 256)], shape, kv },
         Case::Swiglu { rows: 64, inner },
         Case::Logprob { rows: 8, vocab: 1 << 16 },
         Case::Draw { rows: 8, vocab: 1 << 16 },
@@ -60,7 +62,7 @@ fn back_cases(shape: AttentionShape, hidden: usize, inner: usize) -> impl Iterat
         BackCase::Inputs { rows, inner: hidden, columns: 1152, layout, beside: 0, add: false },
         BackCase::Weights { rows, inner: hidden, columns: 1152, beside: 0, layout: Layout::F32 },
         BackCase::Norm { rows, width: hidden },
-        BackCase::Attend { segments, shape },
+        BackCase::Attend { segments, shape, kv: WeightDtype::F32 },
         BackCase::Heads { rows, shape, norms: false },
         BackCase::Swiglu { rows, inner },
         BackCase::Logprob { rows: 8, vocab: 1 << 16 },
@@ -148,8 +150,8 @@ impl Case {
             }
             Self::Product { inner, columns, layout, .. } => layout.words(*columns, *inner),
             Self::Heads { rows, shape, .. } => 2 * rows * shape.qkv_len(),
-            Self::Attend { sequences, shape } => {
-                sequences.iter().map(|(known, new)| known + new).sum::<usize>() * 2 * shape.kv_len()
+            Self::Attend { sequences, shape, kv } => {
+                sequences.iter().map(|(known, new)| known + new).sum::<usize>() * place_words(*shape, *kv)
             }
             Self::Swiglu { rows, inner } => 3 * rows * inner,
             Self::Logprob { rows, vocab } | Self::Draw { rows, vocab } => rows * vocab,
@@ -158,7 +160,7 @@ impl Case {
                     return (2 * rows * inner * columns, "GFLOP/s");
                 }
                 // Five products of half the square of queries and keys.
-                BackCase::Attend { segments, shape } => {
+                BackCase::Attend { segments, shape, .. } => {
                     let squares = segments.iter().map(|s| s.rows.len().pow(2)).sum::<usize>();
                     return (5 * squares * shape.q_len(), "GFLOP/s");
                 }

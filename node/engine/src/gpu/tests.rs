@@ -1,6 +1,7 @@
 //! Operators on this machine's first Vulkan device, which is a software one in CI, against the CPU's kernels.
 
 use starling_fixtures::skip;
+use starling_protocol::job::WeightDtype::{Bf16, F32};
 
 use super::Gpu;
 use super::cases::Case;
@@ -54,11 +55,14 @@ fn cases(rows: usize) -> Vec<Case> {
         Case::Draw { rows, vocab: 3 },
     ];
     for shape in SHAPES {
-        cases.push(Case::Heads { rows, shape, norms: false });
-        cases.push(Case::Heads { rows, shape, norms: true });
+        cases.push(Case::Heads { rows, shape, norms: false, kv: F32 });
+        cases.push(Case::Heads { rows, shape, norms: false, kv: Bf16 });
+        cases.push(Case::Heads { rows, shape, norms: true, kv: F32 });
         // Lengths around those of blocks and of attention's parts, prompts among them.
-        let sequences = [(0, 17), (16, 1), (255, 1), (256, 1), (250, 9), (0, 1), (531, 1), (3, 40)];
-        cases.push(Case::Attend { sequences: sequences[..rows.min(8)].to_vec(), shape });
+        let sequences = [(0, 17), (16, 1), (0, 70), (255, 1), (256, 1), (250, 9), (0, 1), (531, 1)];
+        cases.push(Case::Attend { sequences: sequences[..rows.min(8)].to_vec(), shape, kv: F32 });
+        // Few rows get narrow tiles and many get wide ones. The seventh row begins another part.
+        cases.extend([F32, Bf16].map(|kv| Case::Attend { sequences: vec![(506, rows.min(40))], shape, kv }));
     }
     cases
 }
@@ -76,6 +80,8 @@ fn back_cases(rows: usize) -> Vec<Case> {
         segment(&[(0, 21)], 42..61),
         segment(&[(0, 21), (42, 50)], 61..64),
         segment(&[], 64..65),
+        segment(&[(0, 37)], 65..140),
+        segment(&[(0, 37), (65, 135)], 140..143),
     ];
     let layout = Layout::F32;
     let mut cases = vec![
@@ -101,7 +107,7 @@ fn back_cases(rows: usize) -> Vec<Case> {
         BackCase::AdamW { words: 7 * rows },
     ];
     for shape in SHAPES {
-        cases.push(BackCase::Attend { segments: segments.clone(), shape });
+        cases.extend([F32, Bf16].map(|kv| BackCase::Attend { segments: segments.clone(), shape, kv }));
         cases.extend([true, false].map(|norms| BackCase::Heads { rows, shape, norms }));
     }
     cases.into_iter().map(Case::Back).collect()
@@ -110,7 +116,7 @@ fn back_cases(rows: usize) -> Vec<Case> {
 #[test]
 fn every_operator_agrees_with_the_processors_kernel() {
     let Some(gpu) = device() else { return };
-    for case in [cases(3), cases(70), back_cases(3), back_cases(70)].into_iter().flatten() {
+    for case in [cases(3), cases(130), back_cases(3), back_cases(70)].into_iter().flatten() {
         let out = case.run(&gpu, &case.load(&gpu).unwrap()).unwrap();
         let difference = case.difference(&out).unwrap();
         assert!(difference < 1e-5, "{case:?} differs by {difference}");
@@ -121,17 +127,33 @@ fn every_operator_agrees_with_the_processors_kernel() {
 fn a_row_has_the_same_bits_alone_and_among_others() {
     let Some(gpu) = device() else { return };
     let run = |case: &Case| case.run(&gpu, &case.load(&gpu).unwrap()).unwrap();
-    let many = cases(70);
-    for rows in [1, 2, 5, 17] {
-        for (few, many) in cases(rows).iter().zip(&many) {
-            let (few_out, many_out) = (run(few), run(many));
+    let many = cases(130);
+    let results: Vec<_> = many.iter().map(run).collect();
+    for rows in [1, 2, 5, 17, 128] {
+        for (few, (many, many_out)) in cases(rows).iter().zip(many.iter().zip(&results)) {
+            let few_out = run(few);
             // Of two results the first is in rows.
             let rows =
                 if let Case::Attend { sequences, .. } = few { sequences.iter().map(|s| s.1).sum() } else { rows };
             let len = rows * few.row_len();
-            let same = few_out.iter().zip(&many_out).take(len).all(|(a, b)| a.to_bits() == b.to_bits());
+            let same = few_out.iter().zip(many_out).take(len).all(|(a, b)| a.to_bits() == b.to_bits());
             assert!(same, "{few:?} has other bits than {many:?}");
         }
+    }
+}
+
+#[test]
+fn attention_over_8192_keys_agrees_with_the_processor_and_has_the_same_bits_in_a_prompt_and_decoded() {
+    let Some(gpu) = device() else { return };
+    for (head_dim, kv) in [(64, F32), (128, Bf16)] {
+        let shape = AttentionShape { heads: 2, kv_heads: 1, head_dim };
+        let [decoded, prompt] = [1, 32].map(|new| {
+            let case = Case::Attend { sequences: vec![(8160, new)], shape, kv };
+            let out = case.run(&gpu, &case.load(&gpu).unwrap()).unwrap();
+            assert!(case.difference(&out).unwrap() < 1e-5, "{case:?}");
+            out[..case.row_len()].to_vec()
+        });
+        assert_eq!(decoded, prompt);
     }
 }
 
@@ -139,7 +161,7 @@ fn a_row_has_the_same_bits_alone_and_among_others() {
 fn a_rounded_weight_gives_the_bits_of_its_value_in_f32() {
     let Some(gpu) = device() else { return };
     let (inner, columns) = (70, 97);
-    for (rows, layout) in [1, 5, 40].into_iter().flat_map(|rows| [(rows, Layout::Bf16), (rows, Layout::Q8)]) {
+    for (rows, layout) in [1, 5, 130].into_iter().flat_map(|rows| [(rows, Layout::Bf16), (rows, Layout::Q8)]) {
         let case = |layout| Case::Product { rows, inner, columns, layout, bias: false, add: false };
         let host = case(layout).load(&Reference).unwrap();
         let table = Table { data: &host[1], first: 0, rows: columns, width: inner, layout };

@@ -4,11 +4,13 @@
 
 use std::sync::Arc;
 
+use starling_protocol::job::WeightDtype;
+
 use super::Gpu;
 use super::adapters::GpuAdapters;
 use super::layer::{Activations, Lists, fit, list};
 use super::model::GpuModel;
-use super::ops::{Layout, Op, Table};
+use super::ops::{Layout, Op, Table, place_words};
 use super::paths::Paths;
 use super::train_back::Back;
 use crate::error::GpuError;
@@ -51,12 +53,17 @@ pub(super) fn word(n: usize) -> u32 {
 }
 
 impl<'a, G: Gpu> GpuPass<'a, G> {
-    pub(crate) fn new(gpu: &'a G, model: impl Into<Arc<GpuModel<G::Memory>>>) -> Result<Self, GpuError> {
+    /// A pass that holds keys and values in the format `kv`.
+    pub(crate) fn new(
+        gpu: &'a G,
+        model: impl Into<Arc<GpuModel<G::Memory>>>,
+        kv: WeightDtype,
+    ) -> Result<Self, GpuError> {
         let (model, none): (Arc<GpuModel<_>>, _) = (model.into(), || gpu.alloc(0));
         Ok(Self {
             gpu,
             adapters: GpuAdapters::new(gpu, &model, None)?,
-            lists: Lists::new(gpu, 1)?,
+            lists: Lists::new(gpu, 1, kv)?,
             a: Activations::new(gpu)?,
             x: (0..=model.layers).map(|_| none()).collect::<Result<_, _>>()?,
             middle: none()?,
@@ -97,13 +104,8 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
     /// Leaves the residual stream of all layers in `x`.
     fn forward(&mut self, batch: &PackedSequences) -> Result<(), GpuError> {
         let (gpu, model, rows) = (self.gpu, &self.model, batch.tokens.len());
-        let mut paths = Paths::default();
-        let mut positions = Vec::with_capacity(rows);
-        for segment in batch.segments.iter() {
-            let start = segment.start();
-            positions.extend(start..start + segment.rows.len());
-            paths.push(model.shape, start, segment.rows.len(), segment.path().map(word));
-        }
+        let paths = Paths::packed(model.shape, &batch.segments);
+        let positions: Vec<usize> = batch.segments.iter().flat_map(|s| s.start()..s.end()).collect();
         let places: Vec<u32> = (0..word(rows)).collect();
         self.lists.fill(gpu, &model.rope, (&batch.tokens, &positions, &places), &paths)?;
         self.a.fit(gpu, model, rows)?;
@@ -111,7 +113,7 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
         for memory in self.x.iter_mut().chain([&mut self.middle]) {
             fit(gpu, memory, rows * model.hidden)?;
         }
-        fit(gpu, &mut self.cache, rows * 2 * model.shape.kv_len())?;
+        fit(gpu, &mut self.cache, rows * place_words(model.shape, self.lists.kv))?;
         let mut ops = Vec::new();
         model.embed(&self.lists.ids, rows, &self.x[0], &mut ops);
         for l in 0..model.layers {

@@ -174,6 +174,7 @@ impl<G: Gpu> GpuPass<'_, G> {
         ops.push(Op::AttendBack {
             queries: &a.queries,
             cache: &self.cache,
+            kv: self.lists.kv,
             mixed: &a.mixed,
             log_sums: &a.log_sums,
             g: &b.mixed,

@@ -16,13 +16,14 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use starling_protocol::job::WeightDtype;
 use starling_protocol::wire::Delay;
 
 use crate::config::LlamaConfig;
 use crate::device::{ComputeDevice, numeric_class};
 use crate::error::{EngineError, GpuError};
 use crate::gpu::Gpu as _;
-use crate::gpu::plan::GpuPlan;
+use crate::gpu::plan::{self, GpuPlan};
 use crate::grammar::Constraint;
 use crate::kernels::attention::BLOCK;
 use crate::sampling::SamplingParams;
@@ -43,6 +44,7 @@ const HOST_CACHE_BYTES_MIN: u64 = 256 << 20;
 /// The format in which an engine holds matrices and embeddings; norms and biases are f32 in each.
 ///
 /// Computing is in f32 in any case: tokens and log-probabilities are bit for bit those of the rounded weights in f32.
+/// With bf16 and Q8_0, a GPU also rounds keys and values to bf16.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WeightFormat {
     /// Weights as they were trained: scorer and trainer reproduce the sampled log-probabilities.
@@ -97,6 +99,8 @@ pub struct InferenceOptions {
     pub nice: i32,
     /// The format in which weights are held.
     pub weight_format: WeightFormat,
+    /// The `dtype` of the job whose weights it serves.
+    pub dtype: WeightDtype,
     /// Most memory of keys and values. Beyond it sequences wait for each other; one always runs,
     /// however long it may become. What running sequences leave free keeps prompts that later requests begin with.
     pub cache_bytes: u64,
@@ -111,6 +115,7 @@ impl Default for InferenceOptions {
             threads: 2,
             nice: 0,
             weight_format: WeightFormat::F32,
+            dtype: WeightDtype::F32,
             cache_bytes: 4 << 30,
         }
     }
@@ -125,7 +130,13 @@ impl InferenceOptions {
             WeightFormat::Bf16 => 16,
             WeightFormat::Q8_0 => 9,
         };
-        Some(GpuPlan::new(&device.gpu()?.vulkan, cfg, self.room(cfg), cfg.parameter_count() / 8 * bits))
+        let (kv, room) = (self.kv_dtype(), self.room(cfg, device));
+        Some(GpuPlan::new(&device.gpu()?.vulkan, cfg, kv, room, cfg.parameter_count() / 8 * bits))
+    }
+
+    /// The format of keys and values on a Vulkan GPU.
+    pub(crate) fn kv_dtype(&self) -> WeightDtype {
+        if self.weight_format == WeightFormat::F32 { self.dtype } else { WeightDtype::Bf16 }
     }
 
     /// Most bytes of keys and values in main memory, which only a sequence that runs alone exceeds. A whole context
@@ -136,9 +147,12 @@ impl InferenceOptions {
     }
 
     /// Blocks of keys and values in `cache_bytes`, and at least those of the longest sequence.
-    fn room(&self, cfg: &LlamaConfig) -> Room {
-        let layout = KvLayout::new(cfg);
-        let blocks = usize::try_from(self.cache_bytes / layout.block_bytes()).unwrap_or(usize::MAX);
+    fn room(&self, cfg: &LlamaConfig, device: &ComputeDevice) -> Room {
+        let block_bytes = match device.gpu() {
+            Some(_) => plan::block_bytes(cfg, self.kv_dtype()),
+            None => KvLayout::new(cfg).block_bytes(),
+        };
+        let blocks = usize::try_from(self.cache_bytes / block_bytes).unwrap_or(usize::MAX);
         Room { blocks: blocks.max(cfg.max_position_embeddings.div_ceil(BLOCK)) }
     }
 }
@@ -285,17 +299,18 @@ impl InferenceEngine {
         let device = device.into();
         check_options(&opts)?;
         cfg.validate()?;
-        let (mut room, mut sequence_tokens) = (opts.room(&cfg), cfg.max_position_embeddings);
+        let (mut room, mut sequence_tokens) = (opts.room(&cfg, &device), cfg.max_position_embeddings);
         if !device.tensors().is_cpu() {
             // candle's devices give each slot room for the longest sequence.
             opts.max_batch = opts.max_batch.min(room.blocks / sequence_tokens.div_ceil(BLOCK));
         }
         let prepared = Prepared::new(&cfg, &weights, &device, opts.weight_format)?;
         let on_gpu = matches!(prepared, Prepared::Gpu(..));
-        let class = numeric_class(&device, opts.weight_format);
+        let class = numeric_class(&device, opts.weight_format, opts.kv_dtype());
         let (classes, has_adapters) = ([class.clone(), format!("lora-{class}")], weights.adapters().is_some().into());
         if let Prepared::Gpu(gpu, _) = &prepared {
-            let plan = GpuPlan::new(&gpu.vulkan, &cfg, room, 0).inspect_err(|why| gpu.vulkan.give_up(why))?;
+            let plan =
+                GpuPlan::new(&gpu.vulkan, &cfg, opts.kv_dtype(), room, 0).inspect_err(|why| gpu.vulkan.give_up(why))?;
             tracing::info!(parameters = cfg.parameter_count(), "{plan}");
             (room, sequence_tokens) = (plan.room, plan.sequence_tokens);
         }
@@ -303,7 +318,7 @@ impl InferenceEngine {
             let blocks = opts.host_cache_bytes(&cfg) / KvLayout::new(&cfg).block_bytes();
             room.blocks = usize::try_from(blocks).unwrap_or(usize::MAX).max(1);
         }
-        let runner = Runner::new(&cfg, prepared, opts.max_batch, room)?;
+        let runner = Runner::new(&cfg, prepared, opts.max_batch, room, opts.kv_dtype())?;
         let shared = Arc::new(Shared::new(policy_version));
         let format = opts.weight_format;
         let waiting_max = opts.max_batch.saturating_mul(WAITING_PER_SLOT);

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use starling_protocol::Hash;
+use starling_protocol::job::WeightDtype;
 
 use super::cpu::CpuRunner;
 use super::device::{DeviceRunner, DeviceWeights};
@@ -128,12 +129,18 @@ pub(crate) enum Runner {
 }
 
 impl Runner {
-    /// A runner for at most `slots` sequences.
-    pub(crate) fn new(cfg: &LlamaConfig, prepared: Prepared, slots: usize, room: Room) -> Result<Self, EngineError> {
+    /// A runner for at most `slots` sequences. `kv` is the format of keys and values on a Vulkan GPU.
+    pub(crate) fn new(
+        cfg: &LlamaConfig,
+        prepared: Prepared,
+        slots: usize,
+        room: Room,
+        kv: WeightDtype,
+    ) -> Result<Self, EngineError> {
         Ok(match prepared {
             Prepared::Cpu(w) => Self::Cpu(CpuRunner::new(cfg, w, slots, room)),
             Prepared::Gpu(gpu, OnGpu { base, adapters }) => {
-                let runner = GpuRunner::new(Arc::clone(&gpu.vulkan), base, slots, room);
+                let runner = GpuRunner::new(Arc::clone(&gpu.vulkan), base, slots, room, kv);
                 let mut runner = runner.inspect_err(|why| gpu.vulkan.give_up(why))?;
                 runner.adapters = *adapters;
                 Self::Gpu(gpu, Box::new(runner))
@@ -141,7 +148,7 @@ impl Runner {
             Prepared::Device(w) => Self::Device(DeviceRunner::new(cfg, w, rope_table(cfg), slots)),
             Prepared::Words(gpu, OnGpu { base, adapters }, _) => {
                 let base = base.with(|words| written(&*gpu.vulkan, words))?.into();
-                return Self::new(cfg, Prepared::Gpu(gpu, OnGpu { base, adapters }), slots, room);
+                return Self::new(cfg, Prepared::Gpu(gpu, OnGpu { base, adapters }), slots, room, kv);
             }
         })
     }

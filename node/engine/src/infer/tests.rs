@@ -10,7 +10,7 @@ use super::*;
 use crate::cpu::model::Matrix;
 use crate::device::DeviceChoice;
 use crate::kernels::rounded::{Code, Rounded};
-use crate::score::{logprobs_on, sequence_logprobs};
+use crate::score::{logprobs_on, logprobs_with, sequence_logprobs};
 use crate::testing::{self, tiny_config, tiny_configs, varied_weights};
 
 type Outcome = (Vec<SampledToken>, Option<Result<FinishReason, EngineError>>);
@@ -237,9 +237,9 @@ fn compare_with_the_processor(cfg: &LlamaConfig, weights: &Weights, prepared: Pr
     // Logits are of order 0.1 to 1 here; f32 sums of some dozens of terms differ by 1e-6.
     let is_close = |x: &[f32], y: &[f32]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| (x - y).abs() < 1e-5);
     let room = Room { blocks: 100 };
-    let mut device = Runner::new(cfg, prepared, 3, room).unwrap();
+    let mut device = Runner::new(cfg, prepared, 3, room, WeightDtype::F32).unwrap();
     let cpu = Prepared::new(cfg, weights, &Device::Cpu.into(), WeightFormat::F32).unwrap();
-    let mut cpu = Runner::new(cfg, cpu, 3, room).unwrap();
+    let mut cpu = Runner::new(cfg, cpu, 3, room, WeightDtype::F32).unwrap();
     let (a, b, c) = (prompt(20, 1), prompt(3, 2), prompt(33, 3));
     for r in [&mut device, &mut cpu] {
         (0..3).zip([&a, &b, &c]).for_each(|(slot, p)| assert_eq!(r.open(slot, p), 0));
@@ -542,7 +542,7 @@ fn generation_from_rounded_weights_has_the_bits_of_f32_with_these_weights() {
                 for (i, rx) in (0..).zip(rxs) {
                     let tokens = wait(&rx).0;
                     let ids: Vec<u32> = prompt(37 + i, i).into_iter().chain(tokens.iter().map(|t| t.id)).collect();
-                    let scored = logprobs_on(&cfg, weights, device, &ids).unwrap();
+                    let scored = logprobs_with(&cfg, weights, device, WeightDtype::Bf16, &ids).unwrap();
                     let sampled: Vec<f32> = tokens.iter().map(|t| t.logprob).collect();
                     assert_eq!(sampled, scored[scored.len() - sampled.len()..], "{name:?}");
                     // The unrounded weights differ a little.

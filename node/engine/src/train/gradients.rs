@@ -52,7 +52,7 @@ pub(crate) struct GradientPlan<'a> {
     pub(crate) lanes: usize,
     /// Whether the backward pass computes activations again. CPU only.
     pub(crate) checkpointing: bool,
-    /// Number format of the weights that the model computes with, if all are trained.
+    /// Number format of the weights that the model computes with, if all are trained, and of a GPU's keys and values.
     pub(crate) dtype: WeightDtype,
     /// The device of candle's tensors.
     pub(crate) device: &'a Device,
@@ -247,7 +247,7 @@ impl GradientPlan<'_> {
         more: usize,
         tokens: usize,
     ) -> Result<GpuPass<'g, Vulkan>, TrainError> {
-        let mut pass = GpuPass::new(gpu, self.model(gpu, weights, more, tokens)?)?;
+        let mut pass = GpuPass::new(gpu, self.model(gpu, weights, more, tokens)?, self.dtype)?;
         pass.adapters = GpuAdapters::new(gpu, &pass.model, weights.adapters())?;
         Ok(pass)
     }

@@ -76,7 +76,7 @@ impl Resident {
         params: &[Tensor],
         micro: &[MicroBatch],
     ) -> Result<Vec<f32>, TrainError> {
-        let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?)?;
+        let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?, plan.dtype)?;
         Ok(logprobs_in(&plan.logprobs_gpu(pass, micro)?))
     }
 
@@ -92,7 +92,7 @@ impl Resident {
         micro: &[MicroBatch],
         mean: (&Loss, usize),
     ) -> Result<LossSums, TrainError> {
-        let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?)?;
+        let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?, plan.dtype)?;
         plan.accumulate(pass, micro, mean, &mut self.optimizer.sink)
     }
 

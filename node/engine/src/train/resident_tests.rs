@@ -80,22 +80,31 @@ fn state(trainer: &Trainer) -> BTreeMap<String, Vec<f32>> {
     out
 }
 
-/// gpu.md's bound for operators in f32, which holds for what a step makes of them, too.
+/// gpu.md's bound for operators in f32, which holds for what a step makes of them, too. Keys and values in bf16 have
+/// 8 bits, and the devices do not round the same numbers; second moments, being squares, double the difference.
+fn tolerance(trainer: &Trainer) -> f32 {
+    if trainer.options.dtype == WeightDtype::Bf16 { 5e-2 } else { 1e-5 }
+}
+
 fn assert_close(got: &Trainer, want: &Trainer) {
+    let tolerance = tolerance(got);
     let (got, want) = (state(got), state(want));
     assert!(got.keys().eq(want.keys()));
     for ((name, got), want) in got.iter().zip(want.values()) {
         let largest = want.iter().fold(0f32, |m, v| m.max(v.abs()));
         assert!(largest > 0.0, "{name} is zero");
         for (i, (got, want)) in got.iter().zip(want).enumerate() {
-            assert!((got - want).abs() <= 1e-5 * largest, "{name}[{i}]: {got} on the GPU, {want} on the processor");
+            assert!(
+                (got - want).abs() <= tolerance * largest,
+                "{name}[{i}]: {got} on the GPU, {want} on the processor"
+            );
         }
     }
 }
 
-fn assert_same_report(got: &StepReport, want: &StepReport) {
+fn assert_same_report(got: &StepReport, want: &StepReport, tolerance: f64) {
     for (got, want) in [(got.loss, want.loss), (got.grad_norm, want.grad_norm), (got.entropy, want.entropy)] {
-        assert!((got - want).abs() <= 1e-5 * want.abs().max(0.1), "{got} on the GPU, {want} on the processor");
+        assert!((got - want).abs() <= tolerance * want.abs().max(0.1), "{got} on the GPU, {want} on the processor");
     }
     assert_eq!((got.trained_tokens, got.tokens_shared), (want.trained_tokens, want.tokens_shared));
 }
@@ -109,7 +118,7 @@ fn a_step_gives_the_weights_and_moments_of_the_processor_and_the_same_bits_twice
             let options = TrainerConfig { minibatches, dtype, ..options() };
             let mut trainers = [&Device::Cpu.into(), &gpu, &gpu].map(|device| trainer(&cfg, &options, device));
             let [want, got, again] = trainers.each_mut().map(|trainer| trainer.step(&samples).unwrap());
-            assert_same_report(&got, &want);
+            assert_same_report(&got, &want, tolerance(&trainers[0]).into());
             assert_eq!((got.loss, got.grad_norm), (again.loss, again.grad_norm));
             let [want, got, again] = trainers;
             assert!(want.resident.is_none() && got.resident.is_some());

@@ -23,7 +23,7 @@ use crate::infer::{
 };
 use crate::params::rope_table;
 use crate::sampling::SamplingParams;
-use crate::score::logprobs_on;
+use crate::score::logprobs_with;
 use crate::tensor_files::{INDEX_FILE, SINGLE_FILE, named_files};
 use crate::testing::{devices, tiny_config, tiny_configs, varied_weights};
 use crate::weights::Weights;
@@ -109,14 +109,17 @@ fn with_its_adapters(trainer: &Trainer, base: &Weights) -> Weights {
 #[test]
 fn sampler_scorer_and_trainer_compute_the_same_bits_with_adapters_on_a_base_that_is_read_once() {
     for (device, cfg) in devices().iter().flat_map(|d| tiny_configs().into_iter().map(move |cfg| (d, cfg))) {
-        for (dtype, threads) in [(DType::BF16, (3, 1)), (DType::F32, (1, 3))] {
+        for (dtype, job_dtype, threads) in
+            [(DType::BF16, WeightDtype::Bf16, (3, 1)), (DType::F32, WeightDtype::F32, (1, 3))]
+        {
             let name = (cfg.architecture, dtype, device.is_cpu());
             let (base, file) = in_file(&cfg, 81, dtype);
-            let options = InferenceOptions { threads: threads.0, ..InferenceOptions::default() };
+            let options = InferenceOptions { threads: threads.0, dtype: job_dtype, ..InferenceOptions::default() };
             let engine = spawn(&cfg, &base, options, device);
             let reads = file.reads.load(Ordering::Relaxed);
             let class = engine.numeric_class().to_owned();
-            let options = TrainerConfig { threads: threads.1, dtype: WeightDtype::Bf16, ..lora() };
+            assert!(device.is_cpu() || class.contains("-kv-bf16-") == (job_dtype == WeightDtype::Bf16), "{class}");
+            let options = TrainerConfig { threads: threads.1, dtype: job_dtype, ..lora() };
             let mut trainer = Trainer::new(cfg.clone(), &base, options, device).unwrap();
             let mut last = Vec::new();
             for (version, count) in [(1, 2), (2, 19), (3, 1)] {
@@ -133,8 +136,9 @@ fn sampler_scorer_and_trainer_compute_the_same_bits_with_adapters_on_a_base_that
             }
             assert_eq!(file.reads.load(Ordering::Relaxed), reads, "{name:?}");
             assert_eq!(engine.numeric_class(), format!("lora-{class}"));
-            let scored =
-                |weights| logprobs_on(&cfg, weights, device, &last[0].tokens).unwrap().split_off(PROMPT_TOKENS);
+            let scored = |weights| {
+                logprobs_with(&cfg, weights, device, job_dtype, &last[0].tokens).unwrap().split_off(PROMPT_TOKENS)
+            };
             let adapted = with_its_adapters(&trainer, &base);
             assert_eq!(scored(&adapted), last[0].behaviour_logprobs[PROMPT_TOKENS..], "{name:?}");
             assert_ne!(scored(&adapted), scored(&base), "{name:?}");
@@ -195,7 +199,9 @@ fn a_server_that_rounds_its_weights_applies_adapters_on_the_rounded_base() {
         trainer.step(&sampled(&engine, 4)).unwrap();
         engine.swap_weights(with_its_adapters(&trainer, &exact), 1).unwrap();
         let sample = sampled(&engine, 1).remove(0);
-        let scored = logprobs_on(&cfg, &with_its_adapters(&trainer, &rounded), &device, &sample.tokens).unwrap();
+        let scored =
+            logprobs_with(&cfg, &with_its_adapters(&trainer, &rounded), &device, WeightDtype::Bf16, &sample.tokens)
+                .unwrap();
         assert_eq!(scored[PROMPT_TOKENS..], sample.behaviour_logprobs[PROMPT_TOKENS..]);
     }
 }

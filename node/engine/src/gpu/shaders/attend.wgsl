@@ -1,11 +1,12 @@
 // Attention of a tile of query vectors over one part of the keys that they see: a workgroup a tile, part and key head.
-// Eight vectors share what is read; sixteen threads work on each.
+// Eight vectors share what is read; sixteen threads work on each. It is for decoding, where the parts of a long
+// context are the only work that can fill a GPU.
 
 struct Params { tile: u32, tiles: u32, parts: u32, block: u32, scale: f32 }
 var<immediate> params: Params;
 
 @group(0) @binding(0) var<storage, read> queries: array<Lanes>;
-@group(0) @binding(1) var<storage, read> cache: array<Lanes>;
+// The cache is at binding 1.
 @group(0) @binding(2) var<storage, read> paths: array<u32>;
 @group(0) @binding(3) var<storage, read> tiles: array<u32>;
 @group(0) @binding(4) var<storage, read_write> partials: array<f32>;
@@ -51,7 +52,7 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
         let key = key_at(path, begin + j, key_head);
         var sum = Lanes();
         for (var i = 0u; i < DIMS; i++) {
-            sum = fma(query[vector * DIMS + i], cache[key + i], sum);
+            sum = fma(query[vector * DIMS + i], cached(key + i), sum);
         }
         let score = dot(sum, Lanes(1.0)) * params.scale;
         scores[vector * KEYS + j] = score;
@@ -76,7 +77,7 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
         var mixed = Lanes();
         for (var j = 0u; j < keys; j++) {
             let value = key_at(path, begin + j, key_head) + KV_HEADS * DIMS + i;
-            mixed = fma(Lanes(scores[vector * KEYS + j]), cache[value], mixed);
+            mixed = fma(Lanes(scores[vector * KEYS + j]), cached(value), mixed);
         }
         for (var l = 0u; l < LANES; l++) { partials[to + i * LANES + l] = mixed[l]; }
     }

@@ -8,10 +8,11 @@ var<workgroup> sums: array<vec4<f32>, PARTS * ROWS * 8u>;
 fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups: vec3<u32>,
         @builtin(local_invocation_index) thread: u32) {
     let id = group.x + group.y * groups.x;
-    let panels = (params.count + 31u) / 32u;
-    let panel = id % panels;
-    let row = id / panels * ROWS;
-    if row >= params.rows { return; }
+    // Neighbouring workgroups share a panel, so that all but one can find it in the GPU's cache.
+    let readers = (params.rows + ROWS - 1u) / ROWS;
+    let panel = id / readers;
+    let row = id % readers * ROWS;
+    if panel * 32u >= params.count { return; }
     let quad = thread % 8u;
     let part = thread / 8u;
     let begin = min(part * params.part, params.reduction);

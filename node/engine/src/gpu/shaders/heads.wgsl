@@ -8,12 +8,14 @@ var<immediate> params: Params;
 @group(0) @binding(2) var<storage, read> places: array<u32>;
 @group(0) @binding(3) var<storage, read> norms: array<f32>;
 @group(0) @binding(4) var<storage, read_write> queries: array<f32>;
-@group(0) @binding(5) var<storage, read_write> cache: array<f32>;
+@group(0) @binding(5) var<storage, read_write> cache: array<u32>;
 
 const THREADS = 32u;
 const ALL_HEADS = HEADS + 2u * KV_HEADS;
 const HALF = HEAD_DIM / 2u;
 var<workgroup> sums: array<f32, THREADS>;
+// In bf16, the numbers of two threads share a word of the cache.
+var<workgroup> halves: array<u32, HEAD_DIM>;
 
 @compute @workgroup_size(THREADS)
 fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups: vec3<u32>,
@@ -60,9 +62,17 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
             let at = (row * HEADS + head) * HEAD_DIM + i;
             queries[at] = low;
             queries[at + HALF] = high;
+        } else if HALVES {
+            halves[i] = rounded(bitcast<u32>(low));
+            halves[HALF + i] = rounded(bitcast<u32>(high));
         } else {
-            cache[to + i] = low;
-            cache[to + HALF + i] = high;
+            cache[to + i] = bitcast<u32>(low);
+            cache[to + HALF + i] = bitcast<u32>(high);
         }
+    }
+    if !HALVES || is_query { return; }
+    workgroupBarrier();
+    for (var i = thread; i < HALF; i += THREADS) {
+        cache[to / 2u + i] = halves[2u * i + 1u] | (halves[2u * i] >> 16u);
     }
 }

@@ -7,11 +7,6 @@ var<immediate> params: Params;
 @group(0) @binding(0) var<storage, read> x: array<u32>;
 @group(0) @binding(1) var<storage, read_write> out: array<u32>;
 
-// To the nearest, and between two to the even one.
-fn rounded(bits: u32) -> u32 {
-    return (bits + 0x7fffu + ((bits >> 16u) & 1u)) & 0xffff0000u;
-}
-
 @compute @workgroup_size(64)
 fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups: vec3<u32>,
         @builtin(local_invocation_index) thread: u32) {

@@ -1,12 +1,19 @@
 //! What an operator becomes on the device: one or several dispatches of a shader.
 
+use starling_protocol::job::WeightDtype;
+
 use super::kernels::Kernel;
-use crate::gpu::ops::{KEYS_PER_PART, Memory, Op, SQUARES_PER_SUM, TILE_VECTORS, part_len};
+use crate::gpu::ops::{KEYS_PER_PART, Memory, NARROW_VECTORS, Op, SQUARES_PER_SUM, WIDE_VECTORS, part_len};
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::matmul::PANEL;
 
 /// Rows up to which a product reads the matrix once for four of them, instead of once for 64.
 const FEW_ROWS: usize = 16;
+/// The same for a product of fewer than [`TILES_MIN`] tiles, which would leave most of a GPU idle: a tile's workgroup
+/// walks the whole reduction, while the kernel for few rows splits it between threads.
+const FEW_ROWS_NARROW: usize = 128;
+/// About the number of multiprocessors of a large GPU.
+const TILES_MIN: usize = 128;
 /// Rows that share the reading of a panel then.
 const ROWS_AT_ONCE: u32 = 4;
 /// Rows and columns of the other products' tiles.
@@ -15,8 +22,10 @@ const TILE: usize = 64;
 const ROWS_PER_SUM: usize = 256;
 /// The work of reading or writing one word of memory.
 pub(super) const WORD_WORK: usize = 16;
-/// The work of one multiplication in attention, whose shaders reuse far less of what they read than those of products.
-const ATTENTION_WORK: usize = 8;
+/// The work of one multiplication in attention's narrow tiles, which reuse far less of what they read than products.
+const NARROW_WORK: usize = 8;
+/// The same in wide tiles.
+const WIDE_WORK: usize = 4;
 /// Words for the parts of attention, 64 MiB. Longer lists of tiles take several dispatches.
 pub(crate) const PARTIAL_WORDS: usize = 16 << 20;
 
@@ -54,9 +63,11 @@ impl<'a, B: Memory> Call<'a, B> {
             }
             Op::Product { x, ref weight, bias, rows, columns, add, out } => {
                 let layout = weight.layout;
+                let tiles = rows.div_ceil(TILE) * weight.rows.div_ceil(TILE);
+                let few = if tiles < TILES_MIN { FEW_ROWS_NARROW } else { FEW_ROWS };
                 let kernel = match rows {
                     1 => Kernel::ProductFew { rows: 1, layout },
-                    2..=FEW_ROWS => Kernel::ProductFew { rows: ROWS_AT_ONCE, layout },
+                    _ if rows <= few => Kernel::ProductFew { rows: ROWS_AT_ONCE, layout },
                     _ => Kernel::ProductMany { layout },
                 };
                 let width = weight.width;
@@ -64,24 +75,51 @@ impl<'a, B: Memory> Call<'a, B> {
                 let flags = u32::from(bias.is_some()) + 2 * u32::from(add);
                 shape.push(kernel, &[x, weight.data, bias.unwrap_or(x), out], [weight.first, columns], flags, calls);
             }
-            Op::Heads { qkv, angles, places, norms, eps, shape, rows, queries, cache } => {
+            Op::Heads { qkv, angles, places, norms, eps, shape, rows, queries, cache, kv } => {
                 let buffers = vec![qkv, angles, places, norms.unwrap_or(angles), queries, cache];
-                let kernel = Kernel::Heads { shape, norms: norms.is_some() };
+                let kernel = Kernel::Heads { shape, norms: norms.is_some(), halves: kv == WeightDtype::Bf16 };
                 call(kernel, buffers, vec![word(rows), eps.to_bits()], rows * (shape.heads + 2 * shape.kv_heads));
             }
-            Op::Attend { queries, cache, paths, block, tiles, count, longest, shape, out, log_sums, .. } => {
-                let parts = longest.div_ceil(KEYS_PER_PART);
+            Op::Attend {
+                queries,
+                cache,
+                kv,
+                paths,
+                block,
+                tiles,
+                count,
+                narrow,
+                longest,
+                shape,
+                out,
+                log_sums,
+                ..
+            } => {
+                let (parts, halves) = (longest.div_ceil(KEYS_PER_PART), kv == WeightDtype::Bf16);
                 // Two products: the scores, and the weighted sum of values.
-                let tile_work = 2 * TILE_VECTORS * shape.kv_len() * longest * ATTENTION_WORK;
+                let tile_work = 2 * NARROW_VECTORS * shape.kv_len() * longest * NARROW_WORK;
                 let at_once = (PARTIAL_WORDS / (parts * partial_len(shape))).min(work_max / tile_work);
-                for (first, n) in cuts(count, at_once) {
+                for (first, n) in cuts(narrow, at_once) {
                     let params = vec![word(first), word(n), word(parts), word(block), shape.scale().to_bits()];
                     let (buffers, groups) = (vec![queries, cache, paths, tiles, partials], n * parts * shape.kv_heads);
-                    calls.push(Call { kernel: Kernel::Attend { shape }, buffers, params, groups, work: n * tile_work });
-                    let groups = (n * shape.kv_heads * TILE_VECTORS * shape.head_dim).div_ceil(64);
+                    calls.push(Call {
+                        kernel: Kernel::Attend { shape, halves },
+                        buffers,
+                        params,
+                        groups,
+                        work: n * tile_work,
+                    });
+                    let groups = (n * shape.kv_heads * NARROW_VECTORS * shape.head_dim).div_ceil(64);
                     let params = vec![word(first), word(n), word(parts)];
                     let buffers = vec![partials, tiles, out, log_sums];
                     calls.push(Call { kernel: Kernel::Join { shape }, buffers, params, groups, work: 0 });
+                }
+                let tile_work = 2 * WIDE_VECTORS * shape.kv_len() * longest * WIDE_WORK;
+                for (first, n) in cuts(count - narrow, work_max / tile_work) {
+                    let buffers = vec![queries, cache, paths, tiles, out, log_sums];
+                    let params = vec![word(narrow + first), word(n), word(block), shape.scale().to_bits()];
+                    let (groups, work) = (n * shape.kv_heads, n * tile_work);
+                    calls.push(Call { kernel: Kernel::AttendWide { shape, halves }, buffers, params, groups, work });
                 }
             }
             Op::Swiglu { x, rows, inner, out } => {
@@ -116,6 +154,7 @@ impl<'a, B: Memory> Call<'a, B> {
             Op::AttendBack {
                 queries,
                 cache,
+                kv,
                 mixed,
                 log_sums,
                 g,
@@ -132,24 +171,24 @@ impl<'a, B: Memory> Call<'a, B> {
                 dcache,
             } => {
                 let heads = rows * shape.heads;
-                let scale = shape.scale().to_bits();
+                let (scale, halves) = (shape.scale().to_bits(), kv == WeightDtype::Bf16);
                 call(Kernel::Deltas { shape }, vec![mixed, g, deltas], vec![word(heads)], heads.div_ceil(64));
                 // Three products: the scores, their gradients, and the gradients of queries.
-                let tile_work = 3 * TILE_VECTORS * shape.kv_len() * longest * ATTENTION_WORK;
+                let tile_work = 3 * WIDE_VECTORS * shape.kv_len() * longest * WIDE_WORK;
                 for (first, n) in cuts(count, work_max / tile_work) {
                     let buffers = vec![queries, cache, g, log_sums, deltas, paths, tiles, dqueries];
                     let params = vec![word(first), word(n), 1, scale];
                     let (groups, work) = (n * shape.kv_heads, n * tile_work);
-                    calls.push(Call { kernel: Kernel::QueriesBack { shape }, buffers, params, groups, work });
+                    calls.push(Call { kernel: Kernel::QueriesBack { shape, halves }, buffers, params, groups, work });
                 }
                 // Four products: the scores, their gradients, and the gradients of keys and of values. They are cut by
                 // queries, because a cut by keys would leave a few long workgroups on an otherwise idle GPU.
-                let row_work = 4 * shape.q_len() * longest * ATTENTION_WORK;
+                let row_work = 4 * shape.q_len() * longest * WIDE_WORK;
                 for (first, n) in cuts(rows, work_max / row_work) {
                     let buffers = vec![queries, cache, g, log_sums, deltas, seen, dcache];
                     let params = vec![word(first), word(first + n), word(key_tiles), scale];
                     let (groups, work) = (key_tiles * shape.kv_heads, n * row_work);
-                    calls.push(Call { kernel: Kernel::KeysBack { shape }, buffers, params, groups, work });
+                    calls.push(Call { kernel: Kernel::KeysBack { shape, halves }, buffers, params, groups, work });
                 }
             }
             Op::HeadsBack { qkv, angles, norms, eps, shape, rows, dqueries, dcache, dqkv, shares } => {
@@ -212,7 +251,7 @@ fn cuts(count: usize, at_once: usize) -> impl Iterator<Item = (usize, usize)> {
 
 /// Words that one part of a tile's attention takes.
 pub(crate) fn partial_len(shape: AttentionShape) -> usize {
-    shape.kv_heads * TILE_VECTORS * (shape.head_dim + 2)
+    shape.kv_heads * NARROW_VECTORS * (shape.head_dim + 2)
 }
 
 /// A product of many rows in tiles.

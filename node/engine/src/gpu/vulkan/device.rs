@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use super::bind_groups::BindGroups;
 use super::calls::{Call, PARTIAL_WORDS, WORD_WORK, submissions};
 use super::kernels::Kernel;
 use super::memory::{self, MemoryBytes};
@@ -31,6 +32,7 @@ pub(crate) struct Vulkan {
     kind: Kind,
     limits: wgpu::Limits,
     pipelines: Arc<Mutex<HashMap<Kernel, Pipeline>>>,
+    bind_groups: Arc<BindGroups>,
     /// The lack of room that this user met. It computes nothing here afterwards, and others go on.
     lack: Mutex<Option<Arc<GpuError>>>,
     /// The last lack of room that any user met.
@@ -52,6 +54,13 @@ struct MemoryShortage {
 pub(crate) struct VulkanMemory {
     buffer: wgpu::Buffer,
     words: usize,
+    bind_groups: Arc<BindGroups>,
+}
+
+impl Drop for VulkanMemory {
+    fn drop(&mut self) {
+        self.bind_groups.forget(&self.buffer);
+    }
 }
 
 #[derive(Clone)]
@@ -89,8 +98,20 @@ impl Vulkan {
             .map_err(|e| GpuError::Refused { what: format!("it does not open: {e}") })?;
         let (queue, kind) = (Queue::new(device.clone(), queue), found.kind);
         let (pipelines, last_lack, lack) = (Arc::default(), Arc::default(), Mutex::default());
-        let (partials, shared_partials) = (OnceLock::new(), Arc::default());
-        Ok(Self { adapter, device, queue, kind, limits, pipelines, lack, last_lack, partials, shared_partials })
+        let (partials, shared_partials, bind_groups) = (OnceLock::new(), Arc::default(), Arc::default());
+        Ok(Self {
+            adapter,
+            device,
+            queue,
+            kind,
+            limits,
+            pipelines,
+            bind_groups,
+            lack,
+            last_lack,
+            partials,
+            shared_partials,
+        })
     }
 
     /// Sizes the submissions of this user, and of those made from it, by the measured rate of matrix products.
@@ -118,6 +139,7 @@ impl Vulkan {
             kind: self.kind,
             limits: self.limits.clone(),
             pipelines: Arc::clone(&self.pipelines),
+            bind_groups: Arc::clone(&self.bind_groups),
             lack: Mutex::new(self.lack.lock().clone().or(lately)),
             last_lack: Arc::clone(&self.last_lack),
             partials: OnceLock::new(),
@@ -233,16 +255,41 @@ impl Vulkan {
         Pipeline { layout, pipeline }
     }
 
+    /// Submits the operators except for their last submission, which is returned with its work and can take more
+    /// commands.
+    fn record(&self, ops: &[Op<'_, VulkanMemory>]) -> Result<(wgpu::CommandEncoder, usize), GpuError> {
+        let (mut calls, work_max) = (Vec::with_capacity(ops.len()), self.queue.work_max);
+        for op in ops {
+            op.check()?;
+            Call::push(op, self.partials()?, work_max, &mut calls);
+        }
+        let mut last = None;
+        for (calls, work) in submissions(&calls, work_max) {
+            if let Some((encoder, work)) = last.take() {
+                self.queue.submit(encoder, work)?;
+            }
+            let mut encoder = self.encoder();
+            let mut pass = encoder.begin_compute_pass(&wgpu::ComputePassDescriptor::default());
+            calls.iter().for_each(|call| self.encode(&mut pass, call));
+            drop(pass);
+            last = Some((encoder, work));
+        }
+        Ok(last.unwrap_or_else(|| (self.encoder(), 0)))
+    }
+
     fn encode(&self, pass: &mut wgpu::ComputePass<'_>, call: &Call<'_, VulkanMemory>) {
         let Pipeline { layout, pipeline } = self.pipeline(call.kernel);
-        let entries: Vec<_> = (0u32..)
-            .zip(&call.buffers)
-            .map(|(binding, memory)| wgpu::BindGroupEntry { binding, resource: memory.buffer.as_entire_binding() })
-            .collect();
-        let group = self.device.create_bind_group(&wgpu::BindGroupDescriptor {
-            label: None,
-            layout: &layout,
-            entries: &entries,
+        let buffers = call.buffers.iter().map(|memory| memory.buffer.clone()).collect();
+        let group = self.bind_groups.get(call.kernel, buffers, |buffers| {
+            let entries: Vec<_> = (0u32..)
+                .zip(buffers)
+                .map(|(binding, buffer)| wgpu::BindGroupEntry { binding, resource: buffer.as_entire_binding() })
+                .collect();
+            self.device.create_bind_group(&wgpu::BindGroupDescriptor {
+                label: None,
+                layout: &layout,
+                entries: &entries,
+            })
         });
         pass.set_pipeline(&pipeline);
         pass.set_bind_group(0, &group, &[]);
@@ -280,7 +327,7 @@ impl Gpu for Vulkan {
             }
         }
         let usage = wgpu::BufferUsages::STORAGE | wgpu::BufferUsages::COPY_DST | wgpu::BufferUsages::COPY_SRC;
-        Ok(VulkanMemory { buffer: self.buffer(size, usage)?, words })
+        Ok(VulkanMemory { buffer: self.buffer(size, usage)?, words, bind_groups: Arc::clone(&self.bind_groups) })
     }
 
     fn write(&self, to: &VulkanMemory, at: usize, words: &[u32]) -> Result<(), GpuError> {
@@ -311,19 +358,8 @@ impl Gpu for Vulkan {
     }
 
     fn run(&self, ops: &[Op<'_, VulkanMemory>]) -> Result<(), GpuError> {
-        let (partials, work_max) = (self.partials()?, self.queue.work_max);
-        let mut calls = Vec::with_capacity(ops.len());
-        for op in ops {
-            op.check()?;
-            Call::push(op, partials, work_max, &mut calls);
-        }
-        for (calls, work) in submissions(&calls, work_max) {
-            let mut encoder = self.encoder();
-            let mut pass = encoder.begin_compute_pass(&wgpu::ComputePassDescriptor::default());
-            calls.iter().for_each(|call| self.encode(&mut pass, call));
-            drop(pass);
-            self.queue.submit(encoder, work)?;
-        }
+        let (encoder, work) = self.record(ops)?;
+        self.queue.submit(encoder, work)?;
         self.healthy()
     }
 
@@ -338,14 +374,23 @@ impl Gpu for Vulkan {
     }
 
     fn read(&self, from: &VulkanMemory, words: Range<usize>) -> Result<Vec<u32>, GpuError> {
+        self.run_and_read(&[], from, words)
+    }
+
+    fn run_and_read(
+        &self,
+        ops: &[Op<'_, VulkanMemory>],
+        from: &VulkanMemory,
+        words: Range<usize>,
+    ) -> Result<Vec<u32>, GpuError> {
         let size = 4 * words.len() as u64;
         if words.is_empty() {
-            return self.healthy().map(|()| Vec::new());
+            return self.run(ops).map(|()| Vec::new());
         }
         let host = self.buffer(size, wgpu::BufferUsages::MAP_READ | wgpu::BufferUsages::COPY_DST)?;
-        let mut encoder = self.encoder();
+        let (mut encoder, work) = self.record(ops)?;
         encoder.copy_buffer_to_buffer(&from.buffer, 4 * words.start as u64, &host, 0, size);
-        let words = self.queue.read(encoder, &host)?;
+        let words = self.queue.read(encoder, work, &host)?;
         self.healthy().map(|()| words)
     }
 }

@@ -1,22 +1,30 @@
 //! What real drivers do and a software driver does not, through [`super::fake_driver`].
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use candle_core::Device;
+use starling_protocol::job::WeightDtype;
 
 use super::Vulkan;
 use super::fake_driver::{FakeDriver, MIB, State, state};
 use super::queue::STAGING_BYTES;
 use crate::config::LlamaConfig;
+use crate::cpu::model::Holding;
 use crate::device::open_gpu;
 use crate::error::GpuError;
 use crate::gpu::cases::Case;
 use crate::gpu::cases_back::BackCase;
+use crate::gpu::generate::GpuRunner;
 use crate::gpu::matrix::written;
+use crate::gpu::model::GpuModel;
 use crate::gpu::ops::Layout;
 use crate::gpu::{Gpu, plan};
+use crate::infer::kv::Room;
+use crate::infer::runner;
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
+use crate::sampling::PlainDraw;
 use crate::testing::{published, tiny_config, varied_weights};
 use crate::train::{Sample, Trainer, TrainerConfig};
 
@@ -95,10 +103,10 @@ fn a_slow_gpu_gets_more_submissions_and_computes_the_same_bits() {
         Segment { prefix: vec![0..5, 9..14, 37..50], rows: 61..70 },
         Segment { prefix: Vec::new(), rows: 70..90 },
     ];
-    let layout = Layout::F32;
+    let (layout, kv) = (Layout::F32, WeightDtype::F32);
     for case in [
-        Case::Attend { sequences: vec![(250, 40), (3, 9)], shape },
-        Case::Back(BackCase::Attend { segments, shape }),
+        Case::Attend { sequences: vec![(250, 100), (3, 9)], shape, kv },
+        Case::Back(BackCase::Attend { segments, shape, kv }),
         Case::Product { rows: 400, inner: 96, columns: 97, layout, bias: true, add: true },
         Case::Back(BackCase::Inputs { rows: 400, inner: 96, columns: 99, layout, beside: 7, add: true }),
         Case::Back(BackCase::Weights { rows: 100, inner: 70, columns: 400, beside: 7, layout }),
@@ -124,10 +132,10 @@ fn a_sampler_waits_for_one_submission_of_a_trainer_and_not_for_its_pass() {
     let Some(driver) = FakeDriver::new(State::card(8192 * MIB)) else { return };
     let mut trainer = Vulkan::open(&driver.adapter).unwrap();
     let product = |rows| Case::Product { rows, inner: 64, columns: 64, layout: Layout::F32, bias: false, add: false };
-    // One product of 128 rows fills a submission.
-    trainer.set_speed(20.0 * 128.0 * 64.0 * 64.0);
+    // One product of 192 rows fills a submission.
+    trainer.set_speed(20.0 * 192.0 * 64.0 * 64.0);
     let sampler = trainer.for_another();
-    let (pass, token) = (product(128), product(1));
+    let (pass, token) = (product(192), product(1));
     let (activations, row) = (pass.load(&trainer).unwrap(), token.load(&sampler).unwrap());
     let expected = token.run(&sampler, &row).unwrap();
 
@@ -208,4 +216,43 @@ fn only_an_integrated_gpu_is_limited_by_main_memory_and_takes_from_it() {
         let expected = if integrated { [20, 4] } else { [0, 0] };
         assert_eq!([plan::Trained::Weights, plan::Trained::Adapters].map(per_parameter), expected);
     }
+}
+
+#[test]
+fn a_decoded_token_takes_one_submission_and_no_new_bind_group() {
+    let Some(driver) = FakeDriver::new(State::card(8192 * MIB)) else { return };
+    let (gpu, cfg) = (Arc::new(Vulkan::open(&driver.adapter).unwrap()), tiny_config());
+    let model = GpuModel::new(&*gpu, &cfg, &varied_weights(&cfg, 3).params(&cfg).unwrap(), Holding::F32).unwrap();
+    let mut runner = GpuRunner::new(gpu, Arc::new(model), 2, Room { blocks: 16 }, WeightDtype::Bf16).unwrap();
+    (0..2).for_each(|slot| assert_eq!(runner.slots.open(slot, &[1]), 0));
+    let mut step = |draw| {
+        let counts = || {
+            let state = state();
+            (state.submissions, state.bind_groups)
+        };
+        let (before, segments) =
+            (counts(), [0, 1].map(|slot| runner::Segment { slot, tokens: &[1], wanted: true, draw }));
+        runner.forward(&segments, &mut runner::PassOutput::default()).unwrap();
+        let after = counts();
+        (after.0 - before.0, after.1 - before.1)
+    };
+    let draw = Some(PlainDraw { inverse_temperature: 1.0, place: 0.5 });
+    assert!(step(draw).1 > 10);
+    for _ in 0..5 {
+        assert_eq!([step(draw), step(None)], [(1, 0); 2]);
+    }
+}
+
+#[test]
+fn a_bind_group_does_not_keep_dropped_memory_allocated() {
+    let Some(driver) = FakeDriver::new(State::card(1024 * MIB)) else { return };
+    let gpu = Vulkan::open(&driver.adapter).unwrap();
+    let case = Case::Norm { rows: 1, width: 4 };
+    let mut memory = case.load(&gpu).unwrap();
+    memory[0] = gpu.alloc(100 * MIB_WORDS).unwrap();
+    case.run(&gpu, &memory).unwrap();
+    let before = state().allocated_bytes();
+    drop(memory);
+    gpu.trim();
+    assert!(state().allocated_bytes() + 100 * MIB <= before);
 }

@@ -27,6 +27,8 @@ pub(super) struct State {
     pub(super) peak_bytes: u64,
     /// The number of submissions, which is also the index of the newest one.
     pub(super) submissions: u64,
+    /// The number of descriptor sets that were written: one for each new bind group.
+    pub(super) bind_groups: u64,
     /// Submissions after this one do not finish.
     pub(super) stalled_after: Option<u64>,
     /// The number of waits for such a submission.
@@ -113,6 +115,7 @@ unsafe fn replace(name: *const c_char, function: vk::PFN_vkVoidFunction) -> vk::
         b"vkGetPhysicalDeviceMemoryProperties2" => memory_properties2 as *const (),
         b"vkAllocateMemory" => allocate_memory as *const (),
         b"vkFreeMemory" => free_memory as *const (),
+        b"vkUpdateDescriptorSets" => update_descriptor_sets as *const (),
         b"vkQueueSubmit" => queue_submit as *const (),
         b"vkWaitSemaphores" => wait_semaphores as *const (),
         b"vkGetSemaphoreCounterValue" => semaphore_counter_value as *const (),
@@ -227,6 +230,26 @@ unsafe extern "system" fn free_memory(
     state().allocations.remove(&memory);
     // SAFETY: the arguments are the caller's.
     unsafe { real::<vk::PFN_vkFreeMemory>(c"vkFreeMemory")(device, memory, allocator) }
+}
+
+unsafe extern "system" fn update_descriptor_sets(
+    device: vk::Device,
+    write_count: u32,
+    writes: *const vk::WriteDescriptorSet<'_>,
+    copy_count: u32,
+    copies: *const vk::CopyDescriptorSet<'_>,
+) {
+    state().bind_groups += 1;
+    // SAFETY: the arguments are the caller's.
+    unsafe {
+        real::<vk::PFN_vkUpdateDescriptorSets>(c"vkUpdateDescriptorSets")(
+            device,
+            write_count,
+            writes,
+            copy_count,
+            copies,
+        );
+    }
 }
 
 unsafe extern "system" fn queue_submit(

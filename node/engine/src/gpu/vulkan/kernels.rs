@@ -1,18 +1,19 @@
 //! The shaders: for each operator one WGSL file, with constants in front that fit it to a model's shape.
 
-use crate::gpu::ops::{KEYS_PER_PART, Layout, SQUARES_PER_SUM, TILE_VECTORS, TILE_WORDS};
+use crate::gpu::ops::{KEYS_PER_PART, Layout, NARROW_VECTORS, SQUARES_PER_SUM, TILE_WORDS};
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::matmul::PANEL;
 
-/// A shader with the constants that it is compiled for.
+/// A shader with the constants that it is compiled for. `halves` stands for numbers in bf16, two in a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Kernel {
     Rows { layout: Layout },
     Norm,
     ProductFew { rows: u32, layout: Layout },
     ProductMany { layout: Layout },
-    Heads { shape: AttentionShape, norms: bool },
-    Attend { shape: AttentionShape },
+    Heads { shape: AttentionShape, norms: bool, halves: bool },
+    Attend { shape: AttentionShape, halves: bool },
+    AttendWide { shape: AttentionShape, halves: bool },
     Join { shape: AttentionShape },
     Swiglu,
     Logprob,
@@ -21,8 +22,8 @@ pub(crate) enum Kernel {
     WeightsBack { layout: Layout },
     NormBack,
     Deltas { shape: AttentionShape },
-    QueriesBack { shape: AttentionShape },
-    KeysBack { shape: AttentionShape },
+    QueriesBack { shape: AttentionShape, halves: bool },
+    KeysBack { shape: AttentionShape, halves: bool },
     HeadsBack { shape: AttentionShape, norms: bool },
     SwigluBack,
     LogprobBack,
@@ -51,7 +52,7 @@ impl Kernel {
             | Self::Gather { .. } => &[READ, READ, WRITE],
             Self::Join { .. } => &[READ, READ, WRITE, WRITE],
             Self::ProductFew { .. } | Self::ProductMany { .. } => &[READ, READ, READ, WRITE],
-            Self::Heads { .. } => &[READ, READ, READ, READ, WRITE, WRITE],
+            Self::Heads { .. } | Self::AttendWide { .. } => &[READ, READ, READ, READ, WRITE, WRITE],
             Self::Attend { .. } => &[READ, READ, READ, READ, WRITE],
             Self::Swiglu | Self::Columns | Self::Squares | Self::Round { .. } => &[READ, WRITE],
             Self::AdamW => &[READ, WRITE, WRITE, WRITE],
@@ -73,8 +74,22 @@ impl Kernel {
                 format!("const ROWS = {rows}u;\n{PRODUCT}{few}{}", weights(layout))
             }
             Self::ProductMany { layout } => format!("{PRODUCT}{TILE}{}", weights(layout)),
-            Self::Heads { shape, norms } => with_norms(shape, norms, include_str!("../shaders/heads.wgsl")),
-            Self::Attend { shape } => format!("{}{}{KEYS}", tiles(shape), include_str!("../shaders/attend.wgsl")),
+            Self::Heads { shape, norms, halves } => {
+                format!(
+                    "const HALVES = {halves};\n{}{BF16}",
+                    with_norms(shape, norms, include_str!("../shaders/heads.wgsl"))
+                )
+            }
+            Self::Attend { shape, halves } => {
+                format!("{}{}{KEYS}", cache(shape, halves), include_str!("../shaders/attend.wgsl"))
+            }
+            Self::AttendWide { shape, halves } => {
+                format!(
+                    "{}{}{PAIRS}{KEYS}{KEY_STEPS}",
+                    cache(shape, halves),
+                    include_str!("../shaders/attend_wide.wgsl")
+                )
+            }
             Self::Join { shape } => format!("{}{}", tiles(shape), include_str!("../shaders/join.wgsl")),
             Self::Swiglu => include_str!("../shaders/swiglu.wgsl").into(),
             Self::Logprob => format!("{}{ROW}", include_str!("../shaders/logprob.wgsl")),
@@ -87,10 +102,16 @@ impl Kernel {
             }
             Self::NormBack => include_str!("../shaders/norm_back.wgsl").into(),
             Self::Deltas { shape } => format!("{}{}", heads(shape), include_str!("../shaders/deltas.wgsl")),
-            Self::QueriesBack { shape } => {
-                format!("{}{}{KEYS}", tiles(shape), include_str!("../shaders/queries_back.wgsl"))
+            Self::QueriesBack { shape, halves } => {
+                format!(
+                    "{}{}{PAIRS}{KEYS}{KEY_STEPS}",
+                    cache(shape, halves),
+                    include_str!("../shaders/queries_back.wgsl")
+                )
             }
-            Self::KeysBack { shape } => format!("{}{}", tiles(shape), include_str!("../shaders/keys_back.wgsl")),
+            Self::KeysBack { shape, halves } => {
+                format!("{}{}{PAIRS}", cache(shape, halves), include_str!("../shaders/keys_back.wgsl"))
+            }
             Self::HeadsBack { shape, norms } => with_norms(shape, norms, include_str!("../shaders/heads_back.wgsl")),
             Self::SwigluBack => include_str!("../shaders/swiglu_back.wgsl").into(),
             Self::LogprobBack => format!("{}{ROW}", include_str!("../shaders/logprob_back.wgsl")),
@@ -100,7 +121,7 @@ impl Kernel {
                 format!("const PER_SUM = {SQUARES_PER_SUM}u;\n{}", include_str!("../shaders/squares.wgsl"))
             }
             Self::Round { halves } => {
-                format!("const HALVES = {halves};\n{}", include_str!("../shaders/round.wgsl"))
+                format!("const HALVES = {halves};\n{}{BF16}", include_str!("../shaders/round.wgsl"))
             }
             Self::AdamW => include_str!("../shaders/adamw.wgsl").into(),
         }
@@ -112,6 +133,9 @@ const PRODUCT: &str = include_str!("../shaders/product.wgsl");
 const TILE: &str = include_str!("../shaders/tile.wgsl");
 const ROW: &str = include_str!("../shaders/row.wgsl");
 const KEYS: &str = include_str!("../shaders/keys.wgsl");
+const KEY_STEPS: &str = include_str!("../shaders/key_steps.wgsl");
+const PAIRS: &str = include_str!("../shaders/pairs.wgsl");
+const BF16: &str = include_str!("../shaders/bf16.wgsl");
 
 /// Number of rows that lie side by side in a table of f32.
 fn panel(layout: Layout) -> String {
@@ -140,8 +164,22 @@ fn heads(shape: AttentionShape) -> String {
 fn tiles(shape: AttentionShape) -> String {
     let lanes = if shape.head_dim.is_multiple_of(4) { 4 } else { 2 };
     format!(
-        "{}const LANES = {lanes}u;\nalias Lanes = vec{lanes}<f32>;\nconst VECTORS = {TILE_VECTORS}u;\n\
+        "{}const LANES = {lanes}u;\nalias Lanes = vec{lanes}<f32>;\nconst VECTORS = {NARROW_VECTORS}u;\n\
          const KEYS = {KEYS_PER_PART}u;\nconst TILE_WORDS = {TILE_WORDS}u;\n",
         heads(shape)
+    )
+}
+
+/// [`tiles`], and the reading of keys and values.
+fn cache(shape: AttentionShape, halves: bool) -> String {
+    let (stored, widened) = match (halves, shape.head_dim.is_multiple_of(4)) {
+        (false, _) => ("Lanes", "piece"),
+        (true, true) => ("vec2<u32>", "vec4(bf16_pair(piece.x), bf16_pair(piece.y))"),
+        (true, false) => ("u32", "bf16_pair(piece)"),
+    };
+    format!(
+        "{}alias Stored = {stored};\nfn widened(piece: Stored) -> Lanes {{ return {widened}; }}\n{}",
+        tiles(shape),
+        include_str!("../shaders/cache.wgsl")
     )
 }

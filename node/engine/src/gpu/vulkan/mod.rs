@@ -1,5 +1,6 @@
 //! Any maker's GPU through Vulkan. Its library is loaded when a GPU is looked for: without it there is none.
 
+mod bind_groups;
 mod calls;
 #[cfg(test)]
 mod calls_tests;

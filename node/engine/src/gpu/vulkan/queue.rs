@@ -73,7 +73,7 @@ impl Queue {
     }
 
     /// Submits commands, after waiting for this user's earlier ones if together they would exceed `work_max`.
-    pub(super) fn submit(&self, encoder: wgpu::CommandEncoder, work: usize) -> Result<(), GpuError> {
+    pub(super) fn submit(&self, encoder: wgpu::CommandEncoder, work: usize) -> Result<wgpu::SubmissionIndex, GpuError> {
         // Finished before the wait, so that the GPU idles only for the submission itself.
         let commands = encoder.finish();
         let mut pending = self.pending.lock();
@@ -83,9 +83,8 @@ impl Queue {
             self.wait(&last)?;
             pending.work = 0;
         }
-        pending.last = Some(self.send(Some(commands)));
         pending.work += work;
-        Ok(())
+        Ok(pending.last.insert(self.send(Some(commands))).clone())
     }
 
     /// Writes bytes before all that is submitted afterwards.
@@ -107,9 +106,14 @@ impl Queue {
     }
 
     /// Submits commands that fill `host`, and returns its words. Later submissions of other users are not waited for.
-    pub(super) fn read(&self, encoder: wgpu::CommandEncoder, host: &wgpu::Buffer) -> Result<Vec<u32>, GpuError> {
+    pub(super) fn read(
+        &self,
+        encoder: wgpu::CommandEncoder,
+        work: usize,
+        host: &wgpu::Buffer,
+    ) -> Result<Vec<u32>, GpuError> {
+        let index = self.submit(encoder, work)?;
         *self.pending.lock() = Pending::default();
-        let index = self.send(Some(encoder.finish()));
         let (done, mapped) = mpsc::channel();
         host.map_async(wgpu::MapMode::Read, .., move |result| {
             let _gone = done.send(result);

@@ -33,9 +33,12 @@ fn kernels() -> Vec<Kernel> {
     }
     for head_dim in [6, 64, 128] {
         let shape = AttentionShape { heads: 6, kv_heads: 2, head_dim };
-        kernels.extend([Kernel::Attend { shape }, Kernel::Join { shape }]);
-        kernels.extend([Kernel::Deltas { shape }, Kernel::QueriesBack { shape }, Kernel::KeysBack { shape }]);
-        kernels.extend([true, false].map(|norms| Kernel::Heads { shape, norms }));
+        kernels.extend([Kernel::Join { shape }, Kernel::Deltas { shape }]);
+        for halves in [false, true] {
+            kernels.extend([Kernel::Attend { shape, halves }, Kernel::AttendWide { shape, halves }]);
+            kernels.extend([Kernel::QueriesBack { shape, halves }, Kernel::KeysBack { shape, halves }]);
+            kernels.extend([true, false].map(|norms| Kernel::Heads { shape, norms, halves }));
+        }
         kernels.extend([true, false].map(|norms| Kernel::HeadsBack { shape, norms }));
     }
     kernels
@@ -50,6 +53,10 @@ fn every_shader_is_translated_for_vulkan_metal_and_directx() {
         });
         let mut validator = Validator::new(ValidationFlags::all(), Capabilities::IMMEDIATES);
         let info = validator.validate(&module).unwrap_or_else(|e| panic!("{kernel:?}: {}", e.emit_to_string(&source)));
+
+        let shared = module.global_variables.iter().filter(|(_, v)| v.space == naga::AddressSpace::WorkGroup);
+        let bytes: u32 = shared.map(|(_, v)| module.types[v.ty].inner.size(module.to_ctx()).next_multiple_of(16)).sum();
+        assert!(bytes <= 16_384, "{kernel:?} takes {bytes} bytes of workgroup memory, more than Vulkan guarantees");
 
         let words = spv::write_vec(&module, &info, &spv::Options::default(), None).unwrap();
         assert_eq!(words[0], 0x0723_0203, "{kernel:?}: SPIR-V begins with its magic number");
