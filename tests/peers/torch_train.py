@@ -1,10 +1,10 @@
 """The peer of `starling bench train`: the same GRPO step in torch, on the CPU.
 
-Reads lines `full`, `lora` or `flat` and answers each with the seconds of one optimizer step on a fresh batch of that kind,
+Reads lines `full`, `bf16`, `lora` or `flat` and answers each with the seconds of one optimizer step on a fresh batch of that kind,
 behind one that warmed up, and the peak of resident memory in GiB since the model was made; begins with `ready`. The model
 has SmolLM2-135M's shape and random weights: time does not depend on their values. Same maths: causal attention with rotation,
 RMSNorm, SwiGLU, tied embeddings, logits of trained tokens only, PPO-clip over the mean of tokens, gradients clipped to a norm
-of 1, AdamW; all f32.
+of 1, fused AdamW. All is f32, except that `bf16` is `full` under autocast.
 
     python3 -m venv /tmp/torch && /tmp/torch/bin/pip install torch numpy
     target/release/starling bench train --torch /tmp/torch/bin/python
@@ -81,7 +81,8 @@ def peak_gib():
 class Trainer:
     def __init__(self, kind):
         self.model = Model(kind == "lora")
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5, betas=(0.9, 0.999), weight_decay=0.0)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5, betas=(0.9, 0.999), weight_decay=0.0, fused=True)
+        self.autocast = kind == "bf16"
         reset_peak()
         self.samples, self.prompt = (4, 768) if kind == "flat" else (8, 128)
         self.step()
@@ -93,8 +94,9 @@ class Trainer:
         wanted = (torch.arange(1, n) >= self.prompt).expand(samples, -1)
         advantage = torch.tensor([1.0, -1.0]).repeat(samples // 2)[:, None].expand(-1, n - 1)[wanted]
         start = time.perf_counter()
-        logits = self.model.logits(tokens, wanted)
-        logprobs = -F.cross_entropy(logits, tokens[:, 1:][wanted], reduction="none")
+        with torch.autocast("cpu", torch.bfloat16, enabled=self.autocast):
+            logits = self.model.logits(tokens, wanted)
+        logprobs = -F.cross_entropy(logits.float(), tokens[:, 1:][wanted], reduction="none")
         ratio = (logprobs + 5.5).clamp(-20, 20).exp()
         loss = -torch.minimum(ratio * advantage, ratio.clamp(0.8, 1.28) * advantage).mean()
         self.optimizer.zero_grad()

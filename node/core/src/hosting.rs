@@ -7,8 +7,7 @@ mod scoring;
 mod strangers;
 mod troubles;
 
-use crate::blobs::WeightFiles;
-use crate::blobs::{BlobError, Blobs};
+use crate::blobs::{BlobError, Blobs, ModelWeights, WeightFiles};
 use crate::compute::ModelSize;
 use crate::compute::{Compute, ComputeError, Engine, SmallFiles};
 use crate::constraints::Constraints;
@@ -20,6 +19,7 @@ use parking_lot::Mutex;
 use starling_engine::InferenceStats;
 use starling_engine::device::UnusedGpu;
 use starling_protocol::control::ModelState;
+use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::{Fitness, HostedModel, UnservedModel};
 use starling_protocol::signed::Signer;
@@ -68,6 +68,12 @@ struct Hosted {
     /// Why the fitness is [`Fitness::TooSmall`].
     shortage: Option<String>,
     constraints: Arc<Constraints>,
+}
+
+/// The `dtype` of the running job, or else of the last one that trained.
+fn dtype_of(state: &ModelState) -> WeightDtype {
+    let job = state.running_job().or_else(|| state.jobs.iter().rfind(|job| job.steps > 0));
+    job.map_or(WeightDtype::F32, |job| job.spec.trainer.dtype)
 }
 
 /// All models that this node serves.
@@ -253,6 +259,10 @@ impl Hosting {
                 tracing::info!(%model, dropped = now.dropped, "no longer served here");
                 self.change(|models| drop(models.remove(&model)));
             }
+            if self.get(&model).is_some_and(|hosted| !hosted.engine.suits(dtype_of(&now))) {
+                tracing::info!(%model, "the job computes in another precision, so the engine starts again");
+                self.change(|models| drop(models.remove(&model)));
+            }
             let mut unfit = None;
             if let Some(weights) = now.weights.as_ref().filter(|_| is_mine) {
                 let served = self.get(&model).map(|h| h.version);
@@ -363,7 +373,7 @@ impl Hosting {
             }
             return Err(HostError::Unfit(why));
         }
-        let opened = self.blobs.open_version(weights, delta, peers).await?;
+        let opened = ModelWeights { dtype: dtype_of(state), ..self.blobs.open_version(weights, delta, peers).await? };
         // Slower servers fetch them from here.
         self.blobs.prefer([weights].into_iter().chain(delta.map(|delta| &delta.patch)));
         // A swap holds both bases for a moment. Without room for that, completions under way go on at other servers.

@@ -13,6 +13,7 @@ use crate::error::EngineError;
 use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::model::GpuModel;
 use crate::gpu::train::GpuPass;
+use crate::kernels::Arithmetic;
 use crate::packing::PackedSequences;
 use crate::params::rope_table;
 use crate::tensors::to_host;
@@ -44,12 +45,12 @@ pub(crate) fn logprobs_on(
     logprobs_with(cfg, weights, compute, WeightDtype::F32, tokens)
 }
 
-/// [`logprobs_on`], where a Vulkan GPU holds keys and values in the format `kv`.
+/// [`logprobs_on`], in the arithmetic of a job with this `dtype`.
 pub(crate) fn logprobs_with(
     cfg: &LlamaConfig,
     weights: &Weights,
     compute: &ComputeDevice,
-    kv: WeightDtype,
+    dtype: WeightDtype,
     tokens: &[u32],
 ) -> Result<Vec<f32>, EngineError> {
     let device = compute.tensors();
@@ -61,12 +62,13 @@ pub(crate) fn logprobs_with(
     let batch = PackedSequences::new([(tokens, vec![true; tokens.len()].as_slice())]);
     let rows = if let Some(gpu) = compute.gpu() {
         let gpu = &*gpu.vulkan;
-        let mut pass = GpuPass::new(gpu, GpuModel::new(gpu, cfg, &weights.params(cfg)?, Holding::Exact)?, kv)?;
+        let mut pass = GpuPass::new(gpu, GpuModel::new(gpu, cfg, &weights.params(cfg)?, Holding::Exact)?, dtype)?;
         weights.check_files()?;
         pass.adapters = GpuAdapters::new(gpu, &pass.model, weights.adapters())?;
         pass.logprobs(&batch)?
     } else if device.is_cpu() {
-        CpuModel::of(cfg, weights, Holding::Exact, || rope_table(cfg))?.logprobs(&batch, &mut Tape::new(true))
+        CpuModel::of(cfg, weights, (Holding::Exact, Arithmetic::of(dtype)), || rope_table(cfg))?
+            .logprobs(&batch, &mut Tape::new(true))
     } else {
         let model = DeviceModel::new(cfg, DeviceWeights::new(cfg, weights, device)?, rope_table(cfg));
         to_host(&model.logprobs(&batch)?, "score")?

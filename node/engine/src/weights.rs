@@ -285,17 +285,16 @@ pub(crate) fn to_f32(name: &str, view: &TensorView<'_>, device: &Device) -> Resu
 }
 
 /// Rounds to the nearest bfloat16, ties to even; NaN stays NaN.
-#[expect(clippy::cast_possible_truncation, reason = "the upper half is what remains after the shift")]
+#[inline(always)]
 pub(crate) fn bf16_bits(v: f32) -> u16 {
     let bits = v.to_bits();
-    if v.is_nan() {
-        return ((bits >> 16) | 0x40) as u16;
-    }
-    let round = 0x7fff + ((bits >> 16) & 1);
-    (bits.wrapping_add(round) >> 16) as u16
+    // Without branches or checks, so that loops over it are vectorised.
+    let rounded = bits.wrapping_add(0x7fff).wrapping_add(bits >> 16 & 1);
+    (if v.is_nan() { bits | 0x40_0000 } else { rounded } >> 16) as u16
 }
 
 /// `v` rounded to bf16, as f32.
+#[inline(always)]
 pub(crate) fn round_to_bf16(v: f32) -> f32 {
     f32::from_bits(u32::from(bf16_bits(v)) << 16)
 }

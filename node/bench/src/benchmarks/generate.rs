@@ -15,6 +15,8 @@ use std::time::Instant;
 
 /// Length of the prompt for which prefill is measured, and which sixteen sequences share.
 const PROMPT: usize = 512;
+/// Length of a prompt in which attention takes as long as the matrices.
+const LONG_PROMPT: usize = 4096;
 /// Tokens of a short question with its chat template.
 const QUESTION: usize = 40;
 const NEW: u32 = 64;
@@ -53,6 +55,15 @@ fn prompt(vocab: usize, len: usize, run: usize) -> Vec<u32> {
     (0..len).map(|i| u32::try_from((1000 + i * 31 + run * 7919 + i * i * (run + 1)) % vocab).unwrap_or(0)).collect()
 }
 
+/// Prompts without a common prefix.
+fn different_prompts(vocab: usize, run: usize) -> Vec<Vec<u32>> {
+    (0..BATCH).map(|i| prompt(vocab, PROMPT / 4, 2000 + run * BATCH + i)).collect()
+}
+
+fn has_long_context(engine: &InferenceEngine) -> bool {
+    engine.config().max_position_embeddings > LONG_PROMPT
+}
+
 /// Completes all prompts at once, with `new` greedy tokens for each.
 fn complete(engine: &InferenceEngine, prompts: &[Vec<u32>], new: u32) -> anyhow::Result<Times> {
     let (tx, rx) = mpsc::channel();
@@ -77,7 +88,9 @@ fn complete(engine: &InferenceEngine, prompts: &[Vec<u32>], new: u32) -> anyhow:
 struct Values {
     decode_one: Vec<f64>,
     decode_many: Vec<f64>,
+    decode_different: Vec<f64>,
     prefill: Vec<f64>,
+    prefill_long: Vec<f64>,
     first_ms: Vec<f64>,
     cpu_one: Vec<f64>,
     cpu_many: Vec<f64>,
@@ -122,12 +135,18 @@ fn ours(engine: &InferenceEngine, vocab: usize, run: usize, values: &mut Values)
     let many = complete(engine, &many, NEW)?;
     values.decode_many.push(float(many.tokens) / many.all);
     values.cpu_many.push(many.cpu * 1e3);
+    let different = complete(engine, &different_prompts(vocab, run), NEW)?;
+    values.decode_different.push(float(different.tokens) / different.all);
+    if has_long_context(engine) {
+        let long = complete(engine, &[prompt(vocab, LONG_PROMPT, 1000 + run)], 1)?;
+        values.prefill_long.push(float(LONG_PROMPT as u64) / long.first);
+    }
     values.peak_mib.push(float(peak_bytes() >> 20));
     Ok(())
 }
 
 /// One run of llama.cpp with the same prompts.
-fn theirs(llama: &mut Llama, vocab: usize, run: usize, values: &mut Values) -> anyhow::Result<()> {
+fn theirs(llama: &mut Llama, vocab: usize, run: usize, with_long: bool, values: &mut Values) -> anyhow::Result<()> {
     let long = [prompt(vocab, PROMPT, 2 * run)];
     let answer = llama.complete(&Ask { prompts: &long, new: 1, cache: false })?;
     values.prefill.push(float(PROMPT as u64) / answer.prompt_seconds);
@@ -141,6 +160,12 @@ fn theirs(llama: &mut Llama, vocab: usize, run: usize, values: &mut Values) -> a
     let answer = llama.complete(&Ask { prompts: &many, new: NEW, cache: true })?;
     values.decode_many.push(float(answer.tokens) / answer.seconds);
     values.cpu_many.push(answer.cpu_seconds * 1e3);
+    let mut answer = llama.complete(&Ask { prompts: &different_prompts(vocab, run), new: NEW, cache: false })?;
+    values.decode_different.push(float(answer.tokens) / answer.seconds);
+    if with_long {
+        answer = llama.complete(&Ask { prompts: &[prompt(vocab, LONG_PROMPT, 1000 + run)], new: 1, cache: false })?;
+        values.prefill_long.push(float(LONG_PROMPT as u64) / answer.prompt_seconds);
+    }
     values.peak_mib.push(float(answer.peak_bytes >> 20));
     Ok(())
 }
@@ -175,7 +200,7 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Vec<Row>> {
             ours(&engine, cfg.vocab_size, run, &mut a)?;
         }
         if let Some(llama) = &mut llama {
-            theirs(llama, cfg.vocab_size, run, &mut b)?;
+            theirs(llama, cfg.vocab_size, run, has_long_context(&engine), &mut b)?;
         }
         if run % 2 == 1 {
             ours(&engine, cfg.vocab_size, run, &mut a)?;
@@ -189,7 +214,7 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Vec<Row>> {
         Row::new(what, unit, better, ours, (!theirs.is_empty()).then_some((PEER, theirs)))
     };
     let cpu = |what: &str| format!("processor time, {what}");
-    Ok(vec![
+    let mut rows = vec![
         row("decode batch 1".into(), "tokens/s", Better::More, &mine.decode_one, &peers.decode_one),
         row(
             format!("decode batch {BATCH}, one prompt of {PROMPT}, {NEW} new, prefill included"),
@@ -198,20 +223,34 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Vec<Row>> {
             &mine.decode_many,
             &peers.decode_many,
         ),
+        row(
+            format!("decode batch {BATCH}, different prompts of {}, {NEW} new, prefill included", PROMPT / 4),
+            "tokens/s",
+            Better::More,
+            &mine.decode_different,
+            &peers.decode_different,
+        ),
         row(format!("prefill, {PROMPT} tokens"), "tokens/s", Better::More, &mine.prefill, &peers.prefill),
         row(format!("time to first token, {QUESTION} tokens"), "ms", Better::Less, &mine.first_ms, &peers.first_ms),
         row(cpu(&format!("{QUESTION} + {NEW} tokens")), "ms", Better::Less, &mine.cpu_one, &peers.cpu_one),
         row(cpu(&format!("batch {BATCH}")), "ms", Better::Less, &mine.cpu_many, &peers.cpu_many),
         row(cpu(&format!("prefill, {PROMPT} tokens")), "ms", Better::Less, &mine.cpu_prefill, &peers.cpu_prefill),
         row("peak memory of the process".into(), "MiB", Better::Less, &mine.peak_mib, &peers.peak_mib),
-    ])
+    ];
+    if has_long_context(&engine) {
+        let what = format!("prefill, {LONG_PROMPT} tokens");
+        rows.push(row(what, "tokens/s", Better::More, &mine.prefill_long, &peers.prefill_long));
+    }
+    Ok(rows)
 }
 
 impl Values {
     fn append(&mut self, run: Self) {
         self.decode_one.extend(run.decode_one);
         self.decode_many.extend(run.decode_many);
+        self.decode_different.extend(run.decode_different);
         self.prefill.extend(run.prefill);
+        self.prefill_long.extend(run.prefill_long);
         self.first_ms.extend(run.first_ms);
         self.cpu_one.extend(run.cpu_one);
         self.cpu_many.extend(run.cpu_many);

@@ -8,6 +8,7 @@ use anyhow::{Context, anyhow, bail};
 use starling_api::BadInput;
 use starling_engine::bench::grpo_group;
 use starling_engine::{Checkpoint, ComputeDevice, Sample, Trainer, TrainerConfig};
+use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use std::path::{Path, PathBuf};
 
@@ -86,13 +87,17 @@ pub(super) async fn measure(
     let full = TrainerConfig { micro_batch_tokens: 8192, threads: cores(), ..TrainerConfig::default() };
     // The trainer computes a group's prompt once, which torch cannot, so it is also measured without that.
     let apart = TrainerConfig { share_prefixes: false, ..full.clone() };
+    let bf16 = TrainerConfig { dtype: WeightDtype::Bf16, ..apart.clone() };
     let spec = LoraSpec { rank: RANK, alpha: 2.0 * f64::from(RANK), targets: LoraTarget::ALL.to_vec() };
     let lora = TrainerConfig { lora: Some(spec), ..full.clone() };
     let eight = grpo_group(vocab, 8, TOKENS, TOKENS / 2);
     let mut rows = Vec::new();
-    for (kind, what, config) in
-        [("full", "full", &full), ("full", "full, nothing shared", &apart), ("lora", "lora", &lora)]
-    {
+    for (kind, what, config) in [
+        ("full", "full", &full),
+        ("full", "full, nothing shared", &apart),
+        ("bf16", "full in bf16, nothing shared", &bf16),
+        ("lora", "lora", &lora),
+    ] {
         let mut ours = Ours::start(load()?, config, &eight, device)?;
         if let Some(torch) = &mut torch {
             theirs(torch, kind).await?;

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use starling_engine::lora::{self, MergePrecision};
 use starling_engine::{CheckpointError, LlamaConfig, Weights};
 use starling_protocol::files::{FileBytes, NamedFiles};
+use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
 use starling_protocol::{Hash, NodeId};
 use starling_storage::SharedStore;
@@ -67,11 +68,13 @@ pub struct ModelWeights {
     pub base: Arc<WeightFiles>,
     /// Published adapters on the base, unmerged.
     pub adapters: Option<Arc<[u8]>>,
+    /// The `dtype` of their job, in which a new engine computes so that it agrees with the job's trainer.
+    pub dtype: WeightDtype,
 }
 
 impl From<Arc<WeightFiles>> for ModelWeights {
     fn from(base: Arc<WeightFiles>) -> Self {
-        Self { base, adapters: None }
+        Self { base, adapters: None, dtype: WeightDtype::F32 }
     }
 }
 
@@ -206,7 +209,7 @@ impl Blobs {
             _ => None,
         };
         if let Some((adapters, delta)) = adapters.zip(delta) {
-            return Ok(ModelWeights { base: self.open(&delta.base, peers).await?, adapters: Some(adapters.into()) });
+            return Ok(ModelWeights { adapters: Some(adapters.into()), ..self.open(&delta.base, peers).await?.into() });
         }
         self.hold_either_way(weights, delta, peers).await?;
         Ok(self.open(weights, peers).await?.into())
@@ -223,7 +226,7 @@ impl Blobs {
         delta: Option<&DeltaManifest>,
         peers: &[NodeId],
     ) -> Result<Arc<WeightFiles>, BlobError> {
-        let ModelWeights { base, adapters } = self.open_version(weights, delta, peers).await?;
+        let ModelWeights { base, adapters, .. } = self.open_version(weights, delta, peers).await?;
         let Some(adapters) = adapters else { return Ok(base) };
         let _alone = self.registry.lock(Work::Merge(weights.hash)).await;
         if let Some(merged) = intact(&self.registry.merged, weights.hash) {

@@ -115,7 +115,7 @@ impl Compute for LocalCompute {
         let config_json = files.get("config.json").map_or(&[][..], Vec::as_slice);
         let (config, weights) = parsed(config_json, stored)?;
         let (options, weights_bytes) = self.plan(ModelSize::of(config_json, &stored.base), |plan| {
-            (plan.inference.clone(), plan.serving(Load::IDLE).weights)
+            (InferenceOptions { dtype: stored.dtype, ..plan.inference.clone() }, plan.serving(Load::IDLE).weights)
         })?;
         let spawn =
             |config, weights, device| InferenceEngine::spawn(config, weights, version.0, options.clone(), device);
@@ -207,6 +207,9 @@ impl Engine for LocalEngine {
         Ok(self.engine.swap_weights(parsed(&self.config_json, weights)?.1, version.0)?)
     }
 
+    fn suits(&self, dtype: WeightDtype) -> bool {
+        self.engine.suits(dtype)
+    }
     fn weights_bytes(&self) -> u64 {
         self.weights_bytes
     }

@@ -15,7 +15,7 @@ use starling_engine::{
     EngineError, GenerateRequest, InferenceStats, Sample, ScoreRequest, ScoreSink, StepReport, TokenSink,
 };
 use starling_protocol::PolicyVersion;
-use starling_protocol::job::TrainerSpec;
+use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_protocol::record::BUILTIN_ENGINE;
 use starling_storage::files::FilesWriter;
 use std::any::Any;
@@ -193,6 +193,10 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// When the weights do not fit; nothing changes then.
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError>;
+    /// Whether it computes as a new engine would for a job with this `dtype`. If not, a new one takes its place.
+    fn suits(&self, _dtype: WeightDtype) -> bool {
+        true
+    }
     /// Why it answers nothing any more, if its device or its process is gone. A new engine then takes its place.
     fn failure(&self) -> Option<String> {
         None

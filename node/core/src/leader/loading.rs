@@ -119,7 +119,7 @@ pub(super) async fn load_trainer(
     };
     let place = leader.place_for_trainer().await;
     leader.doing(loading);
-    let weights = ModelWeights { base: base.clone(), adapters: adapters.map(Arc::from) };
+    let weights = ModelWeights { adapters: adapters.map(Arc::from), ..base.clone().into() };
     let (seed, others_bytes) = (job.spec.seed, context.hosting.others_bytes(&leader.model));
     let start = TrainerStart { weights, optimizer_state, reference, seed, others_bytes, place: Some(place.clone()) };
     let trainer = context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;

@@ -120,7 +120,7 @@ impl Version<'_> {
         let mut files = self.small_files().await?;
         StoredOrigin::take(&mut files);
         if is_named {
-            let ModelWeights { base, adapters } = self.open().await?;
+            let ModelWeights { base, adapters, .. } = self.open().await?;
             adapters.ok_or_else(|| {
                 AdminError::bad("version: expected none, or one that has LoRA adapters, for its base")
             })?;

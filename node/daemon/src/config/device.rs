@@ -104,6 +104,7 @@ pub fn inference(settings: &RunSettings, probe: &Probe) -> InferenceOptions {
         nice: COMPUTE_NICE,
         weight_format: settings.weight_format,
         cache_bytes: settings.cache_bytes.unwrap_or(probe.memory_free_bytes / 4),
+        ..InferenceOptions::default()
     }
 }
 

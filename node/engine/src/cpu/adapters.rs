@@ -6,6 +6,7 @@
 use candle_core::{Result, Tensor};
 
 use super::forward::sized;
+use crate::kernels::Arithmetic;
 use crate::kernels::matmul::{Lhs, Packed};
 use crate::train::lora::LoraLayout;
 use crate::weights::Param;
@@ -50,15 +51,15 @@ impl GradientSink<'_> {
         param: usize,
         (g, n): (&[f32], usize),
         (x, k): (&[f32], usize),
-        pack: &mut Packed,
+        (arithmetic, pack): (Arithmetic, &mut Packed),
         s: &mut AdapterScratch,
     ) {
         match self {
             Self::Full(grads) => {
-                pack.repack_rows(x, x.len() / k, k);
+                pack.repack_rows(arithmetic, x, x.len() / k, k);
                 pack.mul(Lhs::transposed(g, n), &mut grads[param], true);
             }
-            Self::Adapters(factors, grads) => factors.add(param, (g, n), (x, k), pack, s, grads),
+            Self::Adapters(factors, grads) => factors.add(param, (g, n), (x, k), (arithmetic, pack), s, grads),
         }
     }
 
@@ -85,7 +86,7 @@ impl AdapterFactors<'_> {
         param: usize,
         (g, n): (&[f32], usize),
         (x, k): (&[f32], usize),
-        pack: &mut Packed,
+        (arithmetic, pack): (Arithmetic, &mut Packed),
         s: &mut AdapterScratch,
         grads: &mut [Vec<f32>],
     ) {
@@ -94,21 +95,24 @@ impl AdapterFactors<'_> {
         if modules.is_empty() || tokens == 0 {
             return;
         }
-        // One packed copy of `x` for all modules that read it.
-        pack.repack_rows(x, tokens, k);
-        for i in modules {
-            let (m, a, b) = (&self.layout.modules[i], &self.values[2 * i], &self.values[2 * i + 1]);
-            let projected = sized(&mut s.projected, tokens * rank);
-            Packed::from_reader(rank, k, |start, out| a.read(start, out)).mul(Lhs::rows(x, k), projected, false);
-            let returned = sized(&mut s.returned, tokens * rank);
-            let up = Packed::from_rows(&b.to_vec(), m.outputs, rank);
-            up.mul(Lhs { data: &g[m.row..], row_stride: n, k_stride: 1 }, returned, false);
-            let scale = self.layout.scale();
-            for v in projected.iter_mut().chain(returned.iter_mut()) {
-                *v *= scale;
-            }
+        // The modules of a fused matrix read the same `x`, so one product serves all their `A`.
+        let (width, scale) = (modules.len() * rank, self.layout.scale());
+        let mut down = vec![0f32; width * k];
+        down.chunks_exact_mut(rank * k).zip(modules.clone()).for_each(|(down, i)| self.values[2 * i].read(0, down));
+        s.pack.repack_weight(arithmetic, &down, width, k);
+        let projected = sized(&mut s.projected, tokens * width);
+        s.pack.mul(Lhs::rows(x, k), projected, false);
+        pack.repack_rows(arithmetic, x, tokens, k);
+        for (own, i) in modules.enumerate() {
+            let (m, returned) = (&self.layout.modules[i], sized(&mut s.returned, tokens * rank));
+            s.pack.repack_rows(arithmetic, &self.values[2 * i + 1].to_vec(), m.outputs, rank);
+            s.pack.mul(Lhs { data: &g[m.row..], row_stride: n, k_stride: 1 }, returned, false);
+            returned.iter_mut().for_each(|v| *v *= scale);
             pack.mul(Lhs::transposed(returned, rank), &mut grads[2 * i], true);
-            s.pack.repack_rows(projected, tokens, rank);
+            for (to, from) in returned.chunks_exact_mut(rank).zip(projected.chunks_exact(width)) {
+                to.iter_mut().zip(&from[own * rank..]).for_each(|(to, v)| *to = v * scale);
+            }
+            s.pack.repack_rows(arithmetic, returned, tokens, rank);
             debug_assert_eq!(grads[2 * i + 1].len(), m.outputs * rank, "B's gradient");
             s.pack.mul(Lhs { data: &g[m.row..], row_stride: 1, k_stride: n }, &mut grads[2 * i + 1], true);
         }

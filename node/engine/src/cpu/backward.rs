@@ -5,7 +5,7 @@ use super::CpuModel;
 use super::adapters::{AdapterScratch, GradientSink};
 use super::forward::{Tape, logit_rows, sized};
 use super::model::QkvExtra;
-use crate::kernels::attention_grad::packed_backward;
+use crate::kernels::attention::PackedAttention;
 use crate::kernels::logprob::logprob_entropy_grad;
 use crate::kernels::matmul::{Lhs, Packed};
 use crate::kernels::{elementwise, norm};
@@ -29,12 +29,6 @@ pub(crate) struct BackwardScratch {
     pack: Packed,
     weight: Packed,
     adapters: AdapterScratch,
-}
-
-/// `dW [n, k] += gᵀ · x` for `g [rows, n]`, `x [rows, k]`.
-fn add_weight_gradient(g: &[f32], n: usize, x: &[f32], k: usize, pack: &mut Packed, dw: &mut [f32]) {
-    pack.repack_rows(x, x.len() / k, k);
-    pack.mul(Lhs::transposed(g, n), dw, true);
 }
 
 impl CpuModel {
@@ -110,7 +104,8 @@ impl CpuModel {
             let d_picked = &mut d_picked[first * h..(first + here) * h];
             self.head.mul_back(logits, &mut s.weight, d_picked, false);
             if let Some(d_head) = &mut d_head {
-                add_weight_gradient(logits, vocab, part, h, &mut s.pack, d_head);
+                s.pack.repack_rows(self.arithmetic, part, here, h);
+                s.pack.mul(Lhs::transposed(logits, vocab), d_head, true);
             }
         }
     }
@@ -138,19 +133,26 @@ impl CpuModel {
         let dgate_up = sized(&mut s.dgate_up, tokens * 2 * inner);
         let activated = sized(&mut s.inner, tokens * inner);
         elementwise::swiglu_grad(&tape.gate_up[at][..tokens * 2 * inner], dinner, inner, dgate_up, activated);
-        sink.matrix(down, (dx, h), (activated, inner), &mut s.pack, &mut s.adapters);
+        sink.matrix(down, (dx, h), (activated, inner), (self.arithmetic, &mut s.pack), &mut s.adapters);
         layer.gate_up.mul_back(dgate_up, &mut s.weight, dh, false);
         let d_norm2 = sink.vector(norm2, h, &mut s.adapters);
         norm::backward(&tape.middle[at][..tokens * h], &layer.norm2, dh, self.eps, dx, d_norm2, normed);
-        sink.matrix(gate_up, (dgate_up, 2 * inner), (normed, h), &mut s.pack, &mut s.adapters);
+        sink.matrix(gate_up, (dgate_up, 2 * inner), (normed, h), (self.arithmetic, &mut s.pack), &mut s.adapters);
 
         let dmixed = sized(&mut s.dmixed, tokens * ql);
         layer.output.mul_back(dx, &mut s.weight, dmixed, false);
-        sink.matrix(output, (dx, h), (&tape.mixed[at][..tokens * ql], ql), &mut s.pack, &mut s.adapters);
+        sink.matrix(
+            output,
+            (dx, h),
+            (&tape.mixed[at][..tokens * ql], ql),
+            (self.arithmetic, &mut s.pack),
+            &mut s.adapters,
+        );
         let dqkv = sized(&mut s.dqkv, tokens * width);
         let projected = &tape.qkv[at][..tokens * width];
         let heads = layer.normed_heads(projected, self.shape, self.eps, &mut s.heads);
-        packed_backward(heads, dmixed, &batch.segments, self.shape, &self.rope, dqkv);
+        let attention = PackedAttention { attention: self.attention(), qkv: heads, segments: &batch.segments };
+        attention.backward((&tape.mixed[at], &tape.log_sums[at]), dmixed, dqkv);
         match &layer.extra {
             QkvExtra::HeadNorms(w) => {
                 let dw = sink.vector(extra, w.len(), &mut s.adapters);
@@ -164,6 +166,6 @@ impl CpuModel {
         layer.qkv.mul_back(dqkv, &mut s.weight, dh, false);
         let d_norm1 = sink.vector(norm1, h, &mut s.adapters);
         norm::backward(&tape.x[l][..tokens * h], &layer.norm1, dh, self.eps, dx, d_norm1, normed);
-        sink.matrix(qkv, (dqkv, width), (normed, h), &mut s.pack, &mut s.adapters);
+        sink.matrix(qkv, (dqkv, width), (normed, h), (self.arithmetic, &mut s.pack), &mut s.adapters);
     }
 }

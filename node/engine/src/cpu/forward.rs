@@ -1,7 +1,7 @@
 //! The forward pass over packed sequences, with the activations that the backward pass needs.
 
 use super::CpuModel;
-use crate::kernels::attention_grad::packed_forward;
+use crate::kernels::attention::PackedAttention;
 use crate::kernels::logprob::logprob_entropy;
 use crate::kernels::matmul::Lhs;
 use crate::kernels::{elementwise, norm};
@@ -11,8 +11,8 @@ use crate::par;
 /// Most logits alive at a time: 512 KiB, a quarter of a second-level cache.
 const LOGITS_AT_ONCE: usize = 1 << 17;
 /// Fewest rows of logits alive at a time, which goes before the bound above. An output matrix that no cache holds is
-/// read once for all of these rows, and its gradient read and written. 18 MiB a thread for a vocabulary of 49152.
-const LOGIT_ROWS_MIN: usize = 96;
+/// read once for all of these rows, and its gradient read and written. 36 MiB a thread for a vocabulary of 49152.
+const LOGIT_ROWS_MIN: usize = 192;
 
 /// Rows of logits that a thread takes at once.
 const LOGIT_ROWS_TASK: usize = 8;
@@ -26,13 +26,15 @@ pub(crate) const LOGITS_KEPT_MAX: usize = 1 << 25;
 /// pass computes again (Chen et al., arXiv:1604.06174), by the same kernels and so to the same bits.
 #[derive(Debug, Default)]
 pub(crate) struct Tape {
-    checkpointing: bool,
+    pub(crate) checkpointing: bool,
     /// Per layer: the residual stream before it `[tokens, hidden]`; one more after the last.
     pub(crate) x: Vec<Vec<f32>>,
     /// Per layer `[tokens, q | k | v]`, before norms of heads and rotation.
     pub(crate) qkv: Vec<Vec<f32>>,
     /// Per layer: attention's result `[tokens, heads · head_dim]`.
     pub(crate) mixed: Vec<Vec<f32>>,
+    /// Per layer: the logarithm of each softmax's denominator `[tokens, heads]`.
+    pub(crate) log_sums: Vec<Vec<f32>>,
     /// Per layer: the residual stream between attention and SwiGLU.
     pub(crate) middle: Vec<Vec<f32>>,
     /// Per layer `[tokens, gate | up]`.
@@ -66,7 +68,7 @@ impl Tape {
     fn prepare(&mut self, layers: usize) {
         self.x.resize_with(layers + 1, Vec::new);
         let kept = if self.checkpointing { layers.min(1) } else { layers };
-        for list in [&mut self.qkv, &mut self.mixed, &mut self.middle, &mut self.gate_up] {
+        for list in [&mut self.qkv, &mut self.mixed, &mut self.log_sums, &mut self.middle, &mut self.gate_up] {
             list.resize_with(kept, Vec::new);
         }
     }
@@ -139,7 +141,8 @@ impl CpuModel {
         layer.project(normed, h, qkv);
         let mixed = sized(&mut tape.mixed[at], tokens * self.shape.q_len());
         let heads = layer.normed_heads(qkv, self.shape, self.eps, &mut tape.heads);
-        packed_forward(heads, &batch.segments, self.shape, &self.rope, mixed);
+        let log_sums = sized(&mut tape.log_sums[at], tokens * self.shape.heads);
+        PackedAttention { attention: self.attention(), qkv: heads, segments: &batch.segments }.forward(mixed, log_sums);
         let middle = sized(&mut tape.middle[at], tokens * h);
         middle.copy_from_slice(x);
         layer.output.mul(Lhs::rows(mixed, self.shape.q_len()), middle, true);

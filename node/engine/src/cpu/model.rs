@@ -8,11 +8,11 @@ use super::forward::sized;
 use crate::config::{Architecture, LlamaConfig};
 use crate::error::CheckpointError;
 use crate::infer::WeightFormat;
-use crate::kernels::attention::AttentionShape;
-use crate::kernels::matmul::{Lhs, Packed, reduction_blocks};
+use crate::kernels::attention::{Attention, AttentionShape};
+use crate::kernels::matmul::{Lhs, Packed, Panels, reduction_blocks};
 use crate::kernels::rope::RopeTable;
 use crate::kernels::rounded::Rounded;
-use crate::kernels::{elementwise, norm};
+use crate::kernels::{Arithmetic, elementwise, norm};
 use crate::params::{attention_shape, head_index, last_norm_index, layer_starts, norm_eps};
 use crate::weights::{Form, Param, Weights, interned};
 
@@ -33,8 +33,8 @@ pub(crate) enum Matrix {
     /// The weights unchanged.
     F32(Arc<Packed>),
     /// The weights unchanged in half the memory, as each is a bf16 number.
-    Bf16(Arc<Rounded<bf16>>),
-    /// Rounded weights; for generation only.
+    Bf16(Arc<Rounded<bf16>>, Arithmetic),
+    /// Quantized weights, for integer products; for generation only.
     Q8(Arc<Rounded<i8>>),
     Adapted(Arc<Adapted>),
 }
@@ -78,39 +78,40 @@ impl Holding {
 
 impl Matrix {
     /// Packs a matrix. Rows are rounded one by one, so fusing changes nothing.
-    fn new(param: &Param, holding: Holding) -> Self {
+    fn new(param: &Param, holding: Holding, arithmetic: Arithmetic) -> Self {
         let (n, k) = (param.dims()[0], param.dims()[1]);
         let read = |start: usize, out: &mut [f32]| param.read(start, out);
         match holding {
             Holding::Q8 => Self::Q8(Rounded::from_reader(n, k, read).into()),
-            _ if holding.is_bf16(param) => Self::Bf16(interned(Rounded::from_reader(n, k, read))),
+            _ if holding.is_bf16(param) => Self::Bf16(interned(Rounded::from_reader(n, k, read)), arithmetic),
             _ => Self::F32(interned(Packed::from_reader(n, k, read))),
+        }
+    }
+
+    /// The matrix without its adapters.
+    fn operand(&self) -> Panels<'_> {
+        match self {
+            Self::F32(w) => w.operand(),
+            Self::Bf16(w, arithmetic) => w.operand(*arithmetic),
+            Self::Q8(w) => w.operand(),
+            Self::Adapted(w) => w.base.operand(),
         }
     }
 
     /// `(n, k)`.
     fn dims(&self) -> (usize, usize) {
-        match self {
-            Self::F32(w) => w.weight_dims(),
-            Self::Bf16(w) => w.weight_dims(),
-            Self::Q8(w) => w.weight_dims(),
-            Self::Adapted(w) => w.base.dims(),
-        }
+        let Panels { n, k, .. } = self.operand();
+        (n, k)
     }
 
     /// `out [m, n] = lhs [m, k] · W^T`, or `out += …` if `accumulate`.
     pub(crate) fn mul(&self, lhs: Lhs<'_>, out: &mut [f32], accumulate: bool) {
-        match self {
-            Self::F32(w) => w.mul(lhs, out, accumulate),
-            Self::Bf16(w) => w.mul(lhs, out, accumulate),
-            Self::Q8(w) => w.mul(lhs, out, accumulate),
-            Self::Adapted(w) => {
-                w.base.mul(lhs, out, accumulate);
-                let (n, rank) = w.up.dims();
-                let mut projected = vec![0f32; out.len() / n * rank];
-                w.down.mul(lhs, &mut projected, false);
-                w.up.mul(Lhs::rows(&projected, rank), out, true);
-            }
+        self.operand().mul(lhs, out, accumulate);
+        if let Self::Adapted(w) = self {
+            let (n, rank) = w.up.dims();
+            let mut projected = vec![0f32; out.len() / n * rank];
+            w.down.mul(lhs, &mut projected, false);
+            w.up.mul(Lhs::rows(&projected, rank), out, true);
         }
     }
 
@@ -126,13 +127,7 @@ impl Matrix {
             return w.down.mul_back(&returned, pack, out, true);
         }
         for block @ (first, _) in reduction_blocks(n) {
-            match self {
-                Self::F32(w) => pack.repack_transposed((w.panels(), k), block, |v| v),
-                Self::Bf16(w) => {
-                    pack.repack_transposed((w.codes(), k), block, |v| f32::from_bits(u32::from(v.to_bits()) << 16));
-                }
-                Self::Q8(_) | Self::Adapted(_) => unreachable!("a trainer holds its weights exactly"),
-            }
+            pack.repack_transposed(self.operand(), block);
             pack.mul(Lhs { data: &g[first..], row_stride: n, k_stride: 1 }, out, accumulate || first > 0);
         }
     }
@@ -141,7 +136,7 @@ impl Matrix {
     fn row(&self, row: usize, out: &mut [f32]) {
         match self {
             Self::F32(w) => w.column(row, out),
-            Self::Bf16(w) => w.row(row, out),
+            Self::Bf16(w, _) => w.row(row, out),
             Self::Q8(w) => w.row(row, out),
             Self::Adapted(_) => unreachable!("embeddings have no adapters"),
         }
@@ -202,6 +197,8 @@ impl CpuLayer {
 pub(crate) struct CpuModel {
     pub(crate) shape: AttentionShape,
     pub(crate) rope: Arc<RopeTable>,
+    /// That of attention, of gradients, and of matrices that are held in bf16.
+    pub(crate) arithmetic: Arithmetic,
     pub(crate) eps: f32,
     pub(crate) hidden: usize,
     pub(crate) inner: usize,
@@ -225,18 +222,18 @@ impl CpuModel {
     pub(crate) fn of(
         cfg: &LlamaConfig,
         weights: &Weights,
-        holding: Holding,
+        (holding, arithmetic): (Holding, Arithmetic),
         rope: impl FnOnce() -> Arc<RopeTable>,
     ) -> Result<Arc<Self>, CheckpointError> {
-        let pack = || Ok(Self::pack(cfg, &weights.params(cfg)?, holding, rope()));
-        let base = weights.shared(cfg, Form::Cpu(holding), pack)?;
+        let pack = || Ok(Self::pack(cfg, &weights.params(cfg)?, (holding, arithmetic), rope()));
+        let base = weights.shared(cfg, Form::Cpu(holding, arithmetic), pack)?;
         let Some(adapters) = weights.adapters() else { return Ok(base) };
         let mut model = Self { _base: Some(Arc::clone(&base)), ..(*base).clone() };
         for layer in &mut model.layers {
             let CpuLayer { first, qkv, output, gate_up, down, .. } = layer;
             for (place, matrix) in [(1, qkv), (2, output), (4, gate_up), (5, down)] {
                 let Some(factors) = adapters.factors(*first + place, matrix.dims().0)? else { continue };
-                let [down, up] = factors.map(|factor| Matrix::new(&factor, Holding::Exact));
+                let [down, up] = factors.map(|factor| Matrix::new(&factor, Holding::Exact, arithmetic));
                 *matrix = Matrix::Adapted(Arc::new(Adapted { base: matrix.clone(), down, up }));
             }
         }
@@ -244,8 +241,13 @@ impl CpuModel {
     }
 
     /// Packs fused parameters, in the order of [`crate::params::fused_spans`].
-    fn pack(cfg: &LlamaConfig, params: &[Param], holding: Holding, rope: Arc<RopeTable>) -> Self {
-        let matrix = |i: usize| Matrix::new(&params[i], holding);
+    fn pack(
+        cfg: &LlamaConfig,
+        params: &[Param],
+        (holding, arithmetic): (Holding, Arithmetic),
+        rope: Arc<RopeTable>,
+    ) -> Self {
+        let matrix = |i: usize| Matrix::new(&params[i], holding, arithmetic);
         let layer = |first: usize| CpuLayer {
             first,
             norm1: params[first].to_vec(),
@@ -264,6 +266,7 @@ impl CpuModel {
         Self {
             shape: attention_shape(cfg),
             rope,
+            arithmetic,
             eps: norm_eps(cfg),
             hidden: cfg.hidden_size,
             inner: cfg.intermediate_size,
@@ -276,6 +279,10 @@ impl CpuModel {
             head_index,
             _base: None,
         }
+    }
+
+    pub(crate) fn attention(&self) -> Attention<'_> {
+        Attention { shape: self.shape, rope: &self.rope, arithmetic: self.arithmetic }
     }
 
     /// The embedding of a token into `out [hidden]`.

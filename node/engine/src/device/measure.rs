@@ -5,10 +5,12 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use candle_core::{Device, Tensor};
+use starling_protocol::job::WeightDtype;
 
 use super::{ComputeDevice, Probe};
 use crate::error::DeviceError;
 use crate::gpu::rates;
+use crate::kernels::Arithmetic;
 use crate::kernels::matmul::{Lhs, Packed};
 use crate::par;
 
@@ -29,22 +31,27 @@ const READ_BYTES: u64 = 256 << 20;
 pub fn measure(device: &ComputeDevice, threads: usize, probe: &mut Probe) -> Result<(), DeviceError> {
     let bytes = READ_BYTES.min(probe.record.memory_bytes / 16);
     let pool = par::pool(threads, 0, "starling-probe").map_err(|e| DeviceError::Threads { what: e.to_string() })?;
-    let (read, product) = pool.install(|| Ok::<_, DeviceError>((bytes_per_s(device, bytes)?, flops_per_s(device)?)))?;
+    let (read, product) =
+        pool.install(|| Ok::<_, DeviceError>((bytes_per_s(device, bytes)?, flops_per_s(device, WeightDtype::F32)?)))?;
     probe.record.bandwidth_bytes_per_s = Some(whole(read));
     probe.record.flops_per_s = Some(whole(product));
     Ok(())
 }
 
-/// Floating-point operations a second of a large f32 product: on the processor with every thread of the caller's pool.
+/// Floating-point operations a second of a large product in a job with this `dtype`: on the processor with every thread of the caller's pool.
 ///
 /// # Errors
 /// When the device does not compute.
-pub(crate) fn flops_per_s(device: &ComputeDevice) -> Result<f64, DeviceError> {
+pub(crate) fn flops_per_s(device: &ComputeDevice, dtype: WeightDtype) -> Result<f64, DeviceError> {
     if let Some(gpu) = device.gpu() {
         return Ok(gpu.flops_per_s);
     }
     let device = device.tensors();
-    if device.is_cpu() { Ok(cpu_flops_per_s()) } else { Ok(composed_flops_per_s(device, DEVICE_PRODUCT)?) }
+    if device.is_cpu() {
+        Ok(cpu_flops_per_s(Arithmetic::of(dtype)))
+    } else {
+        Ok(composed_flops_per_s(device, DEVICE_PRODUCT)?)
+    }
 }
 
 /// Bytes a second that the device reads of `bytes` of its memory.
@@ -57,10 +64,11 @@ fn bytes_per_s(device: &ComputeDevice, bytes: u64) -> Result<f64, DeviceError> {
     if device.is_cpu() { Ok(cpu_bytes_per_s(words)) } else { Ok(composed_bytes_per_s(device, words * 2)?) }
 }
 
-fn cpu_flops_per_s() -> f64 {
+fn cpu_flops_per_s(arithmetic: Arithmetic) -> f64 {
     let (rows, inner, columns) = PRODUCT;
     let threads = par::workers();
-    let weight = Packed::from_weight(&vec![0.5; columns * inner], columns, inner);
+    let mut weight = Packed::default();
+    weight.repack_rows(arithmetic, &vec![0.5; inner * columns], inner, columns);
     let left = vec![0.25f32; rows * inner];
     let outputs: Vec<Mutex<Vec<f32>>> = (0..threads).map(|_| Mutex::new(vec![0.0; rows * columns])).collect();
     let seconds = best_of(TRIES, || {

@@ -21,7 +21,7 @@ pub use crate::gpu::vulkan::MemoryBytes;
 use crate::gpu::vulkan::{GpuAdapter, Kind, Vulkan, find, lack};
 use crate::gpu::{Gpu as _, rates};
 use crate::infer::WeightFormat;
-use crate::kernels::simd_level;
+use crate::kernels::{Arithmetic, simd_level};
 use crate::par;
 pub use measure::measure;
 pub(crate) use measure::{best_of, flops_per_s, to_f64};
@@ -322,17 +322,21 @@ pub fn probe(device: &ComputeDevice) -> Result<Probe, DeviceError> {
 }
 
 /// Numeric class of generation on `device`: within one, the same weights and the same draw give the same bits,
-/// unless the class ends in `-batch-dependent`. `kv` is the format of keys and values on a Vulkan GPU.
+/// unless the class ends in `-batch-dependent`. `dtype` is the least precision that it may compute in.
 #[must_use]
-pub fn numeric_class(device: &ComputeDevice, format: WeightFormat, kv: WeightDtype) -> String {
+pub fn numeric_class(device: &ComputeDevice, format: WeightFormat, dtype: WeightDtype) -> String {
     match device.gpu() {
         // GPUs and drivers differ in how they round; those that gave the same bits in the self-test are one class.
         Some(gpu) => {
             let Numerics { fingerprint, batch_invariant } = gpu.numerics;
-            let kv = if kv == WeightDtype::Bf16 { "-kv-bf16" } else { "" };
+            let kv = if dtype == WeightDtype::Bf16 { "-kv-bf16" } else { "" };
             format!("vulkan-{format}{kv}-{fingerprint:08x}{}", if batch_invariant { "" } else { "-batch-dependent" })
         }
-        None if device.tensors.is_cpu() => format!("cpu-{format}-{}", simd_level().name()),
+        None if device.tensors.is_cpu() => {
+            // Release 951351b, whose classes have no `v2`, adds in another order.
+            let dot = if Arithmetic::of(dtype) == Arithmetic::F32 { "" } else { "bf16" };
+            format!("cpu-{format}-v2-{}{dot}", simd_level().name())
+        }
         None => format!("cuda-{format}"),
     }
 }

@@ -13,7 +13,7 @@ use crate::kernels::attention::AttentionShape;
 use crate::kernels::logprob::logprob_entropy;
 use crate::kernels::matmul::{Lhs, PANEL, Packed};
 use crate::kernels::rope::rotate;
-use crate::kernels::rounded::{InWord, Rounded};
+use crate::kernels::rounded::{Code, Rounded};
 use crate::kernels::{elementwise, norm};
 
 /// Computes in the calling thread's pool.
@@ -129,10 +129,14 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
                 Layout::Rows | Layout::F32 => {
                     let mut data = weight.data.floats();
                     data.truncate(weight.words());
-                    Packed::from_panels(data, k, n).mul(lhs, &mut part, false);
+                    Packed::from_panels(&data, k, n).mul(lhs, &mut part, false);
                 }
-                Layout::Bf16 => Rounded::<bf16>::from_words(&weight.data.0.borrow(), n, k).mul(lhs, &mut part, false),
-                Layout::Q8 => Rounded::<i8>::from_words(&weight.data.0.borrow(), n, k).mul(lhs, &mut part, false),
+                Layout::Bf16 => {
+                    Rounded::<bf16>::from_words(&weight.data.0.borrow(), n, k).widened().mul(lhs, &mut part, false)
+                }
+                Layout::Q8 => {
+                    Rounded::<i8>::from_words(&weight.data.0.borrow(), n, k).widened().mul(lhs, &mut part, false)
+                }
             }
             out.fill(|out| {
                 for (row, part) in out.chunks_exact_mut(columns).zip(part.chunks_exact(weight.rows)) {
@@ -233,7 +237,7 @@ pub(super) fn place(table: &Table<'_, HostMemory>, row: usize, column: usize) ->
 
 /// A table's numbers, rows one after the other.
 pub(super) fn rows_of(table: &Table<'_, HostMemory>) -> Vec<f32> {
-    fn unrounded<C: InWord>(words: &[u32], rows: usize, width: usize) -> Vec<f32> {
+    fn unrounded<C: Code>(words: &[u32], rows: usize, width: usize) -> Vec<f32> {
         let (rounded, mut out) = (Rounded::<C>::from_words(words, rows, width), vec![0f32; rows * width]);
         out.chunks_exact_mut(width).enumerate().for_each(|(row, out)| rounded.row(row, out));
         out

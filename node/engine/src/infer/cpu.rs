@@ -1,6 +1,7 @@
 //! The forward pass for generation on the CPU: plain slices, packed weights, no tensor per operation.
 
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::kv::{HostBlocks, KvCache, KvLayout, Room};
@@ -8,9 +9,11 @@ use super::runner::Segment;
 use super::slots::Slots;
 use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
-use crate::kernels::attention::{BLOCK, attend};
+use crate::kernels::attention::{BLOCK, Blocks, Gathered, KeysAndValues, Run};
 use crate::kernels::matmul::Lhs;
 use crate::kernels::rope::rotate;
+use crate::kernels::simd::prefetch;
+use crate::kernels::words::Words;
 use crate::kernels::{elementwise, norm};
 use crate::par;
 
@@ -51,13 +54,13 @@ enum Output {
 /// One sequence's part of a forward pass.
 struct Work<'a> {
     segment: &'a Segment<'a>,
-    cache: KvCache<Arc<[f32]>>,
+    cache: KvCache<Arc<Words>>,
 }
 
 impl CpuRunner {
     /// A runner for at most `slots` sequences.
     pub(crate) fn new(cfg: &LlamaConfig, model: Arc<CpuModel>, slots: usize, room: Room) -> Self {
-        let layout = KvLayout::new(cfg);
+        let layout = KvLayout::new(cfg, model.arithmetic);
         Self {
             model,
             layout,
@@ -165,11 +168,12 @@ impl CpuRunner {
         s.mixed.resize(rows * m.shape.q_len(), 0.0);
         s.gate_up.resize(rows * 2 * m.inner, 0.0);
         s.inner.resize(rows * m.inner, 0.0);
+        let runs = runs(work);
         for (l, layer) in m.layers.iter().enumerate() {
             norm::forward(&s.x, &layer.norm1, m.eps, &mut s.h);
             layer.project(&s.h, m.hidden, &mut s.qkv);
             layer.norm_heads(&mut s.qkv, m.shape, m.eps);
-            self.attention(l, work, &mut s.qkv, &mut s.mixed);
+            self.attention(l, work, &runs, &mut s.qkv, &mut s.mixed);
             layer.output.mul(Lhs::rows(&s.mixed, m.shape.q_len()), &mut s.x, true);
             norm::forward(&s.x, &layer.norm2, m.eps, &mut s.h);
             layer.gate_up.mul(Lhs::rows(&s.h, m.hidden), &mut s.gate_up, false);
@@ -197,48 +201,62 @@ impl CpuRunner {
         self.scratch.lock().push(s);
     }
 
-    /// Rotates, stores keys and values, attends: `qkv [rows, q | k | v]` to `mixed [rows, q]`.
-    fn attention(&self, layer: usize, work: &mut [Work<'_>], qkv: &mut [f32], mixed: &mut [f32]) {
-        let (shape, layout) = (self.layout.shape, self.layout);
-        let (ql, kl, width) = (shape.q_len(), shape.kv_len(), shape.qkv_len());
-        let mut rows = qkv.chunks_exact_mut(width);
-        for w in work.iter_mut() {
-            for t in 0..w.segment.tokens.len() {
-                let Some(row) = rows.next() else { return };
-                let position = w.cache.len + t;
-                let (cos, sin) = self.model.rope.row(position);
-                rotate(&mut row[..ql + kl], shape.head_dim, cos, sin, false);
-                let (k, v) = row[ql..].split_at(kl);
-                w.cache.store(layout, layer, position, k, v);
+    /// Stores keys and values, and attends: `qkv [rows, q | k | v]` to `mixed [rows, q]`.
+    fn attention(&self, layer: usize, work: &mut [Work<'_>], runs: &[Run], qkv: &mut [f32], mixed: &mut [f32]) {
+        let (attention, layout) = (self.model.attention(), self.layout);
+        let shape = layout.shape;
+        for run in runs {
+            let rows = qkv[run.row * shape.qkv_len()..].chunks_exact_mut(shape.qkv_len());
+            for (row, position) in rows.zip(run.position..run.position + run.tokens) {
+                let (key, value) = row[shape.q_len()..].split_at_mut(shape.kv_len());
+                let (cos, sin) = attention.rope.row(position);
+                rotate(key, shape.head_dim, cos, sin, false);
+                let Some(block) = Arc::get_mut(&mut work[run.sequence].cache.blocks[position / BLOCK]) else {
+                    unreachable!("only blocks before a sequence's new tokens are shared")
+                };
+                let (keys, values) =
+                    block[layout.keys_at(layer)..layout.keys_at(layer + 1)].split_at_mut(layout.keys_len());
+                attention.store(position % BLOCK, (key, value), keys, values);
             }
         }
-        let mut jobs = Vec::with_capacity(work.len());
-        let (mut rest, mut first) = (mixed, 0);
-        for w in work.iter() {
-            let n = w.segment.tokens.len();
-            let (out, tail) = rest.split_at_mut(n * ql);
-            rest = tail;
-            jobs.push(Mutex::new((w, first, out)));
-            first += n;
+        let cached = Cached { work, layout, layer, block_words: attention.block_words() };
+        attention.forward(qkv, runs, &cached, mixed, &mut []);
+    }
+}
+
+/// The new tokens of each sequence, in an order in which sequences with a common prefix are neighbours.
+fn runs(work: &[Work<'_>]) -> Vec<Run> {
+    let (mut runs, mut row) = (Vec::with_capacity(work.len()), 0);
+    for (sequence, w) in work.iter().enumerate() {
+        runs.push(Run { sequence, row, position: w.cache.len, tokens: w.segment.tokens.len() });
+        row += w.segment.tokens.len();
+    }
+    let blocks = |run: &Run| work[run.sequence].cache.blocks.iter().map(Arc::as_ptr);
+    runs.sort_by(|a, b| blocks(a).cmp(blocks(b)));
+    runs
+}
+
+/// One layer of the KV caches of a pass.
+struct Cached<'a> {
+    work: &'a [Work<'a>],
+    layout: KvLayout,
+    layer: usize,
+    block_words: usize,
+}
+
+impl KeysAndValues for Cached<'_> {
+    fn identity(&self, sequence: usize, position: usize) -> usize {
+        Arc::as_ptr(&self.work[sequence].cache.blocks[position / BLOCK]).addr()
+    }
+
+    fn blocks<'a>(&'a self, sequence: usize, head: usize, positions: Range<usize>, _: &'a mut Gathered) -> Blocks<'a> {
+        let (first, mut blocks) = (self.layout.keys_at(self.layer) + head * self.block_words, Blocks::default());
+        let own = &self.work[sequence].cache.blocks[positions.start / BLOCK..positions.end.div_ceil(BLOCK)];
+        for (i, block) in own.iter().enumerate() {
+            (blocks.keys[i], blocks.values[i]) = (&block[first..], &block[first + self.layout.keys_len()..]);
+            // A block is too short for the CPU to see the stream in it.
+            blocks.values[i][..self.block_words].iter().step_by(16).for_each(|word| prefetch(word));
         }
-        let qkv = &*qkv;
-        par::for_each(jobs.len(), |i| {
-            let mut job = jobs[i].lock();
-            let (w, first, out) = &mut *job;
-            let (keys, values) = w.cache.layer(layout, layer);
-            let start = w.cache.len;
-            let first = *first;
-            // Tokens of one long prompt are shared out too.
-            par::chunks_mut(out, 16 * ql, |chunk, out| {
-                let mut scores = vec![0f32; keys.len() * BLOCK];
-                for (j, out) in out.chunks_exact_mut(ql).enumerate() {
-                    let t = chunk * 16 + j;
-                    let len = start + t + 1;
-                    let n = len.div_ceil(BLOCK);
-                    let q = &qkv[(first + t) * width..(first + t) * width + ql];
-                    attend(q, &keys[..n], &values[..n], len, shape, &mut scores, out);
-                }
-            });
-        });
+        blocks
     }
 }

@@ -4,40 +4,38 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use crate::config::LlamaConfig;
-use crate::kernels::attention::{AttentionShape, BLOCK, store_rows, store_transposed};
+use crate::kernels::Arithmetic;
+use crate::kernels::attention::{AttentionShape, BLOCK, SLACK};
+use crate::kernels::words::Words;
 use crate::params::attention_shape;
 
 /// Bytes of free blocks kept for reuse.
 const FREE_BYTES: usize = 256 << 20;
 
-/// The layout of one block: `[layer][keys | values]`.
+/// The layout of one block in main memory: `[layer][keys | values][head]`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KvLayout {
     pub(crate) shape: AttentionShape,
     pub(crate) layers: usize,
+    pub(crate) arithmetic: Arithmetic,
 }
 
 impl KvLayout {
-    pub(crate) fn new(cfg: &LlamaConfig) -> Self {
-        Self { shape: attention_shape(cfg), layers: cfg.num_hidden_layers }
+    pub(crate) fn new(cfg: &LlamaConfig, arithmetic: Arithmetic) -> Self {
+        Self { shape: attention_shape(cfg), layers: cfg.num_hidden_layers, arithmetic }
     }
 
     pub(crate) fn block_bytes(&self) -> u64 {
-        4 * self.block_floats() as u64
+        4 * self.keys_at(self.layers) as u64
     }
 
-    fn block_floats(&self) -> usize {
-        self.layers * 2 * self.shape.block_len()
+    /// Words of a layer's keys, and of its values, which follow them.
+    pub(crate) fn keys_len(&self) -> usize {
+        self.arithmetic.words(self.shape.kv_len()) * BLOCK
     }
 
-    fn keys_at(&self, layer: usize) -> std::ops::Range<usize> {
-        let from = layer * 2 * self.shape.block_len();
-        from..from + self.shape.block_len()
-    }
-
-    fn values_at(&self, layer: usize) -> std::ops::Range<usize> {
-        let from = (layer * 2 + 1) * self.shape.block_len();
-        from..from + self.shape.block_len()
+    pub(crate) fn keys_at(&self, layer: usize) -> usize {
+        layer * 2 * self.keys_len()
     }
 }
 
@@ -55,7 +53,7 @@ pub(crate) trait Blocks {
 #[derive(Debug)]
 pub(crate) struct HostBlocks {
     layout: KvLayout,
-    free: Vec<Arc<[f32]>>,
+    free: Vec<Arc<Words>>,
 }
 
 impl HostBlocks {
@@ -65,19 +63,19 @@ impl HostBlocks {
 }
 
 impl Blocks for HostBlocks {
-    type Block = Arc<[f32]>;
+    type Block = Arc<Words>;
 
-    fn take(&mut self) -> Arc<[f32]> {
-        let mut block = self.free.pop().unwrap_or_else(|| vec![0f32; self.layout.block_floats()].into());
+    fn take(&mut self) -> Arc<Words> {
+        let mut block = self.free.pop().unwrap_or_default();
         // Attention multiplies values beyond the last token by zero, so they must not be NaN.
-        if let Some(values) = Arc::get_mut(&mut block) {
-            values.fill(0.0);
+        if let Some(words) = Arc::get_mut(&mut block) {
+            words.zeroed(self.layout.keys_at(self.layout.layers) + SLACK);
         }
         block
     }
 
-    fn give_back(&mut self, mut block: Arc<[f32]>) {
-        let room = FREE_BYTES / 4 / self.layout.block_floats().max(1);
+    fn give_back(&mut self, mut block: Arc<Words>) {
+        let room = FREE_BYTES / 4 / block.len();
         if self.free.len() < room && Arc::get_mut(&mut block).is_some() {
             self.free.push(block);
         }
@@ -95,25 +93,6 @@ pub(crate) struct KvCache<B> {
 impl<B> Default for KvCache<B> {
     fn default() -> Self {
         Self { blocks: Vec::new(), len: 0 }
-    }
-}
-
-impl KvCache<Arc<[f32]>> {
-    /// Stores the rotated key row and the value row of token `position` for one layer.
-    ///
-    /// `position` is at or after every shared block; the store into a shared block is skipped, as it holds these bits.
-    pub(crate) fn store(&mut self, layout: KvLayout, layer: usize, position: usize, key: &[f32], value: &[f32]) {
-        let Some(block) = self.blocks.get_mut(position / BLOCK).and_then(Arc::get_mut) else {
-            debug_assert!(false, "token {position} has no block of its own");
-            return;
-        };
-        store_transposed(key, position % BLOCK, &mut block[layout.keys_at(layer)]);
-        store_rows(value, position % BLOCK, layout.shape.head_dim, &mut block[layout.values_at(layer)]);
-    }
-
-    /// One layer's key blocks and value blocks.
-    pub(crate) fn layer(&self, layout: KvLayout, layer: usize) -> (Vec<&[f32]>, Vec<&[f32]>) {
-        self.blocks.iter().map(|b| (&b[layout.keys_at(layer)], &b[layout.values_at(layer)])).unzip()
     }
 }
 
@@ -380,10 +359,14 @@ impl<S: Blocks> BlockStore<S> {
 mod tests {
     use super::*;
 
-    type Sequence = (KvCache<Arc<[f32]>>, Held);
+    type Sequence = (KvCache<Arc<Words>>, Held);
 
     fn store(blocks: usize) -> BlockStore<HostBlocks> {
-        let layout = KvLayout { shape: AttentionShape { heads: 2, kv_heads: 1, head_dim: 4 }, layers: 2 };
+        let layout = KvLayout {
+            shape: AttentionShape { heads: 2, kv_heads: 1, head_dim: 4 },
+            layers: 2,
+            arithmetic: Arithmetic::F32,
+        };
         BlockStore::new(HostBlocks::new(layout), Room { blocks })
     }
 

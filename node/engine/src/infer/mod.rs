@@ -25,6 +25,7 @@ use crate::error::{EngineError, GpuError};
 use crate::gpu::Gpu as _;
 use crate::gpu::plan::{self, GpuPlan};
 use crate::grammar::Constraint;
+use crate::kernels::Arithmetic;
 use crate::kernels::attention::BLOCK;
 use crate::sampling::SamplingParams;
 use crate::score::check_tokens;
@@ -43,8 +44,7 @@ const HOST_CACHE_BYTES_MIN: u64 = 256 << 20;
 
 /// The format in which an engine holds matrices and embeddings; norms and biases are f32 in each.
 ///
-/// Computing is in f32 in any case: tokens and log-probabilities are bit for bit those of the rounded weights in f32.
-/// With bf16 and Q8_0, a GPU also rounds keys and values to bf16.
+/// With bf16 and Q8_0 a device may also round activations, keys and values, as the engine's numeric class tells.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WeightFormat {
     /// Weights as they were trained: scorer and trainer reproduce the sampled log-probabilities.
@@ -130,27 +130,32 @@ impl InferenceOptions {
             WeightFormat::Bf16 => 16,
             WeightFormat::Q8_0 => 9,
         };
-        let (kv, room) = (self.kv_dtype(), self.room(cfg, device));
+        let (kv, room) = (self.compute_dtype(), self.room(cfg, device));
         Some(GpuPlan::new(&device.gpu()?.vulkan, cfg, kv, room, cfg.parameter_count() / 8 * bits))
     }
 
-    /// The format of keys and values on a Vulkan GPU.
-    pub(crate) fn kv_dtype(&self) -> WeightDtype {
+    /// The layout of keys and values in main memory.
+    pub(crate) fn host_layout(&self, cfg: &LlamaConfig) -> KvLayout {
+        KvLayout::new(cfg, Arithmetic::of(self.compute_dtype()))
+    }
+
+    /// The least precision that a device may use for activations, keys and values.
+    pub(crate) fn compute_dtype(&self) -> WeightDtype {
         if self.weight_format == WeightFormat::F32 { self.dtype } else { WeightDtype::Bf16 }
     }
 
     /// Most bytes of keys and values in main memory, which only a sequence that runs alone exceeds. A whole context
     /// would be 11 GiB for Qwen3-4B, and remembered prompts would fill it.
     pub(crate) fn host_cache_bytes(&self, cfg: &LlamaConfig) -> u64 {
-        let context = cfg.max_position_embeddings.div_ceil(BLOCK) as u64 * KvLayout::new(cfg).block_bytes();
+        let context = cfg.max_position_embeddings.div_ceil(BLOCK) as u64 * self.host_layout(cfg).block_bytes();
         self.cache_bytes.max(context.min(HOST_CACHE_BYTES_MIN))
     }
 
     /// Blocks of keys and values in `cache_bytes`, and at least those of the longest sequence.
     fn room(&self, cfg: &LlamaConfig, device: &ComputeDevice) -> Room {
         let block_bytes = match device.gpu() {
-            Some(_) => plan::block_bytes(cfg, self.kv_dtype()),
-            None => KvLayout::new(cfg).block_bytes(),
+            Some(_) => plan::block_bytes(cfg, self.compute_dtype()),
+            None => self.host_layout(cfg).block_bytes(),
         };
         let blocks = usize::try_from(self.cache_bytes / block_bytes).unwrap_or(usize::MAX);
         Room { blocks: blocks.max(cfg.max_position_embeddings.div_ceil(BLOCK)) }
@@ -239,6 +244,8 @@ struct Handle {
     cfg: LlamaConfig,
     device: ComputeDevice,
     format: WeightFormat,
+    /// See [`InferenceOptions::compute_dtype`].
+    dtype: WeightDtype,
     waiting_max: usize,
     /// Whether it began on a GPU.
     on_gpu: bool,
@@ -304,23 +311,23 @@ impl InferenceEngine {
             // candle's devices give each slot room for the longest sequence.
             opts.max_batch = opts.max_batch.min(room.blocks / sequence_tokens.div_ceil(BLOCK));
         }
-        let prepared = Prepared::new(&cfg, &weights, &device, opts.weight_format)?;
+        let prepared = Prepared::new(&cfg, &weights, &device, opts.weight_format, opts.compute_dtype())?;
         let on_gpu = matches!(prepared, Prepared::Gpu(..));
-        let class = numeric_class(&device, opts.weight_format, opts.kv_dtype());
+        let class = numeric_class(&device, opts.weight_format, opts.compute_dtype());
         let (classes, has_adapters) = ([class.clone(), format!("lora-{class}")], weights.adapters().is_some().into());
         if let Prepared::Gpu(gpu, _) = &prepared {
-            let plan =
-                GpuPlan::new(&gpu.vulkan, &cfg, opts.kv_dtype(), room, 0).inspect_err(|why| gpu.vulkan.give_up(why))?;
+            let plan = GpuPlan::new(&gpu.vulkan, &cfg, opts.compute_dtype(), room, 0)
+                .inspect_err(|why| gpu.vulkan.give_up(why))?;
             tracing::info!(parameters = cfg.parameter_count(), "{plan}");
             (room, sequence_tokens) = (plan.room, plan.sequence_tokens);
         }
         if matches!(prepared, Prepared::Cpu(_)) {
-            let blocks = opts.host_cache_bytes(&cfg) / KvLayout::new(&cfg).block_bytes();
+            let blocks = opts.host_cache_bytes(&cfg) / opts.host_layout(&cfg).block_bytes();
             room.blocks = usize::try_from(blocks).unwrap_or(usize::MAX).max(1);
         }
-        let runner = Runner::new(&cfg, prepared, opts.max_batch, room, opts.kv_dtype())?;
+        let runner = Runner::new(&cfg, prepared, opts.max_batch, room, opts.compute_dtype())?;
         let shared = Arc::new(Shared::new(policy_version));
-        let format = opts.weight_format;
+        let (format, dtype) = (opts.weight_format, opts.compute_dtype());
         let waiting_max = opts.max_batch.saturating_mul(WAITING_PER_SLOT);
         let scheduler = Scheduler::new(Arc::clone(&shared), runner, &cfg, opts, room.blocks, policy_version)?;
         std::thread::Builder::new()
@@ -328,7 +335,7 @@ impl InferenceEngine {
             .spawn(move || scheduler.run())
             .map_err(|e| EngineError::Threads { what: e.to_string() })?;
         let handle =
-            Handle { shared, cfg, device, format, waiting_max, on_gpu, classes, has_adapters, sequence_tokens };
+            Handle { shared, cfg, device, format, dtype, waiting_max, on_gpu, classes, has_adapters, sequence_tokens };
         Ok(Self { handle: Arc::new(handle) })
     }
 
@@ -380,11 +387,11 @@ impl InferenceEngine {
     /// # Errors
     /// `Weights` if they do not fit the configuration (nothing changes), `Tensor`, `Stopped`; `Gpu` if the GPU fails.
     pub fn swap_weights(&self, weights: Weights, policy_version: u64) -> Result<(), EngineError> {
-        let Handle { cfg, device, format, .. } = &*self.handle;
+        let Handle { cfg, device, format, dtype, .. } = &*self.handle;
         if let Some(why) = device.fault().filter(|_| self.handle.on_gpu) {
             return Err(why.into());
         }
-        let prepared = Prepared::next(cfg, &weights, device, *format)?;
+        let prepared = Prepared::next(cfg, &weights, device, *format, *dtype)?;
         self.handle.has_adapters.store(weights.adapters().is_some(), Ordering::Relaxed);
         self.handle.shared.swap(prepared, policy_version)
     }
@@ -407,6 +414,14 @@ impl InferenceEngine {
     #[must_use]
     pub fn numeric_class(&self) -> &str {
         &self.handle.classes[usize::from(self.handle.has_adapters.load(Ordering::Relaxed))]
+    }
+
+    /// Whether an engine that is started for a job with this `dtype` would have the same numeric class.
+    #[must_use]
+    pub fn suits(&self, dtype: WeightDtype) -> bool {
+        let Handle { device, format, dtype: own, .. } = &*self.handle;
+        let class = |dtype| numeric_class(device, *format, dtype);
+        *format != WeightFormat::F32 || dtype == *own || class(dtype) == class(*own)
     }
 
     /// The model's shape.

@@ -21,6 +21,7 @@ use crate::gpu::matrix::written;
 use crate::gpu::model::GpuModel;
 use crate::gpu::vulkan::{Vulkan, VulkanMemory};
 use crate::infer::WeightFormat;
+use crate::kernels::Arithmetic;
 use crate::params::rope_table;
 use crate::sampling::{Draw, PlainDraw};
 use crate::weights::Weights;
@@ -78,9 +79,12 @@ impl Prepared {
         weights: &Weights,
         device: &ComputeDevice,
         format: WeightFormat,
+        dtype: WeightDtype,
     ) -> Result<Self, EngineError> {
         if device.is_cpu() {
-            return Ok(Self::Cpu(CpuModel::of(cfg, weights, format.into(), || rope_table(cfg))?));
+            return Ok(Self::Cpu(CpuModel::of(cfg, weights, (format.into(), Arithmetic::of(dtype)), || {
+                rope_table(cfg)
+            })?));
         }
         match device.gpu() {
             Some(gpu) => {
@@ -109,8 +113,9 @@ impl Prepared {
         weights: &Weights,
         device: &ComputeDevice,
         format: WeightFormat,
+        dtype: WeightDtype,
     ) -> Result<Self, EngineError> {
-        let Some(gpu) = device.gpu() else { return Self::new(cfg, weights, device, format) };
+        let Some(gpu) = device.gpu() else { return Self::new(cfg, weights, device, format, dtype) };
         let hash = known::hash(cfg, weights, format.into())?;
         if let Some(model) = known::find(&gpu.vulkan, &hash) {
             return Ok(Self::Gpu(Arc::clone(gpu), OnGpu::new(&gpu.vulkan, model, weights)?));

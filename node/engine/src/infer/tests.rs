@@ -96,7 +96,7 @@ fn sequences_that_outgrow_the_memory_wait_for_each_other_and_lose_no_bit() {
 
 fn outgrow_the_memory(device: &ComputeDevice) {
     let engine = |opts| engine_on(device, opts);
-    let layout = KvLayout::new(&tiny_config());
+    let layout = KvLayout::new(&tiny_config(), Arithmetic::F32);
     let alone: Vec<_> = (0..8)
         .map(|i| wait(&start(&engine(InferenceOptions::default()), &prompt(20, i), seeded(u64::from(i), 90))))
         .collect();
@@ -118,7 +118,7 @@ fn outgrow_the_memory(device: &ComputeDevice) {
 fn episodes_that_take_turns_and_fill_the_memory_compute_each_token_once() {
     for device in &testing::devices() {
         // Four episodes grow to seven blocks each.
-        let cache_bytes = 28 * KvLayout::new(&tiny_config()).block_bytes();
+        let cache_bytes = 28 * KvLayout::new(&tiny_config(), Arithmetic::F32).block_bytes();
         let e = engine_on(device, InferenceOptions { cache_bytes, ..InferenceOptions::default() });
         let turn = |len, episode| wait(&start(&e, &prompt(len, episode), seeded(1, 3)));
         for len in [33, 65, 97] {
@@ -227,7 +227,7 @@ fn other_devices_agree_with_the_processor() {
             Prepared::Device(Arc::new(device::DeviceWeights::new(&cfg, &weights, &testing::device()).unwrap()));
         compare_with_the_processor(&cfg, &weights, candle);
         for device in testing::devices().iter().skip(1) {
-            let gpu = Prepared::new(&cfg, &weights, device, WeightFormat::F32).unwrap();
+            let gpu = Prepared::new(&cfg, &weights, device, WeightFormat::F32, WeightDtype::F32).unwrap();
             compare_with_the_processor(&cfg, &weights, gpu);
         }
     }
@@ -238,7 +238,7 @@ fn compare_with_the_processor(cfg: &LlamaConfig, weights: &Weights, prepared: Pr
     let is_close = |x: &[f32], y: &[f32]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| (x - y).abs() < 1e-5);
     let room = Room { blocks: 100 };
     let mut device = Runner::new(cfg, prepared, 3, room, WeightDtype::F32).unwrap();
-    let cpu = Prepared::new(cfg, weights, &Device::Cpu.into(), WeightFormat::F32).unwrap();
+    let cpu = Prepared::new(cfg, weights, &Device::Cpu.into(), WeightFormat::F32, WeightDtype::F32).unwrap();
     let mut cpu = Runner::new(cfg, cpu, 3, room, WeightDtype::F32).unwrap();
     let (a, b, c) = (prompt(20, 1), prompt(3, 2), prompt(33, 3));
     for r in [&mut device, &mut cpu] {
@@ -503,12 +503,13 @@ fn weights_that_bf16_holds_are_held_in_it_and_give_the_same_bits() {
     for cfg in tiny_configs() {
         let weights = rounded::<bf16>(&varied_weights(&cfg, 5));
         for (weights, halved) in [(&weights, true), (&varied_weights(&cfg, 5), false)] {
-            let Prepared::Cpu(model) = Prepared::new(&cfg, weights, &Device::Cpu.into(), WeightFormat::F32).unwrap()
+            let Prepared::Cpu(model) =
+                Prepared::new(&cfg, weights, &Device::Cpu.into(), WeightFormat::F32, WeightDtype::F32).unwrap()
             else {
                 panic!("not the CPU's");
             };
-            assert_eq!(matches!(model.head, Matrix::Bf16(_)), halved);
-            assert_eq!(matches!(model.layers[0].qkv, Matrix::Bf16(_)), halved);
+            assert_eq!(matches!(model.head, Matrix::Bf16(..)), halved);
+            assert_eq!(matches!(model.layers[0].qkv, Matrix::Bf16(..)), halved);
         }
         let engine =
             InferenceEngine::spawn(cfg.clone(), weights.clone(), 1, InferenceOptions::default(), Device::Cpu).unwrap();
@@ -524,7 +525,7 @@ fn weights_that_bf16_holds_are_held_in_it_and_give_the_same_bits() {
 }
 
 #[test]
-fn generation_from_rounded_weights_has_the_bits_of_f32_with_these_weights() {
+fn generation_from_rounded_weights_has_the_logprobs_of_a_bf16_trainer_with_these_weights() {
     for (device, cfg) in
         testing::devices().iter().flat_map(|device| tiny_configs().into_iter().map(move |c| (device, c)))
     {
@@ -544,7 +545,13 @@ fn generation_from_rounded_weights_has_the_bits_of_f32_with_these_weights() {
                     let ids: Vec<u32> = prompt(37 + i, i).into_iter().chain(tokens.iter().map(|t| t.id)).collect();
                     let scored = logprobs_with(&cfg, weights, device, WeightDtype::Bf16, &ids).unwrap();
                     let sampled: Vec<f32> = tokens.iter().map(|t| t.logprob).collect();
-                    assert_eq!(sampled, scored[scored.len() - sampled.len()..], "{name:?}");
+                    let own = &scored[scored.len() - sampled.len()..];
+                    // A CPU quantizes the activations too.
+                    let allowed = if weight_format == WeightFormat::Q8_0 && device.is_cpu() { 0.1 } else { 0.0 };
+                    assert!(
+                        sampled.iter().zip(own).all(|(a, b)| (a - b).abs() <= allowed),
+                        "{name:?}: {sampled:?} {own:?}"
+                    );
                     // The unrounded weights differ a little.
                     let unrounded = logprobs_on(&cfg, &exact, device, &ids).unwrap();
                     assert_ne!(unrounded, scored, "{name:?}");

@@ -1,13 +1,36 @@
-//! Causal attention of one query token over keys and values stored in blocks of sixteen tokens.
+//! Causal attention in tiles, with a running softmax (FlashAttention, Dao et al., arXiv:2205.14135).
 //!
-//! Training and decoding call the same function on the same layout, so that a token's log-probability in the
-//! trainer has the bits it had when it was sampled, as long as the weights are equal.
+//! Training and decoding call the same function, so that a token's log-probability in the trainer has the bits it had
+//! when it was sampled. Keys are read in chunks that begin at fixed positions, so a query's sums do not depend on the
+//! queries beside it, and neighbours with a common prefix read its chunks together.
 
-use super::math::{LANES, exp, fma, lane_sum, max_or_nan};
-use super::simd_fn;
+mod backward;
+mod forward;
+mod packed;
+mod product;
+#[cfg(test)]
+mod tests;
 
-/// Tokens of one block.
+use std::ops::Range;
+
+pub(crate) use forward::{Blocks, Gathered, KeysAndValues};
+pub(crate) use packed::PackedAttention;
+
+use super::Arithmetic;
+use super::math::LANES;
+use super::rope::RopeTable;
+use super::words::pair;
+
+/// Tokens of one block of keys and values.
 pub(crate) const BLOCK: usize = LANES;
+/// Keys between two updates of the softmax.
+const CHUNK: usize = 8 * BLOCK;
+/// Query vectors whose scores for a chunk exist at a time, in a first-level cache.
+const TILE: usize = 48;
+/// Query vectors of a task, which a second-level cache holds with their sums.
+const TASK_VECTORS: usize = 768;
+/// Words that must follow the last block of values: products read whole vectors, also where a head is narrower.
+pub(crate) const SLACK: usize = LANES;
 
 /// Head counts and width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -19,9 +42,9 @@ pub(crate) struct AttentionShape {
 }
 
 impl AttentionShape {
-    /// Floats of the keys (or of the values) of one block.
-    pub(crate) fn block_len(&self) -> usize {
-        self.kv_heads * self.head_dim * BLOCK
+    /// Query heads that read one key head.
+    pub(crate) fn group(&self) -> usize {
+        self.heads / self.kv_heads
     }
 
     /// Width of a query row.
@@ -46,188 +69,112 @@ impl AttentionShape {
     }
 }
 
-/// Stores a row `[kv_heads, head_dim]` as token `slot` of a block laid out `[kv_heads][head_dim][16]`.
-#[inline(always)]
-pub(crate) fn store_transposed(row: &[f32], slot: usize, block: &mut [f32]) {
-    for (lane, &v) in block.chunks_exact_mut(BLOCK).zip(row) {
-        lane[slot] = v;
+/// A model's attention.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attention<'a> {
+    pub(crate) shape: AttentionShape,
+    pub(crate) rope: &'a RopeTable,
+    pub(crate) arithmetic: Arithmetic,
+}
+
+/// Consecutive tokens of one sequence.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Run {
+    pub(crate) sequence: usize,
+    /// Row of the first token in the batch.
+    pub(crate) row: usize,
+    /// Position of the first token in its sequence.
+    pub(crate) position: usize,
+    pub(crate) tokens: usize,
+}
+
+impl Run {
+    fn end(&self) -> usize {
+        self.position + self.tokens
+    }
+
+    /// Row and position of each token.
+    fn places(self) -> impl Iterator<Item = (usize, usize)> {
+        (self.row..).zip(self.position..self.end())
+    }
+
+    /// Whether both have the same keys before `end`.
+    fn shares(&self, other: &Self, end: usize, keys: &impl KeysAndValues) -> bool {
+        self.end().min(other.end()) >= end
+            && keys.identity(self.sequence, end - 1) == keys.identity(other.sequence, end - 1)
     }
 }
 
-/// Stores a row `[kv_heads, head_dim]` as token `slot` of a block laid out `[kv_heads][16][head_dim]`.
-#[inline(always)]
-pub(crate) fn store_rows(row: &[f32], slot: usize, head_dim: usize, block: &mut [f32]) {
-    for (head, v) in block.chunks_exact_mut(BLOCK * head_dim).zip(row.chunks_exact(head_dim)) {
-        head[slot * head_dim..(slot + 1) * head_dim].copy_from_slice(v);
+impl Attention<'_> {
+    /// Words of one head's keys in a block, laid out `[words of a head][16]`, and of its values, laid out `[words of 16
+    /// tokens][head_dim]`. Head widths are even.
+    pub(crate) fn block_words(&self) -> usize {
+        self.arithmetic.words(self.shape.head_dim) * BLOCK
     }
-}
 
-/// `scores[j] = scale · q · K[j]` for one head; `scores` is padded to whole blocks.
-#[inline(always)]
-pub(crate) fn block_dots<const FMA: bool>(q: &[f32], blocks: &[&[f32]], at: usize, scale: f32, scores: &mut [f32]) {
-    let width = q.len() * BLOCK;
-    // Head widths are even, so that dimensions pair up; two chains of additions hide half of the latency.
-    let pairs = q.as_chunks::<2>().0;
-    for (block, out) in blocks.iter().zip(scores.as_chunks_mut::<BLOCK>().0) {
-        let keys = block[at..at + width].as_chunks::<{ 2 * BLOCK }>().0;
-        let mut sums = [[0f32; BLOCK]; 2];
-        for (key, q) in keys.iter().zip(pairs) {
-            for l in 0..BLOCK {
-                sums[0][l] = fma::<FMA>(q[0], key[l], sums[0][l]);
-                sums[1][l] = fma::<FMA>(q[1], key[BLOCK + l], sums[1][l]);
+    /// Stores a rotated key row and a value row `[kv_heads, head_dim]` as token `slot` of the blocks of all heads.
+    pub(crate) fn store(&self, slot: usize, (key, value): (&[f32], &[f32]), keys: &mut [f32], values: &mut [f32]) {
+        let d = self.shape.head_dim;
+        let lanes = keys.as_chunks_mut::<BLOCK>().0.iter_mut();
+        let heads = values.chunks_exact_mut(self.block_words()).zip(value.chunks_exact(d));
+        if self.arithmetic == Arithmetic::F32 {
+            lanes.zip(key).for_each(|(lane, k)| lane[slot] = *k);
+            heads.for_each(|(block, value)| block[slot * d..][..d].copy_from_slice(value));
+            return;
+        }
+        lanes.zip(key.as_chunks::<2>().0).for_each(|(lane, k)| lane[slot] = pair(k[0], k[1]));
+        for (block, value) in heads {
+            let words = block[slot / 2 * d..].iter_mut().zip(value);
+            if slot.is_multiple_of(2) {
+                words.for_each(|(word, v)| *word = pair(*v, 0.0));
+            } else {
+                words.for_each(|(word, v)| *word = f32::from_bits(word.to_bits() & 0xffff | pair(0.0, *v).to_bits()));
             }
         }
-        for l in 0..BLOCK {
-            out[l] = (sums[0][l] + sums[1][l]) * scale;
+    }
+
+    /// Cuts runs into about `least` pieces or more, each a task for every key head. A piece also ends where the keys
+    /// that it reads outnumber the batch's tokens, which bounds the gradients that it finds for them.
+    fn pieces(&self, runs: &[Run], least: usize, keys: &impl KeysAndValues) -> Vec<Vec<Run>> {
+        let tokens: usize = runs.iter().map(|run| run.tokens).sum();
+        let count = tokens.div_ceil((TASK_VECTORS / self.shape.group()).max(1)).max(least);
+        let (each, keys_max) =
+            (tokens.div_ceil(count), if keys.has_gradients() { tokens.max(2048) } else { usize::MAX });
+        let (mut pieces, mut room, mut read) = (Vec::<Vec<Run>>::new(), 0, 0);
+        for mut run in runs.iter().copied() {
+            while run.tokens > 0 {
+                let former = pieces.last().and_then(|piece| piece.last());
+                let shared = |former: &Run| (1..).take_while(|i| former.shares(&run, i * CHUNK, keys)).count();
+                read += run.end() - former.map_or(0, shared) * CHUNK;
+                if room == 0 || read > keys_max {
+                    pieces.push(Vec::new());
+                    (room, read) = (each, run.end());
+                }
+                let (taken, last) = (run.tokens.min(room), pieces.len() - 1);
+                pieces[last].push(Run { tokens: taken, ..run });
+                run = Run { row: run.row + taken, position: run.position + taken, tokens: run.tokens - taken, ..run };
+                room -= taken;
+            }
         }
+        pieces
     }
-}
 
-/// Turns `scores[..len]` into unnormalised probabilities, zeroes the padding, returns the sum.
-#[inline(always)]
-pub(crate) fn softmax_in_place<const FMA: bool>(scores: &mut [f32], len: usize) -> f32 {
-    // The padding repeats a real score, so that the maximum needs no tail.
-    let first = scores[0];
-    scores[len..].fill(first);
-    let max = max_or_nan(scores);
-    let mut lanes = [0f32; LANES];
-    for c in scores.as_chunks_mut::<LANES>().0 {
-        for s in c.iter_mut() {
-            *s = exp::<FMA>(*s - max);
-        }
-    }
-    scores[len..].fill(0.0);
-    for c in scores.as_chunks::<LANES>().0 {
-        for l in 0..LANES {
-            lanes[l] += c[l];
-        }
-    }
-    lane_sum(lanes)
-}
-
-/// `out = Σ_j p[j] · V[j] · factor` for one head; `p` is zero from the last token to the end of its block.
-#[inline(always)]
-pub(crate) fn weighted_sum<const FMA: bool>(
-    p: &[f32],
-    blocks: &[&[f32]],
-    at: usize,
-    head_dim: usize,
-    factor: f32,
-    out: &mut [f32],
-) {
-    let mut d = 0;
-    while d + 2 * LANES <= head_dim {
-        weighted_columns::<FMA, { 2 * LANES }>(p, blocks, at, head_dim, d, factor, out);
-        d += 2 * LANES;
-    }
-    while d + 8 <= head_dim {
-        weighted_columns::<FMA, 8>(p, blocks, at, head_dim, d, factor, out);
-        d += 8;
-    }
-    while d < head_dim {
-        weighted_columns::<FMA, 2>(p, blocks, at, head_dim, d, factor, out);
-        d += 2;
-    }
-}
-
-/// Adds `p[j] · V[j]` of one block's tokens, columns `d .. d + W`, to the sums over even and over odd tokens.
-#[inline(always)]
-fn add_tokens<const FMA: bool, const W: usize>(
-    p: &[f32],
-    values: &[f32],
-    head_dim: usize,
-    d: usize,
-    sums: &mut [[f32; W]; 2],
-) {
-    for (two, p) in values.chunks_exact(2 * head_dim).zip(p.as_chunks::<2>().0) {
-        let (even, odd) = (&two[d..d + W], &two[head_dim + d..head_dim + d + W]);
-        for l in 0..W {
-            sums[0][l] = fma::<FMA>(p[0], even[l], sums[0][l]);
-            sums[1][l] = fma::<FMA>(p[1], odd[l], sums[1][l]);
-        }
-    }
-}
-
-/// Columns `d .. d + W` of [`weighted_sum`]. Even and odd tokens have sums of their own, which hides the latency.
-#[inline(always)]
-fn weighted_columns<const FMA: bool, const W: usize>(
-    p: &[f32],
-    blocks: &[&[f32]],
-    at: usize,
-    head_dim: usize,
-    d: usize,
-    factor: f32,
-    out: &mut [f32],
-) {
-    let mut sums = [[0f32; W]; 2];
-    for (block, p) in blocks.iter().zip(p.as_chunks::<BLOCK>().0) {
-        add_tokens::<FMA, W>(p, &block[at..at + BLOCK * head_dim], head_dim, d, &mut sums);
-    }
-    for (l, o) in out[d..d + W].iter_mut().enumerate() {
-        *o = (sums[0][l] + sums[1][l]) * factor;
-    }
-}
-
-/// Adds one block's share to the sums of [`weighted_sum`], `sums [2][head_dim]`: one over even and one over odd tokens.
-#[inline(always)]
-pub(crate) fn weighted_block<const FMA: bool>(p: &[f32], block: &[f32], at: usize, sums: &mut [f32]) {
-    let head_dim = sums.len() / 2;
-    let mut d = 0;
-    while d + 2 * LANES <= head_dim {
-        weighted_block_columns::<FMA, { 2 * LANES }>(p, block, at, d, sums);
-        d += 2 * LANES;
-    }
-    while d < head_dim {
-        weighted_block_columns::<FMA, 2>(p, block, at, d, sums);
-        d += 2;
-    }
-}
-
-#[inline(always)]
-fn weighted_block_columns<const FMA: bool, const W: usize>(
-    p: &[f32],
-    block: &[f32],
-    at: usize,
-    d: usize,
-    sums: &mut [f32],
-) {
-    let head_dim = sums.len() / 2;
-    let mut own = [[0f32; W]; 2];
-    own[0].copy_from_slice(&sums[d..d + W]);
-    own[1].copy_from_slice(&sums[head_dim + d..head_dim + d + W]);
-    add_tokens::<FMA, W>(p, &block[at..at + BLOCK * head_dim], head_dim, d, &mut own);
-    sums[d..d + W].copy_from_slice(&own[0]);
-    sums[head_dim + d..head_dim + d + W].copy_from_slice(&own[1]);
-}
-
-simd_fn! {
-    /// Attention of one rotated query row `[heads, head_dim]` over the first `len` tokens of the blocks.
-    ///
-    /// `keys`: blocks `[kv_heads][head_dim][16]`; `values`: blocks `[kv_heads][16][head_dim]`;
-    /// exactly `ceil(len / 16)` of each; `scores`: scratch of 16 floats per block.
-    pub(crate) fn attend(q: &[f32], keys: &[&[f32]], values: &[&[f32]], len: usize, shape: AttentionShape, scores: &mut [f32], out: &mut [f32]) = attend_body
-}
-
-#[inline(always)]
-fn attend_body<const FMA: bool>(
-    q: &[f32],
-    keys: &[&[f32]],
-    values: &[&[f32]],
-    len: usize,
-    shape: AttentionShape,
-    scores: &mut [f32],
-    out: &mut [f32],
-) {
-    let d = shape.head_dim;
-    let (group, scale) = (shape.heads / shape.kv_heads, shape.scale());
-    let scores = &mut scores[..keys.len() * BLOCK];
-    let heads = q.chunks_exact(d * group).zip(out.chunks_exact_mut(d * group));
-    for (kv, (q, out)) in heads.enumerate() {
-        let at = kv * d * BLOCK;
-        for (q, out) in q.chunks_exact(d).zip(out.chunks_exact_mut(d)) {
-            block_dots::<FMA>(q, keys, at, scale, scores);
-            let sum = softmax_in_place::<FMA>(scores, len);
-            weighted_sum::<FMA>(scores, values, at, d, 1.0 / sum, out);
+    /// Calls `f(sequence, positions, query vectors)` for each chunk of keys and the neighbouring runs that share it.
+    fn each_chunk(
+        &self,
+        piece: &[Run],
+        keys: &impl KeysAndValues,
+        mut f: impl FnMut(usize, Range<usize>, Range<usize>),
+    ) {
+        for start in (0..piece.iter().map(Run::end).max().unwrap_or(0)).step_by(CHUNK) {
+            let mut first = 0;
+            for runs in piece.chunk_by(|a, b| a.shares(b, start + CHUNK, keys)) {
+                let vectors = runs.iter().map(|run| run.tokens).sum::<usize>() * self.shape.group();
+                if start < runs[0].end() {
+                    f(runs[0].sequence, start..runs[0].end().min(start + CHUNK), first..first + vectors);
+                }
+                first += vectors;
+            }
         }
     }
 }

@@ -2,12 +2,11 @@
 
 use std::ops::Range;
 
-use super::attention::AttentionShape;
-use super::attention_grad::{packed_backward, packed_forward};
+use super::attention::{Attention, AttentionShape, PackedAttention};
 use super::logprob::{logprob_entropy, logprob_entropy_grad};
 use super::matmul::{Lhs, Packed};
 use super::rope::RopeTable;
-use super::{at_every_level, elementwise, norm};
+use super::{Arithmetic, at_every_level, elementwise, norm};
 use crate::packing::Segment;
 
 /// A smooth, varied input.
@@ -138,6 +137,21 @@ fn logprob_and_entropy_have_the_gradients_of_their_forward() {
     }
 }
 
+/// Attention's result, and the gradient of its input for the gradient `g` of that.
+fn attended(
+    qkv: &[f32],
+    g: &[f32],
+    segments: &[Segment],
+    shape: AttentionShape,
+    rope: &RopeTable,
+) -> (Vec<f32>, Vec<f32>) {
+    let packed = PackedAttention { attention: Attention { shape, rope, arithmetic: Arithmetic::F32 }, qkv, segments };
+    let (mut y, mut log_sums, mut dx) = (vec![0f32; g.len()], vec![0f32; g.len() / shape.head_dim], qkv.to_vec());
+    packed.forward(&mut y, &mut log_sums);
+    packed.backward((&y, &log_sums), g, &mut dx);
+    (y, dx)
+}
+
 #[test]
 fn rotated_attention_has_the_gradient_of_its_forward_over_packed_sequences() {
     // Lengths 1, 18 (crosses a block of 16) and 7; widths with and without whole registers, one head per group and two.
@@ -150,13 +164,7 @@ fn rotated_attention_has_the_gradient_of_its_forward_over_packed_sequences() {
         let segments: Vec<Segment> =
             rows.into_iter().zip(prefixes).map(|(rows, prefix)| Segment { prefix, rows }).collect();
         let (x, g) = (wave(40 * shape.qkv_len(), 0.3), wave(40 * shape.q_len(), 0.4));
-        let mut dx = vec![0f32; x.len()];
-        packed_backward(&x, &g, &segments, shape, &rope, &mut dx);
-        check("qkv", &x, &dx, |x| {
-            let mut y = vec![0f32; 40 * shape.q_len()];
-            packed_forward(x, &segments, shape, &rope, &mut y);
-            y
-        });
+        check("qkv", &x, &attended(&x, &g, &segments, shape, &rope).1, |x| attended(x, &g, &segments, shape, &rope).0);
     }
 }
 
@@ -169,10 +177,7 @@ fn every_instruction_set_computes_the_same_within_rounding() {
     let run = || {
         let mut out = Vec::new();
         let x = wave(20 * shape.qkv_len(), 0.3);
-        let mut y = vec![0f32; 20 * shape.q_len()];
-        packed_forward(&x, &segments, shape, &rope, &mut y);
-        let mut dx = vec![0f32; x.len()];
-        packed_backward(&x, &y, &segments, shape, &rope, &mut dx);
+        let (y, dx) = attended(&x, &wave(20 * shape.q_len(), 0.4), &segments, shape, &rope);
         // Rows of 48, products of 20 x 48 x 70: whole and partial tiles.
         let mut product = vec![0f32; 20 * 70];
         Packed::from_weight(&wave(70 * 48, 0.2), 70, 48).mul(Lhs::rows(&y, 48), &mut product, false);

@@ -84,7 +84,7 @@ pub(crate) fn dot<const FMA: bool>(a: &[f32], b: &[f32]) -> f32 {
 
 /// The largest lane, in a tree order.
 #[inline(always)]
-fn lane_max(mut lanes: [f32; LANES]) -> f32 {
+pub(crate) fn lane_max(mut lanes: [f32; LANES]) -> f32 {
     let mut width = LANES / 2;
     while width > 0 {
         for i in 0..width {

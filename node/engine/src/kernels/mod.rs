@@ -4,8 +4,9 @@
 //! the processor offers is taken at run time. A result for one row never depends on which other rows are
 //! computed along with it, so a sequence gets the same bits in any batch.
 
+use starling_protocol::job::WeightDtype;
+
 pub(crate) mod attention;
-pub(crate) mod attention_grad;
 pub(crate) mod elementwise;
 #[cfg(test)]
 mod gradient_tests;
@@ -16,6 +17,46 @@ pub(crate) mod matmul;
 pub(crate) mod norm;
 pub(crate) mod rope;
 pub(crate) mod rounded;
+pub(crate) mod simd;
+pub(crate) mod words;
+
+/// The number format of the factors of products, and of keys and values. Sums are f32 in each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Arithmetic {
+    #[default]
+    F32,
+    Bf16(HasBf16),
+}
+
+/// Proof that the CPU has AVX-512 BF16.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HasBf16(());
+
+impl Arithmetic {
+    /// Those that this CPU has.
+    pub(crate) fn available() -> impl Iterator<Item = Self> {
+        #[cfg(target_arch = "x86_64")]
+        let has_bf16 = simd_level() == SimdLevel::Avx512 && std::is_x86_feature_detected!("avx512bf16");
+        #[cfg(not(target_arch = "x86_64"))]
+        let has_bf16 = false;
+        std::iter::once(Self::F32).chain(has_bf16.then_some(Self::Bf16(HasBf16(()))))
+    }
+
+    /// The fastest one that `dtype` allows. Intel's server CPUs have the BF16 instructions too, but compute with them at
+    /// about half the speed of f32 (libxsmm/tpp-mlir, pull request 1025).
+    pub(crate) fn of(dtype: WeightDtype) -> Self {
+        #[cfg(target_arch = "x86_64")]
+        {
+            static IS_AMD: std::sync::LazyLock<bool> =
+                std::sync::LazyLock::new(|| std::arch::x86_64::__cpuid(0).ebx.to_le_bytes() == *b"Auth");
+            if dtype == WeightDtype::Bf16 && *IS_AMD {
+                return Self::available().last().unwrap_or_default();
+            }
+        }
+        let _ = dtype;
+        Self::F32
+    }
+}
 
 /// The instruction sets that kernels are compiled for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -53,11 +53,9 @@ pub(crate) fn rotate(x: &mut [f32], head_dim: usize, cos: &[f32], sin: &[f32], i
     let half = head_dim / 2;
     for head in x.chunks_exact_mut(head_dim) {
         let (lo, hi) = head.split_at_mut(half);
-        for i in 0..half {
-            let s = if inverse { -sin[i] } else { sin[i] };
-            let (a, b) = (lo[i], hi[i]);
-            lo[i] = a * cos[i] - b * s;
-            hi[i] = b * cos[i] + a * s;
+        for (((lo, hi), cos), sin) in lo.iter_mut().zip(hi).zip(cos).zip(sin) {
+            let sin = if inverse { -sin } else { *sin };
+            (*lo, *hi) = (*lo * cos - *hi * sin, *hi * cos + *lo * sin);
         }
     }
 }

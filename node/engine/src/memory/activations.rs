@@ -1,5 +1,5 @@
 //! The memory of one training pass, from the buffers of `cpu/forward.rs`, `cpu/backward.rs` and
-//! `kernels/attention_grad.rs`, or from what candle's autograd keeps.
+//! `kernels/attention`, or from what candle's autograd keeps.
 
 use candle_core::Device;
 
@@ -67,16 +67,14 @@ impl<'a> Activations<'a> {
         let (hidden, inner, layers) = (model.hidden_size, model.intermediate_size, model.num_hidden_layers);
         let (queries, projected) = (shape.q_len(), shape.qkv_len());
         let normed_heads = if model.architecture == Architecture::Qwen3 { projected } else { 0 };
-        let layer = projected + queries + hidden + 2 * inner;
+        let layer = projected + queries + shape.heads + hidden + 2 * inner;
         let kept = (layers + 1) * hidden + if checkpointing { layer } else { layers * layer };
         let forward = hidden + normed_heads + inner;
         // The last summand is the packed input of the widest matrix.
         let backward = 3 * hidden + 4 * inner + queries + projected + normed_heads + inner.max(queries).max(hidden);
-        // Each thread has one key head: its values and twice its keys, their gradients, its queries with two
-        // gradients, and the scores of a tile. What prefixes get waits beside these.
-        let head = 5 * shape.head_dim + 3 * queries / shape.kv_heads + 16;
-        let attention = self.threads.min(shape.kv_heads) * head + 2 * shape.kv_len();
-        kept + forward + backward + attention + 3 * self.rank
+        // Two tasks of each thread hold gradients for the keys and values of one head.
+        let attention = self.threads * 4 * shape.head_dim;
+        kept + forward + backward + attention + 5 * self.rank
     }
 
     /// Floats of the largest matrix, or block of one, that the backward pass packs.

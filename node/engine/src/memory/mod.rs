@@ -16,7 +16,6 @@ pub use shortage::{Bytes, Remedy, Shortage};
 
 use crate::config::LlamaConfig;
 use crate::device::ComputeDevice;
-use crate::infer::kv::KvLayout;
 use crate::infer::{InferenceOptions, WeightFormat};
 use crate::kernels::attention::BLOCK;
 use crate::params::attention_shape;
@@ -186,7 +185,7 @@ impl MemoryPlan<'_> {
         let shape = attention_shape(model);
         let row = 2 * model.hidden_size + shape.qkv_len() + shape.q_len() + 3 * model.intermediate_size;
         let rows = sequences.saturating_mul(tokens).min(options.max_batch_tokens as u64);
-        let sequence = tokens.div_ceil(BLOCK as u64) * KvLayout::new(model).block_bytes();
+        let sequence = tokens.div_ceil(BLOCK as u64) * options.host_layout(model).block_bytes();
         // A sequence that runs alone may outgrow the cache. A full load does not count on that.
         let limit = options.host_cache_bytes(model).max(if load.sequences == 1 { sequence } else { 0 });
         MemoryUse {

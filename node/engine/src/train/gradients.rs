@@ -25,10 +25,11 @@ use crate::gpu::sink::Sink;
 use crate::gpu::train::GpuPass;
 use crate::gpu::vulkan::{Vulkan, VulkanMemory};
 use crate::gpu::{known, plan};
+use crate::kernels::Arithmetic;
 use crate::kernels::elementwise::{add_assign, sum_squares};
 use crate::kernels::rope::RopeTable;
 use crate::par;
-use crate::tensors::{to_host, with_f32};
+use crate::tensors::{into_f32, to_host, with_f32, with_f32_mut};
 use crate::weights::Weights;
 
 /// The result of a set of micro-batches.
@@ -52,7 +53,7 @@ pub(crate) struct GradientPlan<'a> {
     pub(crate) lanes: usize,
     /// Whether the backward pass computes activations again. CPU only.
     pub(crate) checkpointing: bool,
-    /// Number format of the weights that the model computes with, if all are trained, and of a GPU's keys and values.
+    /// Number format of the arithmetic, and of the weights that the model computes with if all are trained.
     pub(crate) dtype: WeightDtype,
     /// The device of candle's tensors.
     pub(crate) device: &'a Device,
@@ -60,6 +61,7 @@ pub(crate) struct GradientPlan<'a> {
     pub(crate) gpu: Option<&'a Arc<Vulkan>>,
     /// Once this is set, no further micro-batch begins.
     pub(crate) stop: &'a AtomicBool,
+    pub(crate) spare: &'a Spare,
 }
 
 /// The trained tensors.
@@ -96,16 +98,16 @@ impl<'a> Trained<'a> {
     }
 }
 
-/// One partial sum.
-#[derive(Default)]
-struct Lane {
-    grads: Vec<Vec<f32>>,
-    sums: LossSums,
-    failed: Option<TrainError>,
-}
-
 /// Activations and gradient buffers of the threads, kept from lane to lane.
 type Buffers = Mutex<Vec<(Tape, BackwardScratch)>>;
+
+/// Memory that one step on the CPU leaves to the next: fresh pages would take a third of a short step.
+#[derive(Debug, Default)]
+pub(crate) struct Spare {
+    /// For the gradient of each trained tensor; none or all.
+    pub(super) gradients: Mutex<Vec<Tensor>>,
+    pub(super) buffers: Buffers,
+}
 
 impl GradientPlan<'_> {
     /// Ends the computation if `stop` is set; called before each micro-batch.
@@ -285,7 +287,7 @@ impl GradientPlan<'_> {
     }
 
     fn cpu_model(&self, weights: &Weights) -> Result<Arc<CpuModel>, TrainError> {
-        Ok(CpuModel::of(self.cfg, weights, Holding::Exact, || Arc::clone(self.rope))?)
+        Ok(CpuModel::of(self.cfg, weights, (Holding::Exact, Arithmetic::of(self.dtype)), || Arc::clone(self.rope))?)
     }
 
     /// [`GradientPlan::compute_part`] by this crate's kernels.
@@ -303,37 +305,44 @@ impl GradientPlan<'_> {
         };
         let values = subject.values();
         let lanes = self.lanes.clamp(1, micro.len().max(1));
-        let results: Vec<Mutex<Lane>> = (0..lanes).map(|_| Mutex::default()).collect();
-        let buffers = Buffers::default();
+        let results: Vec<Mutex<Option<Result<BatchGradients, TrainError>>>> =
+            (0..lanes).map(|_| Mutex::default()).collect();
+        let Spare { gradients, buffers } = self.spare;
+        buffers.lock().retain(|(tape, _)| tape.checkpointing == self.checkpointing);
         let run = |lane: usize| {
             let part = &micro[micro.len() * lane / lanes..micro.len() * (lane + 1) / lanes];
             let buffer = buffers.lock().pop();
             let mut buffer = buffer.unwrap_or_else(|| (Tape::new(self.checkpointing), BackwardScratch::default()));
             let derive =
                 |rows: &[f32], m: &MicroBatch| self.go_on().and_then(|()| loss.derivatives(rows, &m.terms, trained));
-            let done = run_lane(&model, adapters.as_ref(), part, &mut buffer, derive, values);
+            let spare = std::mem::take(&mut *gradients.lock());
+            let done = run_lane(&model, adapters.as_ref(), part, &mut buffer, derive, (values, spare));
             buffers.lock().push(buffer);
-            *results[lane].lock() = done;
+            *results[lane].lock() = Some(done);
         };
         if lanes > 1 {
             par::for_each(lanes, |lane| par::serial(|| run(lane)));
         } else {
             run(0);
         }
-        let mut total = Lane::default();
-        for lane in results {
-            let lane = lane.into_inner();
-            if let Some(e) = lane.failed {
-                return Err(e);
-            }
+        let mut total = BatchGradients { grads: Vec::new(), sums: LossSums::default() };
+        for lane in results.into_iter().filter_map(Mutex::into_inner) {
+            let lane = lane?;
             total.sums.add(&lane.sums);
             if total.grads.is_empty() {
                 total.grads = lane.grads;
-            } else {
-                total.grads.iter_mut().zip(&lane.grads).for_each(|(a, b)| add_assign(a, b));
+                continue;
+            }
+            for (sum, more) in total.grads.iter().zip(&lane.grads) {
+                with_f32(more, "gradient", |more| {
+                    with_f32_mut(sum, |sum| {
+                        add_assign(sum, more);
+                        Ok(())
+                    })
+                })?;
             }
         }
-        Ok(BatchGradients { grads: tensors_like(total.grads, values)?, sums: total.sums })
+        Ok(total)
     }
 
     /// [`GradientPlan::compute_part`] by candle's autograd, one micro-batch after the other.
@@ -402,13 +411,18 @@ pub(super) fn tell(why: &GpuError) {
     tracing::warn!(%why, "the GPU does not train this batch, the CPU does");
 }
 
-/// Zeros in memory that is mapped. `vec!` only promises its zeros: where a sum is first read, each page is mapped
-/// twice, the second time with a call to all other cores.
-fn written_zeros(len: usize) -> Vec<f32> {
-    const PIECE: usize = 1 << 20;
-    let mut zeros = vec![0f32; len];
-    par::chunks_mut(&mut zeros, PIECE, |_, piece| piece.fill(0.0));
-    zeros
+/// Zeros for the gradients of `values`, in the memory of `spare` if there is any. They are written even then: where a sum
+/// is first read, each fresh page would be mapped twice, the second time with a call to all other cores.
+fn zeros(values: &[Tensor], spare: Vec<Tensor>) -> candle_core::Result<Vec<Vec<f32>>> {
+    const PIECE: usize = 1 << 18;
+    let mut zeros = if spare.is_empty() {
+        values.iter().map(|value| vec![0f32; value.elem_count()]).collect()
+    } else {
+        spare.into_iter().map(into_f32).collect::<candle_core::Result<Vec<_>>>()?
+    };
+    let mut pieces: Vec<_> = zeros.iter_mut().flat_map(|zeros| zeros.chunks_mut(PIECE)).collect();
+    par::chunks_mut(&mut pieces, 1, |_, piece| piece[0].fill(0.0));
+    Ok(zeros)
 }
 
 /// Adds up the gradients of consecutive micro-batches: forward, loss and backward.
@@ -418,28 +432,19 @@ fn run_lane(
     micro: &[MicroBatch],
     (tape, scratch): &mut (Tape, BackwardScratch),
     derivatives: impl Fn(&[f32], &MicroBatch) -> Result<(Vec<f32>, LossSums), TrainError>,
-    values: &[Tensor],
-) -> Lane {
-    let grads = values.iter().map(|p| written_zeros(p.elem_count())).collect();
-    let mut lane = Lane { grads, ..Lane::default() };
+    (values, spare): (&[Tensor], Vec<Tensor>),
+) -> Result<BatchGradients, TrainError> {
+    let (mut grads, mut total) = (zeros(values, spare)?, LossSums::default());
     for part in micro {
-        let rows = model.logprobs(&part.packed, tape);
-        match derivatives(&rows, part) {
-            Ok((g, sums)) => {
-                lane.sums.add(&sums);
-                let mut sink = match adapters {
-                    None => GradientSink::Full(&mut lane.grads),
-                    Some(adapters) => GradientSink::Adapters(adapters, &mut lane.grads),
-                };
-                model.gradients(&part.packed, tape, &g, scratch, &mut sink);
-            }
-            Err(e) => {
-                lane.failed = Some(e);
-                break;
-            }
-        }
+        let (g, sums) = derivatives(&model.logprobs(&part.packed, tape), part)?;
+        total.add(&sums);
+        let mut sink = match adapters {
+            None => GradientSink::Full(&mut grads),
+            Some(adapters) => GradientSink::Adapters(adapters, &mut grads),
+        };
+        model.gradients(&part.packed, tape, &g, scratch, &mut sink);
     }
-    lane
+    Ok(BatchGradients { grads: tensors_like(grads, values)?, sums: total })
 }
 
 /// Euclidean norm over all gradients, summed in f64 in a fixed order.

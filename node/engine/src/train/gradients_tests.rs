@@ -37,6 +37,7 @@ fn own_kernels_and_candles_autograd_agree_and_reach_every_parameter() {
             micro_batches(&samples(), &terms(&samples()), TokenLimits { usual: 60, shared: 60, squares: None }, false);
         assert!(micro.len() > 2);
         let trained = micro.iter().map(|m| m.terms.len()).sum();
+        let spare = Spare::default();
         let plan = GradientPlan {
             cfg: &cfg,
             rope: &rope_table(&cfg),
@@ -46,6 +47,7 @@ fn own_kernels_and_candles_autograd_agree_and_reach_every_parameter() {
             device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
+            spare: &spare,
         };
         let objective = Objective::Clip { low: 0.2, high: 0.28, ratio_max: None };
         let loss = Loss { spec: AlgorithmSpec { objective, ..AlgorithmSpec::default() }, has_behaviour: true };
@@ -81,6 +83,7 @@ fn adapters_have_the_gradients_that_candles_autograd_finds_and_checkpointing_lea
             micro_batches(&samples(), &terms(&samples()), TokenLimits { usual: 60, shared: 60, squares: None }, false);
         let trained = micro.iter().map(|m| m.terms.len()).sum();
         let rope = rope_table(&cfg);
+        let spare = Spare::default();
         let plan = |checkpointing| GradientPlan {
             cfg: &cfg,
             rope: &rope,
@@ -90,6 +93,7 @@ fn adapters_have_the_gradients_that_candles_autograd_finds_and_checkpointing_lea
             device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
+            spare: &spare,
         };
         let loss = Loss::cross_entropy();
         for (subject, there) in [(adapters, adapters_there), (Trained::Full(&base), Trained::Full(&base_there))] {
@@ -123,6 +127,7 @@ fn a_gpu_finds_the_gradients_of_the_processor_and_the_same_bits_twice() {
         let values: Vec<Tensor> = start.iter().map(|t| (t + 0.02).unwrap()).collect();
         let adapters = Trained::Adapters { layout: &layout, base: &frozen, values: &values };
         let rope = rope_table(&cfg);
+        let spare = Spare::default();
         let plan = |gpu| GradientPlan {
             cfg: &cfg,
             rope: &rope,
@@ -132,6 +137,7 @@ fn a_gpu_finds_the_gradients_of_the_processor_and_the_same_bits_twice() {
             device: &Device::Cpu,
             gpu,
             stop: &GOES_ON,
+            spare: &spare,
         };
         let objective = Objective::Clip { low: 0.2, high: 0.28, ratio_max: None };
         let loss = Loss { spec: AlgorithmSpec { objective, ..AlgorithmSpec::default() }, has_behaviour: true };
@@ -185,6 +191,7 @@ fn forest() -> Vec<Sample> {
 fn shared_prefixes_leave_log_probabilities_alone_and_gradients_within_rounding() {
     for cfg in tiny_configs() {
         let params = fuse(&cfg, &varied_weights(&cfg, 5), &Device::Cpu).unwrap();
+        let spare = Spare::default();
         let plan = GradientPlan {
             cfg: &cfg,
             rope: &rope_table(&cfg),
@@ -194,6 +201,7 @@ fn shared_prefixes_leave_log_probabilities_alone_and_gradients_within_rounding()
             device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
+            spare: &spare,
         };
         let objective = Objective::Clip { low: 0.2, high: 0.28, ratio_max: None };
         let loss = Loss { spec: AlgorithmSpec { objective, ..AlgorithmSpec::default() }, has_behaviour: true };
@@ -227,6 +235,7 @@ fn sums_have_the_same_bits_on_one_thread_and_on_three() {
     let micro =
         micro_batches(&samples(), &terms(&samples()), TokenLimits { usual: 30, shared: 30, squares: None }, false);
     let run = |threads: usize| {
+        let spare = Spare::default();
         let plan = GradientPlan {
             cfg: &cfg,
             rope: &rope_table(&cfg),
@@ -236,6 +245,7 @@ fn sums_have_the_same_bits_on_one_thread_and_on_three() {
             device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
+            spare: &spare,
         };
         let pool = par::pool(threads, 0, "test").unwrap();
         let out = pool.install(|| plan.compute(Trained::Full(&params), &micro, &Loss::cross_entropy())).unwrap();
@@ -251,6 +261,7 @@ fn one_lane_on_three_threads_agrees_with_its_own_run_on_one() {
     let micro =
         micro_batches(&samples(), &terms(&samples()), TokenLimits { usual: 200, shared: 200, squares: None }, true);
     let run = |threads: usize| {
+        let spare = Spare::default();
         let plan = GradientPlan {
             cfg: &cfg,
             rope: &rope_table(&cfg),
@@ -260,6 +271,7 @@ fn one_lane_on_three_threads_agrees_with_its_own_run_on_one() {
             device: &Device::Cpu,
             gpu: None,
             stop: &GOES_ON,
+            spare: &spare,
         };
         let pool = par::pool(threads, 0, "test").unwrap();
         let out = pool.install(|| plan.compute(Trained::Full(&params), &micro, &Loss::cross_entropy())).unwrap();

@@ -36,7 +36,7 @@ pub use adapter_file::{PeftAdapter, has_adapters, peft_adapter};
 pub use batch::Sample;
 pub use dtype::master_weight;
 use dtype::published;
-use gradients::Trained;
+use gradients::{Spare, Trained};
 use lora::LoraLayout;
 use loss::Loss;
 use optim::Slot;
@@ -130,6 +130,7 @@ pub struct Trainer {
     /// The speed of the pool in a large product, if it was measured.
     peak: Option<Peak>,
     stop: Arc<AtomicBool>,
+    spare: Spare,
 }
 
 impl std::fmt::Debug for Trainer {
@@ -194,6 +195,7 @@ impl Trainer {
             pool,
             peak: None,
             stop: Arc::default(),
+            spare: Spare::default(),
         })
     }
 
@@ -220,7 +222,7 @@ impl Trainer {
     /// # Errors
     /// `Tensor` or `Gpu` when the device does not compute.
     pub fn measure_peak(&mut self) -> Result<(), TrainError> {
-        self.peak = Some(Peak::new(self.pool.install(|| flops_per_s(&self.compute))?));
+        self.peak = Some(Peak::new(self.pool.install(|| flops_per_s(&self.compute, self.options.dtype))?));
         Ok(())
     }
 

@@ -22,6 +22,8 @@ const LANES: usize = 8;
 /// Fewer tokens than this in a micro-batch on the CPU: one layer's activations then stay in the second-level cache, and
 /// the products have rows enough.
 const CPU_MICRO_BATCH_TOKENS: usize = 512;
+/// Most memory of activations that stays allocated between steps.
+const KEPT_BYTES_MAX: u64 = 4 << 30;
 /// Most memory of attention for its backward pass by autograd; a longer sample, which goes alone, takes more.
 const DEVICE_ATTENTION_BYTES: u64 = 4 << 30;
 
@@ -92,14 +94,26 @@ impl Trainer {
         TokenLimits { usual: wanted.min(shared), shared, squares: None }
     }
 
+    /// The memory of one thread's passes. Buffers are kept from pass to pass, so each is as long as its longest use.
+    fn pass_bytes(&self, micro: &[MicroBatch]) -> u64 {
+        let most = |len: fn(&MicroBatch) -> usize| micro.iter().map(len).max().unwrap_or(0);
+        let (tokens, trained_tokens) = (most(|m| m.packed.tokens.len()), most(|m| m.terms.len()));
+        self.activations().bytes(Pass { tokens, trained_tokens, checkpointing: self.options.gradient_checkpointing })
+    }
+
+    /// Frees the buffers of former passes, unless those of `micro` are so small that both fit the memory for passes.
+    pub(super) fn free_large_buffers(&self, micro: &[MicroBatch]) {
+        let most = self.options.activation_bytes.map_or(KEPT_BYTES_MAX, |budget| KEPT_BYTES_MAX.min(budget / 4));
+        if self.pass_bytes(micro) * self.plan().lanes.min(self.options.threads) as u64 > most {
+            self.spare.buffers.lock().clear();
+        }
+    }
+
     /// [`Trainer::plan`] within the memory for passes: first without lanes, then with checkpointing.
     pub(super) fn plan_for(&self, micro: &[MicroBatch]) -> GradientPlan<'_> {
         let plan = self.plan();
         let Some(budget) = self.options.activation_bytes else { return plan };
-        // Buffers are kept from pass to pass, so each is as long as its longest use.
-        let most = |len: fn(&MicroBatch) -> usize| micro.iter().map(len).max().unwrap_or(0);
-        let (tokens, trained_tokens) = (most(|m| m.packed.tokens.len()), most(|m| m.terms.len()));
-        let pass = self.activations().bytes(Pass { tokens, trained_tokens, checkpointing: plan.checkpointing });
+        let pass = self.pass_bytes(micro);
         let lanes = plan.lanes.min(micro.len()).max(1);
         let gradients = 4 * self.slots.iter().map(|slot| slot.m.elem_count() as u64).sum::<u64>();
         if pass * lanes.min(self.options.threads) as u64 + gradients * (lanes as u64 - 1) <= budget {
@@ -121,6 +135,7 @@ impl Trainer {
             device: &self.device,
             gpu: self.compute.gpu().map(|gpu| &gpu.vulkan),
             stop: &self.stop,
+            spare: &self.spare,
         }
     }
 }

@@ -175,9 +175,9 @@ fn a_trainer_alone_packs_its_base_once_and_frees_it_when_it_ends() {
     trainer.step(&samples).unwrap();
     let reads = file.reads.load(Ordering::Relaxed);
     trainer.step(&samples).unwrap();
-    let packed = CpuModel::of(&cfg, &base, Holding::Exact, || rope_table(&cfg)).unwrap();
+    let packed = CpuModel::of(&cfg, &base, (Holding::Exact, Default::default()), || rope_table(&cfg)).unwrap();
     assert_eq!(file.reads.load(Ordering::Relaxed), reads);
-    assert!(matches!(packed.layers[0].qkv, Matrix::Bf16(_)));
+    assert!(matches!(packed.layers[0].qkv, Matrix::Bf16(_, _)));
     let _snapshot = trainer.weights().unwrap();
     drop(trainer);
     assert_eq!(Arc::strong_count(&packed), 1);
@@ -269,10 +269,11 @@ fn full_training_writes_the_shards_that_it_started_from_and_shares_their_matrice
     assert!(served.to_safetensors().unwrap() == trainer.weights().unwrap().to_safetensors().unwrap());
 
     let trained = trainer.params(&trainer.values(&trainer.slots).unwrap()).unwrap();
-    let [served, trained] =
-        [served, trained].map(|weights| CpuModel::of(&cfg, &weights, Holding::Exact, || rope_table(&cfg)).unwrap());
+    let [served, trained] = [served, trained].map(|weights| {
+        CpuModel::of(&cfg, &weights, (Holding::Exact, Default::default()), || rope_table(&cfg)).unwrap()
+    });
     for pair in [(&served.head, &trained.head), (&served.layers[1].qkv, &trained.layers[1].qkv)] {
-        assert!(matches!(pair, (Matrix::Bf16(a), Matrix::Bf16(b)) if Arc::ptr_eq(a, b)));
+        assert!(matches!(pair, (Matrix::Bf16(a, _), Matrix::Bf16(b, _)) if Arc::ptr_eq(a, b)));
     }
 }
 

@@ -73,7 +73,7 @@ impl<'a> Stepping<'a> {
             trainer.moments_at = updates;
         }
         let flops = utilization::flops(&trainer.cfg, trainer.adapters.is_some(), computed, report.trained_tokens);
-        let measure = || trainer.pool.install(|| flops_per_s(&trainer.compute)).ok();
+        let measure = || trainer.pool.install(|| flops_per_s(&trainer.compute, trainer.options.dtype)).ok();
         let mfu = trainer.peak.as_mut().map_or(0.0, |peak| peak.share(flops * 1e3 / report.step_ms, measure));
         StepReport { tokens_shared: shared, mfu, ..report }
     }
@@ -117,7 +117,10 @@ impl TrainableModel for Stepping<'_> {
             if let Some(there) = there {
                 return there.add_gradient(&plan, &params, &micro, (part.loss, part.trained_tokens));
             }
-            let found = plan.compute_part(trainer.trained(&params), &micro, part.loss, part.trained_tokens)?;
+            trainer.free_large_buffers(&micro);
+            let found = plan.compute_part(trainer.trained(&params), &micro, part.loss, part.trained_tokens);
+            trainer.free_large_buffers(&micro);
+            let found = found?;
             *gradient = match gradient.is_empty() {
                 true => found.grads,
                 false => {
@@ -154,8 +157,12 @@ impl TrainableModel for Stepping<'_> {
         let trainer = &**trainer;
         *moved = Some(trainer.pool.install(|| match there {
             Some(there) => there.update(&trainer.plan(), &optimizer, &former, number, scale),
-            None => Ok(optimizer.update(former, std::mem::take(gradient), number, scale)?),
+            None => Ok(optimizer.update(former, gradient.clone(), number, scale)?),
         })?);
+        let gradient = std::mem::take(gradient);
+        if trainer.compute.is_cpu() {
+            *trainer.spare.gradients.lock() = gradient;
+        }
         self.updates = number;
         Ok(())
     }

@@ -11,6 +11,7 @@ use super::Weights;
 use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
 use crate::error::CheckpointError;
+use crate::kernels::Arithmetic;
 use crate::par;
 use crate::tensor_files::{BLOCK_VALUES, blocks};
 
@@ -20,7 +21,7 @@ pub(super) type Made = dyn Any + Send + Sync;
 #[derive(Clone, Debug)]
 pub(crate) enum Form {
     /// Packed for the CPU's kernels.
-    Cpu(Holding),
+    Cpu(Holding, Arithmetic),
     /// Fused tensors on one of candle's devices.
     Candle(Device),
 }
@@ -28,9 +29,9 @@ pub(crate) enum Form {
 impl PartialEq for Form {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Cpu(a), Self::Cpu(b)) => a == b,
+            (Self::Cpu(a, x), Self::Cpu(b, y)) => (a, x) == (b, y),
             (Self::Candle(a), Self::Candle(b)) => a.same_device(b),
-            (Self::Cpu(_) | Self::Candle(_), _) => false,
+            (Self::Cpu(..) | Self::Candle(_), _) => false,
         }
     }
 }
