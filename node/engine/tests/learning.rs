@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use crate::common::{device, published_file};
 use starling_engine::{
     Architecture, Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig,
-    Sample, SampledToken, SamplingParams, TokenSink, TrainError, Trainer, TrainerConfig, Weights, sequence_logprobs,
+    Sample, SampledToken, SamplingParams, TokenSink, TrainError, Trainer, TrainerConfig, Weights,
 };
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
@@ -180,11 +180,18 @@ fn weights_in_bf16_are_sampled_from_and_trained_without_a_mismatch() {
     assert!(first.len() * 2 < start.to_safetensors().unwrap().len() + 20_000);
     for step in 0..4 {
         let weights = read(&published_file(&trainer));
-        let mut batch = copy_batch(step);
-        for (i, s) in batch.iter_mut().enumerate() {
-            s.behaviour_logprobs = sequence_logprobs(&cfg, &weights, &device(), &s.tokens).unwrap();
-            s.advantage = if i % 2 == 0 { 1.0 } else { -1.0 };
-        }
+        let options = InferenceOptions { dtype: WeightDtype::Bf16, ..InferenceOptions::default() };
+        let engine = InferenceEngine::spawn(cfg.clone(), weights, 0, options, device()).unwrap();
+        assert!(engine.suits(WeightDtype::Bf16));
+        assert_eq!(engine.suits(WeightDtype::F32), !engine.numeric_class().ends_with("bf16"));
+        let sample = |(i, (prompt, answer)): (usize, (Vec<u32>, Vec<SampledToken>))| Sample {
+            tokens: prompt.into_iter().chain(answer.iter().map(|t| t.id)).collect(),
+            loss_mask: vec![false, false, true, true],
+            behaviour_logprobs: [0.0, 0.0].into_iter().chain(answer.iter().map(|t| t.logprob)).collect(),
+            advantage: if i % 2 == 0 { 1.0 } else { -1.0 },
+            ..Sample::default()
+        };
+        let batch: Vec<Sample> = rollouts(&engine, step).into_iter().enumerate().map(sample).collect();
         let report = trainer.step(&batch).unwrap();
         assert!(report.mismatch_kl.abs() < 1e-12, "step {step}: {}", report.mismatch_kl);
     }

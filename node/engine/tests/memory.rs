@@ -188,5 +188,7 @@ fn a_tree_stays_within_the_budget_of_its_tokens_and_gives_the_memory_back() {
     let (report, measured) = peak_of(|| trainer.supervised_step(&batch).unwrap());
     assert_eq!((report.tokens_shared, report.left_out), (59 * 1000, None));
     assert!(measured <= budget, "{measured} of {budget} bytes");
-    assert!(LIVE.load(Relaxed) <= before + (256 << 10));
+    // Each of the two threads keeps the buffers of a task, whose size does not follow the batch.
+    let kept = LIVE.load(Relaxed).saturating_sub(before);
+    assert!(kept <= 3 << 20, "{kept} bytes");
 }

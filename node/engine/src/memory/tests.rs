@@ -2,6 +2,7 @@ use candle_core::Device;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 
 use super::*;
+use crate::kernels::Arithmetic;
 
 const GIB: u64 = 1 << 30;
 
@@ -30,10 +31,14 @@ fn four_billion_parameters_train_adapters_on_2048_tokens_in_12_gib() {
 fn a_model_that_cannot_be_served_gets_both_numbers_and_what_would_help() {
     let (model, device) = (qwen3_4b(), Device::Cpu.into());
     let plan = MemoryPlan { model: &model, stored_bytes: 2, device: &device, inference: &InferenceOptions::default() };
+    // Some CPUs then hold keys and values in bf16.
+    let quantized = if Arithmetic::of(WeightDtype::Bf16) == Arithmetic::F32 { "4.4" } else { "4.3" };
     assert_eq!(
         plan.check_serving(6 * GIB).unwrap_err().to_string(),
-        "takes 7.7 GiB (weights 7.5 GiB, KV cache 144.0 MiB, inference buffers 88.1 MiB), and 6.0 GiB are free; it \
-         would take 4.4 GiB with --weight-format q8_0"
+        format!(
+            "takes 7.7 GiB (weights 7.5 GiB, KV cache 144.0 MiB, inference buffers 88.1 MiB), and 6.0 GiB are free; it \
+         would take {quantized} GiB with --weight-format q8_0"
+        )
     );
 }
 

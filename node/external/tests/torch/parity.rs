@@ -1,8 +1,9 @@
 //! PyTorch against the built-in trainer on a tiny Llama. Before each step one of them takes over the other's files.
 
 use super::*;
-use starling_engine::StepReport;
+use starling_engine::device::numeric_class;
 use starling_engine::train::driver::{self};
+use starling_engine::{StepReport, WeightFormat};
 use starling_external::Probe;
 use starling_protocol::algorithm::{AlgorithmSpec, Bounds, KlEstimator, ReferenceKl};
 
@@ -125,13 +126,16 @@ fn all_algorithms_give_the_built_in_trainers_gradients_of_adapters() {
 #[test]
 fn master_weights_behind_bf16_move_both_ways() {
     let targets = vec![LoraTarget::DownProj, LoraTarget::VProj];
+    // On some CPUs the built-in trainer of such a job also multiplies in bf16.
+    let class = numeric_class(&Device::Cpu.into(), WeightFormat::F32, WeightDtype::Bf16);
+    let tolerance = if class.ends_with("bf16") { 0.1 } else { ROUNDING };
     for lora in [None, Some(LoraSpec { targets, ..all_linear() })] {
         let config = options(lora, WeightDtype::Bf16);
         let Some(mut pair) = Pair::start(config.clone(), WeightDtype::F32) else { return };
-        pair.step(2, ROUNDING);
+        pair.step(2, tolerance);
         pair.torch.offload().unwrap();
         pair.hand_back(config);
-        pair.step(3, ROUNDING);
+        pair.step(3, tolerance);
         let published = pair.torch.published_adapters().unwrap();
         let published = published.unwrap_or_else(|| weights_of(&mut pair.torch).remove("model.safetensors").unwrap());
         assert_eq!(Probe::of_file(&published).unwrap().logprobs.len(), Probe::tokens(264).len() - 1);
