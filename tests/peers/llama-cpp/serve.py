@@ -32,6 +32,8 @@ def main():
     params.model.path = model
     params.n_parallel = SLOTS
     params.n_ctx = SLOTS * SLOT_TOKENS
+    # Slots share the KV cache, so that one of them has room for the long prompt.
+    params.kv_unified = True
     params.cpuparams.n_threads = threads
     params.cpuparams_batch.n_threads = threads
     params.verbosity = -1

@@ -126,7 +126,7 @@ fn ours(engine: &InferenceEngine, vocab: usize, run: usize, values: &mut Values)
     let prefill = complete(engine, &long, 1)?;
     values.prefill.push(float(PROMPT as u64) / prefill.first);
     values.cpu_prefill.push(prefill.cpu * 1e3);
-    let short = [prompt(vocab, QUESTION, 2 * run)];
+    let short = [prompt(vocab, QUESTION, 3000 + run)];
     let one = complete(engine, &short, NEW)?;
     values.first_ms.push(one.first * 1e3);
     values.decode_one.push(float(one.tokens - 1) / (one.all - one.first));
@@ -151,7 +151,7 @@ fn theirs(llama: &mut Llama, vocab: usize, run: usize, with_long: bool, values: 
     let answer = llama.complete(&Ask { prompts: &long, new: 1, cache: false })?;
     values.prefill.push(float(PROMPT as u64) / answer.prompt_seconds);
     values.cpu_prefill.push(answer.cpu_seconds * 1e3);
-    let short = [prompt(vocab, QUESTION, 2 * run)];
+    let short = [prompt(vocab, QUESTION, 3000 + run)];
     let answer = llama.complete(&Ask { prompts: &short, new: NEW, cache: false })?;
     values.first_ms.push(answer.prompt_seconds * 1e3);
     values.decode_one.push(float(u64::from(NEW) - 1) / answer.decode_seconds);
