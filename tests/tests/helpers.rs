@@ -75,3 +75,33 @@ async fn a_tempered_job_trains_on_policy_and_has_the_means_of_what_its_agent_rep
     mesh.passed();
     Ok(())
 }
+
+/// The server has started in f32, and must follow the job on a CPU that multiplies in bf16.
+#[tokio::test]
+async fn a_bf16_job_is_sampled_in_the_precision_of_its_trainer() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("precision")?;
+    mesh.add("server", Role::Server).await?;
+    let agent = format!("python3 {}", repository().join("tests/python/reporting_agent.py").display());
+    mesh.add("client", Role::Client { agent, worker: true, slots: 2 }).await?;
+    let mut class = Vec::new();
+    for (steps, dtype) in [(2, "f32"), (4, "bf16")] {
+        let job = Job { group_size: 4, ..Job::tiny("precision", 2) }
+            .toml()
+            .replace("max_tokens = 24", "max_tokens = 1")
+            .replace("[trainer]", &format!("[trainer]\ndtype = \"{dtype}\"\nlora = {{ rank = 2 }}"));
+        let file = mesh.root().join("precision.toml");
+        std::fs::write(&file, format!("staleness_max = 0\n{job}"))?;
+        mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
+        mesh.reach(steps, LIMIT).await?;
+        let watched = mesh[0].cli(&["job", "watch", "precision", "--json"]).await?.stdout;
+        let step: Value = serde_json::from_str(watched.lines().last().unwrap_or_default())?;
+        ensure!(step["metrics"]["mismatch_kl"].as_f64().is_some_and(|kl| kl.abs() < 1e-12), "{step}");
+        class.push(mesh[0].cli_json(&["status"]).await?["serving"][0]["numeric_class"].to_string());
+    }
+    let cpu = std::fs::read_to_string("/proc/cpuinfo")?;
+    let has_bf16 = cpu.contains("AuthenticAMD") && cpu.contains("avx512_bf16");
+    ensure!(class[0].contains("cpu-f32") && !class[0].contains("bf16"), "{class:?}");
+    ensure!(class[1].contains("bf16") == has_bf16, "{class:?}");
+    mesh.passed();
+    Ok(())
+}
