@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs simulation planted packages rustdoc)
+all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -78,6 +78,13 @@ homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
+}
+volunteers() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct SmolLM2-360M-Instruct || return
+  STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
+  export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
+  STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" cargo test --release --locked --workspace --test integration \
+    -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
 # A build of its own, so that no other program has the bugs.

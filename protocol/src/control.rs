@@ -15,7 +15,7 @@ use crate::mix::SetProgress;
 use crate::next_release;
 use crate::pin::{PinError, PinnedVersion, Pins};
 use crate::planted::{self, Bug};
-use crate::roster::{Credential, Roster, RosterError, SignedDecision};
+use crate::roster::{Credential, Roster, RosterError, SignedDecision, Strangers};
 use crate::signed::Verifier;
 pub use crate::step::{EvalScore, EvaluationCompleted, StepCommitted, StepMetrics};
 use crate::time::Timestamp;
@@ -396,11 +396,12 @@ impl ModelState {
         self.jobs.iter().find(|j| j.end.is_none())
     }
 
-    /// Whether untrusted nodes may work for the model. Between two jobs the former one decides, so that their servers
+    /// What untrusted nodes may do for the model. Between two jobs the former one decides, so that their servers
     /// keep the weights loaded.
     #[must_use]
-    pub fn trusts_strangers(&self) -> bool {
-        !self.dropped && self.running_job().or(self.jobs.last()).is_some_and(|job| job.spec.strangers.are_trusted())
+    pub fn strangers(&self) -> Strangers {
+        let job = self.running_job().or(self.jobs.last()).filter(|_| !self.dropped);
+        job.map_or(Strangers::Off, |job| job.spec.strangers)
     }
 
     /// Nodes that may deploy agents: those of the running job, or of the newest job when none runs.

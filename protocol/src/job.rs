@@ -12,6 +12,7 @@ use crate::role::{self, Roles};
 use crate::roster::Strangers;
 use crate::teacher::TeacherSpec;
 use crate::timeline::HistoryRule;
+use crate::volunteers::TEMPERATURE_MIN;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -113,6 +114,9 @@ pub struct TrainerSpec {
     pub gradient_checkpointing: bool,
     /// Number format of the published weights.
     pub dtype: WeightDtype,
+    /// Number of versions before the current one whose weights the trainer keeps: see [`JobSpec::trainer_spec`].
+    #[serde(skip)]
+    pub former_versions: u32,
 }
 
 impl TrainerSpec {
@@ -137,6 +141,7 @@ impl Default for TrainerSpec {
             lora: None,
             gradient_checkpointing: false,
             dtype: WeightDtype::F32,
+            former_versions: 0,
         }
     }
 }
@@ -310,6 +315,26 @@ impl JobSpec {
         u64::from(self.groups_per_step) * u64::from(self.group_size)
     }
 
+    /// The settings of its trainer, which checks a volunteer's token against the version that sampled it.
+    #[must_use]
+    pub fn trainer_spec(&self) -> TrainerSpec {
+        let former_versions = if self.strangers == Strangers::Checked { self.staleness_max } else { 0 };
+        TrainerSpec { former_versions, ..self.trainer.clone() }
+    }
+
+    /// Refuses what would leave volunteers without work, or would train on their word.
+    fn validate_checked(&self) -> Result<(), JobError> {
+        let Sampling { temperature, top_p, top_k, .. } = self.sampling;
+        need(
+            temperature >= TEMPERATURE_MIN && top_p >= 1.0 && top_k == 0,
+            "sampling",
+            "a temperature of at least 0.5 and no `top_p` or `top_k`, as `strangers = \"checked\"` repeats each draw",
+            format!("temperature {temperature}, top_p {top_p}, top_k {top_k}"),
+        )?;
+        let expected = "\"off\" or \"trusted\" with a teacher, whose loss needs the servers' log-probabilities";
+        need(self.teacher.is_none(), "strangers", expected, "\"checked\"")
+    }
+
     /// Whether callers bring the tasks of this job, instead of its task sets.
     #[must_use]
     pub fn has_callers_tasks(&self) -> bool {
@@ -321,7 +346,8 @@ impl JobSpec {
     pub fn revision(&self) -> u32 {
         let is_all_linear = self.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
         let has_indexes = self.tasks.iter().any(|set| set.indexes().next().is_some());
-        let is_extended = self.supervised || self.teacher.is_some() || self.evaluate.patience > 0;
+        let is_checked = self.strangers == Strangers::Checked;
+        let is_extended = self.supervised || self.teacher.is_some() || self.evaluate.patience > 0 || is_checked;
         u32::from(is_all_linear || has_indexes || is_extended || !self.datasets.is_empty() || self.warm_start.is_some())
     }
 
@@ -367,6 +393,9 @@ impl JobSpec {
             self.lease_ttl_ms / 1000,
         )?;
         self.sampling.validate("sampling")?;
+        if self.strangers == Strangers::Checked {
+            self.validate_checked()?;
+        }
         need(
             t.learning_rate > 0.0 && t.learning_rate < 1.0,
             "trainer.learning_rate",

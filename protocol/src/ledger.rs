@@ -303,6 +303,12 @@ impl Ledger {
         self
     }
 
+    /// The limits of the model.
+    #[must_use]
+    pub fn limits(&self) -> ModelLimits {
+        self.limits
+    }
+
     /// Whether the leader that opened the group is gone: another node, this one before it started over, or the leader
     /// of a branch that this one won against.
     fn is_adopted(&self, id: &GroupId) -> bool {

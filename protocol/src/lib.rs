@@ -25,6 +25,7 @@ pub mod consumed;
 pub mod control;
 pub mod credit;
 pub mod deployment;
+pub mod draw;
 pub mod field;
 pub mod files;
 pub mod ids;
@@ -59,6 +60,7 @@ pub mod time;
 pub mod timeline;
 pub mod transcript;
 pub mod transfer;
+pub mod volunteers;
 pub mod wire;
 pub mod words;
 

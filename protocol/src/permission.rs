@@ -1,7 +1,7 @@
 //! The permissions that requests need, and the nodes that have them.
 
 use crate::ids::NodeId;
-use crate::roster::Level;
+use crate::roster::{Level, Strangers};
 
 /// What a request of a peer, or an HTTP route, needs of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -10,6 +10,8 @@ pub enum Permission {
     Connect,
     /// The node is not banned. Such requests reach only the node's own episodes, unless it is invited.
     Participate,
+    /// The node is invited, or it is untrusted and the model's job has `strangers = "checked"` or `"trusted"`.
+    Serve,
     /// The node is invited, or it is untrusted and the model's job has `strangers = "trusted"`.
     Work,
     /// The node is invited or an owner.
@@ -19,13 +21,14 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// Whether a node of `level` has this permission; `trusts_strangers` is the setting of the model's job.
+    /// Whether a node of `level` has this permission; `strangers` is the setting of the model's job.
     #[must_use]
-    pub fn is_granted(self, level: Level, trusts_strangers: bool) -> bool {
+    pub fn is_granted(self, level: Level, strangers: Strangers) -> bool {
         match self {
             Self::Connect => true,
             Self::Participate => level > Level::ShutOut,
-            Self::Work => level >= Level::Invited || level == Level::Stranger && trusts_strangers,
+            Self::Serve => level >= Level::Invited || level == Level::Stranger && strangers.may_serve(),
+            Self::Work => level >= Level::Invited || level == Level::Stranger && strangers.are_trusted(),
             Self::Member => level >= Level::Invited,
             Self::Lead => false,
         }
@@ -37,6 +40,7 @@ impl std::fmt::Display for Permission {
         f.write_str(match self {
             Self::Connect => "connect",
             Self::Participate => "participate",
+            Self::Serve => "serve",
             Self::Work => "work",
             Self::Member => "member",
             Self::Lead => "lead",
@@ -77,6 +81,9 @@ impl std::fmt::Display for Unauthorized {
                     f,
                     "{short} was banned by an owner, who alone can lift that: `starling member invite {node}`"
                 );
+            }
+            Permission::Serve => {
+                "only invited nodes may, unless the job has `strangers = \"checked\"` or `\"trusted\"`"
             }
             Permission::Work => "only invited nodes may, unless the job has `strangers = \"trusted\"`",
             Permission::Connect | Permission::Participate | Permission::Member => "only invited nodes may",

@@ -40,11 +40,17 @@ pub enum Bug {
     TrustInvited,
     /// Untrusted nodes get every chunk and status, fill the leader's queue, and are heard as Raft learners.
     ServeStrangers,
+    /// Volunteers' tokens reach the trainer as those of invited servers do.
+    SkipTokenCheck,
+    /// A timeline whose tokens fail the check gets its gradient all the same.
+    TrainRefused,
+    /// Volunteers get completions whose draws no trainer can repeat.
+    AskVolunteersAnything,
 }
 
 impl Bug {
     /// Every bug, in the order of definition.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 20] = [
         Self::AcknowledgeBeforePersist,
         Self::SkipFencing,
         Self::ConsumeBeforeCommit,
@@ -62,6 +68,9 @@ impl Bug {
         Self::TrustEverybody,
         Self::TrustInvited,
         Self::ServeStrangers,
+        Self::SkipTokenCheck,
+        Self::TrainRefused,
+        Self::AskVolunteersAnything,
     ];
 }
 

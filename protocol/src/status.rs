@@ -10,6 +10,7 @@ use crate::manifest::{DeltaManifest, Layout, Manifest};
 use crate::pin::Pins;
 use crate::record::Fitness;
 use crate::time::Timestamp;
+use crate::volunteers::VolunteerStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -66,6 +67,9 @@ pub struct ModelStatus {
     /// The versions that are kept by name.
     #[serde(default)]
     pub pins: Pins,
+    /// The volunteers of a job with `strangers = "checked"`. The leader knows all, and a volunteer itself.
+    #[serde(default)]
+    pub volunteers: Vec<VolunteerStatus>,
 }
 
 /// What a running job lacks so that its next step comes.

@@ -17,6 +17,7 @@ use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
 use crate::not_finite;
 use crate::time::Timestamp;
+use crate::volunteers::Contribution;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -117,6 +118,20 @@ pub struct StepMetrics {
     pub engines: Option<StepEngines>,
     /// Estimate of the reverse KL divergence from the job's teacher, nats a token; null without a teacher.
     pub teacher_kl: Option<f64>,
+    /// The tokens of each volunteer, in a job with `strangers = "checked"`.
+    #[serde(default)]
+    pub volunteers: BTreeMap<NodeId, Contribution>,
+}
+
+impl StepMetrics {
+    /// The tokens of all volunteers together; `None` if none took part.
+    #[must_use]
+    pub fn of_volunteers(&self) -> Option<Contribution> {
+        self.volunteers.values().copied().reduce(|mut sum, more| {
+            sum += more;
+            sum
+        })
+    }
 }
 
 /// The engines behind a step.
@@ -167,15 +182,16 @@ impl StepCommitted {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this step.
     #[must_use]
     pub fn revision(&self) -> u32 {
-        let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, .. } = &self.metrics;
-        u32::from(rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some() || engines.is_some())
+        let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, volunteers, .. } = &self.metrics;
+        let has_figures = rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some();
+        u32::from(has_figures || engines.is_some() || !volunteers.is_empty())
     }
 
     /// The step without the figures that revision 0 does not know.
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
         (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
-        self.metrics.engines = None;
+        (self.metrics.engines, self.metrics.volunteers) = (None, BTreeMap::new());
         self
     }
 }

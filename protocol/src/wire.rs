@@ -218,8 +218,8 @@ pub struct Generate {
     pub grammar: Option<String>,
     /// Seed of the sampled tokens.
     pub seed: u64,
-    /// Number of tokens at the prompt's end that a lost server sampled of this answer. The generator continues the
-    /// seed's stream behind them.
+    /// Number of tokens at the prompt's end that a lost server sampled of this answer. The [draw](crate::draw)
+    /// continues at the position behind them.
     pub drawn: u32,
     /// Most tokens of the answer.
     pub max_tokens: u32,

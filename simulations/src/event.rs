@@ -160,6 +160,19 @@ pub enum Event {
         /// blake3 of the bytes that the engine got.
         weights: Hash,
     },
+    /// A trainer of a job that checks strangers made a step.
+    Trained {
+        node: NodeIx,
+        /// Tokens that trained.
+        tokens: u64,
+        /// Those of strangers among them.
+        passed: usize,
+        refused: usize,
+        /// Whether it has given a gradient on a stranger's word.
+        is_poisoned: bool,
+    },
+    /// A stranger was asked for a completion whose draws no trainer can repeat.
+    AskedUncheckable { node: NodeIx },
     /// A measurement of a node's queues and tables.
     Gauge { node: NodeIx, gauge: Gauge, value: u64, limit: u64 },
     /// A node waits.
@@ -198,6 +211,8 @@ impl Event {
             Self::Fault { .. } | Self::Healed => None,
             Self::Started { node }
             | Self::Crashed { node, .. }
+            | Self::Trained { node, .. }
+            | Self::AskedUncheckable { node }
             | Self::Leads { node, .. }
             | Self::Voters { node, .. }
             | Self::Decided { node, .. }

@@ -258,6 +258,8 @@ impl Oracle {
             | Event::Decided { .. }
             | Event::Read { .. }
             | Event::Released { .. }
+            | Event::Trained { .. }
+            | Event::AskedUncheckable { .. }
             | Event::Gauge { .. }
             | Event::Waits { .. } => {}
         }

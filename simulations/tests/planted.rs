@@ -16,7 +16,7 @@ const LIE_SEEDS: u64 = 3;
 /// A bug, the scenario that shows it, and words from the name of the property that it breaks.
 ///
 /// Scenarios that are not in the library are made for their bug.
-const CASES: [(Bug, &str, &str); 17] = [
+const CASES: [(Bug, &str, &str); 20] = [
     (Bug::AcknowledgeBeforePersist, "calm", "I4"),
     (Bug::SkipFencing, CUT_WHILE_TRAINING, "I6"),
     (Bug::ConsumeBeforeCommit, "calm", "I3"),
@@ -34,6 +34,9 @@ const CASES: [(Bug, &str, &str); 17] = [
     (Bug::TrustEverybody, GUEST_SERVER, "I13"),
     (Bug::TrustInvited, "false-members", "I7"),
     (Bug::ServeStrangers, GUEST_SERVER, "I13"),
+    (Bug::SkipTokenCheck, "checked", "trains unchecked"),
+    (Bug::TrainRefused, "checked", "trains unchecked"),
+    (Bug::AskVolunteersAnything, "checked", "trains unchecked"),
 ];
 
 /// The leader is cut off for as long as an election takes, mostly in the middle of a long step.
@@ -245,7 +248,7 @@ fn every_bug_has_a_case() {
 }
 
 /// A lie, and words from the name of a property that it breaks where everybody is trusted.
-const LIES: [(Lie, &str); 27] = [
+const LIES: [(Lie, &str); 28] = [
     (Lie::SignReceipts, "I5"),
     (Lie::SkipLease, "I5"),
     (Lie::ReuseLease, "I5"),
@@ -273,6 +276,7 @@ const LIES: [(Lie, &str); 27] = [
     (Lie::DelayBan, "I13"),
     (Lie::KeepOwnModel, "I13"),
     (Lie::DropOwnModel, "I13"),
+    (Lie::PickTokens, "trains unchecked"),
 ];
 
 /// The bug with which `lie` is believed.
@@ -280,6 +284,7 @@ fn believing(lie: Lie) -> Bug {
     match lie {
         _ if lie.is_of_member() => Bug::TrustInvited,
         Lie::ReadWeights | Lie::FloodIntake | Lie::ReadLog => Bug::ServeStrangers,
+        Lie::PickTokens => Bug::TrainRefused,
         _ => Bug::TrustEverybody,
     }
 }
@@ -288,6 +293,9 @@ fn believing(lie: Lie) -> Bug {
 /// as a server runs no agents, whose episodes count.
 fn liar_among_others(lie: Lie) -> Arc<Scenario> {
     let does = serde_json::to_string(&lie).unwrap();
+    if lie == Lie::PickTokens {
+        return scenario(&library::text("checked").unwrap().replace("share = 0.5", &format!("does = [{does}]")));
+    }
     if lie == Lie::SayConsumed {
         let text = library::text("false-holders").unwrap();
         return scenario(&text.replace(r#"["keep_nothing", "say_consumed"]"#, &format!("[{does}]")));

@@ -41,5 +41,6 @@ mod size;
 mod supervised;
 mod two_models;
 mod upgrade;
+mod volunteers;
 mod watching;
 mod weight_files;

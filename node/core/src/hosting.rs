@@ -23,6 +23,7 @@ use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::{Fitness, HostedModel, UnservedModel};
 use starling_protocol::signed::Signer;
+use starling_protocol::volunteers::VolunteerStatus;
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,6 +95,8 @@ pub struct Hosting {
     /// Grows when engines have failed.
     failed: watch::Sender<u64>,
     places: strangers::UntrustedPermits,
+    /// What the leader of each model last said of this node as a volunteer.
+    as_volunteer: Mutex<BTreeMap<ModelName, VolunteerStatus>>,
 }
 
 impl std::fmt::Debug for Hosting {
@@ -124,6 +127,7 @@ impl Hosting {
             paused: watch::channel(false).0,
             failed: watch::channel(0).0,
             places: strangers::UntrustedPermits::default(),
+            as_volunteer: Mutex::default(),
         })
     }
 

@@ -113,6 +113,12 @@ impl NodeCore {
         why_stranger(&roster, self.node(), self.invitation(), now)
     }
 
+    /// Whether this node joined with an invitation, valid or not.
+    #[must_use]
+    pub fn came_with_invitation(&self) -> bool {
+        self.invitation().is_some()
+    }
+
     /// The invitation that this node's record shows: none once every model's roster has the node.
     pub(crate) fn shown_invitation(&self) -> Option<Credential> {
         let now = (self.clock())();

@@ -39,7 +39,14 @@ impl NodeCore {
         let (Some(view), Some(state)) = (self.groups().leadership(model), self.groups().state(model)) else {
             let known = self.models().get(model);
             let (leader, term) = known.as_ref().and_then(|a| a.leader).unzip();
-            return ModelStatus { version: known.map(|a| a.version), term, leader, ..ModelStatus::default() };
+            let volunteers = self.hosting().as_volunteer(model).into_iter().collect();
+            return ModelStatus {
+                version: known.map(|a| a.version),
+                term,
+                leader,
+                volunteers,
+                ..ModelStatus::default()
+            };
         };
         let (view, state) = (view.get(), state.get());
         let leader = self.leader(model);
@@ -67,11 +74,12 @@ impl NodeCore {
             servers: state.servers.clone(),
             layout: state.layout,
             pins: state.pins.clone(),
+            volunteers: leader.filter(|_| view.is_self).map(|l| l.volunteers()).unwrap_or_default(),
         }
     }
 
     /// The status for `peer`. An untrusted node gets what it needs for its work: no optimizer state, pins or settings, no text of
-    /// other nodes' agents, and no job that does not trust it.
+    /// other nodes' agents, no other volunteer, and no job that does not trust it.
     pub(crate) fn status_for(&self, peer: NodeId, model: &ModelName) -> LeaderReply {
         let (Some(_), Some(state)) = (self.leader(model), self.groups().state(model)) else {
             return LeaderReply::NotLeader(None);
@@ -85,7 +93,8 @@ impl NodeCore {
             if let Some(ledger) = &mut status.ledger {
                 (ledger.failures, ledger.failing_share) = (None, None);
             }
-            let trusts = |job| state.jobs.iter().any(|j| j.job == job && j.spec.strangers.are_trusted());
+            let trusts = |job| state.jobs.iter().any(|j| j.job == job && j.spec.strangers.may_serve());
+            status.volunteers.retain(|volunteer| volunteer.node == peer);
             status.jobs.retain(|job| trusts(job.job));
             status.jobs.iter_mut().for_each(|job| job.settings = None);
         }

@@ -15,7 +15,7 @@ use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::permission::{Permission, Unauthorized};
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::roster::Level;
+use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::wire::{
     Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, Service,
 };
@@ -115,7 +115,7 @@ impl Models {
     /// of a model count only once they are [confirmed](rosters).
     pub fn on_announcement(self: &Arc<Self>, from: NodeId, a: ModelAnnouncement) -> Verdict {
         let level = self.authorization.level_for(&a.model, from);
-        let counts = Action::AnnounceModel.permission().is_granted(level, false);
+        let counts = Action::AnnounceModel.permission().is_granted(level, Strangers::Off);
         let is_own = from == self.transport.local();
         if !is_own && !self.ask_for_roster(from, &a, counts) && !counts {
             self.refuse(from);
@@ -165,6 +165,9 @@ impl Models {
                 if a.leader.is_none_or(|(leader, _)| leader != from) {
                     a.blocker = old.announced.blocker;
                 }
+                // Other members have no list, and older releases pass neither field on.
+                a.checks_strangers |= old.announced.checks_strangers && a.running_job == old.announced.running_job;
+                a.volunteers = a.volunteers.or_else(|| old.announced.volunteers.take());
                 old.is_drop_confirmed |= is_drop_confirmed;
                 (old.announced, old.from) = (a, from);
             }
@@ -283,9 +286,7 @@ impl Models {
         let mut all = self.servers_of(model);
         if let Some(a) = self.get(model) {
             // A request for a chunk tells its hash to the peer.
-            all.retain(|node| {
-                Permission::Work.is_granted(self.authorization.level_for(model, *node), a.trusts_strangers)
-            });
+            all.retain(|node| Permission::Serve.is_granted(self.authorization.level_for(model, *node), a.strangers()));
             if let Some((leader, _)) = a.leader {
                 all.insert(0, leader);
             }

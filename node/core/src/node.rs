@@ -24,7 +24,7 @@ use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::permission::Unauthorized;
 use starling_protocol::record::{DeviceRecord, Fitness, Intake, NodeRecord, Role};
-use starling_protocol::roster::{Credential, Level, Roster};
+use starling_protocol::roster::{Credential, Level, Roster, Strangers};
 use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::wire::{self, Ask, Gossip, LeaderReply, ModelAnnouncement, Topic};
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
@@ -494,7 +494,7 @@ impl NodeCore {
             self.welcome();
             self.services.models.ask_if_quiet();
             self.keep_voters();
-            self.services.models.list().iter().filter(|a| a.trusts_strangers).for_each(|a| self.serve(&a.model));
+            self.services.models.list().iter().filter(|a| a.strangers().may_serve()).for_each(|a| self.serve(&a.model));
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return,
@@ -596,6 +596,8 @@ impl NodeCore {
             roster: state.roster.revision,
             trusts_strangers: state.running_job().is_some_and(|j| j.spec.strangers.are_trusted()),
             blocker: self.blocker(model),
+            checks_strangers: state.running_job().is_some_and(|j| j.spec.strangers == Strangers::Checked),
+            volunteers: self.leader(model).filter(|_| view.is_self).and_then(|leader| leader.listed_volunteers()),
         })
     }
 
@@ -622,7 +624,7 @@ impl NodeCore {
         let mut reported = (Instant::now(), None);
         loop {
             if self.services.groups.level_for(&model, self.node()) >= Level::Invited {
-                self.services.groups.published().set(&model, Some(state.get()).filter(|s| s.trusts_strangers()));
+                self.services.groups.published().set(&model, Some(state.get()).filter(|s| s.strangers().may_serve()));
             }
             let now = self.announcement(&model);
             let news = now.clone().map(|a| ModelAnnouncement { version: PolicyVersion::default(), ..a });

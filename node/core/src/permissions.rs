@@ -9,6 +9,7 @@ use starling_protocol::codec::{DecodeError, decode};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::permission::{Permission, Unauthorized};
 use starling_protocol::planted::{self, Bug};
+use starling_protocol::roster::Strangers;
 use starling_protocol::wire::{
     Ask, BlobCall, CALL_LEN_BYTES_MAX, JobAsk, LeaderCall, ModelsCall, RolloutCall, ScoringCall, Service,
 };
@@ -57,12 +58,13 @@ actions! {
     ReadRollouts: Participate, "read rollouts";
     AskTrained: Participate, "ask which step trained on a rollout";
     GiveBack: Participate, "give back its episodes of {}";
-    ReadStatus: Work, "read the status of {}";
-    ReadChunks: Work, "read weights and files";
+    ReadStatus: Serve, "read the status of {}";
+    ReadChunks: Serve, "read weights and files";
     RunEpisodes: Work, "run episodes of {}";
     AnnounceRollouts: Work, "announce rollouts of {}";
     Generate: Work, "ask {} for completions";
     Score: Member, "have {} score texts";
+    ReportVolunteer: Member, "report a volunteer of {}";
     ListRollouts: Member, "ask which rollouts are here";
     ListChunks: Member, "ask which chunks are here";
     PlaceChunks: Member, "have others hold weights and files";
@@ -148,6 +150,7 @@ fn action_of(ask: &Ask) -> Action {
         }
         Ask::Job(JobAsk::Announce { .. }) => Action::AnnounceRollouts,
         Ask::Job(JobAsk::Abort { .. } | JobAsk::AgentFailed { .. }) => Action::GiveBack,
+        Ask::Job(JobAsk::VolunteerFailed { .. }) => Action::ReportVolunteer,
         Ask::Join { .. } => Action::CallIntoGroup,
         Ask::Survey => Action::Survey,
         Ask::Propose { entry } => match &***entry {
@@ -200,7 +203,7 @@ impl Groups {
             return Ok(());
         }
         let level = model.map_or_else(|| self.invited().level(from), |model| self.level_for(model, from));
-        if permission.is_granted(level, false) || permission.is_granted(level, self.trusts_strangers(model)) {
+        if permission.is_granted(level, Strangers::Off) || permission.is_granted(level, self.strangers(model)) {
             return Ok(());
         }
         let is_pending = permission != Permission::Lead

@@ -1,4 +1,4 @@
-//! The weights and files that untrusted nodes may read: those of models whose job trusts them.
+//! The weights and files that untrusted nodes may read: those of models whose job trusts or checks them.
 
 use parking_lot::Mutex;
 use starling_protocol::ModelName;
@@ -56,7 +56,8 @@ impl Published {
         may_work: impl Fn(&ModelName) -> bool,
     ) -> bool {
         let has = |PublishedModel { state, earlier }: &PublishedModel| {
-            let current = weights_of(state).chain(state.files.values()).chain(state.agents.manifests());
+            let agents = state.agents.manifests().filter(|_| state.strangers().are_trusted());
+            let current = weights_of(state).chain(state.files.values()).chain(agents);
             current.chain(earlier.iter().flatten()).any(&is_meant)
         };
         let models: Vec<_> = self.0.lock().iter().filter(|(_, m)| has(m)).map(|(model, _)| model.clone()).collect();

@@ -53,6 +53,8 @@ fn announcement(name: &str) -> ModelAnnouncement {
         dropped: true,
         roster: u64::MAX,
         trusts_strangers: true,
+        checks_strangers: false,
+        volunteers: None,
         blocker: None,
     }
 }

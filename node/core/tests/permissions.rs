@@ -13,6 +13,7 @@ use starling_protocol::deployment::{Change as AgentChange, Order, SignedOrder};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Change, InterimRoster, Roster, SignedDecision, Strangers, Whom};
+use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::{
     Ask, BlobCall, Gossip, JobAsk, LeaderCall, ModelsCall, RolloutCall, ScoringCall, Service, Topic,
 };
@@ -74,6 +75,9 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Action::AnnounceRollouts => ask(Ask::Job(JobAsk::Announce { rollouts: Vec::new() })),
         Action::Score => {
             (Service::Scoring, encode(&ScoringCall::Score { model: model(), tokens: vec![1, 2], from: 0, top: 0 }))
+        }
+        Action::ReportVolunteer => {
+            ask(Ask::Job(JobAsk::VolunteerFailed { server: id(7), fault: Fault::Stream, spoiled: None }))
         }
         Action::ListRollouts => rollouts(RolloutCall::List { job: JOB, after: None, limit: 1 }),
         Action::ListChunks => blobs(BlobCall::Have(Vec::new())),
@@ -182,18 +186,20 @@ fn stream_pair() -> (FrameStream, FrameStream) {
 
 #[tokio::test(start_paused = true)]
 async fn the_table_in_the_documentation_is_what_a_leader_permits() {
-    let (closed, trusting) = (permitted(Strangers::Off).await, permitted(Strangers::Trusted).await);
-    let row = |(action, (closed, trusting)): (&Action, (&[bool; 4], &[bool; 4]))| {
-        let cells = closed.iter().zip(trusting).map(|cell| match cell {
-            (true, true) => "yes",
-            (false, true) => "trusting jobs",
-            (false, false) => "no",
-            (true, false) => panic!("{action:?}"),
+    let (closed, checking) = (permitted(Strangers::Off).await, permitted(Strangers::Checked).await);
+    let trusting = permitted(Strangers::Trusted).await;
+    let row = |(i, action): (usize, &Action)| {
+        let cells = (0..4).map(|node| match [closed[i][node], checking[i][node], trusting[i][node]] {
+            [true, true, true] => "yes",
+            [false, true, true] => "open jobs",
+            [false, false, true] => "trusting jobs",
+            [false, false, false] => "no",
+            _ => panic!("{action:?}"),
         });
         let cells: Vec<&str> = cells.collect();
         format!("| {} | node key | `{}` | {} |", action.describe("a model"), action.permission(), cells.join(" | "))
     };
-    let rows: Vec<String> = Action::ALL.iter().zip(closed.iter().zip(&trusting)).map(row).collect();
+    let rows: Vec<String> = Action::ALL.iter().enumerate().map(row).collect();
     let page = include_str!("../../../docs/operations/security.md");
     let written: Vec<&str> = page.lines().filter(|line| line.contains("| node key |")).collect();
     assert!(written == rows, "docs/operations/security.md should have these rows:\n{}", rows.join("\n"));

@@ -442,3 +442,43 @@ async fn what_the_own_log_does_not_say_is_consumed_is_copied_whatever_others_say
     assert_eq!(world.fewest_copies(&ids), 1, "the others say that they are consumed");
     world.until("two copies again", 120 * SECOND, |w| w.fewest_copies(&ids) == 2).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_volunteer_on_trial_gets_the_plain_calls_of_some_episodes_and_no_lease() {
+    let training = Training::start(Strangers::Checked, Role::Server).await;
+    let listed = |w: &World| w.core(id(99)).models().get(&model()).and_then(|a| a.volunteers).unwrap_or_default();
+    training.world.until("it is on trial", 60 * SECOND, |w| listed(w).on_trial == [id(STRANGER)]).await;
+    assert!(training.claim(&training.client(STRANGER), 1).await.assignments.is_empty());
+    let client =
+        Client::new(training.world.core(id(99)), ClientConfig { trusts_strangers: true, ..ClientConfig::default() });
+    let is_asked = async |request: Generate| {
+        let before = training.begun(STRANGER);
+        assert_eq!(training.answer(&client, request).await, Ok(4));
+        training.begun(STRANGER) > before
+    };
+    let episodes = training.claim(&client, 32).await.assignments;
+    let (tried, others): (Vec<_>, Vec<_>) = episodes.iter().partition(|a| a.seed % 10 == 0);
+    let plain = request(Some(tried[0]), 0, 4);
+    assert!(is_asked(plain.clone()).await && !is_asked(request(Some(others[0]), 0, 4)).await);
+    for uncheckable in [
+        Generate { temperature: 0.4, ..plain.clone() },
+        Generate { top_p: 0.9, ..plain.clone() },
+        Generate { top_k: 5, ..plain.clone() },
+        Generate { min_p: 0.1, ..plain.clone() },
+        Generate { penalties: Penalties { presence: 0.5, ..Penalties::default() }, ..plain.clone() },
+        Generate { logit_bias: vec![(1, 1.0)], ..plain.clone() },
+        request(None, 0, 4),
+    ] {
+        assert!(!is_asked(uncheckable.clone()).await, "{uncheckable:?}");
+    }
+    // Before its first token the volunteer's failure costs nothing. After it, the episode runs again.
+    let control = &training.controls[&STRANGER];
+    control.busy.store(true, Ordering::Relaxed);
+    assert!(!is_asked(plain.clone()).await && client.lease(plain.episode).is_some());
+    control.busy.store(false, Ordering::Relaxed);
+    let stalls = async {
+        sleep(Duration::from_millis(120)).await;
+        control.silent.store(true, Ordering::Relaxed);
+    };
+    assert!(tokio::join!(is_asked(plain.clone()), stalls).0 && client.lease(plain.episode).is_none());
+}

@@ -51,7 +51,7 @@ pub struct JobTrainer {
 impl From<&Submission> for JobTrainer {
     fn from(job: &Submission) -> Self {
         let path = job.model.path.clone();
-        Self { model: job.spec.model.clone(), path, trainer: job.spec.trainer.clone() }
+        Self { model: job.spec.model.clone(), path, trainer: job.spec.trainer_spec() }
     }
 }
 

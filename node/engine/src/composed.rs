@@ -143,7 +143,7 @@ pub(crate) fn repeat_heads(x: &Tensor, shape: AttentionShape) -> Result<Tensor> 
     x.unsqueeze(2)?.broadcast_as((b, kv, group, l, d))?.reshape((b, shape.heads, l, d))
 }
 
-/// `[rows, 2]`: log-probability of each target and entropy of `softmax(scale · x · Wᵀ)`, nats.
+/// `[rows, 3]`: the [score](crate::packing::TokenScore) of each target under `softmax(scale · x · Wᵀ)`.
 pub(crate) fn linear_logprob(x: &Tensor, w: &Tensor, targets: &[Target]) -> Result<Tensor> {
     let logits = x.matmul(&w.t()?)?;
     let max = logits.max_keepdim(D::Minus1)?.detach();
@@ -155,7 +155,14 @@ pub(crate) fn linear_logprob(x: &Tensor, w: &Tensor, targets: &[Target]) -> Resu
     let ids = Tensor::from_iter(targets.iter().map(|t| t.id), x.device())?.unsqueeze(1)?;
     let logprob = centred.gather(&ids, 1)?.sub(&log_sum)?;
     let mean = exp.mul(&centred)?.sum_keepdim(D::Minus1)?.div(&sum)?;
-    Tensor::cat(&[logprob, log_sum.sub(&mean)?], 1)?.to_dtype(DType::F32)
+    // Margins have no gradient, so the CPU computes them.
+    let margin = |(row, t): (usize, &Target)| match t.noise {
+        Some(noise) => Ok(noise.margin(&logits.get(row)?.detach().to_dtype(DType::F32)?.to_vec1()?, t.scale, t.id)),
+        None => Ok(0.0),
+    };
+    let margins = targets.iter().enumerate().map(margin).collect::<Result<Vec<f32>>>()?;
+    let margins = Tensor::from_vec(margins, (targets.len(), 1), x.device())?;
+    Tensor::cat(&[logprob.to_dtype(DType::F32)?, log_sum.sub(&mean)?.to_dtype(DType::F32)?, margins], 1)
 }
 
 /// A row index in the type that candle takes.

@@ -87,7 +87,7 @@ impl DeviceModel {
         Self { shape: attention_shape(cfg), eps: norm_eps(cfg), rope, cfg: cfg.clone(), weights }
     }
 
-    /// `[rows, 2]`: log-probability of each target and entropy of its distribution, nats.
+    /// `[rows, 3]`: the [score](crate::packing::TokenScore) of each target.
     pub(crate) fn logprobs(&self, batch: &PackedSequences) -> Result<Tensor> {
         let (params, device) = (&self.weights.params, self.weights.device());
         let ids = Tensor::from_slice(&batch.tokens, batch.tokens.len(), device)?;

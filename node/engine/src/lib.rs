@@ -52,7 +52,7 @@ pub use infer::{
 pub use sampling::SamplingParams;
 pub use score::sequence_logprobs;
 pub use shape::ModelShape;
-pub use train::{PeftAdapter, Sample, StepReport, Trainer, TrainerConfig};
+pub use train::{CheckedTokens, PeftAdapter, Sample, StepReport, Trainer, TrainerConfig};
 pub use weights::Weights;
 
 /// Adapters in files: published ones, those in optimizer state, and PEFT's.

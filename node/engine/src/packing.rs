@@ -4,6 +4,10 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use starling_protocol::draw::Noise;
+
+use crate::kernels::logprob::logprob_entropy;
+
 /// Consecutive rows of a packed batch that one sequence added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Segment {
@@ -36,6 +40,47 @@ pub(crate) struct Target {
     pub(crate) id: u32,
     /// The factor of the logits that predict it: one over the temperature.
     pub(crate) scale: f32,
+    /// The noise with which it must have been drawn, if that is checked.
+    pub(crate) noise: Option<Noise>,
+}
+
+impl Target {
+    /// A row with a NaN or infinite logit comes out as NaN.
+    pub(crate) fn score(self, logits: &[f32]) -> TokenScore {
+        let (logprob, entropy) = logprob_entropy(logits, self.id as usize, self.scale);
+        TokenScore {
+            logprob,
+            entropy,
+            margin: self.noise.map_or(0.0, |noise| noise.margin(logits, self.scale, self.id)),
+        }
+    }
+
+    /// As `Target` of `row.wgsl`.
+    pub(crate) fn to_words(self) -> [u32; 4] {
+        [self.id, self.scale.to_bits(), self.noise.map_or(0, |noise| noise.key), u32::from(self.noise.is_some())]
+    }
+
+    pub(crate) fn from_words([id, scale, key, is_checked]: [u32; 4]) -> Self {
+        Self { id, scale: f32::from_bits(scale), noise: (is_checked != 0).then_some(Noise { key }) }
+    }
+}
+
+/// What a pass finds for a token, in nats and at the token's temperature.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct TokenScore {
+    pub logprob: f32,
+    /// That of the token's distribution.
+    pub entropy: f32,
+    /// [`Noise::margin`] of a token that is checked, else 0.
+    pub margin: f32,
+}
+
+impl TokenScore {
+    /// The scores in `[rows, 3]` numbers from a device.
+    #[must_use]
+    pub fn of_rows(numbers: &[f32]) -> Vec<Self> {
+        numbers.as_chunks().0.iter().map(|&[logprob, entropy, margin]| Self { logprob, entropy, margin }).collect()
+    }
 }
 
 /// Sequences for one forward pass, and the tokens whose log-probability is asked for.
@@ -61,7 +106,7 @@ impl PackedSequences {
     pub(crate) fn new<'a>(sequences: impl IntoIterator<Item = (&'a [u32], &'a [bool])>) -> Self {
         let mut packer = Packer::new(false);
         for (tokens, wanted) in sequences {
-            packer.push(tokens, wanted, &[]);
+            packer.push(tokens, wanted, &[], &[]);
         }
         packer.finish()
     }
@@ -108,10 +153,10 @@ impl Packer {
     }
 
     /// Adds a sequence: `wanted[t]` asks for the log-probability of token `t` (t > 0) given those before, at
-    /// `temperatures[t]`, or at 1 if that list is empty.
+    /// `temperatures[t]`, or at 1 if that list is empty, and for its margin if it has one of `noises`.
     ///
     /// The last wanted token, and all after it, predict no wanted token and are left out.
-    pub(crate) fn push(&mut self, tokens: &[u32], wanted: &[bool], temperatures: &[f32]) {
+    pub(crate) fn push(&mut self, tokens: &[u32], wanted: &[bool], temperatures: &[f32], noises: &[Option<Noise>]) {
         let used = used(wanted);
         if used == 0 {
             return;
@@ -124,7 +169,8 @@ impl Packer {
         let path: Vec<usize> = prefix.iter().cloned().flatten().chain(rows.clone()).collect();
         for t in (1..=used).filter(|t| wanted[*t]) {
             self.packed.rows.push(u32::try_from(path[t - 1]).unwrap_or(u32::MAX));
-            self.targets.push(Target { id: tokens[t], scale: temperatures.get(t).map_or(1.0, |t| t.recip()) });
+            let scale = temperatures.get(t).map_or(1.0, |t| t.recip());
+            self.targets.push(Target { id: tokens[t], scale, noise: noises.get(t).copied().flatten() });
         }
         if !rows.is_empty() {
             if self.share {
@@ -170,7 +216,7 @@ mod tests {
         assert_eq!(p.tokens, [5, 6, 2, 3]);
         assert_eq!(p.offsets().unwrap(), [0, 2, 4]);
         assert_eq!(p.rows, [1, 2, 3]);
-        assert_eq!(*p.targets, [7, 3, 4].map(|id| Target { id, scale: 1.0 }));
+        assert_eq!(*p.targets, [7, 3, 4].map(|id| Target { id, scale: 1.0, noise: None }));
     }
 
     /// A trunk, a fork from it, a fork from the fork, one that is all shared, and one that shares nothing.
@@ -189,7 +235,7 @@ mod tests {
         for s in sequences {
             let wanted: Vec<bool> = (0..s.len()).map(|t| t > 1).collect();
             costs.push(packer.cost(s, &wanted).0);
-            packer.push(s, &wanted, &[]);
+            packer.push(s, &wanted, &[], &[]);
         }
         let p = packer.finish();
         assert_eq!(costs, [5, 2, 2, 0, 2, 2]);

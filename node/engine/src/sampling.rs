@@ -1,4 +1,4 @@
-//! Drawing the next token from logits, with a random generator for each request.
+//! Drawing the next token from logits, with the noise of [`starling_protocol::draw`].
 //!
 //! ```text
 //! logits ─▶ bias, penalties ─▶ grammar ─▶ temperature ─▶ min-p, top-k, top-p ─▶ draw
@@ -8,8 +8,7 @@
 use std::collections::{HashMap, HashSet};
 
 use llguidance::toktrie::SimpleVob;
-use rand::{Rng as _, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use starling_protocol::draw::Noise;
 use starling_protocol::penalties::Penalties;
 
 use crate::error::EngineError;
@@ -32,9 +31,9 @@ pub struct SamplingParams {
     pub penalties: Penalties,
     /// Token ids with what is added to their logits; finite.
     pub logit_bias: Vec<(u32, f32)>,
-    /// Seed of this request's generator (ChaCha8): the same seed, prompt and weights give the same tokens.
+    /// Seed of the noise: the same seed, prompt and weights give the same tokens.
     pub seed: u64,
-    /// Number of tokens at the prompt's end that were drawn under this seed: the generator starts behind their draws.
+    /// Number of tokens at the prompt's end that were drawn under this seed: the noise starts at the position behind them.
     /// So an answer that was cut off continues here with the tokens that it would have got.
     pub drawn: u32,
     /// Most tokens to generate, at least 1.
@@ -43,6 +42,9 @@ pub struct SamplingParams {
     pub stop_token_ids: Vec<u32>,
     /// Number of most likely tokens to report beside each sampled one.
     pub top_logprobs: u8,
+    /// Whether the context is computed again when the weights change, so that each token follows from one version alone
+    /// and a trainer can repeat its draw. Otherwise the built-in engine keeps the keys and values of the old weights.
+    pub recomputes_after_swap: bool,
 }
 
 impl Default for SamplingParams {
@@ -60,6 +62,7 @@ impl Default for SamplingParams {
             max_tokens: 128,
             stop_token_ids: Vec::new(),
             top_logprobs: 0,
+            recomputes_after_swap: false,
         }
     }
 }
@@ -119,8 +122,7 @@ pub(crate) struct Draw {
 pub(crate) struct PlainDraw {
     /// One over the temperature; 0 for the likeliest token.
     pub(crate) inverse_temperature: f32,
-    /// The place in the distribution, from 0 to 1.
-    pub(crate) place: f32,
+    pub(crate) noise: Noise,
 }
 
 /// The tokens that penalties apply to.
@@ -131,11 +133,12 @@ struct PenalizedTokens {
     answer: HashMap<u32, u16>,
 }
 
-/// One request's generator and scratch.
+/// One request's position and scratch.
 #[derive(Debug)]
 pub(crate) struct Sampler {
     params: SamplingParams,
-    rng: ChaCha8Rng,
+    /// Position of the next token in the completion.
+    position: u32,
     /// Tokens with a penalty; `None` if the request has no penalties.
     seen: Option<PenalizedTokens>,
     weights: Vec<f32>,
@@ -159,31 +162,26 @@ fn tempered_body<const FMA: bool>(logits: &[f32], max: f32, inv_temperature: f32
 /// difference.
 const GREEDY_BELOW: f32 = 1e-5;
 
-/// 32-bit words of the generator that each token takes, whichever is drawn: see `draw_tempered`.
-const WORDS_PER_DRAW: u128 = 2;
-
 /// Logit of a forbidden token. It is finite, so that a maximum over shaped logits is a number.
 const BARRED: f32 = f32::MIN;
 
 impl Sampler {
     /// A sampler that has drawn `params.drawn` tokens, the last ones of `prompt`.
     pub(crate) fn new(params: SamplingParams, prompt: &[u32]) -> Self {
-        let mut rng = ChaCha8Rng::seed_from_u64(params.seed);
-        rng.set_word_pos(u128::from(params.drawn) * WORDS_PER_DRAW);
         let seen = (params.penalties != Penalties::default()).then(|| {
             let (prompt, answer) = prompt.split_at(prompt.len().saturating_sub(params.drawn as usize));
             let mut seen = PenalizedTokens { prompt: prompt.iter().copied().collect(), answer: HashMap::new() };
             answer.iter().for_each(|id| seen.count(*id));
             seen
         });
-        Self { params, rng, seen, weights: Vec::new(), shaped: Vec::new() }
+        Self { position: params.drawn, params, seen, weights: Vec::new(), shaped: Vec::new() }
     }
 
     pub(crate) fn params(&self) -> &SamplingParams {
         &self.params
     }
 
-    /// The next draw, if it needs nothing but a temperature. It takes the token's place in the random stream.
+    /// The next draw, if it needs nothing but a temperature. It takes the token's position.
     pub(crate) fn plain(&mut self) -> Option<PlainDraw> {
         let p = &self.params;
         let is_plain = self.seen.is_none()
@@ -194,20 +192,14 @@ impl Sampler {
         if !is_plain {
             return None;
         }
-        if p.temperature < GREEDY_BELOW {
-            return Some(PlainDraw { inverse_temperature: 0.0, place: 0.0 });
-        }
-        let inverse_temperature = 1.0 / p.temperature;
-        #[expect(clippy::cast_possible_truncation, reason = "a device sums in f32")]
-        let place = self.uniform() as f32;
-        Some(PlainDraw { inverse_temperature, place })
+        let inverse_temperature = if p.is_greedy() { 0.0 } else { p.temperature.recip() };
+        Some(PlainDraw { inverse_temperature, noise: self.next_noise() })
     }
 
-    /// A number from 0 to 1 of 53 bits. Each token takes one, whichever is drawn, so the place in the stream is the
-    /// token's index.
-    #[expect(clippy::cast_precision_loss, reason = "53 bits fit")]
-    fn uniform(&mut self) -> f64 {
-        (self.rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64
+    fn next_noise(&mut self) -> Noise {
+        let noise = Noise::at(self.params.seed, self.position);
+        self.position = self.position.wrapping_add(1);
+        noise
     }
 
     /// Draws one of the `allowed` tokens, or of all without a mask; `None` if a logit is NaN or infinite.
@@ -278,31 +270,28 @@ impl Sampler {
     }
 
     fn draw_tempered(&mut self, logits: &[f32], max: f32) -> usize {
+        let (noise, scale) = (self.next_noise(), self.params.temperature.recip());
+        let SamplingParams { top_k, top_p, min_p, .. } = self.params;
+        let truncates = (1..logits.len()).contains(&(top_k as usize)) || top_p < 1.0;
+        if !truncates && min_p <= 0.0 {
+            return noise.draw(logits, scale).0 as usize;
+        }
         self.weights.resize(logits.len(), 0.0);
-        tempered(logits, max, 1.0 / self.params.temperature, &mut self.weights);
+        tempered(logits, max, scale, &mut self.weights);
         // The likeliest token's weight is 1. The exponential saturates at e^-87 instead of 0.
         for (w, x) in self.weights.iter_mut().zip(logits) {
-            if *w < self.params.min_p || *x <= BARRED {
+            if *w < min_p || *x <= BARRED {
                 *w = 0.0;
             }
         }
-        let k = self.params.top_k as usize;
-        if (k > 0 && k < logits.len()) || self.params.top_p < 1.0 {
+        if truncates {
             self.truncate();
         }
-        let mass: f64 = self.weights.iter().map(|&w| f64::from(w)).sum();
-        let mut left = self.uniform() * mass;
-        let mut chosen = None;
-        for (i, &w) in self.weights.iter().enumerate() {
-            if w > 0.0 {
-                chosen = Some(i);
-                left -= f64::from(w);
-                if left < 0.0 {
-                    break;
-                }
-            }
+        self.weights.iter_mut().zip(logits).for_each(|(w, x)| *w = if *w > 0.0 { *x } else { f32::NEG_INFINITY });
+        match noise.draw(&self.weights, scale) {
+            (token, score) if score.is_finite() => token as usize,
+            _ => position_of_max(logits, max),
         }
-        chosen.unwrap_or_else(|| position_of_max(logits, max))
     }
 
     /// Zeroes all weights outside the top k and the top p; ties go to the lower id.
@@ -425,6 +414,19 @@ mod tests {
             let mut continued = Sampler::new(SamplingParams { drawn, ..params(1.0, 20, 0.9) }, &[]);
             let rest: Vec<u32> = (drawn..40).map(|_| continued.draw(&logits, None).unwrap().id).collect();
             assert_eq!(rest, ids[drawn as usize..], "continued behind {drawn} draws");
+        }
+    }
+
+    #[test]
+    fn the_draw_is_the_protocols_and_truncation_changes_it_only_where_it_cuts_the_winner() {
+        let logits: Vec<f32> = (0u16..500).map(|i| 3.0 * (f32::from(i) * 0.7).sin()).collect();
+        let [mut whole, mut cut] =
+            [0.0, 0.3].map(|min_p| Sampler::new(SamplingParams { min_p, ..params(0.8, 0, 1.0) }, &[]));
+        for position in 0..100 {
+            let token = Noise::at(11, position).draw(&logits, 1.25).0;
+            assert_eq!(whole.draw(&logits, None).unwrap().id, token);
+            let is_kept = ((logits[token as usize] - max_or_nan(&logits)) * 1.25).exp() >= 0.3;
+            assert_eq!(cut.draw(&logits, None).unwrap().id == token, is_kept);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::model::GpuModel;
 use crate::gpu::train::GpuPass;
 use crate::kernels::Arithmetic;
-use crate::packing::PackedSequences;
+use crate::packing::{PackedSequences, TokenScore};
 use crate::params::rope_table;
 use crate::tensors::to_host;
 use crate::weights::Weights;
@@ -71,9 +71,9 @@ pub(crate) fn logprobs_with(
             .logprobs(&batch, &mut Tape::new(true))
     } else {
         let model = DeviceModel::new(cfg, DeviceWeights::new(cfg, weights, device)?, rope_table(cfg));
-        to_host(&model.logprobs(&batch)?, "score")?
+        TokenScore::of_rows(&to_host(&model.logprobs(&batch)?, "score")?)
     };
-    let logprobs: Vec<f32> = std::iter::once(0.0).chain(rows.chunks_exact(2).map(|r| r[0])).collect();
+    let logprobs: Vec<f32> = std::iter::once(0.0).chain(rows.iter().map(|row| row.logprob)).collect();
     if logprobs.iter().all(|l| l.is_finite()) {
         Ok(logprobs)
     } else {

@@ -131,6 +131,7 @@ impl<'de> Deserialize<'de> for TeacherChoice {
 pub enum StrangersChoice {
     #[default]
     Off,
+    Checked,
     Trusted,
 }
 

@@ -1,17 +1,18 @@
 //! `starling status`.
 
 use starling_api::client::AdminClient;
-use starling_api::types::models::ModelView;
+use starling_api::types::models::{ModelQuery, ModelView};
 use starling_api::types::nodes::{ConnectionKind, describe_device, describe_pause};
 use starling_api::types::status::{RefusedRequest, RelayStatus, Status, StoreStatus};
 use starling_api::types::waits::Wait;
 use starling_api::units::{short, show_bytes, show_time};
 use starling_api::{print, routes, wall_clock};
-use starling_protocol::Timestamp;
 use starling_protocol::deployment::BundleStatus;
 use starling_protocol::record::{HostedModel, Intake};
 use starling_protocol::status::JobStatus;
+use starling_protocol::volunteers::VolunteerStatus;
 use starling_protocol::words::count;
+use starling_protocol::{NodeId, Timestamp};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -22,12 +23,22 @@ const AGE_SHOWN: Duration = Duration::from_secs(5);
 /// Most refused attempts that the text names.
 const REFUSED_SHOWN: usize = 8;
 
+/// Most volunteers that the text names.
+const VOLUNTEERS_SHOWN: usize = 16;
+
 /// `status`.
 ///
 /// # Errors
 /// When no node runs.
 pub async fn status(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let status = client.fetch(routes::STATUS).await?;
+    let mut status = client.fetch(routes::STATUS).await?;
+    // Only a model's leader knows all its volunteers.
+    for view in status.models.iter_mut().filter(|view| view.volunteers.is_empty() && view.led().is_none()) {
+        if status.open_to_volunteers.contains(&view.model) {
+            let details = client.call(routes::MODEL.at(&view.model), &ModelQuery { at_leader: true }).await?;
+            view.volunteers = details.at_leader.map(|leader| leader.volunteers).unwrap_or_default();
+        }
+    }
     print(json, &status, || {
         let row = |(label, text): (&str, String)| format!("{label:<10}{}", text.replace('\n', "\n          "));
         rows(&status).into_iter().map(row).collect::<Vec<_>>().join("\n").trim_end().to_owned()
@@ -49,7 +60,12 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
     rows.extend(status.relays.iter().map(|relayed| ("relays", relays(relayed))));
     rows.push(("store", store(&status.store)));
     rows.extend(status.paused.iter().map(|pause| ("paused", describe_pause(pause))));
-    rows.extend(status.models.iter().flat_map(model));
+    for view in &status.models {
+        rows.extend(model(view));
+        rows.extend(
+            volunteers(&view.volunteers, status.node, wall_clock()).into_iter().map(|text| ("volunteer", text)),
+        );
+    }
     if let Some(a) = &status.agents {
         rows.push((
             "agents",
@@ -90,6 +106,16 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     let current = bundles.find(|bundle| bundle.status == BundleStatus::Current);
     rows.extend(current.map(|b| ("agent", format!("{}, {} ended, {} failed", b.name, b.ended, b.failed))));
     rows
+}
+
+/// The suspended volunteers, and then those that gave most.
+fn volunteers(all: &[VolunteerStatus], own: NodeId, now: Timestamp) -> Vec<String> {
+    let mut sorted: Vec<_> = all.iter().collect();
+    sorted.sort_by_key(|volunteer| (volunteer.suspension.is_none(), std::cmp::Reverse(volunteer.tokens.given)));
+    let name = |node: &NodeId| if *node == own { "this node".to_owned() } else { short(node) };
+    let lines = sorted.iter().take(VOLUNTEERS_SHOWN).map(|it| format!("{}, {}", name(&it.node), it.describe(now)));
+    let others = all.len().saturating_sub(VOLUNTEERS_SHOWN);
+    lines.chain((others > 0).then(|| format!("{others} more: `starling status --json`"))).collect()
 }
 
 /// What goes on, with the age of waits and what helps. A pause has a line of its own.
@@ -171,8 +197,8 @@ mod tests {
     use super::*;
     use starling_api::types::status::RelayedMember;
     use starling_api::types::waits::Reason;
+    use starling_protocol::JobId;
     use starling_protocol::control::JobEnd;
-    use starling_protocol::{JobId, NodeId};
 
     #[test]
     fn an_old_wait_is_shown_with_its_age_and_remedy() {

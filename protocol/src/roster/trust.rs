@@ -5,10 +5,11 @@ use crate::assignment::Purpose;
 use crate::ids::NodeId;
 use crate::planted::{self, Bug};
 use crate::rollout::VerifiedRollout;
+use crate::volunteers::TEMPERATURE_MIN;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What a job takes from strangers. There is no proof yet that their tokens and rewards are true.
+/// What a job takes from strangers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Strangers {
@@ -19,6 +20,8 @@ pub enum Strangers {
     Off,
     /// Episodes and answers, as if they were invited, within the limits for strangers.
     Trusted,
+    /// Completions of their servers, each token [checked](crate::volunteers) before it trains; no episodes.
+    Checked,
     /// Something that only newer releases know: nothing.
     #[serde(other)]
     Newer,
@@ -29,6 +32,12 @@ impl Strangers {
     #[must_use]
     pub fn are_trusted(self) -> bool {
         matches!(self, Self::Unsaid | Self::Trusted)
+    }
+
+    /// Whether strangers' servers get the weights, and generate.
+    #[must_use]
+    pub fn may_serve(self) -> bool {
+        self.are_trusted() || self == Self::Checked
     }
 
     /// Whether there are limits to what a stranger does for the job. Jobs of former releases have none: their clients
@@ -115,12 +124,17 @@ impl Strangers {
             return Err(Distrust::NoLease { gateway });
         }
         let mut receipts = 0;
-        for (turn, signer) in r.turns.iter().enumerate().filter_map(|(i, t)| Some((i, t.receipt.as_ref()?.signer()))) {
+        for (turn, receipt) in r.turns.iter().enumerate().filter_map(|(i, t)| Some((i, t.receipt.as_ref()?))) {
             receipts += 1;
+            let (signer, temperature) = (receipt.signer(), receipt.receipt.draw.temperature);
             let level = level_of(signer);
+            let is_checked = self == Self::Checked
+                && level == Level::Stranger
+                && r.purpose == Purpose::Train
+                && (TEMPERATURE_MIN..f32::INFINITY).contains(&temperature);
             // I5: any key can sign for tokens that no model ever sampled. Receipts of former releases can be used
             // again for other episodes, so theirs count only from servers that gave none to strangers.
-            if !counts(level) || v.is_of_former_release && level < Level::Invited {
+            if !(counts(level) || is_checked) || v.is_of_former_release && level < Level::Invited {
                 return Err(Distrust::Receipt { turn, signer, level });
             }
             if level == Level::Stranger && signer == gateway {

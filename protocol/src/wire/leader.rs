@@ -9,6 +9,7 @@ use crate::ids::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, 
 use crate::lineage::{Branch, Lineage};
 use crate::status::ModelStatus;
 use crate::time::Timestamp;
+use crate::volunteers::Fault;
 use serde::{Deserialize, Serialize};
 
 /// Most rollouts in a [`JobAsk::Announce`]: 512 × 115 bytes with two holders each.
@@ -115,6 +116,15 @@ pub enum JobAsk {
         offset: u32,
         /// Most bytes of the part. The leader may send fewer.
         len_bytes: u32,
+    },
+    /// A volunteer did something wrong in a completion for the caller.
+    VolunteerFailed {
+        /// The volunteer.
+        server: NodeId,
+        /// What it did.
+        fault: Fault,
+        /// The episode that the caller gives up, because its agent has read tokens that no receipt covers.
+        spoiled: Option<EpisodeId>,
     },
 }
 

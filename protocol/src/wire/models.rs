@@ -3,10 +3,11 @@
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
-use crate::roster::{Roster, SignedDecision};
+use crate::roster::{Roster, SignedDecision, Strangers};
 use crate::status::Blocker;
 use crate::step::StepSummary;
 use crate::time::Timestamp;
+use crate::volunteers::Volunteers;
 use serde::{Deserialize, Serialize};
 
 /// A model of the mesh with its group, as one member sees it.
@@ -34,6 +35,24 @@ pub struct ModelAnnouncement {
     /// What the running job lacks, if the sender leads it.
     #[serde(rename = "lack")]
     pub blocker: Option<Blocker>,
+    /// Whether the running job checks the tokens of strangers' servers.
+    #[serde(default)]
+    pub checks_strangers: bool,
+    /// Which of these servers clients may ask, as a leader last said.
+    #[serde(default)]
+    pub volunteers: Option<Volunteers>,
+}
+
+impl ModelAnnouncement {
+    /// What the running job takes from strangers.
+    #[must_use]
+    pub fn strangers(&self) -> Strangers {
+        match (self.trusts_strangers, self.checks_strangers) {
+            (true, _) => Strangers::Trusted,
+            (false, true) => Strangers::Checked,
+            (false, false) => Strangers::Off,
+        }
+    }
 }
 
 /// A question to any node about the mesh and its models.

@@ -1,5 +1,6 @@
 //! The checkers, one for each property; numbers are those of `ARCHITECTURE.md`. Each checker sees every event.
 
+mod checked_tokens;
 mod ends_together;
 mod i10_hashes;
 mod i11_bounds;
@@ -95,7 +96,7 @@ pub fn all(scenario: &Scenario, seed: u64) -> Vec<Box<dyn Invariant>> {
     let (group_size, groups_per_step) = (job.group_size as usize, job.groups_per_step as usize);
     let only = crate::sim::model_names(job).into_iter().next().filter(|_| job.together);
     let (strangers, models) = (scenario.strangers(), crate::sim::model_names(job));
-    let kept_out = if job.strangers == StrangersWork::Off { strangers.clone() } else { BTreeSet::new() };
+    let kept_out = if job.strangers == StrangersWork::Trusted { BTreeSet::new() } else { strangers.clone() };
     let steps = crate::sim::model_names(job).into_iter().enumerate().map(|(nth, model)| (model, job.steps_of(nth)));
     // The groups within the staleness bound, and as many that a change of leader left open.
     let open_max = 2 * (job.staleness_max as usize + 1) * groups_per_step;
@@ -113,6 +114,7 @@ pub fn all(scenario: &Scenario, seed: u64) -> Vec<Box<dyn Invariant>> {
         Box::new(i11_bounds::Bounds { strangers: strangers.clone() }),
         Box::new(i13_only_invited::OnlyInvited { strangers: strangers.clone(), banned: scenario.banned(), models }),
         Box::new(own_episodes::OwnEpisodes { strangers }),
+        Box::new(checked_tokens::CheckedTokens),
         Box::new(ends_together::EndsTogether::default()),
         Box::new(named_waits::NamedWaits),
         Box::new(steps_go_on::StepsGoOn::new(scenario)),

@@ -191,6 +191,8 @@ function words(e) {
     case 'sealed': return `${who} seals rollout ${id} of ${e.model}${e.forged ? ', FORGED' : ''}; oldest version ${num(e.oldest)}`;
     case 'acknowledged': return `${who} is told that rollout ${id} is safe: held by ${list(e.holders)} (${e.promised} promised)`;
     case 'served': return `${who}'s engine takes version ${num(e.version)} of ${e.model}, weights ${short(e.weights)}`;
+    case 'trained': return `${who} trained on ${count(e.tokens)} tokens; of strangers', ${count(e.passed)} passed and ${count(e.refused)} were refused`;
+    case 'asked_uncheckable': return `${who} was asked for a completion that cannot be checked`;
     case 'gauge': return `${who}: ${e.gauge} ${count(e.value)} of at most ${count(e.limit)}`;
     case 'waits': return `${who} has waited for ${(e.since.secs + e.since.nanos / 1e9).toFixed(1)} s: ${e.reason ?? 'it gives no reason'}`;
     case 'violation': return `VIOLATION of ${e.invariant}: ${e.conflict}`;

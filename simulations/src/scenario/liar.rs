@@ -62,11 +62,13 @@ pub enum Lie {
     KeepOwnModel,
     /// An invited node brings a model of its own, drops it, and goes on as a member after it was banned.
     DropOwnModel,
+    /// In a job that checks strangers, it picks a token of each completion instead of drawing it.
+    PickTokens,
 }
 
 impl Lie {
     /// Every lie, in the order of definition.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::SignReceipts,
         Self::SkipLease,
         Self::ReuseLease,
@@ -94,6 +96,7 @@ impl Lie {
         Self::DelayBan,
         Self::KeepOwnModel,
         Self::DropOwnModel,
+        Self::PickTokens,
     ];
 
     /// Whether the lie is one of an invited node. With all others invited nodes are trusted.
@@ -111,7 +114,7 @@ impl Lie {
     /// Whether only a node that hosts models, or a witness, is asked for what the lie is about.
     #[must_use]
     pub fn is_of_holder(self) -> bool {
-        matches!(self, Self::ClaimSpeed | Self::KeepNothing | Self::SayConsumed | Self::ReadLog)
+        matches!(self, Self::ClaimSpeed | Self::KeepNothing | Self::SayConsumed | Self::ReadLog | Self::PickTokens)
     }
 }
 

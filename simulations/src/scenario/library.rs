@@ -43,6 +43,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("partner-done", include_str!("../../scenarios/partner-done.toml")),
     ("dishonest", include_str!("../../scenarios/dishonest.toml")),
     ("strangers", include_str!("../../scenarios/strangers.toml")),
+    ("checked", include_str!("../../scenarios/checked.toml")),
     ("liars", include_str!("../../scenarios/liars.toml")),
     ("liars-drawn", include_str!("../../scenarios/liars-drawn.toml")),
     ("false-holders", include_str!("../../scenarios/false-holders.toml")),

@@ -300,6 +300,8 @@ pub enum StrangersWork {
     /// Nothing.
     #[default]
     Off,
+    /// Completions, each token checked.
+    Checked,
     /// Episodes and answers.
     Trusted,
 }

@@ -4,7 +4,7 @@
 use super::key::SimKey;
 use super::recorder::Recorder;
 use crate::event::{Event, NodeIx, oldest_version};
-use crate::scenario::Job;
+use crate::scenario::{Job, StrangersWork};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::NodeCore;
@@ -229,7 +229,7 @@ impl Agent {
             prompt,
             temperature: 1.0,
             top_p: 1.0,
-            top_k: 0,
+            top_k: if self.job.strangers == StrangersWork::Checked && self.rng.random_bool(0.1) { 5 } else { 0 },
             min_p: 0.0,
             penalties: Penalties::default(),
             logit_bias: Vec::new(),

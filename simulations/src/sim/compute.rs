@@ -3,9 +3,11 @@
 //! They share these properties with real devices: tokens follow from weights and prompt; sequences share the device; a
 //! step's weights follow from the weights before it and from every sample; the optimizer's state counts its steps.
 
+use super::checks::{CLAIMED_LOGPROB, Checker, PICKED};
+use super::liar::Lies;
 use super::recorder::Recorder;
 use crate::event::{Event, NodeIx};
-use crate::scenario::Device;
+use crate::scenario::{Device, Lie};
 use parking_lot::Mutex;
 use starling_core::blobs::ModelWeights;
 use starling_core::compute::{
@@ -60,6 +62,10 @@ pub(crate) struct SimCompute {
     pub(crate) slowness: Slowness,
     /// Whether it seems to take no time for the short steps by which devices are measured.
     pub(crate) boasts: bool,
+    /// Whether the jobs check strangers.
+    pub(crate) checks: bool,
+    /// The lies of a stranger whose tokens are checked; `None` for other nodes.
+    pub(crate) as_volunteer: Option<Vec<Arc<Lies>>>,
     pub(crate) recorder: Recorder,
 }
 
@@ -127,7 +133,7 @@ impl Compute for SimCompute {
         &self,
         config: &[u8],
         start: TrainerStart,
-        _spec: &TrainerSpec,
+        spec: &TrainerSpec,
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
         model_of(config).map_err(ComputeError::External)?;
         let TrainerStart { weights, optimizer_state, .. } = start;
@@ -136,7 +142,8 @@ impl Compute for SimCompute {
             Some(Ok(bytes)) => u64::from_le_bytes(bytes),
             Some(Err(_)) => return Err(ComputeError::External("optimizer state: expected 8 bytes".into())),
         };
-        let inner = Arc::new(Mutex::new(TrainerState { weights: weights.base.first().to_vec(), steps }));
+        let checker = self.checks.then(|| Checker::new(spec));
+        let inner = Arc::new(Mutex::new(TrainerState { weights: weights.base.first().to_vec(), steps, checker }));
         Ok(Box::new(SimTrainer { compute: self.clone(), inner, life: Life::begin(&self.device) }))
     }
 
@@ -184,13 +191,18 @@ impl Engine for SimEngine {
         if waiting >= QUEUE_MAX {
             return Err(EngineError::Busy { waiting, limit: QUEUE_MAX });
         }
+        if self.compute.as_volunteer.is_some() && request.sampling.top_k > 0 {
+            self.compute.recorder.record(Event::AskedUncheckable { node: self.compute.node });
+        }
         self.queue.fetch_add(1, Ordering::Relaxed);
         let queued = Queued(self.queue.clone());
         let (weights, version) = self.weights();
         let (compute, queue, life) = (self.compute.clone(), self.queue.clone(), self.life.clone());
         drop(spawn(async move {
             let _queued = queued;
-            let mut draws = Draws::new(weights, &request);
+            let mut draws = Draws::new(weights, request.sampling.seed, &request.prompt, request.sampling.drawn);
+            let chance = (request.sampling.seed % 1000) as f64 / 1000.0;
+            let picks = compute.as_volunteer.iter().flatten().any(|lies| lies.should_lie(Lie::PickTokens, chance));
             let max = request.sampling.max_tokens;
             let mut n = 0;
             while n < max {
@@ -211,7 +223,12 @@ impl Engine for SimEngine {
                 sleep(compute.slowness.stretch(Duration::from_secs_f64(share * f64::from(burst)))).await;
                 for _ in 0..burst.min(max - n) {
                     n += 1;
-                    if !sink.token(draws.next(version)) {
+                    let mut token = draws.next(version);
+                    if compute.as_volunteer.is_some() {
+                        (token.logprob, token.sampling_logprob) = (CLAIMED_LOGPROB, CLAIMED_LOGPROB);
+                        token.id = if picks && n == max { PICKED } else { token.id };
+                    }
+                    if !sink.token(token) {
                         return;
                     }
                 }
@@ -241,25 +258,25 @@ impl Engine for SimEngine {
 }
 
 /// Draws tokens that follow from weights, prompt and seed.
-struct Draws {
+pub(super) struct Draws {
     reader: blake3::OutputReader,
 }
 
 impl Draws {
-    fn new(weights: Hash, request: &GenerateRequest) -> Self {
+    pub(super) fn new(weights: Hash, seed: u64, prompt: &[u32], drawn: u32) -> Self {
         let mut h = blake3::Hasher::new();
         h.update(&weights.0);
-        h.update(&request.sampling.seed.to_le_bytes());
+        h.update(&seed.to_le_bytes());
         // An answer that another server began continues with the draws that would have come next.
-        let drawn = request.sampling.drawn as usize;
-        for id in &request.prompt[..request.prompt.len().saturating_sub(drawn)] {
+        let drawn = drawn as usize;
+        for id in &prompt[..prompt.len().saturating_sub(drawn)] {
             h.update(&id.to_le_bytes());
         }
         let mut reader = h.finalize_xof();
         reader.set_position(4 * drawn as u64);
         Self { reader }
     }
-    fn next(&mut self, version: PolicyVersion) -> SampledToken {
+    pub(super) fn next(&mut self, version: PolicyVersion) -> SampledToken {
         let mut bytes = [0; 4];
         self.reader.fill(&mut bytes);
         let logprob = -0.05 - f32::from(bytes[3]) / 64.0;
@@ -278,6 +295,7 @@ impl Draws {
 struct TrainerState {
     weights: Vec<u8>,
     steps: u64,
+    checker: Option<Checker>,
 }
 
 struct SimTrainer {
@@ -301,6 +319,23 @@ impl StepTrainer for SimTrainer {
                 return drop(answer.send(Err(ComputeError::TrainerLost("its process has ended".into()))));
             }
             let mut state = inner.lock();
+            let mut checks = Vec::new();
+            if let TrainerState { weights, checker: Some(checker), .. } = &mut *state {
+                let report = match checker.step(hash_of_weights(weights), &input.samples) {
+                    Ok(report) => report,
+                    Err(why) => return drop(answer.send(Err(ComputeError::External(why.into())))),
+                };
+                checks = report.checks;
+                let checked =
+                    |is_refused| checks.iter().filter(|c| c.is_refused == is_refused).map(|c| c.margins.len()).sum();
+                compute.recorder.record(Event::Trained {
+                    node: compute.node,
+                    tokens: report.trained_tokens,
+                    passed: checked(false),
+                    refused: checked(true),
+                    is_poisoned: checker.is_poisoned,
+                });
+            }
             state.steps += 1;
             let mut h = blake3::Hasher::new();
             h.update(&state.weights);
@@ -320,7 +355,7 @@ impl StepTrainer for SimTrainer {
             state.weights[..new.len()].copy_from_slice(&new);
             let stepped = Stepped {
                 adapters: None,
-                report: StepReport { trained_tokens: trained, changed: true, ..StepReport::default() },
+                report: StepReport { trained_tokens: trained, changed: true, checks, ..StepReport::default() },
             };
             let _gone = answer.send(Ok(stepped));
         }));

@@ -86,6 +86,8 @@ fn is_of_an_episode(event: &Event) -> bool {
         | Event::Applied { .. }
         | Event::Entered { .. }
         | Event::Rotted { .. }
+        | Event::Trained { .. }
+        | Event::AskedUncheckable { .. }
         | Event::Served { .. } => false,
     }
 }

@@ -5,6 +5,7 @@
 //! ```
 
 mod agent;
+mod checks;
 mod clock;
 mod compute;
 mod disk;

@@ -10,7 +10,7 @@ use super::member::Member;
 use super::recorder::Recorder;
 use super::watcher;
 use crate::event::{Event, NodeIx};
-use crate::scenario::{Admission, Device, Job, Mode, NodeGroup};
+use crate::scenario::{Admission, Device, Job, Mode, NodeGroup, StrangersWork};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::{Membership, MembershipConfig, SharedRecords};
@@ -213,11 +213,14 @@ impl SimNode {
 
     fn config(&self, around: &Around<'_>, seed: u64) -> CoreConfig {
         let roles = self.group.role.roles();
+        let checks = around.job.strangers == StrangersWork::Checked;
         let compute = SimCompute {
             node: self.ix,
             device: self.device.clone(),
             slowness: self.slowness.clone(),
             boasts: self.lies.iter().any(|lies| lies.claims_speed()),
+            checks,
+            as_volunteer: (checks && self.group.admission != Admission::Invited).then(|| self.lies.clone()),
             recorder: around.recorder.clone(),
         };
         CoreConfig {

@@ -119,6 +119,7 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
         deployers: Vec::new(),
         strangers: match job.strangers {
             StrangersWork::Off => Strangers::Off,
+            StrangersWork::Checked => Strangers::Checked,
             StrangersWork::Trusted => Strangers::Trusted,
         },
         roles,

@@ -7,6 +7,7 @@ use starling_protocol::deployment::DeploymentsReport;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
 use starling_protocol::status::{Activity, JobStatus, LedgerStatus, ModelStatus};
+use starling_protocol::volunteers::VolunteerStatus;
 use starling_protocol::{Branch, JobId, ModelName, NodeId, PolicyVersion, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -36,12 +37,15 @@ pub struct ModelEntry {
 #[serde(try_from = "Value")]
 pub struct ModelView {
     pub model: ModelName,
-    /// Whether the node is in the model's Raft group. Otherwise only `version`, `term` and `leader` follow.
+    /// Whether the node is in the model's Raft group. Otherwise only `version`, `term`, `leader` and `volunteers` follow.
     pub member: bool,
     /// The newest committed version that the node knows.
     pub version: Option<PolicyVersion>,
     pub term: Option<Term>,
     pub leader: Option<NodeId>,
+    /// The servers of a job with `strangers = "checked"` that have no invitation. The leader knows all, and a volunteer itself.
+    #[serde(default)]
+    pub volunteers: Vec<VolunteerStatus>,
     #[serde(flatten)]
     pub replica: Option<Replica>,
 }
@@ -59,10 +63,12 @@ impl TryFrom<Value> for ModelView {
             version: Option<PolicyVersion>,
             term: Option<Term>,
             leader: Option<NodeId>,
+            #[serde(default)]
+            volunteers: Vec<VolunteerStatus>,
         }
-        let Common { model, member, version, term, leader } = Common::deserialize(&view)?;
+        let Common { model, member, version, term, leader, volunteers } = Common::deserialize(&view)?;
         let replica = member.then(|| Replica::deserialize(&view)).transpose()?;
-        Ok(Self { model, member, version, term, leader, replica })
+        Ok(Self { model, member, version, term, leader, volunteers, replica })
     }
 }
 
@@ -120,7 +126,7 @@ impl ModelView {
             jobs: status.jobs,
             pins: status.pins.iter().map(|(name, pin)| (name.clone(), pin.version)).collect(),
         });
-        Self { model, member, version, term, leader, replica }
+        Self { model, member, version, term, leader, volunteers: status.volunteers, replica }
     }
 
     /// The node's replica, if the node is the leader.
@@ -164,6 +170,8 @@ pub struct ModelDetails {
 pub struct LeaderReport {
     pub activity: Activity,
     pub ledger: Option<LedgerStatus>,
+    #[serde(default)]
+    pub volunteers: Vec<VolunteerStatus>,
 }
 
 impl ModelDetails {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use starling_core::client::ClientCounts;
 use starling_core::maintenance::MaintenanceStatus;
 use starling_protocol::record::{DeviceRecord, HostedModel, Intake, Pause};
-use starling_protocol::{Hash, NodeId, Timestamp};
+use starling_protocol::{Hash, ModelName, NodeId, Timestamp};
 use std::collections::BTreeMap;
 
 /// A node's state, its current work and its waits.
@@ -56,6 +56,9 @@ pub struct Status {
     /// Risks that hold up nothing yet, each with its remedy.
     #[serde(default)]
     pub advice: Vec<String>,
+    /// The models whose running job has `strangers = "checked"`.
+    #[serde(default)]
+    pub open_to_volunteers: Vec<ModelName>,
 }
 
 /// The resources of the node's process.

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use starling_protocol::NodeId;
 use starling_protocol::codec::{decode, encode};
+use starling_protocol::volunteers::Volunteers;
 use starling_protocol::wire::{FRAME_LEN_BYTES_MAX, GenerateControl, GenerateFrame};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,6 +31,8 @@ pub(super) struct Attempt {
     pub(super) server: NodeId,
     /// Tokens of the answer that this server was given at the end of its prompt.
     pub(super) from: usize,
+    /// The list that the server is on, if it is a volunteer whose tokens are checked.
+    pub(super) as_volunteer: Option<Volunteers>,
     /// Whether a token has come.
     pub(super) begun: bool,
     /// The time since which the server owes a frame.
@@ -57,6 +60,7 @@ impl Attempt {
         Self {
             server,
             from,
+            as_volunteer: None,
             begun: false,
             quiet_since: now,
             hedge_at: now + servers.deadline(server, true),

@@ -7,20 +7,23 @@
 //! is not silent, for as long as [`ProgressLimit`] believes it.
 //!
 //! A server signs for the tokens that it sampled itself, when it ends the answer. Tokens of lost servers stand before
-//! [`Attempt::from`] of the last attempt, without a signature: context, not training. The generator's place in the
-//! seed's stream goes along ([`Generate::drawn`]), so a continued answer is the one that the lost server would have
-//! given.
+//! [`Attempt::from`] of the last attempt, without a signature: context, not training. The position of the draw
+//! goes along ([`Generate::drawn`]), so a continued answer is the one that the lost server would have
+//! given. A [volunteer](super::volunteers) that is lost after its first token costs the episode.
 
 use super::Inner;
 use super::attempt::{Attempt, AttemptEvent, Stopping};
 use super::progress::ProgressLimit;
+use super::servers::Candidates;
+use super::volunteers::{Unusable, check_frames};
 use crate::watch::{self};
 use bytes::Bytes;
 use starling_protocol::answer::CompletionEvent;
 use starling_protocol::codec::encode;
 use starling_protocol::rollout::{FinishReason, Receipt, Sampled, TurnReceipt};
+use starling_protocol::volunteers::{Fault, Volunteers};
 use starling_protocol::wire::{Delay, Generate, GenerateFrame, TokenFrame};
-use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
+use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
@@ -34,6 +37,9 @@ const STOP_LIMIT: Duration = Duration::from_secs(2);
 /// Pause before a server that failed this answer is asked again, and how often a server is looked for while there is
 /// none: a model that a server has loaded changes its record and not the set of live nodes.
 const RETRY: Duration = Duration::from_millis(250);
+
+/// A server names its own numeric class, and a long name would make the episode too large to seal.
+const CLASS_LEN_BYTES_MAX: usize = 512;
 
 /// The answer failed, at its start or later.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -183,7 +189,9 @@ impl Generation {
         self.with_caller = matches!(event, Ok(CompletionEvent::Tokens(_)));
         self.over = matches!(event, Ok(CompletionEvent::End { .. }) | Err(_));
         if self.over {
-            self.attempts.clear();
+            for attempt in std::mem::take(&mut self.attempts).iter().filter(|_| event.is_err()) {
+                self.note_failure(attempt, None);
+            }
             self.wait = None;
         }
         Some(event)
@@ -251,6 +259,7 @@ impl Generation {
     }
 
     fn on_event(&mut self, i: usize, event: AttemptEvent) -> Result<Option<CompletionEvent>, GenerationError> {
+        let is_believed = i == 0 && self.attempts[i].as_volunteer.is_none();
         match event {
             AttemptEvent::Opened(send) => {
                 self.attempts[i].set_opened(send);
@@ -266,11 +275,11 @@ impl Generation {
                 return Ok(self.on_end(i, finish, tokens, receipt));
             }
             // The refusal of the first server counts: a hedge may meet a server that cannot take a request which the
-            // first one can.
-            AttemptEvent::Frame(GenerateFrame::Failed { retryable: false, reason }) if i == 0 => {
+            // first one can. A volunteer could refuse every request.
+            AttemptEvent::Frame(GenerateFrame::Failed { retryable: false, reason }) if is_believed => {
                 return Err(GenerationError::Refused(reason));
             }
-            AttemptEvent::Frame(GenerateFrame::GrammarRefused(reason)) if i == 0 => {
+            AttemptEvent::Frame(GenerateFrame::GrammarRefused(reason)) if is_believed => {
                 return Err(GenerationError::Grammar(reason));
             }
             AttemptEvent::Frame(GenerateFrame::Failed { reason, .. } | GenerateFrame::GrammarRefused(reason)) => {
@@ -316,13 +325,26 @@ impl Generation {
         let server = self.attempts[i].server.short();
         if let Some(t) = frames.iter().find(|t| !t.logprob.is_finite() || t.logprob > 1e-3) {
             let why = format!("{server} gave token {} the logprob {}, expected at most 0", t.id, t.logprob);
-            self.lost(i, why);
+            self.lost_to(i, Some(Fault::Token), why);
             return None;
         }
         if self.tokens.len() + frames.len() > self.request.max_tokens as usize {
             let why = format!("{server} sent more than the {} tokens asked for", self.request.max_tokens);
-            self.lost(i, why);
+            self.lost_to(i, Some(Fault::Token), why);
             return None;
+        }
+        if let Some(list) = &self.attempts[i].as_volunteer {
+            let newest = self.inner.core.models().get(&self.request.model).map(|a| a.version).unwrap_or_default();
+            let before = self.tokens.last().copied().zip(self.versions.last().copied());
+            if let Err(unusable) = check_frames((list, newest), &self.request, before, &frames) {
+                match unusable {
+                    Unusable::Stale(version) => {
+                        self.lost(i, format!("{server} serves version {version}, which is too old"))
+                    }
+                    Unusable::Fault(fault) => self.lost_to(i, Some(fault), format!("{server}: {fault}")),
+                }
+                return None;
+            }
         }
         self.goes_on(i);
         for t in &frames {
@@ -341,9 +363,16 @@ impl Generation {
             return None; // the turn had ended by itself before the server heard of the stop
         }
         if covers != want {
-            self.lost(i, format!("{}'s end covers {covers} tokens, expected {want}", server.short()));
+            let why = format!("{}'s end covers {covers} tokens, expected {want}", server.short());
+            self.lost_to(i, Some(Fault::Receipt), why);
             return None;
         }
+        // Where a completion ends is a choice that the check of its draws would not see.
+        let due = self.attempts[i].as_volunteer.as_ref().map_or(Some(finish), |_| self.complete());
+        let Some(finish) = due else {
+            self.lost(i, format!("{} ended the completion before its stop token", server.short()));
+            return None;
+        };
         let prompt: Vec<u32> = self.request.prompt.iter().chain(&self.tokens[..from]).copied().collect();
         let sampled = Sampled {
             model: &self.request.model,
@@ -353,11 +382,12 @@ impl Generation {
             versions: &self.versions[from..upto],
         };
         let verifies = receipt.signature.signer == server
+            && receipt.draw.numeric_class.len() <= CLASS_LEN_BYTES_MAX
             && receipt.draw == self.request.draw(receipt.draw.numeric_class.clone())
             && receipt.covers(&**self.inner.core.verifier(), self.request.episode, &sampled);
         if !verifies {
             tracing::warn!(server = %server.short(), "a server's receipt does not verify");
-            self.lost(i, format!("{}'s receipt does not verify", server.short()));
+            self.lost_to(i, Some(Fault::Receipt), format!("{}'s receipt does not verify", server.short()));
             return None;
         }
         self.goes_on(i);
@@ -380,7 +410,7 @@ impl Generation {
                 tracing::info!(from = %other.server.short(), to = %self.attempts[0].server.short(), "an answer went on at another server");
                 self.inner.servers.sample(other.server, !other.begun, other.quiet_since.elapsed());
                 self.inner.count(&self.request.model, |c| c.hedges_won += 1);
-                *self.failures.entry(other.server).or_default() += 1;
+                self.note_failure(&other, None);
             }
         }
         let now = Instant::now();
@@ -396,11 +426,23 @@ impl Generation {
     }
 
     fn lost(&mut self, i: usize, why: String) {
+        self.lost_to(i, None, why);
+    }
+
+    /// Gives up an attempt, whose server may have sent what no honest one does.
+    fn lost_to(&mut self, i: usize, fault: Option<Fault>, why: String) {
         let attempt = self.attempts.remove(i);
         tracing::info!(model = %self.request.model, server = %attempt.server.short(), tokens = self.tokens.len(), %why, "an answer lost its server");
-        *self.failures.entry(attempt.server).or_default() += 1;
+        self.note_failure(&attempt, fault);
         self.last_loss = Some((why, Instant::now()));
         self.inner.count(&self.request.model, |c| c.servers_lost += 1);
+    }
+
+    fn note_failure(&mut self, attempt: &Attempt, fault: Option<Fault>) {
+        *self.failures.entry(attempt.server).or_default() += 1;
+        if attempt.as_volunteer.is_some() && (attempt.begun || fault.is_some()) {
+            self.inner.report_volunteer(&self.request, attempt.server, fault.unwrap_or(Fault::Stream), attempt.begun);
+        }
     }
 
     /// Gives up attempts at servers that left the mesh or whose connection closed: no frame comes from there any more,
@@ -448,9 +490,7 @@ impl Generation {
             attempt.hedge_at = now + (now - attempt.quiet_since);
         }
         let busy: Vec<NodeId> = self.attempts.iter().map(|l| l.server).collect();
-        let others = self.servers();
-        let others = others.into_iter().filter(|n| !busy.contains(n));
-        let Some(server) = self.inner.servers.choose(others, &self.failures) else { return Ok(()) };
+        let Some((server, list)) = self.choose(&busy) else { return Ok(()) };
         if let Some(hedge) = self.attempts.get(1) {
             // A hedge that is silent too makes room for a server that was not asked yet.
             if !hedge_is_due || self.failures.contains_key(&server) {
@@ -461,12 +501,12 @@ impl Generation {
         }
         tracing::info!(model = %self.request.model, silent = %busy[0].short(), also = %server.short(), ?waited, "a silent server is hedged");
         self.inner.count(&self.request.model, |c| c.hedges += 1);
-        self.open(server);
+        self.open(server, list);
         Ok(())
     }
 
-    fn open(&mut self, server: NodeId) {
-        let attempt = Attempt::open(
+    fn open(&mut self, server: NodeId, as_volunteer: Option<Volunteers>) {
+        let mut attempt = Attempt::open(
             self.inner.core.transport().clone(),
             &self.inner.servers,
             server,
@@ -474,12 +514,17 @@ impl Generation {
             self.tokens.len(),
             ProgressLimit::new(self.inner.config.progress_hedge),
         );
+        attempt.as_volunteer = as_volunteer;
         self.attempts.push(attempt);
     }
 
-    /// Servers that may take the answer.
-    fn servers(&self) -> Vec<NodeId> {
-        self.inner.servers_of(&self.request.model, Some(self.request.episode).filter(|id| *id != EpisodeId::default()))
+    /// The best server that is not `busy` with the answer, with the job's list if it is a volunteer.
+    fn choose(&self, busy: &[NodeId]) -> Option<(NodeId, Option<Volunteers>)> {
+        let Candidates { first, others, volunteers } = self.inner.candidates(&self.request);
+        let first = first.filter(|server| !busy.contains(server) && !self.failures.contains_key(server));
+        let others = others.into_iter().filter(|server| !busy.contains(server));
+        let server = first.or_else(|| self.inner.servers.choose(others, &self.failures))?;
+        Some((server, volunteers.filter(|_| !self.inner.core.invited().has_for(&self.request.model, server))))
     }
 
     /// The request, continued behind the tokens so far.
@@ -508,11 +553,11 @@ impl Generation {
         loop {
             let now = Instant::now();
             let model = &self.request.model;
-            let found = self.inner.servers.choose(self.servers(), &self.failures);
+            let (found, list) = self.choose(&[]).unzip();
             let again_at = self.last_loss.as_ref().map(|(_, at)| *at + RETRY);
             let paused = found.is_some_and(|s| self.failures.contains_key(&s)) && again_at.is_some_and(|at| at > now);
             if let Some(server) = found.filter(|_| !paused) {
-                self.open(server);
+                self.open(server, list.flatten());
                 return Ok(());
             }
             let strangers = !self.inner.core.models().servers_of(model).is_empty();

@@ -20,6 +20,7 @@ mod pending;
 mod progress;
 mod scoring;
 mod servers;
+mod volunteers;
 
 pub use callers::CollectionError;
 pub use generation::{Generation, GenerationError};

@@ -90,7 +90,7 @@ impl Inner {
         let (mut failures, mut too_old) = (BTreeMap::new(), BTreeSet::new());
         let mut why = format!("no live server has model {model} loaded");
         loop {
-            let able = self.servers_of(model, None).into_iter().filter(|s| !too_old.contains(s));
+            let able = self.servers_of(model).into_iter().filter(|s| !too_old.contains(s));
             let server = self.servers.choose(able, &failures);
             if server.is_none() && !too_old.is_empty() {
                 let why =

@@ -4,9 +4,12 @@ use super::pace::Pace;
 use super::{Inner, Lease};
 use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, Purpose};
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::roster::Level;
+use starling_protocol::volunteers::{Volunteers, is_checkable};
+use starling_protocol::wire::{Generate, ModelAnnouncement};
 use starling_protocol::{EpisodeId, ModelName, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,18 +55,54 @@ impl Servers {
     }
 }
 
+/// The servers that may take a completion.
+#[derive(Debug, Default)]
+pub(super) struct Candidates {
+    /// The volunteer on trial whose turn it is. It is asked first.
+    pub(super) first: Option<NodeId>,
+    pub(super) others: Vec<NodeId>,
+    /// The job's list, if it checks its untrusted servers.
+    pub(super) volunteers: Option<Volunteers>,
+}
+
 impl Inner {
-    /// Live servers of `model` that may generate for `episode`, or outside of episodes.
-    pub(super) fn servers_of(&self, model: &ModelName, episode: Option<EpisodeId>) -> Vec<NodeId> {
-        let (core, invited) = (&self.core, self.core.invited());
-        let is_of_use = |server: &NodeId| match invited.level_for(model, *server) {
-            _ if invited.has_for(model, *server) => true,
-            // I5: no leader believes a stranger's receipts for its own episodes.
-            Level::Stranger if *server == core.node() => episode.is_none(),
-            Level::Stranger => episode.is_some_and(|episode| self.is_open_to_strangers(model, episode)),
-            Level::Owner | Level::Invited | Level::ShutOut => false,
+    /// Live servers of `model` that may generate outside of episodes.
+    pub(super) fn servers_of(&self, model: &ModelName) -> Vec<NodeId> {
+        let is_of_use =
+            |server: &NodeId| self.core.invited().has_for(model, *server) || self.is_own_stranger(model, *server);
+        self.core.models().servers_of(model).into_iter().filter(is_of_use).collect()
+    }
+
+    fn is_own_stranger(&self, model: &ModelName, server: NodeId) -> bool {
+        server == self.core.node() && self.core.invited().level_for(model, server) == Level::Stranger
+    }
+
+    /// Live servers that may generate for `request`.
+    pub(super) fn candidates(&self, request: &Generate) -> Candidates {
+        let (core, invited, model) = (&self.core, self.core.invited(), &request.model);
+        if request.episode == EpisodeId::default() {
+            return Candidates { others: self.servers_of(model), ..Candidates::default() };
+        }
+        let (mut others, mut strangers): (Vec<_>, Vec<_>) =
+            core.models().servers_of(model).into_iter().partition(|server| invited.has_for(model, *server));
+        // I5: no leader believes a stranger's receipts for its own episodes.
+        strangers.retain(|server| *server != core.node() && invited.level_for(model, *server) == Level::Stranger);
+        let open = (!strangers.is_empty()).then(|| self.open_to_strangers(model, request.episode)).flatten();
+        let Some((announced, episode_seed)) = open else { return Candidates { others, ..Candidates::default() } };
+        if announced.trusts_strangers {
+            others.append(&mut strangers);
+            return Candidates { others, ..Candidates::default() };
+        }
+        let may_ask = is_checkable(request) || planted::has(Bug::AskVolunteersAnything);
+        let Some(list) = announced.volunteers.filter(|_| may_ask) else {
+            return Candidates { others, ..Candidates::default() };
         };
-        core.models().servers_of(model).into_iter().filter(is_of_use).collect()
+        others.extend(strangers.iter().filter(|server| list.accepted.contains(server)));
+        if others.is_empty() {
+            others.extend(strangers.iter().filter(|server| list.on_trial.contains(server)));
+        }
+        let first = list.trial_for(episode_seed).filter(|server| strangers.contains(server));
+        Candidates { first, others, volunteers: Some(list) }
     }
 
     /// Whether an invited server is starting its engine for `model` again.
@@ -72,24 +111,23 @@ impl Inner {
         !self.core.invited().of_holders(restarts).is_empty()
     }
 
-    /// Whether untrusted servers may read the prompts of `episode` and write its completions. They get the training
-    /// episodes of a job that trusts them, and no call of an application, an evaluation, a judge or another job.
-    fn is_open_to_strangers(&self, model: &ModelName, episode: EpisodeId) -> bool {
-        let trusts = |a: &Assignment| {
-            self.core.models().get(&a.model).is_some_and(|m| m.trusts_strangers && m.running_job == Some(a.job))
+    /// The model's announcement and the episode's seed, if untrusted servers may read the prompts of `episode` and write its
+    /// completions. They get the training episodes of a job that trusts or checks them, and no call of an application, an
+    /// evaluation, a judge or another job.
+    fn open_to_strangers(&self, model: &ModelName, episode: EpisodeId) -> Option<(ModelAnnouncement, u64)> {
+        let open = |a: &Assignment| {
+            self.core.models().get(&a.model).filter(|m| m.strangers().may_serve() && m.running_job == Some(a.job))
         };
-        let Some(Lease { assignment: a, is_sandboxed, .. }) = self.leases.get(episode) else { return false };
+        let Lease { assignment: a, is_sandboxed, .. } = self.leases.get(episode)?;
         // The episode may be this model's part in an episode of another model's job.
         let is_closed_partner = |other: &Assignment| {
-            other.roles.values().any(|role| *role == RoleSpec::Learns(model.clone())) && !trusts(other)
+            other.roles.values().any(|role| *role == RoleSpec::Learns(model.clone())) && open(other).is_none()
         };
         // A completion makes the agent run tools.
         let is_contained = is_sandboxed || self.config.trusts_strangers;
-        is_contained
-            && a.model == *model
-            && a.purpose == Purpose::Train
-            && trusts(&a)
-            && !self.leases.any(is_closed_partner)
+        let is_open =
+            is_contained && a.model == *model && a.purpose == Purpose::Train && !self.leases.any(is_closed_partner);
+        Some((open(&a).filter(|_| is_open)?, a.seed))
     }
 }
 

@@ -66,6 +66,8 @@ impl TrainerOptions {
             gradient_checkpointing: spec.gradient_checkpointing,
             dtype: spec.dtype,
             share_prefixes: true,
+            multiplies_in_f32: false,
+            former_versions: spec.former_versions as usize,
         }
     }
 }

@@ -10,7 +10,7 @@ impl BlockingTrainer for Trainer {
         self.set_learning_rate(input.learning_rate);
         // A batch whose groups all have equal rewards has no gradient: it is consumed, and the weights stay as they are.
         let report = match input.samples.is_empty() {
-            true => StepReport::default(),
+            true => self.keep_weights().map(|()| StepReport::default()).map_err(ComputeError::train("step"))?,
             false => Trainer::step(self, &input.samples).map_err(ComputeError::train("step"))?,
         };
         Ok(Stepped { adapters: self.published_adapters().map_err(ComputeError::train("adapters"))?, report })

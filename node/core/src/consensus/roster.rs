@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use starling_protocol::codec::Verbatim;
 use starling_protocol::control::{Applied, ControlEntry, Refusal};
-use starling_protocol::roster::{Level, Roster, RosterError, SignedDecision};
+use starling_protocol::roster::{Level, Roster, RosterError, SignedDecision, Strangers};
 use starling_protocol::{ModelName, NodeId, Term};
 
 use super::errors::ProposeError;
@@ -27,11 +27,13 @@ impl Groups {
         &self.published
     }
 
-    /// Whether untrusted nodes may work for `model`, or for any.
-    pub(crate) fn trusts_strangers(&self, model: Option<&ModelName>) -> bool {
+    /// What untrusted nodes may do for `model`, or for any.
+    pub(crate) fn strangers(&self, model: Option<&ModelName>) -> Strangers {
         // The log is newer than what was published from it. An untrusted node's log is one that it no longer gets.
         let group = model.and_then(|model| self.group(model)).filter(|group| self.is_authorized(group, self.node));
-        group.map_or_else(|| self.published.has(model), |group| group.state.get().trusts_strangers())
+        // Outside the group there are only chunks to read, and completions for which the caller must show a lease.
+        let published = || if self.published.has(model) { Strangers::Trusted } else { Strangers::Off };
+        group.map_or_else(published, |group| group.state.get().strangers())
     }
 
     /// What `node` may do for `model`, by the newest that this node knows from its log or from others.

@@ -90,5 +90,5 @@ impl Hosting {
 
 /// The trainer's settings of the running job, or of the newest.
 pub(super) fn trainer_of(state: &ModelState) -> TrainerSpec {
-    state.running_job().or(state.jobs.last()).map_or_else(TrainerSpec::default, |job| job.spec.trainer.clone())
+    state.running_job().or(state.jobs.last()).map_or_else(TrainerSpec::default, |job| job.spec.trainer_spec())
 }

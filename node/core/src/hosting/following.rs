@@ -10,8 +10,9 @@ use crate::watch;
 use starling_protocol::control::{ModelState, Reference};
 use starling_protocol::roster::Level;
 use starling_protocol::status::ModelStatus;
+use starling_protocol::volunteers::{VolunteerState, VolunteerStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
-use starling_protocol::{JobId, ModelName};
+use starling_protocol::{JobId, ModelName, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -38,7 +39,7 @@ fn duty(services: &Services, model: &ModelName, present: Option<Duty>) -> Option
             let announced = services.models.get(model)?;
             // The next job may trust it too.
             let stays = present == Some(Duty::Guest) && announced.running_job.is_none();
-            (announced.trusts_strangers || stays).then_some(Duty::Guest)
+            (announced.strangers().may_serve() || stays).then_some(Duty::Guest)
         }
         Level::ShutOut => None,
     }
@@ -55,6 +56,20 @@ async fn until_changed(services: &Services, model: &ModelName, present: Option<D
 }
 
 impl Hosting {
+    /// This node's state and tokens as a volunteer for `model`.
+    pub(crate) fn as_volunteer(&self, model: &ModelName) -> Option<VolunteerStatus> {
+        self.as_volunteer.lock().get(model).copied()
+    }
+
+    fn note_as_volunteer(&self, model: &ModelName, status: VolunteerStatus, now: Timestamp) {
+        let before = self.as_volunteer.lock().insert(model.clone(), status);
+        match status.state {
+            same if before.is_some_and(|before| before.state == same) => {}
+            VolunteerState::Suspended => tracing::error!(%model, "this volunteer is {}", status.describe(now)),
+            _ => tracing::info!(%model, "this volunteer is {}", status.describe(now)),
+        }
+    }
+
     /// Serves the newest version of `model` whenever this node may. Never returns.
     pub(crate) async fn serve(self: Arc<Self>, services: Services, model: ModelName) {
         let (groups, node) = (&services.groups, services.node());
@@ -73,7 +88,7 @@ impl Hosting {
                         let serves = |state: &ModelState| groups.is_chosen(node, &state.servers);
                         tokio::select! {
                             biased;
-                            () = ask_for_versions(&services, &model, versions) => {}
+                            () = ask_for_versions(&self, &services, &model, versions) => {}
                             () = self.clone().follow((model.clone(), Duty::Guest), state, peers, serves) => {}
                         }
                     }
@@ -101,7 +116,12 @@ impl Hosting {
 }
 
 /// Puts each newer state of `model` into `versions`, until the group refuses to tell it.
-async fn ask_for_versions(services: &Services, model: &ModelName, versions: watch::Sender<Arc<ModelState>>) {
+async fn ask_for_versions(
+    hosting: &Hosting,
+    services: &Services,
+    model: &ModelName,
+    versions: watch::Sender<Arc<ModelState>>,
+) {
     loop {
         let known = versions.get();
         let version = known.model.as_ref().map(|_| known.version);
@@ -113,6 +133,9 @@ async fn ask_for_versions(services: &Services, model: &ModelName, versions: watc
         match reply {
             Err(LeaderError::Refused(why)) => return tracing::info!(%model, why, "the model is closed to this server"),
             Ok(LeaderReply::Status(status)) => {
+                if let Some(own) = status.volunteers.iter().find(|volunteer| volunteer.node == services.node()) {
+                    hosting.note_as_volunteer(model, *own, (services.clock)());
+                }
                 let state = Arc::new(state_of(model, *status));
                 // I8: the member that replied may lag.
                 if (state.lineage.branch, state.version) >= (known.lineage.branch, known.version) {

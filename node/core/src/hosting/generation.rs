@@ -10,6 +10,7 @@ use starling_engine::{
 };
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Sampled};
+use starling_protocol::roster::Level;
 use starling_protocol::signed::Signer;
 use starling_protocol::wire::{Delay, Generate, GenerateControl, GenerateFrame, TokenFrame};
 use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
@@ -62,6 +63,8 @@ impl Hosting {
             max_tokens: req.max_tokens,
             stop_token_ids: req.stop_token_ids,
             top_logprobs: req.top_logprobs.min(TOP_LOGPROBS_MAX),
+            recomputes_after_swap: services.models.get(&req.model).is_some_and(|announced| announced.checks_strangers)
+                && services.groups.level_for(&req.model, services.node()) < Level::Invited,
         };
         let prompt = req.prompt.clone();
         hosted

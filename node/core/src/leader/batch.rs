@@ -1,5 +1,6 @@
 //! From rollouts to training samples, and to the figures of a step.
 
+use super::volunteers::{Unproven, checked_tokens};
 use starling_engine::{Sample, StepReport};
 use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::words::count;
@@ -10,6 +11,7 @@ use starling_protocol::credit::Credit;
 use starling_protocol::deployment::{BundleId, Trained};
 use starling_protocol::judge::Judging;
 use starling_protocol::ledger::{AcceptedRollout, TrainingBatch};
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::Rollout;
 use starling_protocol::sampling::is_tempered;
 use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, StepEngines, most_frequent};
@@ -18,11 +20,11 @@ use std::collections::BTreeMap;
 
 /// The batch as the engine takes it: one sample per timeline, each with its episode's number and its tokens'
 /// advantages. Groups without advantages and timelines without trained tokens carry no gradient and are left out; so
-/// are, for the supervised objective, rollouts that are not better than their group.
-pub(crate) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec) -> Vec<Sample> {
+/// are, for the supervised objective, rollouts that are not better than their group. The tokens of `volunteers` are checked.
+pub(super) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec, volunteers: &Unproven) -> Vec<Sample> {
     let only_better = algorithm.objective == Objective::Supervised;
     let of_episode = |(episode, (accepted, credit)): (u64, (&AcceptedRollout, &Credit))| {
-        samples_of_rollout(&accepted.rollout, credit, only_better, (episode, batch.version.steps()))
+        samples_of_rollout(&accepted.rollout, credit, only_better, (episode, batch.version.steps()), volunteers)
     };
     (0..).zip(scored(batch)).flat_map(of_episode).collect()
 }
@@ -33,6 +35,7 @@ pub(super) fn samples_of_rollout(
     credit: &Credit,
     only_better: bool,
     (episode, version): (u64, u64),
+    volunteers: &Unproven,
 ) -> Vec<Sample> {
     let mut samples = Vec::new();
     for (i, t) in rollout.timelines.one_by_one().enumerate() {
@@ -49,6 +52,15 @@ pub(super) fn samples_of_rollout(
         let behind = |v: &PolicyVersion| u32::try_from(version.saturating_sub(v.steps())).unwrap_or(u32::MAX);
         let staleness = t.policy_versions.iter().zip(&loss_mask).map(|(v, m)| if *m { behind(v) } else { 0 });
         let (mut behaviour_logprobs, mut temperatures) = behaviour(rollout, i, t.behaviour_logprobs.clone());
+        let mut checked = Vec::new();
+        for (tokens, temperature) in
+            checked_tokens(rollout, i, volunteers).filter(|_| !planted::has(Bug::SkipTokenCheck))
+        {
+            // A false log-probability could switch a token's gradient off through the clip.
+            behaviour_logprobs[tokens.tokens.clone()].fill(0.0);
+            temperatures[tokens.tokens.clone()].fill(temperature);
+            checked.push(tokens);
+        }
         behaviour_logprobs.truncate(len);
         temperatures.truncate(len);
         samples.push(Sample {
@@ -60,6 +72,7 @@ pub(super) fn samples_of_rollout(
             advantage,
             token_advantages: token_advantages.into_iter().take(len).collect(),
             episode: Some(episode),
+            checked,
         });
     }
     samples

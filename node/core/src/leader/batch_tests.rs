@@ -96,7 +96,7 @@ fn batch_of(rule: starling_protocol::advantage::AdvantageRule, groups: Vec<Vec<A
 #[test]
 fn samples_carry_their_episode_and_how_old_each_token_is() {
     let algorithm = Preset::DrGrpo.spec(24);
-    let samples = samples_of(&batch(algorithm.advantage), &algorithm);
+    let samples = samples_of(&batch(algorithm.advantage), &algorithm, &Unproven::new());
     let facts: Vec<_> = samples.iter().map(|s| (s.episode, s.tokens.len())).collect();
     assert_eq!(facts, [(Some(0), 10), (Some(0), 6), (Some(1), 5)], "the dull group and what trains nothing stay out");
     assert!((samples[0].advantage - 2.0 / 3.0).abs() < 1e-6 && (samples[2].advantage + 1.0 / 3.0).abs() < 1e-6);
@@ -117,7 +117,7 @@ fn what_follows_the_last_trained_token_is_left_out() {
     t.behaviour_logprobs.push(0.0);
     t.policy_versions.push(PolicyVersion(0));
     let algorithm = Preset::Grpo.spec(24);
-    let samples = samples_of(&batch_of(algorithm.advantage, vec![groups]), &algorithm);
+    let samples = samples_of(&batch_of(algorithm.advantage, vec![groups]), &algorithm, &Unproven::new());
     for s in &samples {
         let lens = [s.tokens.len(), s.loss_mask.len(), s.behaviour_logprobs.len(), s.staleness.len()];
         assert_eq!((lens, s.tokens[4]), ([5; 4], 4));
@@ -137,12 +137,12 @@ fn rewards_of_turns_reach_the_tokens_that_each_of_them_sampled() {
     };
     let group = || vec![episode(1, [0.0, 1.0]), episode(2, [2.0, 0.0])];
     let algorithm = Preset::DrGrpo.spec(24);
-    let samples = samples_of(&batch_of(algorithm.advantage, vec![group()]), &algorithm);
+    let samples = samples_of(&batch_of(algorithm.advantage, vec![group()]), &algorithm, &Unproven::new());
     // From the first turn on 1 against 2, from the second 1 against 0.
     assert_eq!(samples[0].token_advantages, [0.0, 0.0, 0.0, -0.5, -0.5, 0.0, 0.0, 0.5, 0.5]);
     assert_eq!(samples[1].token_advantages, [0.0, 0.0, 0.0, 0.5, 0.5, 0.0, 0.0, -0.5, -0.5]);
     let better = Preset::Supervised.spec(24);
-    let samples = samples_of(&batch_of(algorithm.advantage, vec![group()]), &better);
+    let samples = samples_of(&batch_of(algorithm.advantage, vec![group()]), &better, &Unproven::new());
     let trained: Vec<_> = samples.iter().map(|s| s.loss_mask.iter().position(|m| *m)).collect();
     assert_eq!(trained, [Some(7), Some(3)], "only what beats the group");
 }
@@ -150,7 +150,7 @@ fn rewards_of_turns_reach_the_tokens_that_each_of_them_sampled() {
 #[test]
 fn supervised_training_sees_only_what_beats_its_group() {
     let algorithm = Preset::Supervised.spec(24);
-    let samples = samples_of(&batch(algorithm.advantage), &algorithm);
+    let samples = samples_of(&batch(algorithm.advantage), &algorithm, &Unproven::new());
     assert!(samples.len() == 2 && samples.iter().all(|s| s.advantage > 0.0));
 }
 
@@ -204,7 +204,7 @@ fn each_turn_trains_at_the_temperature_of_its_signed_logprobs() {
     };
     // The last turn is greedy, at temperature 1, or from an older release.
     for (last, lacks) in [(0.0, false), (1.0, false), (0.6, true)] {
-        let sample = samples_of(&batch(last), &algorithm).remove(0);
+        let sample = samples_of(&batch(last), &algorithm, &Unproven::new()).remove(0);
         assert_eq!(sample.temperatures, [1.0, 0.6, 0.6, 1.3, 1.3, 1.0, 1.0]);
         assert_eq!(sample.behaviour_logprobs, [0.0, -0.5, -0.25, -2.0, -3.0, -1.0, -1.0]);
         assert_eq!(lacks_tempered_logprobs(&batch(last)), lacks);

@@ -32,7 +32,11 @@ impl Leader {
             JobAsk::Claim { running, .. } => running,
             JobAsk::ClaimForTask => Vec::new(),
             JobAsk::Collection { .. } => return LeaderReply::Collection(Err(why)),
-            JobAsk::Announce { .. } | JobAsk::Abort { .. } | JobAsk::AgentFailed { .. } | JobAsk::TaskLine { .. } => {
+            JobAsk::Announce { .. }
+            | JobAsk::Abort { .. }
+            | JobAsk::AgentFailed { .. }
+            | JobAsk::TaskLine { .. }
+            | JobAsk::VolunteerFailed { .. } => {
                 return LeaderReply::Refused(denied.to_string());
             }
         };

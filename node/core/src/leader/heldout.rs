@@ -31,7 +31,12 @@ pub(super) struct HeldOutMeans {
 /// What the teacher is to score of a rollout, if the ledger accepts it for an evaluation.
 pub(super) fn for_teacher(job: &JobSpec, rollout: &Rollout) -> Option<(String, Vec<Sample>)> {
     let counts = job.teacher.is_some() && matches!(rollout.purpose, Purpose::Eval { greedy: false, .. });
-    counts.then(|| (rollout.task.set.clone(), samples_of_rollout(rollout, &Credit::Episode(0.0), false, (0, 0))))
+    counts.then(|| {
+        (
+            rollout.task.set.clone(),
+            samples_of_rollout(rollout, &Credit::Episode(0.0), false, (0, 0), &Default::default()),
+        )
+    })
 }
 
 impl HeldOutMeans {

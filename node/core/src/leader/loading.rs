@@ -35,11 +35,11 @@ pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec)
     let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
     let size = leader.context.hosting.size_of(&leader.model, &config, base.map_or(0, |base| base.len_bytes));
     // Errors of the configuration are reported by the trainer.
-    let Some(memory) = compute.training_memory(size, &job.trainer).ok().filter(|memory| !memory.fits()) else {
+    let Some(memory) = compute.training_memory(size, &job.trainer_spec()).ok().filter(|memory| !memory.fits()) else {
         return Ok(None);
     };
     let (needed, free) = (memory.needed_bytes >> 20, memory.free_bytes.unwrap_or_default() >> 20);
-    let shortage = match compute.check_fit(size, Some(&job.trainer)) {
+    let shortage = match compute.check_fit(size, Some(&job.trainer_spec())) {
         Err(ComputeError::Memory(shortage)) => shortage.to_string(),
         Err(ComputeError::External(why)) => format!("fails: {why}"),
         _ => format!("takes {needed} MiB, and {free} MiB are free"),
@@ -122,7 +122,8 @@ pub(super) async fn load_trainer(
     let weights = ModelWeights { adapters: adapters.map(Arc::from), ..base.clone().into() };
     let (seed, others_bytes) = (job.spec.seed, context.hosting.others_bytes(&leader.model));
     let start = TrainerStart { weights, optimizer_state, reference, seed, others_bytes, place: Some(place.clone()) };
-    let trainer = context.compute.start_trainer(&config, start, &job.spec.trainer).map_err(TermError::TrainerStart)?;
+    let trainer =
+        context.compute.start_trainer(&config, start, &job.spec.trainer_spec()).map_err(TermError::TrainerStart)?;
     Ok(LoadedTrainer { trainer, base: Some(base), _place: place })
 }
 

@@ -29,6 +29,7 @@ mod teacher;
 mod term;
 mod token_scores;
 mod transcripts;
+mod volunteers;
 mod words;
 
 pub use judging::{JudgeFailure, Judges};
@@ -48,6 +49,7 @@ use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
 use starling_protocol::roster::Strangers;
 use starling_protocol::status::{Activity, Blocker};
+use starling_protocol::volunteers::Pool;
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
 use std::collections::BTreeSet;
@@ -127,6 +129,8 @@ pub struct Leader {
     skipped: AtomicBool,
     /// Whether the running job waits for a judge that gives no scores.
     awaits_judge: AtomicBool,
+    /// The volunteers of a job that checks them.
+    pool: Mutex<Pool>,
 }
 
 impl std::fmt::Debug for Leader {
@@ -156,6 +160,7 @@ impl Leader {
             copying: optimizer_state::Copying::default(),
             skipped: AtomicBool::new(false),
             awaits_judge: AtomicBool::new(false),
+            pool: Mutex::default(),
         });
         spawn(term::lead_always(leader.clone(), queue));
         leader
@@ -316,6 +321,15 @@ impl Leader {
                             tracing::info!(model = %self.model, episode = %episode.short(), %cause, "episode aborted");
                         }
                     }
+                }
+                LeaderReply::Done
+            }
+            JobAsk::VolunteerFailed { server, fault, spoiled } => {
+                if let Some((o, episode)) = open.zip(spoiled) {
+                    o.ledger.handle_abort(from, episode);
+                }
+                if state.strangers() == Strangers::Checked {
+                    self.note_fault(server, fault);
                 }
                 LeaderReply::Done
             }

@@ -9,6 +9,7 @@ use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, obst
 use super::placing::place_on_second;
 use super::publish::Published;
 use super::token_scores::Scorer;
+use super::volunteers::{Unproven, contributions};
 use super::{BEAT, Leader, OpenJob, partners, teacher, transcripts, words};
 use crate::TransferError;
 use crate::compute::Saved;
@@ -30,7 +31,9 @@ use starling_protocol::manifest::{Content, Layout};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::pin;
 use starling_protocol::planted::{self, Bug};
+use starling_protocol::roster::Strangers;
 use starling_protocol::step::LeftOutSamples;
+use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::words::Quotes;
 use starling_protocol::words::count;
@@ -243,6 +246,7 @@ struct Preparing {
 struct Training {
     batch: TrainingBatch,
     prepared: Option<PreparedSamples>,
+    volunteers: Unproven,
     attempt: Attempt,
     done: oneshot::Receiver<Result<Stepped, ComputeError>>,
     collect_ms: u64,
@@ -269,6 +273,7 @@ impl<'a> JobRun<'a> {
             .or_else(|_| ModelShape::from_json(&config).map(|shape| (shape.vocab_size, shape.context_len)))
             .map(|(vocab_size, context_len)| ModelLimits { vocab_size, context_len })
             .unwrap_or_default();
+        leader.begin_with_volunteers(state, &job).await?;
         let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
         *leader.open.lock() =
@@ -326,6 +331,13 @@ impl<'a> JobRun<'a> {
             self.settled.insert(id);
             if let Err(why) = self.job.spec.strangers.vouch(&v, |node| groups.level_for(&self.leader.model, node)) {
                 self.leader.distrust(gateway, why);
+                continue;
+            }
+            if self.spec.strangers == Strangers::Checked
+                && let Some(server) = self.leader.with_false_version(&v.rollout, &self.state.lineage)
+            {
+                self.leader.with_ledger(|l| l.handle_abort(gateway, v.rollout.episode));
+                self.leader.note_fault(server, Fault::Version);
                 continue;
             }
             let to_score = for_teacher(&self.spec, &v.rollout);
@@ -406,6 +418,9 @@ impl<'a> JobRun<'a> {
     async fn on_beat(&mut self) -> Result<(), TermError> {
         let now = self.leader.now();
         self.leader.with_ledger(|l| l.handle_timeout(now));
+        if self.spec.strangers == Strangers::Checked {
+            self.leader.update_volunteers();
+        }
         let state = self.leader.context.services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?;
         let (logged, ours) = (state.borrow().version, self.leader.with_ledger(|l| l.version()));
         // I2: another leader has committed a step meanwhile. A step trained here would be a second successor to the old
@@ -504,7 +519,7 @@ impl<'a> JobRun<'a> {
             };
             self.scorer.forget_trouble();
             teacher::include_all_groups(&mut batch, &spec);
-            let samples = samples_of(&batch, &self.spec.trainer.algorithm);
+            let samples = samples_of(&batch, &self.spec.trainer.algorithm, &Unproven::new());
             (batch, teacher::teach(self.scorer.clone(), spec, samples).map(Ok).boxed())
         };
         self.preparing = Some(Preparing { batch, samples: Mutex::new(samples), collect_ms, since });
@@ -520,16 +535,17 @@ impl<'a> JobRun<'a> {
         let Some(LoadedTrainer { trainer, .. }) = &self.trainer else { return };
         let spec = &self.job.spec;
         let done_steps = self.leader.with_ledger(|l| l.job().steps).unwrap_or_default();
+        let volunteers = self.leader.unproven(spec.strangers, &batch);
         let samples = match (attempt, &prepared) {
             (Attempt::Skip, _) => Vec::new(),
             (_, Some(prepared)) => prepared.samples.clone(),
-            (_, None) => samples_of(&batch, &spec.trainer.algorithm),
+            (_, None) => samples_of(&batch, &spec.trainer.algorithm, &volunteers),
         };
         let done = trainer.step(StepInput {
             samples,
             learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
         });
-        self.training = Some(Training { batch, prepared, attempt, done, collect_ms, since });
+        self.training = Some(Training { batch, prepared, volunteers, attempt, done, collect_ms, since });
     }
 
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer
@@ -634,6 +650,10 @@ impl<'a> JobRun<'a> {
         let context = &self.leader.context;
         let train_ms = millis(t.since);
         let replicating = Instant::now();
+        // Clients learn of suspensions with the announcement that the commit brings about.
+        if !stepped.report.checks.is_empty() {
+            self.leader.note_checks(&stepped.report.checks);
+        }
         let model_state = || context.services.groups.state(&self.leader.model).map(|state| state.get());
         let before = model_state().ok_or(TermError::GroupClosed)?;
         let published = self.publish(stepped.adapters, stepped.report.changed, before.layout).await?;
@@ -682,6 +702,8 @@ impl<'a> JobRun<'a> {
         }
         metrics.engines = self.trainer.as_ref().map(|loaded| engines_of(&t.batch, loaded.trainer.name()));
         metrics.judges = judged_means(&t.batch, &self.spec.judging);
+        let of_volunteers = contributions(&t.batch, &t.volunteers, &stepped.report.checks);
+        metrics.volunteers.clone_from(&of_volunteers);
         metrics.collect_ms = t.collect_ms;
         metrics.train_ms = train_ms;
         metrics.replicate_ms = millis(replicating);
@@ -707,6 +729,7 @@ impl<'a> JobRun<'a> {
         let entry = |step| ControlEntry::StepCommitted(Box::new(step));
         self.propose_or(entry(step.clone()), || entry(step.for_older_voters())).await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
+        self.leader.pool.lock().handle_step(self.leader.now(), &of_volunteers);
         context.hosting.note_step(&self.leader.model);
         self.base_is_new = false;
         self.state_has_changed |= stepped.report.changed;

@@ -69,7 +69,7 @@ pub(super) fn step(m: &StepMetrics) -> String {
     let forks = (!m.fork_causes.is_empty()).then(|| format!(", forks: {}", by_name(&m.fork_causes, u64::to_string)));
     format!(
         "reward {}, loss {loss:.4}, gradient {gradient:.3}, mismatch KL {:.2e}, entropy {entropy:.3}, clipped {:.1} %, \
-         masked {:.1} %, staleness {:.2}, {}{}{}",
+         masked {:.1} %, staleness {:.2}, {}{}{}{}",
         by_name(&m.reward, |reward| format!("{reward:.3}")),
         m.mismatch_kl,
         100.0 * m.clip_fraction,
@@ -78,6 +78,7 @@ pub(super) fn step(m: &StepMetrics) -> String {
         count(m.timelines, "timeline"),
         m.teacher_kl.map(|kl| format!(", KL from the teacher {kl:.3}")).unwrap_or_default(),
         forks.unwrap_or_default(),
+        m.of_volunteers().map(|tokens| format!(", volunteers: {tokens}")).unwrap_or_default(),
     )
 }
 

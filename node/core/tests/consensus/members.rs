@@ -176,6 +176,8 @@ async fn only_members_speak_and_only_they_invite() {
         running_job: None,
         roster: 0,
         trusts_strangers: false,
+        checks_strangers: false,
+        volunteers: None,
         blocker: None,
     };
     groups.on_announcement(&a);

@@ -136,7 +136,7 @@ impl<'a> JobModel<'a> {
 
 /// Refuses a submission by its models' small files, so before any weights are downloaded or read.
 pub(super) async fn check(node: &Node, s: &Submission) -> Result<(), AdminError> {
-    let (teacher, is_shared) = (JobModel::teacher(s), s.spec.strangers.are_trusted());
+    let (teacher, is_shared) = (JobModel::teacher(s), s.spec.strangers.may_serve());
     if teacher.is_none() && !is_shared && s.model.hub.is_none() {
         return Ok(());
     }

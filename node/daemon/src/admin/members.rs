@@ -17,6 +17,7 @@ use starling_protocol::control::ModelState;
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Change, Level, MEMBERS_MAX, Roster, RosterError, Strangers, Whom};
 use starling_protocol::signed::Signer;
+use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -229,8 +230,16 @@ fn known_node(node: &Node, id: &str) -> Result<NodeId, AdminError> {
 pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
     let (core, mut lacks, mut facts) = (&node.core, Vec::new(), Vec::new());
     let should_vote = core.has(Role::Server) || core.has(Role::Witness);
-    for model in core.models().list().into_iter().map(|a| a.model) {
-        if let Some(why) = core.why_unauthorized(&model) {
+    for ModelAnnouncement { model, checks_strangers, .. } in core.models().list() {
+        let is_volunteer = checks_strangers
+            && core.has(Role::Server)
+            && core.invited().level_for(&model, core.node()) == Level::Stranger
+            && !core.came_with_invitation();
+        if is_volunteer {
+            facts.push(format!(
+                "this node is a volunteer for {model}: it generates tokens, and the trainer checks each"
+            ));
+        } else if let Some(why) = core.why_unauthorized(&model) {
             let message = format!("this node is not authorized for {model}: {why}");
             if should_vote { lacks.push(message) } else { facts.push(message) }
         }
@@ -260,14 +269,12 @@ fn taken_from_strangers(state: &ModelState) -> Option<String> {
     let job = state.running_job()?;
     let name = &job.spec.name;
     match job.spec.strangers {
-        Strangers::Trusted => {
-            Some(format!("job {name} trains on work from untrusted nodes, which cannot be verified yet"))
-        }
+        Strangers::Trusted => Some(format!("job {name} trains on work from untrusted nodes, which nobody checks")),
         Strangers::Unsaid => Some(format!(
             "job {name} is from a release without untrusted nodes, and trains on work from all nodes: submit it again \
              to exclude untrusted ones"
         )),
-        Strangers::Off | Strangers::Newer => None,
+        Strangers::Off | Strangers::Checked | Strangers::Newer => None,
     }
 }
 

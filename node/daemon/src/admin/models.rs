@@ -48,7 +48,9 @@ pub(super) async fn details(node: &Node, model: ModelName, query: &ModelQuery) -
     let mut details = ModelDetails { local, at_leader: None, at_leader_error: None };
     if query.at_leader {
         match node.core.status_at_leader(&model).await {
-            Ok(ModelStatus { activity, ledger, .. }) => details.at_leader = Some(LeaderReport { activity, ledger }),
+            Ok(ModelStatus { activity, ledger, volunteers, .. }) => {
+                details.at_leader = Some(LeaderReport { activity, ledger, volunteers });
+            }
             Err(error) => details.at_leader_error = Some(error.to_string()),
         }
     }

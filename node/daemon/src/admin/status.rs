@@ -75,6 +75,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         waits: waits.iter().map(|wait| wait.to_api(quotes)).collect(),
         loading,
         advice: waits::witness_advice(core).into_iter().collect(),
+        open_to_volunteers: core.models().list().into_iter().filter(|a| a.checks_strangers).map(|a| a.model).collect(),
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChec
             "`groups_per_step` times `group_size`: expected at most {EPISODES_PER_STEP_MAX} episodes, got {episodes}"
         )));
     }
-    let is_warm_start = |spec: &JobSpec| spec.supervised && spec.model == s.spec.model && !spec.strangers.are_trusted();
+    let is_warm_start = |spec: &JobSpec| spec.supervised && spec.model == s.spec.model && !spec.strangers.may_serve();
     if s.warm_start.as_ref().is_some_and(|stage| !is_warm_start(&stage.spec)) {
         return Err(AdminError::bad(
             "warm_start: expected a supervised job of the same model without strangers, got another",

@@ -39,6 +39,7 @@ files! {
     "pages/model.js": SCRIPT,
     "pages/now.js": SCRIPT,
     "pages/settings.js": SCRIPT,
+    "pages/volunteers.js": SCRIPT,
     "parts.js": SCRIPT,
     "session.js": SCRIPT,
     "style.css": STYLE,

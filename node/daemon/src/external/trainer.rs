@@ -7,6 +7,7 @@ use super::turns::Samplers;
 use parking_lot::Mutex;
 use starling_core::blobs::WeightFiles;
 use starling_core::compute::{BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, Stepped, TrainerStart};
+use starling_engine::train::driver::TrainableModel as _;
 use starling_engine::{StepReport, TrainError, TrainerConfig};
 use starling_external::{ModelDir, Placement, Python, RemoteRanks, TorchStart, TorchTrainer};
 use starling_protocol::files::FileSink;
@@ -104,7 +105,10 @@ impl BlockingTrainer for Trainer {
             let start = Instant::now();
             torch.set_learning_rate(input.learning_rate);
             // A batch whose groups all have equal rewards has no gradient.
-            let report = if input.samples.is_empty() { Ok(StepReport::default()) } else { torch.step(&input.samples) };
+            let report = match input.samples.is_empty() {
+                true => torch.keep_weights().map(|()| StepReport::default()),
+                false => torch.step(&input.samples),
+            };
             if let (Err(why), true) = (&report, torch.is_lost_to_batch()) {
                 bad_batch.note(&input.samples, why.to_string());
             }

@@ -7,6 +7,7 @@ use starling_core::consensus::LeaderView;
 use starling_protocol::control::{EvalScore, JobState, ModelState, StepMetrics};
 use starling_protocol::ledger::LedgerCounts;
 use starling_protocol::step::RolloutStats;
+use starling_protocol::volunteers::{Contribution, VolunteerStatus};
 use starling_protocol::{ModelName, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +104,27 @@ pub(super) fn show(page: &mut Part<'_>, node: &Node) {
     page.gauges("step_age_seconds", "Time since the running job's last step; 0 while no job runs", ages);
     show_totals(page, &led);
     show_newest(page, &led);
+    show_volunteers(page, node);
+}
+
+/// A leader has all of its volunteers. A volunteer has itself under other names, so that sums over nodes are right.
+fn show_volunteers(page: &mut Part<'_>, node: &Node) {
+    let of_model =
+        |model: ModelName| node.core.model_status(&model).volunteers.into_iter().map(move |it| (model.clone(), it));
+    let all = node.core.models().list().into_iter().map(|announced| announced.model).flat_map(of_model);
+    let (own, others): (Vec<_>, Vec<_>) = all.partition(|(_, it)| it.node == node.core.node());
+    for (name, who, all) in [("volunteer", "a volunteer", others), ("own_volunteer", "this volunteer", own)] {
+        let labelled =
+            |model, it: &VolunteerStatus, more| [with(model, "volunteer", it.node.short()), vec![more]].concat();
+        let tokens = all.iter().flat_map(|(model, it)| {
+            let Contribution { given, trained, refused } = it.tokens;
+            let kinds = [("given", given), ("trained", trained), ("refused", refused)];
+            kinds.map(|(kind, tokens)| (labelled(model, it, ("kind", kind.to_owned())), tokens))
+        });
+        page.counters(&format!("{name}_tokens"), &format!("Tokens of {who} in the running job"), tokens);
+        let states = all.iter().map(|(model, it)| (labelled(model, it, ("state", it.state.to_string())), 1.0));
+        page.gauges(&format!("{name}_state"), &format!("1 for the state that {who} is in"), states);
+    }
 }
 
 fn show_totals(page: &mut Part<'_>, led: &[Led]) {

@@ -2,10 +2,9 @@
 
 use super::CpuModel;
 use crate::kernels::attention::PackedAttention;
-use crate::kernels::logprob::logprob_entropy;
 use crate::kernels::matmul::Lhs;
 use crate::kernels::{elementwise, norm};
-use crate::packing::{PackedSequences, Target};
+use crate::packing::{PackedSequences, Target, TokenScore};
 use crate::par;
 
 /// Most logits alive at a time: 512 KiB, a quarter of a second-level cache.
@@ -80,10 +79,8 @@ impl Tape {
 }
 
 impl CpuModel {
-    /// Log-probability of each target and entropy of its distribution, `[rows, 2]`, nats.
-    ///
-    /// A row with a NaN or infinite logit comes out as NaN.
-    pub(crate) fn logprobs(&self, batch: &PackedSequences, tape: &mut Tape) -> Vec<f32> {
+    /// The score of each target.
+    pub(crate) fn logprobs(&self, batch: &PackedSequences, tape: &mut Tape) -> Vec<TokenScore> {
         self.hidden(batch, tape);
         let (h, rows) = (self.hidden, batch.rows.len());
         let last = &tape.x[self.layers.len()];
@@ -99,13 +96,11 @@ impl CpuModel {
         }
         let logits = sized(&mut tape.logits, rows * self.vocab);
         self.head.mul(Lhs::rows(normed, h), logits, false);
-        let mut out = vec![0f32; rows * 2];
-        par::chunks_mut(&mut out, 2 * LOGIT_ROWS_TASK, |i, out| {
+        let mut out = vec![TokenScore::default(); rows];
+        par::chunks_mut(&mut out, LOGIT_ROWS_TASK, |i, out| {
             let first = i * LOGIT_ROWS_TASK;
             let rows = logits[first * self.vocab..].chunks_exact(self.vocab).zip(&batch.targets[first..]);
-            for ((logits, &target), out) in rows.zip(out.chunks_exact_mut(2)) {
-                (out[0], out[1]) = logprob_entropy(logits, target.id as usize, target.scale);
-            }
+            rows.zip(out).for_each(|((logits, target), out)| *out = target.score(logits));
         });
         out
     }
@@ -162,19 +157,17 @@ impl CpuModel {
     }
 
     /// Output layer, log-softmax and choice of the targets; logits exist for a few rows at a time only.
-    fn target_logprobs(&self, normed: &[f32], targets: &[Target]) -> Vec<f32> {
+    fn target_logprobs(&self, normed: &[f32], targets: &[Target]) -> Vec<TokenScore> {
         let (h, vocab) = (self.hidden, self.vocab);
-        let mut out = vec![0f32; targets.len() * 2];
+        let mut out = vec![TokenScore::default(); targets.len()];
         let step = logit_rows(vocab).min(targets.len().div_ceil(par::workers()).max(8));
-        par::chunks_mut(&mut out, step * 2, |i, out| {
+        par::chunks_mut(&mut out, step, |i, out| {
             let first = i * step;
-            let mut logits = vec![0f32; out.len() / 2 * vocab];
-            let part = &normed[first * h..(first + out.len() / 2) * h];
+            let mut logits = vec![0f32; out.len() * vocab];
+            let part = &normed[first * h..(first + out.len()) * h];
             self.head.mul(Lhs::rows(part, h), &mut logits, false);
             let rows = logits.chunks_exact(vocab).zip(&targets[first..]);
-            for ((logits, &target), out) in rows.zip(out.chunks_exact_mut(2)) {
-                (out[0], out[1]) = logprob_entropy(logits, target.id as usize, target.scale);
-            }
+            rows.zip(out).for_each(|((logits, target), out)| *out = target.score(logits));
         });
         out
     }

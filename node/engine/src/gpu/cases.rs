@@ -1,6 +1,7 @@
 //! Operators with operands, for comparisons between devices: in tests, in the self-test at a start, and measured.
 
 use half::bf16;
+use starling_protocol::draw::Noise;
 use starling_protocol::job::WeightDtype;
 
 use super::Gpu;
@@ -8,9 +9,11 @@ use super::cases_back::BackCase;
 use super::ops::{Layout, Memory as _, Op, Table, place_words};
 use super::paths::Paths;
 use super::reference::Reference;
+use super::train::word;
 use crate::error::GpuError;
 use crate::kernels::attention::{AttentionShape, BLOCK};
 use crate::kernels::rounded::Rounded;
+use crate::packing::Target;
 
 /// Sequences whose blocks lie between each other's.
 const SEQUENCES: usize = 8;
@@ -99,10 +102,11 @@ fn numbers(len: usize, end: usize) -> Vec<u32> {
     (0..len).map(|i| u32::try_from((i * 7 + 3) % end).unwrap_or_default()).collect()
 }
 
-/// Tokens below `vocab`, each with one over a temperature.
+/// Tokens below `vocab`, each with one over a temperature; each second one is checked.
 pub(super) fn targets(rows: usize, vocab: usize) -> Vec<u32> {
     let scales = [1.0f32, 1.25, 0.75].into_iter().cycle();
-    numbers(rows, vocab).into_iter().zip(scales).flat_map(|(id, scale)| [id, scale.to_bits()]).collect()
+    let target = |(row, (id, scale))| Target { id, scale, noise: (row % 2 == 0).then(|| Noise::at(2, row)) };
+    (0..).zip(numbers(rows, vocab).into_iter().zip(scales)).map(target).flat_map(Target::to_words).collect()
 }
 
 fn paths(sequences: &[(usize, usize)], shape: AttentionShape) -> Paths {
@@ -151,12 +155,13 @@ impl Case {
             }
             Self::Swiglu { rows, inner } => vec![floats(0, 2 * rows * inner, 8.0), vec![0; rows * inner]],
             Self::Logprob { rows, vocab } => {
-                vec![floats(0, rows * vocab, 9.0), targets(*rows, *vocab), vec![0; 2 * rows]]
+                vec![floats(0, rows * vocab, 9.0), targets(*rows, *vocab), vec![0; 3 * rows]]
             }
             Self::Draw { rows, vocab } => {
-                // Each second row at temperature 0; places are positive.
-                let draws = (0..*rows).flat_map(|r| [if r % 2 == 0 { 1.25 } else { 0.0 }, value(1, r).abs()]);
-                vec![floats(0, rows * vocab, 9.0), draws.map(f32::to_bits).collect(), vec![0; 3 * rows]]
+                // Each second row at temperature 0.
+                let draws =
+                    (0..word(*rows)).flat_map(|r| [[1.25f32, 0.0][r as usize % 2].to_bits(), Noise::at(1, r).key]);
+                vec![floats(0, rows * vocab, 9.0), draws.collect(), vec![0; 3 * rows]]
             }
             Self::Back(case) => case.operands(),
         }
@@ -271,8 +276,7 @@ impl Case {
             Self::Product { columns, .. } => *columns,
             Self::Heads { shape, .. } | Self::Attend { shape, .. } => shape.q_len(),
             Self::Swiglu { inner, .. } => *inner,
-            Self::Logprob { .. } => 2,
-            Self::Draw { .. } => 3,
+            Self::Logprob { .. } | Self::Draw { .. } => 3,
             Self::Back(_) => 0,
         }
     }

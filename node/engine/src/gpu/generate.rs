@@ -334,8 +334,7 @@ impl<G: Gpu> GpuRunner<G> {
         fit(gpu, &mut self.activations.normed, rows * width)?;
         fit(gpu, &mut self.logits, rows * vocab)?;
         if let Some(draws) = draws {
-            let words: Vec<u32> =
-                draws.iter().flat_map(|d| [d.inverse_temperature, d.place]).map(f32::to_bits).collect();
+            let words: Vec<u32> = draws.iter().flat_map(|d| [d.inverse_temperature.to_bits(), d.noise.key]).collect();
             list(gpu, &mut self.draws, &words)?;
             fit(gpu, &mut self.drawn, 3 * rows)?;
         }

@@ -59,7 +59,7 @@ impl<'a, B: Memory> Op<'a, B> {
                 vec![("x", x, 2 * rows * inner), ("out", out, rows * inner)]
             }
             Self::Logprob { logits, targets, rows, vocab, out } => {
-                vec![("logits", logits, rows * vocab), ("targets", targets, 2 * rows), ("out", out, 2 * rows)]
+                vec![("logits", logits, rows * vocab), ("targets", targets, 4 * rows), ("out", out, 3 * rows)]
             }
             Self::Draw { logits, draws, rows, vocab, out } => {
                 vec![("logits", logits, rows * vocab), ("draws", draws, 2 * rows), ("out", out, 3 * rows)]
@@ -105,7 +105,7 @@ impl<'a, B: Memory> Op<'a, B> {
                 vec![("x", x, 2 * len), ("g", g, len), ("dx", dx, 2 * len), ("out", out, len)]
             }
             Self::LogprobBack { logits, targets, g, rows, vocab } => {
-                vec![("logits", logits, rows * vocab), ("targets", targets, 2 * rows), ("g", g, 2 * rows)]
+                vec![("logits", logits, rows * vocab), ("targets", targets, 4 * rows), ("g", g, 2 * rows)]
             }
             Self::Columns { x, from, rows, width, out, at } => {
                 vec![("x", x, from + rows * width), ("out", out, at + width)]

@@ -90,11 +90,11 @@ pub(crate) enum Op<'a, B> {
     },
     /// `out = silu(gate) · up` for rows `[gate | up]`.
     Swiglu { x: &'a B, rows: usize, inner: usize, out: &'a B },
-    /// Log-probability of each row's target, and the entropy of the row; both are NaN if a logit is not finite.
-    /// `targets [rows, 2]`: the token, and one over the temperature.
+    /// `out [rows, 3]`: log-probability of each row's target, entropy and margin; NaN if a logit is not finite.
+    /// `targets [rows, 4]`: [`Target::to_words`](crate::packing::Target::to_words).
     Logprob { logits: &'a B, targets: &'a B, rows: usize, vocab: usize, out: &'a B },
-    /// Draws a token from each row. `draws [rows, 2]`: one over the temperature, 0 for the likeliest token, and a number
-    /// from 0 to 1. `out [rows, 3]`: the token, its log-probability, and that under the tempered distribution.
+    /// Draws a token from each row. `draws [rows, 2]`: one over the temperature, 0 for the likeliest token, and the key
+    /// of the noise. `out [rows, 3]`: the token, its log-probability, and that under the tempered distribution.
     Draw { logits: &'a B, draws: &'a B, rows: usize, vocab: usize, out: &'a B },
     /// The gradient of [`Op::Product`]'s input, `out = g[.., first..] · weight`, added to what is there if `add`.
     InputsBack { g: &'a B, columns: usize, weight: Table<'a, B>, rows: usize, add: bool, out: &'a B },

@@ -15,6 +15,8 @@ use crate::kernels::matmul::{Lhs, PANEL, Packed};
 use crate::kernels::rope::rotate;
 use crate::kernels::rounded::{Code, Rounded};
 use crate::kernels::{elementwise, norm};
+use crate::packing::{Target, TokenScore};
+use starling_protocol::draw::Noise;
 
 /// Computes in the calling thread's pool.
 #[derive(Debug)]
@@ -191,14 +193,15 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
         Op::Logprob { logits, targets, rows, vocab, out } => {
             let (logits, targets) = (logits.floats(), targets.0.borrow());
             out.fill(|out| {
-                let rows = logits.chunks_exact(vocab).zip(&targets.as_chunks::<2>().0[..rows]);
-                for ((logits, &[id, scale]), out) in rows.zip(out.as_chunks_mut::<2>().0) {
-                    (out[0], out[1]) = logprob_entropy(logits, id as usize, f32::from_bits(scale));
+                let rows = logits.chunks_exact(vocab).zip(&targets.as_chunks().0[..rows]);
+                for ((logits, target), out) in rows.zip(out.as_chunks_mut().0) {
+                    let TokenScore { logprob, entropy, margin } = Target::from_words(*target).score(logits);
+                    *out = [logprob, entropy, margin];
                 }
             });
         }
         Op::Draw { logits, draws, rows, vocab, out } => {
-            let (logits, draws) = (logits.floats(), draws.floats());
+            let (logits, draws) = (logits.floats(), draws.0.borrow());
             let rows = logits.chunks_exact(vocab).zip(draws.as_chunks::<2>().0).take(rows);
             out.fill(|out| {
                 rows.zip(out.as_chunks_mut::<3>().0).for_each(|((logits, draw), out)| *out = drawn(logits, *draw));
@@ -208,21 +211,14 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
     }
 }
 
-/// The token at a place of the tempered distribution, with its two log-probabilities.
+/// The drawn token with its two log-probabilities.
 #[expect(clippy::cast_precision_loss, reason = "vocabularies are below 2^24")]
-fn drawn(logits: &[f32], [inverse, place]: [f32; 2]) -> [f32; 3] {
-    let top = logits.iter().copied().fold(f32::MIN, f32::max);
-    let weight = |x: &f32| match inverse > 0.0 {
-        true => f64::from((x - top) * inverse).exp(),
-        false => f64::from(u8::from(*x >= top)),
+fn drawn(logits: &[f32], [inverse, key]: [u32; 2]) -> [f32; 3] {
+    let (inverse, top) = (f32::from_bits(inverse), logits.iter().copied().fold(f32::MIN, f32::max));
+    let token = match inverse > 0.0 {
+        true => Noise { key }.draw(logits, inverse).0 as usize,
+        false => logits.iter().position(|x| *x >= top).unwrap_or(0),
     };
-    let mass: f64 = logits.iter().map(weight).sum();
-    let mut left = f64::from(place) * mass;
-    let token = logits.iter().position(|x| {
-        left -= weight(x);
-        left < 0.0
-    });
-    let token = token.unwrap_or(logits.len() - 1);
     let logprob = |scale| logprob_entropy(logits, token, scale).0;
     [token as f32, logprob(1.0), logprob(if inverse > 0.0 { inverse } else { 1.0 })]
 }

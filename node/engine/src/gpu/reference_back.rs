@@ -82,8 +82,8 @@ pub(super) fn run(op: &Op<'_, HostMemory>) {
         Op::LogprobBack { logits, targets, g, rows, vocab } => {
             let (targets, g) = (targets.0.borrow(), g.floats());
             logits.fill(|logits| {
-                let rows = logits.chunks_exact_mut(vocab).zip(&targets.as_chunks::<2>().0[..rows]);
-                for ((row, &[id, scale]), g) in rows.zip(g.as_chunks::<2>().0) {
+                let rows = logits.chunks_exact_mut(vocab).zip(&targets.as_chunks::<4>().0[..rows]);
+                for ((row, &[id, scale, ..]), g) in rows.zip(g.as_chunks::<2>().0) {
                     logprob_entropy_grad(row, id as usize, f32::from_bits(scale), *g);
                 }
             });

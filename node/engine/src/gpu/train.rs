@@ -14,7 +14,7 @@ use super::ops::{Layout, Op, Table, place_words};
 use super::paths::Paths;
 use super::train_back::Back;
 use crate::error::GpuError;
-use crate::packing::{PackedSequences, Target};
+use crate::packing::{PackedSequences, Target, TokenScore};
 
 /// Most logits at a time: 128 MiB of them.
 pub(super) const LOGITS_MAX: usize = 32 << 20;
@@ -44,7 +44,7 @@ pub(super) struct Head<M> {
     pub(super) picked: M,
     pub(super) normed: M,
     pub(super) logits: M,
-    /// `[rows, 2]`: log-probability and entropy, then their gradients.
+    /// The scores `[rows, 3]`, then the gradients of log-probability and entropy `[rows, 2]`.
     pub(super) out: M,
 }
 
@@ -81,18 +81,18 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
         })
     }
 
-    /// Log-probability of each target and entropy of its distribution, `[rows, 2]`; NaN where a logit is not finite.
-    pub(crate) fn logprobs(&mut self, batch: &PackedSequences) -> Result<Vec<f32>, GpuError> {
+    /// The score of each target; NaN where a logit is not finite.
+    pub(crate) fn logprobs(&mut self, batch: &PackedSequences) -> Result<Vec<TokenScore>, GpuError> {
         self.forward(batch)?;
-        let mut out = Vec::with_capacity(2 * batch.rows.len());
+        let mut out = Vec::with_capacity(3 * batch.rows.len());
         for (rows, targets) in self.head_parts(batch) {
             self.logits(rows, targets)?;
             let Head { logits, targets: there, out: memory, .. } = &self.head;
             let (rows, vocab) = (rows.len(), self.model.vocab);
             self.gpu.run(&[Op::Logprob { logits, targets: there, rows, vocab, out: memory }])?;
-            out.extend(self.gpu.read(memory, 0..2 * rows)?.into_iter().map(f32::from_bits));
+            out.extend(self.gpu.read(memory, 0..3 * rows)?.into_iter().map(f32::from_bits));
         }
-        Ok(out)
+        Ok(TokenScore::of_rows(&out))
     }
 
     /// Rows that predict a target with these targets, in parts whose logits fit.
@@ -145,11 +145,11 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
         let (gpu, model, head) = (self.gpu, &self.model, &mut self.head);
         let (n, width) = (rows.len(), model.hidden);
         list(gpu, &mut head.rows, rows)?;
-        list(gpu, &mut head.targets, &targets.iter().flat_map(|t| [t.id, t.scale.to_bits()]).collect::<Vec<_>>())?;
+        list(gpu, &mut head.targets, &targets.iter().flat_map(|t| t.to_words()).collect::<Vec<_>>())?;
         fit(gpu, &mut head.picked, n * width)?;
         fit(gpu, &mut head.normed, n * width)?;
         fit(gpu, &mut head.logits, n * model.vocab)?;
-        fit(gpu, &mut head.out, 2 * n)?;
+        fit(gpu, &mut head.out, 3 * n)?;
         let head = &*head;
         let table = Table { data: &self.x[model.layers], first: 0, rows: self.lists.rows, width, layout: Layout::Rows };
         let mut ops = vec![

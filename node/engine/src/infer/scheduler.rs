@@ -298,6 +298,7 @@ impl Scheduler {
                 self.put_scores_back(&mut inbox.scoring, 0);
                 // Requests arrive meanwhile, as the copy to a GPU takes a while.
                 drop(inbox);
+                self.set_aside_for_swap();
                 self.runner.swap(prepared);
                 self.policy_version = version;
                 shared.policy_version.store(version, Ordering::Relaxed);

@@ -208,10 +208,12 @@ impl MemoryPlan<'_> {
         // Values, gradients and two moments. Several updates keep the state before them, as any of them may fail, and
         // compute with weights that no engine has.
         let each = if trainer.minibatches > 1 { 28 + published_bytes } else { 16 };
+        let former = trainer.former_versions as u64;
         let state = match &trainer.lora {
-            None => each * parameters,
+            // A former version is packed for its pass.
+            None => (each + (former + former.min(1)) * published_bytes) * parameters,
             // Adapters are also held as published, and packed for the forward pass.
-            Some(spec) => (each + 8) * LoraLayout::new(self.model, spec).parameter_count(),
+            Some(spec) => (each + 8 + 4 * former) * LoraLayout::new(self.model, spec).parameter_count(),
         };
         let own_weights = match (&trainer.lora, self.inference.weight_format) {
             // Autograd computes gradients of the frozen base too.

@@ -2,6 +2,9 @@
 
 use std::ops::Range;
 
+use starling_protocol::NodeId;
+use starling_protocol::draw::Noise;
+
 use crate::error::TrainError;
 use crate::packing::{PackedSequences, Packer};
 
@@ -30,6 +33,42 @@ pub struct Sample {
     /// Samples of one episode have the same number and follow one another, and an algorithm's *sequence* is the whole
     /// episode. `None`: the sample is an episode of its own.
     pub episode: Option<u64>,
+    /// Completions of untrusted servers. Their draws are repeated, and their `behaviour_logprobs` are not read.
+    pub checked: Vec<CheckedTokens>,
+}
+
+/// Tokens of a sample that an untrusted server claims to have drawn.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedTokens {
+    pub tokens: Range<usize>,
+    pub server: NodeId,
+    pub seed: u64,
+    /// Position of the first one in its completion.
+    pub position: u32,
+}
+
+impl Sample {
+    /// The indexes of the tokens that train.
+    pub fn trained(&self) -> impl Iterator<Item = usize> {
+        self.loss_mask.iter().enumerate().filter(|(_, trains)| **trains).map(|(t, _)| t)
+    }
+
+    /// For each token that is checked, its server and its noise. Empty if none is.
+    pub(super) fn claims(&self) -> Vec<Option<(NodeId, Noise)>> {
+        let mut claims = vec![None; if self.checked.is_empty() { 0 } else { self.tokens.len() }];
+        for CheckedTokens { tokens, server, seed, position } in &self.checked {
+            for (claim, position) in claims.iter_mut().take(tokens.end).skip(tokens.start).zip(*position..) {
+                *claim = Some((*server, Noise::at(*seed, position)));
+            }
+        }
+        claims
+    }
+
+    /// For each token that is checked, the noise with which it must have been drawn. Empty if none is.
+    #[must_use]
+    pub fn noises(&self) -> Vec<Option<Noise>> {
+        self.claims().into_iter().map(|claim| claim.map(|(_, noise)| noise)).collect()
+    }
 }
 
 /// Samples that go through one forward and backward pass together.
@@ -164,7 +203,7 @@ pub(crate) fn micro_batches(
             let packed = std::mem::replace(&mut packer, Packer::new(share)).finish();
             out.push(MicroBatch { packed, terms: std::mem::take(&mut packed_terms) });
         }
-        packer.push(&s.tokens, &s.loss_mask, &s.temperatures);
+        packer.push(&s.tokens, &s.loss_mask, &s.temperatures, &s.noises());
         packed_terms.extend_from_slice(terms);
     }
     if packer.tokens() > 0 {
@@ -176,19 +215,22 @@ pub(crate) fn micro_batches(
 /// The terms of each sample's trained tokens, without the parts that need other samples or the weights.
 #[expect(clippy::cast_precision_loss, reason = "a few versions")]
 pub(crate) fn terms(batch: &[Sample]) -> Vec<Vec<TokenTerm>> {
-    let of_sample = |s: &Sample| {
+    let of_sample = |(sample, s): (usize, &Sample)| {
+        let claims = s.claims();
         let term = |t: usize| {
             let behind = s.staleness.get(t).copied().unwrap_or(0) as f32;
             TokenTerm {
                 behaviour_logprob: s.behaviour_logprobs.get(t).copied().unwrap_or(0.0),
                 advantage: s.token_advantages.get(t).copied().unwrap_or(s.advantage),
                 shortcut: behind / (behind + 1.0),
+                sample,
+                is_checked: claims.get(t).is_some_and(Option::is_some),
                 ..TokenTerm::default()
             }
         };
-        s.loss_mask.iter().enumerate().filter(|(_, m)| **m).map(|(t, _)| term(t)).collect()
+        s.trained().map(term).collect()
     };
-    batch.iter().map(of_sample).collect()
+    batch.iter().enumerate().map(of_sample).collect()
 }
 
 #[cfg(test)]

@@ -11,8 +11,9 @@ use super::batch::{self, Sample, check_samples};
 pub use super::loss::LossSums;
 use super::loss::{Loss, TokenTerm};
 use super::optim::AdamW;
-use super::{StepReport, TrainerConfig, to_f64};
+use super::{StepReport, TrainerConfig, checks, to_f64};
 use crate::error::TrainError;
+pub use crate::packing::TokenScore;
 use crate::packing::used;
 
 /// What a step needs of a trainer.
@@ -23,11 +24,30 @@ pub trait TrainableModel {
     /// The least memory of a pass over one sample of which `tokens` tokens are computed. It grows with `tokens`.
     fn pass_bytes(&self, tokens: usize) -> u64;
 
-    /// The log-probability of each sample's trained tokens, at their temperatures.
+    /// The scores of each sample's trained tokens.
     ///
     /// # Errors
     /// [`Policy::no_reference`], or the trainer's own.
-    fn logprobs(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError>;
+    fn scores(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<TokenScore>>, TrainError>;
+
+    /// The log-probabilities among [`TrainableModel::scores`].
+    ///
+    /// # Errors
+    /// The same.
+    fn logprobs(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError> {
+        let scores = self.scores(policy, samples)?;
+        Ok(scores.iter().map(|of_sample| of_sample.iter().map(|score| score.logprob).collect()).collect())
+    }
+
+    /// The highest number that [`Policy::Former`] may have.
+    fn former_versions(&self) -> usize;
+
+    /// Makes the current weights [`Policy::Former`] 1, and the others one older, as far as
+    /// [`TrainerConfig::former_versions`] keeps any. A trainer forgets them all when a step fails.
+    ///
+    /// # Errors
+    /// The trainer's own.
+    fn keep_weights(&mut self) -> Result<(), TrainError>;
 
     /// Sets the gradient to zero.
     ///
@@ -72,6 +92,8 @@ pub enum Policy {
     Current,
     /// Those that a KL penalty compares with.
     Reference,
+    /// Those of so many steps ago, from 1.
+    Former(usize),
 }
 
 impl Policy {
@@ -105,12 +127,12 @@ impl<'a> BatchPart<'a> {
         Self { samples: &self.samples[samples.clone()], terms: &self.terms[samples], ..*self }
     }
 
-    /// The derivatives of the minibatch's loss by `rows`, which has the log-probability and the entropy of each trained
-    /// token of one sample. Adds the tokens to `sums`.
+    /// The derivatives of the minibatch's loss by the log-probability and the entropy of each trained token of one
+    /// sample, whose scores are `rows`. Adds the tokens to `sums`.
     ///
     /// # Errors
     /// `NonFinite` if the loss is not a number.
-    pub fn derivatives(&self, sample: usize, rows: &[f32], sums: &mut LossSums) -> Result<Vec<f32>, TrainError> {
+    pub fn derivatives(&self, sample: usize, rows: &[TokenScore], sums: &mut LossSums) -> Result<Vec<f32>, TrainError> {
         let (derivatives, own) = self.loss.derivatives(rows, &self.terms[sample], self.trained_tokens)?;
         sums.add(&own);
         Ok(derivatives)
@@ -158,7 +180,7 @@ pub fn step(
     step_of(&Loss { spec: config.algorithm.clone(), has_behaviour: true }, model, config, batch)
 }
 
-/// Runs a step as if the batch had only the samples that fit. If none of them trains, nothing changes: an error would
+/// Runs a step as if the batch had only the samples that fit. If none of them trains or passes its check, nothing changes: an error would
 /// have the next leader try the same batch.
 pub(super) fn step_of(
     loss: &Loss,
@@ -166,12 +188,19 @@ pub(super) fn step_of(
     config: &TrainerConfig,
     batch: &[Sample],
 ) -> Result<StepReport, TrainError> {
+    let start = Instant::now();
     check_samples(model.limits(), batch, loss.has_behaviour)?;
     let (fitting, left_out) = leave_out(model, batch);
-    if left_out.is_some() && fitting.iter().all(|sample| used(&sample.loss_mask) == 0) {
-        return Ok(StepReport { left_out, ..StepReport::default() });
+    // What reads behaviour log-probabilities before the gradient's pass, or changes the weights, needs the check first.
+    let all = config.minibatches > 1 || loss.needs_old_pass(1) || loss.needs_current_pass(false);
+    let (passed, mut checks) = checks::ahead(model, &fitting, all)?;
+    model.keep_weights()?;
+    if passed.len() < batch.len() && passed.iter().all(|sample| used(&sample.loss_mask) == 0) {
+        return Ok(StepReport { left_out, checks, ..StepReport::default() });
     }
-    Ok(StepReport { left_out, ..minibatches(loss, model, config, &fitting)? })
+    let mut report = minibatches(loss, model, config, &passed)?;
+    checks.append(&mut report.checks);
+    Ok(StepReport { left_out, checks, step_ms: start.elapsed().as_secs_f64() * 1e3, ..report })
 }
 
 fn leave_out<'a>(model: &dyn TrainableModel, batch: &'a [Sample]) -> (Cow<'a, [Sample]>, Option<LeftOutSamples>) {
@@ -198,7 +227,6 @@ fn minibatches(
     config: &TrainerConfig,
     batch: &[Sample],
 ) -> Result<StepReport, TrainError> {
-    let start = Instant::now();
     let parts = batch::minibatches(batch, config.minibatches);
     let mut terms = look_back(loss, model, batch, parts.len())?;
     let (mut total, mut norms, mut changed) = (LossSums::default(), Vec::new(), false);
@@ -228,7 +256,8 @@ fn minibatches(
     if norms.is_empty() {
         return Err(TrainError::NothingToTrain { samples: batch.len() });
     }
-    let trained = to_f64(total.tokens);
+    let trained = to_f64(total.tokens.max(1));
+    total.margins.sort_by_key(|(sample, _)| *sample);
     Ok(StepReport {
         changed,
         loss: total.loss / trained,
@@ -243,7 +272,7 @@ fn minibatches(
         reference_kl: total.reference_kl / trained,
         entropy: total.entropy / trained,
         learning_rate: config.learning_rate,
-        step_ms: start.elapsed().as_secs_f64() * 1e3,
+        checks: total.margins.iter().flat_map(|(i, margins)| checks::findings(&batch[*i], margins, 0)).collect(),
         ..StepReport::default()
     })
 }

@@ -28,6 +28,7 @@ use crate::gpu::{known, plan};
 use crate::kernels::Arithmetic;
 use crate::kernels::elementwise::{add_assign, sum_squares};
 use crate::kernels::rope::RopeTable;
+use crate::packing::TokenScore;
 use crate::par;
 use crate::tensors::{into_f32, to_host, with_f32, with_f32_mut};
 use crate::weights::Weights;
@@ -53,8 +54,10 @@ pub(crate) struct GradientPlan<'a> {
     pub(crate) lanes: usize,
     /// Whether the backward pass computes activations again. CPU only.
     pub(crate) checkpointing: bool,
-    /// Number format of the arithmetic, and of the weights that the model computes with if all are trained.
+    /// Number format of keys and values on a GPU, and of the weights that the model computes with if all are trained.
     pub(crate) dtype: WeightDtype,
+    /// That of the CPU's products.
+    pub(crate) arithmetic: Arithmetic,
     /// The device of candle's tensors.
     pub(crate) device: &'a Device,
     /// Computes in place of the processor, as long as it can.
@@ -152,11 +155,11 @@ impl GradientPlan<'_> {
         }
     }
 
-    /// Log-probability of every row of `micro`, in order, without gradients. Runs in the caller's pool.
+    /// The score of every row of `micro`, in order, without gradients. Runs in the caller's pool.
     ///
     /// # Errors
     /// `Stopped`; `Tensor` if the device fails.
-    pub(crate) fn logprobs(&self, weights: &Weights, micro: &[MicroBatch]) -> Result<Vec<f32>, TrainError> {
+    pub(crate) fn logprobs(&self, weights: &Weights, micro: &[MicroBatch]) -> Result<Vec<TokenScore>, TrainError> {
         let by_gpu = self.gpu.map(|gpu| self.logprobs_gpu(self.pass(gpu, weights, 0, longest(micro))?, micro));
         let rows = if let Some(Ok(rows)) = by_gpu {
             rows
@@ -168,7 +171,7 @@ impl GradientPlan<'_> {
             }
             let model = self.cpu_model(weights)?;
             let lanes = self.lanes.clamp(1, micro.len().max(1));
-            let results: Vec<Mutex<Vec<f32>>> = (0..lanes).map(|_| Mutex::default()).collect();
+            let results: Vec<Mutex<Vec<TokenScore>>> = (0..lanes).map(|_| Mutex::default()).collect();
             let run = |lane: usize| {
                 let mut tape = Tape::new(true);
                 let part = &micro[micro.len() * lane / lanes..micro.len() * (lane + 1) / lanes];
@@ -188,12 +191,12 @@ impl GradientPlan<'_> {
             let mut rows = Vec::new();
             for part in micro {
                 self.go_on()?;
-                rows.extend(to_host(&model.logprobs(&part.packed)?.detach(), "logprobs")?);
+                rows.extend(TokenScore::of_rows(&to_host(&model.logprobs(&part.packed)?.detach(), "logprobs")?));
             }
             rows
         };
         self.go_on()?;
-        Ok(logprobs_in(&rows))
+        Ok(rows)
     }
 
     /// [`GradientPlan::compute_part`] on a GPU. Nothing has changed if it fails.
@@ -272,12 +275,12 @@ impl GradientPlan<'_> {
         Ok(total)
     }
 
-    /// Log-probability and entropy of every row, `[rows, 2]`, by a model on a GPU.
+    /// The score of every row, by a model on a GPU.
     pub(super) fn logprobs_gpu(
         &self,
         mut pass: GpuPass<'_, Vulkan>,
         micro: &[MicroBatch],
-    ) -> Result<Vec<f32>, TrainError> {
+    ) -> Result<Vec<TokenScore>, TrainError> {
         let mut rows = Vec::new();
         for part in micro {
             self.go_on()?;
@@ -287,7 +290,7 @@ impl GradientPlan<'_> {
     }
 
     fn cpu_model(&self, weights: &Weights) -> Result<Arc<CpuModel>, TrainError> {
-        Ok(CpuModel::of(self.cfg, weights, (Holding::Exact, Arithmetic::of(self.dtype)), || Arc::clone(self.rope))?)
+        Ok(CpuModel::of(self.cfg, weights, (Holding::Exact, self.arithmetic), || Arc::clone(self.rope))?)
     }
 
     /// [`GradientPlan::compute_part`] by this crate's kernels.
@@ -313,8 +316,9 @@ impl GradientPlan<'_> {
             let part = &micro[micro.len() * lane / lanes..micro.len() * (lane + 1) / lanes];
             let buffer = buffers.lock().pop();
             let mut buffer = buffer.unwrap_or_else(|| (Tape::new(self.checkpointing), BackwardScratch::default()));
-            let derive =
-                |rows: &[f32], m: &MicroBatch| self.go_on().and_then(|()| loss.derivatives(rows, &m.terms, trained));
+            let derive = |rows: &[TokenScore], m: &MicroBatch| {
+                self.go_on().and_then(|()| loss.derivatives(rows, &m.terms, trained))
+            };
             let spare = std::mem::take(&mut *gradients.lock());
             let done = run_lane(&model, adapters.as_ref(), part, &mut buffer, derive, (values, spare));
             buffers.lock().push(buffer);
@@ -369,7 +373,8 @@ impl GradientPlan<'_> {
             };
             let model = DeviceModel::new(self.cfg, weights, Arc::clone(self.rope));
             let out = model.logprobs(&part.packed)?;
-            let (g, sums) = loss.derivatives(&to_host(&out, "loss")?, &part.terms, trained)?;
+            let (g, sums) = loss.derivatives(&TokenScore::of_rows(&to_host(&out, "loss")?), &part.terms, trained)?;
+            let out = out.narrow(1, 0, 2)?;
             total.add(&sums);
             let weights = Tensor::from_vec(g, out.dims(), out.device())?;
             let mut store = out.mul(&weights)?.sum_all()?.backward()?;
@@ -384,11 +389,6 @@ impl GradientPlan<'_> {
         let grads = sum.into_iter().zip(&tensors).map(|(g, p)| g.map_or_else(|| p.zeros_like(), Ok));
         Ok(BatchGradients { grads: grads.collect::<candle_core::Result<_>>()?, sums: total })
     }
-}
-
-/// The log-probabilities in rows `[rows, 2]`.
-pub(super) fn logprobs_in(rows: &[f32]) -> Vec<f32> {
-    rows.iter().step_by(2).copied().collect()
 }
 
 /// Number of values in all tensors.
@@ -431,7 +431,7 @@ fn run_lane(
     adapters: Option<&AdapterFactors<'_>>,
     micro: &[MicroBatch],
     (tape, scratch): &mut (Tape, BackwardScratch),
-    derivatives: impl Fn(&[f32], &MicroBatch) -> Result<(Vec<f32>, LossSums), TrainError>,
+    derivatives: impl Fn(&[TokenScore], &MicroBatch) -> Result<(Vec<f32>, LossSums), TrainError>,
     (values, spare): (&[Tensor], Vec<Tensor>),
 ) -> Result<BatchGradients, TrainError> {
     let (mut grads, mut total) = (zeros(values, spare)?, LossSums::default());

@@ -8,7 +8,11 @@ use starling_protocol::algorithm::{
     Aggregation, AlgorithmSpec, Correction, KlEstimator, Level, Objective, OldPolicy, Preset,
 };
 
+use starling_protocol::planted::{self, Bug};
+use starling_protocol::volunteers::is_refused;
+
 use crate::error::TrainError;
+use crate::packing::TokenScore;
 
 /// The loss of a step.
 #[derive(Clone, Debug, PartialEq)]
@@ -37,6 +41,10 @@ pub(crate) struct TokenTerm {
     pub(crate) sequence_weight: f32,
     /// Weight by the aggregation, times the minibatch's trained tokens: exactly 1 for the mean over tokens.
     pub(crate) weight: f32,
+    /// The index of its sample in the batch.
+    pub(crate) sample: usize,
+    /// Whether its draw is checked in the pass of its gradient, whose own `ln π` then stands in for `ln μ`.
+    pub(crate) is_checked: bool,
 }
 
 impl Default for TokenTerm {
@@ -50,12 +58,14 @@ impl Default for TokenTerm {
             sequence_log_ratio: 0.0,
             sequence_weight: 1.0,
             weight: 1.0,
+            sample: 0,
+            is_checked: false,
         }
     }
 }
 
 /// Sums over trained tokens.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct LossSums {
     /// Sum of weighted per-token losses.
     pub(crate) loss: f64,
@@ -75,6 +85,8 @@ pub struct LossSums {
     pub(crate) entropy: f64,
     /// Trained tokens.
     pub(crate) tokens: u64,
+    /// The margins of the checked tokens, by sample.
+    pub(crate) margins: Vec<(usize, Vec<f32>)>,
 }
 
 impl LossSums {
@@ -89,6 +101,7 @@ impl LossSums {
         self.reference_kl += other.reference_kl;
         self.entropy += other.entropy;
         self.tokens += other.tokens;
+        self.margins.extend_from_slice(&other.margins);
     }
 
     /// Whether every sum is a number.
@@ -219,18 +232,35 @@ impl Loss {
     }
 
     /// The derivatives of the mean loss over `trained` tokens by each row's log-probability and entropy, `[rows, 2]`,
-    /// and the loss sums, from `[rows, 2]` model outputs.
+    /// and the loss sums, from the scores of whole samples. Those of a sample that fails its check are zero.
     #[expect(clippy::cast_precision_loss, reason = "token counts are below 2^24")]
     pub(crate) fn derivatives(
         &self,
-        rows: &[f32],
+        rows: &[TokenScore],
         terms: &[TokenTerm],
         trained: usize,
     ) -> Result<(Vec<f32>, LossSums), TrainError> {
         let mut sums = LossSums::default();
         let scale = 1.0 / trained as f32;
-        let rows = rows.chunks_exact(2).zip(terms);
-        let g = rows.flat_map(|(row, term)| self.token(row[0], row[1], term, &mut sums).map(|g| g * scale)).collect();
+        let (mut g, mut rows) = (Vec::with_capacity(2 * rows.len()), rows);
+        for terms in terms.chunk_by(|a, b| a.sample == b.sample) {
+            let tokens = rows.split_off(..terms.len()).unwrap_or_default().iter().zip(terms);
+            let margins: Vec<f32> = tokens.clone().filter(|(_, t)| t.is_checked).map(|(row, _)| row.margin).collect();
+            // Broken logits are the trainer's fault, and must fail the step.
+            let is_sound = tokens.clone().all(|(row, _)| row.logprob.is_finite());
+            if is_sound && is_refused(margins.iter().copied()) && !planted::has(Bug::TrainRefused) {
+                g.resize(g.len() + 2 * terms.len(), 0.0);
+            } else {
+                for (row, term) in tokens {
+                    let behaviour_logprob = if term.is_checked { row.logprob } else { term.behaviour_logprob };
+                    let term = TokenTerm { behaviour_logprob, ..*term };
+                    g.extend(self.token(row.logprob, row.entropy, &term, &mut sums).map(|g| g * scale));
+                }
+            }
+            if !margins.is_empty() {
+                sums.margins.push((terms[0].sample, margins));
+            }
+        }
         if sums.is_finite() { Ok((g, sums)) } else { Err(TrainError::NonFinite { what: "loss", got: sums.loss }) }
     }
 

@@ -4,6 +4,9 @@ mod adapter_file;
 pub(crate) mod batch;
 #[cfg(test)]
 mod budget_tests;
+#[cfg(test)]
+mod check_tests;
+mod checks;
 pub mod driver;
 mod dtype;
 pub(crate) mod gradients;
@@ -24,6 +27,7 @@ mod state;
 mod stepping;
 mod utilization;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -31,9 +35,10 @@ use candle_core::{Device, Tensor};
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::step::LeftOutSamples;
+use starling_protocol::volunteers::TokenCheck;
 
 pub use adapter_file::{PeftAdapter, has_adapters, peft_adapter};
-pub use batch::Sample;
+pub use batch::{CheckedTokens, Sample};
 pub use dtype::master_weight;
 use dtype::published;
 use gradients::{Spare, Trained};
@@ -53,11 +58,11 @@ use crate::error::TrainError;
 use crate::kernels::rope::RopeTable;
 use crate::par;
 use crate::params::{fuse, rope_table};
-use crate::tensor_files::Dtype;
+use crate::tensor_files::{Dtype, named_files};
 use crate::weights::{FileLayout, Weights};
 
 /// Figures of one call of [`Trainer::step`].
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct StepReport {
     /// Whether the optimizer made an update. It makes none for a gradient that is exactly zero: weights and moments
     /// stay as they were.
@@ -95,6 +100,8 @@ pub struct StepReport {
     pub step_ms: f64,
     /// Samples that did not fit into [`TrainerConfig::activation_bytes`]. No other figure counts them.
     pub left_out: Option<LeftOutSamples>,
+    /// What the check found of the tokens in [`Sample::checked`].
+    pub checks: Vec<TokenCheck>,
 }
 
 /// The frozen side of adapters.
@@ -125,6 +132,8 @@ pub struct Trainer {
     files: FileLayout,
     /// The reference policy, for an algorithm that has one.
     reference: Option<Weights>,
+    /// The weights of former versions, the newest first.
+    former: VecDeque<Weights>,
     updates: u64,
     pool: rayon::ThreadPool,
     /// The speed of the pool in a large product, if it was measured.
@@ -191,6 +200,7 @@ impl Trainer {
             reference: adapters.as_ref().map(|frozen| frozen.base.clone()),
             adapters,
             files: weights.layout(),
+            former: VecDeque::new(),
             updates: 0,
             pool,
             peak: None,
@@ -256,6 +266,26 @@ impl Trainer {
     /// `Tensor` or `Weights` if the values cannot be read from the device.
     pub fn weights(&self) -> Result<Weights, TrainError> {
         Ok(self.params(&self.values(&self.slots)?)?.snapshot()?)
+    }
+
+    /// [`driver::TrainableModel::keep_weights`]. A step does that itself; call it for a version that no step makes.
+    ///
+    /// # Errors
+    /// As [`Trainer::weights`].
+    pub fn keep_weights(&mut self) -> Result<(), TrainError> {
+        let Some(older) = self.options.former_versions.checked_sub(1) else { return Ok(()) };
+        // After an error none of them is left under a wrong age.
+        let mut former = std::mem::take(&mut self.former);
+        former.truncate(older);
+        former.push_front(if self.adapters.is_some() {
+            self.weights()?
+        } else {
+            let mut files = std::collections::BTreeMap::new();
+            self.pool.install(|| self.write_weights(&mut files))?;
+            Weights::from_files(&self.cfg, &named_files(files))?
+        });
+        self.former = former;
+        Ok(())
     }
 
     /// Writes the current weights as they are published: in the configured `dtype`, with adapters merged, and divided

@@ -51,6 +51,10 @@ pub struct TrainerConfig {
     /// bit, and gradients within rounding: worth turning off only to compare. CPU only; elsewhere every sample is
     /// computed in full.
     pub share_prefixes: bool,
+    /// Whether a CPU multiplies in f32 even where `dtype` allows its BF16 instructions: worth turning on only to compare.
+    pub multiplies_in_f32: bool,
+    /// Number of versions before the current one whose weights are kept, to check stale tokens against.
+    pub former_versions: usize,
 }
 
 impl Default for TrainerConfig {
@@ -74,6 +78,8 @@ impl Default for TrainerConfig {
             gradient_checkpointing: false,
             dtype: WeightDtype::F32,
             share_prefixes: true,
+            multiplies_in_f32: false,
+            former_versions: 0,
         }
     }
 }

@@ -9,8 +9,10 @@ use super::loss::TokenTerm;
 use super::resident::Resident;
 use crate::error::TrainError;
 use crate::gpu::Gpu as _;
+use crate::kernels::Arithmetic;
 use crate::memory::Pass;
 use crate::memory::activations::Activations;
+use crate::packing::TokenScore;
 use crate::weights::Weights;
 
 /// Parameters up to which each thread works on micro-batches of its own; above, all threads share one.
@@ -28,13 +30,13 @@ const KEPT_BYTES_MAX: u64 = 4 << 30;
 const DEVICE_ATTENTION_BYTES: u64 = 4 << 30;
 
 impl Trainer {
-    /// Log-probability of each sample's trained tokens under `params`.
+    /// The scores of each sample's trained tokens under `params`.
     pub(super) fn logprobs(
         &self,
         params: &Weights,
         batch: &[Sample],
         terms: &[Vec<TokenTerm>],
-    ) -> Result<Vec<Vec<f32>>, TrainError> {
+    ) -> Result<Vec<Vec<TokenScore>>, TrainError> {
         self.by_sample(batch, terms, |plan, micro| plan.logprobs(params, micro))
     }
 
@@ -45,7 +47,7 @@ impl Trainer {
         there: Option<&Resident>,
         batch: &[Sample],
         terms: &[Vec<TokenTerm>],
-    ) -> Result<Vec<Vec<f32>>, TrainError> {
+    ) -> Result<Vec<Vec<TokenScore>>, TrainError> {
         match there {
             Some(there) => self.by_sample(batch, terms, |plan, micro| there.logprobs(plan, values, micro)),
             None => self.logprobs(&self.params(values)?, batch, terms),
@@ -57,9 +59,11 @@ impl Trainer {
         &self,
         batch: &[Sample],
         terms: &[Vec<TokenTerm>],
-        logprobs: impl FnOnce(&GradientPlan<'_>, &[MicroBatch]) -> Result<Vec<f32>, TrainError>,
-    ) -> Result<Vec<Vec<f32>>, TrainError> {
+        logprobs: impl FnOnce(&GradientPlan<'_>, &[MicroBatch]) -> Result<Vec<TokenScore>, TrainError>,
+    ) -> Result<Vec<Vec<TokenScore>>, TrainError> {
         let micro = batch::micro_batches(batch, terms, self.token_limits(), self.shares_prefixes());
+        // These passes have buffers of their own, beside those that the last step left.
+        self.free_large_buffers(&micro);
         let mut flat = logprobs(&self.plan_for(&micro), &micro)?.into_iter();
         Ok(terms.iter().map(|t| flat.by_ref().take(t.len()).collect()).collect())
     }
@@ -132,6 +136,11 @@ impl Trainer {
             lanes,
             checkpointing,
             dtype: self.options.dtype,
+            arithmetic: if self.options.multiplies_in_f32 {
+                Arithmetic::F32
+            } else {
+                Arithmetic::of(self.options.dtype)
+            },
             device: &self.device,
             gpu: self.compute.gpu().map(|gpu| &gpu.vulkan),
             stop: &self.stop,

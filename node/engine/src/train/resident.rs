@@ -9,7 +9,8 @@ use candle_core::Tensor;
 use starling_protocol::job::WeightDtype;
 
 use super::batch::MicroBatch;
-use super::gradients::{GradientPlan, logprobs_in, longest, tell, tensors_like};
+use super::driver::TokenScore;
+use super::gradients::{GradientPlan, longest, tell, tensors_like};
 use super::loss::{Loss, LossSums};
 use super::optim::{AdamW, Slot};
 use super::{Trainer, values};
@@ -69,15 +70,15 @@ impl Resident {
         }
     }
 
-    /// Log-probability of every row under the trained weights `params`.
+    /// The score of every row under the trained weights `params`.
     pub(super) fn logprobs(
         &self,
         plan: &GradientPlan<'_>,
         params: &[Tensor],
         micro: &[MicroBatch],
-    ) -> Result<Vec<f32>, TrainError> {
+    ) -> Result<Vec<TokenScore>, TrainError> {
         let pass = GpuPass::new(&*self.gpu.vulkan, self.model(plan, params, micro)?, plan.dtype)?;
-        Ok(logprobs_in(&plan.logprobs_gpu(pass, micro)?))
+        plan.logprobs_gpu(pass, micro)
     }
 
     pub(super) fn clear_gradient(&mut self) -> Result<(), TrainError> {

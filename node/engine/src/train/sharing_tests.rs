@@ -127,7 +127,8 @@ fn sampler_scorer_and_trainer_compute_the_same_bits_with_adapters_on_a_base_that
                 let values = trainer.values(&trainer.slots).unwrap();
                 let own = trainer.pool.install(|| trainer.own_logprobs(&values, None, &last, &batch::terms(&last)));
                 for (own, sample) in own.unwrap().iter().zip(&last) {
-                    assert_eq!(*own, sample.behaviour_logprobs[PROMPT_TOKENS..], "{name:?}, version {version}");
+                    let own: Vec<f32> = own.iter().map(|score| score.logprob).collect();
+                    assert_eq!(own, sample.behaviour_logprobs[PROMPT_TOKENS..], "{name:?}, version {version}");
                 }
                 if version < 3 {
                     assert!(trainer.step(&last).unwrap().changed);

@@ -3,7 +3,7 @@
 use candle_core::Tensor;
 
 use super::batch::{self, Sample};
-use super::driver::{self, BatchPart, Policy, SampleLimits, TrainableModel, Update};
+use super::driver::{self, BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
 use super::gradients::global_norm;
 use super::loss::{Loss, LossSums};
 use super::optim::Slot;
@@ -49,8 +49,8 @@ impl Trainer {
     ) -> Result<StepReport, TrainError> {
         let options = self.options.clone();
         let mut stepping = Stepping::new(self, there);
-        let report = driver::step_of(loss, &mut stepping, &options, batch)?;
-        Ok(stepping.commit(report))
+        let outcome = driver::step_of(loss, &mut stepping, &options, batch).map(|report| stepping.commit(report));
+        outcome.inspect_err(|_| self.former.clear())
     }
 }
 
@@ -90,7 +90,7 @@ impl TrainableModel for Stepping<'_> {
         self.trainer.activations().bytes(Pass { tokens, trained_tokens: tokens, checkpointing: true })
     }
 
-    fn logprobs(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError> {
+    fn scores(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<TokenScore>>, TrainError> {
         let (trainer, there, terms) = (&*self.trainer, self.there.as_deref(), batch::terms(samples));
         let slots = self.moved.as_ref().unwrap_or(&trainer.slots);
         trainer.pool.install(|| match policy {
@@ -98,7 +98,16 @@ impl TrainableModel for Stepping<'_> {
             Policy::Reference => {
                 trainer.logprobs(trainer.reference.as_ref().ok_or_else(Policy::no_reference)?, samples, &terms)
             }
+            Policy::Former(age) => trainer.logprobs(&trainer.former[age - 1], samples, &terms),
         })
+    }
+
+    fn former_versions(&self) -> usize {
+        self.trainer.former.len()
+    }
+
+    fn keep_weights(&mut self) -> Result<(), TrainError> {
+        self.trainer.keep_weights()
     }
 
     fn clear_gradient(&mut self) -> Result<(), TrainError> {

@@ -8,7 +8,7 @@ use crate::testing::tiny_config;
 use crate::train::TrainerConfig;
 use crate::weights::Weights;
 
-/// Adds each sample's gradient by itself.
+/// Adds each sample's gradient by itself, and has no other pass.
 struct OneByOne<'a>(Stepping<'a>);
 
 impl TrainableModel for OneByOne<'_> {
@@ -20,8 +20,16 @@ impl TrainableModel for OneByOne<'_> {
         self.0.pass_bytes(tokens)
     }
 
-    fn logprobs(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError> {
-        self.0.logprobs(policy, samples)
+    fn scores(&mut self, policy: Policy, _: &[Sample]) -> Result<Vec<Vec<TokenScore>>, TrainError> {
+        panic!("a pass under {policy:?}")
+    }
+
+    fn former_versions(&self) -> usize {
+        self.0.former_versions()
+    }
+
+    fn keep_weights(&mut self) -> Result<(), TrainError> {
+        self.0.keep_weights()
     }
 
     fn clear_gradient(&mut self) -> Result<(), TrainError> {
@@ -65,4 +73,16 @@ fn the_gradients_of_a_minibatchs_parts_add_up_to_its_own() {
         assert!(whole.changed && (parts.grad_norm / whole.grad_norm - 1.0).abs() < 1e-5, "{parts:?} {whole:?}");
         assert!((parts.loss - whole.loss).abs() < 1e-6 && parts.trained_tokens == whole.trained_tokens);
     }
+}
+
+#[test]
+fn tokens_of_the_current_weights_are_checked_without_a_further_pass() {
+    let checked = vec![crate::CheckedTokens { tokens: 2..9, server: Default::default(), seed: 1, position: 0 }];
+    let (tokens, loss_mask) = ((0..9).map(|t| (t, t > 1))).unzip();
+    let batch = [Sample { tokens, loss_mask, behaviour_logprobs: vec![0.0; 9], checked, ..Sample::default() }];
+    let weights = Weights::random(&tiny_config(), &Device::Cpu, 3).unwrap();
+    let mut trainer = Trainer::new(tiny_config(), &weights, TrainerConfig::default(), Device::Cpu).unwrap();
+    let mut model = OneByOne(Stepping::new(&mut trainer, None));
+    let report = driver::step(&mut model, &TrainerConfig::default(), &batch).unwrap();
+    assert_eq!((report.checks[0].margins.len(), model.0.computed), (7, 8));
 }

@@ -39,6 +39,7 @@ pub(super) struct Sizes<'a> {
     value_bytes: u64,
     /// The sampler's tensor parallel size. Its sizes are those of one process.
     shards: u64,
+    is_on_cpu: bool,
 }
 
 fn product<const N: usize>(factors: [u64; N]) -> u64 {
@@ -65,6 +66,7 @@ impl<'a> Sizes<'a> {
             parameters: input.weights_len_bytes.saturating_mul(8) / stored_bits,
             value_bytes,
             shards: 1,
+            is_on_cpu: input.gpus.is_empty(),
         }
     }
 
@@ -115,7 +117,10 @@ impl<'a> Sizes<'a> {
         // In f32 the weights of the computation are the trained values themselves.
         let computed = if spec.lora.is_none() && self.value_bytes == 4 { 0 } else { self.weights() };
         let reference = if spec.lora.is_none() && spec.algorithm.needs_reference() { self.weights() } else { 0 };
-        let sharded = sum([computed, reference, product([trained, TRAINED_BYTES])]) / ranks as u64;
+        // Former versions lie in host memory, and the current weights do while one of them computes.
+        let copies = if self.is_on_cpu { spec.former_versions + spec.former_versions.min(1) } else { 0 };
+        let former = product([copies.into(), trained, 4]);
+        let sharded = sum([computed, reference, former, product([trained, TRAINED_BYTES])]) / ranks as u64;
         sum([process(ranks as u64), sharded, if ranks > 1 { self.gathered(spec) } else { 0 }])
     }
 

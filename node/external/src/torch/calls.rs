@@ -22,12 +22,15 @@ pub(super) enum Call<'a> {
         /// Tokens on which the worker checks its output layer and measures activations.
         probe: &'a [u32],
     },
-    /// One pass for each of the first ranks. The reply's payload has the log-probability and the entropy of each target.
-    Logprobs { passes: &'a [PassSamples<'a>], of_reference: bool },
+    /// One pass for each of the first ranks. The reply's payload has the log-probability, the entropy and the margin of
+    /// each target. `age` is that of kept weights, from 1; 0 stands for the current ones.
+    Logprobs { passes: &'a [PassSamples<'a>], of_reference: bool, age: usize },
     /// As `Logprobs`, and the worker keeps the graph.
     Forward { passes: &'a [PassSamples<'a>], checkpointing: Vec<bool> },
-    /// The payload has the loss's derivatives by the last `Forward`'s numbers. Adds to the gradient.
+    /// The payload has the loss's derivatives by the last `Forward`'s log-probabilities and entropies. Adds to the gradient.
     Backward,
+    /// Copies the current weights to host memory as those of age 1, and keeps at most `versions` such copies.
+    Keep { versions: usize },
     /// Drops the gradient and the graph.
     Clear,
     /// Answered with the gradient's norm, unless that is not finite.
@@ -70,6 +73,8 @@ pub(super) struct PassSamples<'a> {
     pub(super) places: Vec<usize>,
     pub(super) targets: Vec<u32>,
     pub(super) temperatures: Vec<f32>,
+    /// For each target that is checked, the key of its noise.
+    pub(super) keys: Vec<Option<u32>>,
 }
 
 #[derive(Debug, Deserialize)]

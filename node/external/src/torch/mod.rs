@@ -77,6 +77,8 @@ pub struct TorchTrainer {
     /// Whether anything was added to the gradient since it was cleared.
     has_gradient: bool,
     updates: u64,
+    /// Number of former versions whose weights the worker has.
+    former_versions: usize,
     /// That of the current weights, once it was computed.
     probe: Option<Probe>,
     pass_time: Duration,
@@ -131,6 +133,7 @@ impl TorchTrainer {
             placement,
             has_gradient: false,
             updates: 0,
+            former_versions: 0,
             probe: None,
             pass_time: Duration::ZERO,
             is_lost_to_batch: false,
@@ -156,7 +159,8 @@ impl TorchTrainer {
         if self.has_gradient {
             self.clear_gradient()?;
         }
-        driver::step(self, &config, batch).map_err(|error| match error {
+        let outcome = driver::step(self, &config, batch).inspect_err(|_| self.former_versions = 0);
+        outcome.map_err(|error| match error {
             TrainError::Lost { .. } | TrainError::Stopped => error,
             _ if self.updates == before => error,
             _ => {

@@ -2,6 +2,7 @@
 
 use super::calls::{Activations, PassSamples};
 use starling_engine::Sample;
+use starling_engine::train::driver::TokenScore;
 use std::cmp::Reverse;
 
 /// Where the memory is not known, a pass whose activations exceed this is checkpointed.
@@ -98,7 +99,9 @@ impl Pass {
         let mut message = PassSamples::default();
         for (row, sample) in self.samples.iter().map(|(i, _)| &batch[*i]).enumerate() {
             message.rows.push(&sample.tokens[..computed(sample)]);
+            let noises = sample.noises();
             for t in (1..sample.tokens.len()).filter(|t| sample.loss_mask[*t]) {
+                message.keys.push(noises.get(t).copied().flatten().map(|noise| noise.key));
                 message.places.push(row * self.width + t - 1);
                 message.targets.push(sample.tokens[t]);
                 message.temperatures.push(sample.temperatures.get(t).copied().unwrap_or(1.0));
@@ -122,9 +125,9 @@ impl Round {
         self.samples().map(|(_, trained)| trained).sum()
     }
 
-    /// Each sample's index with its share of `rows`, which has two numbers for each trained token.
-    pub(super) fn split<'a>(&'a self, mut rows: &'a [f32]) -> impl Iterator<Item = (usize, &'a [f32])> {
-        self.samples().map(move |(i, trained)| (*i, rows.split_off(..2 * trained).unwrap_or_default()))
+    /// Each sample's index with its share of `rows`, which has one for each trained token.
+    pub(super) fn split<'a>(&'a self, mut rows: &'a [TokenScore]) -> impl Iterator<Item = (usize, &'a [TokenScore])> {
+        self.samples().map(move |(i, trained)| (*i, rows.split_off(..*trained).unwrap_or_default()))
     }
 }
 

@@ -8,7 +8,7 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 10] = files![
+const FILES: [(&str, &str); 11] = files![
     "main.py",
     "adamw.py",
     "calls.py",
@@ -18,6 +18,7 @@ const FILES: [(&str, &str); 10] = files![
     "language_model.py",
     "rank.py",
     "sharding.py",
+    "starling_noise.py",
     "wire.py"
 ];
 

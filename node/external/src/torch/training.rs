@@ -4,7 +4,7 @@ use super::calls::Call;
 use super::link::CallError;
 use super::passes::{Pass, Round};
 use super::{Probe, TorchTrainer};
-use starling_engine::train::driver::{BatchPart, LossSums, Policy, SampleLimits, TrainableModel, Update};
+use starling_engine::train::driver::{BatchPart, LossSums, Policy, SampleLimits, TokenScore, TrainableModel, Update};
 use starling_engine::{Sample, TrainError};
 use std::time::{Duration, Instant};
 
@@ -70,10 +70,10 @@ impl TorchTrainer {
         let checkpointing = round.0.iter().map(|pass| self.limits.checkpoints(pass)).collect();
         self.has_gradient = true;
         let start = Instant::now();
-        let rows = self.link.numbers(&Call::Forward { passes, checkpointing }, 2 * round.targets(), patience)?;
+        let rows = self.link.numbers(&Call::Forward { passes, checkpointing }, 3 * round.targets(), patience)?;
         self.pass_time += start.elapsed();
         let mut derivatives = Vec::with_capacity(rows.len());
-        for (sample, rows) in round.split(&rows) {
+        for (sample, rows) in round.split(&TokenScore::of_rows(&rows)) {
             derivatives.extend(part.derivatives(sample, rows, sums)?);
         }
         let start = Instant::now();
@@ -97,21 +97,37 @@ impl TrainableModel for TorchTrainer {
         self.limits.bytes_of(1, tokens, true)
     }
 
-    fn logprobs(&mut self, policy: Policy, batch: &[Sample]) -> Result<Vec<Vec<f32>>, TrainError> {
-        let of_reference = policy == Policy::Reference;
+    fn scores(&mut self, policy: Policy, batch: &[Sample]) -> Result<Vec<Vec<TokenScore>>, TrainError> {
+        let (of_reference, age) = (policy == Policy::Reference, if let Policy::Former(age) = policy { age } else { 0 });
         if of_reference && self.reference.is_none() && self.adapters.is_none() {
             return Err(Policy::no_reference());
         }
         self.within_memory(batch, |trainer, rounds| {
-            let mut logprobs = vec![Vec::new(); batch.len()];
+            let mut scores = vec![Vec::new(); batch.len()];
             for round in rounds {
                 let (passes, patience) = (&round.messages(batch), trainer.round_patience(round));
-                let rows =
-                    trainer.link.numbers(&Call::Logprobs { passes, of_reference }, 2 * round.targets(), patience)?;
-                round.split(&rows).for_each(|(i, rows)| logprobs[i] = rows.iter().step_by(2).copied().collect());
+                let rows = trainer.link.numbers(
+                    &Call::Logprobs { passes, of_reference, age },
+                    3 * round.targets(),
+                    patience,
+                )?;
+                round.split(&TokenScore::of_rows(&rows)).for_each(|(i, rows)| scores[i] = rows.to_vec());
             }
-            Ok(logprobs)
+            Ok(scores)
         })
+    }
+
+    fn former_versions(&self) -> usize {
+        self.former_versions
+    }
+
+    fn keep_weights(&mut self) -> Result<(), TrainError> {
+        let (versions, before) = (self.config.former_versions, std::mem::take(&mut self.former_versions));
+        if versions > 0 {
+            self.call::<()>(&Call::Keep { versions }, &[])?;
+            self.former_versions = versions.min(before + 1);
+        }
+        Ok(())
     }
 
     fn clear_gradient(&mut self) -> Result<(), TrainError> {

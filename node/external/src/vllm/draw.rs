@@ -1,7 +1,7 @@
 //! A request's settings as vLLM takes them, and its tokens as vLLM reports them.
 //!
 //! vLLM reports one log-probability of a token, after all that the request does to the logits. That is the right one
-//! for a plain request, which does nothing to them. All others are drawn by `starling_sampling.py`, whose head says how
+//! for a plain request, which is greedy and does nothing to them. All others are drawn by `starling_sampling.py`, whose head says how
 //! it reports both log-probabilities.
 
 use super::client::Logprob;
@@ -22,7 +22,6 @@ const STOP_TOKENS_MAX: usize = 128;
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Params<'a> {
     temperature: f32,
-    seed: u64,
     max_tokens: usize,
     stop_token_ids: &'a [u32],
     ignore_eos: bool,
@@ -43,7 +42,8 @@ struct Settings<'a> {
     frequency_penalty: f32,
     repetition_penalty: f32,
     logit_bias: &'a [(u32, f32)],
-    seed: u64,
+    /// In halves, as vLLM refuses numbers of 64 bits.
+    seed: [u64; 2],
     completion_start: usize,
     top_logprobs: u8,
     grammar: Option<Grammar<'a>>,
@@ -104,28 +104,23 @@ impl Draws {
         if 3 + 2 * usize::from(sampling.top_logprobs) > vocab_size {
             return Err(wrong("top_logprobs", "less than half the vocabulary with vLLM", sampling.top_logprobs.into()));
         }
-        // vLLM answers a seed of 64 bits with an error.
-        sampling.seed &= u64::MAX >> 1;
         let is_greedy = sampling.is_greedy();
         if is_greedy {
             sampling.temperature = 0.0;
         }
-        let is_whole = (sampling.temperature, sampling.top_p, sampling.top_k, sampling.min_p) == (1.0, 1.0, 0, 0.0);
         let is_shaped = has_grammar || !sampling.logit_bias.is_empty() || sampling.penalties != Penalties::default();
         let completion_start = prompt_len.saturating_sub(sampling.drawn as usize);
-        Ok(Self { sampling, completion_start, vocab_size, is_plain: (is_greedy || is_whole) && !is_shaped })
+        Ok(Self { sampling, completion_start, vocab_size, is_plain: is_greedy && !is_shaped })
     }
 
     pub(super) fn stops_at(&self, token: u32) -> bool {
         self.sampling.stop_token_ids.contains(&token)
     }
 
-    /// vLLM's noise depends on the seed and the position, so a continued completion needs no further setting.
     pub(super) fn params<'a>(&'a self, max_tokens: usize, grammar: Option<Grammar<'a>>) -> Params<'a> {
         let SamplingParams { temperature, top_p, top_k, min_p, penalties, seed, top_logprobs, .. } = self.sampling;
         let (stop_token_ids, logprobs) = (&self.sampling.stop_token_ids[..], usize::from(top_logprobs));
-        let plain =
-            Params { temperature, seed, max_tokens, stop_token_ids, ignore_eos: true, logprobs, ..Params::default() };
+        let plain = Params { max_tokens, stop_token_ids, ignore_eos: true, logprobs, ..Params::default() };
         if self.is_plain {
             return plain;
         }
@@ -138,12 +133,12 @@ impl Draws {
             frequency_penalty: penalties.frequency,
             repetition_penalty: penalties.repetition,
             logit_bias: &self.sampling.logit_bias,
-            seed,
+            seed: [seed >> 32, seed & u64::from(u32::MAX)],
             completion_start: self.completion_start,
             top_logprobs,
             grammar,
         };
-        Params { temperature: 0.0, logprobs: 3 + 2 * logprobs, extra_args: Some(settings), ..plain }
+        Params { logprobs: 3 + 2 * logprobs, extra_args: Some(settings), ..plain }
     }
 
     pub(super) fn read(&self, token: &Logprob) -> Draw {

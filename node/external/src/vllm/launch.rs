@@ -48,6 +48,10 @@ impl Directories {
             Self { files: private(scratch)?, sockets: private(&parent.unwrap_or_else(|| "/tmp".into()))? };
         std::fs::create_dir(directories.modules())?;
         std::fs::write(directories.modules().join("starling_sampling.py"), include_str!("starling_sampling.py"))?;
+        std::fs::write(
+            directories.modules().join("starling_noise.py"),
+            include_str!("../torch/worker/starling_noise.py"),
+        )?;
         Ok(directories)
     }
 

@@ -1,9 +1,9 @@
 """A logits processor for `vllm serve --logprobs-mode processed_logprobs`, which draws tokens as Starling defines it.
 
 vLLM reports one log-probability of a token. Starling needs two, both over the whole vocabulary and before any bias,
-penalty, grammar or truncation: at temperature 1, and at the request's. So a request that needs any of these asks vLLM
-for greedy decoding and has its settings in `extra_args`. This processor draws the token with vLLM's own kernels, and
-replaces the row of logits with the result:
+penalty, grammar or truncation: at temperature 1, and at the request's. And its draw must be one that
+a trainer can repeat. So every request asks vLLM for greedy decoding, and one that wants more has its settings in
+`extra_args`. This processor draws the token, and replaces the row of logits with the result:
 
     column of the token      0
     the columns after it     -(OFFSET + number), for each number to report
@@ -23,6 +23,8 @@ import llguidance
 import torch
 from torch import Tensor
 from vllm.v1.worker.gpu.sample.logits_processor.interface import LogitsContext, LogitsProcessor, LogitsProcRequestState
+
+import starling_noise
 
 # e^-32 vanishes beside 1 in float32, and sums of this size keep five decimals.
 OFFSET = 32.0
@@ -89,7 +91,8 @@ class Request:
     frequency_penalty: float
     repetition_penalty: float
     logit_bias: list[tuple[int, float]]
-    seed: int
+    # The upper and the lower half.
+    seed: tuple[int, int]
     completion_start: int
     top_logprobs: int
     grammar: dict[str, Any] | None
@@ -98,11 +101,17 @@ class Request:
     def __post_init__(self) -> None:
         self.place = Grammar(self.completion_start, **self.grammar) if self.grammar else None
 
+    def key(self, length: int) -> int:
+        """The key of the noise behind a sequence of `length` tokens."""
+        return starling_noise.key_of(self.seed[0] << 32 | self.seed[1], length - self.completion_start)
+
 
 class Sampling(LogitsProcessor):
     def __init__(self, _config: Any, req_states: LogitsProcRequestState) -> None:
         self.states = req_states
         self.requests: dict[int, Request] = {}
+        # A device that draws wrongly fails now, and not in a trainer's check.
+        starling_noise.kernel_for(self.tensor([0]).device)
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         self.requests.pop(req_idx, None)
@@ -129,7 +138,7 @@ class Sampling(LogitsProcessor):
                 allowed = request.place.allowed(self.states.all_token_ids.gpu[slot, :length], len(row))
                 row.masked_fill_(~allowed.to(row.device), -math.inf)
         divisor = self.column([r.temperature or 1.0 for r in requests])
-        tokens = self.draw(shaped.div_(divisor), requests, ctx.pos[index])
+        tokens = self.draw(shaped.div_(divisor), requests, lengths)
         del shaped
         report = self.report(raw, divisor, tokens, requests)
         columns = (tokens + torch.arange(report.shape[1], device=raw.device)) % raw.shape[1]
@@ -163,11 +172,10 @@ class Sampling(LogitsProcessor):
         logits.addcmul_(counts, self.column([r.frequency_penalty for r in requests]), value=-1)
         logits.addcmul_(counts.clamp_(max=1), self.column([r.presence_penalty for r in requests]), value=-1)
 
-    def draw(self, logits: Tensor, requests: list[Request], positions: Tensor) -> Tensor:
-        """A column of tokens. The noise is that of vLLM's own draws: a hash of seed, position and token."""
+    def draw(self, logits: Tensor, requests: list[Request], lengths: list[int]) -> Tensor:
+        """A column of tokens."""
         # The API server imports this module too, and must not import the kernels.
         from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p
-        from vllm.v1.worker.gpu.sample.gumbel import gumbel_sample
 
         vocab_size = logits.shape[1]
         logits.nan_to_num_(nan=0.0, posinf=1e30, neginf=-math.inf)
@@ -178,10 +186,10 @@ class Sampling(LogitsProcessor):
         logits = apply_top_k_top_p(
             logits, self.tensor(top_k, torch.int32) if min(top_k) < vocab_size else None, self.tensor(top_p) if min(top_p) < 1 else None
         )
-        rows = torch.arange(len(requests), dtype=torch.int32, device=logits.device)
-        temperatures, seeds = self.tensor([r.temperature for r in requests]), self.tensor([r.seed for r in requests], torch.int64)
-        tokens = gumbel_sample(logits, rows, temperatures, seeds, positions, apply_temperature=False, is_drafting=False)
-        return tokens.long().clamp_(0, vocab_size - 1).view(-1, 1)
+        tokens = starling_noise.draw(logits, self.tensor([r.key(length) for r, length in zip(requests, lengths)], torch.int64))
+        if any(r.temperature == 0 for r in requests):
+            tokens = torch.where(self.tensor([r.temperature for r in requests]) == 0, logits.argmax(dim=1), tokens)
+        return tokens.view(-1, 1)
 
     def report(self, raw: Tensor, divisor: Tensor, tokens: Tensor, requests: list[Request]) -> Tensor:
         """The values of the columns from the token's own on: 0, its two log-probabilities, then pairs of id and log-probability."""

@@ -1,5 +1,6 @@
 //! The PyTorch trainer with the real PyTorch. A worker takes seconds to start, so each test asks much of one.
 
+mod checks;
 mod failures;
 mod families;
 mod parity;
@@ -130,6 +131,7 @@ fn options(lora: Option<LoraSpec>, dtype: WeightDtype) -> TrainerConfig {
         lora,
         dtype,
         adapter_dtype: dtype,
+        multiplies_in_f32: true,
         ..TrainerConfig::default()
     }
 }

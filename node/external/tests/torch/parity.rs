@@ -1,9 +1,8 @@
 //! PyTorch against the built-in trainer on a tiny Llama. Before each step one of them takes over the other's files.
 
 use super::*;
-use starling_engine::device::numeric_class;
+use starling_engine::StepReport;
 use starling_engine::train::driver::{self};
-use starling_engine::{StepReport, WeightFormat};
 use starling_external::Probe;
 use starling_protocol::algorithm::{AlgorithmSpec, Bounds, KlEstimator, ReferenceKl};
 
@@ -126,16 +125,13 @@ fn all_algorithms_give_the_built_in_trainers_gradients_of_adapters() {
 #[test]
 fn master_weights_behind_bf16_move_both_ways() {
     let targets = vec![LoraTarget::DownProj, LoraTarget::VProj];
-    // On some CPUs the built-in trainer of such a job also multiplies in bf16.
-    let class = numeric_class(&Device::Cpu.into(), WeightFormat::F32, WeightDtype::Bf16);
-    let tolerance = if class.ends_with("bf16") { 0.1 } else { ROUNDING };
     for lora in [None, Some(LoraSpec { targets, ..all_linear() })] {
         let config = options(lora, WeightDtype::Bf16);
         let Some(mut pair) = Pair::start(config.clone(), WeightDtype::F32) else { return };
-        pair.step(2, tolerance);
+        pair.step(2, ROUNDING);
         pair.torch.offload().unwrap();
         pair.hand_back(config);
-        pair.step(3, tolerance);
+        pair.step(3, ROUNDING);
         let published = pair.torch.published_adapters().unwrap();
         let published = published.unwrap_or_else(|| weights_of(&mut pair.torch).remove("model.safetensors").unwrap());
         assert_eq!(Probe::of_file(&published).unwrap().logprobs.len(), Probe::tokens(264).len() - 1);
@@ -150,4 +146,26 @@ fn passes_in_bf16_give_nearly_the_same_step_on_exact_master_weights() {
     let [ours, theirs] = pair.masters();
     assert!(ours == theirs && pair.torch.numeric_class().ends_with("-cpu-bf16"));
     pair.step(2, 0.1);
+}
+
+/// PyTorch in f32 is the reference. On a CPU without BF16 instructions the built-in trainer multiplies in f32 too.
+#[test]
+fn the_built_in_gradient_in_bf16_is_nearer_to_the_exact_one_than_pytorchs_in_bf16() {
+    for lora in [None, Some(all_linear())] {
+        // Without momentum and clipping the first moment is the gradient.
+        let (algorithm, betas, max_grad_norm) = (Preset::Supervised.spec(16), (0.0, 0.999), 0.0);
+        let exact = TrainerConfig { algorithm, betas, max_grad_norm, ..options(lora, WeightDtype::Bf16) };
+        let pairs = [WeightDtype::F32, WeightDtype::Bf16].map(|dtype| Pair::start(exact.clone(), dtype));
+        let [Some(mut reference), Some(mut rounded)] = pairs else { return };
+        reference.hand_back(TrainerConfig { multiplies_in_f32: false, ..exact });
+        reference.builtin.step(&batch(2)).unwrap();
+        let [expected, theirs] = [&mut reference.torch, &mut rounded.torch].map(|torch| {
+            torch.step(&batch(2)).unwrap();
+            values(&state_of(torch), "m.")
+        });
+        let ours = values(&reference.builtin.optimizer_state().unwrap(), "m.");
+        let [ours, theirs] = [ours, theirs].map(|gradient| relative_error(&gradient, &expected, &[]));
+        eprintln!("error of the gradient: built-in {ours:.1e}, PyTorch in bf16 {theirs:.1e}");
+        assert!(ours < theirs, "{ours} against {theirs}");
+    }
 }

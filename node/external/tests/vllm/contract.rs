@@ -164,13 +164,14 @@ fn settings_that_leave_no_choice_give_the_same_tokens(engine: &dyn Engine, versi
     }
 }
 
-fn a_seed_gives_the_same_tokens_again_and_after_a_cut(engine: &dyn Engine) {
-    let prompt = text("#@ ");
+fn a_seed_gives_the_same_tokens_in_every_engine_and_after_a_cut(engine: &dyn Engine, version: &Version) {
+    let (prompt, reference) = (text("#@ "), version.built_in());
     let penalties = Penalties { presence: 2.0, frequency: 1.0, repetition: 1.0 };
     let cases =
         [seeded(u64::MAX, 1.0), SamplingParams { penalties, ..seeded(1 << 63, 3.0) }, seeded(5, 3.0), seeded(6, 3.0)];
     let firsts = cases.clone().map(|sampling| engine.start(request(&prompt, 8, sampling))).map(|s| ids(&s.tokens()));
     assert_ne!(firsts[2], firsts[3]);
+    assert_eq!(firsts, cases.clone().map(|sampling| ids(&reference.start(request(&prompt, 8, sampling)).tokens())));
     let again = cases.into_iter().zip(&firsts).map(|(sampling, first)| {
         let cut = request(&[&prompt, &first[..4]].concat(), 4, SamplingParams { drawn: 4, ..sampling.clone() });
         (engine.start(request(&prompt, 8, sampling)), engine.start(cut), first)
@@ -248,14 +249,10 @@ fn each_version_computes_its_own_prompt(engine: &dyn Engine, versions: &[&Versio
     }
 }
 
-/// Returns the tokens before and after the swap.
-fn a_completion_continues_with_new_weights(
-    engine: &dyn Engine,
-    old: &Version,
-    new: &Version,
-) -> [Vec<SampledToken>; 2] {
+fn a_completion_continues_with_new_weights(engine: &dyn Engine, old: &Version, new: &Version) {
     let (sink, stream) = Stream::new(Duration::from_millis(20));
-    engine.generate(request(&text("go "), 500, seeded(1, 0.7)), sink).unwrap();
+    let sampling = SamplingParams { recomputes_after_swap: true, ..seeded(1, 0.7) };
+    engine.generate(request(&text("go "), 500, sampling), sink).unwrap();
     let mut before = vec![stream.token(), stream.token()];
     engine.swap(new);
     while before.last().unwrap().policy_version == old.number {
@@ -263,15 +260,14 @@ fn a_completion_continues_with_new_weights(
     }
     let after = vec![before.pop().unwrap(), stream.token(), stream.token()];
     old.assert_drew(&text("go "), &before, 0.7);
-    assert!(after.iter().all(|token| token.policy_version == new.number));
-    [before, after]
+    new.assert_drew(&[text("go "), ids(&before)].concat(), &after, 0.7);
 }
 
-/// Returns the last version, and the tokens around its swap.
-fn contract(engine: &dyn Engine, python: &Python, first: &Version) -> (Version, [Vec<SampledToken>; 2]) {
+/// Returns the last version.
+fn contract(engine: &dyn Engine, python: &Python, first: &Version) -> Version {
     both_logprobs_are_over_the_whole_vocabulary(engine, first);
     settings_that_leave_no_choice_give_the_same_tokens(engine, first);
-    a_seed_gives_the_same_tokens_again_and_after_a_cut(engine);
+    a_seed_gives_the_same_tokens_in_every_engine_and_after_a_cut(engine, first);
     completions_end_at_stop_tokens_and_at_the_context(engine);
     sequences_are_scored(engine, first);
     a_grammar_is_followed_and_leaves_the_logprobs_alone(engine, first);
@@ -280,8 +276,8 @@ fn contract(engine: &dyn Engine, python: &Python, first: &Version) -> (Version, 
     let renumbered = Version { number: 4, ..strong.clone() };
     each_version_computes_its_own_prompt(engine, &[first, &weak, &strong, &renumbered, &other]);
     let last = Version::new(python, 6, 1.1).with_adapters(6, 0.05);
-    let tokens = a_completion_continues_with_new_weights(engine, &other, &last);
-    (last, tokens)
+    a_completion_continues_with_new_weights(engine, &other, &last);
+    last
 }
 
 #[test]
@@ -300,9 +296,7 @@ fn vllm_keeps_the_contract() {
     let first = Version::new(&python, 1, 1.0);
     let sampler = VllmSampler::start(options(&python), &first.files, 1).unwrap();
     assert_eq!((sampler.name(), sampler.numeric_class()), ("vllm 0.35.0", "vllm-0.35-cpu-f32"));
-    let (last, [before, after]) = contract(&sampler, &python, &first);
-    // Unlike the built-in engine, it computes the earlier tokens again with the new weights.
-    last.assert_drew(&[text("go "), ids(&before)].concat(), &after, 0.7);
+    let last = contract(&sampler, &python, &first);
 
     sampler.sleep().unwrap();
     let (waiting, next) = (sampler.start(request(&[1, 2], 2, seeded(1, 1.0))), last.with_adapters(7, 0.02));

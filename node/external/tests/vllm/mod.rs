@@ -3,6 +3,7 @@
 mod acceptance;
 mod contract;
 mod scripted;
+mod volunteers;
 
 use safetensors::tensor::{Dtype, SafeTensors, TensorView};
 use serde_json::json;

@@ -89,7 +89,6 @@ struct Generate {
 
 #[derive(Deserialize)]
 struct Params {
-    seed: u64,
     max_tokens: u64,
     stop_token_ids: Vec<u64>,
     logprobs: u64,
@@ -123,7 +122,6 @@ async fn generate(State(engine): State<Arc<Mutex<Engine>>>, Json(request): Json<
     let now = faults();
     let (version, mut logprob) = match &*engine.lock() {
         Engine { is_paused: true, .. } => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
-        _ if params.seed > u64::MAX >> 1 => return StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         Engine { version, .. } if model == "base" => (version.clone(), -1.0),
         Engine { version, adapters, .. } => match adapters.get(&model) {
             Some(effect) => (version.clone(), -1.0 - effect),
@@ -146,7 +144,7 @@ async fn generate(State(engine): State<Arc<Mutex<Engine>>>, Json(request): Json<
         }))
         .into_response();
     }
-    let seed = params.extra_args.as_ref().and_then(|settings| settings["seed"].as_u64()).unwrap_or(params.seed);
+    let seed = params.extra_args.as_ref().and_then(|settings| settings["seed"][1].as_u64()).unwrap_or(0);
     let (start, end) = (token_ids.len() as u64, token_ids.len() as u64 + params.max_tokens);
     let (is_scripted, fixed) = (!now.is_empty(), Arc::new((params, version)));
     let events = futures::stream::unfold((start, HangUp(true), fixed), move |(at, mut open, fixed)| async move {

@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use starling_protocol::permission::{Permission, Unauthorized};
-use starling_protocol::roster::Level;
+use starling_protocol::roster::{Level, Strangers};
 
 /// What the caller of a route must show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,7 +158,7 @@ impl Gateway {
         }
         // Whether a job trusts untrusted nodes changes from job to job, and is for the model's leader to say.
         let level = self.0.level.get().map_or(Level::Invited, |level| level());
-        if rule.permission.is_granted(level, true) {
+        if rule.permission.is_granted(level, Strangers::Trusted) {
             return Ok(());
         }
         let why = Unauthorized { node: self.0.backend.node(), level, permission: rule.permission };

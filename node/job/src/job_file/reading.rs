@@ -186,6 +186,7 @@ impl JobFile {
                 lora: t.lora.as_ref().map(LoraTable::spec),
                 gradient_checkpointing: t.gradient_checkpointing,
                 dtype: t.dtype,
+                former_versions: 0,
             },
             tasks: Vec::new(),
             evaluate: self.evaluate.spec(),
@@ -194,6 +195,7 @@ impl JobFile {
             judging: Judging { reward_weight: self.reward_weight, judges: judges.collect::<anyhow::Result<_>>()? },
             strangers: match self.strangers {
                 StrangersChoice::Off => Strangers::Off,
+                StrangersChoice::Checked => Strangers::Checked,
                 StrangersChoice::Trusted => Strangers::Trusted,
             },
             supervised: false,

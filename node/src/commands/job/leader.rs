@@ -72,7 +72,7 @@ pub(super) mod tests {
         let local = follower("following 0123", None);
         assert_eq!(doing(&local), "following 0123");
         let asked = ModelDetails {
-            at_leader: Some(LeaderReport { activity: activity("collecting"), ledger: None }),
+            at_leader: Some(LeaderReport { activity: activity("collecting"), ..LeaderReport::default() }),
             ..local.clone()
         };
         assert_eq!(doing(&asked), "collecting");

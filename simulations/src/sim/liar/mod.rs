@@ -55,7 +55,7 @@ impl Lies {
         self.begun.store(true, Ordering::Relaxed);
     }
     /// Whether a liar that has a chance to tell `lie` does so; `draw` is from 0 to 1.
-    fn should_lie(&self, lie: Lie, draw: f64) -> bool {
+    pub(super) fn should_lie(&self, lie: Lie, draw: f64) -> bool {
         self.begun.load(Ordering::Relaxed) && self.does.contains(&lie) && draw < self.share
     }
     /// Whether the device of these nodes claims to be faster than it is.
@@ -140,7 +140,7 @@ impl Liar {
             Lie::DelayBan => self.delay_ban(model).await,
             Lie::KeepOwnModel | Lie::DropOwnModel => self.outlast_ban(model).await,
             // The node's device and its answers tell these.
-            Lie::ClaimSpeed | Lie::KeepNothing | Lie::SayConsumed | Lie::ReadLog => {}
+            Lie::ClaimSpeed | Lie::PickTokens | Lie::KeepNothing | Lie::SayConsumed | Lie::ReadLog => {}
         }
     }
 

@@ -28,6 +28,8 @@ impl Liar {
             dropped,
             roster: u64::MAX,
             trusts_strangers: true,
+            checks_strangers: false,
+            volunteers: None,
             blocker: None,
         };
         self.core.transport().publish(Topic::Models, encode(&Gossip::Model(announcement)));

@@ -1,4 +1,4 @@
-// Log-probability of a target and entropy of its row: a workgroup a row.
+// Log-probability of a target, entropy of its row, and its margin: a workgroup a row.
 
 struct Params { rows: u32, vocab: u32 }
 var<immediate> params: Params;
@@ -18,8 +18,15 @@ fn main(@builtin(workgroup_id) group: vec3<u32>, @builtin(num_workgroups) groups
     let top = row_largest(begin, thread);
     let scale = targets[row].scale;
     let total = row_sums(begin, thread, top, scale);
+    let asked = targets[row];
+    var margin = 0.0;
+    if asked.is_checked != 0u {
+        let winner = row_winner(begin, thread, scale, asked.key);
+        if winner.token != asked.id { margin = max(winner.score - noisy_score(begin, asked.id, scale, asked.key), 0.0); }
+    }
     if thread > 0u { return; }
     let log_sum = log(total.x);
-    out[2u * row] = heed_broken((logits[begin + targets[row].id] - top) * scale - log_sum);
-    out[2u * row + 1u] = heed_broken(log_sum - total.y / total.x);
+    out[3u * row] = heed_broken((logits[begin + targets[row].id] - top) * scale - log_sum);
+    out[3u * row + 1u] = heed_broken(log_sum - total.y / total.x);
+    out[3u * row + 2u] = bitcast<u32>(margin);
 }

@@ -5,8 +5,8 @@ const THREADS = 256u;
 var<workgroup> largest: array<f32, THREADS>;
 var<workgroup> sums: array<vec2<f32>, THREADS>;
 
-// A token whose log-probability is asked for, with one over its temperature.
-struct Target { id: u32, scale: f32 }
+// A token whose log-probability is asked for, with one over its temperature, and the key of its noise if it is checked.
+struct Target { id: u32, scale: f32, key: u32, is_checked: u32 }
 
 // A driver may take for granted that no number is NaN or infinite, but not what bits it has.
 const EXPONENT = 0x7f800000u;

@@ -236,7 +236,7 @@ fn a_decoded_token_takes_one_submission_and_no_new_bind_group() {
         let after = counts();
         (after.0 - before.0, after.1 - before.1)
     };
-    let draw = Some(PlainDraw { inverse_temperature: 1.0, place: 0.5 });
+    let draw = Some(PlainDraw { inverse_temperature: 1.0, noise: starling_protocol::draw::Noise::at(1, 0) });
     assert!(step(draw).1 > 10);
     for _ in 0..5 {
         assert_eq!([step(draw), step(None)], [(1, 0); 2]);

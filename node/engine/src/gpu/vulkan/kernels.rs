@@ -92,8 +92,8 @@ impl Kernel {
             }
             Self::Join { shape } => format!("{}{}", tiles(shape), include_str!("../shaders/join.wgsl")),
             Self::Swiglu => include_str!("../shaders/swiglu.wgsl").into(),
-            Self::Logprob => format!("{}{ROW}", include_str!("../shaders/logprob.wgsl")),
-            Self::Draw => format!("{}{ROW}", include_str!("../shaders/draw.wgsl")),
+            Self::Logprob => format!("{}{ROW}{NOISE}", include_str!("../shaders/logprob.wgsl")),
+            Self::Draw => format!("{}{ROW}{NOISE}", include_str!("../shaders/draw.wgsl")),
             Self::InputsBack { layout } => {
                 format!("{}{TILE}{}", include_str!("../shaders/inputs.wgsl"), weights(layout))
             }
@@ -131,6 +131,7 @@ impl Kernel {
 /// Parts that several shaders have.
 const PRODUCT: &str = include_str!("../shaders/product.wgsl");
 const TILE: &str = include_str!("../shaders/tile.wgsl");
+const NOISE: &str = include_str!("../shaders/noise.wgsl");
 const ROW: &str = include_str!("../shaders/row.wgsl");
 const KEYS: &str = include_str!("../shaders/keys.wgsl");
 const KEY_STEPS: &str = include_str!("../shaders/key_steps.wgsl");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::scoring::Scoring;
-use super::{Runner, Scheduler};
+use super::{Runner, Running, Scheduler};
 use crate::kernels::attention::BLOCK;
 
 /// Blocks for `tokens` tokens and one more.
@@ -49,12 +49,22 @@ impl Scheduler {
         }
         while self.blocks_taken() > self.blocks_max
             && self.running.len() > 1
-            && let Some(mut r) = self.running.pop()
+            && let Some(r) = self.running.pop()
         {
-            self.close(r.slot);
-            (r.computed, r.planned, r.held) = (0, 0, None);
-            self.set_aside.push(r);
+            self.put_aside(r);
         }
         self.shared.set_aside.store(self.set_aside.len(), Ordering::Relaxed);
+    }
+
+    /// Takes their keys and values from the sequences that must not keep those of the old weights.
+    pub(super) fn set_aside_for_swap(&mut self) {
+        let exact: Vec<_> = self.running.extract_if(.., |r| r.sampler.params().recomputes_after_swap).collect();
+        exact.into_iter().rev().for_each(|r| self.put_aside(r));
+    }
+
+    fn put_aside(&mut self, mut r: Running) {
+        self.close(r.slot);
+        (r.computed, r.planned, r.held) = (0, 0, None);
+        self.set_aside.push(r);
     }
 }

@@ -1,6 +1,7 @@
 """AdamW on f32 master weights, with the scalars that the node computes (`Update::scalars`)."""
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 
 import torch
 
@@ -24,6 +25,8 @@ class Slot:
         self.own_master = None if is_exact else local(parameter).to(torch.float32, copy=True)
         self.first, self.second = torch.zeros_like(self.master), torch.zeros_like(self.master)
         self.gradient: torch.Tensor | None = None
+        # The published weights of former versions in host memory, the newest first.
+        self.former: list[torch.Tensor] = []
         parameter.requires_grad_(True)
         parameter.register_post_accumulate_grad_hook(self._collect)
 
@@ -46,6 +49,22 @@ class Slot:
     def publish(self) -> None:
         if self.own_master is not None:
             local(self.parameter).copy_(self.own_master.to(self.published))
+
+    def keep(self, versions: int) -> None:
+        del self.former[versions - 1 :]
+        self.former.insert(0, self.master.to(self.published).to("cpu", copy=True))
+
+    @contextlib.contextmanager
+    def as_of(self, age: int) -> Iterator[None]:
+        """The parameter has the weights of a former version meanwhile."""
+        current = self.master.to("cpu", copy=True) if self.own_master is None else None
+        local(self.parameter).copy_(self.former[age - 1])
+        try:
+            yield
+        finally:
+            if current is not None:
+                local(self.parameter).copy_(current)
+            self.publish()
 
     def follow_parameter(self) -> None:
         device = self.parameter.device

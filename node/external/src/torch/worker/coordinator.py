@@ -99,8 +99,11 @@ class Coordinator:
         replies = self.ranks.call(name, each + [dict.fromkeys(each[0])] * (len(self.ranks) - len(each)), **shared)
         return None, joined(replies[: len(each)], torch.float32)
 
-    def logprobs(self, passes: list[Any], of_reference: bool) -> Reply:
-        return self._pass("logprobs", [{"samples": samples} for samples in passes], of_reference=of_reference)
+    def logprobs(self, passes: list[Any], of_reference: bool, age: int) -> Reply:
+        return self._pass("logprobs", [{"samples": samples} for samples in passes], of_reference=of_reference, age=age)
+
+    def keep(self, versions: int) -> Reply:
+        return self.ranks.call("keep", versions=versions)[0]
 
     def forward(self, passes: list[Any], checkpointing: list[bool]) -> Reply:
         self.targets = [len(samples["targets"]) for samples in passes]

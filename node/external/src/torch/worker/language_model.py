@@ -11,6 +11,7 @@ import transformers
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_layers import GradientCheckpointingLayer
 
+import starling_noise
 from checkpoint_names import Unsupported
 
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
@@ -34,13 +35,20 @@ class Pass:
     """
 
     def __init__(
-        self, device: torch.device, rows: list[list[int]], places: list[int], targets: list[int], temperatures: list[float]
+        self,
+        device: torch.device,
+        rows: list[list[int]],
+        places: list[int],
+        targets: list[int],
+        temperatures: list[float],
+        keys: list[int | None],
     ) -> None:
         width = max(map(len, rows))
         self.tokens = torch.tensor([row + row[-1:] * (width - len(row)) for row in rows], device=device)
         self.places = torch.tensor(places, device=device)
         self.targets = torch.tensor(targets, device=device)
         self.temperatures = torch.tensor(temperatures, dtype=torch.float32, device=device)
+        self.keys = keys
 
 
 def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
@@ -152,15 +160,30 @@ class LanguageModel:
         rows = max(1, CHUNK_LOGITS // self.config.vocab_size)
         return [slice(start, start + rows) for start in range(0, len(batch.targets), rows)]
 
-    def _rows(self, batch: Pass, chunk: slice, states: torch.Tensor) -> torch.Tensor:
-        """Log-probability and entropy of a chunk's tokens, at their temperatures."""
+    def _logprobs(self, batch: Pass, chunk: slice, states: torch.Tensor) -> torch.Tensor:
+        """Those of the whole vocabulary for a chunk's tokens, at their temperatures."""
         logits = self._head(states) if self.has_own_head else states
-        logprobs = (logits.float() / batch.temperatures[chunk, None]).log_softmax(-1)
+        return (logits.float() / batch.temperatures[chunk, None]).log_softmax(-1)
+
+    def _rows(self, batch: Pass, chunk: slice, logprobs: torch.Tensor) -> torch.Tensor:
+        """Log-probability and entropy of a chunk's tokens."""
         return torch.stack([logprobs.gather(1, batch.targets[chunk, None])[:, 0], -(logprobs.exp() * logprobs).sum(-1)], 1)
+
+    def _margins(self, batch: Pass, chunk: slice, logprobs: torch.Tensor) -> torch.Tensor:
+        """A column with the margins of a chunk's tokens that are checked, and 0 for the others."""
+        margins = logprobs.new_zeros(len(logprobs), 1)
+        if checked := [(row, key) for row, key in enumerate(batch.keys[chunk]) if key is not None]:
+            rows, keys = torch.tensor(checked, device=logprobs.device).unbind(1)
+            margins[rows, 0] = starling_noise.margins(logprobs[rows], keys.contiguous(), batch.targets[chunk][rows])
+        return margins
 
     @torch.no_grad()
     def _all_rows(self, batch: Pass, states: torch.Tensor) -> torch.Tensor:
-        return torch.cat([self._rows(batch, chunk, states[chunk]) for chunk in self._chunks(batch)])
+        def scores(chunk: slice) -> torch.Tensor:
+            logprobs = self._logprobs(batch, chunk, states[chunk])
+            return torch.cat([self._rows(batch, chunk, logprobs), self._margins(batch, chunk, logprobs)], 1)
+
+        return torch.cat([scores(chunk) for chunk in self._chunks(batch)])
 
     @torch.no_grad()
     def score(self, batch: Pass) -> torch.Tensor:
@@ -187,7 +210,7 @@ class LanguageModel:
         by_states = []
         for chunk in self._chunks(batch):
             part = states[chunk].detach().requires_grad_()
-            self._rows(batch, chunk, part).backward(derivatives[chunk])
+            self._rows(batch, chunk, self._logprobs(batch, chunk, part)).backward(derivatives[chunk])
             by_states.append(part.grad)
         states.backward(torch.cat(by_states))
 
@@ -200,7 +223,7 @@ class LanguageModel:
             kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
 
         with torch.autograd.graph.saved_tensors_hooks(keep, lambda _: torch.empty(0)):
-            self._states(Pass(self.device, [(probe * length)[:length]], [0], [0], [1.0]))
+            self._states(Pass(self.device, [(probe * length)[:length]], [0], [0], [1.0], [None]))
         # The layers that FSDP has gathered are empty again by now.
         weights = {p.untyped_storage().data_ptr() for p in self.module.parameters() if type(p) is torch.nn.Parameter}
         all_layers = sum(storage.nbytes() for place, storage in kept.items() if place not in weights) // length

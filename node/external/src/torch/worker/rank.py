@@ -1,5 +1,6 @@
 """What each rank computes: passes over its own samples, and the optimizer for its own share of the parameters."""
 
+import contextlib
 import gc
 import hashlib
 import importlib.metadata
@@ -15,7 +16,7 @@ from language_model import DTYPES, LanguageModel, Pass, empty
 from sharding import local, shard
 
 # All ranks must make the same passes through the layers, so one without samples computes this, with derivatives of zero.
-FILLER = {"rows": [[0, 0]], "places": [1], "targets": [0], "temperatures": [1.0]}
+FILLER = {"rows": [[0, 0]], "places": [1], "targets": [0], "temperatures": [1.0], "keys": [None]}
 
 
 def free_cache() -> None:
@@ -100,13 +101,23 @@ class Rank:
                 slot.publish()
         self.is_offloaded = self.is_stale = False
 
-    def logprobs(self, samples: Any, of_reference: bool) -> Reply:
+    def logprobs(self, samples: Any, of_reference: bool, age: int) -> Reply:
         self._prepare()
         batch, model = Pass(self.device, **(samples or FILLER)), self.models[-1 if of_reference else 0]
+        if age:
+            with contextlib.ExitStack() as stack:
+                for slot in self.slots:
+                    stack.enter_context(slot.as_of(age))
+                return None, model.score(batch)
         if not of_reference or len(self.models) > 1:
             return None, model.score(batch)
         with model.without_adapters():
             return None, model.score(batch)
+
+    def keep(self, versions: int) -> Reply:
+        for slot in self.slots:
+            slot.keep(versions)
+        return DONE
 
     def forward(self, samples: Any, checkpointing: bool) -> Reply:
         self._prepare()

@@ -9,6 +9,7 @@ import { lacking, steps } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
 import { compare, other, rewards, scores } from "./learning.js";
 import { settings } from "./settings.js";
+import { volunteers } from "./volunteers.js";
 
 export const job = {
   title: "Job",
@@ -92,6 +93,7 @@ function view(view) {
       own.length ? times(own) : empty("Known after the first step."),
       isCurrent && led?.ledger && ledger(led.ledger),
     ),
+    led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1)).job === id && volunteers(view, led.volunteers),
     own.length > 1 && section("How does training go?", h("div", { class: "small-charts" }, health(own))),
     own.length > 1 && means(own),
     section("Settings", settings(view, job)),

@@ -6,6 +6,7 @@ import { sentence } from "../facts.js";
 import { bytes, clock, count, figure } from "../format.js";
 import { bar, empty, facts, headline, kept, section } from "../parts.js";
 import { get } from "../session.js";
+import { asVolunteer } from "./volunteers.js";
 
 export const machine = { title: "My machine", paths: () => ["status", "pause", "drain"], view };
 
@@ -49,6 +50,7 @@ function view(view) {
       ]),
     ),
     section("Did it count?", facts(counted(view, status))),
+    ...asVolunteer(status),
   ];
 }
 

@@ -1,0 +1,59 @@
+//! What a client requires of the servers of a job with `strangers = "checked"`, before the agent reads their tokens.
+
+use super::Inner;
+use crate::runtime::spawn;
+use starling_protocol::volunteers::{Fault, Volunteers};
+use starling_protocol::wire::{Ask, Generate, JobAsk, TokenFrame};
+use starling_protocol::{NodeId, PolicyVersion};
+
+/// Why a volunteer's tokens are not passed on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unusable {
+    /// Their version is too old to train on, which is not held against the volunteer.
+    Stale(PolicyVersion),
+    Fault(Fault),
+}
+
+/// Checks the next `frames` of a volunteer. `before` is the completion's last token so far with its version, and `newest`
+/// the model's announced version.
+pub(super) fn check_frames(
+    (list, newest): (&Volunteers, PolicyVersion),
+    request: &Generate,
+    mut before: Option<(u32, PolicyVersion)>,
+    frames: &[TokenFrame],
+) -> Result<(), Unusable> {
+    for frame in frames {
+        let has_stopped = before.is_some_and(|(id, _)| request.stop_token_ids.contains(&id));
+        let mut ids = frame.top.iter().map(|(id, _)| *id).chain([frame.id]);
+        let is_known =
+            frame.top.len() <= usize::from(request.top_logprobs) && ids.all(|id| u64::from(id) < list.vocab_size);
+        // A forced token would not train, and so stay unchecked in the context of those that do.
+        if !is_known || frame.forced || has_stopped {
+            return Err(Unusable::Fault(Fault::Token));
+        }
+        if before.is_none_or(|(_, version)| frame.version < version) && list.is_stale(frame.version, newest) {
+            return Err(Unusable::Stale(frame.version));
+        }
+        before = Some((frame.id, frame.version));
+    }
+    Ok(())
+}
+
+impl Inner {
+    /// Names a volunteer in this node's status and to the leader. If its tokens have reached the agent without a receipt,
+    /// nobody can check them: the episode `is_spoiled`, and loses its lease so that it is run again.
+    pub(super) fn report_volunteer(&self, request: &Generate, server: NodeId, fault: Fault, is_spoiled: bool) {
+        let (core, model, spoiled) = (self.core.clone(), request.model.clone(), is_spoiled.then_some(request.episode));
+        let then = if is_spoiled { ", and the episode is run again" } else { "" };
+        tracing::warn!(%model, volunteer = %server.short(), "a volunteer failed: {fault}{then}");
+        core.invited().note(server, &format!("generate for {model}"), &fault.to_string());
+        self.leases.note(&[], &[], spoiled.as_slice());
+        drop(spawn(async move {
+            if let Err(error) =
+                core.ask_leader(&model, Ask::Job(JobAsk::VolunteerFailed { server, fault, spoiled })).await
+            {
+                tracing::debug!(%model, %error, "the leader did not hear of a volunteer's fault");
+            }
+        }));
+    }
+}

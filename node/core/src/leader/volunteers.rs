@@ -1,0 +1,153 @@
+//! The leader's part in a job with `strangers = "checked"`: see [`starling_protocol::volunteers`].
+
+use super::Leader;
+use super::errors::TermError;
+use crate::runtime::blocking;
+use starling_engine::CheckedTokens;
+use starling_protocol::control::{JobState, ModelState};
+use starling_protocol::ledger::{Ledger, TrainingBatch};
+use starling_protocol::rollout::{Rollout, Turn};
+use starling_protocol::roster::{Level, Strangers};
+use starling_protocol::volunteers::{Contribution, Fault, TokenCheck, VolunteerStatus, Volunteers};
+use starling_protocol::{Lineage, NodeId, PolicyVersion};
+use starling_storage::{StoreError, steps};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The nodes of a batch whose tokens are checked.
+pub(super) type Unproven = BTreeSet<NodeId>;
+
+fn signers(rollout: &Rollout) -> impl Iterator<Item = (NodeId, &Turn)> {
+    rollout.turns.iter().filter_map(|turn| Some((turn.receipt.as_ref()?.signer(), turn)))
+}
+
+fn turns(batch: &TrainingBatch) -> impl Iterator<Item = (NodeId, &Turn)> {
+    batch.groups.iter().flat_map(|group| &group.rollouts).flat_map(|accepted| signers(&accepted.rollout))
+}
+
+/// The completions of `volunteers` in a timeline, each with its temperature.
+pub(super) fn checked_tokens<'a>(
+    rollout: &'a Rollout,
+    timeline: usize,
+    volunteers: &'a Unproven,
+) -> impl Iterator<Item = (CheckedTokens, f32)> + 'a {
+    rollout.turns.iter().filter(move |turn| turn.timeline as usize == timeline).filter_map(|turn| {
+        let receipt = turn.receipt.as_ref().filter(|receipt| volunteers.contains(&receipt.signer()))?;
+        let (server, draw, position) = (receipt.signer(), &receipt.receipt.draw, receipt.unreceipted_len);
+        Some((CheckedTokens { tokens: turn.receipted(), server, seed: draw.seed, position }, draw.temperature))
+    })
+}
+
+/// What each of `volunteers` gave to a step, and what the trainer made of it.
+pub(super) fn contributions(
+    batch: &TrainingBatch,
+    volunteers: &Unproven,
+    checks: &[TokenCheck],
+) -> BTreeMap<NodeId, Contribution> {
+    let mut all = BTreeMap::<NodeId, Contribution>::new();
+    for (server, turn) in turns(batch).filter(|(server, _)| volunteers.contains(server)) {
+        all.entry(server).or_default().given += turn.receipted().len() as u64;
+    }
+    for check in checks {
+        let tokens = all.entry(check.server).or_default();
+        *(if check.is_refused { &mut tokens.refused } else { &mut tokens.trained }) += check.margins.len() as u64;
+    }
+    all
+}
+
+impl Leader {
+    fn is_volunteer(&self, node: NodeId) -> bool {
+        self.context.services.groups.level_for(&self.model, node) < Level::Invited
+    }
+
+    /// The servers of `batch` that are not invited now, if `strangers` checks them.
+    pub(super) fn unproven(&self, strangers: Strangers, batch: &TrainingBatch) -> Unproven {
+        let servers: Unproven =
+            turns(batch).map(|(server, _)| server).filter(|_| strangers == Strangers::Checked).collect();
+        servers.into_iter().filter(|server| self.is_volunteer(*server)).collect()
+    }
+
+    /// Takes the list of the former leader over, and adds up the job's steps so far.
+    pub(super) async fn begin_with_volunteers(&self, state: &ModelState, job: &JobState) -> Result<(), TermError> {
+        if job.spec.strangers != Strangers::Checked {
+            *self.pool.lock() = Default::default();
+            return Ok(());
+        }
+        let services = &self.context.services;
+        let (store, model, id) = (services.store.clone(), self.model.clone(), job.job);
+        let mut version = state.lineage.back(state.version, job.steps);
+        let read = move || -> Result<_, StoreError> {
+            let mut sums = BTreeMap::<NodeId, Contribution>::new();
+            while let Some(step) = steps::first_from(&*store, &model, version)? {
+                version = PolicyVersion(step.version.0 + 1);
+                for (node, tokens) in step.metrics.volunteers.into_iter().filter(|_| step.job == id) {
+                    *sums.entry(node).or_default() += tokens;
+                }
+            }
+            Ok(sums)
+        };
+        let failed =
+            |error: &StoreError| tracing::warn!(model = %self.model, %error, "volunteers' tokens are counted anew");
+        let tokens = blocking(read).await?.inspect_err(failed).unwrap_or_default();
+        let listed = services.models.get(&self.model).and_then(|announced| announced.volunteers).unwrap_or_default();
+        self.pool.lock().begin(self.now(), &listed.accepted, &tokens);
+        self.update_volunteers();
+        Ok(())
+    }
+
+    /// Begins and ends trials and suspensions.
+    pub(super) fn update_volunteers(&self) {
+        let services = &self.context.services;
+        let mut serving = services.models.servers_of(&self.model);
+        serving.retain(|node| services.groups.level_for(&self.model, *node) == Level::Stranger);
+        self.pool.lock().update(self.now(), &serving.into_iter().collect());
+    }
+
+    pub(super) fn note_checks(&self, checks: &[TokenCheck]) {
+        for check in checks {
+            if self.pool.lock().handle_check(self.now(), check) {
+                self.warn_of_suspension(check.server, Fault::Draw);
+            }
+        }
+        self.update_volunteers();
+    }
+
+    pub(super) fn note_fault(&self, server: NodeId, fault: Fault) {
+        self.distrust(server, fault);
+        if self.pool.lock().handle_fault(self.now(), server, fault) {
+            self.warn_of_suspension(server, fault);
+        }
+    }
+
+    fn warn_of_suspension(&self, server: NodeId, fault: Fault) {
+        tracing::warn!(model = %self.model, volunteer = %server.short(), "a volunteer is suspended, as {fault}");
+    }
+
+    /// The volunteer that signed for a version which the model does not have. Its client cannot know that.
+    pub(super) fn with_false_version(&self, rollout: &Rollout, lineage: &Lineage) -> Option<NodeId> {
+        let newest = self.with_ledger(|ledger: &mut Ledger| ledger.version())?;
+        let is_false = |version: &PolicyVersion| !lineage.contains(*version) || *version > newest;
+        rollout.timelines.trained_versions().find(is_false)?;
+        rollout.timelines.one_by_one().enumerate().find_map(|(i, timeline)| {
+            let mut own =
+                signers(rollout).filter(|(server, turn)| turn.timeline as usize == i && self.is_volunteer(*server));
+            Some(own.find(|(_, turn)| timeline.policy_versions[turn.receipted()].iter().any(is_false))?.0)
+        })
+    }
+
+    /// The volunteers that clients may ask, while this node leads a job that checks them.
+    #[must_use]
+    pub(crate) fn listed_volunteers(&self) -> Option<Volunteers> {
+        let of_job = |ledger: &mut Ledger| {
+            let spec = &ledger.job().spec;
+            (spec.strangers == Strangers::Checked).then_some((ledger.limits().vocab_size, spec.staleness_max))
+        };
+        let (vocab_size, staleness_max) = self.with_ledger(of_job)??;
+        Some(self.pool.lock().announce(vocab_size, staleness_max))
+    }
+
+    /// The volunteers of the last job that this node led.
+    #[must_use]
+    pub(crate) fn volunteers(&self) -> Vec<VolunteerStatus> {
+        self.pool.lock().statuses().collect()
+    }
+}

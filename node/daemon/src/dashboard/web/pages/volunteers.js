@@ -1,0 +1,73 @@
+// Who helps without an invitation, and did their tokens pass the check?
+
+import { h } from "../dom.js";
+import { clock, short } from "../format.js";
+import { facts, section, sign } from "../parts.js";
+import { table } from "../table.js";
+
+/** @type {Record<string, string>} */
+const STATES = { away: "Away", waiting: "Waiting for a place", accepted: "Accepted" };
+
+/** @type {Record<string, string>} */
+const FAULTS = {
+  draw: "its tokens are not those that the model draws",
+  token: "it sent a token that no engine can have drawn",
+  receipt: "its receipt is not for the request and its tokens",
+  version: "it named a version that the model does not have",
+  stream: "it broke off completions that it had begun",
+};
+
+const KINDS = [
+  ["given", "Tokens given"],
+  ["trained", "Trained"],
+  ["refused", "Refused"],
+];
+
+/** @param {any} volunteer @returns {import("../dom.js").Child} */
+function state({ state, suspension, trial_tokens_left }) {
+  if (!suspension) return state === "on_trial" ? `On trial for ${trial_tokens_left} more tokens` : (STATES[state] ?? state);
+  return [sign("look"), ` Suspended until ${clock(suspension.until)}: ${FAULTS[suspension.fault] ?? suspension.fault}`];
+}
+
+/** @param {any} volunteer @param {string} kind */
+function tokens(volunteer, kind) {
+  return volunteer.tokens[kind].toLocaleString("en");
+}
+
+/** A job's volunteers, as its leader reports them. @param {import("../parts.js").View} view @param {any[]} all */
+export function volunteers(view, all) {
+  /** @type {import("../table.js").Column<any>[]} */
+  const columns = [
+    { title: "Server", cell: (row) => h("code", null, short(row.node)), by: (row) => row.node },
+    { title: "State", cell: state, by: (row) => row.state },
+    ...KINDS.map(([kind, title]) => ({
+      title,
+      cell: (/** @type {any} */ row) => tokens(row, kind),
+      by: (/** @type {any} */ row) => row.tokens[kind],
+      right: true,
+    })),
+  ];
+  const rows = [...all].sort((a, b) => b.tokens.given - a.tokens.given);
+  return section(
+    "What do volunteers give?",
+    table(view, { name: "volunteers", rows, key: (row) => row.node, words: (row) => `${row.node} ${row.state}`, columns }),
+    h("p", { class: "soft", key: "rest" }, "Tokens that are neither trained nor refused were in groups with equal rewards."),
+  );
+}
+
+/** This node as a volunteer. @param {any} status */
+export function asVolunteer(status) {
+  return status.models.flatMap((/** @type {any} */ { model, volunteers }) =>
+    (volunteers ?? [])
+      .filter((/** @type {any} */ own) => own.node === status.node)
+      .map((/** @type {any} */ own) =>
+        section(
+          `As a volunteer for ${model}`,
+          facts([
+            ["State", state(own)],
+            ...KINDS.map(([kind, title]) => /** @type {[string, string]} */ ([title, tokens(own, kind)])),
+          ]),
+        ),
+      ),
+  );
+}

@@ -1,0 +1,165 @@
+//! The leader's record of volunteers: who is on trial, accepted or suspended.
+
+use super::{
+    Contribution, Fault, Suspension, TRIAL_TOKENS, TokenCheck, VolunteerState, VolunteerStatus, Volunteers, cumulate,
+};
+use crate::ids::NodeId;
+use crate::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A volunteer is suspended once its margins exceed the allowance by so many nats.
+const SUSPENDED_ABOVE: f32 = 20.0;
+/// What a fault counts that an honest volunteer may have too. Five in a row suspend it, and 90 good tokens make up for one.
+const MISHAP: f32 = 4.5;
+const SUSPENSION: Duration = Duration::from_secs(600);
+/// What a short completion counts in a trial, which would otherwise take hundreds of episodes.
+const TRIAL_TOKENS_MIN: u64 = 16;
+const ON_TRIAL_MAX: usize = 4;
+/// After so long a volunteer on trial makes room for those that wait, so that silent ones cannot keep all places.
+const TRIAL_TURN: Duration = Duration::from_secs(120);
+/// Their ids fill half of a gossip message: 256 × 33 bytes.
+const ACCEPTED_MAX: usize = 256;
+/// Volunteers that are remembered, at 150 bytes each.
+const KNOWN_MAX: usize = 1024;
+
+/// See the module's documentation.
+#[derive(Clone, Debug, Default)]
+pub struct Pool(BTreeMap<NodeId, Volunteer>);
+
+#[derive(Clone, Debug)]
+struct Volunteer {
+    status: VolunteerStatus,
+    /// The cumulative sum over all its tokens.
+    sum: f32,
+    /// When it began to wait for a trial, or its turn began.
+    since: Timestamp,
+}
+
+impl Pool {
+    fn entry(&mut self, node: NodeId, now: Timestamp) -> &mut Volunteer {
+        let (state, tokens) = (VolunteerState::Away, Contribution::default());
+        let status = VolunteerStatus { node, state, trial_tokens_left: TRIAL_TOKENS, suspension: None, tokens };
+        self.0.entry(node).or_insert(Volunteer { status, sum: 0.0, since: now })
+    }
+
+    /// Begins a term or a job, with the volunteers that the last announcement accepted and with the job's tokens so far.
+    pub fn begin(&mut self, now: Timestamp, accepted: &[NodeId], tokens: &BTreeMap<NodeId, Contribution>) {
+        self.0.values_mut().for_each(|volunteer| volunteer.status.tokens = Contribution::default());
+        for node in accepted {
+            let status = &mut self.entry(*node, now).status;
+            if status.suspension.is_none() {
+                status.trial_tokens_left = 0;
+            }
+        }
+        self.handle_step(now, tokens);
+    }
+
+    /// Adds the tokens of a committed step.
+    pub fn handle_step(&mut self, now: Timestamp, tokens: &BTreeMap<NodeId, Contribution>) {
+        for (node, more) in tokens {
+            self.entry(*node, now).status.tokens += *more;
+        }
+    }
+
+    /// Takes what the trainer found. Returns whether that suspends the volunteer.
+    pub fn handle_check(&mut self, now: Timestamp, check: &TokenCheck) -> bool {
+        let volunteer = self.entry(check.server, now);
+        if !check.is_conclusive || volunteer.status.suspension.is_some() {
+            return false;
+        }
+        if check.margins.iter().any(|margin| volunteer.charge(now, *margin, Fault::Draw)) {
+            return true;
+        }
+        let passed = if check.is_refused { 0 } else { (check.margins.len() as u64).max(TRIAL_TOKENS_MIN) };
+        volunteer.status.trial_tokens_left = volunteer.status.trial_tokens_left.saturating_sub(passed);
+        false
+    }
+
+    /// Takes a fault that a client or the leader saw. Returns whether that suspends the volunteer.
+    pub fn handle_fault(&mut self, now: Timestamp, server: NodeId, fault: Fault) -> bool {
+        let nats = match fault {
+            Fault::Draw | Fault::Token | Fault::Receipt => f32::INFINITY,
+            Fault::Version | Fault::Stream | Fault::Newer => MISHAP,
+        };
+        self.0.get_mut(&server).is_some_and(|it| it.status.suspension.is_none() && it.charge(now, nats, fault))
+    }
+
+    /// Gives each volunteer its state. `serving` are those that serve the model now.
+    pub fn update(&mut self, now: Timestamp, serving: &BTreeSet<NodeId>) {
+        for node in serving {
+            self.entry(*node, now);
+        }
+        let mut queue: Vec<&mut Volunteer> = Vec::new();
+        for volunteer in self.0.values_mut() {
+            let status = &mut volunteer.status;
+            let has_served_time = status.suspension.take_if(|suspension| suspension.until <= now).is_some();
+            let turn_is_over = status.state == VolunteerState::OnTrial && now.since(volunteer.since) >= TRIAL_TURN;
+            if has_served_time || turn_is_over {
+                (status.state, volunteer.since) = (VolunteerState::Waiting, now);
+            }
+            match (status.suspension, serving.contains(&status.node)) {
+                (Some(_), _) => status.state = VolunteerState::Suspended,
+                (None, false) => status.state = VolunteerState::Away,
+                (None, true) => queue.push(volunteer),
+            }
+        }
+        // Whoever has a place keeps it, and a new key starts at the end of the queue.
+        let has_place = |v: &Volunteer| matches!(v.status.state, VolunteerState::OnTrial | VolunteerState::Accepted);
+        queue.sort_by_key(|v| (v.status.state != VolunteerState::Accepted, !has_place(v), v.since));
+        let (mut accepted, mut on_trial) = (0..ACCEPTED_MAX, 0..ON_TRIAL_MAX);
+        for volunteer in queue {
+            let place = match volunteer.status.trial_tokens_left {
+                0 => accepted.next().map(|_| VolunteerState::Accepted),
+                _ => on_trial.next().map(|_| VolunteerState::OnTrial),
+            };
+            if place.is_some() && !has_place(volunteer) {
+                volunteer.since = now;
+            }
+            volunteer.status.state = place.unwrap_or(VolunteerState::Waiting);
+        }
+        self.forget_the_least();
+    }
+
+    /// Keys are free, so those that have given least are forgotten first (I11).
+    fn forget_the_least(&mut self) {
+        let Some(surplus) = self.0.len().checked_sub(KNOWN_MAX) else { return };
+        let mut all: Vec<&Volunteer> = self.0.values().collect();
+        all.sort_by_key(|Volunteer { status, since, .. }| {
+            let has_place = matches!(status.state, VolunteerState::OnTrial | VolunteerState::Accepted);
+            (has_place, status.tokens.trained, status.state == VolunteerState::Waiting, std::cmp::Reverse(*since))
+        });
+        let forgotten: Vec<NodeId> = all[..surplus].iter().map(|volunteer| volunteer.status.node).collect();
+        for node in forgotten {
+            self.0.remove(&node);
+        }
+    }
+
+    /// The list for clients.
+    #[must_use]
+    pub fn announce(&self, vocab_size: usize, staleness_max: u32) -> Volunteers {
+        let all = |state| self.statuses().filter(|it| it.state == state).map(|it| it.node).collect();
+        let (accepted, on_trial) = (all(VolunteerState::Accepted), all(VolunteerState::OnTrial));
+        Volunteers { accepted, on_trial, vocab_size: vocab_size as u64, staleness_max }
+    }
+
+    /// All volunteers, by id.
+    pub fn statuses(&self) -> impl Iterator<Item = VolunteerStatus> {
+        self.0.values().map(|volunteer| volunteer.status)
+    }
+}
+
+impl Volunteer {
+    /// Adds to its sum. Returns whether that suspends it.
+    fn charge(&mut self, now: Timestamp, nats: f32, fault: Fault) -> bool {
+        self.sum = cumulate(self.sum, nats);
+        if self.sum <= SUSPENDED_ABOVE {
+            return false;
+        }
+        self.sum = 0.0;
+        self.status.state = VolunteerState::Suspended;
+        self.status.suspension = Some(Suspension { fault, until: now + SUSPENSION });
+        self.status.trial_tokens_left = TRIAL_TOKENS;
+        true
+    }
+}
