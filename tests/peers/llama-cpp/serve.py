@@ -1,65 +1,88 @@
 #!/usr/bin/env python3
-"""llama.cpp (prebuilt, from the package `xllamacpp`) as the peer of `starling bench generate` and `size`: docs/reference/benchmarks.md.
+"""llama.cpp as the peer of `starling bench generate` and `size`: docs/reference/benchmarks.md.
 
     python3 serve.py MODEL.gguf THREADS [SLOTS]
+
+It runs the `llama-server` on the PATH. Compile that for this CPU: prebuilt ones lack its BF16 and VNNI instructions.
 
 Says `ready`, then answers each line {"prompts": [[ids]], "new": n, "cache": bool} of standard input, all prompts at once,
 each continued by the n likeliest tokens, with a line {"seconds", "prompt_seconds", "decode_seconds", "cpu_seconds", "tokens",
 "peak_bytes"}: wall time from the first request to the last answer, llama.cpp's own times for prompt and new tokens (of the
-slowest), and the process's processor time and peak of resident memory. Ends with its input.
+slowest), and the server's CPU time and peak of resident memory. Ends with its input.
 """
 
+import contextlib
+import ctypes
+import functools
 import json
+import os
+import signal
+import socket
+import subprocess
 import sys
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-
-import xllamacpp
+from pathlib import Path
+from typing import Any
 
 SLOTS = int(sys.argv[3]) if len(sys.argv) > 3 else 16
 # A slot: 512 tokens of a prompt and 64 new ones, and room.
 SLOT_TOKENS = 640
+PR_SET_PDEATHSIG = 1
+HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def peak_bytes():
-    with open("/proc/self/status") as status:
-        return next(int(line.split()[1]) << 10 for line in status if line.startswith("VmHWM:"))
+def peak_bytes(pid: int) -> int:
+    return next(int(line.split()[1]) << 10 for line in Path(f"/proc/{pid}/status").read_text().splitlines() if line.startswith("VmHWM:"))
 
 
-def main():
-    model, threads = sys.argv[1], int(sys.argv[2])
-    params = xllamacpp.CommonParams()
-    params.model.path = model
-    params.n_parallel = SLOTS
-    params.n_ctx = SLOTS * SLOT_TOKENS
+def cpu_seconds(pid: int) -> float:
+    return sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK")
+
+
+def start(model: str, threads: str) -> tuple[int, str]:
+    """The process id and the address of a server that has loaded the model. It is killed when this program is."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
     # Slots share the KV cache, so that one of them has room for the long prompt.
-    params.kv_unified = True
-    params.cpuparams.n_threads = threads
-    params.cpuparams_batch.n_threads = threads
-    params.verbosity = -1
-    server = xllamacpp.Server(params)
-    pool = ThreadPoolExecutor(SLOTS)
+    flags = f"--port {port} --threads {threads} --parallel {SLOTS} --ctx-size {SLOTS * SLOT_TOKENS} --kv-unified --cache-ram 0"
+    server = subprocess.Popen(
+        ["llama-server", "--model", model, "--log-verbosity", "1", *flags.split()],
+        stdout=sys.stderr,
+        preexec_fn=lambda: ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
+    )
+    while server.poll() is None:
+        with contextlib.suppress(OSError), HTTP.open(f"http://127.0.0.1:{port}/health"):
+            return server.pid, f"http://127.0.0.1:{port}"
+        time.sleep(0.01)
+    raise SystemExit(f"llama-server ended with {server.returncode}")
+
+
+def complete(url: str, ask: dict[str, Any], ids: list[int]) -> dict[str, float]:
+    body = {"prompt": ids, "n_predict": ask["new"], "temperature": 0, "ignore_eos": True, "cache_prompt": ask["cache"]}
+    with HTTP.open(f"{url}/completion", json.dumps(body).encode()) as response:
+        timings = json.load(response)["timings"]
+    assert timings["predicted_n"] == ask["new"], timings
+    return timings
+
+
+def main() -> None:
+    (pid, url), pool = start(sys.argv[1], sys.argv[2]), ThreadPoolExecutor(SLOTS)
     print("ready", flush=True)
     for line in sys.stdin:
         ask = json.loads(line)
-
-        def complete(ids):
-            body = {"prompt": ids, "max_tokens": ask["new"], "temperature": 0, "ignore_eos": True, "cache_prompt": ask["cache"]}
-            answer = server.handle_completions(body)
-            answer = json.loads(answer) if isinstance(answer, str) else answer
-            assert answer["usage"]["completion_tokens"] == ask["new"], answer
-            return answer["timings"]
-
-        start, cpu = time.monotonic(), time.process_time()
-        timings = list(pool.map(complete, ask["prompts"]))
-        print(json.dumps({
-            "seconds": time.monotonic() - start,
+        begun, cpu = time.monotonic(), cpu_seconds(pid)
+        timings = list(pool.map(functools.partial(complete, url, ask), ask["prompts"]))
+        measured = {
+            "seconds": time.monotonic() - begun,
             "prompt_seconds": max(t["prompt_ms"] for t in timings) / 1000,
             "decode_seconds": max(t["predicted_ms"] for t in timings) / 1000,
-            "cpu_seconds": time.process_time() - cpu,
+            "cpu_seconds": cpu_seconds(pid) - cpu,
             "tokens": sum(t["predicted_n"] for t in timings),
-            "peak_bytes": peak_bytes(),
-        }), flush=True)
+            "peak_bytes": peak_bytes(pid),
+        }
+        print(json.dumps(measured), flush=True)
 
 
 main()

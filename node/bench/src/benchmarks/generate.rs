@@ -3,6 +3,7 @@
 use super::BenchArgs;
 use super::llama::{Ask, Llama};
 use super::machine::cores;
+use super::process::Process;
 use super::report::{Better, Row};
 use anyhow::{Context, anyhow};
 use starling_api::BadInput;
@@ -67,7 +68,7 @@ fn has_long_context(engine: &InferenceEngine) -> bool {
 /// Completes all prompts at once, with `new` greedy tokens for each.
 fn complete(engine: &InferenceEngine, prompts: &[Vec<u32>], new: u32) -> anyhow::Result<Times> {
     let (tx, rx) = mpsc::channel();
-    let (start, cpu) = (Instant::now(), cpu_seconds());
+    let (start, cpu) = (Instant::now(), Process::own().cpu_s()?);
     for prompt in prompts {
         let sampling = SamplingParams { temperature: 0.0, max_tokens: new, ..SamplingParams::default() };
         engine.generate(
@@ -79,7 +80,7 @@ fn complete(engine: &InferenceEngine, prompts: &[Vec<u32>], new: u32) -> anyhow:
     let at = rx.iter().collect::<Result<Vec<Instant>, _>>()?;
     let (first, last) = (at.first().context("no token came")?, at.last().context("no token came")?);
     let tokens = at.len() as u64;
-    let cpu = cpu_seconds() - cpu;
+    let cpu = Process::own().cpu_s()? - cpu;
     Ok(Times { all: (*last - start).as_secs_f64(), first: (*first - start).as_secs_f64(), tokens, cpu })
 }
 
@@ -103,23 +104,6 @@ fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// Processor time of this process, where `/proc` tells it, to 10 ms.
-fn cpu_seconds() -> f64 {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // Fields count from the last bracket, as the name in brackets may hold anything: the state is field 3, user and
-    // system time are 14 and 15.
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
-    // Linux counts processor time in hundredths of a second for all programs.
-    fields.map(|ticks| float(ticks.parse().unwrap_or(0))).sum::<f64>() / 100.0
-}
-
-/// Peak resident memory of this process; 0 if it is unknown.
-fn peak_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:")).unwrap_or_default();
-    line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10
-}
-
 /// One run of the engine.
 fn ours(engine: &InferenceEngine, vocab: usize, run: usize, values: &mut Values) -> anyhow::Result<()> {
     let long = [prompt(vocab, PROMPT, 2 * run)];
@@ -141,7 +125,7 @@ fn ours(engine: &InferenceEngine, vocab: usize, run: usize, values: &mut Values)
         let long = complete(engine, &[prompt(vocab, LONG_PROMPT, 1000 + run)], 1)?;
         values.prefill_long.push(float(LONG_PROMPT as u64) / long.first);
     }
-    values.peak_mib.push(float(peak_bytes() >> 20));
+    values.peak_mib.push(1024.0 * Process::own().peak_gib()?);
     Ok(())
 }
 

@@ -20,6 +20,7 @@ mod machine;
 mod model;
 mod null_servers;
 mod operators;
+mod process;
 mod publish;
 mod replicate;
 mod report;

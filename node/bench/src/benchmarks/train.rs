@@ -2,6 +2,7 @@
 //! as many threads (`tests/peers/torch_train.py`).
 
 use super::machine::cores;
+use super::process::Process;
 use super::report::{Better, Row};
 use super::script::Script;
 use anyhow::{Context, anyhow, bail};
@@ -17,7 +18,6 @@ const TOKENS: usize = 256;
 /// Length of sequences that share three quarters.
 const FORKED_TOKENS: usize = 1024;
 const RANK: u32 = 16;
-const GIB: f64 = (1u64 << 30) as f64;
 
 /// A trainer with the one batch that all of its steps train on.
 struct Ours {
@@ -48,7 +48,7 @@ impl Ours {
         Ok(seconds)
     }
     fn peak(&self) -> Option<f64> {
-        peak_gib().filter(|_| self.counted)
+        Process::own().peak_gib().ok().filter(|_| self.counted)
     }
 }
 
@@ -171,12 +171,4 @@ fn model_file() -> anyhow::Result<PathBuf> {
 /// Resets the kernel's peak of this process's resident memory; false if it cannot.
 fn reset_peak() -> bool {
     std::fs::write("/proc/self/clear_refs", "5").is_ok()
-}
-
-/// The peak since [`reset_peak`].
-fn peak_gib() -> Option<f64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:"))?;
-    let kib: f64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib * 1024.0 / GIB)
 }

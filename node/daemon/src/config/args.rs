@@ -204,8 +204,8 @@ pub struct AgentArgs {
     /// Can be repeated.
     #[arg(long, value_name = "NODE")]
     pub agent_from: Vec<String>,
-    /// Let untrusted servers generate completions for agents that run without a sandbox, in jobs that trust them.
-    /// A completion can make an agent run any of its tools.
+    /// Let untrusted servers generate completions for agents that run without a sandbox, in jobs that check or trust
+    /// them. A completion can make an agent run any of its tools.
     #[arg(long)]
     pub trust_strangers: bool,
     /// With --agent-sandbox: the agents' network access.

@@ -2,7 +2,6 @@
 
 mod args;
 mod node;
-mod process;
 mod trl;
 mod workload;
 

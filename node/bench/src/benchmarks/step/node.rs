@@ -1,9 +1,9 @@
 //! Steps of a real node, whose episodes the benchmark runs over HTTP.
 
-use super::process::Process;
 use super::workload::{Episode, Shape};
 use crate::benchmarks::BenchArgs;
 use crate::benchmarks::http::Agent;
+use crate::benchmarks::process::Process;
 use crate::benchmarks::size::{MODEL, Server, begin};
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;

@@ -1,7 +1,7 @@
 //! Steps of TRL's `GRPOTrainer`.
 
-use super::process::Process;
 use super::workload::{Episode, Shape};
+use crate::benchmarks::process::Process;
 use crate::benchmarks::script::Script;
 use anyhow::Context;
 use serde::Deserialize;

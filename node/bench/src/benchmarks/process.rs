@@ -14,12 +14,16 @@ const WAITS_MAX: usize = 200;
 pub(super) struct Process(pub(super) u32);
 
 impl Process {
+    pub(super) fn own() -> Self {
+        Self(std::process::id())
+    }
+
     fn read(self, file: &str) -> anyhow::Result<String> {
         let path = format!("/proc/{}/{file}", self.0);
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
     }
 
-    fn cpu_s(self) -> anyhow::Result<f64> {
+    pub(super) fn cpu_s(self) -> anyhow::Result<f64> {
         // The command's name may hold blanks and brackets, so `utime` and `stime` are counted from the last bracket.
         let stat = self.read("stat")?;
         let times = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
@@ -39,7 +43,7 @@ impl Process {
         Ok(now)
     }
 
-    /// The largest resident memory since the start, with mapped files.
+    /// The largest resident memory since the start or its last reset, with mapped files.
     pub(super) fn peak_gib(self) -> anyhow::Result<f64> {
         let status = self.read("status")?;
         let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
