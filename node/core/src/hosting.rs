@@ -33,6 +33,9 @@ use troubles::Troubles;
 /// How often a node that may or may not have to serve a model looks at the live nodes.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
+/// How long an untrusted server lets its completions end before it unloads their version.
+const DRAIN_LIMIT: std::time::Duration = std::time::Duration::from_secs(300);
+
 /// A model cannot be served here yet.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
@@ -389,9 +392,14 @@ impl Hosting {
                 && old.base.manifest != opened.base.manifest
                 && self.compute.check_fit(size, None).is_err()
         };
-        if hosted.take_if(is_in_the_way).is_some() {
+        if let Some(old) = hosted.take_if(is_in_the_way) {
             tracing::info!(%model, "two versions do not fit in memory, so the old one is unloaded first");
             self.change(|models| drop(models.remove(model)));
+            // No other server can continue what a volunteer has begun.
+            let until = tokio::time::Instant::now() + DRAIN_LIMIT;
+            while duty == Duty::Guest && old.engine.queue() > 0 && tokio::time::Instant::now() < until {
+                tokio::time::sleep(LOOK_EVERY / 10).await;
+            }
         }
         let is_first = hosted.is_none();
         // The files of the model are fetched too: a server must be able to give them to a gateway when the nodes that

@@ -5,10 +5,12 @@ use crate::authorization::Authorization;
 use crate::models::LeaderError;
 use futures::future::join_all;
 use starling_protocol::control::ControlEntry;
+use starling_protocol::record::Role;
 use starling_protocol::roster::{
     Change, Credential, Decision, InterimRoster, Level, Roster, RosterError, SignedDecision,
 };
 use starling_protocol::signed::Signer;
+use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::wire::ModelsCall;
 use starling_protocol::{ModelName, NodeId, Timestamp};
 use std::sync::Arc;
@@ -107,16 +109,23 @@ impl NodeCore {
     /// Why this node has no say for `model`, and what helps; `None` if it has one, or is about to.
     #[must_use]
     pub fn why_unauthorized(&self, model: &ModelName) -> Option<String> {
-        let roster = self.authorization().roster(model)?;
+        let roster = self.authorization().roster(model).filter(|_| !self.is_volunteer(model))?;
         // While clocks are days apart, this one cannot tell whether the invitation has ended.
         let now = if self.membership().clocks_apart().is_some() { Timestamp(0) } else { (self.clock())() };
         why_stranger(&roster, self.node(), self.invitation(), now)
     }
 
-    /// Whether this node joined with an invitation, valid or not.
+    /// Whether this node is a server that came without an invitation, and the running job of `model` checks such servers, or
+    /// the last one did.
     #[must_use]
-    pub fn came_with_invitation(&self) -> bool {
-        self.invitation().is_some()
+    pub fn is_volunteer(&self, model: &ModelName) -> bool {
+        let is_open = |a: ModelAnnouncement| {
+            a.checks_strangers || a.running_job.is_none() && self.hosting().as_volunteer(model).is_some()
+        };
+        self.has(Role::Server)
+            && self.invitation().is_none()
+            && self.authorization().level_for(model, self.node()) == Level::Stranger
+            && self.models().get(model).is_some_and(is_open)
     }
 
     /// The invitation that this node's record shows: none once every model's roster has the node.

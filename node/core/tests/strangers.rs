@@ -471,14 +471,20 @@ async fn a_volunteer_on_trial_gets_the_plain_calls_of_some_episodes_and_no_lease
     ] {
         assert!(!is_asked(uncheckable.clone()).await, "{uncheckable:?}");
     }
-    // Before its first token the volunteer's failure costs nothing. After it, the episode runs again.
+    // Before its first token the volunteer's failure costs nothing. After it, it is waited for, and then the episode
+    // runs again.
     let control = &training.controls[&STRANGER];
     control.busy.store(true, Ordering::Relaxed);
     assert!(!is_asked(plain.clone()).await && client.lease(plain.episode).is_some());
     control.busy.store(false, Ordering::Relaxed);
-    let stalls = async {
-        sleep(Duration::from_millis(120)).await;
-        control.silent.store(true, Ordering::Relaxed);
-    };
-    assert!(tokio::join!(is_asked(plain.clone()), stalls).0 && client.lease(plain.episode).is_none());
+    for (seconds, goes_on) in [(10, true), (20, false)] {
+        let stalls = async {
+            sleep(Duration::from_millis(120)).await;
+            control.silent.store(true, Ordering::Relaxed);
+            sleep(seconds * SECOND).await;
+            control.silent.store(false, Ordering::Relaxed);
+        };
+        assert!(tokio::join!(is_asked(plain.clone()), stalls).0);
+        assert_eq!(client.lease(plain.episode).is_some(), goes_on);
+    }
 }

@@ -17,6 +17,9 @@ use tokio::time::Instant;
 /// Limit of opening a stream.
 const OPEN_LIMIT: Duration = Duration::from_secs(5);
 
+/// Longer than a home connection stalls, and than the loss of a node takes to be known.
+const VOLUNTEER_SILENCE: Duration = Duration::from_secs(15);
+
 /// Events of an attempt.
 pub(super) enum AttemptEvent {
     /// The server has the request.
@@ -78,6 +81,17 @@ impl Attempt {
 
     pub(super) fn set_opened(&mut self, send: Box<dyn FrameSend>) {
         self.send = Some(send);
+    }
+
+    /// Whether its loss costs the episode: the agent has read tokens that only this volunteer's receipt can cover.
+    pub(super) fn is_irreplaceable(&self) -> bool {
+        self.begun && self.as_volunteer.is_some()
+    }
+
+    /// Notes a sign of life, after which the server may be silent for `usual`, or longer if it cannot be replaced.
+    pub(super) fn heard(&mut self, now: Instant, usual: Duration) {
+        self.quiet_since = now;
+        self.hedge_at = now + if self.is_irreplaceable() { usual.max(VOLUNTEER_SILENCE) } else { usual };
     }
 
     /// Whether the server has the request.

@@ -304,10 +304,10 @@ impl Generation {
         self.progress_at = now;
         self.wait = None;
         // A server that trains or loads may take minutes, so another one is asked as if this one were silent.
-        if attempt.patience.believes(delay, context_len) && !matches!(delay, Delay::Training | Delay::Loading) {
+        let is_worth_waiting = attempt.is_irreplaceable() || !matches!(delay, Delay::Training | Delay::Loading);
+        if attempt.patience.believes(delay, context_len) && is_worth_waiting {
             self.inner.servers.sample(server, true, now - attempt.quiet_since);
-            attempt.quiet_since = now;
-            attempt.hedge_at = now + self.inner.servers.deadline(server, true);
+            attempt.heard(now, self.inner.servers.deadline(server, true));
             // The first server is back: a hedge that is no further would only compute the same prompt again.
             let computed = attempt.patience.computed();
             if i == 0 && self.attempts.get(1).is_some_and(|hedge| hedge.patience.computed() <= computed) {
@@ -419,8 +419,7 @@ impl Generation {
         attempt.begun = true;
         attempt.patience.renew();
         self.patience.renew();
-        attempt.quiet_since = now;
-        attempt.hedge_at = now + self.inner.servers.deadline(attempt.server, false);
+        attempt.heard(now, self.inner.servers.deadline(attempt.server, false));
         self.progress_at = now;
         self.wait = None;
     }
@@ -440,7 +439,7 @@ impl Generation {
 
     fn note_failure(&mut self, attempt: &Attempt, fault: Option<Fault>) {
         *self.failures.entry(attempt.server).or_default() += 1;
-        if attempt.as_volunteer.is_some() && (attempt.begun || fault.is_some()) {
+        if attempt.is_irreplaceable() || attempt.as_volunteer.is_some() && fault.is_some() {
             self.inner.report_volunteer(&self.request, attempt.server, fault.unwrap_or(Fault::Stream), attempt.begun);
         }
     }

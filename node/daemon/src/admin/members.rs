@@ -17,7 +17,6 @@ use starling_protocol::control::ModelState;
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Change, Level, MEMBERS_MAX, Roster, RosterError, Strangers, Whom};
 use starling_protocol::signed::Signer;
-use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -182,7 +182,8 @@ fn a_broken_logit_makes_its_row_nan_and_no_other() {
     for broken in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         gpu.write(&memory[0], 417, &[broken.to_bits()]).unwrap();
         let out = case.run(&gpu, &memory).unwrap();
-        assert_eq!(out.iter().map(|v| v.is_nan()).collect::<Vec<_>>(), [false, false, true, true, false, false]);
+        let is_nan: Vec<_> = out.chunks(3).map(|row| [row[0].is_nan(), row[1].is_nan()]).collect();
+        assert_eq!(is_nan, [[false; 2], [true; 2], [false; 2]]);
     }
 }
 

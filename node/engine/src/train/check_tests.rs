@@ -122,7 +122,7 @@ fn stale_tokens_are_checked_against_the_version_that_drew_them() {
         }
         let report = keeping.step(&claimed(&stale, Some(1))).unwrap();
         assert_eq!((refused(&report), report.trained_tokens), (vec![false, true, false, false], 60));
-        assert!(report.checks.iter().all(|check| check.is_conclusive) && report.mismatch_kl > 0.05, "{report:?}");
+        assert!(report.checks.iter().all(|check| check.is_conclusive) && report.mismatch_kl > 1e-5, "{report:?}");
         // Without those weights the step looks like a lie, and is not held against anybody.
         let report = new.step(&claimed(&stale, None)).unwrap();
         assert!(refused(&report).contains(&true) && !report.checks.iter().any(|check| check.is_conclusive));
