@@ -229,12 +229,8 @@ fn known_node(node: &Node, id: &str) -> Result<NodeId, AdminError> {
 pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
     let (core, mut lacks, mut facts) = (&node.core, Vec::new(), Vec::new());
     let should_vote = core.has(Role::Server) || core.has(Role::Witness);
-    for ModelAnnouncement { model, checks_strangers, .. } in core.models().list() {
-        let is_volunteer = checks_strangers
-            && core.has(Role::Server)
-            && core.invited().level_for(&model, core.node()) == Level::Stranger
-            && !core.came_with_invitation();
-        if is_volunteer {
+    for model in core.models().list().into_iter().map(|a| a.model) {
+        if core.is_volunteer(&model) {
             facts.push(format!(
                 "this node is a volunteer for {model}: it generates tokens, and the trainer checks each"
             ));
