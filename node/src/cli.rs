@@ -358,7 +358,7 @@ pub enum AgentCommand {
     Deploy {
         /// The agent's directory, or a .tar or .tar.gz archive.
         path: PathBuf,
-        /// Run the agent on this percentage of groups first, and on all groups after 20 successful episodes.
+        /// Run the agent on this percentage of groups first, and on all groups once 20 episodes have shown that it works.
         #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=99))]
         canary: Option<u8>,
         /// Redeploy whenever a file changes, and print failures as they happen, until interrupted.

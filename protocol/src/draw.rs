@@ -8,8 +8,8 @@
 //! token    = the v with the highest logit(v) / temperature + noise(v); the lowest of several
 //! ```
 //!
-//! `splitmix64` and `fmix32` are the finalizers of SplitMix64 and MurmurHash3. The shaders and `noise.py` compute the
-//! same, and are tested against [`TEST_VECTORS`].
+//! `splitmix64` and `fmix32` are the finalizers of SplitMix64 and MurmurHash3. The shaders and `starling_noise.py`
+//! compute the same, and are tested against [`TEST_VECTORS`].
 
 /// Seed, position, token and their noise.
 pub const TEST_VECTORS: [(u64, u32, u32, f32); 6] = [

@@ -325,8 +325,9 @@ impl JobSpec {
     /// Refuses what would leave volunteers without work, or would train on their word.
     fn validate_checked(&self) -> Result<(), JobError> {
         let Sampling { temperature, top_p, top_k, .. } = self.sampling;
+        let is_checkable = |it: Sampling| it.temperature >= TEMPERATURE_MIN && it.top_p >= 1.0 && it.top_k == 0;
         need(
-            temperature >= TEMPERATURE_MIN && top_p >= 1.0 && top_k == 0,
+            is_checkable(self.sampling) || self.tasks.iter().filter_map(|set| set.own.sampling).any(is_checkable),
             "sampling",
             "a temperature of at least 0.5 and no `top_p` or `top_k`, as `strangers = \"checked\"` repeats each draw",
             format!("temperature {temperature}, top_p {top_p}, top_k {top_k}"),

@@ -67,7 +67,8 @@ pub struct TokenCheck {
     pub is_conclusive: bool,
 }
 
-/// The tokens of a volunteer. Those that are neither trained nor refused were in groups with equal rewards.
+/// The tokens of a volunteer. Those that are neither trained nor refused were in timelines that needed no gradient,
+/// as in groups with equal rewards, or that did not fit the trainer's memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Contribution {
     /// Tokens that it generated for episodes that a step consumed.
@@ -111,6 +112,9 @@ pub enum Fault {
     /// A stream broke or stalled after its first token.
     #[error("it broke off completions that it had begun")]
     Stream,
+    /// The agent failed an episode in which it had read the volunteer's tokens, which no step will check.
+    #[error("agents keep failing after its completions")]
+    Agent,
     /// A fault that only newer releases know.
     #[serde(other)]
     #[error("for a reason that only newer releases know")]

@@ -19,6 +19,7 @@ use starling_protocol::record::Role;
 use starling_protocol::rollout::{OUTPUT_LEN_BYTES_MAX, ROLLOUT_LEN_BYTES_MAX, Rollout, SealedRollout, Timeline};
 use starling_protocol::roster::Strangers;
 use starling_protocol::signed::{Domain, Signature};
+use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, Generate, RolloutCall, RolloutReply, Service};
 use starling_protocol::{EpisodeId, JobId, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::consumed::mark_consumed;
@@ -487,4 +488,22 @@ async fn a_volunteer_on_trial_gets_the_plain_calls_of_some_episodes_and_no_lease
         assert!(tokio::join!(is_asked(plain.clone()), stalls).0);
         assert_eq!(client.lease(plain.episode).is_some(), goes_on);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volunteer_on_trial_that_makes_agents_fail_is_suspended_and_the_agent_is_not_blamed() {
+    let training = Training::start(Strangers::Checked, Role::Server).await;
+    let (world, core) = (&training.world, training.world.core(id(99)));
+    let on_trial = |_: &World| core.models().get(&model()).and_then(|a| a.volunteers).unwrap_or_default().on_trial;
+    world.until("it is on trial", 60 * SECOND, |w| on_trial(w) == [id(STRANGER)]).await;
+    let client = Client::new(core.clone(), ClientConfig { trusts_strangers: true, ..ClientConfig::default() });
+    let episodes = training.claim(&client, 32).await.assignments;
+    let tried = episodes.iter().find(|a| a.seed % 10 == 0).unwrap();
+    assert_eq!(training.answer(&client, request(Some(tried), 0, 4)).await, Ok(4));
+    for _ in 0..20 {
+        world.as_node(id(99), client.agent_failed(tried.episode, "exit code 1".into())).await;
+    }
+    let status = world.as_node(id(99), core.status_at_leader(&model())).await.unwrap();
+    assert_eq!(status.volunteers[0].suspension.map(|it| it.fault), Some(Fault::Agent));
+    assert!(status.ledger.unwrap().failures.is_none());
 }

@@ -12,6 +12,8 @@ use std::time::Duration;
 const SUSPENDED_ABOVE: f32 = 20.0;
 /// What a fault counts that an honest volunteer may have too. Five in a row suspend it, and 90 good tokens make up for one.
 const MISHAP: f32 = 4.5;
+/// So many failed episodes in a row suspend a volunteer. Agents fail on honest completions too.
+const AGENT_FAILURES_MAX: u32 = 20;
 const SUSPENSION: Duration = Duration::from_secs(600);
 /// What a short completion counts in a trial, which would otherwise take hundreds of episodes.
 const TRIAL_TOKENS_MIN: u64 = 16;
@@ -32,6 +34,8 @@ struct Volunteer {
     status: VolunteerStatus,
     /// The cumulative sum over all its tokens.
     sum: f32,
+    /// Episodes with its tokens that agents have failed since one ended.
+    agent_failures: u32,
     /// When it began to wait for a trial, or its turn began.
     since: Timestamp,
 }
@@ -40,7 +44,7 @@ impl Pool {
     fn entry(&mut self, node: NodeId, now: Timestamp) -> &mut Volunteer {
         let (state, tokens) = (VolunteerState::Away, Contribution::default());
         let status = VolunteerStatus { node, state, trial_tokens_left: TRIAL_TOKENS, suspension: None, tokens };
-        self.0.entry(node).or_insert(Volunteer { status, sum: 0.0, since: now })
+        self.0.entry(node).or_insert(Volunteer { status, sum: 0.0, agent_failures: 0, since: now })
     }
 
     /// Begins a term or a job, with the volunteers that the last announcement accepted and with the job's tokens so far.
@@ -78,11 +82,21 @@ impl Pool {
 
     /// Takes a fault that a client or the leader saw. Returns whether that suspends the volunteer.
     pub fn handle_fault(&mut self, now: Timestamp, server: NodeId, fault: Fault) -> bool {
+        let Some(volunteer) = self.0.get_mut(&server).filter(|it| it.status.suspension.is_none()) else { return false };
         let nats = match fault {
-            Fault::Draw | Fault::Token | Fault::Receipt => f32::INFINITY,
+            Fault::Agent if volunteer.agent_failures + 1 < AGENT_FAILURES_MAX => {
+                volunteer.agent_failures += 1;
+                return false;
+            }
+            Fault::Draw | Fault::Token | Fault::Receipt | Fault::Agent => f32::INFINITY,
             Fault::Version | Fault::Stream | Fault::Newer => MISHAP,
         };
-        self.0.get_mut(&server).is_some_and(|it| it.status.suspension.is_none() && it.charge(now, nats, fault))
+        volunteer.charge(now, nats, fault)
+    }
+
+    /// Notes that an agent has ended an episode with tokens of `server`.
+    pub fn handle_ended(&mut self, server: NodeId) {
+        self.0.entry(server).and_modify(|volunteer| volunteer.agent_failures = 0);
     }
 
     /// Gives each volunteer its state. `serving` are those that serve the model now.
@@ -156,7 +170,7 @@ impl Volunteer {
         if self.sum <= SUSPENDED_ABOVE {
             return false;
         }
-        self.sum = 0.0;
+        (self.sum, self.agent_failures) = (0.0, 0);
         self.status.state = VolunteerState::Suspended;
         self.status.suspension = Some(Suspension { fault, until: now + SUSPENSION });
         self.status.trial_tokens_left = TRIAL_TOKENS;

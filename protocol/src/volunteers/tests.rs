@@ -64,6 +64,15 @@ fn staleness_suspends_nobody_and_five_broken_streams_do() {
 }
 
 #[test]
+fn only_twenty_failed_episodes_in_a_row_suspend() {
+    let mut pool = Pool::default();
+    pool.update(at(0), &nodes([1]));
+    assert!((0..19).all(|_| !pool.handle_fault(at(0), node(1), Fault::Agent)));
+    pool.handle_ended(node(1));
+    assert_eq!((1..).find(|_| pool.handle_fault(at(0), node(1), Fault::Agent)), Some(20));
+}
+
+#[test]
 fn trials_go_in_turns_and_new_keys_wait_behind_the_others() {
     let mut pool = Pool::default();
     pool.update(at(0), &nodes(2..8));

@@ -5,6 +5,7 @@ use starling_fixtures::TestKey;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::job::{EvaluateSpec, JobSpec};
 use starling_protocol::ledger::{Admission, Ledger, Surplus};
+use starling_protocol::roster::Strangers;
 use starling_protocol::signed::{Domain, Signature};
 use starling_protocol::wire::WaitReason;
 use starling_protocol::{EpisodeId, GroupId, NodeId, Term, Timestamp};
@@ -135,4 +136,14 @@ fn a_stranger_announces_two_rollouts_for_each_lease() {
     let held = asks(&mut l, 0, 3, &[]).0;
     asks(&mut l, 1, 0, &held);
     assert_eq!([1, 512, 1].map(|wanted| l.handle_announcements(BOB, wanted)), [1, 5, 0]);
+}
+
+#[test]
+fn a_job_that_checks_strangers_needs_one_set_whose_draws_can_be_repeated() {
+    let plain = spec().sampling;
+    let mut spec = JobSpec { strangers: Strangers::Checked, ..spec() };
+    spec.sampling.top_k = 5;
+    assert_eq!(spec.validate().unwrap_err().field, "sampling");
+    spec.tasks[1].own.sampling = Some(plain);
+    spec.validate().unwrap();
 }

@@ -19,6 +19,8 @@ const OPEN_LIMIT: Duration = Duration::from_secs(5);
 
 /// Longer than a home connection stalls, and than the loss of a node takes to be known.
 const VOLUNTEER_SILENCE: Duration = Duration::from_secs(15);
+/// A server that owes only a receipt is waited for no longer than this, since the agent waits.
+const RECEIPT_LIMIT: Duration = Duration::from_secs(2);
 
 /// Events of an attempt.
 pub(super) enum AttemptEvent {
@@ -86,6 +88,11 @@ impl Attempt {
     /// Whether its loss costs the episode: the agent has read tokens that only this volunteer's receipt can cover.
     pub(super) fn is_irreplaceable(&self) -> bool {
         self.begun && self.as_volunteer.is_some()
+    }
+
+    /// How long its receipt is waited for behind the last token.
+    pub(super) fn receipt_limit(&self) -> Duration {
+        if self.is_irreplaceable() { VOLUNTEER_SILENCE } else { RECEIPT_LIMIT }
     }
 
     /// Notes a sign of life, after which the server may be silent for `usual`, or longer if it cannot be replaced.

@@ -32,8 +32,6 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// A server that was told to stop owes only a receipt. It is waited for no longer than this, since the agent waits.
-const STOP_LIMIT: Duration = Duration::from_secs(2);
 /// Pause before a server that failed this answer is asked again, and how often a server is looked for while there is
 /// none: a model that a server has loaded changes its record and not the set of live nodes.
 const RETRY: Duration = Duration::from_millis(250);
@@ -217,7 +215,8 @@ impl Generation {
         }
         // An end that came ahead of the stop may cover more tokens.
         self.ready = None;
-        self.stop = Some(Stop { keep, deadline: Instant::now() + STOP_LIMIT, sending });
+        let deadline = Instant::now() + self.attempts.first().map_or(Duration::ZERO, Attempt::receipt_limit);
+        self.stop = Some(Stop { keep, deadline, sending });
     }
 
     /// Lets one thing happen. Cancel-safe: what is awaited changes nothing before it is there.
@@ -416,6 +415,9 @@ impl Generation {
         let now = Instant::now();
         let attempt = &mut self.attempts[0];
         self.inner.servers.sample(attempt.server, !attempt.begun, now - attempt.quiet_since);
+        if attempt.as_volunteer.is_some() && !attempt.begun {
+            self.inner.leases.note_volunteer(self.request.episode, attempt.server);
+        }
         attempt.begun = true;
         attempt.patience.renew();
         self.patience.renew();
@@ -490,6 +492,13 @@ impl Generation {
         }
         let busy: Vec<NodeId> = self.attempts.iter().map(|l| l.server).collect();
         let Some((server, list)) = self.choose(&busy) else { return Ok(()) };
+        // Another server would go on behind the stop token.
+        if self.complete().is_some() {
+            if waited >= self.attempts[0].receipt_limit() {
+                self.lost(0, "no receipt came after the last token".into());
+            }
+            return Ok(());
+        }
         if let Some(hedge) = self.attempts.get(1) {
             // A hedge that is silent too makes room for a server that was not asked yet.
             if !hedge_is_due || self.failures.contains_key(&server) {

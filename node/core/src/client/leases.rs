@@ -5,10 +5,10 @@
 
 use crate::watch::{self};
 use parking_lot::Mutex;
-use starling_protocol::EpisodeId;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::BundleId;
-use std::collections::{BTreeMap, VecDeque};
+use starling_protocol::{EpisodeId, NodeId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -34,6 +34,8 @@ pub struct Lease {
     pub renewed: Instant,
     /// Whether the episode's agent runs in a sandbox.
     pub is_sandboxed: bool,
+    /// The volunteers whose tokens the agent has read.
+    pub volunteers: BTreeSet<NodeId>,
 }
 
 impl Lease {
@@ -77,7 +79,10 @@ impl Leases {
             held.remove(id);
         }
         for a in assignments {
-            held.insert(a.episode, Lease { assignment: a.clone(), renewed: now, is_sandboxed: false });
+            held.insert(
+                a.episode,
+                Lease { assignment: a.clone(), renewed: now, is_sandboxed: false, volunteers: BTreeSet::new() },
+            );
         }
         // Episodes that ended long ago and were neither sealed nor given back.
         held.retain(|_, l| l.renewed.elapsed() < l.length() * FORGOTTEN_AFTER);
@@ -107,6 +112,10 @@ impl Leases {
 
     pub(super) fn note_sandboxed(&self, episode: EpisodeId) {
         self.held.lock().entry(episode).and_modify(|lease| lease.is_sandboxed = true);
+    }
+
+    pub(super) fn note_volunteer(&self, episode: EpisodeId, server: NodeId) {
+        self.held.lock().entry(episode).and_modify(|lease| lease.volunteers.extend([server]));
     }
 
     /// Whether `is` holds for any leased episode.

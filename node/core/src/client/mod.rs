@@ -541,8 +541,11 @@ impl Client {
 
     /// Tells the leader that the agent failed an episode, before the episode is given up.
     pub async fn agent_failed(&self, episode: EpisodeId, cause: String) {
-        let Some(Lease { assignment, .. }) = self.lease(episode) else { return };
+        let Some(Lease { assignment, volunteers, .. }) = self.lease(episode) else { return };
         let (bundle, model) = (assignment.bundle, assignment.model);
+        if self.0.blame_volunteers(&model, &volunteers).await {
+            return;
+        }
         let ask = Ask::Job(JobAsk::AgentFailed { episode, bundle, cause });
         if let Err(e) = self.0.core.ask_leader(&model, ask).await {
             tracing::debug!(%model, error = %e, "the leader did not hear of an agent's failure");

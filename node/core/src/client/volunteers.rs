@@ -4,7 +4,8 @@ use super::Inner;
 use crate::runtime::spawn;
 use starling_protocol::volunteers::{Fault, Volunteers};
 use starling_protocol::wire::{Ask, Generate, JobAsk, TokenFrame};
-use starling_protocol::{NodeId, PolicyVersion};
+use starling_protocol::{ModelName, NodeId, PolicyVersion};
+use std::collections::BTreeSet;
 
 /// Why a volunteer's tokens are not passed on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,5 +56,18 @@ impl Inner {
                 tracing::debug!(%model, %error, "the leader did not hear of a volunteer's fault");
             }
         }));
+    }
+
+    /// Tells the leader that an agent failed after the tokens of `volunteers`. Returns whether one of them is not accepted:
+    /// the failure then counts against neither the task nor the agent, or any new key could have them parked or withdrawn.
+    pub(super) async fn blame_volunteers(&self, model: &ModelName, volunteers: &BTreeSet<NodeId>) -> bool {
+        for &server in volunteers {
+            let ask = Ask::Job(JobAsk::VolunteerFailed { server, fault: Fault::Agent, spoiled: None });
+            if let Err(error) = self.core.ask_leader(model, ask).await {
+                tracing::debug!(%model, %error, "the leader did not hear of a volunteer's fault");
+            }
+        }
+        let list = self.core.models().get(model).and_then(|announced| announced.volunteers).unwrap_or_default();
+        volunteers.iter().any(|server| !list.accepted.contains(server))
     }
 }

@@ -49,7 +49,7 @@ use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
 use starling_protocol::roster::Strangers;
 use starling_protocol::status::{Activity, Blocker};
-use starling_protocol::volunteers::Pool;
+use starling_protocol::volunteers::{Fault, Pool};
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
 use std::collections::BTreeSet;
@@ -325,6 +325,10 @@ impl Leader {
                 LeaderReply::Done
             }
             JobAsk::VolunteerFailed { server, fault, spoiled } => {
+                // An agent that fails every episode says nothing about any server.
+                if fault == Fault::Agent && open.as_ref().is_none_or(|o| o.ledger.failures().is_some()) {
+                    return Some(LeaderReply::Done);
+                }
                 if let Some((o, episode)) = open.zip(spoiled) {
                     o.ledger.handle_abort(from, episode);
                 }

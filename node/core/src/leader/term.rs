@@ -340,6 +340,7 @@ impl<'a> JobRun<'a> {
                 self.leader.note_fault(server, Fault::Version);
                 continue;
             }
+            self.leader.note_ended(&v.rollout);
             let to_score = for_teacher(&self.spec, &v.rollout);
             let admission = self.leader.with_ledger(|l| l.handle_rollout(v));
             if let (Some(Admission::Accepted), Some(samples)) = (&admission, to_score) {

@@ -112,10 +112,17 @@ impl Leader {
     }
 
     pub(super) fn note_fault(&self, server: NodeId, fault: Fault) {
-        self.distrust(server, fault);
+        if fault != Fault::Agent {
+            self.distrust(server, fault);
+        }
         if self.pool.lock().handle_fault(self.now(), server, fault) {
             self.warn_of_suspension(server, fault);
         }
+    }
+
+    pub(super) fn note_ended(&self, rollout: &Rollout) {
+        let mut pool = self.pool.lock();
+        signers(rollout).for_each(|(server, _)| pool.handle_ended(server));
     }
 
     fn warn_of_suspension(&self, server: NodeId, fault: Fault) {

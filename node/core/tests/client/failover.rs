@@ -249,16 +249,20 @@ async fn an_answer_without_servers_fails_after_a_minute_by_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_lost_behind_the_last_token_needs_no_successor() {
-    let world = World::start().await;
-    world.nodes[&1].control.endless.store(true, Ordering::Relaxed);
-    let mut answer = world.generate(request(15, 6)).await;
-    answer.read(&world, 6).await;
-    world.kill(1);
-    answer.read_all(&world).await;
-    let (finish, receipt) = answer.end.clone().unwrap();
-    assert_eq!((finish, receipt), (FinishReason::Length, None));
-    assert_eq!((answer.unreceipted(6), world.asked()), (6, vec![1]));
+async fn a_server_lost_or_silent_behind_the_last_token_needs_no_successor() {
+    for is_killed in [true, false] {
+        let world = World::start().await;
+        world.nodes[&1].control.endless.store(true, Ordering::Relaxed);
+        let mut answer = world.generate(request(15, 6)).await;
+        answer.read(&world, 6).await;
+        if is_killed {
+            world.kill(1);
+        }
+        answer.read_all(&world).await;
+        let (finish, receipt) = answer.end.clone().unwrap();
+        assert_eq!((finish, receipt, world.client.counts().hedges), (FinishReason::Length, None, 0));
+        assert_eq!((answer.unreceipted(6), world.asked()), (6, vec![1]));
+    }
 }
 
 #[tokio::test(start_paused = true)]

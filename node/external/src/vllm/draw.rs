@@ -1,8 +1,8 @@
 //! A request's settings as vLLM takes them, and its tokens as vLLM reports them.
 //!
 //! vLLM reports one log-probability of a token, after all that the request does to the logits. That is the right one
-//! for a plain request, which is greedy and does nothing to them. All others are drawn by `starling_sampling.py`, whose head says how
-//! it reports both log-probabilities.
+//! for a plain request, which is greedy and does nothing to them. All others are drawn by `starling_sampling.py`,
+//! whose head says how it reports both log-probabilities.
 
 use super::client::Logprob;
 use serde::Serialize;

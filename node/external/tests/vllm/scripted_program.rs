@@ -46,6 +46,9 @@ enum Fault {
     Nan,
 }
 
+/// What vLLM reports in place of NaN.
+const NAN: f32 = -9999.0;
+
 fn faults() -> Vec<Fault> {
     let words = std::fs::read_to_string("scripted-vllm.faults").unwrap_or_default();
     let faults: Vec<Fault> =
@@ -108,7 +111,9 @@ impl Drop for HangUp {
 
 /// The token with the columns after it, which hold its log-probabilities if the logits processor has drawn it.
 fn choice(token: u64, logprob: f32, params: &Params, version: Option<&str>) -> String {
-    let (own, others) = if params.extra_args.is_some() { (0.0, logprob - 32.0) } else { (logprob, logprob - 1.0) };
+    // One NaN spreads over the whole row in the softmax.
+    let is_report = params.extra_args.is_some() && logprob > NAN;
+    let (own, others) = if is_report { (0.0, logprob - 32.0) } else { (logprob, logprob - 1.0) };
     let entry = |i| format!(r#"{{"token_id":{},"logprob":{},"rank":1}}"#, token + i, if i == 0 { own } else { others });
     let top = (0..params.logprobs.max(1)).map(entry).collect::<Vec<_>>().join(",");
     let versions = json!(version.map(|version| [json!({ "version": version })]));
@@ -130,7 +135,7 @@ async fn generate(State(engine): State<Arc<Mutex<Engine>>>, Json(request): Json<
     };
     logprob -= f32::from(now.contains(&Fault::Corrupt));
     if now.contains(&Fault::Nan) {
-        logprob = -9999.0;
+        logprob = NAN;
     }
     if !stream {
         outlast(Fault::Stall).await;

@@ -15,6 +15,7 @@ const FAULTS = {
   receipt: "its receipt is not for the request and its tokens",
   version: "it named a version that the model does not have",
   stream: "it broke off completions that it had begun",
+  agent: "agents keep failing after its completions",
 };
 
 const KINDS = [
