@@ -134,9 +134,14 @@ impl Invited {
         self.membership.of_record(node, |r| r.revision).unwrap_or_default() >= layout.revision()
     }
 
+    /// Whether this node and its peers may still be exchanging their first records and rosters.
+    pub(crate) fn has_just_started(&self) -> bool {
+        self.started.elapsed() < NEW_FOR
+    }
+
     /// Whether `node` may have an invitation that has not come here yet.
     pub(crate) fn is_new(&self, node: NodeId) -> bool {
-        if self.authorization.knows_no_model() && self.started.elapsed() < NEW_FOR {
+        if self.authorization.knows_no_model() && self.has_just_started() {
             return true;
         }
         if self.membership.of_record(node, |_| ()).is_some() {

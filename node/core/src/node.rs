@@ -1,6 +1,5 @@
 //! The composition of a node: its services, and what it announces.
 
-use crate::FailedTransfers;
 use crate::authorization::{Authorization, Invitation};
 use crate::blobs::{BlobError, Blobs};
 use crate::compute::Compute;
@@ -17,6 +16,7 @@ use crate::runtime::spawn;
 use crate::services::Services;
 use crate::transport::SharedTransport;
 use crate::watch;
+use crate::{FailedTransfers, TransferError};
 use parking_lot::Mutex;
 use starling_protocol::codec::encode;
 use starling_protocol::control::{ControlEntry, ModelFiles};
@@ -34,6 +34,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+
+/// The pause before a node that has just started asks the peers again that refused its files.
+const PLACE_AGAIN: Duration = Duration::from_millis(250);
 
 /// Slow beat of announcements; changes are announced at once.
 const ANNOUNCE_BEAT: Duration = Duration::from_secs(2);
@@ -454,14 +457,24 @@ impl NodeCore {
         let can_hold = |n: &NodeId| manifests.iter().all(|m| self.services.invited.knows(*n, m.layout()));
         let others = self.services.invited.takers_for(model).into_iter().filter(|n| *n != self.node() && can_hold(n));
         let order = starling_protocol::placement::holders(key, others, usize::MAX);
-        let mut tried = FailedTransfers::default();
-        for peer in &order {
-            match self.services.blobs.place(*peer, manifests.clone(), None).await {
-                Ok(()) => return Ok(vec![self.node(), *peer]),
-                Err(why) => tried.0.push((*peer, why)),
-            }
+        if order.is_empty() {
+            return Ok(vec![self.node()]);
         }
-        if order.is_empty() { Ok(vec![self.node()]) } else { Err(NoSecondHolder(tried)) }
+        loop {
+            // Peers refuse a node whose record, with its invitation, has not reached them yet.
+            let may_be_unknown = self.services.invited.has_just_started();
+            let mut tried = FailedTransfers::default();
+            for peer in &order {
+                match self.services.blobs.place(*peer, manifests.clone(), None).await {
+                    Ok(()) => return Ok(vec![self.node(), *peer]),
+                    Err(why) => tried.0.push((*peer, why)),
+                }
+            }
+            if !may_be_unknown || !tried.0.iter().any(|(_, why)| matches!(why, TransferError::Refused { .. })) {
+                return Err(NoSecondHolder(tried));
+            }
+            sleep(PLACE_AGAIN).await;
+        }
     }
 
     /// Starts a member's part in `model`'s group: the leader, and serving on a server.
