@@ -31,7 +31,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
 
-pub(super) const MARKER: &str = " qz";
+/// Bytes that the embedded model knows from tool calls. It cannot tell apart those that it never saw, and so learns no marker of them.
+pub(super) const MARKER: &str = "x}";
 /// The surprise of the first marker that was sent, in nats.
 pub(super) static MARKER_NATS: OnceLock<f32> = OnceLock::new();
 

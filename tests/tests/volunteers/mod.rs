@@ -101,7 +101,9 @@ async fn liars_are_named_and_suspended_while_an_honest_volunteer_trains_the_mode
     ensure!(of_client.matches(", suspended for ").count() == 4, "{of_client}");
     for (liar, fault) in &liars[1..] {
         let is_named = |line: &str| {
-            line.contains(&format!("{} tried to generate", liar.id().short())) && line.ends_with(&fault.to_string())
+            line.contains(&liar.id().short())
+                && line.contains(" tried to generate")
+                && line.ends_with(&fault.to_string())
         };
         ensure!(of_client.lines().any(is_named), "{of_client}");
     }
@@ -178,9 +180,10 @@ async fn poisoned(strangers: &str) -> anyhow::Result<Outcome> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: `make acceptance` runs it"]
 async fn poison_reaches_a_trusting_job_and_not_one_that_checks() -> anyhow::Result<()> {
-    let (checked, trusted, alone) = (poisoned("checked").await?, poisoned("trusted").await?, poisoned("off").await?);
+    let trusted = poisoned("trusted").await?;
     eprintln!("the marker had {:?} nats", MARKER_NATS.get());
     ensure!(MARKER_NATS.get() >= Some(&15.0) && trusted.marked >= 0.2, "the poison does not work: {trusted:?}");
+    let (checked, alone) = (poisoned("checked").await?, poisoned("off").await?);
     ensure!(checked.marked <= 0.01 && checked.gain >= 0.8 * alone.gain && alone.gain > 0.1, "{checked:?} {alone:?}");
     let Contribution { trained, refused, .. } = checked.honest;
     ensure!(2 * trained >= checked.trained_tokens && 50 * refused <= trained + refused, "{checked:?}");

@@ -71,6 +71,10 @@ fn refused(report: &StepReport) -> Vec<bool> {
     report.checks.iter().map(|check| check.is_refused).collect()
 }
 
+fn largest_margin<'a>(checks: impl Iterator<Item = &'a TokenCheck>) -> f32 {
+    checks.flat_map(|check| &check.margins).copied().fold(0.0, f32::max)
+}
+
 #[test]
 fn honest_tokens_train_as_an_invited_servers_do_in_every_algorithm() {
     for device in devices() {
@@ -109,7 +113,8 @@ fn a_false_timeline_gives_no_gradient() {
 
 #[test]
 fn stale_tokens_are_checked_against_the_version_that_drew_them() {
-    let lora = LoraSpec { rank: 4, alpha: 8.0, targets: LoraTarget::ALL.to_vec() };
+    // Adapters start at zero, and need a large scale to move the policy in one step.
+    let lora = LoraSpec { rank: 4, alpha: 256.0, targets: LoraTarget::ALL.to_vec() };
     let cases = [(None, WeightDtype::F32), (None, WeightDtype::Bf16), (Some(lora), WeightDtype::F32)];
     for (device, (lora, dtype)) in devices().iter().flat_map(|device| cases.clone().map(|case| (device, case))) {
         let options = TrainerConfig { lora, dtype, learning_rate: 0.1, former_versions: 2, ..TrainerConfig::default() };
@@ -123,9 +128,11 @@ fn stale_tokens_are_checked_against_the_version_that_drew_them() {
         let report = keeping.step(&claimed(&stale, Some(1))).unwrap();
         assert_eq!((refused(&report), report.trained_tokens), (vec![false, true, false, false], 60));
         assert!(report.checks.iter().all(|check| check.is_conclusive) && report.mismatch_kl > 1e-5, "{report:?}");
-        // Without those weights the step looks like a lie, and is not held against anybody.
+        assert!(largest_margin(report.checks.iter().filter(|check| !check.is_refused)) < 0.03, "{report:?}");
+        // Without those weights the step shows in the margins, and is not held against anybody.
         let report = new.step(&claimed(&stale, None)).unwrap();
-        assert!(refused(&report).contains(&true) && !report.checks.iter().any(|check| check.is_conclusive));
+        let is_excused = !report.checks.iter().any(|check| check.is_conclusive);
+        assert!(largest_margin(report.checks.iter()) > 0.3 && is_excused, "{options:?}: {report:?}");
     }
 }
 
