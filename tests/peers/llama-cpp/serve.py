@@ -6,7 +6,7 @@
 It runs the `llama-server` on the PATH. Compile that for this CPU: prebuilt ones lack its BF16 and VNNI instructions.
 
 Says `ready`, then answers each line {"prompts": [[ids]], "new": n, "cache": bool} of standard input, all prompts at once,
-each continued by the n likeliest tokens, with a line {"seconds", "prompt_seconds", "decode_seconds", "cpu_seconds", "tokens",
+each continued by n tokens, with a line {"seconds", "prompt_seconds", "decode_seconds", "cpu_seconds", "tokens",
 "peak_bytes"}: wall time from the first request to the last answer, llama.cpp's own times for prompt and new tokens (of the
 slowest), and the server's CPU time and peak of resident memory. Ends with its input.
 """
@@ -26,9 +26,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+MODEL, THREADS = sys.argv[1:3]
 SLOTS = int(sys.argv[3]) if len(sys.argv) > 3 else 16
 # A slot: 512 tokens of a prompt and 64 new ones, and room.
 SLOT_TOKENS = 640
+# The id of a token that is whole text.
+WORD = 1000
 PR_SET_PDEATHSIG = 1
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -41,14 +44,14 @@ def cpu_seconds(pid: int) -> float:
     return sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK")
 
 
-def start(model: str, threads: str) -> tuple[int, str]:
+@functools.cache
+def start(slots: int, slot_tokens: int) -> tuple[int, str]:
     """The process id and the address of a server that has loaded the model. It is killed when this program is."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    # Slots share the KV cache, so that one of them has room for the long prompt.
-    flags = f"--port {port} --threads {threads} --parallel {SLOTS} --ctx-size {SLOTS * SLOT_TOKENS} --kv-unified --cache-ram 0"
+    flags = f"--port {port} --threads {THREADS} --parallel {slots} --ctx-size {slots * slot_tokens} --cache-ram 0"
     server = subprocess.Popen(
-        ["llama-server", "--model", model, "--log-verbosity", "1", *flags.split()],
+        ["llama-server", "--model", MODEL, "--log-verbosity", "1", *flags.split()],
         stdout=sys.stderr,
         preexec_fn=lambda: ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
     )
@@ -61,6 +64,8 @@ def start(model: str, threads: str) -> tuple[int, str]:
 
 def complete(url: str, ask: dict[str, Any], ids: list[int]) -> dict[str, float]:
     body = {"prompt": ids, "n_predict": ask["new"], "temperature": 0, "ignore_eos": True, "cache_prompt": ask["cache"]}
+    # The server fails a completion that is not valid UTF-8, which random prompts can get. Any token costs the same.
+    body["logit_bias"] = [[WORD, 100]]
     with HTTP.open(f"{url}/completion", json.dumps(body).encode()) as response:
         timings = json.load(response)["timings"]
     assert timings["predicted_n"] == ask["new"], timings
@@ -68,10 +73,13 @@ def complete(url: str, ask: dict[str, Any], ids: list[int]) -> dict[str, float]:
 
 
 def main() -> None:
-    (pid, url), pool = start(sys.argv[1], sys.argv[2]), ThreadPoolExecutor(SLOTS)
+    usual, pool = start(SLOTS, SLOT_TOKENS), ThreadPoolExecutor(SLOTS)
     print("ready", flush=True)
     for line in sys.stdin:
         ask = json.loads(line)
+        # A long prompt gets a server of its own: one KV cache for all slots would slow their attention.
+        tokens = max(map(len, ask["prompts"])) + ask["new"]
+        pid, url = usual if tokens < SLOT_TOKENS else start(1, tokens + 1)
         begun, cpu = time.monotonic(), cpu_seconds(pid)
         timings = list(pool.map(functools.partial(complete, url, ask), ask["prompts"]))
         measured = {
@@ -80,7 +88,7 @@ def main() -> None:
             "decode_seconds": max(t["predicted_ms"] for t in timings) / 1000,
             "cpu_seconds": cpu_seconds(pid) - cpu,
             "tokens": sum(t["predicted_n"] for t in timings),
-            "peak_bytes": peak_bytes(pid),
+            "peak_bytes": max(peak_bytes(pid), peak_bytes(usual[0])),
         }
         print(json.dumps(measured), flush=True)
 
