@@ -195,13 +195,15 @@ class Teachers(Case):
         sevens = chats(ROWS, lambda _: "7")
         self.train(model={"name": "teacher", "from": "embedded"}, transcripts=sevens, steps=12, groups_per_step=8).wait()
         keys = {"tasks": ROWS[32:], "heldout": ROWS[:32], "teacher": "teacher", "groups_per_step": 16}
-        job = self.train(**keys, steps=12, trainer={"learning_rate": 1e-3}, evaluate={"at_start": True, "at_end": True, "samples": 64})
+        evaluate = {"at_start": True, "at_end": True, "samples": 64}
+        job = self.train(**keys, steps=24, staleness_max=0, trainer={"learning_rate": 1e-3}, evaluate=evaluate)
         self.assertTrue(all(step.metrics["train/trained_tokens"] > 0 and step.metrics["train/teacher_kl"] != 0 for step in job))
         before, after = (evaluation.metrics["heldout_teacher_kl/tasks"] for evaluation in job.evaluations)
         self.assertLess(after, 0.8 * before)
-        self.assertEqual(job.best.step, 12)
+        self.assertEqual(job.best.step, 24)
         (step,) = self.train(**keys, reward=lambda **_: [1], evaluate={})
-        self.assertEqual((step.reward, step.metrics["train/teacher_kl"] > 0, step.metrics["train/grad_norm"] > 0), (1, True, True))
+        # The estimate from a few sampled tokens can be negative.
+        self.assertEqual((step.reward, step.metrics["train/teacher_kl"] != 0, step.metrics["train/grad_norm"] > 0), (1, True, True))
 
     def test_a_teacher_whose_context_is_too_short_does_not_hold_up_the_job(self):
         config = {**json.loads(EMBEDDED["config.json"]), "max_position_embeddings": 4}
