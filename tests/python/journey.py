@@ -192,15 +192,16 @@ class Transcripts(Case):
 
 class Teachers(Case):
     def test_a_student_follows_its_teacher_alone_and_beside_a_reward(self):
-        sevens = chats(ROWS, lambda _: "7")
+        # The student learns only from tokens that it samples, and it almost never ends after one digit.
+        sevens = chats(ROWS, lambda _: "77")
         self.train(model={"name": "teacher", "from": "embedded"}, transcripts=sevens, steps=12, groups_per_step=8).wait()
-        keys = {"tasks": ROWS[32:], "heldout": ROWS[:32], "teacher": "teacher", "groups_per_step": 16}
+        keys = {"tasks": ROWS[32:], "heldout": ROWS[:32], "teacher": "teacher", "groups_per_step": 64}
         evaluate = {"at_start": True, "at_end": True, "samples": 64}
-        job = self.train(**keys, steps=24, staleness_max=0, trainer={"learning_rate": 1e-3}, evaluate=evaluate)
+        job = self.train(**keys, steps=12, staleness_max=0, trainer={"learning_rate": 5e-4}, evaluate=evaluate)
         self.assertTrue(all(step.metrics["train/trained_tokens"] > 0 and step.metrics["train/teacher_kl"] != 0 for step in job))
         before, after = (evaluation.metrics["heldout_teacher_kl/tasks"] for evaluation in job.evaluations)
-        self.assertLess(after, 0.8 * before)
-        self.assertEqual(job.best.step, 24)
+        self.assertLess(after, 0.6 * before)
+        self.assertEqual(job.best.step, 12)
         (step,) = self.train(**keys, reward=lambda **_: [1], evaluate={})
         # The estimate from a few sampled tokens can be negative.
         self.assertEqual((step.reward, step.metrics["train/teacher_kl"] != 0, step.metrics["train/grad_norm"] > 0), (1, True, True))
