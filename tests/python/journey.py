@@ -224,7 +224,8 @@ class Pins(Case):
         job = self.train(tasks=ROWS[64:], heldout=ROWS[:64], agent=wrong_on_purpose, steps=100, **keys)
         self.assertEqual(len(list(job)), 6)
         self.assertEqual(job.best.step, 0)
-        self.assertEqual(weights(job.export(self.out / "best", version="best")), EMBEDDED["model.safetensors"])
+        for version in ("best", "0"):
+            self.assertEqual(weights(job.export(self.out / version, version=version)), EMBEDDED["model.safetensors"])
 
         job.pin("ruined")
         for name, message in [("best", "reserved"), ("7", "expected a letter")]:

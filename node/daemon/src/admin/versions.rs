@@ -33,8 +33,8 @@ impl<'a> Version<'a> {
         let newest = Self::newest(core, model).await?;
         let Some(name) = name else { return Ok(newest) };
         if let Some((_, pin)) = newest.status.pins.get(name) {
-            let PinnedVersion { version, weights, adapters } = pin.clone();
-            return Ok(Self { version, weights, delta: adapters, ..newest });
+            let pin = pin.clone();
+            return Ok(newest.pinned(pin));
         }
         let is_number = name.rsplit('.').next().is_some_and(|number| number.parse::<u64>().is_ok());
         if is_number { newest.at(name) } else { Err(newest.no_pin(name)) }
@@ -51,6 +51,10 @@ impl<'a> Version<'a> {
         let (version, weights) = (status.version.zip(status.weights.clone()))
             .ok_or_else(|| AdminError::failed(format!("model {model} has no weights yet")))?;
         Ok(Self { core, model, version, weights, delta: status.weights_delta.clone(), status })
+    }
+
+    fn pinned(self, pin: PinnedVersion) -> Self {
+        Self { version: pin.version, weights: pin.weights, delta: pin.adapters, ..self }
     }
 
     fn no_pin(&self, name: &str) -> AdminError {
@@ -74,6 +78,10 @@ impl<'a> Version<'a> {
         })?;
         if version == newest {
             return Ok(self);
+        }
+        let pin = self.status.pins.iter().find(|(_, pin)| pin.version == version).map(|(_, pin)| pin.clone());
+        if let Some(pin) = pin {
+            return Ok(self.pinned(pin));
         }
         if version.steps() == 0 {
             return Err(AdminError::missing(format!(
