@@ -66,12 +66,31 @@ const IGNORED: &[(&str, &str)] = &[
     ("ajet.trainer_common.n_gpus_per_node", "servers measure their own devices"),
     ("ajet.trainer_common.fsdp_config", "training is part of the node"),
     ("ajet.trainer_common.ulysses_sequence_parallel_size", "training is part of the node"),
+    ("ajet.trainer_common.kl_penalty_type", "it applies to `use_kl_in_reward` only"),
+    ("ajet.trainer_common.advantage_estimation_episode_level", "advantages always compare episodes"),
+    ("ajet.trainer_common.loss_weight_normalization_episode_level", "the loss does not weigh timelines by episode"),
     ("ajet.trainer_common.optim.optimizer", "AdamW"),
     ("ajet.trainer_common.optim.num_cycles", "a cosine has half a cycle"),
     ("ajet.trainer_common.optim.zero_indexed_step", "training is part of the node"),
     ("ajet.trainer_common.optim.total_training_steps", "as `trainer_common.total_training_steps`"),
     ("ajet.lora.load_format", "each step publishes merged weights"),
     ("ajet.lora.layered_summon", "each step publishes merged weights"),
+];
+
+/// The sections with verl's own settings, of which `AgentJetJob` sends several hundred.
+const VERL_SECTIONS: &[&str] = &[
+    "actor_rollout_ref",
+    "algorithm",
+    "critic",
+    "custom_reward_function",
+    "data",
+    "global_profiler",
+    "ray_kwargs",
+    "reward",
+    "reward_model",
+    "sandbox_fusion",
+    "trainer",
+    "transfer_queue",
 ];
 
 /// Fields of a job with the AgentJet keys that they were made from, so that an error names the caller's key.
@@ -166,8 +185,10 @@ impl Keys {
         let mut left: Vec<String> = self.0.into_iter().map(|(key, _)| key).collect();
         left.sort_unstable();
         for key in left {
-            match IGNORED.iter().find(|(start, _)| key.starts_with(start)) {
-                Some((_, why)) => configured.ignored.push((key, (*why).to_owned())),
+            let is_verls = key.split_once('.').is_some_and(|(section, _)| VERL_SECTIONS.contains(&section));
+            let why = IGNORED.iter().find(|(start, _)| key.starts_with(start)).map(|(_, why)| *why);
+            match why.or(is_verls.then_some("it configures verl, and only the section `ajet` is read")) {
+                Some(why) => configured.ignored.push((key, why.to_owned())),
                 None => configured.unknown.push(key),
             }
         }
@@ -286,7 +307,10 @@ fn trainer(keys: &mut Keys, steps: u64, max_tokens: u32) -> Result<TrainerSpec, 
     let mut algorithm = preset.spec(max_tokens);
     algorithm.advantage = advantage.unwrap_or(algorithm.advantage);
     let no_kl = |v: &Value| (v == false).then_some(());
-    keys.read("ajet.trainer_common.algorithm.use_kl_in_reward", "false, as the KL is a part of the loss", no_kl)?;
+    // AgentJet's versions differ in where they keep this key.
+    for key in ["ajet.trainer_common.use_kl_in_reward", "ajet.trainer_common.algorithm.use_kl_in_reward"] {
+        keys.read(key, "false, as the KL is a part of the loss", no_kl)?;
+    }
     let uses_kl = keys.read("ajet.trainer_common.use_kl_loss", "true or false", Value::as_bool)?.unwrap_or(true);
     let coefficient = keys.number("ajet.trainer_common.kl_loss_coef")?.map_or(0.002, narrow);
     let kinds = [
@@ -378,6 +402,8 @@ mod tests {
     lora_alpha: 16
     target_modules: all-linear
   not_a_key: {deep: 1}
+actor_rollout_ref:
+  actor: {clip_ratio: 0.2}
 hydra:
   run:
     dir: saved/${now:%Y-%m-%d}
@@ -403,6 +429,7 @@ hydra:
         assert_eq!(configured.unknown, ["ajet.not_a_key.deep"]);
         let ignored: Vec<&str> = configured.ignored.iter().map(|(key, _)| key.as_str()).collect();
         let wanted = [
+            "actor_rollout_ref.actor.clip_ratio",
             "ajet.data.max_prompt_length",
             "ajet.project_name",
             "ajet.rollout.compute_madness_checklist",
@@ -433,6 +460,7 @@ hydra:
                 "five",
                 "\"rollout_until_done\"",
             ),
+            ("use_kl_loss: true", "use_kl_in_reward: true", "ajet.trainer_common.use_kl_in_reward", "false", "true"),
             ("path: Qwen/Qwen3-0.6B", "path: null", MODEL_PATH, "the model", "nothing"),
             ("      - 0.999\n", "", "ajet.trainer_common.optim.betas", "two numbers", "[0.9]"),
             ("lr: 1.0e-06", "lr: -1", "ajet.trainer_common.optim.lr", "above 0", "-1"),

@@ -9,12 +9,15 @@ use axum::extract::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_protocol::job::CollectionRule;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// Shortest duration of a start. The client remembers the engine's state for half a second: a state from before its
 /// start would tell it that the start has failed.
 const START_TIME_MIN: Duration = Duration::from_millis(600);
+/// The most keys that the log names for one reason to ignore them. The response has all.
+const LOGGED_KEYS_MAX: usize = 8;
 
 impl AgentJet {
     /// Refuses `what` while an engine runs.
@@ -43,8 +46,13 @@ pub(super) async fn configure(
         let got = serde_json::from_str(&e.got).unwrap_or(Value::String(e.got));
         Refusal::field(&path, &e.expected, got)
     })?;
+    let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
     for (key, why) in &configured.ignored {
-        tracing::info!(key, why, "a key of AgentJet's configuration has no effect");
+        by_reason.entry(why).or_default().push(key);
+    }
+    for (why, keys) in by_reason {
+        let first = &keys[..keys.len().min(LOGGED_KEYS_MAX)];
+        tracing::info!(count = keys.len(), ?first, why, "keys of AgentJet's configuration have no effect");
     }
     for key in &configured.unknown {
         tracing::warn!(key, "an unknown key in AgentJet's configuration");
