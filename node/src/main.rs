@@ -48,7 +48,9 @@ fn main() -> ExitCode {
     if quiet {
         allocator::restart_with_huge_pages();
     }
-    let usual = if quiet { "off" } else { "info,openraft=error,libp2p=warn,quinn=warn,netlink_proto=warn" };
+    // Kademlia warns that it knows no peer, which is normal for a mesh's first node.
+    let levels = "info,openraft=error,libp2p=warn,libp2p_kad::behaviour=error,quinn=warn,netlink_proto=warn";
+    let usual = if quiet { "off" } else { levels };
     tracing_subscriber::fmt()
         .with_env_filter(
             tracing_subscriber::EnvFilter::try_from_env("STARLING_LOG").unwrap_or_else(|_unset| usual.into()),

@@ -17,6 +17,8 @@ const ATTEMPT_LIMIT: Duration = Duration::from_secs(25);
 const BOOTSTRAP_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// First and longest pause before a peer of a former connection is dialled again.
 const PEER_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+/// The least time between warnings about one unreachable bootstrap node, which callers may dial many times a second.
+const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 /// A connection that ended sooner was closed by a peer that had no room for it.
 const BRIEF: Duration = Duration::from_secs(10);
@@ -90,6 +92,8 @@ pub(crate) struct Dials {
     attempts: BTreeMap<NodeId, Attempt>,
     retries: BTreeMap<NodeId, Retry>,
     bootstrap: BTreeSet<NodeId>,
+    /// Unreachable bootstrap nodes, with the time of the last warning about each.
+    warned: BTreeMap<NodeId, Instant>,
     /// Connected peers, with the time at which they said who they are.
     connected: BTreeMap<NodeId, Instant>,
 }
@@ -105,6 +109,15 @@ impl Dials {
 
     pub(crate) fn is_bootstrap(&self, node: NodeId) -> bool {
         self.bootstrap.contains(&node)
+    }
+
+    /// Whether a failure to reach `node` now deserves a warning, which is then counted as given.
+    pub(crate) fn take_warning(&mut self, node: NodeId, now: Instant) -> bool {
+        let is_due = self.is_bootstrap(node) && self.warned.get(&node).is_none_or(|last| now >= *last + WARNING_PAUSE);
+        if is_due {
+            self.warned.insert(node, now);
+        }
+        is_due
     }
 
     pub(crate) fn get_mut(&mut self, node: NodeId) -> Option<&mut Attempt> {
@@ -158,6 +171,7 @@ impl Dials {
     /// Ends the attempt: the peer is connected and of this mesh.
     pub(crate) fn succeed(&mut self, node: NodeId, now: Instant) {
         self.connected.entry(node).or_insert(now);
+        self.warned.remove(&node);
         self.retries.entry(node).and_modify(|retry| retry.at = now);
         if let Some(attempt) = self.attempts.remove(&node) {
             attempt.waiters.into_iter().for_each(|w| drop(w.send(Ok(()))));
@@ -287,6 +301,17 @@ mod tests {
             dials.is_due(NODE, Duration::MAX, now + BOOTSTRAP_BACKOFF.1),
             "it may be back and reach nobody by itself"
         );
+    }
+
+    #[test]
+    fn an_unreachable_bootstrap_node_causes_one_warning_a_minute() {
+        let (mut dials, now) = (Dials::new([NODE]), Instant::now());
+        let warned: Vec<_> = (0..130).filter(|s| dials.take_warning(NODE, now + Duration::from_secs(*s))).collect();
+        assert_eq!(warned, [0, 60, 120]);
+        let later = now + Duration::from_secs(130);
+        dials.succeed(NODE, later);
+        assert!(dials.take_warning(NODE, later), "a new outage is reported at once");
+        assert!(!dials.take_warning(NodeId([2; 32]), later), "other peers come and go");
     }
 
     #[test]

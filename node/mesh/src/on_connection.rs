@@ -225,7 +225,7 @@ impl Driver {
         let has_no_address = self.dials.get_mut(node).is_some_and(|attempt| attempt.failures.is_empty());
         let Some((reason, pause)) = self.dials.fail(node, Instant::now()) else { return };
         let pause = pause.min(self.longest_pause(node));
-        if self.dials.is_bootstrap(node) {
+        if self.dials.take_warning(node, Instant::now()) {
             tracing::warn!(peer = %node, %reason, retry_in = ?pause, "cannot reach a bootstrap node");
         } else {
             tracing::debug!(peer = %node.short(), %reason, "cannot reach a peer");
