@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages rustdoc)
+all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages tutorials rustdoc)
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -90,6 +90,7 @@ simulation() { "$target/release/starling" sim --seeds 1..200; }
 # A build of its own, so that no other program has the bugs.
 planted() { cargo test --release --locked -p starling-simulations --features planted-bugs --test planted; }
 packages() { make dist && STARLING_TEST_BIN="$target/dist" ignored packages; }
+tutorials() { make packages && python3 tests/python/tutorials.py "$target/packages"; }
 rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
 
 [ $# -gt 0 ] || set -- "${all[@]}"
