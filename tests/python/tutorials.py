@@ -56,7 +56,7 @@ class Tutorials(unittest.TestCase):
         return done.stdout
 
     def assert_learned(self, out):
-        scores = re.findall(r"([\d.]+) ± [\d.]+ +\(at first ([\d.]+)", out)
+        scores = re.findall(r"([\d.]+) ± .*\(at first ([\d.]+)", out)
         self.assertTrue(scores and all(float(after) > float(before) for after, before in scores), scores)
 
     def test_installing_with_pipx(self):
