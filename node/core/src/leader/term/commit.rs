@@ -1,0 +1,203 @@
+//! The commit of a step: its weights are stored, a second node holds them, and then the log takes the step.
+
+use super::{Attempt, JobRun, Training, millis};
+use crate::TransferError;
+use crate::compute::{Saved, Stepped};
+use crate::consensus::ProposeError;
+use crate::leader::batch::{Idle, engines_of, judged_means, lacks_tempered_logprobs, metrics_of};
+use crate::leader::errors::TermError;
+use crate::leader::placing::place_on_second;
+use crate::leader::publish::Published;
+use crate::leader::volunteers::contributions;
+use crate::leader::{BEAT, words};
+use starling_protocol::NodeId;
+use starling_protocol::alarm::MismatchAlarm;
+use starling_protocol::control::{Applied, ControlEntry, StepCommitted};
+use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
+use starling_protocol::planted::{self, Bug};
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use tokio::time::{Instant, timeout};
+
+impl JobRun<'_> {
+    /// Stores what a step has changed of the weights.
+    async fn publish(&self, adapters: Option<Vec<u8>>, changed: bool, layout: Layout) -> Result<Published, TermError> {
+        let (services, loaded) = (&self.leader.context.services, self.trainer.as_ref().ok_or(TermError::NoStep)?);
+        if let Some((adapters, base)) = adapters.zip(loaded.base.as_ref()) {
+            return match self.published.clone().filter(|_| !changed) {
+                Some(same) => Ok(same),
+                None => Ok(Published::by_adapters(&services.blobs, adapters.into(), base, layout).await?),
+            };
+        }
+        let former = self.published.as_ref().map(|p| &p.weights).or(loaded.base.as_ref().map(|base| &base.manifest));
+        let former = former.ok_or(TermError::NoWeights)?;
+        if !changed {
+            return Ok(Published::stored(former.clone()));
+        }
+        let written = loaded.trainer.save(Saved::Weights, services.blobs.writer()).await;
+        let written = written.map_err(|_gone| TermError::TrainerEnded)?.map_err(TermError::TrainerFails)?;
+        let is_alone = services.membership.live_holders().iter().all(|node| *node == services.node());
+        Ok(Published::whole(&services.blobs, written, (!is_alone).then_some(former), layout).await?)
+    }
+
+    /// Stores the new weights, has a second node hold them, and only then proposes the step.
+    pub(super) async fn commit(&mut self, t: Training, stepped: Stepped) -> Result<(), TermError> {
+        let context = &self.leader.context;
+        let train_ms = millis(t.since);
+        let replicating = Instant::now();
+        // Clients learn of suspensions with the announcement that the commit brings about.
+        if !stepped.report.checks.is_empty() {
+            self.leader.note_checks(&stepped.report.checks);
+        }
+        let model_state = || context.services.groups.state(&self.leader.model).map(|state| state.get());
+        let before = model_state().ok_or(TermError::GroupClosed)?;
+        let published = self.publish(stepped.adapters, stepped.report.changed, before.layout).await?;
+        let base = self.trainer.as_ref().and_then(|loaded| loaded.base.as_ref());
+        let new_base = base.filter(|_| self.base_is_new).map(|base| base.manifest.clone());
+        let (first, shortcut) = published.needed();
+        let needed: Vec<_> = std::iter::once(first).chain(new_base.clone()).collect();
+        context.services.blobs.prefer(needed.iter().chain(shortcut.as_ref().map(|d| &d.patch)));
+        // I7: if the log named weights that lie on this disk alone, the death of this node would leave a version that
+        // no server can load.
+        let holders = self.place(needed, shortcut).await?;
+        let publishing = replicating.elapsed();
+        let version = t.batch.next;
+        let consumed = t.batch.consumed();
+        let mut metrics = metrics_of(&t.batch, &stepped.report, self.limits.context_len);
+        if let Some(prepared) = &t.prepared {
+            prepared.amend(&mut metrics, self.spec.supervised);
+        }
+        if !self.warned_of_temperature && lacks_tempered_logprobs(&t.batch) {
+            self.warned_of_temperature = true;
+            tracing::warn!(
+                model = %self.leader.model, %version,
+                "some completions train at temperature 1 instead of their sampling temperature: update the servers and clients \
+                 that run an older release"
+            );
+        }
+        if metrics.trained_tokens > 0 {
+            metrics.mismatch_alarm = self.mismatch.observe(metrics.mismatch_kl);
+            self.alarm = metrics.mismatch_alarm.map(|alarm| {
+                let limit = self.job.spec.trainer.mismatch_kl_alarm;
+                let (kl, what) = (metrics.mismatch_kl, if alarm == MismatchAlarm::Rising { "rising" } else { "too high" });
+                tracing::warn!(model = %self.leader.model, %version, kl, limit, "mismatch of sampler and trainer is {what}");
+                format!("mismatch KL {what}: {kl:.2e}, limit {limit}")
+            });
+        }
+        if t.attempt != Attempt::Skip && !self.spec.supervised {
+            let idle = Idle::of(&metrics, t.batch.groups.len(), self.idle.take());
+            if let Some(idle) = idle.as_ref().filter(|idle| idle.is_news()) {
+                tracing::warn!(model = %self.leader.model, %version, "{idle}");
+            }
+            self.idle = idle;
+        }
+        self.left_out = metrics.left_out;
+        if let Some(left_out) = metrics.left_out {
+            tracing::warn!(model = %self.leader.model, %version, "{left_out}");
+        }
+        metrics.engines = self.trainer.as_ref().map(|loaded| engines_of(&t.batch, loaded.trainer.name()));
+        metrics.judges = judged_means(&t.batch, &self.spec.judging);
+        let of_volunteers = contributions(&t.batch, &t.volunteers, &stepped.report.checks);
+        metrics.volunteers.clone_from(&of_volunteers);
+        metrics.collect_ms = t.collect_ms;
+        metrics.train_ms = train_ms;
+        metrics.replicate_ms = millis(replicating);
+        // I2, I3: the log takes the step only if `parent` is still the current version and no step consumed these
+        // rollouts. Another leader may have committed its own step while this one was trained.
+        let step = StepCommitted {
+            job: self.job.job,
+            term: self.term,
+            parent: t.batch.version,
+            version,
+            weights: published.weights.clone(),
+            weights_delta: published.delta.clone(),
+            optimizer_state: None,
+            holders,
+            consumed: consumed.clone(),
+            scores: t.batch.scores(),
+            sets: t.batch.sets.clone(),
+            at: (context.services.clock)(),
+            metrics,
+            merged: new_base.filter(|_| before.weights.as_ref().is_some_and(|w| w.content == Content::Adapted)),
+        };
+        let facts = words::step(&step.metrics);
+        let entry = |step| ControlEntry::StepCommitted(Box::new(step));
+        self.propose_or(entry(step.clone()), || entry(step.for_older_voters())).await?;
+        tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
+        self.leader.pool.lock().handle_step(self.leader.now(), &of_volunteers);
+        context.hosting.note_step(&self.leader.model);
+        self.base_is_new = false;
+        self.state_has_changed |= stepped.report.changed;
+        if let Some(loaded) = &mut self.trainer {
+            loaded.base.take_if(|_| !published.has_adapters);
+            if stepped.report.changed {
+                self.leader.copying.expect(self.job.job, publishing);
+            }
+            if self.state_has_changed && self.leader.copying.is_due(version, &before) {
+                let written = loaded.trainer.save(Saved::OptimizerState, context.services.blobs.writer());
+                self.leader.copy_state((self.term, version), written, before.layout);
+                self.state_has_changed = false;
+            }
+        }
+        self.published = Some(published);
+        if t.attempt != Attempt::Skip {
+            self.leader.skipped.store(false, Ordering::Relaxed);
+        }
+        // I3: the rollouts are consumed only now that the step is committed. After a failed proposal the term starts
+        // again and reads from the log whether they were.
+        self.leader.with_ledger(|l| l.handle_committed(version, &consumed));
+        for id in &consumed {
+            self.settled.remove(id);
+        }
+        self.collecting_since = Instant::now();
+        Ok(())
+    }
+
+    /// Has a second node hold new weights. Waits, and reports it, while a live holder exists but none takes them.
+    async fn place(&self, manifests: Vec<Manifest>, delta: Option<DeltaManifest>) -> Result<Vec<NodeId>, TermError> {
+        let refused = |peer: NodeId, why: TransferError| {
+            self.leader.doing(format!("placing new weights: {} does not take them: {why}", peer.short()));
+            tracing::warn!(peer = %peer.short(), %why, "a holder did not take the new weights");
+        };
+        let services = &self.leader.context.services;
+        // Whoever serves the model has its former weights, and needs the new ones anyway.
+        let servers = services.models.servers_of(&self.leader.model);
+        let placed =
+            place_on_second((services, &self.leader.model), (manifests, delta), &servers, || true, refused).await;
+        placed.map_err(|e| TermError::StepLost(Box::new(e)))
+    }
+
+    /// Proposes `entry`, or what `older` makes while a voter does not know all of it.
+    pub(super) async fn propose_or(
+        &self,
+        entry: ControlEntry,
+        older: impl FnOnce() -> ControlEntry,
+    ) -> Result<(), TermError> {
+        match self.propose(entry).await {
+            Err(TermError::Propose(ProposeError::Outdated(_))) => self.propose(older()).await,
+            outcome => outcome,
+        }
+    }
+
+    pub(super) async fn propose(&self, entry: ControlEntry) -> Result<(), TermError> {
+        if planted::has(Bug::SkipFencing) {
+            return Ok(self.leader.context.services.models.propose(&self.leader.model, entry).await?);
+        }
+        let mut proposed = pin!(self.leader.context.services.groups.propose_as(&self.leader.model, self.term, entry));
+        let outcome = loop {
+            match timeout(BEAT, &mut proposed).await {
+                Ok(outcome) => break outcome,
+                Err(_elapsed) => {
+                    let why = self.leader.context.services.groups.why_nothing_passes(&self.leader.model);
+                    self.leader.doing(format!("waiting for a quorum to commit what was proposed: {why}"));
+                }
+            }
+        };
+        match outcome {
+            Ok(Applied::Yes | Applied::Already) => Ok(()),
+            Ok(Applied::Refused(why)) => Err(TermError::Refused(why)),
+            Err(e @ ProposeError::Unknown { .. }) => Err(TermError::OutcomeUnknown(e)),
+            Err(e) => Err(e.into()),
+        }
+    }
+}
