@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// Steps in each of the two means that are compared.
+/// Steps in each of the two medians that are compared.
 const WINDOW: usize = 5;
 /// A rise counts only above this share of the limit: noise around 0 doubles all the time.
 const FLOOR: f64 = 0.1;
@@ -19,7 +19,7 @@ const FLOOR: f64 = 0.1;
 pub enum MismatchAlarm {
     /// The mismatch KL of two steps in a row is above the job's limit.
     AboveLimit,
-    /// Its mean over the last five steps is above twice that of the five before, and above a tenth of the limit.
+    /// Its median over the last five steps is above twice that of the five before, and above a tenth of the limit.
     Rising,
 }
 
@@ -51,8 +51,13 @@ impl MismatchWatch {
         if self.recent.len() < 2 * WINDOW {
             return None;
         }
-        let mean = |from: usize| self.recent.iter().skip(from).take(WINDOW).sum::<f64>() / WINDOW as f64;
-        let (before, now) = (mean(0), mean(WINDOW));
+        // With means, a single large update would raise the alarm for as long as it is in the window.
+        let median = |from: usize| {
+            let mut window: [f64; WINDOW] = std::array::from_fn(|i| self.recent[from + i]);
+            window.sort_by(f64::total_cmp);
+            window[WINDOW / 2]
+        };
+        let (before, now) = (median(0), median(WINDOW));
         (now > 2.0 * before && now > FLOOR * self.limit).then_some(MismatchAlarm::Rising)
     }
 }
@@ -73,5 +78,11 @@ mod tests {
         assert_eq!(rise[13], Some(MismatchAlarm::Rising), "3.7 times as high as five steps before, at 0.03");
         let mut watch = MismatchWatch::new(0.05);
         assert!((0..40).all(|i| watch.observe(if i % 20 < 10 { 1e-6 } else { 1e-3 }).is_none()));
+    }
+
+    #[test]
+    fn a_single_spike_is_no_rise() {
+        let mut watch = MismatchWatch::new(0.05);
+        assert!((0..20).all(|i| watch.observe(if i == 12 { 0.04 } else { 0.002 }).is_none()));
     }
 }

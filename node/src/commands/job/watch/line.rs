@@ -98,7 +98,7 @@ fn alarm(step: &Step) -> Option<String> {
     let kl = step.metrics.mismatch_kl;
     let kl = if kl.is_finite() { format!("{kl:.2}") } else { "no number".into() };
     let what = match step.metrics.mismatch_alarm? {
-        MismatchAlarm::Rising => format!("moves ever further from the one that sampled (mismatch KL {kl})"),
+        MismatchAlarm::Rising => format!("is drifting away from the one that sampled (mismatch KL {kl})"),
         MismatchAlarm::AboveLimit => {
             format!("is far from the one that sampled (mismatch KL {kl}, above the job's limit)")
         }
