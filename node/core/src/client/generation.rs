@@ -52,7 +52,7 @@ pub enum GenerationError {
     #[error("{0}")]
     Grammar(String),
     /// No server took the request, for as long as the client waits. The same request may succeed later.
-    #[error("no server of model {model} took the answer on within {waited:?}: {why}")]
+    #[error("no server of model {model} took the request within {waited:?}: {why}")]
     NoServer {
         model: ModelName,
         /// Time since the last token, or the start.
@@ -406,7 +406,7 @@ impl Generation {
         if self.attempts.len() > 1 {
             let other = self.attempts.remove(1 - i);
             if i == 1 {
-                tracing::info!(from = %other.server.short(), to = %self.attempts[0].server.short(), "an answer went on at another server");
+                tracing::info!(from = %other.server.short(), to = %self.attempts[0].server.short(), "a completion failed over to another server");
                 self.inner.servers.sample(other.server, !other.begun, other.quiet_since.elapsed());
                 self.inner.count(&self.request.model, |c| c.hedges_won += 1);
                 self.note_failure(&other, None);
@@ -433,7 +433,7 @@ impl Generation {
     /// Gives up an attempt, whose server may have sent what no honest one does.
     fn lost_to(&mut self, i: usize, fault: Option<Fault>, why: String) {
         let attempt = self.attempts.remove(i);
-        tracing::info!(model = %self.request.model, server = %attempt.server.short(), tokens = self.tokens.len(), %why, "an answer lost its server");
+        tracing::info!(model = %self.request.model, server = %attempt.server.short(), tokens = self.tokens.len(), %why, "a completion lost its server");
         self.note_failure(&attempt, fault);
         self.last_loss = Some((why, Instant::now()));
         self.inner.count(&self.request.model, |c| c.servers_lost += 1);
@@ -618,8 +618,11 @@ struct Wait {
 
 impl Wait {
     fn new(inner: Arc<Inner>, why: String) -> Self {
-        tracing::warn!("an answer waits for {why}");
-        *inner.waits.lock().entry(why.clone()).or_default() += 1;
+        let waiting = *inner.waits.lock().entry(why.clone()).and_modify(|n| *n += 1).or_insert(1);
+        // Hundreds of requests may wait for the same reason; the status counts them.
+        if waiting == 1 {
+            tracing::warn!("a completion waits for {why}");
+        }
         Self { inner, why }
     }
 }

@@ -60,12 +60,12 @@ use tokio::time::{Instant, timeout};
 /// Time limits of a client, and the deployers that it trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// How long an answer waits for a server when there is none, counted from its last token. Default 60 s: a server's
+    /// How long a request waits for a server when there is none, counted from its last token. Default 60 s: a server's
     /// death is known after 3 s (SWIM), an operator's restart or a new server takes some seconds to start, 10 s to
     /// fetch 1 GiB of weights at 100 MiB/s and 2 s to be announced, and that twice over is 40 s. It stays far below the
     /// 600 s that the providers' SDKs wait for an answer.
     pub server_wait: Duration,
-    /// How long an answer waits for a server that has the request and is silent, or that restarts its engine, counted
+    /// How long a request waits for a server that has the request and is silent, or that restarts its engine, counted
     /// from its last token or report of progress. Default 240 s: servers of older releases report none, and take 160 s for a prompt of 16 Ki tokens at
     /// 100 tokens/s. It lies below the gateway's own 300 s, so that the reason given is the one that names the server.
     pub silence_max: Duration,
@@ -463,7 +463,8 @@ impl Client {
         }
         let (tokens, max) = (request.prompt.len() as u64 + u64::from(request.max_tokens), request.tokens_max());
         if tokens > max as u64 {
-            let reason = format!("prompt and answer of {tokens} tokens do not fit into a request, which holds {max}");
+            let reason =
+                format!("prompt and completion of {tokens} tokens do not fit into a request, which holds {max}");
             return Err(GenerationError::Refused(reason));
         }
         self.0.count(&request.model, |c| c.generations += 1);
@@ -595,7 +596,7 @@ impl Client {
     pub fn waits_for(&self) -> Vec<(AwaitedPeer, String)> {
         let message = |why: &String, n: usize| {
             let wait = if n == 1 { "waits" } else { "wait" };
-            (AwaitedPeer::Servers, format!("{} {wait} for {why}", count(n, "answer")))
+            (AwaitedPeer::Servers, format!("{} {wait} for {why}", count(n, "completion")))
         };
         let answers: Vec<_> = self.0.waits.lock().iter().map(|(why, n)| message(why, *n)).collect();
         let requests = self.0.requests.lock().reported();

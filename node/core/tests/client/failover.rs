@@ -213,7 +213,7 @@ async fn all_servers_gone_is_a_wait_with_a_reason_that_ends_when_one_is_back() {
     };
     assert!(reported < Duration::from_secs(5), "{reported:?}");
     let waits = world.client.waits();
-    assert!(waits[0].starts_with("1 answer waits for a server of model tiny"), "{waits:?}");
+    assert!(waits[0].starts_with("1 completion waits for a server of model tiny"), "{waits:?}");
     tokio::select! {
         biased;
         () = &mut waiting => panic!("there is no server"),
