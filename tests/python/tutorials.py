@@ -7,6 +7,7 @@ import os
 import pathlib
 import re
 import shlex
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -89,6 +90,9 @@ class Tutorials(unittest.TestCase):
         rows = "".join(row.replace("hot", word).replace("cold", opposite) for word, opposite in pairs)
         out = self.shell(VENV, write("train.jsonl", rows), write("agent.py", agent), write("job.toml", job), commands, "kill %1; wait\n")
         self.assertIn("finished: 100 of 100 steps", out)
+        # A step has eight episodes, so single steps are too noisy to compare.
+        rewards = [float(reward) for reward in re.findall(r"^step +\d+/100 +reward +train ([\d.]+)", out, re.MULTILINE)]
+        self.assertGreater(statistics.mean(rewards[-20:]), statistics.mean(rewards[:10]) + 0.1)
 
 
 if __name__ == "__main__":

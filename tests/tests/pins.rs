@@ -84,7 +84,7 @@ async fn a_ruined_job_exports_and_evaluates_its_best_version_without_its_leader(
 }
 
 #[tokio::test]
-#[ignore = "waits for the collector"]
+#[ignore = "waits for the garbage collector: `make acceptance` runs it"]
 async fn the_best_version_stays_when_its_neighbours_are_deleted() -> anyhow::Result<()> {
     the_best_version_outlives_its_leader(Collection::Awaited).await
 }

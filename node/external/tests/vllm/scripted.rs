@@ -323,7 +323,7 @@ fn a_drop_on_an_async_thread_leaves_nothing() {
 }
 
 #[test]
-#[ignore = "a benchmark"]
+#[ignore = "a benchmark: `make acceptance` runs it"]
 fn throughput() {
     let script = Script::new("");
     let sampler =

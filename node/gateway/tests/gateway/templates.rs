@@ -317,7 +317,7 @@ async fn prompts_and_tool_calls_agree_with_transformers() {
 }
 
 #[tokio::test]
-#[ignore = "needs STARLING_TEST_TEMPLATES, a directory of *.jinja files, and STARLING_TEST_PYTHON_TRANSFORMERS"]
+#[ignore = "needs STARLING_TEST_TEMPLATES (*.jinja files) and STARLING_TEST_PYTHON_TRANSFORMERS: `make acceptance` runs it"]
 async fn the_templates_of_a_directory_agree_with_transformers() {
     let [dir, python] = ["STARLING_TEST_TEMPLATES", "STARLING_TEST_PYTHON_TRANSFORMERS"]
         .map(|name| PathBuf::from(std::env::var_os(name).unwrap_or_else(|| panic!("{name} is not set"))));
