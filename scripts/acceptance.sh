@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # acceptance.sh [PART...]: the proofs that take too long for every change, all of them by default. Each part takes less
-# than 45 minutes on two cores, after `make build`.
+# than 45 minutes on two cores, after `make build` and, for `packages` and `tutorials`, after `make dist`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
