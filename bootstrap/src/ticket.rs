@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn a_ticket_of_release_0_1_0_lets_in_a_stranger() {
-        // Printed by a node of commit 794d224.
+        // Printed by a node of release 0.1.0.
         let text = "starling1aeehg5dbojwgs3thdlqmm2nsrkyvvqspq2qi6vfir3ke3gxsnogajunw5c2x6wfp55tac35jliswi3j74nek3nmwy5wvt\
             e5wcqisefj2xeri7eygefxlymitafis62lqgqxtcmrxfyyc4mbogexxiy3qf4ztqnryg4xxamtqf4yterbtjnxw6v2ijrdegv2cmjkfiystjbyu\
             46ljo5cey4zsnz5euz3ukrhdmutykjrwwtlnjvsvgocfjv5deafzrzktq";

@@ -10,11 +10,14 @@ use starling_bench::benchmarks::BenchArgs;
 use starling_bench::pretrain::PretrainArgs;
 use starling_daemon::config::args::RunArgs;
 use starling_protocol::ModelName;
+use std::ffi::OsString;
 use std::path::PathBuf;
+
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("STARLING_COMMIT"), ")");
 
 /// Trains LLM agents with reinforcement learning on a peer-to-peer mesh.
 #[derive(Debug, Parser)]
-#[command(name = "starling", version, max_term_width = 100)]
+#[command(name = "starling", version = VERSION, max_term_width = 100)]
 pub struct Cli {
     /// The node's data directory, which holds its identity, store and admin token [default: ~/.starling].
     #[arg(long, global = true, env = "STARLING_DATA", value_name = "DIR")]
@@ -25,6 +28,23 @@ pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// Parses a command line. After any command, `--version` without a value asks for the program's version. With a
+    /// value it means a model's version, so clap's `propagate_version` would hide that the command has no such flag.
+    ///
+    /// # Errors
+    /// Those of clap, which include the help and the version.
+    pub fn from_words(words: &[OsString]) -> Result<Self, clap::Error> {
+        let has_value = |at: usize| words.get(at + 1).is_some_and(|next| !next.as_encoded_bytes().starts_with(b"-"));
+        let mut flags = words.iter().take_while(|word| *word != "--").enumerate();
+        let asks_version = flags.any(|(at, word)| word == "-V" || word == "--version" && !has_value(at));
+        match Self::try_parse_from(words) {
+            Err(error) if error.use_stderr() && asks_version => Self::try_parse_from(["starling", "--version"]),
+            parsed => parsed,
+        }
+    }
 }
 
 /// The command to run.
@@ -595,9 +615,17 @@ mod tests {
     use clap::error::ErrorKind;
 
     #[test]
-    fn only_the_program_itself_prints_its_version() {
-        let parse = |line: &str| Cli::try_parse_from(line.split(' ')).map(|cli| cli.command).map_err(|e| e.kind());
-        assert_eq!(parse("starling --version").unwrap_err(), ErrorKind::DisplayVersion);
+    fn every_command_prints_the_version_unless_a_models_version_is_meant() {
+        let parse = |line: &str| {
+            Cli::from_words(&line.split(' ').map(OsString::from).collect::<Vec<_>>())
+                .map(|cli| cli.command)
+                .map_err(|e| e.kind())
+        };
+        for line in
+            ["--version", "node run --version", "job -V", "status --version --json", "checkpoint export --version"]
+        {
+            assert_eq!(parse(&format!("starling {line}")).unwrap_err(), ErrorKind::DisplayVersion, "{line}");
+        }
         let evaluate = parse("starling job evaluate tasks.csv --model m --version 2");
         assert_eq!(evaluate.unwrap_err(), ErrorKind::UnknownArgument);
         let export = parse("starling checkpoint export m --version 2 --out x").unwrap();

@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     }
     allocator::settle();
     let raised = starling_machine::raise_open_files();
-    let cli = Cli::parse();
+    let cli = Cli::from_words(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit());
     // Simulated nodes fail by design, thousands a minute, so their log is off unless the user asks for it.
     let quiet = matches!(cli.command, Command::Sim(_));
     if quiet {

@@ -112,7 +112,7 @@ pub struct Assignment {
     pub roles: Roles,
     /// The leader's signature over [`Lease::body`], which the rollout shows. Empty until the leader's node signs.
     pub signature: Option<Signature>,
-    /// Length of the task's line in its set; 0 if the caller brings the task, or the leader runs release 951351b.
+    /// Length of the task's line in its set; 0 if the caller brings the task, or the leader runs release 0.2.0.
     pub task_len_bytes: u32,
 }
 

@@ -376,7 +376,7 @@ pub struct ModelState {
     pub roster: Roster,
     /// The form in which steps name their weights.
     pub layout: Layout,
-    /// The steps whose rollouts `consumed` has, once those of older steps have left it. A replica of release 951351b
+    /// The steps whose rollouts `consumed` has, once those of older steps have left it. A replica of release 0.2.0
     /// does not know this field, and so does not lead with a state that lacks them.
     pub consumed_window: Option<ConsumedWindow>,
     /// The versions that are kept by name.

@@ -223,6 +223,16 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
+    /// The node's release. Releases before 0.4.0 all call themselves 0.1.0, and differ in their revision.
+    #[must_use]
+    pub fn release(&self) -> &str {
+        match (self.version.as_str(), self.revision) {
+            ("0.1.0", 0) => "0.2.0",
+            ("0.1.0", _) => "0.3.0",
+            (version, _) => version,
+        }
+    }
+
     /// Shortens the reasons, so that the record stays within its limit: a later one is empty if there are many.
     pub fn shorten_reasons(&mut self) {
         let of_training = self.models.iter_mut().filter_map(|hosted| hosted.cannot_train.as_mut());

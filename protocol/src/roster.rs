@@ -358,7 +358,7 @@ impl Roster {
         RosterError::NotOwner { by, level: self.level(by), owners: self.owners.iter().copied().collect() }
     }
 
-    /// Carries out a decision as the one with this `number`. Logs of release 951351b are replayed through it, so it
+    /// Carries out a decision as the one with this `number`. Logs of release 0.2.0 are replayed through it, so it
     /// accepts all that they contain: there, invited nodes could ban their own guests.
     pub(crate) fn apply(&mut self, signed: &SignedDecision, number: u64) -> Result<bool, RosterError> {
         let (decision, by) = (&*signed.decision, signed.by());

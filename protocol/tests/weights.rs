@@ -78,7 +78,7 @@ fn adapters_and_what_they_lie_on_are_kept_in_place_of_the_weights_that_they_make
     assert_eq!(["weights 3", "adapters 4", "weights 4", "base"].map(|m| needs(&state, m)), [true, true, false, false]);
 }
 
-/// Steps of release 794d224 had merged weights, and the difference to the former ones.
+/// Steps of release 0.1.0 had merged weights, and the difference to the former ones.
 #[test]
 fn whole_weights_are_kept_whatever_the_job_trains() {
     let mut state = model();

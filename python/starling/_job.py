@@ -54,8 +54,8 @@ class Job:
                     agent = functools.partial(solver.solve, self._node, calls) if isinstance(solver, Rewards) else solver
                     episodes = Episodes(self._node, self.id, agent, calls, self._concurrency)
                 if entry["steps"] > self._yielded.number:
-                    for summary in self._steps_after(self._yielded.version):
-                        self._yielded = step_of(self._yielded.number + 1, summary)
+                    for summary, flat in self._steps_after(self._yielded.version):
+                        self._yielded = step_of(self._yielded.number + 1, summary, flat)
                         yield self._yielded
                 if episodes is not None and episodes.failure is not None:
                     raise episodes.failure
@@ -85,7 +85,7 @@ class Job:
     def evaluations(self) -> list[Evaluation]:
         """The evaluations that have finished, the oldest first."""
         entry = self._entry()
-        return [evaluation_of(evaluation, entry["steps"]) for evaluation in entry["evaluations"]]
+        return [evaluation_of(scores, flat, entry["steps"]) for scores, flat in zip(entry["evaluations"], entry["evaluation_metrics"])]
 
     @property
     def best(self) -> Evaluation | None:
@@ -119,12 +119,12 @@ class Job:
             steps = self._steps_after(max(self._yielded.version - 1, 0))
             if not steps:
                 raise Error(f"job {self.name} has no step to export: iterate over it, or call `wait()`")
-            version = steps[-1]["version"]
+            version = steps[-1][0]["version"]
         return f"{self.model}@{version}"
 
-    def _steps_after(self, version: int) -> list[dict[str, Any]]:
-        steps = self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}")["steps"]
-        return [step for step in steps if step["job"] == self.id]
+    def _steps_after(self, version: int) -> list[tuple[dict[str, Any], dict[str, float]]]:
+        listed = self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}&flat=true")
+        return [(step, flat) for step, flat in zip(listed["steps"], listed.get("flat_metrics", [])) if step["job"] == self.id]
 
     def _entry(self) -> dict[str, Any]:
         """A node that has just started, or whose model elects a leader, does not list the job for a while."""

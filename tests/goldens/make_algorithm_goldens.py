@@ -10,7 +10,7 @@ rule for any derivative, so nothing of the kind can be wrong on both sides; a pa
 The model's forward pass is checked against JAX's numbers in `engine.json`.
 
 Each case carries its options as `AlgorithmSpec` reads them. `tokens` gives loss and gradient per token
-(`node/engine/src/train/loss_tests.rs`); `model` the gradient of a small Llama along two directions of every tensor
+(`node/compute/src/train/loss_tests.rs`); `model` the gradient of a small Llama along two directions of every tensor
 (`node/engine/tests/algorithms.rs`).
 """
 

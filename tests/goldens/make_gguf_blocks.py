@@ -5,7 +5,7 @@
     /tmp/ggufvenv/bin/python tests/goldens/make_gguf_blocks.py > tests/goldens/gguf_blocks.json
 
 Two super-blocks of 256 values each. Bytes are random except the scales, which are halves from 0.01 to 1. Read by
-`node/engine/src/gguf/tests.rs`.
+`node/checkpoint/src/gguf/tests.rs`.
 """
 
 import json

@@ -5,13 +5,13 @@ use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use starling_bootstrap::peers::PeerSource;
 use starling_bootstrap::ticket::Ticket;
 use starling_bootstrap::{Ed25519Verifier, Identity, Invite};
 use starling_core::membership::{Membership, MembershipConfig};
-use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::assignment::Purpose;
 use starling_protocol::codec::{Verbatim, decode, encode};
@@ -34,6 +34,7 @@ use starling_protocol::{
     Branch, EpisodeId, GroupId, Hash, JobId, Lineage, ModelName, NodeId, PolicyVersion, TaskRef, Term, Timestamp,
 };
 use starling_tests::{Job, MODEL, Role, TestMesh, until};
+use starling_transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -2,8 +2,9 @@
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use starling_engine::tensor_files::{Dtype, SINGLE_FILE, SafetensorsWriter, TensorFiles, TensorSpec};
-use starling_engine::{Checkpoint, CheckpointError, Device, Import, LlamaConfig};
+use starling_checkpoint::tensor_files::{Dtype, SINGLE_FILE, SafetensorsWriter, TensorFiles, TensorSpec};
+use starling_checkpoint::{CheckpointError, Import, LlamaConfig};
+use starling_engine::{Checkpoint, Device};
 use starling_tests::{Job, MODEL, Role, TestMesh, patience, repository, starling, starling_binary, until};
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -2,12 +2,12 @@
 
 use crate::cause::AbortCause;
 use crate::config::{ConfigError, RunnerConfig};
-use crate::guard::{Guard, GuardProcess, announce};
 use crate::limits::{Limits, Watch};
 use crate::loopback_proxy::{first_process, listen_inside};
 use crate::process::{Group, Process, Started};
 use crate::sandbox::{Arguments, ModelApi, Network, SCRATCH, SECRETS};
 use crate::scratch;
+use starling_machine::guard::{Guard, GuardProcess, announce};
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader, PipeWriter};
 use std::net::{SocketAddr, TcpListener};

@@ -22,7 +22,6 @@ mod capacity;
 mod cause;
 mod config;
 mod environment;
-mod guard;
 mod host;
 mod interpreter;
 mod launch;
@@ -45,7 +44,6 @@ mod worker;
 
 pub use cause::{AbortCause, Stderr};
 pub use config::{AgentMode, ConfigError, RunnerConfig};
-pub use guard::GuardedChild;
 pub use host::{ClaimOutcome, EndRefused, EpisodeHost, EpisodePurpose, EpisodeStart};
 pub use limits::{Excess, Limits, Resource};
 pub use program::{AGENT_FILE, Program};

@@ -1,13 +1,13 @@
 //! A running program and everything in its process group.
 
 use crate::cause::{Stderr, without_secret};
-use crate::guard::Guard;
 use crate::limits::{Excess, Watch, Watched};
 use crate::lines::{LineReader, Tail};
 use crate::loopback_proxy::LoopbackProxy;
 use crate::scratch;
 use crate::tree::ProcessTable;
 use parking_lot::Mutex;
+use starling_machine::guard::Guard;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpListener};
@@ -366,7 +366,7 @@ fn pidfd(_pid: libc::pid_t) -> Option<OwnedFd> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::guard::{GuardProcess, announce};
+    use starling_machine::guard::{GuardProcess, announce};
     use std::os::unix::process::CommandExt;
     use std::process::Command;
 

@@ -3,7 +3,6 @@
 use crate::types::nodes::PauseOverride;
 use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
-use starling_core::authorization::Invitation;
 use starling_protocol::roster::{Credential, InterimRoster};
 use starling_protocol::{Hash, NodeId};
 use std::collections::BTreeSet;
@@ -56,20 +55,6 @@ pub struct MeshFile {
     /// Whether the mesh has a model.
     #[serde(default)]
     pub has_models: bool,
-}
-
-impl From<&MeshFile> for Invitation {
-    fn from(mesh: &MeshFile) -> Self {
-        let began = |node: &&NodeId| Hash::of(node.as_bytes()) == mesh.network;
-        let founder = mesh.trusted.iter().flatten().find(began).copied();
-        Self {
-            trusted: mesh.trusted.clone(),
-            credential: mesh.credential.clone(),
-            founder,
-            interim: mesh.interim.clone(),
-            had_models: mesh.has_models,
-        }
-    }
 }
 
 /// A value as hexadecimal digits: its signatures cover bytes that JSON would not keep.

@@ -11,6 +11,7 @@ pub mod examples;
 pub mod openapi;
 pub mod output;
 pub mod overview;
+pub mod points;
 pub mod progress;
 pub mod routes;
 pub mod terminal;

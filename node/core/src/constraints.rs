@@ -2,7 +2,7 @@
 
 use crate::blobs::Blobs;
 use crate::runtime::blocking;
-use starling_engine::{Constraint, EngineError, Grammars};
+use starling_compute::{Constraint, EngineError, Grammars};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::wire::{GRAMMAR_LEN_BYTES_MAX, Generate, GenerateFrame};
 use std::sync::Arc;

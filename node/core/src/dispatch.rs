@@ -2,7 +2,6 @@
 
 use crate::NodeCore;
 use crate::permissions::{Action, Denied, Request};
-use crate::transport::{FrameStream, Inbound, InboundError, Verdict};
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};
@@ -17,6 +16,7 @@ use starling_protocol::wire::{
     Gossip, JobAsk, LeaderCall, LeaderReply, RolloutAnnouncement, RolloutReply, ScoringReply, Service, Topic,
 };
 use starling_protocol::{Hash, Lineage, ModelName, NodeId};
+use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -3,21 +3,22 @@
 mod fitness;
 mod following;
 mod generation;
+mod measure;
 mod scoring;
 mod strangers;
 mod troubles;
 
-use crate::blobs::{BlobError, Blobs, ModelWeights, WeightFiles};
-use crate::compute::ModelSize;
-use crate::compute::{Compute, ComputeError, Engine, SmallFiles};
+use crate::blobs::{BlobError, Blobs};
 use crate::constraints::Constraints;
 use crate::runtime::{Stopped, blocking, spawn};
 use crate::watch;
 use fitness::trainer_of;
 use following::Duty;
 use parking_lot::Mutex;
-use starling_engine::InferenceStats;
-use starling_engine::device::UnusedGpu;
+use starling_compute::{
+    Capabilities, Compute, ComputeError, Engine, InferenceStats, ModelSize, ModelWeights, SmallFiles, UnusedGpu,
+    WeightFiles,
+};
 use starling_protocol::control::ModelState;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
@@ -173,10 +174,10 @@ impl Hosting {
         self.unserved().into_iter().find(|it| it.model == *model && !it.restarts).map(|it| it.reason)
     }
 
-    /// See [`Compute::is_external`].
+    /// Those of this node's engine.
     #[must_use]
-    pub fn is_external(&self) -> bool {
-        self.compute.is_external()
+    pub fn capabilities(&self) -> Capabilities {
+        self.compute.capabilities()
     }
 
     /// The reason why a request finds no engine for `model`.
@@ -283,7 +284,7 @@ impl Hosting {
                         // Former weights are the collector's to delete: a job may still need them.
                         Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
                         Err(e @ HostError::Unfit(_)) => unfit = Some(e.to_string()),
-                        Err(HostError::Engine(why)) if self.is_external() => {
+                        Err(HostError::Engine(why)) if self.capabilities().needs_supervision => {
                             let _ended = self.models.lock().remove(&model);
                             self.troubles.lock().note_engine_failure(&model, &why.to_string());
                             self.change(|_| ());
@@ -316,7 +317,7 @@ impl Hosting {
             // The nodes that a model was moved to may come and go without an entry in its log, and so may other
             // models that take this one's memory. An external engine may die while nobody asks it.
             let look_again = async {
-                match now.servers.is_empty() && !is_unfit && !self.is_external() {
+                match now.servers.is_empty() && !is_unfit && !self.capabilities().needs_supervision {
                     true => std::future::pending().await,
                     false => tokio::time::sleep(LOOK_EVERY).await,
                 }
@@ -387,8 +388,7 @@ impl Hosting {
         let is_in_the_way = |old: &mut Hosted| {
             let mut size = self.size_of(model, &config, weights_len_bytes);
             size.others_bytes += old.engine.weights_bytes();
-            // An external engine reloads its weights in place.
-            !self.is_external()
+            !self.capabilities().reloads_in_place
                 && old.base.manifest != opened.base.manifest
                 && self.compute.check_fit(size, None).is_err()
         };
@@ -406,7 +406,7 @@ impl Hosting {
         // made them are gone.
         let mut files = SmallFiles::from([("config.json".to_owned(), config.to_vec())]);
         for (file, manifest) in state.files.iter().filter(|_| is_first) {
-            if self.is_external() {
+            if self.capabilities().needs_all_files {
                 files.insert(file.clone(), self.blobs.fetch(manifest, peers).await?);
             } else if let Err(e) = self.blobs.hold(manifest, peers).await {
                 tracing::warn!(%model, file, error = %e, "this server does not hold a file of the model");

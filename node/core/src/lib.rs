@@ -1,13 +1,11 @@
 //! The node's logic above the wire: membership, Raft groups, rollouts, weights, the optimizer leader's loop.
 //!
-//! It sees the network as a [`transport::Transport`], the disk as a `starling_storage::Store`, and time as
+//! It sees the network as a [`starling_transport::Transport`], the disk as a `starling_storage::Store`, and time as
 //! tokio's clock, so that the same code runs in a node and in the simulator.
 
 pub mod authorization;
 pub mod blobs;
 pub mod client;
-pub mod compute;
-pub mod connections;
 pub mod consensus;
 mod constraints;
 pub mod disk_health;
@@ -32,7 +30,6 @@ pub mod runtime;
 mod services;
 pub mod task_sets;
 mod transfer_error;
-pub mod transport;
 pub mod watch;
 
 pub use dispatch::Dispatch;
@@ -40,46 +37,3 @@ pub use model_status::StatusError;
 pub use node::{CoreConfig, NodeCore};
 pub use questions::QuestionError;
 pub use transfer_error::{FailedTransfers, TransferError};
-
-/// The error in a line of JSON, its place, and the text there: a Python program writes `NaN`, for example.
-#[must_use]
-pub fn json_error(line: &str, error: &serde_json::Error) -> String {
-    let message = error.to_string();
-    let what = message.split(" at line ").next().unwrap_or_default();
-    let at = line.floor_char_boundary(error.column().saturating_sub(1));
-    let got: String = line[at..].chars().take(20).collect();
-    if error.is_eof() { what.to_owned() } else { format!("{what} at column {}, got {got:?}", error.column()) }
-}
-
-/// A line of a task set has no usable `id`.
-#[derive(Debug, thiserror::Error)]
-pub enum TaskIdError {
-    /// The line is not JSON.
-    #[error("expected a JSON object: {}", json_error(.line, .cause))]
-    Json { line: String, cause: serde_json::Error },
-    /// The line is another JSON value than an object.
-    #[error("expected a JSON object")]
-    NotAnObject,
-    /// The object has no `id`.
-    #[error("field `id`: missing")]
-    Missing,
-    /// The `id` has another type.
-    #[error("field `id`: expected a string or a number, got {0}")]
-    WrongType(serde_json::Value),
-}
-
-/// The `id` of a task line, for [`starling_protocol::task::TaskIndexer`].
-///
-/// # Errors
-/// [`TaskIdError`]
-pub fn task_id(line: &str) -> Result<String, TaskIdError> {
-    let value: serde_json::Value =
-        serde_json::from_str(line).map_err(|cause| TaskIdError::Json { line: line.to_owned(), cause })?;
-    match value.get("id") {
-        Some(serde_json::Value::String(id)) => Ok(id.clone()),
-        Some(serde_json::Value::Number(n)) => Ok(n.to_string()),
-        Some(other) => Err(TaskIdError::WrongType(other.clone())),
-        None if value.is_object() => Err(TaskIdError::Missing),
-        None => Err(TaskIdError::NotAnObject),
-    }
-}

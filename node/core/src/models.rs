@@ -7,7 +7,6 @@ use crate::authorization::{Authorization, MODELS_MAX};
 use crate::membership::Membership;
 use crate::permissions::Action;
 use crate::runtime::spawn;
-use crate::transport::{SharedTransport, Verdict};
 use lease_clocks::LeaseClocks;
 use parking_lot::{Mutex, MutexGuard};
 use rosters::Wanted;
@@ -20,6 +19,7 @@ use starling_protocol::wire::{
     Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, Service,
 };
 use starling_protocol::{JobId, ModelName, NodeId, Term};
+use starling_transport::{SharedTransport, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -2,26 +2,24 @@
 
 use crate::authorization::{Authorization, Invitation};
 use crate::blobs::{BlobError, Blobs};
-use crate::compute::Compute;
 use crate::consensus::{CreateError, GroupConfig, Groups};
 use crate::disk_health::WatchedStore;
 use crate::hosting::Hosting;
 use crate::invited::Invited;
 use crate::leader::{Clock, Judges, Leader, LeaderContext};
-use crate::maintenance::{DrainError, DrainReport, Maintenance, MaintenanceConfig};
+use crate::maintenance::{DrainError, Maintenance, MaintenanceConfig};
 use crate::membership::{Membership, MembershipConfig};
 use crate::models::{LeaderError, Models};
 use crate::rollouts::Rollouts;
 use crate::runtime::spawn;
 use crate::services::Services;
-use crate::transport::SharedTransport;
-use crate::watch;
-use crate::{FailedTransfers, TransferError};
+use crate::{FailedTransfers, TransferError, watch};
 use parking_lot::Mutex;
+use starling_compute::Compute;
 use starling_protocol::codec::encode;
 use starling_protocol::control::{ControlEntry, ModelFiles};
-use starling_protocol::manifest::Layout;
-use starling_protocol::manifest::Manifest;
+use starling_protocol::manifest::{Layout, Manifest};
+use starling_protocol::node_status::DrainReport;
 use starling_protocol::permission::Unauthorized;
 use starling_protocol::record::{DeviceRecord, Fitness, Intake, NodeRecord, Role};
 use starling_protocol::roster::{Credential, Level, Roster, Strangers};
@@ -29,6 +27,7 @@ use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::wire::{self, Ask, Gossip, LeaderReply, ModelAnnouncement, Topic};
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use starling_storage::SharedStore;
+use starling_transport::SharedTransport;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -238,7 +237,7 @@ impl NodeCore {
         &self.verifier
     }
     /// Signals when a connection opened or the last one to a peer closed; see
-    /// [`crate::transport::Transport::connected`].
+    /// [`starling_transport::Transport::connected`].
     #[must_use]
     pub fn connections(&self) -> watch::Receiver<u64> {
         self.connections.receiver()

@@ -3,7 +3,6 @@
 
 use crate::NodeCore;
 use crate::runtime::{Stopped, blocking};
-use crate::transport::{CallError, InboundError};
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::job::JobSpec;
@@ -12,6 +11,7 @@ use starling_protocol::step::StepSummary;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, HAVE_MAX, ModelsCall, ModelsReply, Service, Unreached};
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::{StoreError, consumed, steps};
+use starling_transport::{CallError, InboundError};
 use std::time::Duration;
 
 /// Limit of a question: a person waits for the answer.

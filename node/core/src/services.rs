@@ -8,11 +8,11 @@ use crate::leader::Clock;
 use crate::membership::Membership;
 use crate::models::Models;
 use crate::rollouts::Rollouts;
-use crate::transport::SharedTransport;
 use crate::watch;
 use starling_protocol::NodeId;
 use starling_protocol::record::Pause;
 use starling_storage::SharedStore;
+use starling_transport::SharedTransport;
 use std::sync::Arc;
 
 #[derive(Clone)]

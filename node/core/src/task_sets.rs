@@ -85,7 +85,7 @@ impl TaskReader {
             return Ok(blocking(move || TaskIndex::from_bytes(&bytes, &set)).await??);
         }
         self.blobs.hold(set, peers).await?;
-        let mut indexer = Box::new(TaskIndexer::new(crate::task_id));
+        let mut indexer = Box::new(TaskIndexer::new(starling_protocol::task_line::task_id));
         for chunk in (0..).map_while(|number| chunk_of(set, number)) {
             let bytes = self.chunk(&chunk, || peers.to_vec()).await?;
             indexer = blocking(move || indexer.add_chunk(&bytes).map(|()| indexer)).await??;

@@ -1,9 +1,9 @@
 //! Errors of calls that move rollouts and blobs between nodes.
 
 use crate::runtime::Stopped;
-use crate::transport::CallError;
 use starling_protocol::NodeId;
 use starling_protocol::codec::DecodeError;
+use starling_transport::CallError;
 use std::fmt;
 
 /// A peer did not store, send or list rollouts or chunks. It may have stored them all the same; asking it again, or

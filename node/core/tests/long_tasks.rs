@@ -49,7 +49,7 @@ async fn begin(training: &Training, entry: ControlEntry) {
     sleep(10 * SECOND).await;
 }
 
-/// Has node `n` say that it runs release 951351b, until it publishes its next record.
+/// Has node `n` say that it runs release 0.2.0, until it publishes its next record.
 async fn plays_the_former_release(training: &Training, n: u8) {
     let core = training.world.core(id(n));
     let is_known = |server| training.world.core(id(server)).membership().of_record(id(n), |r| r.revision) == Some(0);

@@ -4,19 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{TestKey, record};
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_core::membership::{MemberEvent, Membership, MembershipConfig};
 use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
-use starling_core::transport::{CallError, FrameStream, Inbound, InboundError, Verdict};
 use starling_protocol::codec::decode;
 use starling_protocol::record::{NodeRecord, Role, SignedRecord};
 use starling_protocol::wire::{GOSSIP_LEN_BYTES_MAX, Gossip, Service, Topic};
 use starling_protocol::{NodeId, Timestamp};
+use starling_transport::{CallError, FrameStream, Inbound, InboundError, Verdict};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+
+use crate::common::{TestKey, record};
 
 fn id(n: u16) -> NodeId {
     let mut bytes = [0; 32];

@@ -1,21 +1,22 @@
 //! The memory network: the effects of links on messages, the reach of gossip, and runs that follow from their seed.
 
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::mesh::{Mesh, id};
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use starling_core::memory_network::{
     Fate, LinkProfile, MemoryConfig, MemoryNetwork, MessageKind, NetworkObserver, NodeCounters,
 };
-use starling_core::transport::{CallError, FrameStream, Inbound, InboundError, SharedTransport, Verdict};
 use starling_protocol::NodeId;
 use starling_protocol::wire::{Service, Topic};
+use starling_transport::{CallError, FrameStream, Inbound, InboundError, SharedTransport, Verdict};
 use tokio::time::{Instant, sleep};
+
+use crate::mesh::{Mesh, id};
 
 /// Echoes calls and streams, and keeps the messages that it got.
 #[derive(Default)]

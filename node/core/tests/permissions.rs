@@ -6,7 +6,6 @@ use crate::strangers::{STRANGER, Training, request};
 use bytes::Bytes;
 use starling_core::Dispatch;
 use starling_core::permissions::{Action, Request};
-use starling_core::transport::{CallError, FrameRecv, FrameSend, FrameStream, Inbound};
 use starling_protocol::codec::{Verbatim, encode};
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::deployment::{Change as AgentChange, Order, SignedOrder};
@@ -18,6 +17,7 @@ use starling_protocol::wire::{
     Ask, BlobCall, Gossip, JobAsk, LeaderCall, ModelsCall, RolloutCall, ScoringCall, Service, Topic,
 };
 use starling_protocol::{Hash, Lineage, NodeId, PolicyVersion, StoreId, Timestamp};
+use starling_transport::{CallError, FrameRecv, FrameSend, FrameStream, Inbound};
 use std::time::Duration;
 use tokio::time::sleep;
 

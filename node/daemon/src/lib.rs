@@ -3,9 +3,13 @@
 pub mod admin;
 pub mod config;
 mod dashboard;
-mod external;
+mod error;
 pub mod http;
 pub mod lifecycle;
 pub mod metrics;
+mod nearest;
 pub mod node;
+pub mod reach;
 pub mod serving;
+mod submission;
+pub mod waits;

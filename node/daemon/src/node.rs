@@ -1,16 +1,17 @@
 //! A running node as its HTTP handlers see it.
 
-use crate::admin::waits::Waits;
 use crate::lifecycle::pauses::Pauses;
 use crate::metrics::Metrics;
 use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
 use crate::serving::model_loading::Arrivals;
+use crate::waits::Waits;
 use starling_agents::Runner;
 use starling_core::NodeCore;
 use starling_gateway::Gateway;
 use starling_mesh::Mesh;
 use starling_protocol::Hash;
+use starling_protocol::node_status::DrainReport;
 use std::sync::Arc;
 
 /// The parts of a running node that HTTP handlers use.
@@ -42,5 +43,13 @@ pub struct Node {
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Node").field("node", &self.core.node()).finish_non_exhaustive()
+    }
+}
+
+impl Node {
+    pub(crate) fn drain_status(&self) -> DrainReport {
+        let open = self.gateway.running().len();
+        let busy = if open > 0 { vec![format!("{open} episodes run through this node")] } else { Vec::new() };
+        self.core.drain_report(busy)
     }
 }

@@ -3,11 +3,11 @@
 use libp2p::Multiaddr;
 use starling_bootstrap::ticket::Ticket;
 use starling_bootstrap::{Identity, PeerSource};
-use starling_core::transport::Transport;
 use starling_daemon::lifecycle::clocks::Clocks;
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::wire::Unreached;
 use starling_protocol::{Hash, NodeId};
+use starling_transport::Transport;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -4,9 +4,10 @@ use super::memory::NEVER_TRAINS;
 use super::models::Model;
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_compute::memory::Shortage;
 use starling_external::{
-    Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, PlanShortage, SetupError,
-    Survey, check_config, is_installed, pinned_gpus,
+    Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, SetupError, Survey,
+    check_config, is_installed, pinned_gpus,
 };
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::Role;
@@ -127,7 +128,7 @@ fn refused_option(error: &ParallelismError, effect: &str) -> Finding {
     Finding::new(Fault::Option, error.to_string(), effect, "Correct it: `starling node run --help`.")
 }
 
-fn short(doing: &str, shortage: &PlanShortage, effect: &str) -> Finding {
+fn short(doing: &str, shortage: &Shortage, effect: &str) -> Finding {
     let remedy = format!("Stop other programs. Otherwise {}.", shortage.help());
     Finding::new(Fault::MemoryShort, format!("{doing} {}", shortage.numbers()), effect, remedy)
 }

@@ -4,8 +4,9 @@ use super::models::Model;
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
+use starling_compute::memory::Shortage;
 use starling_daemon::config::device::{self, Opened};
-use starling_engine::memory::{MemoryPlan, Shortage};
+use starling_engine::memory::MemoryPlan;
 use starling_engine::{ComputeDevice, Device};
 use starling_machine::Memory;
 use starling_protocol::job::TrainerSpec;
@@ -97,8 +98,8 @@ pub(super) fn trains_all_weights(target: &Target, model: &Model) -> bool {
 fn of_model(target: &Target, model: &Model, opened: &Opened, limit: &str) -> Vec<Outcome> {
     let (name, free_bytes) = (&model.name, opened.trainer_free_bytes);
     let short = |doing: &str, shortage: &Shortage, effect: &str| {
-        let help = shortage.help().map(|help| format!("It {help}. ")).unwrap_or_default();
-        let remedy = format!("{help}Stop other programs, raise the limit, or use a larger machine.");
+        let remedy =
+            format!("Stop other programs, raise the limit, or use a larger machine. Otherwise {}.", shortage.help());
         Outcome::Fault(Finding::new(
             Fault::MemoryShort,
             format!("{doing} {}{limit}", shortage.numbers()),

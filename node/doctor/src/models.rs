@@ -1,8 +1,8 @@
 //! A model that a node would import, as far as its configuration and headers tell.
 
-use starling_core::compute::ModelSize;
-use starling_engine::tensor_files::Dtype;
-use starling_engine::{Import, ImportLayout, LlamaConfig, ModelShape, declared_dtype};
+use starling_checkpoint::tensor_files::Dtype;
+use starling_checkpoint::{Import, ImportLayout, LlamaConfig, ModelShape, declared_dtype};
+use starling_compute::ModelSize;
 use starling_protocol::ModelName;
 use std::path::Path;
 

@@ -2,10 +2,10 @@
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
-use starling_core::transport::Transport;
-use starling_daemon::admin::reach;
+use starling_daemon::reach;
 use starling_mesh::{ConnectionReport, Reach};
 use starling_protocol::words::count;
+use starling_transport::Transport;
 
 const FORWARD: &str = "Forward a port on the router and start with --external HOST:PORT, or switch on UPnP there.";
 

@@ -2,8 +2,9 @@
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_compute::WeightFormat;
+use starling_engine::Device;
 use starling_engine::device::numeric_class;
-use starling_engine::{Device, WeightFormat};
 use starling_protocol::job::WeightDtype;
 
 /// Families and models of processors with AVX-512, by the Linux kernel's `intel-family.h` and `cpu/amd.c`.

@@ -2,7 +2,7 @@
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
-use starling_daemon::admin::waits::{lost_quorum, witness_advice};
+use starling_daemon::waits::{lost_quorum, witness_advice};
 use starling_protocol::NodeId;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::words::count;

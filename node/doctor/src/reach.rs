@@ -147,8 +147,8 @@ mod tests {
     use super::*;
     use starling_api::data_dir::MeshFile;
     use starling_bootstrap::Identity;
-    use starling_core::transport::Transport;
     use starling_mesh::{Mesh, MeshConfig};
+    use starling_transport::Transport;
     use std::sync::Arc;
 
     async fn mesh_of(network: Hash) -> Arc<Mesh> {

@@ -3,7 +3,7 @@
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::types::waits::Reason;
-use starling_daemon::admin::waits;
+use starling_daemon::waits;
 use starling_protocol::words::Quotes;
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_checkpoint::{Import, ImportLayout};
 use starling_daemon::serving::model_files::chat_format;
-use starling_engine::{Import, ImportLayout};
 use starling_gateway::text::{ChatFormat, FormatError, TemplateProblem};
 use starling_protocol::ModelName;
 use std::path::PathBuf;

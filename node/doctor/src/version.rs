@@ -5,11 +5,14 @@ use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_protocol::wire::DialFailure;
 use starling_protocol::words::count;
 
+/// Most older nodes that a finding names.
+const NAMED_MAX: usize = 8;
+
 #[derive(Debug, Default)]
 struct Facts {
     own: String,
-    /// Releases of the other live members.
-    others: Vec<String>,
+    /// The other live members, each with its release.
+    others: Vec<(String, String)>,
     /// Nodes that speak another version of the messages, with what the mesh says of them.
     apart: Vec<(String, String)>,
 }
@@ -17,7 +20,9 @@ struct Facts {
 pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let Some(node) = &target.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
     let records = node.core.membership().live_records().into_iter();
-    let others = records.filter(|record| record.node != node.core.node()).map(|record| record.version);
+    let others = records
+        .filter(|record| record.node != node.core.node())
+        .map(|record| (record.node.short(), record.release().to_owned()));
     let reports = node.mesh.reachability().into_iter().chain(node.core.missed());
     let mut apart: Vec<_> = reports
         .filter(|report| report.kind == DialFailure::OtherVersion)
@@ -38,7 +43,8 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             "Update the older one.",
         )));
     }
-    let newer: Vec<&String> = facts.others.iter().filter(|other| parts(other) > parts(&facts.own)).collect();
+    let newer: Vec<&String> =
+        facts.others.iter().map(|(_, release)| release).filter(|other| parts(other) > parts(&facts.own)).collect();
     if let Some(newest) = newer.iter().max_by_key(|version| parts(version)) {
         found.push(Outcome::Fault(Finding::new(
             Fault::Outdated,
@@ -51,11 +57,23 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             "Stop this node, replace the program, and start it again.",
         )));
     }
+    let older =
+        facts.others.iter().filter(|(_, release)| !parts(release).is_empty() && parts(release) < parts(&facts.own));
+    let older: Vec<String> = older.map(|(node, release)| format!("{node} has {release}")).collect();
+    if !older.is_empty() {
+        let (nodes, named) = (count(older.len(), "node"), older[..older.len().min(NAMED_MAX)].join(", "));
+        found.push(Outcome::Fault(Finding::new(
+            Fault::OlderPeer,
+            format!("the mesh has {nodes} with a release older than {}: {named}", facts.own),
+            "a model gets this release's new features only once all its voters run it",
+            "Stop those nodes one at a time, replace the program, and start them again.",
+        )));
+    }
     if found.is_empty() {
         let fine = if facts.others.is_empty() {
             format!("release {}", facts.own)
         } else {
-            format!("no member has a newer release than {}", facts.own)
+            format!("no member has another release than {}", facts.own)
         };
         found.push(Outcome::Fine(fine));
     }
@@ -76,15 +94,18 @@ mod tests {
     fn of(others: &[&str]) -> Vec<Outcome> {
         judge(&Facts {
             own: "0.9.1".into(),
-            others: others.iter().map(|v| (*v).to_owned()).collect(),
+            others: others.iter().map(|v| ("ab12".into(), (*v).to_owned())).collect(),
             apart: Vec::new(),
         })
     }
 
     #[test]
-    fn only_a_newer_release_is_a_fault() {
+    fn newer_and_older_releases_are_reported() {
+        let older = of(&["0.3.0", "0.9.1"]);
+        assert_eq!(ids(&older), ["version-peer-old"]);
+        assert!(format!("{older:?}").contains("1 node with a release older than 0.9.1: ab12 has 0.3.0"), "{older:?}");
         assert_eq!(ids(&of(&[])), [""; 0]);
-        assert_eq!(ids(&of(&["0.9.1", "0.1.0", "nonsense", ""])), [""; 0]);
+        assert_eq!(ids(&of(&["0.9.1", "nonsense", ""])), [""; 0]);
         let found = of(&["0.10.0", "0.9.2", "0.9.1"]);
         assert_eq!(ids(&found), ["version-old"]);
         assert!(format!("{found:?}").contains("2 nodes of the mesh have release 0.10.0"), "{found:?}");

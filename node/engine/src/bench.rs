@@ -3,16 +3,17 @@
 use std::sync::mpsc;
 use std::time::Instant;
 
-use candle_core::Device;
-
-use crate::config::LlamaConfig;
-use crate::error::{EngineError, TrainError};
 pub use crate::gpu::speeds::{OperatorSpeed, operators};
-use crate::grammar::Constraint;
-use crate::infer::{FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, TokenSink};
-use crate::sampling::SamplingParams;
-use crate::train::{Sample, Trainer, TrainerConfig};
+use crate::infer::{InferenceEngine, InferenceOptions};
+use crate::train::Trainer;
 use crate::weights::Weights;
+use candle_core::Device;
+use starling_checkpoint::LlamaConfig;
+use starling_compute::Constraint;
+use starling_compute::SamplingParams;
+use starling_compute::{EngineError, TrainError};
+use starling_compute::{FinishReason, GenerateRequest, SampledToken, TokenSink};
+use starling_compute::{Sample, TrainerConfig};
 
 struct Counter {
     tokens: u64,

@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use candle_core::{DType, Device};
+use starling_checkpoint::folder::{self, write};
+use starling_checkpoint::{CheckpointError, Import, LlamaConfig};
 
-use crate::config::LlamaConfig;
-use crate::error::CheckpointError;
-use crate::folder;
-use crate::import::Import;
 use crate::weights::Weights;
 
 /// Element type of saved weights.
@@ -39,7 +37,9 @@ impl Checkpoint {
     /// # Errors
     /// Those of [`Import::inspect`] and [`Import::write`].
     pub fn load(path: &Path, device: &Device) -> Result<Self, CheckpointError> {
-        Import::inspect(path)?.into_checkpoint(device)
+        let import = Import::inspect(path)?;
+        let (config, weights) = (import.config()?.clone(), Weights::from_ordered(import.tensors(device)?));
+        Ok(Self { config, weights, files: import.into_companions() })
     }
 
     /// Writes a folder that `transformers` loads: `config.json`, `model.safetensors`, and `files`.
@@ -64,30 +64,15 @@ impl Checkpoint {
     }
 }
 
-/// Writes a file, and the folders above it. The file is written beside its place and then renamed, so that a crash
-/// leaves the old or the new one.
-pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), CheckpointError> {
-    let io = |path: &PathBuf| {
-        let path = path.clone();
-        move |source| CheckpointError::Io { path, source }
-    };
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(".partial");
-    let partial = PathBuf::from(partial);
-    if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).map_err(io(&dir.to_owned()))?;
-    }
-    std::fs::write(&partial, bytes).map_err(io(&partial))?;
-    std::fs::rename(&partial, path).map_err(io(&path.to_owned()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::score::sequence_logprobs;
-    use crate::testing::{scratch_dir, tiny_config, tiny_configs, varied_weights};
+    use crate::testing::varied_weights;
     use candle_core::Tensor;
     use safetensors::SafeTensors;
+    use starling_checkpoint::examples::{tiny_config, tiny_configs};
+    use starling_fixtures::scratch_dir;
 
     #[test]
     fn a_saved_folder_loads_back_with_its_companions() {

@@ -4,8 +4,8 @@
 //! (huggingface/candle #2168, #3568, #3569); nothing here uses them.
 
 use candle_core::{D, DType, Result, Tensor};
+use starling_checkpoint::{Architecture, LlamaConfig};
 
-use crate::config::{Architecture, LlamaConfig};
 use crate::device_model::DeviceWeights;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
@@ -143,7 +143,7 @@ pub(crate) fn repeat_heads(x: &Tensor, shape: AttentionShape) -> Result<Tensor> 
     x.unsqueeze(2)?.broadcast_as((b, kv, group, l, d))?.reshape((b, shape.heads, l, d))
 }
 
-/// `[rows, 3]`: the [score](crate::packing::TokenScore) of each target under `softmax(scale · x · Wᵀ)`.
+/// `[rows, 3]`: the [score](starling_compute::train::driver::TokenScore) of each target under `softmax(scale · x · Wᵀ)`.
 pub(crate) fn linear_logprob(x: &Tensor, w: &Tensor, targets: &[Target]) -> Result<Tensor> {
     let logits = x.matmul(&w.t()?)?;
     let max = logits.max_keepdim(D::Minus1)?.detach();

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use candle_core::{Device, Result, Tensor};
+use starling_checkpoint::{CheckpointError, LlamaConfig};
 
 use crate::composed::{linear_logprob, project_qkv, rms_norm, self_attention, swiglu};
-use crate::config::LlamaConfig;
-use crate::error::CheckpointError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
 use crate::packing::PackedSequences;
@@ -87,7 +86,7 @@ impl DeviceModel {
         Self { shape: attention_shape(cfg), eps: norm_eps(cfg), rope, cfg: cfg.clone(), weights }
     }
 
-    /// `[rows, 3]`: the [score](crate::packing::TokenScore) of each target.
+    /// `[rows, 3]`: the [score](starling_compute::train::driver::TokenScore) of each target.
     pub(crate) fn logprobs(&self, batch: &PackedSequences) -> Result<Tensor> {
         let (params, device) = (&self.weights.params, self.weights.device());
         let ids = Tensor::from_slice(&batch.tokens, batch.tokens.len(), device)?;

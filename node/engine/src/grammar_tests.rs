@@ -1,129 +1,24 @@
-//! Grammars by themselves, and under an engine with random weights.
+//! Grammars under an engine with random weights.
 
-use std::sync::mpsc;
+use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use candle_core::Device;
 use serde_json::{Map, Value, json};
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::examples::tiny_config;
+use starling_compute::{
+    Constraint, EngineError, FinishReason, GenerateRequest, Grammars, SampledToken, SamplingParams, TokenSink,
+};
+use starling_fixtures::grammar::{END, PERSON, WORDS, text, tokenizer};
 use starling_protocol::penalties::Penalties;
 
-use super::*;
-use crate::config::LlamaConfig;
-use crate::infer::{FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, TokenSink};
-use crate::sampling::SamplingParams;
+use crate::infer::{InferenceEngine, InferenceOptions};
 use crate::score::sequence_logprobs;
-use crate::testing::tiny_config;
 use crate::weights::Weights;
-
-/// The token that ends answers.
-const END: u32 = 256;
-/// Tokens of several bytes, from id 257.
-const WORDS: [&str; 6] = ["{\"", "\": ", "true", "name", "na", "},"];
-
-/// A tokenizer with all bytes in GPT-2's symbols, the end, and some words.
-fn tokenizer() -> String {
-    let printable = |b: u8| matches!(b, b'!'..=b'~' | 0xA1..=0xAC | 0xAE..=0xFF);
-    let symbol = |b: u8| {
-        let rank = u32::try_from((0..b).filter(|b| !printable(*b)).count()).unwrap();
-        if printable(b) { char::from(b) } else { char::from_u32(0x100 + rank).unwrap() }
-    };
-    let mut vocab: Map<String, Value> = (0..=255).map(|b| (symbol(b).to_string(), json!(b))).collect();
-    for (i, word) in WORDS.iter().enumerate() {
-        vocab.insert(word.bytes().map(symbol).collect(), json!(257 + i));
-    }
-    let end = json!({ "id": END, "content": "<|end|>", "special": true });
-    json!({ "decoder": { "type": "ByteLevel" }, "added_tokens": [end], "model": { "vocab": vocab } }).to_string()
-}
 
 fn grammars() -> Grammars {
     Grammars::new(tokenizer().as_bytes()).unwrap()
-}
-
-fn text(ids: &[u32]) -> String {
-    let bytes = ids.iter().flat_map(|id| match id {
-        0..=255 => vec![u8::try_from(*id).unwrap()],
-        &END => Vec::new(),
-        _ => WORDS[*id as usize - 257].as_bytes().to_vec(),
-    });
-    String::from_utf8(bytes.collect()).unwrap()
-}
-
-const PERSON: &str = r#"start: %json {
-    "x-guidance": { "whitespace_flexible": false, "key_separator": ": ?", "item_separator": ", ?" },
-    "type": "object", "additionalProperties": false, "required": ["name", "ok"],
-    "properties": { "name": { "enum": ["Ada", "Alan"] }, "ok": { "type": "boolean" } }
-}"#;
-
-#[test]
-fn a_mask_has_what_the_grammar_lets_follow_and_the_end_where_it_is_complete() {
-    let grammars = grammars();
-    let mut c = grammars.constrain(r#"start: "yes" | "ya" "!"?"#, &[], &[END, 9999]).unwrap();
-    let next = |c: &Constraint| c.next().unwrap().to_list();
-    assert_eq!(next(&c), [u32::from(b'y')]);
-    assert!(c.forces(u32::from(b'y')));
-    c.advance(u32::from(b'y'));
-    assert_eq!(next(&c), [u32::from(b'a'), u32::from(b'e')]);
-    assert!(!c.forces(u32::from(b'a')));
-    let mut other = c.clone();
-    c.advance(u32::from(b'a'));
-    assert_eq!(next(&c), [u32::from(b'!'), END]);
-    c.advance(u32::from(b'!'));
-    assert_eq!(next(&c), [END]);
-    // A copy has its own place in the grammar.
-    other.advance(u32::from(b'e'));
-    assert_eq!(next(&other), [u32::from(b's')]);
-}
-
-#[test]
-fn forced_text_is_forced_however_it_is_cut_into_tokens() {
-    let grammars = grammars();
-    let (quoted, na, name) = (257, 261, 260);
-    let mut c = grammars.constrain(PERSON, &[], &[END]).unwrap();
-    assert!(c.next().unwrap().is_allowed(quoted) && c.next().unwrap().is_allowed(u32::from(b'{')));
-    assert!(c.forces(quoted) && c.forces(u32::from(b'{')));
-    c.advance(quoted);
-    assert!(c.forces(name) && c.forces(na) && c.forces(u32::from(b'n')));
-    // After `"name": "A` there is a choice.
-    let c = grammars.constrain(PERSON, &[quoted, name, 258, u32::from(b'"'), u32::from(b'A')], &[END]).unwrap();
-    assert_eq!(c.next().unwrap().to_list(), [u32::from(b'd'), u32::from(b'l')]);
-    assert!(!c.forces(u32::from(b'd')));
-}
-
-#[test]
-fn what_does_not_compile_or_match_is_refused_with_its_reason() {
-    let grammars = grammars();
-    let refuse = |grammar: &str, answer: &[u32]| match grammars.constrain(grammar, answer, &[END]) {
-        Err(EngineError::Grammar { reason }) => reason,
-        other => panic!("{grammar}: {other:?}"),
-    };
-    for (grammar, words) in [
-        ("start: nowhere", "nowhere"),
-        ("start: %json { \"type\": \"strange\" }", "strange"),
-        ("start: %json { \"type\": \"object\", \"if\": {} }", "if"),
-        ("start: /(/", "regex"),
-        ("", ""),
-    ] {
-        let reason = refuse(grammar, &[]);
-        assert!(reason.contains(words) && !reason.is_empty(), "{grammar}: {reason}");
-    }
-    refuse("start: \"a\"", &[u32::from(b'b')]);
-    // A grammar beyond the limits.
-    let large: String = (0..60_000).map(|i| format!("| \"w{i}\" \"x\" ")).collect();
-    refuse(&format!("start: \"a\" {large}"), &[]);
-    assert!(matches!(Grammars::new(b"{}"), Err(EngineError::Grammar { .. })));
-    assert!(matches!(Grammars::new(b"no json"), Err(EngineError::Grammar { .. })));
-}
-
-#[test]
-fn the_last_grammars_are_remembered_and_no_more() {
-    let grammars = grammars();
-    let grammar = |i: usize| format!("start: \"{i}\"");
-    for i in 0..REMEMBERED + 2 {
-        grammars.constrain(&grammar(i), &[], &[END]).unwrap();
-        grammars.constrain(&grammar(0), &[], &[END]).unwrap();
-    }
-    assert!(grammars.remembers(&grammar(0)) && !grammars.remembers(&grammar(1)));
-    assert_eq!(grammars.known.lock().len(), REMEMBERED);
 }
 
 fn config() -> LlamaConfig {
@@ -244,16 +139,17 @@ fn whatever_shapes_the_draw_the_unmodified_logprob_is_the_trainers_bit_for_bit()
     assert_eq!(sampled, scored[scored.len() - sampled.len()..]);
     // Of all these settings, only the temperature reaches the log-probabilities that the trainer compares with.
     let context = ids.len() - tokens.len();
-    let sample = crate::Sample {
+    let sample = starling_compute::Sample {
         loss_mask: (0..ids.len()).map(|t| t >= context).collect(),
         behaviour_logprobs: std::iter::repeat_n(0.0, context)
             .chain(tokens.iter().map(|t| t.sampling_logprob))
             .collect(),
         temperatures: vec![0.7; ids.len()],
         tokens: ids,
-        ..crate::Sample::default()
+        ..starling_compute::Sample::default()
     };
-    let mut trainer = crate::Trainer::new(config(), &weights(), crate::TrainerConfig::default(), Device::Cpu).unwrap();
+    let mut trainer =
+        crate::Trainer::new(config(), &weights(), starling_compute::TrainerConfig::default(), Device::Cpu).unwrap();
     let report = trainer.step(&[sample]).unwrap();
     assert!(report.mismatch_kl.abs() < 1e-12, "{report:?}");
 }
@@ -261,9 +157,10 @@ fn whatever_shapes_the_draw_the_unmodified_logprob_is_the_trainers_bit_for_bit()
 #[test]
 fn a_mask_that_is_late_holds_up_its_own_answer_only() {
     let (engine, grammars) = (engine(), grammars());
-    let (release, gates) = (0..THREADS).map(|_| mpsc::channel::<()>()).collect::<(Vec<_>, Vec<_>)>();
+    let (release, gates) =
+        (0..grammars.mask_threads().current_num_threads()).map(|_| mpsc::channel::<()>()).collect::<(Vec<_>, Vec<_>)>();
     for gate in gates {
-        grammars.masks.spawn(move || gate.recv().unwrap_or_default());
+        grammars.mask_threads().spawn(move || gate.recv().unwrap_or_default());
     }
     let constraint = grammars.constrain(PERSON, &[], &[END]).unwrap();
     let bound = ask(&engine, &[1, 2], sampling(1), Some(constraint));

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use starling_compute::train::batch::used;
+use starling_compute::train::driver::TokenScore;
 use starling_protocol::draw::Noise;
 
 use crate::kernels::logprob::logprob_entropy;
@@ -62,24 +64,6 @@ impl Target {
 
     pub(crate) fn from_words([id, scale, key, is_checked]: [u32; 4]) -> Self {
         Self { id, scale: f32::from_bits(scale), noise: (is_checked != 0).then_some(Noise { key }) }
-    }
-}
-
-/// What a pass finds for a token, in nats and at the token's temperature.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct TokenScore {
-    pub logprob: f32,
-    /// That of the token's distribution.
-    pub entropy: f32,
-    /// [`Noise::margin`] of a token that is checked, else 0.
-    pub margin: f32,
-}
-
-impl TokenScore {
-    /// The scores in `[rows, 3]` numbers from a device.
-    #[must_use]
-    pub fn of_rows(numbers: &[f32]) -> Vec<Self> {
-        numbers.as_chunks().0.iter().map(|&[logprob, entropy, margin]| Self { logprob, entropy, margin }).collect()
     }
 }
 
@@ -195,11 +179,6 @@ impl Packer {
         }
         (ranges, known)
     }
-}
-
-/// Number of tokens that predict a wanted one: those before the last wanted one.
-pub(crate) fn used(wanted: &[bool]) -> usize {
-    wanted.iter().rposition(|&w| w).unwrap_or(0)
 }
 
 #[cfg(test)]

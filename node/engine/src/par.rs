@@ -1,10 +1,11 @@
-//! Thread pools of our own with a niceness, and loops that use the pool they run in.
+//! Loops that use the thread pool that they run in.
 //!
 //! Rayon's global pool is never touched: outside a pool, and inside [`serial`], every loop runs on the caller.
 
 use std::cell::Cell;
 
 use rayon::prelude::*;
+pub(crate) use starling_machine::threads::{pool, set_nice};
 
 thread_local! {
     static SERIAL: Cell<bool> = const { Cell::new(false) };
@@ -50,34 +51,4 @@ pub(crate) fn chunks_mut<T: Send>(data: &mut [T], chunk_len: usize, f: impl Fn(u
 pub(crate) fn rows_per_chunk(rows: usize) -> usize {
     let workers = workers();
     if workers == 1 { rows.max(1) } else { rows.div_ceil(workers * 4).max(1) }
-}
-
-/// A pool of `threads` threads named `name-<i>`, each at niceness `nice`.
-///
-/// # Errors
-/// The operating system refused a thread.
-pub(crate) fn pool(
-    threads: usize,
-    nice: i32,
-    name: &'static str,
-) -> Result<rayon::ThreadPool, rayon::ThreadPoolBuildError> {
-    rayon::ThreadPoolBuilder::new()
-        .num_threads(threads.max(1))
-        .thread_name(move |i| format!("{name}-{i}"))
-        .start_handler(move |_| set_nice(nice))
-        .build()
-}
-
-/// Lowers the scheduling priority of the calling thread, so that heartbeats of the same process go first.
-pub(crate) fn set_nice(nice: i32) {
-    #[cfg(target_os = "linux")]
-    if nice > 0 {
-        // SAFETY: setpriority takes plain integers; on Linux (PRIO_PROCESS, 0) means the calling thread.
-        let rc = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice.min(19)) };
-        if rc != 0 {
-            tracing::warn!(nice, error = %std::io::Error::last_os_error(), "thread priority not changed");
-        }
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = nice;
 }

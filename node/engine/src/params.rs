@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use candle_core::{Device, Result, Tensor};
+use starling_checkpoint::{Architecture, CheckpointError, LlamaConfig};
 
-use crate::config::{Architecture, LlamaConfig};
-use crate::error::CheckpointError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
 use crate::weights::{Weights, interned};

@@ -1,20 +1,21 @@
 //! Log-probabilities of given tokens, which trainers and verifiers compare with the sampled ones.
 
 use candle_core::Device;
+use starling_checkpoint::LlamaConfig;
+use starling_compute::train::driver::TokenScore;
+use starling_compute::{EngineError, check_token_ids};
 use starling_protocol::job::WeightDtype;
 
-use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
 use crate::cpu::forward::Tape;
 use crate::cpu::model::Holding;
 use crate::device::ComputeDevice;
 use crate::device_model::{DeviceModel, DeviceWeights};
-use crate::error::EngineError;
 use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::model::GpuModel;
 use crate::gpu::train::GpuPass;
 use crate::kernels::Arithmetic;
-use crate::packing::{PackedSequences, TokenScore};
+use crate::packing::PackedSequences;
 use crate::params::rope_table;
 use crate::tensors::to_host;
 use crate::weights::Weights;
@@ -89,26 +90,4 @@ pub(crate) fn check_tokens(
     limit: usize,
 ) -> Result<(), EngineError> {
     check_token_ids(cfg.vocab_size, field, tokens, limit)
-}
-
-/// Checks that a request's `field` has 1 to `limit` tokens of the vocabulary.
-///
-/// # Errors
-/// `EmptyPrompt`, `TooLong`, `TokenOutOfRange`.
-pub fn check_token_ids(
-    vocab_size: usize,
-    field: &'static str,
-    tokens: &[u32],
-    limit: usize,
-) -> Result<(), EngineError> {
-    if tokens.is_empty() {
-        return Err(EngineError::EmptyPrompt);
-    }
-    if tokens.len() > limit {
-        return Err(EngineError::TooLong { field, got: tokens.len(), limit });
-    }
-    match tokens.iter().enumerate().find(|(_, t)| **t as usize >= vocab_size) {
-        Some((index, &got)) => Err(EngineError::TokenOutOfRange { field, index, got, vocab_size }),
-        None => Ok(()),
-    }
 }

@@ -4,33 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use candle_core::{Device, Tensor};
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::tensor_files::{
+    Dtype, INDEX_FILE, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec,
+};
 
-use crate::config::{Architecture, Llama3Scaling, LlamaConfig};
 use crate::device::{ComputeDevice, DeviceChoice};
 use crate::error::DeviceError;
-use crate::tensor_files::{Dtype, INDEX_FILE, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec};
 use crate::weights::Weights;
-
-/// A model small enough for finite differences.
-pub(crate) fn tiny_config() -> LlamaConfig {
-    LlamaConfig {
-        architecture: Architecture::Llama,
-        vocab_size: 64,
-        hidden_size: 32,
-        intermediate_size: 48,
-        num_hidden_layers: 2,
-        num_attention_heads: 4,
-        num_key_value_heads: 2,
-        head_dim: 8,
-        rms_norm_eps: 1e-5,
-        rope_theta: 10_000.0,
-        rope_scaling: None,
-        max_position_embeddings: 128,
-        tie_word_embeddings: true,
-        bos_token_id: Some(1),
-        eos_token_ids: vec![2],
-    }
-}
 
 /// The device for tests of candle's operators: a GPU if one is present and the feature `cuda` is on, else the
 /// processor.
@@ -58,32 +39,6 @@ pub(crate) fn moved(tensors: &[Tensor]) -> Vec<Tensor> {
     tensors.iter().map(|t| t.to_device(&device).unwrap()).collect()
 }
 
-/// A fresh folder for one test.
-pub(crate) fn scratch_dir(name: &str) -> std::path::PathBuf {
-    let dir = std::env::temp_dir().join(format!("starling-engine-{name}-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&dir);
-    std::fs::create_dir_all(&dir).unwrap();
-    dir
-}
-
-/// [`tiny_config`] in every architecture, with and without tied embeddings; one with scaled rotary positions.
-pub(crate) fn tiny_configs() -> Vec<LlamaConfig> {
-    let mut out = Vec::new();
-    for architecture in Architecture::ALL {
-        for tie_word_embeddings in [true, false] {
-            out.push(LlamaConfig { architecture, tie_word_embeddings, ..tiny_config() });
-        }
-    }
-    let rope_scaling = Some(Llama3Scaling {
-        factor: 8.0,
-        low_freq_factor: 1.0,
-        high_freq_factor: 4.0,
-        original_max_position_embeddings: 32,
-    });
-    out.push(LlamaConfig { rope_scaling, ..tiny_config() });
-    out
-}
-
 /// Random weights, norms and biases included: at ones and zeros their mistakes would not show.
 pub(crate) fn varied_weights(cfg: &LlamaConfig, seed: u64) -> Weights {
     let random = Weights::random(cfg, &Device::Cpu, seed).unwrap();
@@ -98,25 +53,6 @@ pub(crate) fn varied_weights(cfg: &LlamaConfig, seed: u64) -> Weights {
         (name.to_owned(), Tensor::from_vec(wave.collect(), dims, &Device::Cpu).unwrap())
     };
     Weights::from_ordered(random.iter().enumerate().map(vary).collect())
-}
-
-/// The files of `weights` in `dtype`, as `transformers` saves them: one file, or `parts` shards with an index.
-pub(crate) fn sharded(weights: &Weights, dtype: Dtype, parts: usize) -> BTreeMap<String, Vec<u8>> {
-    let tensors: Vec<_> = weights.iter().collect();
-    let (mut files, mut places) = (BTreeMap::new(), serde_json::Map::new());
-    for (n, part) in tensors.chunks(tensors.len().div_ceil(parts)).enumerate() {
-        let file =
-            if parts == 1 { SINGLE_FILE.into() } else { format!("model-{:05}-of-{parts:05}.safetensors", n + 1) };
-        places.extend(part.iter().map(|(name, _)| ((*name).to_owned(), file.clone().into())));
-        let specs =
-            part.iter().map(|(name, t)| TensorSpec { name: (*name).to_owned(), dtype, shape: t.dims().to_vec() });
-        let writer = SafetensorsWriter::new(specs, PYTORCH_METADATA);
-        writer.write(&mut files, &file, |i, out| out.write_f32(&part[i].1.flatten_all()?.to_vec1()?)).unwrap();
-    }
-    if parts > 1 {
-        files.insert(INDEX_FILE.into(), serde_json::json!({ "weight_map": places }).to_string().into_bytes());
-    }
-    files
 }
 
 /// The file that a trainer of weights from memory publishes.

@@ -5,7 +5,7 @@ mod param;
 mod shared;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use candle_core::{DType, Device, Tensor};
 use parking_lot::Mutex;
@@ -20,11 +20,12 @@ pub(crate) use param::{Param, Part};
 pub(crate) use shared::{Form, interned};
 use shared::{Made, Shared};
 
-use crate::config::LlamaConfig;
-use crate::error::{CheckpointError, TrainError};
 use crate::params::{fused_spans, split};
-use crate::tensor_files::{EMBEDDINGS, OUTPUT, SINGLE_FILE, StoredTensor, TensorFiles};
 use crate::train::lora::Adapters;
+use starling_checkpoint::CheckpointError;
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::tensor_files::{EMBEDDINGS, OUTPUT, SINGLE_FILE, StoredTensor, TensorFiles};
+use starling_compute::TrainError;
 
 /// A base of tensors by their Hugging Face names, with or without adapters, which stay unmerged.
 ///
@@ -36,6 +37,16 @@ pub struct Weights {
     adapters: Option<Arc<Adapters>>,
     /// See [`Weights::keeping`].
     kept: Option<Arc<Mutex<Vec<Arc<Made>>>>>,
+}
+
+/// A reference to a base that does not keep it alive.
+#[derive(Debug)]
+pub(crate) struct WeakBase(Weak<Base>);
+
+impl WeakBase {
+    pub(crate) fn upgrade(&self) -> Option<Weights> {
+        Some(Weights { base: self.0.upgrade()?, adapters: None, kept: None })
+    }
 }
 
 #[derive(Debug)]
@@ -134,6 +145,10 @@ impl Weights {
     /// The same base with other adapters, or with none.
     pub(crate) fn adapted(&self, adapters: Option<Adapters>) -> Self {
         Self { adapters: adapters.map(Arc::new), ..self.clone() }
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakBase {
+        WeakBase(Arc::downgrade(&self.base))
     }
 
     pub(crate) fn adapters(&self) -> Option<&Adapters> {
@@ -267,43 +282,11 @@ fn normal(rng: &mut ChaCha8Rng, count: usize, std: f64) -> Vec<f32> {
     out
 }
 
-/// The type of a stored tensor, if it is one that weights may have.
-fn float_type(name: &str, view: &TensorView<'_>) -> Result<DType, CheckpointError> {
-    match view.dtype() {
-        Dtype::F32 => Ok(DType::F32),
-        Dtype::F16 => Ok(DType::F16),
-        Dtype::BF16 => Ok(DType::BF16),
-        other => Err(CheckpointError::Dtype { name: name.to_owned(), got: format!("{other:?}") }),
-    }
-}
-
-pub(crate) fn to_f32(name: &str, view: &TensorView<'_>, device: &Device) -> Result<Tensor, CheckpointError> {
-    let dtype = float_type(name, view)?;
-    Ok(Tensor::from_raw_buffer(view.data(), dtype, view.shape(), &Device::Cpu)?
-        .to_dtype(DType::F32)?
-        .to_device(device)?)
-}
-
-/// Rounds to the nearest bfloat16, ties to even; NaN stays NaN.
-#[inline(always)]
-pub(crate) fn bf16_bits(v: f32) -> u16 {
-    let bits = v.to_bits();
-    // Without branches or checks, so that loops over it are vectorised.
-    let rounded = bits.wrapping_add(0x7fff).wrapping_add(bits >> 16 & 1);
-    (if v.is_nan() { bits | 0x40_0000 } else { rounded } >> 16) as u16
-}
-
-/// `v` rounded to bf16, as f32.
-#[inline(always)]
-pub(crate) fn round_to_bf16(v: f32) -> f32 {
-    f32::from_bits(u32::from(bf16_bits(v)) << 16)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::tiny_config;
     use safetensors::SafeTensors;
+    use starling_checkpoint::examples::tiny_config;
 
     #[test]
     fn equal_weights_have_equal_bytes_and_come_back_bit_for_bit() {

@@ -7,16 +7,19 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
-use crate::common::device;
 use serde_json::Value;
-use starling_engine::{
-    Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig, Sample,
-    SampledToken, SamplingParams, StepReport, TokenSink, TrainError, Trainer, TrainerConfig, Weights,
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, StepReport, TokenSink,
+    TrainError, TrainerConfig,
 };
+use starling_engine::{Device, InferenceEngine, InferenceOptions, Trainer, Weights};
 use starling_protocol::advantage::batch_advantages;
 use starling_protocol::algorithm::{
     AlgorithmSpec, Bounds, Correction, Level, Objective, OldPolicy, Preset, ReferenceKl,
 };
+
+use crate::common::device;
 
 const GOLDENS: &str = include_str!("../../../tests/goldens/algorithms.json");
 const TREE: &str = include_str!("../../../tests/goldens/tree.json");

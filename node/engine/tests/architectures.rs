@@ -6,7 +6,9 @@
 
 use crate::common::device;
 use serde_json::Value;
-use starling_engine::{Device, LlamaConfig, Sample, Trainer, TrainerConfig, Weights, sequence_logprobs};
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{Sample, TrainerConfig};
+use starling_engine::{Device, Trainer, Weights, sequence_logprobs};
 
 const GOLDENS: &str = include_str!("../../../tests/goldens/architectures.json");
 

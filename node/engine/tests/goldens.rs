@@ -7,13 +7,17 @@
 
 use std::sync::mpsc;
 
-use crate::common::device;
 use serde_json::Value;
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, TokenSink, TrainerConfig,
+};
 use starling_engine::{
-    ComputeDevice, Device, DeviceChoice, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions,
-    LlamaConfig, Sample, SampledToken, SamplingParams, TokenSink, Trainer, TrainerConfig, Weights, sequence_logprobs,
+    ComputeDevice, Device, DeviceChoice, InferenceEngine, InferenceOptions, Trainer, Weights, sequence_logprobs,
 };
 use starling_protocol::algorithm::{AlgorithmSpec, Objective};
+
+use crate::common::device;
 
 const GOLDENS: &str = include_str!("../../../tests/goldens/engine.json");
 

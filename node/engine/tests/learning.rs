@@ -2,13 +2,16 @@
 
 use std::sync::mpsc;
 
-use crate::common::{device, published_file};
-use starling_engine::{
-    Architecture, Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig,
-    Sample, SampledToken, SamplingParams, TokenSink, TrainError, Trainer, TrainerConfig, Weights,
+use starling_checkpoint::{Architecture, LlamaConfig};
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, TokenSink, TrainError,
+    TrainerConfig,
 };
+use starling_engine::{Device, InferenceEngine, InferenceOptions, Trainer, Weights};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
+
+use crate::common::{device, published_file};
 
 fn config(layers: usize) -> LlamaConfig {
     LlamaConfig {

@@ -3,16 +3,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::common::{device, published_file};
 use safetensors::SafeTensors;
 use safetensors::tensor::{Dtype, TensorView};
 use serde_json::Value;
-use starling_engine::{
-    Device, LlamaConfig, Sample, TrainError, Trainer, TrainerConfig, Weights, lora, sequence_logprobs,
-};
+use starling_checkpoint::{CheckpointError, LlamaConfig, lora};
+use starling_compute::{Sample, TrainError, TrainerConfig};
+use starling_engine::{Device, Trainer, Weights, sequence_logprobs};
 use starling_protocol::algorithm::AlgorithmSpec;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
+
+use crate::common::{device, published_file};
 
 const GOLDENS: &str = include_str!("../../../tests/goldens/lora.json");
 const MODEL: &str = include_str!("../../../tests/goldens/algorithms.json");
@@ -299,7 +300,7 @@ fn state_of_other_adapters_or_of_none_is_refused_by_name_and_changes_nothing() {
     let refused = |t: &mut Trainer, state: &[u8], wanted: &[&str]| {
         let before = (bytes(t), t.optimizer_state().unwrap());
         let err = t.load_optimizer_state(state).unwrap_err();
-        assert!(matches!(err, TrainError::OptimizerState { .. }), "{err}");
+        assert!(matches!(err, TrainError::Checkpoint(CheckpointError::OptimizerState { .. })), "{err}");
         assert!(wanted.iter().all(|w| err.to_string().contains(w)), "{err}");
         assert_eq!(before, (bytes(t), t.optimizer_state().unwrap()));
     };
@@ -364,9 +365,9 @@ fn the_exported_adapter_on_its_base_makes_the_published_weights() {
     assert!(lora::peft_adapter(b"nonsense", "base").is_err());
 }
 
-/// The one file that `adapters` make on the one file `base`, as nodes of release 951351b merge it.
+/// The one file that `adapters` make on the one file `base`, as nodes of release 0.2.0 merge it.
 fn merge(base: &[u8], adapters: &[u8]) -> Result<Vec<u8>, TrainError> {
-    use starling_engine::tensor_files::{SINGLE_FILE, named_files};
+    use starling_checkpoint::tensor_files::{SINGLE_FILE, named_files};
     let (base, mut merged) = (named_files([(SINGLE_FILE.into(), base.to_vec())]), BTreeMap::new());
     lora::merge_files(&base, adapters, lora::MergePrecision::Described, &mut merged)?;
     Ok(merged.remove(SINGLE_FILE).unwrap_or_default())

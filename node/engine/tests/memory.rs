@@ -3,16 +3,19 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc;
 
 use parking_lot::Mutex;
-use starling_engine::memory::{Load, MemoryPlan, MemoryUse, Pass};
-use starling_engine::tensor_files::named_files;
-use starling_engine::{
-    ComputeDevice, Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig,
-    Sample, SampledToken, SamplingParams, TokenSink, Trainer, TrainerConfig, WeightFormat, Weights,
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::tensor_files::named_files;
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, TokenSink, TrainerConfig,
+    WeightFormat,
 };
+use starling_engine::memory::{Load, MemoryPlan, MemoryUse, Pass};
+use starling_engine::{ComputeDevice, Device, InferenceEngine, InferenceOptions, Trainer, Weights};
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};

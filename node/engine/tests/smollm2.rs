@@ -6,14 +6,14 @@
 
 use std::sync::mpsc;
 
-use crate::common::device;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use starling_engine::{
-    Architecture, Checkpoint, Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions,
-    SampledToken, SamplingParams, SaveDtype, TokenSink, sequence_logprobs,
-};
+use starling_checkpoint::Architecture;
+use starling_compute::{EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, TokenSink};
+use starling_engine::{Checkpoint, Device, InferenceEngine, InferenceOptions, SaveDtype, sequence_logprobs};
 use starling_fixtures::models;
+
+use crate::common::device;
 
 /// `The capital of France is`.
 const CAPITAL: [u32; 5] = [504, 3575, 282, 4649, 314];

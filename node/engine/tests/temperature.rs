@@ -3,14 +3,16 @@
 
 use std::sync::mpsc;
 
-use crate::lora::{close, entries, golden_state, samples, weights};
 use serde_json::Value;
-use starling_engine::{
-    ComputeDevice, DeviceChoice, DeviceError, EngineError, FinishReason, GenerateRequest, InferenceEngine,
-    InferenceOptions, LlamaConfig, Sample, SampledToken, SamplingParams, StepReport, TokenSink, TrainError, Trainer,
-    TrainerConfig,
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, StepReport, TokenSink,
+    TrainError, TrainerConfig,
 };
+use starling_engine::{ComputeDevice, DeviceChoice, DeviceError, InferenceEngine, InferenceOptions, Trainer};
 use starling_protocol::lora::LoraSpec;
+
+use crate::lora::{close, entries, golden_state, samples, weights};
 
 const GOLDENS: &str = include_str!("../../../tests/goldens/temperature.json");
 

@@ -4,7 +4,7 @@
 mod tests;
 
 use cudarc::driver::sys::{self, CUdevice, CUdevice_attribute, CUresult};
-use starling_engine::memory::Bytes;
+use starling_compute::memory::Bytes;
 use std::ffi::{CStr, CString};
 use std::fmt;
 

@@ -1,5 +1,6 @@
 //! External engines: vLLM samples and PyTorch trains, each as a child process that the node starts, watches and ends.
 
+mod compute;
 mod cuda;
 mod devices;
 mod install;
@@ -12,6 +13,7 @@ mod python;
 mod torch;
 mod vllm;
 
+pub use compute::{ExternalCompute, ExternalOptions};
 pub use cuda::{CudaError, CudaVersion, Driver, Gpu};
 pub use devices::{Devices, GpuChoice};
 pub use install::{
@@ -20,7 +22,7 @@ pub use install::{
 };
 pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_config};
 pub use parallelism::{Parallelism, ParallelismError, RemoteRanks, check_private};
-pub use plan::{Capacity, Plan, PlanInput, PlanRemedy, PlanShortage, Sharing, usual_trainer};
+pub use plan::{Capacity, Plan, PlanInput, Sharing, usual_trainer};
 pub use probe::Probe;
 pub use process::Process;
 pub use python::{Placement, Python};

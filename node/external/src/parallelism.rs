@@ -1,7 +1,7 @@
 //! How the operator divides a server among GPUs and machines.
 
 use crate::{Devices, Gpu};
-use starling_engine::ModelShape;
+use starling_checkpoint::ModelShape;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 

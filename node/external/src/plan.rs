@@ -8,20 +8,16 @@ mod sizes;
 mod tests;
 
 pub use capacity::Capacity;
-pub use shortage::{PlanRemedy, PlanShortage};
 
 use crate::{Devices, Gpu, Parallelism};
 use serving::{Serving, numbered};
 use sizes::{PROCESS_BYTES, Sizes};
-use starling_engine::ModelShape;
-use starling_engine::memory::Bytes;
-use starling_engine::tensor_files::Dtype;
+use starling_checkpoint::ModelShape;
+use starling_checkpoint::tensor_files::Dtype;
+use starling_compute::memory::{Bytes, LEAST_TOKENS, Remedy, Shortage, usual_lora};
 use starling_protocol::job::{TrainerSpec, WeightDtype};
-use starling_protocol::lora::{LoraSpec, LoraTarget};
 use std::fmt;
 
-/// Tokens of the sequence that a device must be able to serve, and of the sample that it must be able to train on.
-const LEAST_TOKENS: usize = 512;
 /// A trainer runs beside the sampler by preference only if samples of this length fit, and twice as many tokens in
 /// the KV cache.
 const USEFUL_TOKENS: usize = 4096;
@@ -89,7 +85,7 @@ pub struct Plan {
     /// Tokens of the longest sample whose activations fit with gradient checkpointing, at most the model's context.
     pub longest_sample: usize,
     /// Why the job's trainer does not fit.
-    pub cannot_train: Option<PlanShortage>,
+    pub cannot_train: Option<Shortage>,
 }
 
 /// A way to share the devices, with what it leaves to each rank of the trainer.
@@ -156,20 +152,20 @@ impl Plan {
     ///
     /// # Errors
     /// When the model cannot even be served.
-    pub fn new(input: PlanInput<'_>) -> Result<Self, PlanShortage> {
-        let mut plan = Self::without_remedies(input).map_err(|shortage| shortage.with_remedies(input))?;
-        plan.cannot_train = plan.cannot_train.map(|shortage| shortage.with_remedies(input));
+    pub fn new(input: PlanInput<'_>) -> Result<Self, Shortage> {
+        let mut plan = Self::without_remedies(input).map_err(|shortage| shortage::with_remedies(shortage, input))?;
+        plan.cannot_train = plan.cannot_train.map(|shortage| shortage::with_remedies(shortage, input));
         Ok(plan)
     }
 
-    fn without_remedies(input: PlanInput<'_>) -> Result<Self, PlanShortage> {
+    fn without_remedies(input: PlanInput<'_>) -> Result<Self, Shortage> {
         let whole = Sizes::new(&input);
         let serving = Serving::new(&input, &whole);
         let (sizes, free_bytes) = (whole.divided_by(serving.tensor_parallel_size()), serving.free_bytes);
         let least_cache = sizes.kv_cache(LEAST_TOKENS).max(input.cache_bytes.unwrap_or(0));
         let needed_bytes = sizes.sampler().saturating_add(least_cache);
         if needed_bytes > free_bytes {
-            return Err(PlanShortage::new(needed_bytes, free_bytes, serving.fullest, serving.processes()));
+            return Err(shortage::of_processes(needed_bytes, free_bytes, serving.fullest, serving.processes()));
         }
         let kv_cache_bytes = match input.cache_bytes {
             Some(_) => least_cache,
@@ -215,11 +211,18 @@ impl Plan {
         if way.room() < needs(way, LEAST_TOKENS) {
             let needed_bytes = way.held_bytes.saturating_add(needs(way, LEAST_TOKENS));
             let mut shortage =
-                PlanShortage::new(needed_bytes, way.free_bytes, way.fullest, way.devices.processes() as u64);
+                shortage::of_processes(needed_bytes, way.free_bytes, way.fullest, way.devices.processes() as u64);
             if may_take_turns && host_bytes > input.host_free_bytes {
-                shortage.remedies.push(PlanRemedy::HostMemory(host_bytes));
+                shortage.remedies.push(Remedy::HostMemory(host_bytes));
             }
             return Self { cannot_train: Some(shortage), ..self };
+        }
+        let former_bytes = sizes.host_for_former_versions(spec, way.devices.processes(), self.remote_ranks);
+        if former_bytes > input.host_free_bytes {
+            return Self {
+                cannot_train: Some(shortage::of_processes(former_bytes, input.host_free_bytes, None, 1)),
+                ..self
+            };
         }
         let trainer_bytes = way.trainer_bytes(input, sizes, spec);
         let activation_bytes = way.room() - trainer_bytes;
@@ -245,8 +248,7 @@ impl Plan {
 /// The trainer for which room is left before a job is known: LoRA of rank 16 on all linear layers.
 #[must_use]
 pub fn usual_trainer() -> TrainerSpec {
-    let lora = LoraSpec { rank: 16, alpha: 32.0, targets: vec![LoraTarget::AllLinear] };
-    TrainerSpec { lora: Some(lora), ..TrainerSpec::default() }
+    TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() }
 }
 
 /// The KV cache where the operator has set none.

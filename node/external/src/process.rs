@@ -1,7 +1,7 @@
 //! An engine's process, with the last lines that it wrote.
 
 use parking_lot::Mutex;
-use starling_agents::GuardedChild;
+use starling_machine::guard::GuardedChild;
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Command, ExitStatus};

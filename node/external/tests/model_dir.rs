@@ -1,7 +1,7 @@
 //! What of a peer's model reaches an engine, and what is refused.
 
 use serde_json::{Value, json};
-use starling_engine::tensor_files::{INDEX_FILE, SINGLE_FILE, named_files};
+use starling_checkpoint::tensor_files::{INDEX_FILE, SINGLE_FILE, named_files};
 use starling_external::{ModelDir, ModelDirError, ModelFiles, Python, check_config};
 use std::path::Path;
 

@@ -120,12 +120,13 @@ mod tests {
     #[tokio::test]
     async fn a_proxy_is_not_asked_for_this_machines_own_services() {
         if std::env::var_os(INNER).is_none() {
-            let own_name = "http_client::tests::a_proxy_is_not_asked_for_this_machines_own_services";
+            let own_name = std::thread::current().name().unwrap().to_owned();
             let mut again = tokio::process::Command::new(std::env::current_exe().unwrap());
-            again.args([own_name, "--exact"]).env_remove("NO_PROXY").env_remove("no_proxy");
+            again.args([&own_name, "--exact"]).env_remove("NO_PROXY").env_remove("no_proxy");
             // Nothing listens on the proxy's port.
             let output = again.envs([(INNER, "1"), ("http_proxy", "http://127.0.0.1:1")]).output().await.unwrap();
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(report.contains("ok. 1 passed"), "{report}");
             return;
         }
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

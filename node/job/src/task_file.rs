@@ -26,7 +26,7 @@ pub(crate) type LineCheck = fn(&str) -> Result<String, String>;
 
 /// The [`LineCheck`] of tasks.
 pub(crate) fn task_id(line: &str) -> Result<String, String> {
-    starling_core::task_id(line).map_err(|e| e.to_string())
+    starling_protocol::task_line::task_id(line).map_err(|e| e.to_string())
 }
 
 impl TaskFile {

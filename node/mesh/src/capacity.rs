@@ -1,10 +1,10 @@
-//! Room for connections: which peers stay connected follows from [`starling_core::connections`].
+//! Room for connections: which peers stay connected follows from [`starling_transport::connections`].
 
 use crate::driver::Driver;
 use crate::shared::Shared;
 use starling_bootstrap::node_id_of;
-use starling_core::connections::{InUse, Need};
 use starling_protocol::NodeId;
+use starling_transport::connections::{InUse, Need};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 

@@ -6,8 +6,7 @@ use crate::relay::Relaying;
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, StreamProtocol, relay};
 use starling_bootstrap::{Identity, PeerBook};
-use starling_protocol::wire::DialFailure;
-use starling_protocol::wire::WIRE_VERSION;
+use starling_protocol::wire::{DialFailure, WIRE_VERSION};
 use starling_protocol::{Hash, NodeId};
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -86,7 +85,7 @@ pub struct Limits {
     /// Memory for the bodies of inbound calls, over all peers, a quarter of it for SWIM and Raft; more wait.
     /// Default 256 MiB: 48 of the longest and 64 MiB of small ones. At least 32 MiB, so that each kind fits.
     pub inbound_call_memory_bytes: usize,
-    /// Peers that this node is connected to at once, see [`starling_core::connections`]. Default 512: about 100 KiB each
+    /// Peers that this node is connected to at once, see [`starling_transport::connections`]. Default 512: about 100 KiB each
     /// when idle, so 50 MiB.
     pub connections: usize,
     /// Limit of a dial to one address. Default 4 s: the caller has the cause within 5.

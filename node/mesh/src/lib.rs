@@ -1,4 +1,4 @@
-//! The mesh: `starling_core`'s [`Transport`](starling_core::transport::Transport) over libp2p.
+//! The mesh: `starling_core`'s [`Transport`](starling_transport::Transport) over libp2p.
 //!
 //! One task, the driver, owns the swarm: connections, discovery, gossip. Calls and generation streams do not pass
 //! through it: a caller asks the connection for a substream and then talks to the peer itself, so that many small

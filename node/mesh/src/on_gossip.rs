@@ -6,9 +6,9 @@ use crate::score::{BAN, GOSSIP_POINTS};
 use libp2p::gossipsub::{self, IdentTopic, MessageAcceptance, PublishError};
 use starling_bootstrap::identity::peer_id_of_known;
 use starling_bootstrap::node_id_of;
-use starling_core::transport::Verdict;
 use starling_protocol::NodeId;
 use starling_protocol::wire::{GOSSIP_LEN_BYTES_MAX, Topic};
+use starling_transport::Verdict;
 use std::time::Instant;
 
 impl Driver {

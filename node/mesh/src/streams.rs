@@ -8,10 +8,10 @@ use crate::upload::{Kind, Message};
 use async_trait::async_trait;
 use bytes::Bytes;
 use libp2p::Stream;
-use starling_core::connections::InUse;
-use starling_core::transport::{CallError, FrameRecv, FrameSend, FrameStream};
 use starling_protocol::NodeId;
 use starling_protocol::wire::FRAME_LEN_BYTES_MAX;
+use starling_transport::connections::InUse;
+use starling_transport::{CallError, FrameRecv, FrameSend, FrameStream};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 

@@ -3,9 +3,9 @@
 use crate::common::{LIMIT, Node, Over, config, start, until};
 use bytes::Bytes;
 use libp2p::Multiaddr;
-use starling_core::transport::Transport;
 use starling_mesh::MeshConfig;
 use starling_protocol::NodeId;
+use starling_transport::Transport;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 

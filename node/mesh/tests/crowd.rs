@@ -4,13 +4,12 @@ use crate::common::{LIMIT, Over, config, network, start, stop, until};
 use bytes::Bytes;
 use starling_bootstrap::Identity;
 use starling_bootstrap::identity::Ed25519Verifier;
-use starling_core::blobs::ModelWeights;
-use starling_core::compute::ModelSize;
-use starling_core::compute::{Compute, ComputeError, Engine, SmallFiles, StepTrainer, TrainerStart, TrainingMemory};
+use starling_compute::{
+    Compute, ComputeError, Engine, ModelSize, ModelWeights, SmallFiles, StepTrainer, TrainerStart, TrainingMemory,
+};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::{MemberEvent, MembershipConfig};
-use starling_core::transport::Transport;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
 use starling_fixtures::{patience, record};
 use starling_mesh::{Limits, Mesh, MeshConfig};
@@ -19,6 +18,7 @@ use starling_protocol::record::Role;
 use starling_protocol::wire::Service;
 use starling_protocol::{NodeId, PolicyVersion, Timestamp};
 use starling_storage::MemoryStore;
+use starling_transport::Transport;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};

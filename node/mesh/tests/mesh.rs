@@ -2,10 +2,11 @@
 
 use crate::common::{ALL, LIMIT, Over, all_connected, config, star, start, start_with, stop, until};
 use bytes::Bytes;
-use starling_core::transport::{CallError, Transport};
+use starling_fixtures::patience;
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, FRAME_LEN_BYTES_MAX, Service, Topic};
 use starling_protocol::{Hash, NodeId};
+use starling_transport::{CallError, Transport};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -84,7 +85,7 @@ async fn refusals_timeouts_and_excess_are_told_apart() {
     let start = Instant::now();
     let after = Duration::from_millis(200);
     assert_eq!(call(b"slow", after).await, Err(CallError::Timeout { peer, after }));
-    assert!(start.elapsed() < Duration::from_secs(2));
+    assert!(start.elapsed() < patience(Duration::from_secs(2)));
     let (got, max) = (CALL_LEN_BYTES_MAX + 1, CALL_LEN_BYTES_MAX);
     let long = Bytes::from(vec![0; got]);
     assert_eq!(b.mesh.call(a.id(), Service::Blobs, long, LIMIT).await, Err(CallError::TooLong { got, max }));
@@ -315,7 +316,7 @@ async fn an_unreachable_peer_is_told_with_every_address_and_cause() {
     a.mesh.add_addresses(nobody, &addresses);
     let start = Instant::now();
     let err = a.mesh.call(nobody, Service::Swim, Bytes::new(), Duration::from_secs(30)).await.unwrap_err();
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    assert!(start.elapsed() < patience(Duration::from_secs(5)), "{:?}", start.elapsed());
     let CallError::NotConnected { peer, reason } = err else { panic!("{err}") };
     assert_eq!(peer, nobody);
     assert!(reason.contains(&format!("{}: connection refused", addresses[0])), "{reason}");
@@ -396,7 +397,7 @@ async fn a_bootstrap_node_that_is_down_is_reported_and_found_when_it_comes() {
     let begin = Instant::now();
     let a = start(MeshConfig { bootstrap, ..config(2, Over::Tcp) }).await;
     until("the failure is reported", || !a.mesh.reachability().is_empty()).await;
-    assert!(begin.elapsed() < Duration::from_secs(5));
+    assert!(begin.elapsed() < patience(Duration::from_secs(5)));
     let report = &a.mesh.reachability()[0];
     assert_eq!((report.peer, report.address.clone()), (id, address.to_string()));
     assert!(report.error.contains("connection refused"), "{}", report.error);

@@ -2,9 +2,9 @@
 
 use crate::common::{Over, config, start, stop, until};
 use bytes::Bytes;
-use starling_core::transport::Transport;
 use starling_mesh::MeshConfig;
 use starling_protocol::wire::Service;
+use starling_transport::Transport;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

@@ -65,3 +65,32 @@ fn write_pages(command: &clap::Command, folder: &Path) -> anyhow::Result<usize> 
     let below = command.get_subcommands().filter(|c| !c.is_hide_set());
     below.map(|c| write_pages(c, folder)).sum::<anyhow::Result<usize>>().map(|pages| pages + 1)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: &str = "# Commands\n\nThis page has the `--help` of every command, and `make reference` generates it.\n\
+        `--data` and `--json` work after any command.\n";
+
+    fn section(command: &clap::Command, path: &str) -> String {
+        let plain =
+            command.clone().bin_name(path).term_width(100).disable_help_flag(true).disable_help_subcommand(true);
+        let help = plain.mut_args(|arg| arg.hide_env_values(true)).render_long_help().to_string();
+        let help: Vec<_> = help.trim_end().lines().map(str::trim_end).collect();
+        let level = if path.matches(' ').count() < 2 { "##" } else { "###" };
+        let below = command.get_subcommands().filter(|below| !below.is_hide_set());
+        let below: String = below.map(|below| section(below, &format!("{path} {}", below.get_name()))).collect();
+        format!("\n{level} {path}\n\n```text\n{}\n```\n{below}", help.join("\n"))
+    }
+
+    #[test]
+    fn the_command_reference_is_current() {
+        let page = HEAD.to_owned() + &section(&Cli::command(), "starling");
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/commands.md");
+        if std::env::var_os("UPDATE_REFERENCE").is_some() {
+            std::fs::write(&file, &page).unwrap();
+        }
+        assert!(std::fs::read_to_string(file).unwrap() == page, "run `make reference`");
+    }
+}

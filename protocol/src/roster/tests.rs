@@ -218,7 +218,7 @@ fn an_invited_node_does_not_ban_its_own_guests() {
     assert_eq!(apply(&mut state, &comes(4, Key(2), Key(91), 9, 10)), Applied::Yes);
     let ban = decides(Key(2), &state, shuts_out(grant_of(Key(91)), 2, Some(0)));
     assert!(matches!(state.roster.clone().decide(&signed(ban.clone())), Err(RosterError::NotOwner { .. })));
-    assert_eq!(apply(&mut state, &ban), Applied::Yes, "logs of release 951351b replay as they did");
+    assert_eq!(apply(&mut state, &ban), Applied::Yes, "logs of release 0.2.0 replay as they did");
 }
 
 #[test]

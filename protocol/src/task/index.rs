@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-/// Longest set that release 951351b takes with a job. Its leaders read a set whole.
+/// Longest set that release 0.2.0 takes with a job. Its leaders read a set whole.
 const UNINDEXED_LEN_BYTES_MAX: u64 = 256 << 20;
 /// White space around a line that is kept until the line ends.
 const PADDING_LEN_BYTES_MAX: usize = 1 << 20;

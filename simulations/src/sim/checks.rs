@@ -2,10 +2,9 @@
 //! decisions are what is simulated; only the logits are modelled.
 
 use super::compute::Draws;
-use starling_engine::train::driver::{
-    self, BatchPart, LossSums, Policy, SampleLimits, TokenScore, TrainableModel, Update,
-};
-use starling_engine::{Sample, StepReport, TrainError, TrainerConfig};
+use starling_compute::train::driver::{self, BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
+use starling_compute::train::loss::LossSums;
+use starling_compute::{Sample, StepReport, TrainError, TrainerConfig};
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::{Hash, PolicyVersion};
 use std::collections::VecDeque;

@@ -9,13 +9,12 @@ use super::recorder::Recorder;
 use crate::event::{Event, NodeIx};
 use crate::scenario::{Device, Lie};
 use parking_lot::Mutex;
-use starling_core::blobs::ModelWeights;
-use starling_core::compute::{
-    Compute, ComputeError, Engine, SmallFiles, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+use starling_compute::{
+    Capabilities, Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights,
+    SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink, TrainerStart,
+    TrainingMemory,
 };
-use starling_core::compute::{ModelSize, Saved};
 use starling_core::runtime::spawn;
-use starling_engine::{EngineError, FinishReason, GenerateRequest, SampledToken, StepReport, TokenSink};
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::manifest::{FileList, Manifest};
 use starling_protocol::wire::Delay;
@@ -108,8 +107,14 @@ impl Life {
 }
 
 impl Compute for SimCompute {
-    fn is_external(&self) -> bool {
-        self.device.external.is_some()
+    fn capabilities(&self) -> Capabilities {
+        let external = self.device.external.is_some();
+        Capabilities {
+            reloads_in_place: external,
+            needs_all_files: external,
+            needs_supervision: external,
+            ..Capabilities::default()
+        }
     }
 
     fn start_engine(

@@ -4,10 +4,10 @@ use super::key::SimKey;
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_core::membership::Membership;
-use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use starling_protocol::NodeId;
 use starling_protocol::codec::decode;
 use starling_protocol::wire::{GOSSIP_LEN_BYTES_MAX, Gossip, Service, Topic};
+use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use std::sync::Arc;
 
 /// The handler of calls from the network.

@@ -13,7 +13,6 @@ use starling_bootstrap::peers::PeerSource;
 use starling_bootstrap::ticket::Ticket;
 use starling_bootstrap::{Ed25519Verifier, Identity};
 use starling_core::membership::{Membership, MembershipConfig};
-use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use starling_fixtures::lacks;
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::codec::{decode, encode};
@@ -24,6 +23,7 @@ use starling_tests::{
     CliOutput, Job, Network, Role, Router, TestMesh, agent_binary, patience, repository, starling, starling_binary,
     until,
 };
+use starling_transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::net::TcpListener;

@@ -6,18 +6,14 @@ use bytes::Bytes;
 use starling_bootstrap::peers::PeerSource;
 use starling_bootstrap::ticket::Ticket;
 use starling_bootstrap::{Ed25519Verifier, Identity};
-use starling_core::authorization::Invitation;
-use starling_core::blobs::ModelWeights;
-use starling_core::compute::{
-    Compute, ComputeError, Engine, LocalCompute, ModelSize, SmallFiles, StepTrainer, TrainerOptions, TrainerStart,
+use starling_compute::{
+    Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights, SampledToken,
+    ScoreRequest, ScoreSink, SmallFiles, StepTrainer, TokenScores, TokenSink, TrainerOptions, TrainerStart,
     TrainingMemory,
 };
-use starling_core::transport::{CallError, FrameRecv, FrameStream, Inbound, InboundError, Verdict};
+use starling_core::authorization::Invitation;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
-use starling_engine::{
-    Device, EngineError, FinishReason, GenerateRequest, InferenceOptions, SampledToken, ScoreRequest, ScoreSink,
-    TokenScores, TokenSink,
-};
+use starling_engine::{Device, InferenceOptions, LocalCompute, SharedBases};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::job::TrainerSpec;
@@ -27,6 +23,7 @@ use starling_protocol::wire::{FRAME_LEN_BYTES_MAX, Generate, Service, Topic};
 use starling_protocol::{NodeId, PolicyVersion, Timestamp};
 use starling_storage::MemoryStore;
 use starling_tests::MODEL;
+use starling_transport::{CallError, FrameRecv, FrameStream, Inbound, InboundError, Verdict};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
@@ -62,6 +59,7 @@ impl Liar {
         let honest = LocalCompute {
             device: Device::Cpu.into(),
             inference: InferenceOptions { threads: 1, ..InferenceOptions::default() },
+            bases: SharedBases::default(),
             cache_is_chosen: true,
             trainer: TrainerOptions { threads: 1, nice: 0, micro_batch_tokens: 512 },
             memory_free_bytes: None,

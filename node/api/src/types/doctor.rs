@@ -31,6 +31,7 @@ macro_rules! faults {
 faults! {
     Option = "option",
     Outdated = "version-old",
+    OlderPeer = "version-peer-old",
     OtherVersion = "version-apart",
     KeyOpen = "identity-open",
     KeyBroken = "identity-broken",

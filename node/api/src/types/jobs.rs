@@ -1,6 +1,7 @@
 //! Jobs and their training steps.
 
 use crate::EMBEDDED_MODEL;
+use crate::points::Point;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -10,6 +11,7 @@ use starling_protocol::status::JobStatus;
 use starling_protocol::step::StepSummary;
 use starling_protocol::words::count;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, Timestamp};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// The jobs of all models.
@@ -116,6 +118,9 @@ pub struct Job {
     /// Null while the job is running or queued.
     pub end: Option<JobEnd>,
     pub evaluations: Vec<EvaluationCompleted>,
+    /// For each evaluation, its metrics under the tags of `starling job export`.
+    #[serde(default)]
+    pub evaluation_metrics: Vec<BTreeMap<String, f64>>,
     pub submitted: Timestamp,
     /// The number of episodes in a group; null if callers bring the tasks, or the job is supervised.
     pub group_size: Option<u32>,
@@ -139,6 +144,7 @@ impl Job {
             of: job.of,
             end: job.end.clone(),
             evaluations: job.evaluations.clone(),
+            evaluation_metrics: job.evaluations.iter().map(|it| Point::of_evaluation(it, 0, 0.0).values).collect(),
             submitted: job.at,
             group_size: (!job.callers && !is_supervised && job.group_size > 0).then_some(job.group_size),
             best: job.best,
@@ -173,13 +179,16 @@ pub struct StepsQuery {
     /// The first version to list.
     #[serde(default)]
     pub from: u64,
+    /// Whether to add `flat_metrics`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub flat: bool,
 }
 
 impl StepsQuery {
     /// The steps after version `newest`, or all steps.
     #[must_use]
     pub fn after(newest: Option<PolicyVersion>) -> Self {
-        Self { from: newest.map_or(0, |version| version.0.saturating_add(1)) }
+        Self { from: newest.map_or(0, |version| version.0.saturating_add(1)), flat: false }
     }
 }
 
@@ -188,6 +197,9 @@ impl StepsQuery {
 pub struct StepList {
     pub model: ModelName,
     pub steps: Vec<StepSummary>,
+    /// With `flat`, the metrics of each step under the tags of `starling job export`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub flat_metrics: Vec<BTreeMap<String, f64>>,
 }
 
 /// A job ready to be submitted: its spec and the task files that the spec's manifests describe.

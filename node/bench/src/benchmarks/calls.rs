@@ -9,10 +9,10 @@ use bytes::Bytes;
 use libp2p::Multiaddr;
 use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::parse_address;
-use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::wire::{Service, Topic};
 use starling_protocol::{Hash, NodeId};
+use starling_transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -6,9 +6,8 @@
 use super::publish::model_folder;
 use crate::local_mesh::{LocalMesh, Plan};
 use anyhow::{Context, bail, ensure};
-use starling_api::print;
-use starling_api::routes;
 use starling_api::types::jobs::StepsQuery;
+use starling_api::{print, routes};
 use starling_job::job_file::JobFile;
 use starling_protocol::ModelName;
 use std::process::Stdio;
@@ -92,7 +91,8 @@ async fn watch(mesh: &LocalMesh, model: &ModelName) -> anyhow::Result<Vec<f64>> 
     let (mut newest, mut thin_since, mut seconds) = (0, None, Vec::new());
     while seconds.len() < STEPS {
         for (_, server) in mesh.live_servers() {
-            let Ok(list) = server.call(routes::STEPS.at(model), &StepsQuery { from: newest + 1 }).await else {
+            let Ok(list) = server.call(routes::STEPS.at(model), &StepsQuery { from: newest + 1, flat: false }).await
+            else {
                 continue;
             };
             let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs_f64();

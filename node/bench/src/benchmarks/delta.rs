@@ -4,11 +4,12 @@
 use super::report::{Better, Row};
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use starling_daemon::serving::embedded;
-use starling_engine::{
-    Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig, Sample,
-    SampledToken, SamplingParams, TokenSink, Trainer, TrainerConfig, Weights,
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, TokenSink, TrainerConfig,
 };
+use starling_daemon::serving::embedded;
+use starling_engine::{Device, InferenceEngine, InferenceOptions, Trainer, Weights};
 use starling_gateway::text::byte_model::{ASSISTANT, END, USER};
 use starling_protocol::advantage::{AdvantageRule, batch_advantages};
 use starling_protocol::job::WeightDtype;

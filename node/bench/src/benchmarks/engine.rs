@@ -5,8 +5,10 @@ use super::machine::cores;
 use super::report::{Better, Row};
 use crate::pretrain::config;
 use candle_core::Tensor;
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{Grammars, TrainerConfig};
 use starling_engine::bench::{Load, generation_tokens_per_s, training_tokens_per_s};
-use starling_engine::{Device, Grammars, InferenceOptions, LlamaConfig, TrainerConfig, Weights};
+use starling_engine::{Device, InferenceOptions, Weights};
 use starling_gateway::text::byte_model;
 use std::time::{Duration, Instant};
 

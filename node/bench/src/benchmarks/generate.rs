@@ -7,10 +7,8 @@ use super::process::Process;
 use super::report::{Better, Row};
 use anyhow::{Context, anyhow};
 use starling_api::BadInput;
-use starling_engine::{
-    EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, SamplingParams,
-    TokenSink,
-};
+use starling_compute::{EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, TokenSink};
+use starling_engine::{InferenceEngine, InferenceOptions};
 use std::sync::mpsc;
 use std::time::Instant;
 

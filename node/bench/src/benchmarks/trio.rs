@@ -5,18 +5,18 @@ use libp2p::Multiaddr;
 use starling_api::wall_clock;
 use starling_bootstrap::identity::{Ed25519Verifier, Identity};
 use starling_bootstrap::ticket::parse_address;
+use starling_compute::TrainerOptions;
 use starling_core::authorization::Invitation;
-use starling_core::compute::{LocalCompute, TrainerOptions};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
-use starling_core::transport::Transport;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
-use starling_engine::{Device, InferenceOptions};
+use starling_engine::{Device, InferenceOptions, LocalCompute, SharedBases};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::record::{NodeRecord, Role};
 use starling_protocol::{Hash, JobId, NodeId};
 use starling_storage::{RocksOptions, RocksStore, SharedStore, rollouts};
+use starling_transport::Transport;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -149,6 +149,7 @@ fn core_config(node: NodeId, role: Role) -> CoreConfig {
         maintenance: MaintenanceConfig::default(),
         groups: GroupConfig::default(),
         compute: Arc::new(LocalCompute {
+            bases: SharedBases::default(),
             cache_is_chosen: true,
             device: Device::Cpu.into(),
             inference: InferenceOptions::default(),

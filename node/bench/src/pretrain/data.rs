@@ -4,7 +4,7 @@ use anyhow::{Context, bail};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
-use starling_engine::Sample;
+use starling_compute::Sample;
 use starling_gateway::text::byte_model::{ASSISTANT, CALL, END, TOOL, TOOLS, USER};
 use std::collections::BTreeSet;
 use std::path::Path;

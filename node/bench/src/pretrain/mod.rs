@@ -13,9 +13,9 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 use starling_api::print;
-use starling_engine::{
-    Architecture, Checkpoint, Device, LlamaConfig, Sample, SaveDtype, Trainer, TrainerConfig, Weights,
-};
+use starling_checkpoint::{Architecture, LlamaConfig};
+use starling_compute::{Sample, TrainerConfig};
+use starling_engine::{Checkpoint, Device, SaveDtype, Trainer, Weights};
 use starling_gateway::text::byte_model;
 use std::collections::BTreeMap;
 use std::time::Instant;

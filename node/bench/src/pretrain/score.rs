@@ -2,10 +2,9 @@
 
 use super::data::{Exercise, Exercises, calculate, result_ids};
 use serde::Serialize;
-use starling_engine::{
-    Device, EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, LlamaConfig, SampledToken,
-    SamplingParams, TokenSink, Weights,
-};
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, TokenSink};
+use starling_engine::{Device, InferenceEngine, InferenceOptions, Weights};
 use starling_gateway::text::byte_model::{CALL, END};
 use std::collections::BTreeMap;
 use std::sync::mpsc;

@@ -4,9 +4,10 @@
 //! its length, so that neither side has more than a block in memory.
 
 use super::transfer::{Target, fetch_chunks};
-use super::weights::{WeightFiles, Work};
+use super::weights::Work;
 use super::{BlobError, Blobs};
 use crate::runtime::blocking;
+use starling_compute::WeightFiles;
 use starling_protocol::NodeId;
 use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
 use starling_storage::blobs::get_blob;

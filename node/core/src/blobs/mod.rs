@@ -14,22 +14,17 @@ mod uplink;
 mod weights;
 
 pub use fetching::Fetched;
-pub use weights::{ModelWeights, WeightFiles};
 
 use crate::TransferError;
 use crate::runtime::{Stopped, blocking};
-use crate::transport::{CallError, SharedTransport};
-use fetching::Fetches;
-use fetching::Fetching;
+use fetching::{Fetches, Fetching};
 use starling_protocol::codec::{DecodeError, decode, encode};
-use starling_protocol::manifest::FileList;
-use starling_protocol::manifest::{DeltaManifest, Manifest, ManifestError};
-use starling_protocol::wire::HAVE_MAX;
-use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, Service};
+use starling_protocol::manifest::{DeltaManifest, FileList, Manifest, ManifestError};
+use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, HAVE_MAX, Service};
 use starling_protocol::{Hash, NodeId};
-use starling_storage::blobs;
 use starling_storage::files::{self, FilesWriter, PartialFile, SMALL_LEN_BYTES_MAX};
-use starling_storage::{Family, SharedStore, StoreError};
+use starling_storage::{Family, SharedStore, StoreError, blobs};
+use starling_transport::{CallError, SharedTransport};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

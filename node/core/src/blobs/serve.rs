@@ -1,19 +1,17 @@
 //! Answers to peers that ask for chunks.
 
-use super::BlobError;
-use super::Blobs;
 use super::transfer::{Target, fetch_chunks};
+use super::{BlobError, Blobs};
 use crate::runtime::{blocking, spawn};
-use crate::transport::InboundError;
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use starling_protocol::Hash;
 use starling_protocol::codec::encode;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::wire::{BlobCall, BlobReply, HAVE_MAX};
-use starling_storage::files;
 use starling_storage::quarantine::quarantine_blob;
-use starling_storage::{StoreError, blobs};
+use starling_storage::{StoreError, blobs, files};
+use starling_transport::InboundError;
 
 /// Manifests of one call that are fetched at a time: weights and optimizer state share their syncs.
 const HOLDS_AT_ONCE: usize = 2;

@@ -4,10 +4,11 @@
 //! A version is one safetensors file. With adapters the log names the hash of the merged file, which nobody stores, and
 //! a difference is one compressed frame over the whole file.
 
-use super::weights::{PRECISION, WeightFiles};
+use super::weights::PRECISION;
 use super::{BlobError, Blobs, put};
 use crate::runtime::blocking;
-use starling_engine::lora;
+use starling_checkpoint::lora;
+use starling_compute::WeightFiles;
 use starling_protocol::files::FileSink;
 use starling_protocol::ids::Hasher;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Content, DeltaManifest, FileList, Manifest};

@@ -3,10 +3,9 @@
 use super::{BlobError, Blobs, single_file};
 use crate::runtime::blocking;
 use parking_lot::Mutex;
-use starling_engine::lora::{self, MergePrecision};
-use starling_engine::{CheckpointError, LlamaConfig, Weights};
+use starling_checkpoint::lora::{self, MergePrecision};
+use starling_compute::{ModelWeights, WeightFiles};
 use starling_protocol::files::{FileBytes, NamedFiles};
-use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
 use starling_protocol::{Hash, NodeId};
 use starling_storage::SharedStore;
@@ -18,65 +17,6 @@ use tokio::sync::OwnedMutexGuard;
 /// Lists whose chunks are remembered: those of the versions that untrusted servers may read, and of their deltas. Each
 /// takes some 50 bytes for each MiB of its files, 0.8 MiB for 8B parameters.
 const LISTS_MAX: usize = 64;
-
-/// The files of weights or of an optimizer state, mapped after their hashes were checked (I10). The collector keeps them
-/// while this value lives.
-#[derive(Debug)]
-pub struct WeightFiles {
-    pub manifest: Manifest,
-    pub files: NamedFiles,
-    /// The engine's view of the files, by the hash of `config.json`. Its clones share one copy in the device's memory.
-    parsed: Mutex<BTreeMap<Hash, (LlamaConfig, Weights)>>,
-}
-
-impl WeightFiles {
-    /// Files that are not in a store, or whose manifest the caller has checked.
-    #[must_use]
-    pub fn new(manifest: Manifest, files: NamedFiles) -> Arc<Self> {
-        Arc::new(Self { manifest, files, parsed: Mutex::default() })
-    }
-
-    /// The content of the first file, for values that have only one.
-    #[must_use]
-    pub fn first(&self) -> &[u8] {
-        self.files.values().next().map_or(&[], |file| file.bytes())
-    }
-
-    /// Checks that no file has changed since it was opened.
-    ///
-    /// # Errors
-    /// As [`FileBytes::check`].
-    pub fn check(&self) -> std::io::Result<()> {
-        self.files.values().try_for_each(|file| file.check())
-    }
-
-    /// The weights for the built-in engine.
-    pub(crate) fn parsed(&self, config_json: &[u8]) -> Result<(LlamaConfig, Weights), CheckpointError> {
-        let (mut parsed, key) = (self.parsed.lock(), Hash::of(config_json));
-        if let Some(known) = parsed.get(&key) {
-            return Ok(known.clone());
-        }
-        let config = LlamaConfig::of_files(config_json, &self.files)?;
-        let weights = Weights::from_files(&config, &self.files)?;
-        Ok(parsed.entry(key).or_insert((config, weights)).clone())
-    }
-}
-
-/// The weights of a version.
-#[derive(Clone, Debug)]
-pub struct ModelWeights {
-    pub base: Arc<WeightFiles>,
-    /// Published adapters on the base, unmerged.
-    pub adapters: Option<Arc<[u8]>>,
-    /// The `dtype` of their job, in which a new engine computes so that it agrees with the job's trainer.
-    pub dtype: WeightDtype,
-}
-
-impl From<Arc<WeightFiles>> for ModelWeights {
-    fn from(base: Arc<WeightFiles>) -> Self {
-        Self { base, adapters: None, dtype: WeightDtype::F32 }
-    }
-}
 
 /// Work on weights that is done once while others wait for it. A transfer waits only for one from the same peers: the
 /// peers of another may be silent.

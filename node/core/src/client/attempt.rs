@@ -2,7 +2,6 @@
 
 use super::progress::ProgressLimit;
 use super::servers::{OpenStream, Servers};
-use crate::transport::{CallError, FrameRecv, FrameSend, SharedTransport};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -11,6 +10,7 @@ use starling_protocol::NodeId;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::volunteers::Volunteers;
 use starling_protocol::wire::{FRAME_LEN_BYTES_MAX, GenerateControl, GenerateFrame};
+use starling_transport::{CallError, FrameRecv, FrameSend, SharedTransport};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -30,32 +30,32 @@ pub use pending::AwaitedPeer;
 pub use starling_protocol::answer::CompletionEvent;
 pub use starling_protocol::rollout::SealError;
 
-use crate::NodeCore;
-use crate::rollouts::{Ended, ReplicateError};
-use agents::Agents;
-use block::Blocks;
-use leases::Leases;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
 use parking_lot::Mutex;
-use pending::{Pending, Requests};
-use schemars::JsonSchema;
-use scoring::Scorers;
-use serde::{Deserialize, Serialize};
-use servers::Servers;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::{Bundle, BundleId};
+use starling_protocol::node_status::ClientCounts;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError, TREE_REVISION};
 use starling_protocol::wire::{Ask, Generate, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::words::count;
 use starling_protocol::{EpisodeId, JobId, ModelName, NodeId, RolloutId};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
-
-use crate::runtime::spawn;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
+
+use crate::NodeCore;
+use crate::rollouts::{Ended, ReplicateError};
+use crate::runtime::spawn;
+use agents::Agents;
+use block::Blocks;
+use leases::Leases;
+use pending::{Pending, Requests};
+use scoring::Scorers;
+use servers::Servers;
 
 /// Time limits of a client, and the deployers that it trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,20 +106,6 @@ pub struct Claimed {
     pub wait: Option<String>,
     /// Whether every leader with running episodes of this node was reached.
     pub renewed: bool,
-}
-
-/// Counters since the start, for status.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ClientCounts {
-    pub generations: u64,
-    /// Answers that lost the server that they came from, or were to come from.
-    pub servers_lost: u64,
-    /// Requests that went to a second server because the first was silent.
-    pub hedges: u64,
-    /// Hedges whose server answered first.
-    pub hedges_won: u64,
-    /// Tokens that agents saw and no server signed for: context, not training.
-    pub unreceipted_tokens: u64,
 }
 
 /// State that the parts of a client share.

@@ -4,10 +4,10 @@
 
 use super::generation::GenerationError;
 use super::{Client, Inner};
-use crate::transport::CallError;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply, Service};
 use starling_protocol::{ModelName, NodeId};
+use starling_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::Semaphore;

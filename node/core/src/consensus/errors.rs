@@ -10,9 +10,9 @@ use starling_protocol::roster::RosterError;
 use starling_protocol::wire::LeaderReply;
 use starling_protocol::{Branch, ModelName, NodeId};
 use starling_storage::StoreError;
+use starling_transport::CallError;
 
 use super::type_config::TypeConfig;
-use crate::transport::CallError;
 
 /// A group could not be opened. Nothing was started.
 #[derive(Debug, thiserror::Error)]

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use starling_protocol::record::Role;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::{Lineage, ModelName, NodeId, StoreId};
+use starling_transport::InboundError;
 use tokio::time::Instant;
 
 use super::errors::JoinError;
 use super::group::Group;
 use super::groups::Groups;
-use crate::transport::InboundError;
 
 /// Groups that one node may call this one into: four such nodes fill all that there may be.
 const GROUPS_PER_INVITER_MAX: usize = 64;

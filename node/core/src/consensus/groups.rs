@@ -1,8 +1,5 @@
 //! All groups that this node takes part in.
 
-use crate::invited::Invited;
-use crate::published::Published;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -10,11 +7,13 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::errors::{InitializeError, RaftError};
+use parking_lot::Mutex;
 use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::{Applied, ControlEntry, ModelState};
 use starling_protocol::record::Fitness;
 use starling_protocol::wire::{Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, Service};
 use starling_protocol::{Branch, Hash, Lineage, ModelName, NodeId, StoreId};
+use starling_transport::{InboundError, SharedTransport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -30,9 +29,10 @@ use super::type_config::Seat;
 use super::view::LeaderView;
 use crate::authorization::Authorization;
 use crate::disk_health::WatchedStore;
+use crate::invited::Invited;
 use crate::membership::Membership;
+use crate::published::Published;
 use crate::runtime::{NodeScope, blocking};
-use crate::transport::{InboundError, SharedTransport};
 use crate::watch::{Receiver, Sender, channel};
 
 /// Most groups on one node: any node may ask to join one, and an idle group costs some heartbeats a second.

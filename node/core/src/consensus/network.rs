@@ -3,12 +3,6 @@
 //! Every call is bounded, as a lost answer would stop replication. The bound follows the line: entries that never
 //! arrive in time would be sent again for ever. A snapshot travels in parts, each of which fits a call.
 
-use crate::invited::Invited;
-use crate::permissions::Action;
-use parking_lot::Mutex;
-use starling_protocol::permission::Unauthorized;
-use starling_protocol::planted::{self, Bug};
-use starling_protocol::roster::Level;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -22,16 +16,22 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_protocol::codec::{decode, encode};
+use starling_protocol::permission::Unauthorized;
+use starling_protocol::planted::{self, Bug};
+use starling_protocol::roster::Level;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use starling_protocol::{Branch, ModelName, NodeId, StoreId};
+use starling_transport::{CallError, InboundError, SharedTransport};
 use tokio::time::Instant;
 
 use super::disk::VALUE_LEN_BYTES_MAX;
 use super::group::Group;
 use super::type_config::{Seat, Snapshot, SnapshotMeta, TypeConfig, Vote};
-use crate::transport::{CallError, InboundError, SharedTransport};
+use crate::invited::Invited;
+use crate::permissions::Action;
 
 /// Time of a frame's byte at 1 Mbit/s, which a home has that shares a relay with three others.
 const BYTE_TIME: Duration = Duration::from_micros(8);

@@ -63,7 +63,7 @@ impl Groups {
     ) -> Result<Applied, ProposeError> {
         let is_outdated =
             |applied: &Applied| matches!(applied, Applied::Refused(Refusal::Roster(RosterError::Outdated { .. })));
-        // Replicas of release 951351b know the first entry only.
+        // Replicas of release 0.2.0 know the first entry only.
         let applied = self.write(group, Verbatim::new(ControlEntry::Decided(decision.clone()))).await?;
         if !is_outdated(&applied) || group.state.get().roster.clone().decide(&decision).is_err() {
             return Ok(applied);

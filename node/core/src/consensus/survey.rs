@@ -102,8 +102,8 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::CallError;
     use starling_protocol::{Branch, PolicyVersion, Term};
+    use starling_transport::CallError;
 
     fn id(n: u8) -> NodeId {
         NodeId([n; 32])

@@ -1,8 +1,9 @@
 //! Whether and how fast this server trains the models that it serves.
 
+use super::measure::measure;
 use super::{Hosting, until_paused};
-use crate::compute::{DevicePermit, measure};
 use crate::runtime::spawn;
+use starling_compute::DevicePermit;
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::job::TrainerSpec;

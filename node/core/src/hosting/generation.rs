@@ -1,12 +1,10 @@
 //! Answers generation streams with the engine's tokens and a receipt for them.
 
 use super::{Hosting, strangers, until_paused};
-use crate::compute::ComputeError;
 use crate::pause::PAUSED;
 use crate::services::Services;
-use crate::transport::{FrameRecv, FrameSend};
-use starling_engine::{
-    EngineError, FinishReason as EngineFinish, GenerateRequest, SampledToken, SamplingParams, TokenSink,
+use starling_compute::{
+    ComputeError, EngineError, FinishReason as EngineFinish, GenerateRequest, SampledToken, SamplingParams, TokenSink,
 };
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Sampled};
@@ -14,6 +12,7 @@ use starling_protocol::roster::Level;
 use starling_protocol::signed::Signer;
 use starling_protocol::wire::{Delay, Generate, GenerateControl, GenerateFrame, TokenFrame};
 use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
+use starling_transport::{FrameRecv, FrameSend};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};

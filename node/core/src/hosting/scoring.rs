@@ -2,7 +2,7 @@
 
 use super::{Hosting, until_paused};
 use crate::pause::PAUSED;
-use starling_engine::{EngineError, ScoreRequest, ScoreSink, TokenScores};
+use starling_compute::{EngineError, ScoreRequest, ScoreSink, TokenScores};
 use starling_protocol::wire::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
 use starling_protocol::{ModelName, PolicyVersion};
 use tokio::sync::oneshot;

@@ -1,11 +1,10 @@
 //! From rollouts to training samples, and to the figures of a step.
 
-use super::volunteers::{Unproven, checked_tokens};
-use starling_engine::{Sample, StepReport};
-use starling_protocol::algorithm::{AlgorithmSpec, Objective};
-use starling_protocol::words::count;
+use std::collections::BTreeMap;
 
+use starling_compute::{Sample, StepReport};
 use starling_protocol::PolicyVersion;
+use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::control::StepMetrics;
 use starling_protocol::credit::Credit;
 use starling_protocol::deployment::{BundleId, Trained};
@@ -16,7 +15,9 @@ use starling_protocol::rollout::Rollout;
 use starling_protocol::sampling::is_tempered;
 use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, StepEngines, most_frequent};
 use starling_protocol::timeline::fork_causes;
-use std::collections::BTreeMap;
+use starling_protocol::words::count;
+
+use super::volunteers::{Unproven, checked_tokens};
 
 /// The batch as the engine takes it: one sample per timeline, each with its episode's number and its tokens'
 /// advantages. Groups without advantages and timelines without trained tokens carry no gradient and are left out; so
@@ -76,26 +77,6 @@ pub(super) fn samples_of_rollout(
         });
     }
     samples
-}
-
-/// Samples that the batch alone does not give: those of transcripts, or those that a teacher has scored.
-#[derive(Debug)]
-pub(super) struct PreparedSamples {
-    pub(super) samples: Vec<Sample>,
-    pub(super) teacher_kl: Option<f64>,
-}
-
-impl PreparedSamples {
-    /// Corrects the figures that [`metrics_of`] takes from the batch's rollouts.
-    pub(super) fn amend(&self, metrics: &mut StepMetrics, is_supervised: bool) {
-        metrics.teacher_kl = self.teacher_kl;
-        if is_supervised {
-            metrics.timelines = self.samples.len() as u64;
-            metrics.tokens = self.samples.iter().map(|sample| sample.tokens.len() as u64).sum();
-            // Nothing sampled these tokens.
-            (metrics.mismatch_kl, metrics.ratios_out_of_range, metrics.rollout_stats) = (0.0, 0, None);
-        }
-    }
 }
 
 /// The behaviour logprob of each token of a timeline, and the temperature at which it holds. The loss takes every policy

@@ -3,11 +3,11 @@
 //! Their texts go into the leader's status, so they include their causes, which are therefore not also a `source`.
 
 use crate::blobs::BlobError;
-use crate::compute::ComputeError;
 use crate::consensus::{ProposeError, ReadError};
 use crate::models::LeaderError;
 use crate::runtime::Stopped;
 use crate::task_sets::TaskReadError;
+use starling_compute::ComputeError;
 use starling_protocol::control::Refusal;
 use starling_protocol::{NodeId, PolicyVersion};
 

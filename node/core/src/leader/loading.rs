@@ -2,8 +2,7 @@
 
 use super::Leader;
 use super::errors::TermError;
-use crate::blobs::{ModelWeights, WeightFiles};
-use crate::compute::{ComputeError, DevicePermit, StepTrainer, TrainerStart};
+use starling_compute::{ComputeError, DevicePermit, ModelWeights, StepTrainer, TrainerStart, WeightFiles};
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::DeltaManifest;
@@ -41,7 +40,6 @@ pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec)
     let (needed, free) = (memory.needed_bytes >> 20, memory.free_bytes.unwrap_or_default() >> 20);
     let shortage = match compute.check_fit(size, Some(&job.trainer_spec())) {
         Err(ComputeError::Memory(shortage)) => shortage.to_string(),
-        Err(ComputeError::External(why)) => format!("fails: {why}"),
         _ => format!("takes {needed} MiB, and {free} MiB are free"),
     };
     Ok(Some(format!("waiting for a server with more memory: training job {} {shortage}", job.name)))

@@ -24,6 +24,7 @@ mod optimizer_state;
 mod partners;
 mod placing;
 mod publish;
+mod source;
 mod tasks;
 mod teacher;
 mod term;
@@ -34,16 +35,13 @@ mod words;
 
 pub use judging::{JudgeFailure, Judges};
 
-use claims::Claim;
-use errors::TermError;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use crate::client::WeakClient;
-use crate::compute::{Compute, DevicePermit};
-use crate::hosting::Hosting;
-use crate::runtime::spawn;
-use crate::services::Services;
-use crate::task_sets::TaskReader;
 use parking_lot::Mutex;
+use starling_compute::{Compute, DevicePermit};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
@@ -52,13 +50,17 @@ use starling_protocol::status::{Activity, Blocker};
 use starling_protocol::volunteers::{Fault, Pool};
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::sync::{Notify, RwLock, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+use crate::client::WeakClient;
+use crate::hosting::Hosting;
+use crate::runtime::spawn;
+use crate::services::Services;
+use crate::task_sets::TaskReader;
+use claims::Claim;
+use errors::TermError;
 
 /// Announcements waiting for the leader: 115 bytes each, two steps of 2,000 episodes.
 const INTAKE_QUEUE: usize = 4096;

@@ -1,6 +1,7 @@
 //! What a step publishes: whole weights with the difference to the former ones, or adapters on the job's first ones.
 
-use crate::blobs::{BlobError, Blobs, WeightFiles};
+use crate::blobs::{BlobError, Blobs};
+use starling_compute::WeightFiles;
 use starling_protocol::manifest::{DeltaManifest, Layout, Manifest};
 use starling_storage::files::FilesWriter;
 use std::sync::Arc;

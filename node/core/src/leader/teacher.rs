@@ -1,23 +1,74 @@
 //! The teacher's part in a step and in an evaluation: see [`starling_protocol::teacher`].
 
-use super::batch::PreparedSamples;
+use super::Leader;
+use super::batch::{samples_of, samples_of_rollout};
+use super::source::{BatchSource, PendingMean, PendingSamples, PreparedSamples, Rollouts};
 use super::token_scores::{AT_ONCE, Scorer, TokenMean};
-use futures::{StreamExt, stream};
-use starling_engine::Sample;
+use super::volunteers::Unproven;
+use futures::{FutureExt, StreamExt, stream};
+use starling_compute::Sample;
+use starling_protocol::ModelName;
 use starling_protocol::advantage::ADVANTAGE_MAX;
+use starling_protocol::algorithm::AlgorithmSpec;
+use starling_protocol::assignment::Purpose;
 use starling_protocol::credit::Credit;
 use starling_protocol::ledger::TrainingBatch;
+use starling_protocol::rollout::Rollout;
+use starling_protocol::step::{EvalScore, StepMetrics};
 use starling_protocol::teacher::TeacherSpec;
 
+/// On-policy distillation: rollouts whose tokens a teacher scores.
+pub(super) struct Distillation {
+    pub(super) scorer: Scorer,
+    pub(super) teacher: TeacherSpec,
+    pub(super) algorithm: AlgorithmSpec,
+}
+
+impl BatchSource for Distillation {
+    fn take_batch(&self, leader: &Leader) -> Option<(TrainingBatch, Option<PendingSamples>)> {
+        let (mut batch, _) = Rollouts.take_batch(leader)?;
+        self.scorer.forget_trouble();
+        include_all_groups(&mut batch, &self.teacher);
+        let samples = samples_of(&batch, &self.algorithm, &Unproven::new());
+        Some((batch, Some(teach(self.scorer.clone(), self.teacher.clone(), samples).map(Ok).boxed())))
+    }
+
+    fn amend_metrics(&self, prepared: &PreparedSamples, metrics: &mut StepMetrics) {
+        metrics.teacher_kl = prepared.teacher_kl;
+    }
+
+    fn scoring_model(&self) -> Option<&ModelName> {
+        Some(&self.teacher.model)
+    }
+
+    fn score_rollout(&self, rollout: &Rollout) -> Option<PendingMean> {
+        let Purpose::Eval { greedy: false, .. } = rollout.purpose else { return None };
+        let samples = samples_of_rollout(rollout, &Credit::Episode(0.0), false, (0, 0), &Unproven::new());
+        let (scorer, model, set) = (self.scorer.clone(), self.teacher.model.clone(), rollout.task.set.clone());
+        Some(Box::pin(async move {
+            let mut kl = TokenMean::default();
+            for sample in samples {
+                let logprobs = scorer.logprobs(&model, None, &sample.tokens).await;
+                kl = logprobs.map_or(kl, |logprobs| kl.with(reverse_kl(&sample, &logprobs)));
+            }
+            Ok((set, kl))
+        }))
+    }
+
+    fn record_mean(&self, score: &mut EvalScore, mean: Option<f64>) {
+        score.teacher_kl = mean;
+    }
+}
+
 /// Has every group train, also those with equal rewards, and takes the rewards' advantages away if they do not count.
-pub(super) fn include_all_groups(batch: &mut TrainingBatch, teacher: &TeacherSpec) {
+fn include_all_groups(batch: &mut TrainingBatch, teacher: &TeacherSpec) {
     for group in batch.groups.iter_mut().filter(|group| teacher.alone || group.advantages.is_none()) {
         group.advantages = Some(vec![Credit::Episode(0.0); group.rollouts.len()]);
     }
 }
 
 /// Adds the teacher's term to the advantage of each token.
-pub(super) async fn teach(scorer: Scorer, teacher: TeacherSpec, samples: Vec<Sample>) -> PreparedSamples {
+async fn teach(scorer: Scorer, teacher: TeacherSpec, samples: Vec<Sample>) -> PreparedSamples {
     let taught = stream::iter(samples).map(|mut sample| {
         let (scorer, teacher) = (&scorer, &teacher);
         async move {
@@ -31,7 +82,7 @@ pub(super) async fn teach(scorer: Scorer, teacher: TeacherSpec, samples: Vec<Sam
 }
 
 /// The estimate of the reverse KL divergence from the teacher, whose log-probabilities of the tokens are given.
-pub(super) fn reverse_kl(sample: &Sample, logprobs: &[f32]) -> TokenMean {
+fn reverse_kl(sample: &Sample, logprobs: &[f32]) -> TokenMean {
     TokenMean::of(sample, |at| sample.behaviour_logprobs[at] - logprobs[at].max(LOGPROB_MIN))
 }
 

@@ -4,7 +4,7 @@
 use super::{BEAT, Leader};
 use crate::client::{GenerationError, WeakClient};
 use parking_lot::Mutex;
-use starling_engine::Sample;
+use starling_compute::Sample;
 use starling_protocol::{ModelName, PolicyVersion};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use super::Leader;
 use super::errors::TermError;
 use crate::runtime::blocking;
-use starling_engine::CheckedTokens;
+use starling_compute::CheckedTokens;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::ledger::{Ledger, TrainingBatch};
 use starling_protocol::rollout::{Rollout, Turn};

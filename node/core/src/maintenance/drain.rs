@@ -1,9 +1,8 @@
 //! Leaving in order: the node takes nothing new and hands its copies and seats to others, until nothing depends on it.
 
 use super::Maintenance;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use starling_protocol::ModelName;
+use starling_protocol::node_status::DrainReport;
 use starling_protocol::record::Role;
 
 /// A node cannot be drained.
@@ -17,24 +16,6 @@ pub enum DrainError {
     /// No other node serves a model.
     #[error("this node is the only live server in the group of model {0}: connect another server first")]
     OnlyServer(ModelName),
-}
-
-/// Progress of a drain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct DrainReport {
-    /// Whether a drain was asked for.
-    pub draining: bool,
-    /// Whether nothing depends on this node any more: it may be stopped.
-    pub done: bool,
-    /// Copies of rollouts handed to others since the node started.
-    pub rollouts_handed_off: u64,
-    /// Manifests handed to others since the node started.
-    pub manifests_handed_off: u64,
-    /// The remaining waits, in words.
-    pub waits: Vec<String>,
-    /// Models in whose groups this node still votes. Once the drain is done, no other node could take these seats, and
-    /// the other voters are a quorum without this node.
-    pub votes_in: Vec<ModelName>,
 }
 
 /// Progress of the drain under way.

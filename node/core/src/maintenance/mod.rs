@@ -19,11 +19,10 @@ mod sweep;
 use crate::runtime::{blocking, spawn};
 use crate::services::Services;
 pub use collector::{Collected, Collector, CollectorView};
-pub use drain::{DrainError, DrainReport};
+pub use drain::DrainError;
 use parking_lot::Mutex;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use starling_protocol::control::ModelState;
+use starling_protocol::node_status::MaintenanceStatus;
 use starling_protocol::record::Intake;
 use starling_protocol::repair::{Absences, Holders};
 use starling_protocol::{ModelName, NodeId, Timestamp};
@@ -79,27 +78,6 @@ impl Default for MaintenanceConfig {
             orphans_kept: Duration::from_secs(3600),
         }
     }
-}
-
-/// What maintenance did since the node started, and what it does now.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct MaintenanceStatus {
-    /// Rollouts looked at in the sweep under way.
-    pub checked: u64,
-    pub sweeps: u64,
-    /// Copies of rollouts sent to other holders.
-    pub rollouts_restored: u64,
-    /// Rollouts that the last whole sweep found on too few nodes.
-    pub rollouts_short: u64,
-    /// Manifests that another holder fetched on this node's word.
-    pub manifests_restored: u64,
-    /// Rollouts deleted: consumed ones, and those of jobs that are over.
-    pub rollouts_deleted: u64,
-    pub blobs_deleted: u64,
-    /// Whether it hurries after a change of membership.
-    pub urgent: bool,
-    /// The reason why data is not on enough nodes yet, or could not be deleted.
-    pub trouble: Option<String>,
 }
 
 /// The maintenance of one node.

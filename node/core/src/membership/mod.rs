@@ -16,28 +16,28 @@
 mod driver;
 mod sync;
 
-use crate::authorization::Authorization;
-use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::codec::{DecodeError, encode};
 use starling_protocol::record::{NodeRecord, RecordError, Role, SignedRecord};
 use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::wire::{Gossip, Service, Topic};
 use starling_protocol::{NodeId, PolicyVersion, Timestamp};
+use starling_swim::{Apart, Frame, Message, News, Relayed, Swim, VerifiedRecord};
+use starling_transport::{InboundError, SharedTransport, Verdict};
 use tokio::sync::{Notify, broadcast};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::authorization::Authorization;
 use crate::runtime::spawn;
-use crate::transport::{InboundError, SharedTransport, Verdict};
-use crate::watch::{self};
+use crate::watch;
 use driver::{Driver, PIGGYBACK_CLAIMS};
-use starling_swim::{Apart, Frame, Message, News, Relayed, Swim, VerifiedRecord};
 pub use starling_swim::{MemberEvent, SharedRecords};
 
 /// Events that a slow listener may lag behind before it must look at [`Membership::live`] again.

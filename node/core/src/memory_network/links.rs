@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use rand::RngExt;
 use starling_protocol::NodeId;
+use starling_transport::connections::{Connections, InUse, Need};
 use tokio::time::Instant;
 
 use super::observe::{Fate, MessageKind};
 use super::{Node, Slot, World};
-use crate::connections::{Connections, InUse, Need};
 
 /// Bytes of one packet, the unit in which a long frame is lost (RFC 9000 §14: at least 1200).
 const PACKET_LEN_BYTES: usize = 1200;

@@ -18,13 +18,13 @@ mod queue;
 mod stream;
 mod transport;
 
-use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use starling_protocol::NodeId;
@@ -37,10 +37,10 @@ pub use observe::{Fate, MessageKind, NetworkObserver, NodeCounters, Traffic};
 pub use transport::MemoryTransport;
 
 use crate::runtime::NodeScope;
-use crate::transport::{Inbound, InboundError};
 use gossip::{Gossip, Subscriber};
 use links::{Access, Delivery, Links};
 use queue::{Queue, Task};
+use starling_transport::{Inbound, InboundError};
 
 /// How the network behaves.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub struct MemoryConfig {
     pub gossip_repair: Duration,
     /// How long a connection over a cut link lives before both ends drop it. Default 5 s.
     pub idle_timeout: Duration,
-    /// Peers that a node is connected to at once, see [`crate::connections`]. Default 512, as a real node's.
+    /// Peers that a node is connected to at once, see [`starling_transport::connections`]. Default 512, as a real node's.
     pub connections_max: usize,
 }
 

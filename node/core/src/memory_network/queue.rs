@@ -9,12 +9,12 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use starling_protocol::NodeId;
 use starling_protocol::wire::{Service, Topic};
+use starling_transport::{FrameStream, Verdict};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::observe::MessageKind;
 use super::{MemoryNetwork, Process, Reply, Slot, World};
-use crate::transport::{FrameStream, Verdict};
 
 /// An event and its data. `run` is that of the receiving process: a message to a former one is lost.
 pub(super) enum Task {

@@ -6,13 +6,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use starling_protocol::NodeId;
 use starling_protocol::wire::FRAME_LEN_BYTES_MAX;
+use starling_transport::{CallError, FrameRecv, FrameSend};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::links::{Delivery, Running};
 use super::observe::MessageKind;
 use super::{MemoryNetwork, Slot};
-use crate::transport::{CallError, FrameRecv, FrameSend};
 
 /// Frames under way in one direction of a stream: a slow reader stops its writer after this many.
 const STREAM_FRAMES_MAX: usize = 16;

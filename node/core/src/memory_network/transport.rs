@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use starling_protocol::NodeId;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, GOSSIP_LEN_BYTES_MAX, Service, Topic};
+use starling_transport::{CallError, FrameStream, InboundError, SharedTransport, Transport};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
@@ -16,7 +17,6 @@ use super::observe::MessageKind;
 use super::queue::Task;
 use super::stream::pipe;
 use super::{MemoryNetwork, Process, Reply, Slot};
-use crate::transport::{CallError, FrameStream, InboundError, SharedTransport, Transport};
 
 /// One node's end of a [`MemoryNetwork`].
 #[derive(Debug)]

@@ -5,13 +5,13 @@ use super::serve::set_aside;
 use super::{Rollouts, reply};
 use crate::TransferError;
 use crate::runtime::blocking;
-use crate::transport::CallError;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde_bytes::ByteBuf;
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, VerifiedRollout, read_rollout, verify_rollout};
 use starling_protocol::wire::{RolloutAnnouncement, RolloutCall, RolloutReply};
 use starling_protocol::{Hash, JobId, ModelName, NodeId, RolloutId};
 use starling_storage::{Durability, Store, StoreError, rollouts};
+use starling_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 

@@ -4,15 +4,14 @@
 //! and about a second of data waits for it, behind which heartbeats may have to queue. A call's time limit follows the
 //! bytes that are under way. That limit is generous, so a dead holder is known by its leaving the mesh instead.
 
-use crate::TransferError;
 use crate::membership::Membership;
-use crate::transport::SharedTransport;
-use crate::watch;
+use crate::{TransferError, watch};
 use bytes::Bytes;
 use starling_protocol::NodeId;
 use starling_protocol::codec::encode;
 use starling_protocol::rollout::ROLLOUT_LEN_BYTES_MAX;
 use starling_protocol::wire::{RolloutCall, Service};
+use starling_transport::SharedTransport;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,6 @@
 
 use super::Rollouts;
 use crate::runtime::{Stopped, blocking, spawn};
-use crate::transport::InboundError;
 use bytes::Bytes;
 use serde_bytes::ByteBuf;
 use starling_protocol::codec::encode;
@@ -14,6 +13,7 @@ use starling_protocol::wire::{HAVE_MAX, RolloutCall, RolloutReply};
 use starling_protocol::{NodeId, RolloutId};
 use starling_storage::quarantine::quarantine_rollout;
 use starling_storage::{Durability, SharedStore, Store, StoreError, consumed, given_up, rollouts};
+use starling_transport::InboundError;
 use std::sync::Arc;
 
 /// Longest reply with several rollouts, as long as a chunk of weights: the caller cannot know how long it will be.

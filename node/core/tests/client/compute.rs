@@ -1,16 +1,12 @@
 //! Devices that sample at a steady pace, with tokens that follow from the request, and that fail as the test asks.
 
 use parking_lot::Mutex;
-use starling_core::blobs::ModelWeights;
-use starling_core::compute::{
-    Compute, ComputeError, Engine, SmallFiles, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+use starling_compute::{
+    Compute, ComputeError, Constraint, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights,
+    SampledToken, SamplingParams, Saved, ScoreRequest, ScoreSink, SmallFiles, StepInput, StepTrainer, Stepped,
+    TokenScores, TokenSink, TrainerStart, TrainingMemory,
 };
-use starling_core::compute::{ModelSize, Saved};
 use starling_core::runtime::spawn;
-use starling_engine::{
-    Constraint, EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, ScoreRequest, ScoreSink,
-    TokenScores, TokenSink,
-};
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::wire::Delay;
 use starling_protocol::{Hash, PolicyVersion};

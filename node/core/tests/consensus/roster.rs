@@ -1,10 +1,9 @@
 //! Who may vote, lead and propose: nodes with a say, by the model's roster.
 
-use bytes::Bytes;
-use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use starling_core::consensus::ProposeError;
 use starling_fixtures::{OWNER, invited};
 use starling_protocol::codec::{Verbatim, decode, encode};
@@ -16,6 +15,7 @@ use starling_protocol::roster::{Change, Decision, Level, Roster, SignedDecision,
 use starling_protocol::signed::Signer;
 use starling_protocol::wire::{Ask, LeaderCall, LeaderReply, Service, Topic};
 use starling_protocol::{JobId, Lineage, ModelName, NodeId, PolicyVersion, Timestamp};
+use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use tokio::time::{sleep, timeout};
 
 use super::members::ballot;

@@ -15,7 +15,6 @@ use starling_core::disk_health::WatchedStore;
 use starling_core::membership::{Membership, MembershipConfig};
 use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
-use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use starling_fixtures::invited;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{ControlEntry, ModelState, StepCommitted, StepMetrics};
@@ -26,6 +25,7 @@ use starling_protocol::roster::Roster;
 use starling_protocol::wire::{self, Ask, GOSSIP_LEN_BYTES_MAX, Gossip, LeaderCall, LeaderReply, Service, Topic};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, Term, Timestamp};
 use starling_storage::{Batch, Durability, MemoryStore, Op, SharedStore, Store, StoreError, passes_on};
+use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

@@ -1,10 +1,10 @@
 //! A mesh of whole nodes over the memory network and memory stores, in virtual time.
 
 use crate::common::{TestKey, id, invitation, model, record};
+use starling_compute::{
+    Compute, ComputeError, Engine, ModelSize, ModelWeights, SmallFiles, StepTrainer, TrainerStart, TrainingMemory,
+};
 use starling_core::authorization::Invitation;
-use starling_core::blobs::ModelWeights;
-use starling_core::compute::ModelSize;
-use starling_core::compute::{Compute, ComputeError, Engine, SmallFiles, StepTrainer, TrainerStart, TrainingMemory};
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;

@@ -1,7 +1,7 @@
 //! Devices for tests of leaders.
 
 use super::*;
-use starling_core::compute::SmallFiles;
+use starling_compute::SmallFiles;
 use std::sync::atomic::AtomicUsize;
 
 /// A device whose engine serves nobody and whose steps take their time.

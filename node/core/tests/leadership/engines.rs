@@ -1,7 +1,7 @@
 //! Servers whose engines cannot take a model, or fail.
 
 use super::*;
-use starling_core::compute::SmallFiles;
+use starling_compute::{Capabilities, SmallFiles};
 use std::sync::atomic::AtomicBool;
 use tokio::time::Instant;
 
@@ -81,8 +81,13 @@ impl Compute for Faulty {
     fn check_fit(&self, _: ModelSize<'_>, _: Option<&TrainerSpec>) -> Result<(), ComputeError> {
         if self.knows_the_model { Ok(()) } else { Err(ComputeError::External("unknown architecture".into())) }
     }
-    fn is_external(&self) -> bool {
-        true
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            reloads_in_place: true,
+            needs_all_files: true,
+            needs_supervision: true,
+            ..Capabilities::default()
+        }
     }
     fn rating(&self, _: ModelSize<'_>) -> Option<u32> {
         Some(256)

@@ -5,22 +5,21 @@ mod devices;
 mod engines;
 mod weights;
 
-use crate::common::put_weights;
-use crate::common::{TestKey, id, job_spec, model};
-use crate::holders::{JOB, World};
-use devices::{Bounded, SlowToFree, device, failing_device, real_device, small_device};
-use starling_core::blobs::ModelWeights;
-use starling_core::compute::{
-    Compute, ComputeError, Engine, StepInput, StepTrainer, Stepped, TrainerStart, TrainingMemory,
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use starling_checkpoint::lora::{MergePrecision, merge_files};
+use starling_checkpoint::{Architecture, LlamaConfig};
+use starling_compute::{
+    Compute, ComputeError, Engine, EngineError, GenerateRequest, ModelSize, ModelWeights, Saved, StepInput, StepReport,
+    StepTrainer, Stepped, TokenSink, TrainerConfig, TrainerStart, TrainingMemory,
 };
-use starling_core::compute::{ModelSize, Saved};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::runtime::spawn;
-use starling_engine::lora::{MergePrecision, merge_files};
-use starling_engine::{
-    Architecture, Device, EngineError, GenerateRequest, LlamaConfig, StepReport, TokenSink, Trainer, TrainerConfig,
-    Weights,
-};
+use starling_engine::{Device, Trainer, Weights};
 use starling_protocol::assignment::Assignment;
 use starling_protocol::control::{ControlEntry, JobEnd, ModelState};
 use starling_protocol::job::{JobSpec, TrainerSpec, WeightDtype};
@@ -28,19 +27,16 @@ use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::{Content, Layout, Manifest};
 use starling_protocol::record::{Fitness, NodeRecord, Pause, Role, SignedRecord};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, Sampled, Timeline, Turn, TurnReceipt};
-use starling_storage::blobs::is_held;
-use starling_storage::files::FilesWriter;
-
-use parking_lot::Mutex;
 use starling_protocol::wire::{Ask, JobAsk, LeaderReply};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Timestamp};
-use starling_storage::blobs::{has_blob, missing_chunks};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use starling_storage::blobs::{has_blob, is_held, missing_chunks};
+use starling_storage::files::FilesWriter;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+
+use crate::common::{TestKey, id, job_spec, model, put_weights};
+use crate::holders::{JOB, World};
+use devices::{Bounded, SlowToFree, device, failing_device, real_device, small_device};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECOND_JOB: JobId = JobId([8; 16]);

@@ -3,19 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::{TestKey, record};
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_core::membership::{Membership, MembershipConfig, SharedRecords};
 use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
-use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use starling_protocol::codec::decode;
 use starling_protocol::record::Role;
 use starling_protocol::wire::{GOSSIP_LEN_BYTES_MAX, Gossip, Service, Topic};
 use starling_protocol::{NodeId, Timestamp};
+use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+use crate::common::{TestKey, record};
 
 pub(crate) fn id(n: u16) -> NodeId {
     let mut bytes = [0; 32];

@@ -1,7 +1,7 @@
 //! Admin routes about deployed agents.
 
-use super::AdminError;
-use crate::admin::nearest::hint;
+use crate::error::AdminError;
+use crate::nearest::hint;
 use crate::node::Node;
 use axum::body::Bytes;
 use futures::future::join_all;

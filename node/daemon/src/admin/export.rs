@@ -1,8 +1,8 @@
 //! Exports of trained models as files that other programs read.
 
-use super::AdminError;
 use super::model_card::{BASE_CARD, Card};
 use super::versions::Version;
+use crate::error::AdminError;
 use crate::serving::model_files;
 use crate::serving::origin::StoredOrigin;
 use anyhow::Context;
@@ -11,11 +11,11 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER, write_file};
 use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportPart};
+use starling_checkpoint::lora::{self, MergePrecision};
+use starling_checkpoint::{Conversion, LlamaConfig, Precision};
+use starling_compute::ModelWeights;
 use starling_core::NodeCore;
-use starling_core::blobs::ModelWeights;
 use starling_core::runtime::blocking;
-use starling_engine::lora::{self, MergePrecision};
-use starling_engine::{Conversion, LlamaConfig, Precision};
 use starling_gateway::text::ChatFormat;
 use starling_protocol::ModelName;
 use starling_protocol::files::FileSink;

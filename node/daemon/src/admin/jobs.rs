@@ -1,8 +1,9 @@
 //! Admin routes about jobs and their steps. Of models whose groups this node is not in, others tell them.
 
-use super::AdminError;
+use crate::error::AdminError;
 use crate::node::Node;
 use futures::future::join_all;
+use starling_api::points::Point;
 use starling_api::types::jobs::{Job, JobEntry, JobList, StepList, StepsQuery, UnavailableJobs};
 use starling_protocol::status::JobStatus;
 use starling_protocol::{ModelName, PolicyVersion};
@@ -47,5 +48,6 @@ pub(crate) async fn list(node: &Node) -> JobList {
 /// `GET /steps/MODEL`.
 pub(super) async fn steps(node: Node, model: ModelName, query: StepsQuery) -> Result<StepList, AdminError> {
     let steps = node.core.steps(&model, PolicyVersion(query.from)).await.map_err(AdminError::failed)?;
-    Ok(StepList { model, steps })
+    let flat_metrics = steps.iter().filter(|_| query.flat).map(|step| Point::of_step(0, step).values).collect();
+    Ok(StepList { model, steps, flat_metrics })
 }

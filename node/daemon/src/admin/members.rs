@@ -1,8 +1,8 @@
 //! Admin routes about people: tickets, who may do what, and owners' decisions.
 
-use super::AdminError;
-use crate::admin::reach;
+use crate::error::AdminError;
 use crate::node::Node;
+use crate::reach;
 use starling_api::types::members::{
     Invitation, MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest,
     ModelMembers, TicketQuery, TicketResponse,
@@ -13,9 +13,7 @@ use starling_bootstrap::ticket::{TICKET_NODES_MAX, Ticket};
 use starling_bootstrap::{Identity, Invite};
 use starling_core::members::DecideError;
 use starling_core::models::LeaderError;
-use starling_protocol::control::ModelState;
-use starling_protocol::record::Role;
-use starling_protocol::roster::{Change, Level, MEMBERS_MAX, Roster, RosterError, Strangers, Whom};
+use starling_protocol::roster::{Change, Level, MEMBERS_MAX, Roster, RosterError, Whom};
 use starling_protocol::signed::Signer;
 use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
 use std::collections::BTreeSet;
@@ -222,54 +220,6 @@ fn known_node(node: &Node, id: &str) -> Result<NodeId, AdminError> {
             "node: expected the id of one, or its beginning, as in `starling member list`, got {id:?}"
         ))),
         (Some(_), Some(_)) => Err(AdminError::bad(format!("node: expected more of the id, {id:?} fits several"))),
-    }
-}
-
-/// What the status says of people: what this node may not do although it should, then what is good to know.
-pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
-    let (core, mut lacks, mut facts) = (&node.core, Vec::new(), Vec::new());
-    let should_vote = core.has(Role::Server) || core.has(Role::Witness);
-    for model in core.models().list().into_iter().map(|a| a.model) {
-        if core.is_volunteer(&model) {
-            facts.push(format!(
-                "this node is a volunteer for {model}: it generates tokens, and the trainer checks each"
-            ));
-        } else if let Some(why) = core.why_unauthorized(&model) {
-            let message = format!("this node is not authorized for {model}: {why}");
-            if should_vote { lacks.push(message) } else { facts.push(message) }
-        }
-        if let Some(state) = core.groups().state(&model) {
-            facts.extend(new_owners(&model, &state.borrow()));
-            facts.extend(taken_from_strangers(&state.borrow()));
-        }
-    }
-    (lacks, facts)
-}
-
-/// Owners that the first leader named for a model of a former release, until one of them decides something.
-fn new_owners(model: &ModelName, state: &ModelState) -> Option<String> {
-    let roster = &state.roster;
-    let is_old = state.jobs.iter().any(|job| job.spec.strangers == Strangers::Unsaid);
-    let owners: Vec<String> = roster.owners.iter().map(NodeId::short).collect();
-    (is_old && roster.decisions == 0 && !owners.is_empty()).then(|| {
-        format!(
-            "{model} had no owner, and has {} now: `starling member list` shows the permissions, and `starling owner \
-             export FILE` keeps a spare key",
-            owners.join(", ")
-        )
-    })
-}
-
-fn taken_from_strangers(state: &ModelState) -> Option<String> {
-    let job = state.running_job()?;
-    let name = &job.spec.name;
-    match job.spec.strangers {
-        Strangers::Trusted => Some(format!("job {name} trains on work from untrusted nodes, which nobody checks")),
-        Strangers::Unsaid => Some(format!(
-            "job {name} is from a release without untrusted nodes, and trains on work from all nodes: submit it again \
-             to exclude untrusted ones"
-        )),
-        Strangers::Off | Strangers::Checked | Strangers::Newer => None,
     }
 }
 

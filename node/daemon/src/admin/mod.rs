@@ -1,34 +1,25 @@
 //! The handlers of the control routes, behind the admin token. [`starling_api::routes`] declares the routes.
 
 mod agents;
-mod architecture;
-mod error;
 mod export;
-mod job_models;
 pub(crate) mod jobs;
 mod members;
 mod model_card;
 pub(crate) mod models;
-mod nearest;
-mod paths;
 mod pause;
-pub mod reach;
 pub(crate) mod rollouts;
 mod router;
 pub(crate) mod status;
 mod store;
-pub(crate) mod submission;
-mod task_sets;
 mod trained;
-mod transcripts;
 mod versions;
-pub mod waits;
 
 pub(crate) use agents::list as list_agents;
-pub(crate) use error::{AdminError, JsonBody, QueryParams};
 pub(crate) use router::Routes;
 
+use crate::error::AdminError;
 use crate::node::Node;
+use crate::submission::{self, task_sets};
 use futures::future::BoxFuture;
 use starling_api::routes;
 use starling_api::types::doctor::Diagnosis;
@@ -71,7 +62,7 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::CHANGE_AGENTS, |node, (), request| agents::change(node, request))
         .add(routes::STORE_BUNDLE, |node, (), archive| agents::store(node, archive))
         .add(routes::STORE, |node, (), ()| store::count(node))
-        .add(routes::DRAIN_STATUS, async |node, (), ()| Ok(store::drain_status(&node)))
+        .add(routes::DRAIN_STATUS, async |node, (), ()| Ok(node.drain_status()))
         .add(routes::DRAIN, async |node, (), ()| store::drain(&node))
         .add(routes::PAUSE_STATUS, async |node, (), ()| Ok(pause::status(&node)))
         .add(routes::PAUSE, async |node, (), request| pause::pause(&node, &request))

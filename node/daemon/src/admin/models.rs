@@ -1,8 +1,10 @@
 //! The control routes about models.
 
+use super::export;
 use super::versions::Version;
-use super::{AdminError, export, waits};
+use crate::error::AdminError;
 use crate::node::Node;
+use crate::waits;
 use starling_api::checkpoint::check_empty;
 use starling_api::types::models::{
     ExportRequest, Exported, LeaderReport, ModelChange, ModelChanged, ModelDetails, ModelEntry, ModelList, ModelQuery,

@@ -1,6 +1,6 @@
 //! Admin routes by which an operator takes the machine back for a while.
 
-use super::AdminError;
+use crate::error::AdminError;
 use crate::node::Node;
 use starling_api::types::nodes::{PauseRequest, PauseStatus};
 use std::time::Duration;

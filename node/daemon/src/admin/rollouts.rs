@@ -1,7 +1,7 @@
 //! Admin routes about the rollouts in this node's store.
 
-use super::AdminError;
 use crate::admin::trained::use_of;
+use crate::error::AdminError;
 use crate::node::Node;
 use starling_api::types::rollouts::{RolloutDetails, RolloutEntry, RolloutList, RolloutPrefix, RolloutsQuery};
 use starling_core::runtime::blocking;

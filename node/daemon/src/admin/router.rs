@@ -1,6 +1,6 @@
 //! Serves declared routes: a handler compiles only with the types that its route declares.
 
-use super::{AdminError, JsonBody};
+use crate::error::{AdminError, JsonBody};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequest, RawPathParams, Request, State};

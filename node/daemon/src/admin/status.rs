@@ -1,9 +1,10 @@
 //! The status of this node, and the list of the mesh's nodes.
 
-use super::{members, reach, store, waits};
+use super::{members, store};
 use crate::lifecycle::allocator;
 use crate::node::Node;
 use crate::serving::model_loading;
+use crate::{reach, waits};
 use starling_agents::RunnerStats;
 use starling_api::types::models::ModelView;
 use starling_api::types::nodes::{NodeEntry, NodeList};
@@ -36,7 +37,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     }
     doing.extend(node.pauses.ending(node.runner.as_ref()));
     doing.extend(waits.iter().filter(|wait| wait.is_in_doing).map(|wait| wait.text(quotes).to_owned()));
-    doing.extend(members::standing(node).1);
+    doing.extend(waits::invitation::standing(node).1);
     let is_only = core.membership().live_count() <= 1 && core.missed().is_empty();
     doing.extend(is_only.then(|| "this is the mesh's only node".to_owned()));
 

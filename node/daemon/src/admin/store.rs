@@ -1,10 +1,10 @@
 //! Admin routes about what the node holds: its store, and leaving in order.
 
-use super::AdminError;
+use crate::error::AdminError;
 use crate::node::Node;
 use starling_api::types::status::StoreStatus;
-use starling_core::maintenance::DrainReport;
 use starling_core::runtime::blocking;
+use starling_protocol::node_status::DrainReport;
 use starling_storage::stat::{StoreStat, stat};
 
 /// `GET /store`: the numbers of `starling store stat`, which cannot open a running node's store itself.
@@ -17,13 +17,7 @@ pub(super) async fn count(node: Node) -> Result<StoreStat, AdminError> {
 /// `POST /drain`: starts the drain.
 pub(super) fn drain(node: &Node) -> Result<DrainReport, AdminError> {
     node.core.drain().map_err(AdminError::conflict)?;
-    Ok(drain_status(node))
-}
-
-pub(super) fn drain_status(node: &Node) -> DrainReport {
-    let open = node.gateway.running().len();
-    let busy = if open > 0 { vec![format!("{open} episodes run through this node")] } else { Vec::new() };
-    node.core.drain_report(busy)
+    Ok(node.drain_status())
 }
 
 /// For `GET /status`: whether the node accepts values, and what its maintenance does.

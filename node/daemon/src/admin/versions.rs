@@ -1,9 +1,10 @@
 //! A committed version by its number or by the name of its pin, and what keeps one: pins and copies.
 
-use super::AdminError;
+use crate::error::AdminError;
 use crate::serving::model_files;
+use starling_compute::ModelWeights;
 use starling_core::NodeCore;
-use starling_core::blobs::{BlobError, ModelWeights};
+use starling_core::blobs::BlobError;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::manifest::{DeltaManifest, Manifest};

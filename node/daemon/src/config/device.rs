@@ -1,15 +1,14 @@
 //! The device of a node, for its record and for the engine.
 
 use crate::config::settings::RunSettings;
-use crate::external::ExternalCompute;
 use crate::lifecycle::run::COMPUTE_NICE;
 use anyhow::{Context, anyhow};
 use starling_api::BadInput;
 use starling_api::types::nodes::describe_device;
-use starling_core::compute::{Compute, LocalCompute, TrainerOptions};
+use starling_compute::{Compute, TrainerOptions, WeightFormat};
 use starling_engine::device::{self, Probe};
-use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, WeightFormat};
-use starling_external::EngineChoice;
+use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, LocalCompute, SharedBases};
+use starling_external::{EngineChoice, ExternalCompute, ExternalOptions};
 use starling_protocol::record::Role;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,8 +38,14 @@ pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<
     installation.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let (device, probe) = measured(Device::Cpu.into(), settings.threads)?;
     let mut opened = Opened { device, trainer_free_bytes: probe.memory_free_bytes, probe };
-    let (trainer, free_bytes) = (compute(settings, &opened).trainer, opened.trainer_free_bytes);
-    let compute = ExternalCompute::new(settings, installation, trainer, free_bytes, &mut opened.probe.record);
+    let options = ExternalOptions {
+        parallelism: settings.gpus.parallelism,
+        dtype: settings.engine_dtype,
+        cache_bytes: settings.cache_bytes,
+        trainer: compute(settings, &opened).trainer,
+        host_free_bytes: opened.trainer_free_bytes,
+    };
+    let compute = ExternalCompute::new(options, installation, &mut opened.probe.record);
     Ok((opened, Arc::new(compute)))
 }
 
@@ -118,6 +123,7 @@ pub fn compute(settings: &RunSettings, opened: &Opened) -> LocalCompute {
     LocalCompute {
         device: opened.device.clone(),
         inference,
+        bases: SharedBases::default(),
         cache_is_chosen: settings.cache_bytes.is_some(),
         trainer: TrainerOptions { threads: settings.threads, nice: COMPUTE_NICE, micro_batch_tokens: 8192 },
         memory_free_bytes: Some(opened.trainer_free_bytes),

@@ -2,7 +2,7 @@
 
 use super::Page;
 use super::access::{Access, Closed, Keys, Rights, Session};
-use crate::admin::{AdminError, JsonBody};
+use crate::error::{AdminError, JsonBody};
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};

@@ -3,7 +3,8 @@
 use super::Page;
 use super::access::Session;
 use super::hide::{hidden, without_addresses};
-use crate::admin::{self, AdminError};
+use crate::admin;
+use crate::error::AdminError;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::{Method, Request, StatusCode, Uri, header};

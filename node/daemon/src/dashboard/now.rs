@@ -37,7 +37,7 @@ struct RunningJob<'a> {
 
 impl Page {
     /// Whether anything is wrong, with the status that shows it.
-    pub(super) async fn now(&self, quotes: Quotes) -> Result<Value, admin::AdminError> {
+    pub(super) async fn now(&self, quotes: Quotes) -> Result<Value, crate::error::AdminError> {
         let status = admin::status::status(&self.node, quotes);
         let jobs = admin::jobs::list(&self.node).await;
         let running = jobs.running();

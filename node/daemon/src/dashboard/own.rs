@@ -1,7 +1,7 @@
 //! Episodes that this node ran and others hold: a client's store has no rollouts, but knows who has its own.
 
 use super::Page;
-use crate::admin::AdminError;
+use crate::error::AdminError;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use starling_api::types::rollouts::{RolloutEntry, TrainingUse};

@@ -1,7 +1,7 @@
 //! The text of a job's tasks. A rollout names its task only by its row in the set.
 
 use super::Page;
-use crate::admin::AdminError;
+use crate::error::AdminError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use starling_core::runtime::blocking;

@@ -2,7 +2,7 @@
 
 use super::Page;
 use super::access::Session;
-use crate::admin::{AdminError, QueryParams};
+use crate::error::{AdminError, QueryParams};
 use axum::extract::{Path, State};
 use axum::{Extension, Json};
 use serde::Deserialize;

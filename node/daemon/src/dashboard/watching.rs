@@ -5,7 +5,7 @@
 use super::Page;
 use super::access::Session;
 use super::diff::diff;
-use crate::admin::{AdminError, JsonBody};
+use crate::error::{AdminError, JsonBody};
 use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;

@@ -1,6 +1,6 @@
 //! The rules of the node's own routes; those of the model APIs and of AgentJet are in the gateway.
 
-use crate::admin::AdminError;
+use crate::error::AdminError;
 use axum::Router;
 use axum::response::IntoResponse;
 use starling_gateway::Gateway;

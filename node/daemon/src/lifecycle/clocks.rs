@@ -4,12 +4,12 @@ use futures::future::select_ok;
 use starling_api::units::show_time;
 use starling_api::wall_clock;
 use starling_bootstrap::ticket::Ticket;
-use starling_core::transport::Transport;
 use starling_mesh::Mesh;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, ModelsCall, ModelsReply, Service};
 use starling_protocol::words::count;
 use starling_protocol::{NodeId, Timestamp};
+use starling_transport::Transport;
 use std::time::Duration;
 
 /// Clocks that differ by less are not worth a warning; it is also the doctor's limit.

@@ -3,10 +3,10 @@
 use super::clocks::Clocks;
 use crate::node::Node;
 use anyhow::anyhow;
-use starling_api::BadInput;
 use starling_api::data_dir::{DataDir, MeshFile};
-use starling_api::wall_clock;
+use starling_api::{BadInput, wall_clock};
 use starling_bootstrap::ticket::Ticket;
+use starling_core::authorization::Invitation;
 use starling_mesh::Mesh;
 use starling_protocol::roster::RosterError;
 use starling_protocol::{Hash, NodeId, Timestamp};
@@ -171,15 +171,27 @@ pub(crate) async fn tell_standing(node: Node, shutdown: CancellationToken) {
     }
 }
 
+/// What a node knows of its mesh when it starts.
+pub(super) fn invitation(mesh: &MeshFile) -> Invitation {
+    let began = |node: &&NodeId| Hash::of(node.as_bytes()) == mesh.network;
+    let founder = mesh.trusted.iter().flatten().find(began).copied();
+    Invitation {
+        trusted: mesh.trusted.clone(),
+        credential: mesh.credential.clone(),
+        founder,
+        interim: mesh.interim.clone(),
+        had_models: mesh.has_models,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use starling_bootstrap::{Identity, Invite};
-    use starling_core::authorization::Invitation;
-    use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
     use starling_mesh::MeshConfig;
     use starling_protocol::codec::encode;
     use starling_protocol::wire::{ModelsReply, Service, Topic};
+    use starling_transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
     use std::sync::Arc;
 
     const HOUR_MS: i64 = 3_600_000;
@@ -274,7 +286,7 @@ mod tests {
         data.write_mesh(&begun).unwrap();
         assert_eq!((begun.network, begun.trusted.clone()), (Hash::of(&id(1).0), Some(BTreeSet::from([id(1)]))));
         assert_eq!(mesh_of(id(2)), begun, "it outlives a restart");
-        assert_eq!(Invitation::from(&begun).founder, Some(id(1)));
+        assert_eq!(invitation(&begun).founder, Some(id(1)));
 
         let invited = joined(id(9), ticket(2, Some(50)), None, Timestamp(50)).unwrap();
         assert_eq!((grant(&invited), invited.trusted.clone()), (Some(id(2)), Some(BTreeSet::from([id(1), id(2)]))));

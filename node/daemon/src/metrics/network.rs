@@ -4,11 +4,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
-use starling_core::transport::{
-    CallError, FrameRecv, FrameSend, FrameStream, Inbound, InboundError, Transport, Verdict,
-};
 use starling_protocol::NodeId;
 use starling_protocol::wire::{Service, Topic, Unreached};
+use starling_transport::{CallError, FrameRecv, FrameSend, FrameStream, Inbound, InboundError, Transport, Verdict};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

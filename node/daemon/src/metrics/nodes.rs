@@ -4,8 +4,7 @@ use super::page::{Labels, Page};
 use crate::node::Node;
 use prometheus_client::metrics::counter::ConstCounter;
 use starling_protocol::record::Role;
-use starling_protocol::wire::DialFailure;
-use starling_protocol::wire::WIRE_VERSION;
+use starling_protocol::wire::{DialFailure, WIRE_VERSION};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -78,7 +77,7 @@ pub(super) fn show(page: &mut Page, node: &Node) {
         ours.gauge("slots", "Episodes that this node's agents may run at once", runner.stats().slots as f64);
     }
     let clients = node.backend.client().counts_of_models();
-    let of = |value: fn(&starling_core::client::ClientCounts) -> u64| {
+    let of = |value: fn(&starling_protocol::node_status::ClientCounts) -> u64| {
         clients.iter().map(move |(model, counts)| (one("model", model), value(counts)))
     };
     ours.counters("failovers", "Completions that continued on another server", of(|counts| counts.servers_lost));
@@ -92,7 +91,7 @@ pub(super) fn show(page: &mut Page, node: &Node) {
 /// What this node's engines do.
 fn show_engines(page: &mut Page, node: &Node) {
     let (stats, mut ours) = (node.core.hosting().stats(), page.ours());
-    let of = |value: fn(&starling_engine::InferenceStats) -> f64| {
+    let of = |value: fn(&starling_compute::InferenceStats) -> f64| {
         stats.iter().map(move |(model, stats)| (one("model", model), value(stats)))
     };
     ours.gauges("answers_running", "Completions that this node's engine is generating", of(|s| s.running as f64));

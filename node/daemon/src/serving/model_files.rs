@@ -1,7 +1,7 @@
 //! The small files of a model, fetched from wherever the mesh has them, and the chat format that they make.
 
+use starling_checkpoint::LlamaConfig;
 use starling_core::NodeCore;
-use starling_engine::LlamaConfig;
 use starling_gateway::text::{ChatFormat, FormatError, ModelFiles as FormatFiles};
 use starling_protocol::ModelName;
 use starling_protocol::status::ModelStatus;

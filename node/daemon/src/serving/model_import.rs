@@ -7,12 +7,12 @@ use super::origin::StoredOrigin;
 use anyhow::{Context, ensure};
 use starling_api::checkpoint::write_file;
 use starling_api::types::jobs::HubOrigin;
+use starling_checkpoint::lora::{self, MergePrecision};
+use starling_checkpoint::tensor_files::SINGLE_FILE;
+use starling_checkpoint::{CheckpointError, Import, ImportLayout};
 use starling_core::NodeCore;
 use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
-use starling_engine::lora::{self, MergePrecision};
-use starling_engine::tensor_files::SINGLE_FILE;
-use starling_engine::{CheckpointError, Import, ImportLayout};
 use starling_protocol::ModelName;
 use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
@@ -61,8 +61,8 @@ impl NewModel {
         model: &ModelName,
         path: &Path,
     ) -> Result<Self, ImportError> {
-        let (from, is_external) = (path.to_owned(), core.hosting().is_external());
-        let import = blocking(move || inspect(&from, is_external)).await.map_err(ImportError::failed)?;
+        let (from, has_other_engine) = (path.to_owned(), core.hosting().capabilities().takes_other_architectures);
+        let import = blocking(move || inspect(&from, has_other_engine)).await.map_err(ImportError::failed)?;
         let import = Arc::new(import.map_err(|e| ImportError::refused(path, e))?);
         if !core.has(Role::Server) {
             return Err(ImportError::failed(CreateModelError::NotAServer));
@@ -90,7 +90,7 @@ impl NewModel {
         let form = if layout == Layout::Files { ImportLayout::Original } else { ImportLayout::SingleF32 };
         let len_bytes = import.len_bytes(form).map_err(|e| ImportError::refused(path, e))?;
         let small_files = import.small_files(form);
-        let is_served = import.config().is_ok() || core.hosting().is_external();
+        let is_served = import.config().is_ok() || core.hosting().capabilities().takes_other_architectures;
         if let Some(config) = small_files.get("config.json").filter(|_| is_served) {
             let fits = core.hosting().check_fit(model, config, len_bytes).context("this server cannot serve the model");
             fits.map_err(|e| ImportError::refused(path, e))?;
@@ -132,7 +132,7 @@ impl NewModel {
         };
         match blocking(merge).await.map_err(ImportError::failed)? {
             Ok(weights) => Ok(Self { weights, has_adapter: true, ..self }),
-            Err(e @ starling_engine::TrainError::Adapters { .. }) => Err(ImportError::Refused(e.into())),
+            Err(e @ CheckpointError::Adapters { .. }) => Err(ImportError::Refused(e.into())),
             Err(e) => Err(ImportError::failed(e)),
         }
     }
@@ -148,12 +148,12 @@ impl NewModel {
 }
 
 /// Reads all but the weights. A model without a working chat format is refused now, not at its first request.
-fn inspect(path: &Path, is_external: bool) -> anyhow::Result<Import> {
-    let import = Import::inspect_for(path, is_external)?;
+fn inspect(path: &Path, has_other_engine: bool) -> anyhow::Result<Import> {
+    let import = Import::inspect_for(path, has_other_engine)?;
     let checked = check_chat_format(path, &import.small_files(ImportLayout::Original));
     match import.config() {
         Ok(_) => checked?,
-        Err(_) if is_external => checked?,
+        Err(_) if has_other_engine => checked?,
         Err(unknown) => {
             checked.with_context(|| format!("model_type {:?}", unknown.model_type))?;
             tracing::warn!(path = %path.display(), "the model is stored, and only servers with --engine vllm serve and train it: {unknown}");

@@ -4,8 +4,9 @@ use super::CpuModel;
 use crate::kernels::attention::PackedAttention;
 use crate::kernels::matmul::Lhs;
 use crate::kernels::{elementwise, norm};
-use crate::packing::{PackedSequences, Target, TokenScore};
+use crate::packing::{PackedSequences, Target};
 use crate::par;
+use starling_compute::train::driver::TokenScore;
 
 /// Most logits alive at a time: 512 KiB, a quarter of a second-level cache.
 const LOGITS_AT_ONCE: usize = 1 << 17;

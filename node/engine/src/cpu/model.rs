@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use half::bf16;
+use starling_checkpoint::{Architecture, CheckpointError, LlamaConfig};
+use starling_compute::WeightFormat;
 
 use super::forward::sized;
-use crate::config::{Architecture, LlamaConfig};
-use crate::error::CheckpointError;
-use crate::infer::WeightFormat;
 use crate::kernels::attention::{Attention, AttentionShape};
 use crate::kernels::matmul::{Lhs, Packed, Panels, reduction_blocks};
 use crate::kernels::rope::RopeTable;

@@ -8,23 +8,25 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use candle_core::Device;
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{GpuError, UnusedGpu};
 use starling_machine::memory;
 use starling_protocol::job::WeightDtype;
+use starling_protocol::lora::LoraSpec;
 use starling_protocol::record::DeviceRecord;
 use sysinfo::{CpuRefreshKind, RefreshKind, System};
 
-use crate::config::LlamaConfig;
-use crate::error::{DeviceError, GpuError};
+use crate::error::DeviceError;
 use crate::gpu::plan::{self, Trained};
 use crate::gpu::self_test::{self, Numerics};
 pub use crate::gpu::vulkan::MemoryBytes;
 use crate::gpu::vulkan::{GpuAdapter, Kind, Vulkan, find, lack};
 use crate::gpu::{Gpu as _, rates};
-use crate::infer::WeightFormat;
 use crate::kernels::{Arithmetic, simd_level};
 use crate::par;
 pub use measure::measure;
 pub(crate) use measure::{best_of, flops_per_s, to_f64};
+use starling_compute::WeightFormat;
 
 /// The device that a user asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,15 +68,6 @@ pub struct ComputeDevice {
     gpu: Option<Arc<OpenGpu>>,
     /// GPUs that `auto` found and did not take.
     refused: Option<UnusedGpu>,
-}
-
-/// A GPU of this machine that is not used, or not for all models.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnusedGpu {
-    /// Its name, and what is wrong.
-    pub why: String,
-    /// Whether it would be used if more of its memory were free.
-    pub lacks_room: bool,
 }
 
 /// A GPU that passed the self-test.
@@ -147,8 +140,8 @@ impl ComputeDevice {
     /// Bytes of main memory that an integrated GPU takes to serve and train a model, in addition to the host's copies;
     /// 0 for other devices.
     #[must_use]
-    pub fn gpu_main_memory_bytes(&self, model: &LlamaConfig, has_adapters: bool) -> u64 {
-        let trained = if has_adapters { Trained::Adapters } else { Trained::Weights };
+    pub fn gpu_main_memory_bytes(&self, model: &LlamaConfig, lora: Option<&LoraSpec>) -> u64 {
+        let trained = Trained::of(model, lora);
         self.gpu().map_or(0, |gpu| plan::main_memory_bytes(&gpu.vulkan, model, trained))
     }
 
@@ -333,7 +326,7 @@ pub fn numeric_class(device: &ComputeDevice, format: WeightFormat, dtype: Weight
             format!("vulkan-{format}{kv}-{fingerprint:08x}{}", if batch_invariant { "" } else { "-batch-dependent" })
         }
         None if device.tensors.is_cpu() => {
-            // Release 951351b, whose classes have no `v2`, adds in another order.
+            // Release 0.2.0, whose classes have no `v2`, adds in another order.
             let dot = if Arithmetic::of(dtype) == Arithmetic::F32 { "" } else { "bf16" };
             format!("cpu-{format}-v2-{}{dot}", simd_level().name())
         }

@@ -6,8 +6,8 @@ use super::matrix::Matrix;
 use super::model::GpuModel;
 use super::ops::{Memory, Op};
 use crate::cpu::model::Holding;
-use crate::error::GpuError;
 use crate::train::lora::Adapters;
+use starling_compute::GpuError;
 
 /// The adapters with which one runner or one pass computes; there may be none.
 pub(crate) struct GpuAdapters<M> {

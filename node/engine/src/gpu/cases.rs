@@ -1,6 +1,7 @@
 //! Operators with operands, for comparisons between devices: in tests, in the self-test at a start, and measured.
 
 use half::bf16;
+use starling_compute::GpuError;
 use starling_protocol::draw::Noise;
 use starling_protocol::job::WeightDtype;
 
@@ -10,7 +11,6 @@ use super::ops::{Layout, Memory as _, Op, Table, place_words};
 use super::paths::Paths;
 use super::reference::Reference;
 use super::train::word;
-use crate::error::GpuError;
 use crate::kernels::attention::{AttentionShape, BLOCK};
 use crate::kernels::rounded::Rounded;
 use crate::packing::Target;

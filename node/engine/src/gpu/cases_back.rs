@@ -1,5 +1,6 @@
 //! The backward operators with operands.
 
+use starling_compute::train::adamw::Scalars;
 use starling_protocol::job::WeightDtype;
 
 use super::cases::{cache, floats, targets, weights};
@@ -8,7 +9,6 @@ use super::paths::{KeyVisibility, Paths};
 use super::reference::{self, HostMemory};
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
-use crate::train::optim::Scalars;
 
 /// A backward operator's shape.
 #[derive(Clone, Debug, PartialEq, Eq)]

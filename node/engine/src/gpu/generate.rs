@@ -1,8 +1,9 @@
 //! The forward pass for generation on a GPU: what `infer/cpu.rs` does on the processor.
 
-use parking_lot::Mutex;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+use starling_compute::GpuError;
 use starling_protocol::job::WeightDtype;
 
 use super::Gpu;
@@ -12,7 +13,6 @@ use super::matrix::written;
 use super::model::GpuModel;
 use super::ops::{Layout, Memory as _, Op, Table, place_words};
 use super::paths::Paths;
-use crate::error::GpuError;
 use crate::infer::kv::{Blocks, KvCache, Room};
 use crate::infer::runner::{PassOutput, Segment};
 use crate::infer::slots::Slots;

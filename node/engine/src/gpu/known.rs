@@ -1,16 +1,16 @@
 //! The models that this process has on its GPUs, found by what they are: so a sampler and a trainer with the same
 //! weights share one copy. Whoever gets other weights leaves the copy to those who still have it.
 
-use parking_lot::{Mutex, MutexGuard};
 use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
+use starling_checkpoint::{CheckpointError, LlamaConfig};
+use starling_compute::GpuError;
 use starling_protocol::Hash;
 
 use super::model::GpuModel;
 use super::vulkan::{Vulkan, VulkanMemory};
-use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
-use crate::error::{CheckpointError, GpuError};
 use crate::weights::Weights;
 
 type Model = GpuModel<VulkanMemory>;

@@ -1,12 +1,12 @@
 //! What a pass does with each layer, for generation and for training alike: so both have the same bits.
 
+use starling_compute::GpuError;
 use starling_protocol::job::WeightDtype;
 
 use super::Gpu;
 use super::model::{GpuModel, Layer};
 use super::ops::{Memory, Op};
 use super::paths::Paths;
-use crate::error::GpuError;
 use crate::kernels::rope::RopeTable;
 
 /// What a pass reads of its tokens.

@@ -1,12 +1,12 @@
 //! Weight matrices, and numbers of their shape, in a device's memory.
 
 use half::bf16;
+use starling_compute::GpuError;
 
 use super::Gpu;
 use super::layer::list;
 use super::ops::{Layout, Memory, Op, Table};
 use crate::cpu::model::Holding;
-use crate::error::GpuError;
 use crate::kernels::matmul::{PANEL, Packed};
 use crate::kernels::rounded::Rounded;
 use crate::weights::Param;

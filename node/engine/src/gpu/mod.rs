@@ -39,7 +39,8 @@ pub(crate) mod vulkan;
 
 use std::ops::Range;
 
-use crate::error::GpuError;
+use starling_compute::GpuError;
+
 use ops::{Memory, Op};
 
 /// A device that computes the operators.

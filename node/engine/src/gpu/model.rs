@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use starling_checkpoint::{Architecture, LlamaConfig};
+use starling_compute::GpuError;
+
 use super::Gpu;
 use super::adapters::{GpuAdapters, Linear};
 use super::matrix::Matrix;
 use super::ops::{Memory, Op};
-use crate::config::{Architecture, LlamaConfig};
 use crate::cpu::model::Holding;
-use crate::error::GpuError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;
 use crate::params::{attention_shape, head_index, last_norm_index, norm_eps, params_per_layer, rope_table};

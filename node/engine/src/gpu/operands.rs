@@ -1,7 +1,7 @@
 //! The lengths that operators need of their operands.
 
 use super::ops::{Memory, Op, SQUARES_PER_SUM, TILE_WORDS, place_words};
-use crate::error::GpuError;
+use starling_compute::GpuError;
 
 /// An operand's name, its memory and the words that the operator touches there.
 type Operand<'a, B> = (&'static str, &'a B, usize);

@@ -1,11 +1,11 @@
 //! The operators that a GPU computes: names, operands, shapes. Whatever computes them all can run a model.
 
+use starling_compute::train::adamw::Scalars;
 use starling_protocol::job::WeightDtype;
 
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::matmul::PANEL;
 use crate::kernels::rounded::BLOCK;
-use crate::train::optim::Scalars;
 
 /// Most parts into which a product's reduction is cut.
 const PARTS_MAX: usize = 32;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use candle_core::Tensor;
+use starling_compute::GpuError;
+use starling_compute::train::adamw::Scalars;
 
 use super::Gpu;
 use super::matrix::Matrix;
@@ -10,9 +12,7 @@ use super::model::GpuModel;
 use super::ops::{Layout, Memory, Op, SQUARES_PER_SUM, Table};
 use super::sink::Sink;
 use crate::cpu::model::Holding;
-use crate::error::GpuError;
 use crate::train::gradients::Trained;
-use crate::train::optim::Scalars;
 use crate::weights::Param;
 
 /// Fused parameters in f32 with their gradients and AdamW's moments, all in one layout.

@@ -1,18 +1,20 @@
 //! How much of a GPU's memory a model takes: weights, the optimizer, one pass, and keys and values with the rest.
 
+use starling_checkpoint::LlamaConfig;
+use starling_compute::GpuError;
+use starling_compute::memory::usual_lora;
 use starling_protocol::job::WeightDtype;
+use starling_protocol::lora::LoraSpec;
 
-use super::Gpu as _;
 use super::generate::{self, ROWS_MAX};
 use super::layer::roomy;
 use super::ops::place_words;
-use super::train;
 use super::vulkan::Vulkan;
-use crate::config::LlamaConfig;
-use crate::error::GpuError;
+use super::{Gpu as _, train};
 use crate::infer::kv::Room;
 use crate::kernels::attention::BLOCK;
 use crate::params::attention_shape;
+use crate::train::lora::LoraLayout;
 
 /// Part of the free memory that stays free, for the desktop that the GPU shows among others, and its least bytes.
 const SPARE_SHARE: u64 = 10;
@@ -29,11 +31,9 @@ pub(crate) fn weights(cfg: &LlamaConfig) -> usize {
     usize::try_from(cfg.parameter_count()).unwrap_or(usize::MAX)
 }
 
-/// Words that training adapters takes beside the base, which is the sampler's: their copies and gradients. Those of rank
-/// 16 on all matrices of Qwen3-0.6B take a tenth of its parameters, and less of a larger model's.
-fn adapters(cfg: &LlamaConfig) -> usize {
-    weights(cfg) / 8
-}
+/// Words for each parameter of adapters beside the base, which is the sampler's: the trainer's and the sampler's copies
+/// and the gradients, with the zeros between the blocks of fused matrices.
+const ADAPTER_WORDS: usize = 6;
 
 /// Words of gradients and moments of all weights.
 pub(crate) fn optimizer(cfg: &LlamaConfig) -> usize {
@@ -44,7 +44,7 @@ pub(crate) fn optimizer(cfg: &LlamaConfig) -> usize {
 pub(crate) fn trainer(cfg: &LlamaConfig, trained: Trained, tokens: usize) -> usize {
     let weights = weights(cfg);
     match trained {
-        Trained::Adapters => adapters(cfg),
+        Trained::Adapters { parameters } => ADAPTER_WORDS * parameters,
         Trained::Weights => {
             // While a sampler has the old weights, an update needs room for new ones, in place of a pass's activations.
             let copy = weights.saturating_sub(trains(cfg, tokens, tokens));
@@ -55,7 +55,10 @@ pub(crate) fn trainer(cfg: &LlamaConfig, trained: Trained, tokens: usize) -> usi
 
 /// Bytes that a trainer keeps on the host wherever it computes, without a pass.
 fn host_bytes(cfg: &LlamaConfig, trained: Trained) -> u64 {
-    4 * if trained == Trained::Weights { 5 * cfg.parameter_count() } else { adapters(cfg) as u64 }
+    4 * match trained {
+        Trained::Weights => 5 * cfg.parameter_count(),
+        Trained::Adapters { parameters } => (ADAPTER_WORDS * parameters) as u64,
+    }
 }
 
 /// Bytes of main memory that a GPU takes to serve and train a model: the served weights, and the adapters or else the
@@ -64,7 +67,7 @@ pub(crate) fn main_memory_bytes(gpu: &Vulkan, cfg: &LlamaConfig, trained: Traine
     if !gpu.uses_main_memory() {
         return 0;
     }
-    let state = if trained == Trained::Weights { weights(cfg) + optimizer(cfg) } else { adapters(cfg) };
+    let state = if trained == Trained::Weights { weights(cfg) + optimizer(cfg) } else { trainer(cfg, trained, 0) };
     // What exceeds the GPU's heap stays on the host, where it is counted already.
     (4 * (weights(cfg) + state) as u64).min(gpu.memory().total)
 }
@@ -168,7 +171,14 @@ fn without_spare(free: u64) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trained {
     Weights,
-    Adapters,
+    Adapters { parameters: usize },
+}
+
+impl Trained {
+    pub(crate) fn of(cfg: &LlamaConfig, lora: Option<&LoraSpec>) -> Self {
+        let count = |spec| usize::try_from(LoraLayout::new(cfg, spec).parameter_count()).unwrap_or(usize::MAX);
+        lora.map_or(Self::Weights, |spec| Self::Adapters { parameters: count(spec) })
+    }
 }
 
 /// What fits on a GPU beside a model's weights. It shows as words for people.
@@ -214,7 +224,7 @@ impl GpuPlan {
         if serves + least > usable.beside(0) {
             return Err(GpuError::OutOfMemory { asked_bytes: serves + least });
         }
-        let (trained, left) = [Trained::Weights, Trained::Adapters]
+        let (trained, left) = [Trained::Weights, Trained::of(cfg, Some(&usual_lora()))]
             .into_iter()
             .find_map(|trained| {
                 let free = usable.beside(host_bytes(cfg, trained)).checked_sub(serves)?;
@@ -238,7 +248,7 @@ impl std::fmt::Display for GpuPlan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let trains = match self.trained {
             Some(Trained::Weights) => "and for training all weights",
-            Some(Trained::Adapters) => "and for training adapters, but not all weights",
+            Some(Trained::Adapters { .. }) => "and for training adapters, but not all weights",
             None => "but not for training",
         };
         let (longest, all) = (self.sequence_tokens, self.room.blocks * BLOCK);

@@ -5,7 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use candle_core::{Device, Tensor};
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::examples::tiny_config;
+use starling_compute::GpuError;
+use starling_compute::memory::usual_lora;
 use starling_protocol::job::WeightDtype::{Bf16, F32};
+use starling_protocol::lora::LoraSpec;
 
 use super::Gpu;
 use super::generate::GpuRunner;
@@ -14,15 +19,13 @@ use super::ops::{Memory, Op};
 use super::optimizer::Optimizer;
 use super::plan::{self, GpuPlan, Trained, Usable};
 use super::train::GpuPass;
-use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
-use crate::error::GpuError;
 use crate::infer::kv::Room;
 use crate::infer::runner::{PassOutput, Segment};
 use crate::kernels::attention::BLOCK;
 use crate::packing::PackedSequences;
 use crate::params::fuse;
-use crate::testing::{tiny_config, varied_weights};
+use crate::testing::varied_weights;
 
 /// Words that are allocated, and the most that were at a time.
 #[derive(Default)]
@@ -170,8 +173,8 @@ fn an_integrated_gpu_leaves_main_memory_for_the_copies_on_the_host() {
     };
     assert_eq!(trained(None), Ok(Some(Trained::Weights)));
     assert_eq!(trained(Some(40)), Ok(Some(Trained::Weights)));
-    assert_eq!(trained(Some(21)), Ok(Some(Trained::Adapters)));
-    assert_eq!(trained(Some(10)), Ok(Some(Trained::Adapters)));
+    assert_eq!(trained(Some(21)), Ok(Some(Trained::of(&cfg, Some(&usual_lora())))));
+    assert_eq!(trained(Some(10)), Ok(Some(Trained::of(&cfg, Some(&usual_lora())))));
     assert_eq!(trained(Some(5)), Ok(None));
     assert!(matches!(trained(Some(3)), Err(GpuError::OutOfMemory { .. })));
 }
@@ -184,7 +187,12 @@ fn usual_cards_serve_a_model_whose_whole_context_they_do_not_hold() {
     let (block_bytes, weights) = (plan::block_bytes(&cfg, F32), 4 * cfg.parameter_count());
     let within = |gib: u64| GpuPlan::within(&cfg, F32, card(gib), 1 << 29, Room { blocks: 1 << 20 }, weights);
     assert!(matches!(within(3), Err(GpuError::OutOfMemory { .. })));
-    let cards = [(5, None), (6, Some(Trained::Adapters)), (21, Some(Trained::Weights)), (70, Some(Trained::Weights))];
+    let cards = [
+        (5, None),
+        (6, Some(Trained::of(&cfg, Some(&usual_lora())))),
+        (21, Some(Trained::Weights)),
+        (70, Some(Trained::Weights)),
+    ];
     for (gib, trained) in cards {
         let plan = within(gib).unwrap();
         assert_eq!(plan.trained, trained, "{gib} GiB: {plan}");
@@ -201,4 +209,11 @@ fn a_card_holds_twice_the_tokens_in_bf16() {
     let (cfg, card) = (qwen3_600m(), Usable { gpu_bytes: 70 << 30, main_bytes: None });
     let blocks = |kv| GpuPlan::within(&cfg, kv, card, 1 << 30, Room { blocks: 1 << 20 }, 0).unwrap().room.blocks;
     assert_eq!(blocks(Bf16) / 2, blocks(F32));
+}
+
+#[test]
+fn the_room_for_adapters_grows_with_their_rank() {
+    let cfg = tiny_config();
+    let words = |rank| plan::trainer(&cfg, Trained::of(&cfg, Some(&LoraSpec { rank, ..usual_lora() })), 64);
+    assert_eq!(words(128), 8 * words(16));
 }

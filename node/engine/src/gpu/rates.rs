@@ -4,7 +4,7 @@ use super::Gpu;
 use super::cases::Case;
 use super::ops::Layout;
 use crate::device::{best_of, to_f64};
-use crate::error::GpuError;
+use starling_compute::GpuError;
 
 const TRIES: usize = 3;
 /// Rows, reduction and columns of the product: 268 million operations.

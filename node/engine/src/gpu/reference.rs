@@ -4,19 +4,20 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 use half::bf16;
+use starling_compute::GpuError;
+use starling_compute::train::driver::TokenScore;
+use starling_protocol::draw::Noise;
 use starling_protocol::job::WeightDtype;
 
 use super::ops::{Layout, Memory, Op, TILE_WORDS, Table, Tile};
 use super::{Gpu, reference_back};
-use crate::error::GpuError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::logprob::logprob_entropy;
 use crate::kernels::matmul::{Lhs, PANEL, Packed};
 use crate::kernels::rope::rotate;
 use crate::kernels::rounded::{Code, Rounded};
 use crate::kernels::{elementwise, norm};
-use crate::packing::{Target, TokenScore};
-use starling_protocol::draw::Noise;
+use crate::packing::Target;
 
 /// Computes in the calling thread's pool.
 #[derive(Debug)]

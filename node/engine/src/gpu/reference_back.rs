@@ -3,13 +3,13 @@
 use super::ops::{Layout, Op, SQUARES_PER_SUM, TILE_WORDS, Table, Tile};
 use super::reference::{HostMemory, place, rows_of};
 use crate::kernels::attention::AttentionShape;
-use crate::kernels::elementwise::sum_squares;
+use crate::kernels::elementwise::{self, sum_squares};
 use crate::kernels::logprob::logprob_entropy_grad;
 use crate::kernels::matmul::{Lhs, PANEL, Packed};
+use crate::kernels::norm;
 use crate::kernels::rope::rotate;
-use crate::kernels::{elementwise, norm};
 use crate::train::optim::update_slice;
-use crate::weights::bf16_bits;
+use starling_checkpoint::bf16::bf16_bits;
 
 pub(super) fn run(op: &Op<'_, HostMemory>) {
     match *op {

@@ -1,12 +1,12 @@
 //! The test that a GPU passes before a model runs on it. Drivers are part of the machine, and some compute wrongly.
 
+use starling_compute::GpuError;
 use starling_protocol::job::WeightDtype;
 
 use super::Gpu;
 use super::cases::Case;
 use super::cases_back::BackCase;
 use super::ops::Layout;
-use crate::error::GpuError;
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
 

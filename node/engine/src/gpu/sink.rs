@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use candle_core::Tensor;
+use starling_compute::GpuError;
 
 use super::Gpu;
 use super::layer::fit;
 use super::matrix::Matrix;
 use super::ops::{Layout, Memory, Op, Table};
 use crate::cpu::model::Holding;
-use crate::error::GpuError;
 use crate::train::gradients::Trained;
 use crate::weights::Param;
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use starling_compute::GpuError;
 use starling_protocol::job::WeightDtype;
 
 use super::cases::Case;
@@ -11,7 +12,6 @@ use super::rates::seconds;
 use super::reference::Reference;
 use super::vulkan::{Vulkan, find};
 use crate::device::to_f64;
-use crate::error::GpuError;
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
 

@@ -1,5 +1,6 @@
 //! Operators on this machine's first Vulkan device, which is a software one in CI, against the CPU's kernels.
 
+use starling_compute::GpuError;
 use starling_fixtures::skip;
 use starling_protocol::job::WeightDtype::{Bf16, F32};
 
@@ -9,7 +10,6 @@ use super::cases_back::BackCase;
 use super::ops::{Layout, Table};
 use super::reference::{Reference, rows_of};
 use super::vulkan::{Vulkan, find};
-use crate::error::GpuError;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::matmul::Packed;
 use crate::packing::Segment;

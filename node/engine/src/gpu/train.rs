@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use starling_compute::GpuError;
+use starling_compute::train::driver::TokenScore;
 use starling_protocol::job::WeightDtype;
 
 use super::Gpu;
@@ -13,8 +15,7 @@ use super::model::GpuModel;
 use super::ops::{Layout, Op, Table, place_words};
 use super::paths::Paths;
 use super::train_back::Back;
-use crate::error::GpuError;
-use crate::packing::{PackedSequences, Target, TokenScore};
+use crate::packing::{PackedSequences, Target};
 
 /// Most logits at a time: 128 MiB of them.
 pub(super) const LOGITS_MAX: usize = 32 << 20;

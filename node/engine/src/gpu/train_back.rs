@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use starling_compute::GpuError;
+
 use super::Gpu;
 use super::layer::{fit, list};
 use super::ops::{Layout, Op, Table};
 use super::paths::KeyVisibility;
 use super::sink::Sink;
 use super::train::{GpuPass, word};
-use crate::error::GpuError;
 use crate::packing::PackedSequences;
 
 /// Gradients of activations, and lists that only the backward pass reads.

@@ -1,13 +1,14 @@
 //! The forward pass for generation on the CPU: plain slices, packed weights, no tensor per operation.
 
-use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
+
+use parking_lot::Mutex;
+use starling_checkpoint::LlamaConfig;
 
 use super::kv::{HostBlocks, KvCache, KvLayout, Room};
 use super::runner::Segment;
 use super::slots::Slots;
-use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
 use crate::kernels::attention::{BLOCK, Blocks, Gathered, KeysAndValues, Run};
 use crate::kernels::matmul::Lhs;

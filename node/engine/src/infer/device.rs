@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use candle_core::{D, DType, Result, Tensor};
 use candle_nn::ops::softmax_last_dim;
+use starling_checkpoint::LlamaConfig;
 
 use super::runner::Segment;
 use crate::composed::{index, repeat_heads, rms_norm, rotate};
-use crate::config::LlamaConfig;
 pub(super) use crate::device_model::DeviceWeights;
 use crate::kernels::attention::AttentionShape;
 use crate::kernels::rope::RopeTable;

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use crate::config::LlamaConfig;
+use starling_checkpoint::LlamaConfig;
+
 use crate::kernels::Arithmetic;
 use crate::kernels::attention::{AttentionShape, BLOCK, SLACK};
 use crate::kernels::words::Words;

@@ -3,8 +3,8 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::time::Duration;
 
-use crate::error::EngineError;
-use crate::grammar::Constraint;
+use starling_compute::{Constraint, EngineError};
+
 use crate::sampling::{Draw, Sampler};
 
 /// Time that the loop waits for a mask when it has nothing else to do, before it looks for new requests.

@@ -16,24 +16,25 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use starling_checkpoint::LlamaConfig;
+use starling_compute::FinishReason;
+use starling_compute::{
+    Constraint, EngineError, GenerateRequest, GpuError, InferenceStats, SampledToken, SamplingParams, ScoreRequest,
+    ScoreSink, TokenSink, WeightFormat,
+};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::wire::Delay;
 
-use crate::config::LlamaConfig;
 use crate::device::{ComputeDevice, numeric_class};
-use crate::error::{EngineError, GpuError};
 use crate::gpu::Gpu as _;
 use crate::gpu::plan::{self, GpuPlan};
-use crate::grammar::Constraint;
 use crate::kernels::Arithmetic;
 use crate::kernels::attention::BLOCK;
-use crate::sampling::SamplingParams;
 use crate::score::check_tokens;
 use crate::weights::Weights;
 use kv::{KvLayout, Room};
 use runner::{Prepared, Runner};
 use scheduler::{Job, Scheduler, ScoreJob, Shared};
-pub use scores::{ScoreRequest, ScoreSink, TokenScores};
 
 /// Requests that may wait for each running one; further requests are refused as busy.
 ///
@@ -41,49 +42,6 @@ pub use scores::{ScoreRequest, ScoreSink, TokenScores};
 const WAITING_PER_SLOT: usize = 16;
 /// The least main memory for keys and values, unless a whole context takes less.
 const HOST_CACHE_BYTES_MIN: u64 = 256 << 20;
-
-/// The format in which an engine holds matrices and embeddings; norms and biases are f32 in each.
-///
-/// With bf16 and Q8_0 a device may also round activations, keys and values, as the engine's numeric class tells.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum WeightFormat {
-    /// Weights as they were trained: scorer and trainer reproduce the sampled log-probabilities.
-    #[default]
-    F32,
-    /// bf16, half the memory. Weights that bf16 does not hold are rounded, and the trainer, which knows the unrounded
-    /// ones, finds another log-probability than the sampled one.
-    Bf16,
-    /// ggml's Q8_0, 9 bits a weight: blocks of 32 along a row, each of 8-bit integers and a scale rounded to f16. The
-    /// trainer finds other log-probabilities here, too.
-    Q8_0,
-}
-
-impl std::fmt::Display for WeightFormat {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::F32 => "f32",
-            Self::Bf16 => "bf16",
-            Self::Q8_0 => "q8_0",
-        })
-    }
-}
-
-impl std::str::FromStr for WeightFormat {
-    type Err = EngineError;
-
-    fn from_str(s: &str) -> Result<Self, EngineError> {
-        match s {
-            "f32" => Ok(Self::F32),
-            "bf16" => Ok(Self::Bf16),
-            "q8_0" => Ok(Self::Q8_0),
-            _ => Err(EngineError::InvalidOption {
-                field: "weight_format",
-                expected: "bf16, f32 or q8_0",
-                got: s.to_owned(),
-            }),
-        }
-    }
-}
 
 /// Bounds and threads of an [`InferenceEngine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,75 +118,6 @@ impl InferenceOptions {
         let blocks = usize::try_from(self.cache_bytes / block_bytes).unwrap_or(usize::MAX);
         Room { blocks: blocks.max(cfg.max_position_embeddings.div_ceil(BLOCK)) }
     }
-}
-
-/// A prompt with the settings of its answer.
-#[derive(Clone, Debug, Default)]
-pub struct GenerateRequest {
-    /// Token ids, at least one, each below the vocabulary's size.
-    pub prompt: Vec<u32>,
-    /// Settings of the draws.
-    pub sampling: SamplingParams,
-    /// Grammar of the answer, at its place behind the prompt's last `sampling.drawn` tokens.
-    pub constraint: Option<Constraint>,
-}
-
-/// One generated token.
-#[derive(Clone, Debug, PartialEq)]
-pub struct SampledToken {
-    pub id: u32,
-    /// Natural-log probability under the model's unmodified distribution (temperature 1, nothing truncated).
-    pub logprob: f32,
-    /// The same at the request's temperature, which the trainer compares with; at temperature 1 if greedy.
-    pub sampling_logprob: f32,
-    /// Version of the weights that produced it.
-    pub policy_version: u64,
-    /// Whether the grammar left no choice of text: see [`Constraint::forces`].
-    pub forced: bool,
-    /// The most likely tokens with their unmodified log-probabilities, best first; `top_logprobs` of them.
-    pub top: Vec<(u32, f32)>,
-}
-
-/// Cause of a sequence's end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FinishReason {
-    /// A stop token was drawn; it was emitted as the last token.
-    Stop,
-    /// `max_tokens`, or the model's longest sequence, was reached.
-    Length,
-}
-
-/// Receives the tokens of one sequence on the engine's thread; must not block.
-pub trait TokenSink: Send {
-    /// Takes a token. False = the caller is gone: the sequence is dropped before the next step, without `finish`.
-    fn token(&mut self, t: SampledToken) -> bool;
-    /// Hears why there is no token yet: a few times a second at most, and only behind a pass, so never from an engine
-    /// that is stuck. False = the caller is gone.
-    fn progress(&mut self, _delay: Delay) -> bool {
-        true
-    }
-    /// Takes the end of the sequence, as the last call.
-    fn finish(self: Box<Self>, r: Result<FinishReason, EngineError>);
-}
-
-/// A snapshot of the engine's counters.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct InferenceStats {
-    /// Sequences that are answered or scored now.
-    pub running: usize,
-    /// Requests in the queue, and sequences that were set aside for want of memory.
-    pub waiting: usize,
-    /// Tokens drawn since the start.
-    pub generated_tokens: u64,
-    /// Prompt tokens computed or scored since the start, and drawn tokens that were computed again after their sequence
-    /// had been set aside. Tokens found in the prefix cache do not count.
-    pub prompt_tokens: u64,
-    /// Prompt tokens that were found in the prefix cache since the start.
-    pub cached_tokens: u64,
-    /// Thousandths of the memory for keys and values that running sequences have.
-    pub cache_used: usize,
-    /// Version of the weights in use.
-    pub policy_version: u64,
 }
 
 /// Handle of a running engine; clones share it, and the thread ends when the last one is dropped.

@@ -3,24 +3,22 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{EngineError, WeightFormat};
 use starling_protocol::Hash;
 use starling_protocol::job::WeightDtype;
 
 use super::cpu::CpuRunner;
 use super::device::{DeviceRunner, DeviceWeights};
 use super::kv::{KnownScores, Room};
-use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
 use crate::device::{ComputeDevice, OpenGpu};
-use crate::error::EngineError;
-use crate::gpu::Gpu as _;
 use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::generate::GpuRunner;
-use crate::gpu::known;
 use crate::gpu::matrix::written;
 use crate::gpu::model::GpuModel;
 use crate::gpu::vulkan::{Vulkan, VulkanMemory};
-use crate::infer::WeightFormat;
+use crate::gpu::{Gpu as _, known};
 use crate::kernels::Arithmetic;
 use crate::params::rope_table;
 use crate::sampling::{Draw, PlainDraw};

@@ -11,7 +11,6 @@ mod memory;
 mod progress;
 mod scoring;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::any::Any;
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -20,15 +19,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{
+    Constraint, EngineError, FinishReason, InferenceStats, SampledToken, SamplingParams, TokenSink,
+};
+
+use super::InferenceOptions;
 use super::masks::{Drawn, Grammar};
 use super::runner::{PassOutput, Prepared, Runner, Segment};
-use super::{FinishReason, InferenceOptions, InferenceStats, SampledToken, TokenSink};
-use crate::config::LlamaConfig;
-use crate::error::EngineError;
-use crate::grammar::Constraint;
 use crate::kernels::attention::BLOCK;
 use crate::par;
-use crate::sampling::{Draw, PlainDraw, Sampler, SamplingParams};
+use crate::sampling::{Draw, PlainDraw, Sampler};
 use chunking::Chunking;
 pub(crate) use scoring::ScoreJob;
 use scoring::Scoring;

@@ -4,10 +4,13 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use candle_core::Device;
+use starling_checkpoint::examples::{tiny_config, tiny_configs};
+use starling_compute::FinishReason;
+use starling_compute::{SampledToken, TokenScores};
 
 use super::*;
 use crate::score::sequence_logprobs;
-use crate::testing::{tiny_config, tiny_configs, varied_weights};
+use crate::testing::varied_weights;
 
 type Scored = mpsc::Receiver<(&'static str, Result<TokenScores, EngineError>)>;
 type Done = mpsc::Sender<(&'static str, Result<TokenScores, EngineError>)>;

@@ -1,43 +1,13 @@
 //! Log-probabilities of given tokens, for evaluations. They have the bits of the same tokens' log-probabilities in
 //! sampling.
 
-use crate::error::EngineError;
 use crate::kernels::logprob::logprob_entropy;
 use crate::kernels::math::max_or_nan;
 use crate::par;
+use starling_compute::EngineError;
 
 /// Most logits at a time: 32 MiB of them.
 const LOGITS_MAX: usize = 8 << 20;
-
-/// A sequence whose tokens are scored. Nothing is sampled.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ScoreRequest {
-    /// Token ids, at least one, each below the vocabulary's size; as many as the model has positions.
-    pub tokens: Vec<u32>,
-    /// Number of most likely tokens to report at each place; 0 counts as 1.
-    pub top: u8,
-}
-
-/// Log-probabilities of a sequence's tokens, each given those before it, under the unmodified distribution.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct TokenScores {
-    /// Natural logarithms, one for each token; 0 for the first token, which has no context.
-    pub logprobs: Vec<f32>,
-    /// The most likely tokens at each place, best first, equally many for each; zeros for the first place.
-    pub top: Vec<(u32, f32)>,
-    /// The most likely tokens after the last one.
-    pub next: Vec<(u32, f32)>,
-    /// Version of the weights, one for all tokens.
-    pub policy_version: u64,
-}
-
-/// Receives the scores of one sequence on the engine's thread; must not block.
-pub trait ScoreSink: Send {
-    /// False = the caller is gone: the sequence is dropped before the next pass, without `finish`.
-    fn is_waiting(&self) -> bool;
-    /// Takes the result, as the last call.
-    fn finish(self: Box<Self>, r: Result<TokenScores, EngineError>);
-}
 
 /// A place in a sequence, with its token, if that is known, and its scores.
 #[derive(Debug, Default)]

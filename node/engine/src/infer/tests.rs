@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use candle_core::Device;
 use half::bf16;
+use starling_checkpoint::examples::{tiny_config, tiny_configs};
+use starling_compute::FinishReason;
+use starling_compute::SampledToken;
 
 use super::*;
 use crate::cpu::model::Matrix;
 use crate::device::DeviceChoice;
 use crate::kernels::rounded::{Code, Rounded};
 use crate::score::{logprobs_on, logprobs_with, sequence_logprobs};
-use crate::testing::{self, tiny_config, tiny_configs, varied_weights};
+use crate::testing::{self, varied_weights};
 
 type Outcome = (Vec<SampledToken>, Option<Result<FinishReason, EngineError>>);
 

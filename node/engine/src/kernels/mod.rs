@@ -11,7 +11,6 @@ pub(crate) mod elementwise;
 #[cfg(test)]
 mod gradient_tests;
 pub(crate) mod logprob;
-pub(crate) mod low_rank;
 pub(crate) mod math;
 pub(crate) mod matmul;
 pub(crate) mod norm;

@@ -1,6 +1,6 @@
 //! Rotary position embedding with the half-split (NeoX, Hugging Face) pairing.
 
-use crate::config::Llama3Scaling;
+use starling_checkpoint::Llama3Scaling;
 
 /// Cosines and sines for positions `0..positions`, each `[positions, head_dim / 2]`.
 #[derive(Debug, PartialEq)]

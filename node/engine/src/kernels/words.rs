@@ -6,10 +6,11 @@
 use std::arch::x86_64::*;
 use std::ops::{Deref, DerefMut};
 
+use starling_checkpoint::bf16::bf16_bits;
+
 use super::math::LANES;
 use super::simd::prefetch;
 use super::{Arithmetic, simd_fn};
-use crate::weights::bf16_bits;
 
 /// Words that begin at a cache line: a vector that straddles two lines takes two loads.
 #[derive(Debug, Default)]

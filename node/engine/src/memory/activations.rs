@@ -2,12 +2,12 @@
 //! `kernels/attention`, or from what candle's autograd keeps.
 
 use candle_core::Device;
+use starling_checkpoint::{Architecture, LlamaConfig};
+use starling_compute::TrainerConfig;
 
-use crate::config::{Architecture, LlamaConfig};
 use crate::cpu::forward::{LOGITS_KEPT_MAX, logit_rows};
 use crate::kernels::matmul::reduction_blocks;
 use crate::params::attention_shape;
-use crate::train::TrainerConfig;
 
 /// One forward and backward pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,22 +9,21 @@ mod shortage;
 #[cfg(test)]
 mod tests;
 
+use starling_compute::memory::{Bytes, LEAST_TOKENS, Shortage, TrainerTensors, breakdown};
 use starling_protocol::job::WeightDtype;
 
 pub use activations::Pass;
-pub use shortage::{Bytes, Remedy, Shortage};
 
-use crate::config::LlamaConfig;
 use crate::device::ComputeDevice;
-use crate::infer::{InferenceOptions, WeightFormat};
+use crate::infer::InferenceOptions;
 use crate::kernels::attention::BLOCK;
 use crate::params::attention_shape;
-use crate::train::TrainerConfig;
 use crate::train::lora::LoraLayout;
 use activations::Activations;
+use starling_checkpoint::LlamaConfig;
+use starling_compute::TrainerConfig;
+use starling_compute::WeightFormat;
 
-/// Tokens of the sequence that a device must be able to serve, and of the sample that it must be able to train on.
-const LEAST_TOKENS: usize = 512;
 /// The part of the memory for passes that stays free for the rest of the node, such as the rollouts of a batch.
 const SPARE_SHARE: u64 = 16;
 
@@ -92,6 +91,12 @@ impl MemoryUse {
     }
 }
 
+impl std::fmt::Display for MemoryUse {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}{}", Bytes(self.total()), breakdown(&self.parts()))
+    }
+}
+
 impl MemoryPlan<'_> {
     /// The peak of an engine under `load`.
     #[must_use]
@@ -110,7 +115,7 @@ impl MemoryPlan<'_> {
         MemoryUse {
             trainer_state: self.trainer_state(trainer, published_bytes),
             activations: Activations::new(self.model, trainer, self.device.tensors()).bytes(pass),
-            integrated_gpu: self.device.gpu_main_memory_bytes(self.model, trainer.lora.is_some()),
+            integrated_gpu: self.device.gpu_main_memory_bytes(self.model, trainer.lora.as_ref()),
             ..self.serving_in(published_bytes, load)
         }
     }
@@ -133,7 +138,7 @@ impl MemoryPlan<'_> {
     /// # Errors
     /// Both numbers, and what would help.
     pub fn check_serving(&self, free_bytes: u64) -> Result<(), Shortage> {
-        Shortage::check(self, None, free_bytes)
+        shortage::check(self, None, free_bytes)
     }
 
     /// Refuses a job that cannot be trained in `free_bytes`, which were free before the model was loaded.
@@ -141,7 +146,7 @@ impl MemoryPlan<'_> {
     /// # Errors
     /// Both numbers, and what would help.
     pub fn check_training(&self, trainer: &TrainerConfig, free_bytes: u64) -> Result<(), Shortage> {
-        Shortage::check(self, Some(trainer), free_bytes)
+        shortage::check(self, Some(trainer), free_bytes)
     }
 
     /// [`TrainerConfig::activation_bytes`]: most of what engine and trainer leave of `free_bytes`, which were free before the
@@ -205,16 +210,12 @@ impl MemoryPlan<'_> {
     /// What a trainer holds beside the served weights and a pass.
     fn trainer_state(&self, trainer: &TrainerConfig, published_bytes: u64) -> u64 {
         let parameters = self.model.parameter_count();
-        // Values, gradients and two moments. Several updates keep the state before them, as any of them may fail, and
-        // compute with weights that no engine has.
-        let each = if trainer.minibatches > 1 { 28 + published_bytes } else { 16 };
-        let former = trainer.former_versions as u64;
-        let state = match &trainer.lora {
-            // A former version is packed for its pass.
-            None => (each + (former + former.min(1)) * published_bytes) * parameters,
-            // Adapters are also held as published, and packed for the forward pass.
-            Some(spec) => (each + 8 + 4 * former) * LoraLayout::new(self.model, spec).parameter_count(),
-        };
+        let adapters = trainer.lora.as_ref().map(|spec| LoraLayout::new(self.model, spec).parameter_count());
+        let tensors = TrainerTensors::new(parameters, adapters, &trainer.algorithm, trainer.former_versions as u64);
+        // Several updates keep the state before them, as any of them may fail, and compute with weights that no engine has.
+        let rollback = if trainer.minibatches > 1 { (12 + published_bytes) * tensors.trained } else { 0 };
+        // Adapters are also held as published, and packed for the forward pass.
+        let copies = adapters.map_or(published_bytes * tensors.former, |adapters| 8 * adapters + 4 * tensors.former);
         let own_weights = match (&trainer.lora, self.inference.weight_format) {
             // Autograd computes gradients of the frozen base too.
             (Some(_), _) if !self.device.tensors().is_cpu() => 4 * parameters,
@@ -223,9 +224,7 @@ impl MemoryPlan<'_> {
             _ if self.is_in_gpu_memory(published_bytes * parameters) => 0,
             _ => published_bytes * parameters,
         };
-        let has_reference = trainer.algorithm.needs_reference() && trainer.lora.is_none();
-        let reference = if has_reference { self.stored_bytes * parameters } else { 0 };
-        state + own_weights + reference
+        tensors.optimizer_bytes() + rollback + copies + own_weights + self.stored_bytes * tensors.reference
     }
 }
 

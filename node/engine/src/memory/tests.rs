@@ -1,4 +1,5 @@
 use candle_core::Device;
+use starling_compute::memory::Remedy;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 
 use super::*;
@@ -24,20 +25,21 @@ fn four_billion_parameters_train_adapters_on_2048_tokens_in_12_gib() {
     assert_eq!((plan.check_serving(free_bytes), plan.check_training(&lora, free_bytes)), (Ok(()), Ok(())));
     assert!(plan.longest_sample(&lora, free_bytes) >= 2048, "{}", plan.longest_sample(&lora, free_bytes));
     let full = plan.check_training(&TrainerConfig::default(), free_bytes).unwrap_err();
-    assert_eq!(full.remedies[0], (Remedy::Lora, plan.least_training(&lora).total()));
+    assert_eq!(full.remedies, [Remedy::Lora]);
 }
 
 #[test]
 fn a_model_that_cannot_be_served_gets_both_numbers_and_what_would_help() {
     let (model, device) = (qwen3_4b(), Device::Cpu.into());
     let plan = MemoryPlan { model: &model, stored_bytes: 2, device: &device, inference: &InferenceOptions::default() };
+    assert_eq!(plan.check_serving(6 * GIB).unwrap_err().help(), "it fits with --weight-format q8_0");
     // Some CPUs then hold keys and values in bf16.
     let quantized = if Arithmetic::of(WeightDtype::Bf16) == Arithmetic::F32 { "4.4" } else { "4.3" };
     assert_eq!(
-        plan.check_serving(6 * GIB).unwrap_err().to_string(),
+        plan.check_serving(4 * GIB).unwrap_err().to_string(),
         format!(
-            "takes 7.7 GiB (weights 7.5 GiB, KV cache 144.0 MiB, inference buffers 88.1 MiB), and 6.0 GiB are free; it \
-         would take {quantized} GiB with --weight-format q8_0"
+            "takes 7.7 GiB of main memory (weights 7.5 GiB, KV cache 144.0 MiB, inference buffers 88.1 MiB), and 4.0 \
+             GiB are free; it would take {quantized} GiB with --weight-format q8_0"
         )
     );
 }

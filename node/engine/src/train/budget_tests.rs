@@ -1,13 +1,15 @@
 //! Steps within [`TrainerConfig::activation_bytes`].
 
-use crate::testing::published;
 use candle_core::Device;
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::examples::tiny_config;
+use starling_compute::train::batch::terms;
+use starling_compute::{Sample, StepReport, TrainerConfig};
 use starling_protocol::algorithm::Preset;
 
-use super::{Sample, StepReport, Trainer, TrainerConfig, batch};
-use crate::config::LlamaConfig;
+use super::{Trainer, batch};
 use crate::memory::Pass;
-use crate::testing::tiny_config;
+use crate::testing::published;
 use crate::weights::Weights;
 
 fn trainer(options: TrainerConfig) -> Trainer {
@@ -42,7 +44,7 @@ fn checkpointing_is_turned_on_where_a_pass_needs_it_and_leaves_every_bit() {
     let (mut tight, mut free) = (holding(209), trainer(TrainerConfig::default()));
     let checkpoints = |trainer: &Trainer, len| {
         let batch = [sample(len)];
-        let micro = batch::micro_batches(&batch, &batch::terms(&batch), trainer.token_limits(), true);
+        let micro = batch::micro_batches(&batch, &terms(&batch), trainer.token_limits(), true);
         trainer.plan_for(&micro).checkpointing
     };
     assert_eq!([checkpoints(&tight, 200), checkpoints(&tight, 20), checkpoints(&free, 200)], [true, false, false]);

@@ -2,16 +2,17 @@
 
 use std::sync::mpsc;
 
+use starling_checkpoint::examples::tiny_config;
+use starling_compute::{
+    CheckedTokens, EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, TokenSink,
+};
 use starling_protocol::NodeId;
 use starling_protocol::algorithm::Preset;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 
 use super::*;
-use crate::testing::{devices, tiny_config, varied_weights};
-use crate::{
-    EngineError, FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, SamplingParams,
-    TokenSink,
-};
+use crate::testing::{devices, varied_weights};
+use crate::{InferenceEngine, InferenceOptions};
 
 const PROMPT: [u32; 3] = [1, 5, 2];
 const LEN: usize = 23;

@@ -5,11 +5,11 @@
 //! bf16 is not lost: the master weight moves, and sooner or later the published one.
 
 use candle_core::{DType, Result, Tensor};
+use starling_checkpoint::bf16::{master_weight, round_to_bf16 as rounded};
 use starling_protocol::job::WeightDtype;
 
 use crate::par;
 use crate::tensors::with_f32;
-use crate::weights::round_to_bf16 as rounded;
 
 /// The parameters that the model computes with: `params` rounded to `dtype`, as f32. Runs in the caller's pool.
 pub(super) fn published(params: Vec<Tensor>, dtype: WeightDtype) -> Result<Vec<Tensor>> {
@@ -41,14 +41,6 @@ fn round(t: &Tensor) -> Result<Tensor> {
         Ok(())
     })?;
     Tensor::from_vec(out, t.dims(), t.device())
-}
-
-/// The master weight behind one that was `published` in bf16: the `remembered` one if that rounds to it. Another one
-/// comes from another step, and the published one counts.
-#[must_use]
-#[inline]
-pub fn master_weight(published: f32, remembered: f32) -> f32 {
-    if rounded(remembered).to_bits() == published.to_bits() { remembered } else { published }
 }
 
 /// [`master_weight`] of all `weights`.

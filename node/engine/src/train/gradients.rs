@@ -1,24 +1,25 @@
 //! Gradients of one batch: micro-batches in parallel or one by one, summed in one fixed order.
 
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use candle_core::{Device, Tensor, Var};
+use parking_lot::Mutex;
+use starling_checkpoint::LlamaConfig;
+use starling_compute::train::driver::TokenScore;
+use starling_compute::train::loss::{Loss, LossSums};
+use starling_compute::{GpuError, TrainError};
 use starling_protocol::job::WeightDtype;
 
 use super::batch::MicroBatch;
 use super::dtype::published_composed;
 use super::lora::{Adapters, LoraLayout};
-use super::loss::{Loss, LossSums};
-use crate::config::LlamaConfig;
 use crate::cpu::CpuModel;
 use crate::cpu::adapters::{AdapterFactors, GradientSink};
 use crate::cpu::backward::BackwardScratch;
 use crate::cpu::forward::Tape;
 use crate::cpu::model::Holding;
 use crate::device_model::{DeviceModel, DeviceWeights};
-use crate::error::{GpuError, TrainError};
 use crate::gpu::adapters::GpuAdapters;
 use crate::gpu::model::GpuModel;
 use crate::gpu::sink::Sink;
@@ -28,7 +29,6 @@ use crate::gpu::{known, plan};
 use crate::kernels::Arithmetic;
 use crate::kernels::elementwise::{add_assign, sum_squares};
 use crate::kernels::rope::RopeTable;
-use crate::packing::TokenScore;
 use crate::par;
 use crate::tensors::{into_f32, to_host, with_f32, with_f32_mut};
 use crate::weights::Weights;

@@ -2,9 +2,12 @@
 
 use super::*;
 use crate::params::{fuse, rope_table};
-use crate::testing::{self, moved, tiny_config, tiny_configs, varied_weights};
-use crate::train::batch::{Sample, TokenLimits, micro_batches, terms};
+use crate::testing::{self, moved, varied_weights};
+use crate::train::batch::{TokenLimits, micro_batches};
 use crate::weights::Weights;
+use starling_checkpoint::examples::{tiny_config, tiny_configs};
+use starling_compute::Sample;
+use starling_compute::train::batch::terms;
 use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};

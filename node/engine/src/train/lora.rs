@@ -6,12 +6,10 @@
 use std::ops::Range;
 
 use candle_core::{Device, Result, Tensor};
-use rand::{Rng as _, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::lora::{AdapterLayout, add_low_rank, scale};
 use starling_protocol::lora::LoraSpec;
 
-use crate::config::LlamaConfig;
-use crate::kernels::low_rank::add_low_rank;
 use crate::params::fused_spans;
 use crate::tensors::to_host;
 use crate::weights::Param;
@@ -79,13 +77,14 @@ impl LoraLayout {
         self.spec.rank as usize
     }
 
+    /// The same adapters without their places in fused parameters.
+    pub(crate) fn in_files(&self) -> AdapterLayout {
+        AdapterLayout::new(&self.spec, self.modules.iter().map(|m| (m.name.clone(), [m.outputs, m.inputs])))
+    }
+
     /// PEFT's names and the shapes of all values, in order.
-    pub(crate) fn tensors(&self) -> Vec<(String, [usize; 2])> {
-        let of = |m: &AdaptedModule| {
-            let name = |factor: &str| factor_name(&m.name, factor);
-            [(name("A"), [self.rank(), m.inputs]), (name("B"), [m.outputs, self.rank()])]
-        };
-        self.modules.iter().flat_map(of).collect()
+    pub(crate) fn tensors(&self) -> Vec<(String, Vec<usize>)> {
+        self.in_files().tensors()
     }
 
     /// Number of values in all adapters.
@@ -93,17 +92,17 @@ impl LoraLayout {
         self.modules.iter().map(|m| (self.rank() * (m.inputs + m.outputs)) as u64).sum()
     }
 
-    /// `A` uniform in ±1/√in (Kaiming with a slope of √5, as PEFT has it), `B` zero: the model starts as it was. Equal
-    /// seeds give equal bits everywhere.
+    /// [`AdapterLayout::fresh`] on a device.
     pub(crate) fn start(&self, seed: u64, device: &Device) -> Result<Vec<Tensor>> {
-        let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut out = Vec::with_capacity(2 * self.modules.len());
-        for m in &self.modules {
-            let a = uniform(&mut rng, self.rank() * m.inputs, m.inputs);
-            out.push(Tensor::from_vec(a, (self.rank(), m.inputs), device)?);
-            out.push(Tensor::zeros((m.outputs, self.rank()), candle_core::DType::F32, device)?);
-        }
-        Ok(out)
+        self.shaped(self.in_files().fresh(seed), device)
+    }
+
+    pub(super) fn shaped(&self, values: Vec<Vec<f32>>, device: &Device) -> Result<Vec<Tensor>> {
+        values
+            .into_iter()
+            .zip(self.tensors())
+            .map(|(values, (_, shape))| Tensor::from_vec(values, shape, device))
+            .collect()
     }
 }
 
@@ -157,33 +156,11 @@ impl Adapters {
     }
 }
 
-/// `alpha / rank` as f32.
-#[expect(clippy::cast_possible_truncation, reason = "f32 is the arithmetic's precision")]
-pub(super) fn scale(spec: &LoraSpec) -> f32 {
-    spec.scale() as f32
-}
-
-/// PEFT's name of the factor `A` or `B` of a module.
-pub(super) fn factor_name(module: &str, factor: &str) -> String {
-    format!("base_model.model.{module}.lora_{factor}.weight")
-}
-
-/// Values in ±1/√`inputs` from 53-bit uniforms.
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_precision_loss,
-    reason = "f64 to f32 rounding is the purpose; 53 bits fit"
-)]
-fn uniform(rng: &mut ChaCha8Rng, count: usize, inputs: usize) -> Vec<f32> {
-    let bound = 1.0 / (inputs as f64).sqrt();
-    let mut draw = || (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
-    (0..count).map(|_| ((2.0 * draw() - 1.0) * bound) as f32).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{tiny_config, tiny_configs, varied_weights};
+    use crate::testing::varied_weights;
+    use starling_checkpoint::examples::{tiny_config, tiny_configs};
     use starling_protocol::lora::LoraTarget;
 
     fn layout(targets: &[LoraTarget]) -> LoraLayout {

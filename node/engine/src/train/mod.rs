@@ -1,22 +1,15 @@
 //! The trainer: batches of samples in, AdamW updates of the weights out.
 
-mod adapter_file;
 pub(crate) mod batch;
 #[cfg(test)]
 mod budget_tests;
 #[cfg(test)]
 mod check_tests;
-mod checks;
-pub mod driver;
 mod dtype;
 pub(crate) mod gradients;
 pub(crate) mod lora;
-pub(crate) mod loss;
-pub(crate) mod merging;
 pub(crate) mod optim;
-mod options;
 mod passes;
-mod peft_import;
 mod published_adapters;
 mod resident;
 #[cfg(test)]
@@ -32,77 +25,26 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use candle_core::{Device, Tensor};
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::tensor_files::{Dtype, named_files};
+use starling_compute::train::loss::Loss;
+use starling_compute::{Sample, StepReport, TrainError, TrainerConfig};
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::step::LeftOutSamples;
 use starling_protocol::volunteers::TokenCheck;
 
-pub use adapter_file::{PeftAdapter, has_adapters, peft_adapter};
-pub use batch::{CheckedTokens, Sample};
-pub use dtype::master_weight;
-use dtype::published;
-use gradients::{Spare, Trained};
-use lora::LoraLayout;
-use loss::Loss;
-use optim::Slot;
-pub use options::TrainerConfig;
-pub use peft_import::read_peft;
-pub use published_adapters::AdapterLayout;
-use resident::Resident;
-pub use state::{OptimizerState, StatePart};
-use utilization::Peak;
-
-use crate::config::LlamaConfig;
 use crate::device::{ComputeDevice, flops_per_s};
-use crate::error::TrainError;
 use crate::kernels::rope::RopeTable;
 use crate::par;
 use crate::params::{fuse, rope_table};
-use crate::tensor_files::{Dtype, named_files};
 use crate::weights::{FileLayout, Weights};
-
-/// Figures of one call of [`Trainer::step`].
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct StepReport {
-    /// Whether the optimizer made an update. It makes none for a gradient that is exactly zero: weights and moments
-    /// stay as they were.
-    pub changed: bool,
-    /// Mean loss per trained token, each minibatch under the weights it met.
-    pub loss: f64,
-    /// Euclidean norm of the gradient before clipping, averaged over the minibatches.
-    pub grad_norm: f64,
-    /// Tokens of all samples.
-    pub tokens: u64,
-    /// Part of `tokens` that was not computed, as an earlier sample has the same prefix.
-    pub tokens_shared: u64,
-    /// Tokens that trained.
-    pub trained_tokens: u64,
-    /// Share of trained tokens whose gradient a clip cut off or down.
-    pub clip_fraction: f64,
-    /// Share of trained tokens that a correction or the outlier guard dropped.
-    pub masked_fraction: f64,
-    /// Mean weight of the correction over trained tokens; 1 without one.
-    pub correction_weight: f64,
-    /// Trained tokens with a log-ratio beyond ±20, which was cut there.
-    pub ratios_out_of_range: u64,
-    /// Mean divergence of the trained policy from the sampling one over two outcomes, the token and any other, in nats.
-    pub mismatch_kl: f64,
-    /// Mean of the algorithm's own estimate of the divergence from the reference weights, in nats; 0 without one.
-    pub reference_kl: f64,
-    /// Mean entropy of the policy at the trained tokens' positions and temperatures, in nats.
-    pub entropy: f64,
-    /// Learning rate of the updates.
-    pub learning_rate: f64,
-    /// Model FLOPs utilization: the operations of the forward and backward passes over wall-clock time, as a share of
-    /// the speed of the same threads in a large product; 0 where it was not measured.
-    pub mfu: f64,
-    /// Wall-clock time in milliseconds.
-    pub step_ms: f64,
-    /// Samples that did not fit into [`TrainerConfig::activation_bytes`]. No other figure counts them.
-    pub left_out: Option<LeftOutSamples>,
-    /// What the check found of the tokens in [`Sample::checked`].
-    pub checks: Vec<TokenCheck>,
-}
+use dtype::published;
+use gradients::{Spare, Trained};
+use lora::LoraLayout;
+use optim::Slot;
+use resident::Resident;
+use utilization::Peak;
 
 /// The frozen side of adapters.
 struct Frozen {

@@ -1,25 +1,12 @@
 //! AdamW with f32 master weights, which the CPU updates in place.
 
-use parking_lot::Mutex;
-
 use candle_core::{Result, Tensor};
+use parking_lot::Mutex;
+use starling_compute::train::adamw::{AdamW, Scalars};
 
 use crate::kernels::simd_fn;
 use crate::par;
 use crate::tensors::{with_f32, with_f32_mut};
-
-/// Hyper-parameters of one update.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct AdamW {
-    /// Learning rate of this update.
-    pub(crate) learning_rate: f64,
-    /// Decay of the first and the second moment.
-    pub(crate) betas: (f64, f64),
-    /// Summand to the root of the second moment.
-    pub(crate) eps: f64,
-    /// Decoupled decay per unit of learning rate, for matrices only.
-    pub(crate) weight_decay: f64,
-}
 
 /// A parameter with its moments, all of one shape.
 #[derive(Clone, Debug)]
@@ -38,25 +25,6 @@ impl Slot {
             return Ok(self.clone());
         }
         Ok(Self { value: self.value.copy()?, m: self.m.copy()?, v: self.v.copy()? })
-    }
-}
-
-/// The scalars of one update, folded in f64.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Scalars {
-    pub(crate) grad_scale: f32,
-    pub(crate) keep: f32,
-    pub(crate) b1: f32,
-    pub(crate) b2: f32,
-    pub(crate) step: f32,
-    pub(crate) inv_root_bc2: f32,
-    pub(crate) eps: f32,
-}
-
-impl Scalars {
-    /// In the order of their declaration.
-    pub(crate) fn to_array(self) -> [f32; 7] {
-        [self.grad_scale, self.keep, self.b1, self.b2, self.step, self.inv_root_bc2, self.eps]
     }
 }
 
@@ -97,104 +65,72 @@ fn stays_finite_body<const FMA: bool>(s: Scalars, g: &[f32], p: &[f32], m: &[f32
     })
 }
 
-impl AdamW {
-    #[expect(clippy::cast_possible_truncation, reason = "f32 is the arithmetic's precision")]
-    pub(crate) fn scalars(&self, update: u64, grad_scale: f64, decay: bool) -> Scalars {
-        let power = |b: f64| 1.0 - b.powf(u64_to_f64(update));
-        let keep = if decay { 1.0 - self.learning_rate * self.weight_decay } else { 1.0 };
-        Scalars {
-            grad_scale: grad_scale as f32,
-            keep: keep as f32,
-            b1: self.betas.0 as f32,
-            b2: self.betas.1 as f32,
-            step: (self.learning_rate / power(self.betas.0)) as f32,
-            inv_root_bc2: (1.0 / power(self.betas.1).sqrt()) as f32,
-            eps: self.eps as f32,
-        }
-    }
-
-    /// The state after update number `update` (from 1) with gradients scaled by `grad_scale`.
-    ///
-    /// Loshchilov and Hutter, arXiv:1711.05101, with bias correction as in `torch.optim.AdamW`; vectors (norms) do not
-    /// decay. On the CPU the tensors are changed in place, and their clones with them: see [`Slot::for_update`].
-    ///
-    /// # Errors
-    /// The device's. After [`AdamW::check`] there is none on the CPU.
-    pub(crate) fn update(
-        &self,
-        slots: Vec<Slot>,
-        grads: Vec<Tensor>,
-        update: u64,
-        grad_scale: f64,
-    ) -> Result<Vec<Slot>> {
-        let inputs: Vec<_> = slots.into_iter().zip(grads).map(|pair| Mutex::new(Some(pair))).collect();
-        let results: Vec<Mutex<Option<Result<Slot>>>> = inputs.iter().map(|_| Mutex::new(None)).collect();
-        par::for_each(inputs.len(), |i| {
-            let Some((slot, grad)) = inputs[i].lock().take() else { return };
-            let s = self.scalars(update, grad_scale, slot.value.rank() > 1);
-            let result =
-                if slot.value.device().is_cpu() { update_cpu(s, slot, &grad) } else { update_device(s, &slot, &grad) };
-            *results[i].lock() = Some(result);
-        });
-        results
-            .into_iter()
-            .map(|r| match r.into_inner() {
-                Some(result) => result,
-                None => candle_core::bail!("optimizer update did not run"),
-            })
-            .collect()
-    }
-
-    /// Whether the gradient's norm alone shows that an update of finite weights and moments cannot overflow, as it
-    /// usually does. This saves reading 2 GB in a step of 135 M parameters.
-    ///
-    /// A moment is a mean of finite numbers, and its square root at most 2e19; a weight moves by at most ten times the
-    /// learning rate times that over `eps`.
-    pub(crate) fn stays_finite(&self, norm: f64) -> bool {
-        norm <= 1e15 && self.learning_rate / self.eps <= 1e15
-    }
-
-    /// Refuses an update that would overflow. Looks at CPU tensors only.
-    ///
-    /// # Errors
-    /// For such an update.
-    pub(crate) fn check(&self, slots: &[Slot], grads: &[Tensor], update: u64, grad_scale: f64) -> Result<()> {
-        let finite = std::sync::atomic::AtomicBool::new(true);
-        let results: Vec<Mutex<Result<()>>> = slots.iter().map(|_| Mutex::new(Ok(()))).collect();
-        par::for_each(slots.len(), |i| {
-            let (slot, s) = (&slots[i], self.scalars(update, grad_scale, slots[i].value.rank() > 1));
-            if !slot.value.device().is_cpu() {
-                return;
-            }
-            let read = |t: &Tensor, f: &mut dyn FnMut(&[f32]) -> Result<()>| with_f32(t, "adamw", f);
-            let result = read(&grads[i], &mut |g| {
-                read(&slot.value, &mut |p| {
-                    read(&slot.m, &mut |m| {
-                        read(&slot.v, &mut |v| {
-                            if !stays_finite(s, g, p, m, v) {
-                                finite.store(false, std::sync::atomic::Ordering::Relaxed);
-                            }
-                            Ok(())
-                        })
-                    })
-                })
-            });
-            *results[i].lock() = result;
-        });
-        for result in results {
-            result.into_inner()?;
-        }
-        if !finite.into_inner() {
-            candle_core::bail!("AdamW's update overflowed: expected finite weights and moments");
-        }
-        Ok(())
-    }
+/// The state after update number `update` (from 1) with gradients scaled by `grad_scale`.
+///
+/// Loshchilov and Hutter, arXiv:1711.05101, with bias correction as in `torch.optim.AdamW`; vectors (norms) do not
+/// decay. On the CPU the tensors are changed in place, and their clones with them: see [`Slot::for_update`].
+///
+/// # Errors
+/// The device's. After [`check`] there is none on the CPU.
+pub(crate) fn update(
+    optimizer: &AdamW,
+    slots: Vec<Slot>,
+    grads: Vec<Tensor>,
+    update: u64,
+    grad_scale: f64,
+) -> Result<Vec<Slot>> {
+    let inputs: Vec<_> = slots.into_iter().zip(grads).map(|pair| Mutex::new(Some(pair))).collect();
+    let results: Vec<Mutex<Option<Result<Slot>>>> = inputs.iter().map(|_| Mutex::new(None)).collect();
+    par::for_each(inputs.len(), |i| {
+        let Some((slot, grad)) = inputs[i].lock().take() else { return };
+        let s = optimizer.scalars(update, grad_scale, slot.value.rank() > 1);
+        let result =
+            if slot.value.device().is_cpu() { update_cpu(s, slot, &grad) } else { update_device(s, &slot, &grad) };
+        *results[i].lock() = Some(result);
+    });
+    results
+        .into_iter()
+        .map(|r| match r.into_inner() {
+            Some(result) => result,
+            None => candle_core::bail!("optimizer update did not run"),
+        })
+        .collect()
 }
 
-/// Update counts are exact in f64 up to 2^53.
-#[expect(clippy::cast_precision_loss, reason = "2^53 updates are out of reach")]
-fn u64_to_f64(n: u64) -> f64 {
-    n as f64
+/// Refuses an update that would overflow. Looks at CPU tensors only.
+///
+/// # Errors
+/// For such an update.
+pub(crate) fn check(optimizer: &AdamW, slots: &[Slot], grads: &[Tensor], update: u64, grad_scale: f64) -> Result<()> {
+    let finite = std::sync::atomic::AtomicBool::new(true);
+    let results: Vec<Mutex<Result<()>>> = slots.iter().map(|_| Mutex::new(Ok(()))).collect();
+    par::for_each(slots.len(), |i| {
+        let (slot, s) = (&slots[i], optimizer.scalars(update, grad_scale, slots[i].value.rank() > 1));
+        if !slot.value.device().is_cpu() {
+            return;
+        }
+        let read = |t: &Tensor, f: &mut dyn FnMut(&[f32]) -> Result<()>| with_f32(t, "adamw", f);
+        let result = read(&grads[i], &mut |g| {
+            read(&slot.value, &mut |p| {
+                read(&slot.m, &mut |m| {
+                    read(&slot.v, &mut |v| {
+                        if !stays_finite(s, g, p, m, v) {
+                            finite.store(false, std::sync::atomic::Ordering::Relaxed);
+                        }
+                        Ok(())
+                    })
+                })
+            })
+        });
+        *results[i].lock() = result;
+    });
+    for result in results {
+        result.into_inner()?;
+    }
+    if !finite.into_inner() {
+        candle_core::bail!("AdamW's update overflowed: expected finite weights and moments");
+    }
+    Ok(())
 }
 
 fn update_cpu(s: Scalars, slot: Slot, grad: &Tensor) -> Result<Slot> {
@@ -233,10 +169,10 @@ mod tests {
         let t = |x: [f32; 2]| Tensor::from_vec(x.to_vec(), (1, 2), &Device::Cpu).unwrap();
         let opt = AdamW { learning_rate: 0.1, betas: (0.9, 0.99), eps: 1e-8, weight_decay: 0.5 };
         let start = Slot { value: t([1.0, -2.0]), m: t([0.0; 2]), v: t([0.0; 2]) };
-        let one = opt.update(vec![start], vec![t([0.5, 0.1])], 1, 1.0).unwrap();
+        let one = update(&opt, vec![start], vec![t([0.5, 0.1])], 1, 1.0).unwrap();
         let got = one[0].value.flatten_all().unwrap().to_vec1::<f32>().unwrap();
         assert!((got[0] - 0.85).abs() < 1e-6 && (got[1] + 2.0).abs() < 1e-6, "{got:?}");
-        let two = opt.update(vec![one[0].for_update().unwrap()], vec![t([-0.5, 0.6])], 2, 0.5).unwrap();
+        let two = update(&opt, vec![one[0].for_update().unwrap()], vec![t([-0.5, 0.6])], 2, 0.5).unwrap();
         let got = two[0].value.flatten_all().unwrap().to_vec1::<f32>().unwrap();
         for (i, (g1, g2)) in [(0.5f64, -0.25f64), (0.1, 0.3)].into_iter().enumerate() {
             let m = 0.9 * 0.1 * g1 + 0.1 * g2;
@@ -256,10 +192,10 @@ mod tests {
         let t = |x: f32| Tensor::from_vec(vec![1.0, x], (1, 2), &Device::Cpu).unwrap();
         let opt = AdamW { learning_rate: 0.1, betas: (0.9, 0.99), eps: 1e-8, weight_decay: 0.0 };
         let slots = [Slot { value: t(1.0), m: t(0.0), v: t(0.0) }, Slot { value: t(1.0), m: t(0.0), v: t(0.0) }];
-        opt.check(&slots, &[t(1.0), t(1e18)], 1, 1.0).unwrap();
-        let err = opt.check(&slots, &[t(1.0), t(1e30)], 1, 1.0).unwrap_err().to_string();
+        check(&opt, &slots, &[t(1.0), t(1e18)], 1, 1.0).unwrap();
+        let err = check(&opt, &slots, &[t(1.0), t(1e30)], 1, 1.0).unwrap_err().to_string();
         assert!(err.contains("overflowed"), "{err}");
-        opt.check(&slots, &[t(1.0), t(1e30)], 1, 1e-20).unwrap();
+        check(&opt, &slots, &[t(1.0), t(1e30)], 1, 1e-20).unwrap();
     }
 
     #[test]
@@ -267,7 +203,7 @@ mod tests {
         let t = |x: f32| Tensor::from_vec(vec![x; 2], 2, &Device::Cpu).unwrap();
         let opt = AdamW { learning_rate: 0.1, betas: (0.9, 0.99), eps: 1e-8, weight_decay: 0.5 };
         let slot = Slot { value: t(1.0), m: t(0.0), v: t(0.0) };
-        let out = opt.update(vec![slot], vec![t(0.0)], 1, 1.0).unwrap();
+        let out = update(&opt, vec![slot], vec![t(0.0)], 1, 1.0).unwrap();
         assert_eq!(out[0].value.to_vec1::<f32>().unwrap(), [1.0, 1.0]);
     }
 }

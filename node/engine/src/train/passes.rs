@@ -1,18 +1,18 @@
 //! The passes of the built-in trainer: how long they are, and the log-probabilities that they find.
 
 use candle_core::Tensor;
+use starling_compute::train::driver::TokenScore;
+use starling_compute::train::loss::TokenTerm;
+use starling_compute::{Sample, TrainError};
 
 use super::Trainer;
-use super::batch::{self, MicroBatch, Sample, TokenLimits};
+use super::batch::{self, MicroBatch, TokenLimits};
 use super::gradients::GradientPlan;
-use super::loss::TokenTerm;
 use super::resident::Resident;
-use crate::error::TrainError;
 use crate::gpu::Gpu as _;
 use crate::kernels::Arithmetic;
 use crate::memory::Pass;
 use crate::memory::activations::Activations;
-use crate::packing::TokenScore;
 use crate::weights::Weights;
 
 /// Parameters up to which each thread works on micro-batches of its own; above, all threads share one.

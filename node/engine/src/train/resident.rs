@@ -3,27 +3,29 @@
 //! The host has the weights after each step, as they are published then, and the moments now and then: if the GPU is
 //! lost, the processor goes on from these.
 
+use super::optim;
 use std::sync::Arc;
 
 use candle_core::Tensor;
+use starling_compute::TrainError;
+use starling_compute::train::adamw::AdamW;
+use starling_compute::train::driver::TokenScore;
+use starling_compute::train::loss::{Loss, LossSums};
 use starling_protocol::job::WeightDtype;
 
 use super::batch::MicroBatch;
-use super::driver::TokenScore;
 use super::gradients::{GradientPlan, longest, tell, tensors_like};
-use super::loss::{Loss, LossSums};
-use super::optim::{AdamW, Slot};
+use super::optim::Slot;
 use super::{Trainer, values};
 use crate::cpu::model::Holding;
 use crate::device::OpenGpu;
-use crate::error::TrainError;
+use crate::gpu::known;
 use crate::gpu::matrix::Matrix;
 use crate::gpu::model::GpuModel;
 use crate::gpu::optimizer::Optimizer;
-use crate::gpu::plan::Trained;
+use crate::gpu::plan::{self, Trained};
 use crate::gpu::train::GpuPass;
 use crate::gpu::vulkan::VulkanMemory;
-use crate::gpu::{known, plan};
 use crate::weights::Weights;
 
 /// Updates after which the host gets the moments, twice the weights' bytes.
@@ -104,7 +106,7 @@ impl Resident {
     /// Refuses an update that would overflow.
     pub(super) fn check(&self, optimizer: &AdamW, slots: &[Slot], update: u64, scale: f64) -> Result<(), TrainError> {
         let grads = tensors_like(self.optimizer.sink.read(&*self.gpu.vulkan)?, &values(slots))?;
-        Ok(optimizer.check(&self.slots(slots)?, &grads, update, scale)?)
+        Ok(optim::check(optimizer, &self.slots(slots)?, &grads, update, scale)?)
     }
 
     /// Updates weights and moments. Returns the new weights, with the moments that the host had.
@@ -163,7 +165,7 @@ impl Trainer {
 
     /// Words that the trainer takes on a GPU beside a pass of `tokens` tokens.
     fn gpu_words(&self, tokens: usize) -> usize {
-        plan::trainer(&self.cfg, if self.adapters.is_some() { Trained::Adapters } else { Trained::Weights }, tokens)
+        plan::trainer(&self.cfg, Trained::of(&self.cfg, self.options.lora.as_ref()), tokens)
     }
 
     fn copy_to(&self, gpu: &Arc<OpenGpu>) -> Result<Resident, TrainError> {

@@ -6,22 +6,25 @@ use std::sync::{Arc, mpsc};
 use candle_core::Device;
 use safetensors::SafeTensors;
 use serde_json::Value;
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::examples::{tiny_config, tiny_configs};
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, StepReport, TokenSink,
+    TrainError, TrainerConfig,
+};
 use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 
-use super::{Sample, StepReport, Trainer, TrainerConfig};
-use crate::config::LlamaConfig;
+use super::Trainer;
 use crate::cpu::model::Holding;
 use crate::device::{ComputeDevice, DeviceChoice};
-use crate::error::{EngineError, TrainError};
 use crate::gpu::known;
 use crate::gpu::model::GpuModel;
 use crate::gpu::vulkan::VulkanMemory;
-use crate::infer::{FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, TokenSink};
-use crate::sampling::SamplingParams;
+use crate::infer::{InferenceEngine, InferenceOptions};
 use crate::score::logprobs_on;
-use crate::testing::{devices, published, tiny_config, tiny_configs, varied_weights};
+use crate::testing::{devices, published, varied_weights};
 use crate::weights::Weights;
 
 const GOLDENS: &str = include_str!("../../../../tests/goldens/engine.json");

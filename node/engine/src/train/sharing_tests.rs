@@ -1,5 +1,6 @@
 //! Weights in files and unmerged adapters: samplers, scorers and trainers share one base and compute the same bits.
 
+use starling_compute::train::batch::terms;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,24 +9,25 @@ use std::sync::{Arc, mpsc};
 use candle_core::{DType, Device, Tensor};
 use safetensors::SafeTensors;
 use serde_json::{Value, json};
+use starling_checkpoint::examples::{tiny_config, tiny_configs};
+use starling_checkpoint::tensor_files::{INDEX_FILE, SINGLE_FILE, named_files};
+use starling_checkpoint::{CheckpointError, LlamaConfig};
+use starling_compute::{
+    EngineError, FinishReason, GenerateRequest, Sample, SampledToken, SamplingParams, TokenSink, TrainError,
+    TrainerConfig, WeightFormat,
+};
 use starling_protocol::files::{FileBytes, NamedFiles};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 
-use super::{Sample, Trainer, TrainerConfig, batch};
-use crate::config::LlamaConfig;
+use super::{Trainer, batch};
 use crate::cpu::CpuModel;
 use crate::cpu::model::{Holding, Matrix};
 use crate::device::ComputeDevice;
-use crate::error::{CheckpointError, EngineError, TrainError};
-use crate::infer::{
-    FinishReason, GenerateRequest, InferenceEngine, InferenceOptions, SampledToken, TokenSink, WeightFormat,
-};
+use crate::infer::{InferenceEngine, InferenceOptions};
 use crate::params::rope_table;
-use crate::sampling::SamplingParams;
 use crate::score::logprobs_with;
-use crate::tensor_files::{INDEX_FILE, SINGLE_FILE, named_files};
-use crate::testing::{devices, tiny_config, tiny_configs, varied_weights};
+use crate::testing::{devices, varied_weights};
 use crate::weights::Weights;
 
 const PROMPT_TOKENS: usize = 35;
@@ -125,7 +127,7 @@ fn sampler_scorer_and_trainer_compute_the_same_bits_with_adapters_on_a_base_that
             for (version, count) in [(1, 2), (2, 19), (3, 1)] {
                 last = sampled(&engine, count);
                 let values = trainer.values(&trainer.slots).unwrap();
-                let own = trainer.pool.install(|| trainer.own_logprobs(&values, None, &last, &batch::terms(&last)));
+                let own = trainer.pool.install(|| trainer.own_logprobs(&values, None, &last, &terms(&last)));
                 for (own, sample) in own.unwrap().iter().zip(&last) {
                     let own: Vec<f32> = own.iter().map(|score| score.logprob).collect();
                     assert_eq!(own, sample.behaviour_logprobs[PROMPT_TOKENS..], "{name:?}, version {version}");
@@ -219,7 +221,7 @@ fn a_file_that_has_changed_is_refused_by_sampler_and_trainer() {
         let samples = sampled(&engine, 2);
         for options in [TrainerConfig::default(), lora()] {
             let stepped = Trainer::new(cfg.clone(), &base, options, &device).and_then(|mut t| t.step(&samples));
-            assert!(matches!(stepped, Err(TrainError::Weights(CheckpointError::Changed(_)))), "{stepped:?}");
+            assert!(matches!(stepped, Err(TrainError::Checkpoint(CheckpointError::Changed(_)))), "{stepped:?}");
         }
     }
 }

@@ -1,16 +1,17 @@
 //! The built-in trainer during a step. Its updates count only once all of them have succeeded.
 
+use super::optim;
 use candle_core::Tensor;
+use starling_compute::train::batch::terms;
+use starling_compute::train::driver::{self, BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
+use starling_compute::train::loss::{Loss, LossSums};
+use starling_compute::{Sample, StepReport, TrainError};
 
-use super::batch::{self, Sample};
-use super::driver::{self, BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
 use super::gradients::global_norm;
-use super::loss::{Loss, LossSums};
 use super::optim::Slot;
 use super::resident::Resident;
-use super::{StepReport, Trainer, utilization};
+use super::{Trainer, batch, utilization};
 use crate::device::flops_per_s;
-use crate::error::TrainError;
 use crate::memory::Pass;
 
 struct Stepping<'a> {
@@ -91,7 +92,7 @@ impl TrainableModel for Stepping<'_> {
     }
 
     fn scores(&mut self, policy: Policy, samples: &[Sample]) -> Result<Vec<Vec<TokenScore>>, TrainError> {
-        let (trainer, there, terms) = (&*self.trainer, self.there.as_deref(), batch::terms(samples));
+        let (trainer, there, terms) = (&*self.trainer, self.there.as_deref(), terms(samples));
         let slots = self.moved.as_ref().unwrap_or(&trainer.slots);
         trainer.pool.install(|| match policy {
             Policy::Current => trainer.own_logprobs(&trainer.values(slots)?, there, samples, &terms),
@@ -152,7 +153,7 @@ impl TrainableModel for Stepping<'_> {
             let slots = moved.as_ref().unwrap_or(&trainer.slots);
             trainer.pool.install(|| match there.as_deref() {
                 Some(there) => there.check(&optimizer, slots, number, scale),
-                None => Ok(optimizer.check(slots, gradient, number, scale)?),
+                None => Ok(optim::check(&optimizer, slots, gradient, number, scale)?),
             })?;
         }
         // After its check a single update on the CPU cannot fail, so it changes the state in place. Else the former
@@ -166,7 +167,7 @@ impl TrainableModel for Stepping<'_> {
         let trainer = &**trainer;
         *moved = Some(trainer.pool.install(|| match there {
             Some(there) => there.update(&trainer.plan(), &optimizer, &former, number, scale),
-            None => Ok(optimizer.update(former, gradient.clone(), number, scale)?),
+            None => Ok(optim::update(&optimizer, former, gradient.clone(), number, scale)?),
         })?);
         let gradient = std::mem::take(gradient);
         if trainer.compute.is_cpu() {

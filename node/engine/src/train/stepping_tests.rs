@@ -1,11 +1,11 @@
 //! The gradient of a minibatch that is added in parts.
 
 use candle_core::Device;
+use starling_checkpoint::examples::tiny_config;
+use starling_compute::TrainerConfig;
 use starling_protocol::algorithm::Preset;
 
 use super::*;
-use crate::testing::tiny_config;
-use crate::train::TrainerConfig;
 use crate::weights::Weights;
 
 /// Adds each sample's gradient by itself, and has no other pass.
@@ -77,7 +77,8 @@ fn the_gradients_of_a_minibatchs_parts_add_up_to_its_own() {
 
 #[test]
 fn tokens_of_the_current_weights_are_checked_without_a_further_pass() {
-    let checked = vec![crate::CheckedTokens { tokens: 2..9, server: Default::default(), seed: 1, position: 0 }];
+    let checked =
+        vec![starling_compute::CheckedTokens { tokens: 2..9, server: Default::default(), seed: 1, position: 0 }];
     let (tokens, loss_mask) = ((0..9).map(|t| (t, t > 1))).unzip();
     let batch = [Sample { tokens, loss_mask, behaviour_logprobs: vec![0.0; 9], checked, ..Sample::default() }];
     let weights = Weights::random(&tiny_config(), &Device::Cpu, 3).unwrap();

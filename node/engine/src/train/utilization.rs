@@ -1,7 +1,7 @@
 //! Model FLOPs utilization: the work of a step, and the speed that it is compared with.
 
 use super::to_f64;
-use crate::config::LlamaConfig;
+use starling_checkpoint::LlamaConfig;
 
 /// Floating-point operations of the forward and backward passes in which `computed` tokens went through the layers and
 /// `predicted` ones through the output head. Looking up an embedding takes none. Attention scores, recomputed
@@ -42,7 +42,7 @@ impl Peak {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::tiny_config;
+    use starling_checkpoint::examples::tiny_config;
 
     #[test]
     fn the_head_counts_for_predicted_tokens_only_and_the_embedding_never() {

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use starling_checkpoint::CheckpointError;
+use starling_checkpoint::tensor_files::{
+    BLOCK_VALUES, Dtype, INDEX_FILE, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec, blocks, write_error,
+};
 use starling_protocol::files::FileSink;
 
 use super::{Source, Weights};
-use crate::error::CheckpointError;
-use crate::tensor_files::{
-    BLOCK_VALUES, Dtype, INDEX_FILE, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec, blocks, write_error,
-};
 
 /// Which file has which tensor. It holds no file open.
 #[derive(Clone, Debug)]

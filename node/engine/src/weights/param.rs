@@ -1,9 +1,8 @@
 //! One fused parameter, read in blocks from wherever its tensors lie.
 
 use candle_core::{CpuStorage, DType, Device, Result, Storage, Tensor};
-
-use super::round_to_bf16;
-use crate::tensor_files::{Dtype, StoredTensor, blocks, widen};
+use starling_checkpoint::bf16::round_to_bf16;
+use starling_checkpoint::tensor_files::{Dtype, StoredTensor, blocks, widen};
 
 /// Values that are scanned at a time; a first-level cache holds them.
 const SCAN_VALUES: usize = 4096;

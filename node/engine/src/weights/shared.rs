@@ -5,15 +5,14 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use candle_core::Device;
 use parking_lot::Mutex;
+use starling_checkpoint::tensor_files::{BLOCK_VALUES, blocks};
+use starling_checkpoint::{CheckpointError, LlamaConfig};
 use starling_protocol::Hash;
 
 use super::Weights;
-use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
-use crate::error::CheckpointError;
 use crate::kernels::Arithmetic;
 use crate::par;
-use crate::tensor_files::{BLOCK_VALUES, blocks};
 
 pub(super) type Made = dyn Any + Send + Sync;
 

@@ -1,7 +1,7 @@
 //! Why vLLM and PyTorch cannot be installed or used.
 
 use crate::{CudaError, CudaVersion, Gpu};
-use starling_engine::memory::Bytes;
+use starling_compute::memory::Bytes;
 use std::io;
 use std::path::PathBuf;
 

@@ -2,7 +2,7 @@
 
 use super::{Plan, PlanInput, USEFUL_TOKENS, usual_trainer};
 use crate::{Gpu, Parallelism};
-use starling_engine::ModelShape;
+use starling_checkpoint::ModelShape;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use std::fmt;
 

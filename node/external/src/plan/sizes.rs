@@ -3,7 +3,8 @@
 //! A peer chooses the shape, so all arithmetic saturates.
 
 use super::PlanInput;
-use starling_engine::ModelShape;
+use starling_checkpoint::ModelShape;
+use starling_compute::memory::TrainerTensors;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 
 /// An engine's process without tensors: on a GPU its CUDA context, kernels and graphs, on the CPU its libraries.
@@ -23,8 +24,6 @@ const LOGIT_BYTES: u64 = 24;
 const SAMPLER_RANKS: u32 = 2 * 64;
 /// The sides of all matrices of a layer, in units of the hidden size.
 const ALL_LINEAR_WIDTHS: u64 = 24;
-/// A parameter that is trained: its value, gradient and two moments in f32.
-const TRAINED_BYTES: u64 = 16;
 
 /// NCCL's buffers in a process that computes together with others.
 const COLLECTIVES_BYTES: u64 = 1 << 29;
@@ -107,21 +106,34 @@ impl<'a> Sizes<'a> {
         bytes.saturating_add(bytes / 8)
     }
 
+    fn tensors(&self, spec: &TrainerSpec) -> TrainerTensors {
+        let adapters = spec.lora.as_ref().map(|lora| match lora.is_all_linear() {
+            true => self.adapted(lora.rank, ALL_LINEAR_WIDTHS),
+            false => self.adapted(lora.rank, (5 * lora.targets.len() as u64).min(ALL_LINEAR_WIDTHS)),
+        });
+        TrainerTensors::new(self.parameters, adapters, &spec.algorithm, spec.former_versions.into())
+    }
+
     /// One of PyTorch's `ranks` without activations.
     pub(super) fn trainer(&self, spec: &TrainerSpec, ranks: usize) -> u64 {
-        let trained = match &spec.lora {
-            Some(lora) if lora.is_all_linear() => self.adapted(lora.rank, ALL_LINEAR_WIDTHS),
-            Some(lora) => self.adapted(lora.rank, (5 * lora.targets.len() as u64).min(ALL_LINEAR_WIDTHS)),
-            None => self.parameters,
-        };
+        let tensors = self.tensors(spec);
         // In f32 the weights of the computation are the trained values themselves.
         let computed = if spec.lora.is_none() && self.value_bytes == 4 { 0 } else { self.weights() };
-        let reference = if spec.lora.is_none() && spec.algorithm.needs_reference() { self.weights() } else { 0 };
-        // Former versions lie in host memory, and the current weights do while one of them computes.
-        let copies = if self.is_on_cpu { spec.former_versions + spec.former_versions.min(1) } else { 0 };
-        let former = product([copies.into(), trained, 4]);
-        let sharded = sum([computed, reference, former, product([trained, TRAINED_BYTES])]) / ranks as u64;
+        let reference = product([tensors.reference, self.value_bytes]);
+        let former = if self.is_on_cpu { self.former_versions(spec) } else { 0 };
+        let sharded = sum([computed, reference, former, tensors.optimizer_bytes()]) / ranks as u64;
         sum([process(ranks as u64), sharded, if ranks > 1 { self.gathered(spec) } else { 0 }])
+    }
+
+    /// PyTorch keeps them in main memory, in the precision in which they were published.
+    fn former_versions(&self, spec: &TrainerSpec) -> u64 {
+        product([self.tensors(spec).former, if spec.dtype == WeightDtype::Bf16 { 2 } else { 4 }])
+    }
+
+    /// Main memory for engines on GPUs whose `local` ranks keep their shards of former versions; 0 if they keep none.
+    pub(super) fn host_for_former_versions(&self, spec: &TrainerSpec, local: usize, remote: usize) -> u64 {
+        let shards = product([self.former_versions(spec), local as u64]) / (local + remote) as u64;
+        if self.is_on_cpu || shards == 0 { 0 } else { sum([HOST_PROCESSES_BYTES, shards]) }
     }
 
     /// What FSDP gathers at a time: the embeddings with the output layer, and two layers. Each value is there twice, and
@@ -140,7 +152,12 @@ impl<'a> Sizes<'a> {
 
     /// Main memory for engines that take turns. vLLM keeps the memory of its sleep when it wakes.
     pub(super) fn host_for_turns(&self, spec: &TrainerSpec, replicas: usize) -> u64 {
-        sum([HOST_PROCESSES_BYTES, product([self.weights(), replicas as u64]), self.trainer(spec, 1)])
+        sum([
+            HOST_PROCESSES_BYTES,
+            product([self.weights(), replicas as u64]),
+            self.trainer(spec, 1),
+            self.former_versions(spec),
+        ])
     }
 
     /// A pass over `tokens` with gradient checkpointing.

@@ -137,13 +137,13 @@ fn a_shortage_has_both_numbers_and_only_remedies_that_suffice() {
     );
     let usual = input(&model, &lora, &large, 64);
     let refused = |input| Plan::new(input).unwrap_err().remedies;
-    assert_eq!(refused(PlanInput { dtype: WeightDtype::F32, ..usual }), [PlanRemedy::Bf16]);
-    assert_eq!(refused(PlanInput { others_bytes: 10 * GIB, ..usual }), [PlanRemedy::ServeAlone]);
-    assert_eq!(refused(PlanInput { cache_bytes: Some(20 * GIB), ..usual }), [PlanRemedy::CacheMemory(4096)]);
+    assert_eq!(refused(PlanInput { dtype: WeightDtype::F32, ..usual }), [Remedy::Bf16Engine]);
+    assert_eq!(refused(PlanInput { others_bytes: 10 * GIB, ..usual }), [Remedy::ServeAlone]);
+    assert_eq!(refused(PlanInput { cache_bytes: Some(20 * GIB), ..usual }), [Remedy::CacheMemory(4096)]);
     let untrained = |input| Plan::new(input).unwrap().cannot_train.unwrap().remedies;
-    assert_eq!(untrained(PlanInput { trainer: Some(&full), ..usual }), [PlanRemedy::Lora]);
+    assert_eq!(untrained(PlanInput { trainer: Some(&full), ..usual }), [Remedy::Lora]);
     let remedies = untrained(PlanInput { host_free_bytes: 28 * GIB, ..usual });
-    assert!(matches!(remedies[..], [PlanRemedy::HostMemory(bytes)] if bytes >> 30 == 38), "{remedies:?}");
+    assert!(matches!(remedies[..], [Remedy::HostMemory(bytes)] if bytes >> 30 == 38), "{remedies:?}");
 }
 
 #[test]
@@ -212,4 +212,15 @@ fn a_gpu_serves_larger_models_than_it_trains() {
     assert_eq!([served, lora, full].map(|parameters| parameters / 1_000_000_000), [9, 7, 1]);
     assert_eq!(capacity(24, 12).lora / 1_000_000_000, 3, "without main memory for turns");
     assert!(capacity(1, 60).to_string().starts_with("can serve no model"));
+}
+
+#[test]
+fn former_versions_of_all_weights_need_main_memory_beside_gpus() {
+    let (model, gpus) = (qwen3_8b(), gpus(&[80; 8]));
+    let checked = TrainerSpec { former_versions: 1, ..TrainerSpec::default() };
+    let shortage = |spec, host_gib| Plan::new(input(&model, spec, &gpus, host_gib)).unwrap().cannot_train;
+    let (unchecked, short) = (TrainerSpec::default(), shortage(&checked, 64).unwrap());
+    assert_eq!((short.gpu, short.needed_bytes), (None, 6 * GIB + 2 * 4 * 8_191_000_000));
+    assert_eq!(short.remedies, [Remedy::Lora]);
+    assert_eq!((shortage(&checked, 128), shortage(&unchecked, 64)), (None, None));
 }

@@ -1,7 +1,7 @@
 //! What the node and the worker say to each other. `worker/coordinator.py` has a method for each call.
 
 use serde::{Deserialize, Serialize};
-use starling_engine::train::StatePart;
+use starling_checkpoint::optimizer_state::StatePart;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
 use std::path::Path;

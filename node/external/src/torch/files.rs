@@ -2,13 +2,15 @@
 
 use super::calls::{Call, CheckpointTensor, Part};
 use super::{Probe, TorchTrainer};
-use starling_engine::convert::write_index;
-use starling_engine::lora::{MergePrecision, has_adapters, merge_files};
-use starling_engine::tensor_files::{
+use starling_checkpoint::CheckpointError;
+use starling_checkpoint::bf16::master_weight;
+use starling_checkpoint::convert::write_index;
+use starling_checkpoint::lora::{AdapterLayout, MergePrecision, has_adapters, merge_files};
+use starling_checkpoint::optimizer_state::{OptimizerState, StatePart};
+use starling_checkpoint::tensor_files::{
     Dtype, INDEX_FILE, PYTORCH_METADATA, SafetensorsWriter, StoredTensor, TensorFiles, TensorOutput, TensorSpec,
 };
-use starling_engine::train::{AdapterLayout, OptimizerState, StatePart, master_weight};
-use starling_engine::{CheckpointError, TrainError};
+use starling_compute::TrainError;
 use starling_protocol::files::{FileBytes, FileSink};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
@@ -52,7 +54,7 @@ impl TorchTrainer {
             self.link.numbers(&read, factor.count(), patience).map_err(|e| self.link.give_up(e))
         });
         let values = values.collect::<Result<Vec<_>, _>>()?;
-        layout.publish(&self.config, &values, &[(Probe::KEY, &probe)]).map(Some)
+        Ok(Some(layout.publish(self.config.adapter_dtype, self.config.dtype, &values, &[(Probe::KEY, &probe)])?))
     }
 
     /// Writes the current weights under the names and in the shards of the base: trained tensors in the configured
@@ -63,7 +65,7 @@ impl TorchTrainer {
     /// `Weights` if the sink fails, `Lost`, `Stopped`. What the sink got by then must be discarded.
     pub fn write_weights(&mut self, sink: &mut dyn FileSink) -> Result<(), TrainError> {
         if let Some(adapters) = self.published_adapters()? {
-            return merge_files(self.base.weights(), &adapters, MergePrecision::Described, sink);
+            return Ok(merge_files(self.base.weights(), &adapters, MergePrecision::Described, sink)?);
         }
         let (probe, base, dtype) = (self.probe_json()?, TensorFiles::open(self.base.weights())?, self.config.dtype);
         let names =
@@ -92,16 +94,21 @@ impl TorchTrainer {
         Ok(base.check()?)
     }
 
-    /// Writes `optimizer.safetensors`, as [`starling_engine::Trainer::write_optimizer_state`] does.
+    /// Writes `optimizer.safetensors`, as the built-in engine's `Trainer::write_optimizer_state` does.
     ///
     /// # Errors
     /// As [`TorchTrainer::write_weights`].
     pub fn write_optimizer_state(&mut self, sink: &mut dyn FileSink) -> Result<(), TrainError> {
         self.link.check()?;
         let tensors: Vec<_> = self.tensors.iter().map(|t| (t.name().to_owned(), t.shape.clone())).collect();
-        OptimizerState::write(&self.config.clone(), &tensors, self.updates, sink, |part, tensor, out| {
-            self.read(tensor, part.into(), WeightDtype::F32, out)
-        })
+        OptimizerState::write(
+            self.config.lora.clone().as_ref(),
+            self.config.dtype,
+            &tensors,
+            self.updates,
+            sink,
+            |part, tensor, out| self.read(tensor, part.into(), WeightDtype::F32, out),
+        )
     }
 
     fn probe_json(&mut self) -> Result<String, TrainError> {
@@ -128,7 +135,7 @@ impl TorchTrainer {
             tracing::info!("optimizer starts without moments: those at hand belong to a former job's adapters");
         }
         let file = file.filter(|_| !is_former);
-        let state = file.map(|file| OptimizerState::read(&self.config, file.bytes())).transpose()?;
+        let state = file.map(|file| OptimizerState::read(self.config.lora.as_ref(), file.bytes())).transpose()?;
         if let Some(state) = &state {
             self.updates = state.updates;
             // Each check also gives the pages back that have been read, of which there may be hundreds of gigabytes.
@@ -159,7 +166,7 @@ impl TorchTrainer {
         published: Option<&[u8]>,
     ) -> Result<(), TrainError> {
         let published = published.map(|bytes| layout.read(bytes)).transpose()?;
-        for (tensor, mut values) in layout.fresh(self.config.seed)?.into_iter().enumerate() {
+        for (tensor, mut values) in layout.fresh(self.config.seed).into_iter().enumerate() {
             if let Some(state) = state {
                 let factor = &self.tensors[tensor];
                 values = floats(state.tensor(StatePart::Master, factor.name(), &factor.shape)?).collect();

@@ -4,7 +4,7 @@ use super::calls::{Call, Reply};
 use super::sources::Sources;
 use crate::{Placement, Process, Python, RemoteRanks};
 use serde::de::DeserializeOwned;
-use starling_engine::TrainError;
+use starling_compute::TrainError;
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;

@@ -1,6 +1,6 @@
 //! The PyTorch trainer: a Python worker that computes with transformers and PEFT, under the engine's driver of a step.
 //!
-//! The worker knows no algorithm and no file format. The loss stays in [`starling_engine::train::driver`], and the
+//! The worker knows no algorithm and no file format. The loss stays in [`starling_compute::train::driver`], and the
 //! worker's tensors are read and written one by one, whole and by name, however many ranks share them.
 
 mod calls;
@@ -18,9 +18,9 @@ use calls::{Call, CheckpointTensor, Loaded};
 use link::Link;
 use passes::PassLimits;
 use serde::de::DeserializeOwned;
-use starling_engine::train::AdapterLayout;
-use starling_engine::train::driver::{self, TrainableModel};
-use starling_engine::{Sample, StepReport, TrainError, TrainerConfig};
+use starling_checkpoint::lora::AdapterLayout;
+use starling_compute::train::driver::{self, TrainableModel};
+use starling_compute::{Sample, StepReport, TrainError, TrainerConfig};
 use starling_protocol::files::FileBytes;
 use starling_protocol::job::WeightDtype;
 use std::sync::Arc;
@@ -147,7 +147,7 @@ impl TorchTrainer {
         self.config.set_learning_rate(lr);
     }
 
-    /// One step of the configured algorithm, as [`starling_engine::Trainer::step`].
+    /// One step of the configured algorithm, as the built-in engine's `Trainer::step`.
     ///
     /// # Errors
     /// Those of the built-in trainer, and `Lost`: also for any error after the first of several updates, which cannot

@@ -1,8 +1,8 @@
 //! How samples are cut into padded passes that fit the memory, and how these are balanced among ranks.
 
 use super::calls::{Activations, PassSamples};
-use starling_engine::Sample;
-use starling_engine::train::driver::TokenScore;
+use starling_compute::Sample;
+use starling_compute::train::driver::TokenScore;
 use std::cmp::Reverse;
 
 /// Where the memory is not known, a pass whose activations exceed this is checkpointed.

@@ -2,7 +2,7 @@
 
 use super::sources::Sources;
 use crate::{Placement, Python};
-use starling_agents::GuardedChild;
+use starling_machine::guard::GuardedChild;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;

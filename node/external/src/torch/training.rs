@@ -4,8 +4,9 @@ use super::calls::Call;
 use super::link::CallError;
 use super::passes::{Pass, Round};
 use super::{Probe, TorchTrainer};
-use starling_engine::train::driver::{BatchPart, LossSums, Policy, SampleLimits, TokenScore, TrainableModel, Update};
-use starling_engine::{Sample, TrainError};
+use starling_compute::train::driver::{BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
+use starling_compute::train::loss::LossSums;
+use starling_compute::{Sample, TrainError};
 use std::time::{Duration, Instant};
 
 /// A worker whose passes are slower hangs. Any real CPU or GPU is ten times as fast.

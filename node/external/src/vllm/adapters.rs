@@ -4,8 +4,9 @@ use super::SamplerError;
 use crate::{ModelDir, Probe};
 use safetensors::tensor::{Dtype, SafeTensors, TensorView};
 use serde_json::json;
-use starling_engine::tensor_files::TensorFiles;
-use starling_engine::{PeftAdapter, TrainError, lora};
+use starling_checkpoint::CheckpointError;
+use starling_checkpoint::lora::{self, PeftAdapter};
+use starling_checkpoint::tensor_files::TensorFiles;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The shapes of a model's tensors by name.
@@ -47,7 +48,7 @@ impl Adapters {
     pub(super) fn read(published: &[u8], base: &Shapes) -> Result<Self, SamplerError> {
         let files = lora::peft_adapter(published, super::launch::BASE_MODEL)?;
         let files = files.ok_or_else(|| SamplerError::refused("adapters", "a description of adapters", "none"))?;
-        let (_, header) = SafeTensors::read_metadata(published).map_err(TrainError::from)?;
+        let (_, header) = SafeTensors::read_metadata(published).map_err(CheckpointError::from)?;
         let factors: BTreeMap<_, _> = header.tensors().into_iter().map(|(name, info)| (name, &info.shape)).collect();
         let (mut layout, mut rank) = (Layout::default(), None);
         for name in factors.keys() {
@@ -110,7 +111,7 @@ impl Layout {
         let weights = views.collect::<Result<Vec<_>, _>>().and_then(|views| safetensors::serialize(views, None));
         let targets: BTreeSet<_> = self.0.keys().filter_map(|layer| layer.rsplit('.').next()).collect();
         let config = json!({ "peft_type": "LORA", "r": 1, "lora_alpha": 1, "target_modules": targets }).to_string();
-        Ok(PeftAdapter { config, weights: weights.map_err(TrainError::from)? })
+        Ok(PeftAdapter { config, weights: weights.map_err(CheckpointError::from)? })
     }
 }
 

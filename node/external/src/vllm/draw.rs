@@ -6,7 +6,7 @@
 
 use super::client::Logprob;
 use serde::Serialize;
-use starling_engine::{EngineError, SamplingParams};
+use starling_compute::{EngineError, SamplingParams};
 use starling_protocol::penalties::Penalties;
 use std::path::Path;
 

@@ -1,6 +1,7 @@
 //! Why a sampler does not start, or does not take weights.
 
-use starling_engine::{CheckpointError, TrainError};
+use starling_checkpoint::CheckpointError;
+use starling_compute::TrainError;
 use std::io;
 
 /// After an error of a running sampler, [`super::VllmSampler::failure`] tells whether it still serves.

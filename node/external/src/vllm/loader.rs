@@ -10,7 +10,7 @@ use super::server::{Route, Server, State};
 use super::{SamplerError, SamplerOptions, SamplerWeights};
 use crate::{ModelDir, Probe};
 use serde_json::{Value, json};
-use starling_engine::PeftAdapter;
+use starling_checkpoint::lora::PeftAdapter;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::wire::Delay;
 use std::path::PathBuf;

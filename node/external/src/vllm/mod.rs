@@ -22,11 +22,14 @@ use loader::{Checked, Loader};
 use parking_lot::Mutex;
 use requests::{Completion, Requests};
 use server::Server;
-use starling_engine::score::check_token_ids;
-use starling_engine::{EngineError, GenerateRequest, InferenceStats, ModelShape, ScoreRequest, ScoreSink, TokenSink};
+use starling_checkpoint::ModelShape;
+use starling_compute::{
+    EngineError, GenerateRequest, InferenceStats, ScoreRequest, ScoreSink, TokenSink, check_token_ids,
+};
 use starling_protocol::job::WeightDtype;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, Runtime};
 
@@ -182,7 +185,7 @@ impl VllmSampler {
     /// fits behind the prompt.
     ///
     /// # Errors
-    /// As [`starling_engine::InferenceEngine::generate`].
+    /// As the built-in engine's `InferenceEngine::generate`.
     pub fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
         let GenerateRequest { prompt, sampling, constraint } = request;
         let wanted = prompt.len().saturating_add(sampling.max_tokens as usize).min(self.shape.context_len);
@@ -202,7 +205,7 @@ impl VllmSampler {
     /// Queues a sequence whose tokens are to be scored, and returns at once.
     ///
     /// # Errors
-    /// As [`starling_engine::InferenceEngine::score`].
+    /// As the built-in engine's `InferenceEngine::score`.
     pub fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
         check_token_ids(self.shape.vocab_size, "tokens", &request.tokens, self.shape.context_len)?;
         if request.tokens.len() > self.context_len {

@@ -9,13 +9,14 @@ use super::client::{GENERATE, Generate, Output};
 use super::draw::{Draw, Draws, Grammar, Params, is_finite, likeliest};
 use super::server::{Route, Server, State, TICK};
 use parking_lot::Mutex;
-use starling_engine::{
+use starling_compute::{
     Constraint, EngineError, FinishReason, SampledToken, ScoreRequest, ScoreSink, TokenScores, TokenSink,
 };
 use starling_protocol::wire::Delay;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::block_in_place;
 

@@ -1,7 +1,7 @@
 //! PyTorch checks volunteers' tokens as the built-in trainer does.
 
 use super::*;
-use starling_engine::{CheckedTokens, StepReport};
+use starling_compute::{CheckedTokens, StepReport};
 use starling_protocol::NodeId;
 
 /// A batch whose tokens nobody drew, so that all of them have margins.

@@ -52,7 +52,7 @@ fn a_bad_batch_changes_nothing_and_a_killed_worker_publishes_nothing() {
     // The first pass has added to the gradient when the second one fails.
     assert!(matches!(trainer.step(&[sample(140, 0), sample(34, 1)]), Err(TrainError::NonFinite { .. })));
     let mut full = Full(std::io::Cursor::new(vec![0; 100_000].into()));
-    assert!(matches!(trainer.write_optimizer_state(&mut full), Err(TrainError::Weights(_))));
+    assert!(matches!(trainer.write_optimizer_state(&mut full), Err(TrainError::Checkpoint(_))));
     assert!(trainer.published_adapters().unwrap().unwrap() == fresh);
     let (ours, theirs) =
         (builtin(&llama().1, &start.config).step(&batch(0)).unwrap(), trainer.step(&batch(0)).unwrap());

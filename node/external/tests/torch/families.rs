@@ -1,7 +1,7 @@
 //! Models that only PyTorch trains: what it publishes must be the checkpoint's files, and load in transformers.
 
 use super::*;
-use starling_engine::lora::{MergePrecision, merge_files, peft_adapter};
+use starling_checkpoint::lora::{MergePrecision, merge_files, peft_adapter};
 use starling_external::Probe;
 use std::process::Command;
 

@@ -6,9 +6,11 @@ mod families;
 mod parity;
 mod ranks;
 
-use starling_engine::tensor_files::{TensorFiles, named_files};
-use starling_engine::train::driver::{Policy, TrainableModel};
-use starling_engine::{Device, LlamaConfig, Sample, TrainError, Trainer, TrainerConfig, Weights};
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::tensor_files::{TensorFiles, named_files};
+use starling_compute::train::driver::{Policy, TrainableModel};
+use starling_compute::{Sample, TrainError, TrainerConfig};
+use starling_engine::{Device, Trainer, Weights};
 use starling_external::{Devices, ModelDir, Placement, Python, TorchStart, TorchTrainer};
 use starling_protocol::algorithm::Preset;
 use starling_protocol::files::NamedFiles;

@@ -1,8 +1,8 @@
 //! PyTorch against the built-in trainer on a tiny Llama. Before each step one of them takes over the other's files.
 
 use super::*;
-use starling_engine::StepReport;
-use starling_engine::train::driver::{self};
+use starling_compute::StepReport;
+use starling_compute::train::driver;
 use starling_external::Probe;
 use starling_protocol::algorithm::{AlgorithmSpec, Bounds, KlEstimator, ReferenceKl};
 

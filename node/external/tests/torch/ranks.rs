@@ -1,7 +1,7 @@
 //! Several ranks with FSDP on gloo, against a single rank and the built-in trainer.
 
 use super::*;
-use starling_engine::train::driver;
+use starling_compute::train::driver;
 use starling_external::{RemoteRanks, run_remote_rank};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};

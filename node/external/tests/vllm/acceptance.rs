@@ -1,8 +1,8 @@
 //! The sampler against the trainer on a real model.
 
 use super::*;
-use starling_engine::train::driver::{Policy, TrainableModel};
-use starling_engine::{Sample, TrainerConfig};
+use starling_compute::train::driver::{Policy, TrainableModel};
+use starling_compute::{Sample, TrainerConfig};
 use starling_external::{Devices, SamplerWeights, TorchStart, TorchTrainer, VllmSampler};
 
 /// `<|im_start|>user\nTell me a story.<|im_end|>\n<|im_start|>assistant\n` for SmolLM2.

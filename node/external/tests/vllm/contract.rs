@@ -1,7 +1,9 @@
 //! One contract for the built-in engine and the real vLLM. A second built-in engine says what the numbers must be.
 
 use super::*;
-use starling_engine::{Device, Grammars, InferenceEngine, InferenceOptions, LlamaConfig, ScoreRequest, Weights};
+use starling_checkpoint::LlamaConfig;
+use starling_compute::{Grammars, ScoreRequest};
+use starling_engine::{Device, InferenceEngine, InferenceOptions, Weights};
 use starling_external::{SamplerWeights, VllmSampler};
 use starling_protocol::penalties::Penalties;
 

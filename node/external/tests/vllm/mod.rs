@@ -7,8 +7,8 @@ mod volunteers;
 
 use safetensors::tensor::{Dtype, SafeTensors, TensorView};
 use serde_json::json;
-use starling_engine::tensor_files::named_files;
-use starling_engine::{
+use starling_checkpoint::tensor_files::named_files;
+use starling_compute::{
     EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, ScoreSink, TokenScores, TokenSink,
 };
 use starling_external::{Devices, ModelDir, ModelFiles, Placement, Probe, Python, SamplerOptions};

@@ -1,7 +1,7 @@
 //! The sampler against a vLLM that dies, hangs and lies.
 
 use super::*;
-use starling_engine::{Grammars, ScoreRequest};
+use starling_compute::{Grammars, ScoreRequest};
 use starling_external::{SamplerError, SamplerTimeouts, SamplerWeights, VllmSampler};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Instant;

@@ -1,10 +1,8 @@
 //! The check of volunteers' tokens on a real model: honest completions pass the real training step, and false ones do not.
 
 use super::*;
-use starling_engine::{
-    CheckedTokens, Checkpoint, Device, InferenceEngine, InferenceOptions, Sample, StepReport, Trainer, TrainerConfig,
-    WeightFormat, sequence_logprobs,
-};
+use starling_compute::{CheckedTokens, Sample, StepReport, TrainerConfig, WeightFormat};
+use starling_engine::{Checkpoint, Device, InferenceEngine, InferenceOptions, Trainer, sequence_logprobs};
 use starling_external::{SamplerWeights, VllmSampler};
 use starling_protocol::NodeId;
 use starling_protocol::draw::Noise;

@@ -2,7 +2,7 @@
 
 use super::*;
 use serde_json::json;
-use starling_engine::{Constraint, Grammars};
+use starling_compute::{Constraint, Grammars};
 
 /// SplitMix64.
 struct Draw(u64);

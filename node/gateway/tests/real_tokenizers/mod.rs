@@ -6,7 +6,7 @@
 mod episodes;
 
 use serde_json::{Value, json};
-use starling_engine::{Import, ImportLayout};
+use starling_checkpoint::{Import, ImportLayout};
 use starling_fixtures::models;
 use starling_gateway::text::{ChatFormat, ModelFiles, TemplateContext, TemplateValue};
 use std::collections::BTreeMap;

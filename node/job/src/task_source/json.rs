@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
-use starling_core::json_error;
 use starling_protocol::task::TASK_LINE_LEN_BYTES_MAX;
+use starling_protocol::task_line::json_error;
 
 /// Longest object in a source: a task's line, and as much again for indentation.
 const OBJECT_LEN_BYTES_MAX: usize = 2 * TASK_LINE_LEN_BYTES_MAX;

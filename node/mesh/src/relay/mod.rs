@@ -303,8 +303,8 @@ mod tests {
     use super::*;
     use crate::{Mesh, MeshConfig};
     use starling_bootstrap::Identity;
-    use starling_core::transport::Transport;
     use starling_protocol::Hash;
+    use starling_transport::Transport;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_reservation_has_not_ended_by_a_clock_that_is_a_day_ahead() {

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use libp2p::Multiaddr;
 use parking_lot::Mutex;
 use starling_bootstrap::Identity;
-use starling_core::transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::wire::{Service, Topic};
 use starling_protocol::{Hash, NodeId};
+use starling_transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

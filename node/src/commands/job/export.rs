@@ -2,7 +2,6 @@
 
 mod events;
 mod file;
-mod points;
 
 pub(super) use file::Format;
 
@@ -10,13 +9,12 @@ use super::LOOK_EVERY;
 use super::choice::{meant, running_or_newest, whole_job};
 use clap::Args;
 use file::Export;
-use points::{Point, seconds, step_of};
 use serde_json::json;
 use starling_api::client::AdminClient;
-use starling_api::print;
-use starling_api::routes;
+use starling_api::points::{Point, seconds, step_of};
 use starling_api::terminal::plain;
 use starling_api::types::jobs::{Job, StepsQuery};
+use starling_api::{print, routes};
 use starling_protocol::PolicyVersion;
 use starling_protocol::words::count;
 use std::path::PathBuf;

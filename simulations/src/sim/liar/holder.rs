@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::Dispatch;
-use starling_core::transport::{FrameStream, Inbound, InboundError, Verdict};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, ModelsCall, ModelsReply, RolloutCall, RolloutReply, Service, Topic};
 use starling_protocol::{Hash, NodeId};
+use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use std::sync::Arc;
 
 /// The handler of a liar's calls from the network.

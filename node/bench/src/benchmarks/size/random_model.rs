@@ -3,9 +3,9 @@
 use clap::ValueEnum;
 use serde_json::{Map, json};
 use starling_api::checkpoint::{CheckpointDirectory, write_file};
+use starling_checkpoint::tensor_files::{Dtype, INDEX_FILE, PYTORCH_METADATA, SafetensorsWriter, TensorSpec};
+use starling_checkpoint::{Architecture, LlamaConfig, gguf_tensor_name};
 use starling_daemon::serving::embedded;
-use starling_engine::tensor_files::{Dtype, INDEX_FILE, PYTORCH_METADATA, SafetensorsWriter, TensorSpec};
-use starling_engine::{Architecture, LlamaConfig, gguf_tensor_name};
 use starling_gateway::text::byte_model;
 use std::fs::File;
 use std::io::{BufWriter, Write};

@@ -9,7 +9,7 @@ use serde_json::json;
 use starling_api::client::{AdminClient, local_http};
 use starling_api::routes;
 use starling_api::types::jobs::StepsQuery;
-use starling_engine::TrainerConfig;
+use starling_compute::TrainerConfig;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::step::StepMetrics;
 use std::time::{Duration, Instant};

@@ -57,7 +57,7 @@ impl Node {
 
     pub(super) async fn step(&mut self, episodes: &[Episode]) -> anyhow::Result<Step> {
         let (agent, http, base) = (Agent::new()?, local_http().build()?, self.server.base()?);
-        let (query, model) = (StepsQuery { from: self.steps + 1 }, MODEL.parse()?);
+        let (query, model) = (StepsQuery { from: self.steps + 1, flat: false }, MODEL.parse()?);
         let start = Instant::now();
         let mut leases = Vec::new();
         for _ in episodes {

@@ -2,17 +2,16 @@
 
 use super::{Attempt, JobRun, Training, millis};
 use crate::TransferError;
-use crate::compute::{Saved, Stepped};
 use crate::consensus::ProposeError;
-use crate::leader::batch::{Idle, engines_of, judged_means, lacks_tempered_logprobs, metrics_of};
+use crate::leader::batch::{engines_of, judged_means, metrics_of};
 use crate::leader::errors::TermError;
 use crate::leader::placing::place_on_second;
 use crate::leader::publish::Published;
 use crate::leader::volunteers::contributions;
 use crate::leader::{BEAT, words};
+use starling_compute::{Saved, StepReport, Stepped};
 use starling_protocol::NodeId;
-use starling_protocol::alarm::MismatchAlarm;
-use starling_protocol::control::{Applied, ControlEntry, StepCommitted};
+use starling_protocol::control::{Applied, ControlEntry, StepCommitted, StepMetrics};
 use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
 use starling_protocol::planted::{self, Bug};
 use std::pin::pin;
@@ -63,45 +62,10 @@ impl JobRun<'_> {
         let publishing = replicating.elapsed();
         let version = t.batch.next;
         let consumed = t.batch.consumed();
-        let mut metrics = metrics_of(&t.batch, &stepped.report, self.limits.context_len);
-        if let Some(prepared) = &t.prepared {
-            prepared.amend(&mut metrics, self.spec.supervised);
-        }
-        if !self.warned_of_temperature && lacks_tempered_logprobs(&t.batch) {
-            self.warned_of_temperature = true;
-            tracing::warn!(
-                model = %self.leader.model, %version,
-                "some completions train at temperature 1 instead of their sampling temperature: update the servers and clients \
-                 that run an older release"
-            );
-        }
-        if metrics.trained_tokens > 0 {
-            metrics.mismatch_alarm = self.mismatch.observe(metrics.mismatch_kl);
-            self.alarm = metrics.mismatch_alarm.map(|alarm| {
-                let limit = self.job.spec.trainer.mismatch_kl_alarm;
-                let (kl, what) = (metrics.mismatch_kl, if alarm == MismatchAlarm::Rising { "rising" } else { "too high" });
-                tracing::warn!(model = %self.leader.model, %version, kl, limit, "mismatch of sampler and trainer is {what}");
-                format!("mismatch KL {what}: {kl:.2e}, limit {limit}")
-            });
-        }
-        if t.attempt != Attempt::Skip && !self.spec.supervised {
-            let idle = Idle::of(&metrics, t.batch.groups.len(), self.idle.take());
-            if let Some(idle) = idle.as_ref().filter(|idle| idle.is_news()) {
-                tracing::warn!(model = %self.leader.model, %version, "{idle}");
-            }
-            self.idle = idle;
-        }
-        self.left_out = metrics.left_out;
-        if let Some(left_out) = metrics.left_out {
-            tracing::warn!(model = %self.leader.model, %version, "{left_out}");
-        }
-        metrics.engines = self.trainer.as_ref().map(|loaded| engines_of(&t.batch, loaded.trainer.name()));
-        metrics.judges = judged_means(&t.batch, &self.spec.judging);
-        let of_volunteers = contributions(&t.batch, &t.volunteers, &stepped.report.checks);
-        metrics.volunteers.clone_from(&of_volunteers);
-        metrics.collect_ms = t.collect_ms;
-        metrics.train_ms = train_ms;
-        metrics.replicate_ms = millis(replicating);
+        let mut metrics =
+            StepMetrics { train_ms, replicate_ms: millis(replicating), ..self.metrics(&t, &stepped.report) };
+        self.warnings.observe(&self.leader.model, &t, &mut metrics);
+        let of_volunteers = metrics.volunteers.clone();
         // I2, I3: the log takes the step only if `parent` is still the current version and no step consumed these
         // rollouts. Another leader may have committed its own step while this one was trained.
         let step = StepCommitted {
@@ -151,6 +115,20 @@ impl JobRun<'_> {
         }
         self.collecting_since = Instant::now();
         Ok(())
+    }
+
+    fn metrics(&self, t: &Training, report: &StepReport) -> StepMetrics {
+        let mut metrics = StepMetrics {
+            engines: self.trainer.as_ref().map(|loaded| engines_of(&t.batch, loaded.trainer.name())),
+            judges: judged_means(&t.batch, &self.spec.judging),
+            volunteers: contributions(&t.batch, &t.volunteers, &report.checks),
+            collect_ms: t.collect_ms,
+            ..metrics_of(&t.batch, report, self.limits.context_len)
+        };
+        if let Some(prepared) = &t.prepared {
+            self.source.amend_metrics(prepared, &mut metrics);
+        }
+        metrics
     }
 
     /// Has a second node hold new weights. Waits, and reports it, while a live holder exists but none takes them.

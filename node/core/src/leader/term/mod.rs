@@ -1,40 +1,37 @@
 //! One term of leadership, from the barrier at its start to the loss of the quorum.
 
 mod commit;
+mod progress;
+mod warnings;
 
-use super::batch::{Idle, PreparedSamples, samples_of};
+use super::batch::samples_of;
 use super::errors::TermError;
-use super::heldout::{HeldOutMeans, for_teacher};
+use super::heldout::HeldOutMeans;
 use super::intake::{Came, Intake};
 use super::judging::PendingScores;
 use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, obstacle};
 use super::publish::Published;
+use super::source::{self, BatchSource, PendingSamples, PreparedSamples};
 use super::token_scores::Scorer;
 use super::volunteers::Unproven;
-use super::{BEAT, Leader, OpenJob, partners, teacher, transcripts, words};
-use crate::compute::{ComputeError, StepInput, Stepped, TrainerHealth};
+use super::{BEAT, Leader, OpenJob, partners, words};
 use crate::consensus::ProposeError;
 use crate::runtime::{NodeScope, Stopped};
-use crate::task_sets::TaskReadError;
 use crate::watch;
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use starling_engine::{LlamaConfig, ModelShape};
-use starling_protocol::alarm::MismatchWatch;
+use starling_checkpoint::ModelShape;
+use starling_compute::{ComputeError, StepInput, Stepped, TrainerHealth};
 use starling_protocol::control::{ControlEntry, JobEnd, JobState, ModelState};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Admission, Ledger, ModelLimits, TrainingBatch, continuing};
-use starling_protocol::pin;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Strangers;
-use starling_protocol::step::LeftOutSamples;
 use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::RolloutAnnouncement;
-use starling_protocol::words::Quotes;
 use starling_protocol::words::count;
-use starling_protocol::{JobId, RolloutId, Term};
+use starling_protocol::{JobId, RolloutId, Term, pin};
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
@@ -44,6 +41,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, timeout};
+use warnings::StepWarnings;
 
 /// Holders are asked for their lists when no announcement came for this long.
 const QUIET: Duration = Duration::from_secs(2);
@@ -195,16 +193,8 @@ struct JobRun<'a> {
     base_is_new: bool,
     /// Whether a step has changed the optimizer's state since it was last saved.
     state_has_changed: bool,
-    /// The alarm's history of this term; it does not know the steps before.
-    mismatch: MismatchWatch,
-    /// The alarm of the last step, for the status.
-    alarm: Option<String>,
-    /// The samples that the last step left out, for the status.
-    left_out: Option<LeftOutSamples>,
-    /// The reasons why the last steps trained nothing, if they did not.
-    idle: Option<Idle>,
-    /// Whether the log has the warning that completions of older releases train at temperature 1.
-    warned_of_temperature: bool,
+    warnings: StepWarnings,
+    source: Box<dyn BatchSource>,
     limits: ModelLimits,
     spec: Arc<JobSpec>,
     pending_scores: PendingScores,
@@ -235,7 +225,7 @@ enum Attempt {
 struct Preparing {
     batch: TrainingBatch,
     /// Never locked: the lock makes the run of a job one that threads may share.
-    samples: Mutex<BoxFuture<'static, Result<PreparedSamples, TaskReadError>>>,
+    samples: Mutex<PendingSamples>,
     collect_ms: u64,
     since: Instant,
 }
@@ -266,16 +256,15 @@ impl<'a> JobRun<'a> {
         let first = if planted::has(Bug::ReissueEpisode) { 0 } else { leader.now().0.saturating_mul(1 << 20) };
         // Errors of the configuration are reported by the trainer.
         let config = load_config(leader, state).await?;
-        let limits = (LlamaConfig::from_json(&config).map(|c| (c.vocab_size, c.max_position_embeddings)))
-            .or_else(|_| ModelShape::from_json(&config).map(|shape| (shape.vocab_size, shape.context_len)))
-            .map(|(vocab_size, context_len)| ModelLimits { vocab_size, context_len })
+        let limits = ModelShape::from_json(&config)
+            .map(|ModelShape { vocab_size, context_len, .. }| ModelLimits { vocab_size, context_len })
             .unwrap_or_default();
         leader.begin_with_volunteers(state, &job).await?;
         let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
         *leader.open.lock() =
             Some(OpenJob { term, ledger, trials: Trials::default(), jobless_partners: BTreeSet::new() });
-        let (mismatch_limit, run_spec) = (job.spec.trainer.mismatch_kl_alarm, job.spec.clone());
+        let (scorer, run_spec) = (Scorer::new(leader), job.spec.clone());
         leader.note_claimed();
         let mut run = Self {
             leader,
@@ -286,17 +275,14 @@ impl<'a> JobRun<'a> {
             published: None,
             state_has_changed: false,
             base_is_new,
-            mismatch: MismatchWatch::new(mismatch_limit),
-            alarm: None,
-            left_out: None,
-            idle: None,
-            warned_of_temperature: false,
+            warnings: StepWarnings::new(run_spec.trainer.mismatch_kl_alarm),
+            source: source::for_job(&run_spec, scorer.clone()),
             limits,
             spec: Arc::new(run_spec),
             pending_scores: PendingScores::default(),
             intake: Intake::new(context.services.rollouts.clone(), leader.model.clone()),
             settled: HashSet::new(),
-            scorer: Scorer::new(leader),
+            scorer,
             held_out: HeldOutMeans::default(),
             may_lack_pin: true,
             preparing: None,
@@ -338,10 +324,10 @@ impl<'a> JobRun<'a> {
                 continue;
             }
             self.leader.note_ended(&v.rollout);
-            let to_score = for_teacher(&self.spec, &v.rollout);
+            let to_score = self.source.score_rollout(&v.rollout);
             let admission = self.leader.with_ledger(|l| l.handle_rollout(v));
-            if let (Some(Admission::Accepted), Some(samples)) = (&admission, to_score) {
-                self.held_out.ask_teacher(&self.scorer, &self.spec, samples);
+            if let Some(Admission::Accepted) = &admission {
+                self.held_out.add(to_score);
             }
             match (admission, bundle) {
                 (Some(Admission::Invalid(why)), _) => {
@@ -450,7 +436,7 @@ impl<'a> JobRun<'a> {
         }
         self.pending_scores.ask_next(self.leader, &self.spec);
         let evaluated = self.leader.with_ledger(|l| l.finished_evaluation()).flatten();
-        if let Some(e) = evaluated.and_then(|e| self.held_out.complete((self.leader, &self.scorer), &self.spec, e)) {
+        if let Some(e) = evaluated.and_then(|e| self.held_out.complete(self.leader, &*self.source, e)) {
             let (when, scores) = (words::when(e.phase), words::scores(&e.scores));
             tracing::info!(model = %self.leader.model, version = %e.version, "evaluated {when}: {scores}");
             let entry = ControlEntry::EvaluationCompleted;
@@ -503,23 +489,8 @@ impl<'a> JobRun<'a> {
     /// Begins the next step if its batch is complete.
     fn begin_step(&mut self) {
         let (collect_ms, since) = (millis(self.collecting_since), Instant::now());
-        let (batch, samples) = if self.spec.supervised {
-            let Some((batch, places)) = self.leader.with_ledger(Ledger::take_transcripts).flatten() else { return };
-            let read = transcripts::read(self.leader, places);
-            (batch, read.map(|samples| Ok(PreparedSamples { samples: samples?, teacher_kl: None })).boxed())
-        } else {
-            let Some(mut batch) = self.leader.with_ledger(Ledger::take_batch).flatten() else { return };
-            if planted::has(Bug::ConsumeBeforeCommit) {
-                self.leader.context.services.rollouts.mark_consumed_early(&batch.consumed(), batch.next);
-            }
-            let Some(spec) = self.spec.teacher.clone() else {
-                return self.train(batch, None, Attempt::First, (collect_ms, since));
-            };
-            self.scorer.forget_trouble();
-            teacher::include_all_groups(&mut batch, &spec);
-            let samples = samples_of(&batch, &self.spec.trainer.algorithm, &Unproven::new());
-            (batch, teacher::teach(self.scorer.clone(), spec, samples).map(Ok).boxed())
-        };
+        let Some((batch, samples)) = self.source.take_batch(self.leader) else { return };
+        let Some(samples) = samples else { return self.train(batch, None, Attempt::First, (collect_ms, since)) };
         self.preparing = Some(Preparing { batch, samples: Mutex::new(samples), collect_ms, since });
     }
 
@@ -557,7 +528,7 @@ impl<'a> JobRun<'a> {
         let attempt = match t.attempt {
             Attempt::First => Attempt::Second,
             Attempt::Second if !self.leader.skipped.swap(true, Ordering::Relaxed) => {
-                self.alarm = Some(format!("the batch of version {} trained nothing: {why}", t.batch.next));
+                self.warnings.alarm = Some(format!("the batch of version {} trained nothing: {why}", t.batch.next));
                 Attempt::Skip
             }
             Attempt::Second | Attempt::Skip => return Err(TermError::TrainerFails(why)),
@@ -568,59 +539,6 @@ impl<'a> JobRun<'a> {
 
     fn trainer_health(&self) -> Option<TrainerHealth> {
         self.trainer.as_ref().map(|loaded| loaded.trainer.health())
-    }
-
-    /// What the trainer is doing, while it cannot take a step.
-    fn trainer_notice(&self) -> Option<String> {
-        match (self.trainer_health(), self.leader.context.hosting.trainer_failure(&self.leader.model)) {
-            (None, _) => Some("the trainer is loading the previous job's result".into()),
-            (Some(TrainerHealth::Starting(what)), Some(why)) => Some(format!("{what}, after it failed: {why}")),
-            (Some(TrainerHealth::Starting(what)), None) => Some(what),
-            (Some(TrainerHealth::Ready | TrainerHealth::Lost(_)), _) => None,
-        }
-    }
-
-    /// The model whose log-probabilities the job waits for, if it waits for any.
-    fn scoring_notice(&self) -> Option<String> {
-        let teacher = self.spec.teacher.as_ref().map(|teacher| &teacher.model);
-        let waits = self.held_out.is_waiting() || (teacher.is_some() && self.preparing.is_some());
-        let model = waits.then(|| teacher.unwrap_or(&self.leader.model))?;
-        let invited = &self.leader.context.services.invited;
-        let servers = self.leader.context.services.models.servers_of(model);
-        Some(match servers.into_iter().any(|server| invited.has_for(model, server)) {
-            true => format!("{model} scores the tokens"),
-            false => format!("waiting for an invited server of {model}, to score the tokens"),
-        })
-    }
-
-    fn report_progress(&self) {
-        let view = self.leader.context.services.groups.leadership(&self.leader.model).map(|v| v.borrow().clone());
-        if let Some(view) = view.filter(|v| !v.is_self) {
-            let why = view.wait.unwrap_or_else(|| "no quorum answers".into());
-            self.leader.doing(format!("term {} is held up: {why}", self.term));
-            return;
-        }
-        let trains = self.training.as_ref().map(|t| t.batch.next).or(self.preparing.as_ref().map(|p| p.batch.next));
-        let callers = if trains.is_none() { self.leader.who_begins(&self.job.spec) } else { String::new() };
-        let notices: String = self
-            .idle
-            .iter()
-            .map(ToString::to_string)
-            .chain(self.alarm.clone())
-            .chain(self.left_out.map(|left_out| format!("last step: {left_out}")))
-            .chain(self.trainer_notice())
-            .chain(self.scoring_notice())
-            .chain(self.scorer.trouble())
-            .map(|notice| format!("; {notice}"))
-            .collect();
-        let sentence = |ledger: &Ledger, quotes| {
-            words::progress(ledger, trains, quotes) + &self.pending_scores.waits(quotes) + &callers + &notices
-        };
-        if let Some((whole, redacted)) =
-            self.leader.with_ledger(|l| (sentence(l, Quotes::Shown), sentence(l, Quotes::Hidden)))
-        {
-            self.leader.doing_with_quotes(whole, redacted);
-        }
     }
 }
 

@@ -2,9 +2,9 @@
 
 mod config;
 
-use crate::admin::submission::submit_job;
 use crate::config::settings::model_source;
 use crate::node::Node;
+use crate::submission::submit_job;
 use async_trait::async_trait;
 use axum::body::Bytes;
 use parking_lot::{Mutex, MutexGuard};

@@ -1,10 +1,12 @@
 //! An opened GPU: its memory, its compiled shaders and its users.
 
-use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use starling_compute::GpuError;
 
 use super::bind_groups::BindGroups;
 use super::calls::{Call, PARTIAL_WORDS, WORD_WORK, submissions};
@@ -12,7 +14,6 @@ use super::kernels::Kernel;
 use super::memory::{self, MemoryBytes};
 use super::queue::Queue;
 use super::{GpuAdapter, Kind, ready};
-use crate::error::GpuError;
 use crate::gpu::Gpu;
 use crate::gpu::ops::{Memory, Op};
 

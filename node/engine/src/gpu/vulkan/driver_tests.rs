@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use candle_core::Device;
+use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::examples::tiny_config;
+use starling_compute::{GpuError, Sample, TrainerConfig};
 use starling_protocol::job::WeightDtype;
 
 use super::Vulkan;
 use super::fake_driver::{FakeDriver, MIB, State, state};
 use super::queue::STAGING_BYTES;
-use crate::config::LlamaConfig;
 use crate::cpu::model::Holding;
 use crate::device::open_gpu;
-use crate::error::GpuError;
 use crate::gpu::cases::Case;
 use crate::gpu::cases_back::BackCase;
 use crate::gpu::generate::GpuRunner;
@@ -25,8 +26,8 @@ use crate::infer::runner;
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
 use crate::sampling::PlainDraw;
-use crate::testing::{published, tiny_config, varied_weights};
-use crate::train::{Sample, Trainer, TrainerConfig};
+use crate::testing::{published, varied_weights};
+use crate::train::Trainer;
 
 const MIB_WORDS: usize = 1 << 18;
 
@@ -214,7 +215,7 @@ fn only_an_integrated_gpu_is_limited_by_main_memory_and_takes_from_it() {
         assert_eq!(plan::check(&gpu, &cfg, more_than_main_memory, 1).is_err(), integrated);
         let per_parameter = |trained| plan::main_memory_bytes(&gpu, &cfg, trained) / cfg.parameter_count();
         let expected = if integrated { [20, 4] } else { [0, 0] };
-        assert_eq!([plan::Trained::Weights, plan::Trained::Adapters].map(per_parameter), expected);
+        assert_eq!([plan::Trained::Weights, plan::Trained::Adapters { parameters: 100 }].map(per_parameter), expected);
     }
 }
 

@@ -1,12 +1,12 @@
 //! A GPU's only queue, which runs the submissions of all users in order. Each user keeps little work in it, so that
 //! a sampler never waits long for a trainer.
 
-use parking_lot::{FairMutex, Mutex};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::error::GpuError;
+use parking_lot::{FairMutex, Mutex};
+use starling_compute::GpuError;
 
 /// Duration of a submission. Drivers reset a GPU after as little as 2 s, and the rest is a margin for estimates of
 /// work and for other programs on the GPU.

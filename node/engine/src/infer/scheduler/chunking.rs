@@ -6,7 +6,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::config::LlamaConfig;
+use starling_checkpoint::LlamaConfig;
+
 use crate::params::attention_shape;
 
 /// Fewest tokens of prompts in a pass. With fewer, reading the weights would take longer than computing with them.

@@ -3,9 +3,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
+use starling_compute::TokenSink;
 use starling_protocol::wire::Delay;
 
-use super::{Running, Scheduler, TokenSink};
+use super::{Running, Scheduler};
 
 /// Shortest time between two reports: passes may take microseconds, and thousands of requests may wait.
 const REPORT_EVERY: Duration = Duration::from_millis(250);

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use starling_compute::{EngineError, ScoreSink, TokenScores};
+
 use super::memory::blocks_for;
 use super::{Scheduler, Segment, Shared, in_words};
-use crate::error::EngineError;
 use crate::infer::kv::KnownScores;
-use crate::infer::scores::{ScoreSink, TokenPosition, TokenScores, score};
+use crate::infer::scores::{TokenPosition, score};
 use crate::kernels::attention::BLOCK;
 
 /// Scores get one in this many of a pass's tokens, and beside answers also of its time.

@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 use parking_lot::Mutex;
+use starling_checkpoint::bf16::round_to_bf16;
 
 use super::forward::{Gathered, Queries, mask, weight};
 use super::product::{Right, product};
@@ -16,7 +17,6 @@ use crate::kernels::rope::rotate;
 use crate::kernels::words::{Strided, Words};
 use crate::kernels::{Arithmetic, simd_fn};
 use crate::par;
-use crate::weights::round_to_bf16;
 
 /// Fewest pieces of a batch. The number does not follow the threads, since pieces cut sums.
 const PIECES_MIN: usize = 4;

@@ -1,11 +1,11 @@
 //! Products of every format against sums in f64 over the operands as that format rounds them.
 
 use half::bf16;
+use starling_checkpoint::bf16::round_to_bf16;
 
 use super::*;
 use crate::kernels::at_every_level;
 use crate::kernels::rounded::{BLOCK, Code, Rounded};
-use crate::weights::round_to_bf16;
 
 /// `(m, k, n)`: every tile height, odd reductions, partial panels, both ways to divide among threads, several blocks.
 const SHAPES: [(usize, usize, usize); 11] = [

@@ -3,8 +3,8 @@
 //! The framing is that of TensorBoard's `record_writer.py`, the messages are `Event` and `Summary` of its `event.proto`
 //! and `summary.proto`.
 
-use super::points::Point;
 use prost::Message;
+use starling_api::points::Point;
 
 /// The first record, without which readers take a file for an older kind.
 const VERSION: &str = "brain.Event:2";

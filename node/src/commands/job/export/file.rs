@@ -1,10 +1,10 @@
 //! The file of an export. It appears whole, and what follows is added in whole records or lines.
 
 use super::events;
-use super::points::Point;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 use serde_json::{Map, Value, json};
+use starling_api::points::Point;
 use starling_protocol::JobId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

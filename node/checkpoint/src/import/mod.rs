@@ -1,0 +1,231 @@
+//! The import of a Hugging Face folder or a GGUF file, in two phases: [`Import::inspect`] says what it will take, and
+//! [`Import::write`] streams the weights with a few MiB of memory.
+
+mod shards;
+pub(crate) mod source;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use candle_core::{Device, Tensor};
+use starling_protocol::files::FileSink;
+
+use crate::config::{LlamaConfig, UnknownArchitecture};
+use crate::convert::{main_dtype, with_dtype};
+use crate::error::CheckpointError;
+use crate::shape::ModelShape;
+use crate::tensor_files::{
+    Dtype, EMBEDDINGS, OUTPUT, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec, fit,
+};
+use crate::{companions, folder, gguf};
+use shards::Shards;
+use source::SourceTensor;
+
+/// The form in which a model is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImportLayout {
+    /// A folder's shards, index and `config.json` as they came. A GGUF becomes one file, in which tensors in F32, F16
+    /// and BF16 keep their type and quantized ones are F32.
+    Original,
+    /// One file in F32 and a rewritten `config.json`, byte for byte as release 0.2.0 stores them.
+    SingleF32,
+}
+
+/// A model of an architecture that the built-in engine knows.
+#[derive(Debug)]
+pub(crate) struct KnownModel {
+    pub(crate) config: LlamaConfig,
+    /// In the order of [`LlamaConfig::tensor_shapes`].
+    pub(crate) tensors: Vec<SourceTensor>,
+}
+
+/// A model on disk whose headers fit its configuration.
+#[derive(Debug)]
+pub struct Import {
+    model: Result<KnownModel, UnknownArchitecture>,
+    /// A GGUF has none.
+    shards: Option<Shards>,
+    config_json: Vec<u8>,
+    companions: BTreeMap<String, Vec<u8>>,
+}
+
+impl Import {
+    /// Reads the configuration, the small files and the headers of the weights. Of the weights themselves it only
+    /// compares the output layer with the embeddings, if a tied model has both.
+    ///
+    /// # Errors
+    /// `Io` and `Text` with the path; `Folder` where that is no model, or two; `SafetensorsFile`, `Gguf` or
+    /// `GgufFormat`; `Field` or `Metadata` naming a key, and `MissingTensor`, `UnexpectedTensor`, `Shape`, `Dtype` or
+    /// `Quantization` naming a tensor, that is wrong.
+    pub fn inspect(path: &Path) -> Result<Self, CheckpointError> {
+        Self::inspect_for(path, false)
+    }
+
+    /// [`Import::inspect`]. With `has_other_engine`, a configuration that asks for a feature which the built-in engine
+    /// lacks, such as sliding windows, counts as an unknown architecture.
+    ///
+    /// # Errors
+    /// As [`Import::inspect`].
+    pub fn inspect_for(path: &Path, has_other_engine: bool) -> Result<Self, CheckpointError> {
+        if path.is_file() {
+            let (model, companions) = gguf::inspect(path)?;
+            let dtype = main_dtype(model.tensors.iter().map(|tensor| &tensor.spec));
+            let config_json = with_dtype(model.config.to_json().as_bytes(), dtype, false)?;
+            return Ok(Self { model: Ok(model), shards: None, config_json, companions });
+        }
+        if !path.join("config.json").is_file() {
+            return Err(folder::without(path, "config.json"));
+        }
+        let config_json = folder::read_json(&path.join("config.json"))?;
+        let config = match LlamaConfig::from_json(&config_json) {
+            Err(CheckpointError::Architecture(unknown)) => Err(unknown),
+            Err(CheckpointError::Field { .. }) if has_other_engine => {
+                Err(UnknownArchitecture { model_type: ModelShape::from_json(&config_json)?.model_type })
+            }
+            other => Ok(other?),
+        };
+        let shards = Shards::open(path)?;
+        let model = match config {
+            Ok(config) => Ok(known_model(config, &shards.tensors)?),
+            Err(unknown) => Err(unknown),
+        };
+        Ok(Self { model, shards: Some(shards), config_json, companions: companions::read(path)? })
+    }
+
+    /// [`Import::small_files`] of a model whose weights need not be there yet.
+    ///
+    /// # Errors
+    /// As [`Import::inspect`].
+    pub fn read_small_files(path: &Path) -> Result<BTreeMap<String, Vec<u8>>, CheckpointError> {
+        if path.is_file() {
+            return Ok(Self::inspect(path)?.small_files(ImportLayout::Original));
+        }
+        let mut files = companions::read(path)?;
+        files.insert("config.json".to_owned(), folder::read_json(&path.join("config.json"))?);
+        Ok(files)
+    }
+
+    /// The configuration with which the built-in engine computes the model.
+    ///
+    /// # Errors
+    /// If it does not know the architecture. The model can be stored in [`ImportLayout::Original`] all the same.
+    pub fn config(&self) -> Result<&LlamaConfig, UnknownArchitecture> {
+        self.known().map(|model| &model.config)
+    }
+
+    fn known(&self) -> Result<&KnownModel, UnknownArchitecture> {
+        self.model.as_ref().map_err(Clone::clone)
+    }
+
+    fn specs(&self) -> Vec<&TensorSpec> {
+        match &self.model {
+            Ok(model) => model.tensors.iter().map(|tensor| &tensor.spec).collect(),
+            Err(_) => {
+                self.shards.iter().flat_map(|shards| shards.tensors.values()).map(|tensor| &tensor.spec).collect()
+            }
+        }
+    }
+
+    /// Tied embeddings count once, if the architecture is known.
+    #[must_use]
+    pub fn parameter_count(&self) -> u64 {
+        self.specs().into_iter().map(TensorSpec::count).sum()
+    }
+
+    /// The type that most values have in [`ImportLayout::Original`]: F32, F16 or BF16.
+    #[must_use]
+    pub fn dtype(&self) -> Dtype {
+        main_dtype(self.specs())
+    }
+
+    /// `config.json`, the tokenizer and the other files that [`Import::write`] does not write.
+    #[must_use]
+    pub fn small_files(&self, layout: ImportLayout) -> BTreeMap<String, Vec<u8>> {
+        let config = match (layout, self.config()) {
+            (ImportLayout::SingleF32, Ok(config)) => config.to_json().into_bytes(),
+            _ => self.config_json.clone(),
+        };
+        self.companions.clone().into_iter().chain([("config.json".to_owned(), config)]).collect()
+    }
+
+    /// The bytes that [`Import::write`] writes.
+    ///
+    /// # Errors
+    /// For [`ImportLayout::SingleF32`], which needs a known architecture.
+    pub fn len_bytes(&self, layout: ImportLayout) -> Result<u64, UnknownArchitecture> {
+        match (layout, &self.shards) {
+            (ImportLayout::Original, Some(shards)) => Ok(shards.len_bytes()),
+            _ => Ok(self.known()?.writer(layout).len_bytes()),
+        }
+    }
+
+    /// Writes the safetensors files and their index, and adds to `written` the bytes that are done.
+    ///
+    /// # Errors
+    /// `NonFinite` naming a tensor; `Changed` if a file was written to since [`Import::inspect`]; `Io`; `Write`;
+    /// `Architecture` as [`Import::len_bytes`]. What the sink got by then must be discarded.
+    pub fn write(
+        &self,
+        layout: ImportLayout,
+        sink: &mut dyn FileSink,
+        written: &AtomicU64,
+    ) -> Result<(), CheckpointError> {
+        if let (ImportLayout::Original, Some(shards)) = (layout, &self.shards) {
+            return shards.copy(sink, written);
+        }
+        let model = self.known()?;
+        let writer = model.writer(layout);
+        written.fetch_add(writer.len_bytes() - writer.data_bytes(), Ordering::Relaxed);
+        writer.write(sink, SINGLE_FILE, |index, out| {
+            for block in model.tensors[index].value_blocks() {
+                let values = block?;
+                out.write_f32(&values)?;
+                written.fetch_add((values.len() * out.dtype().bitsize() / 8) as u64, Ordering::Relaxed);
+            }
+            Ok(())
+        })
+    }
+
+    /// The whole model in memory, as f32 and in the order of [`LlamaConfig::tensor_shapes`].
+    ///
+    /// # Errors
+    /// As [`Import::write`].
+    pub fn tensors(&self, device: &Device) -> Result<Vec<(String, Tensor)>, CheckpointError> {
+        let KnownModel { config, tensors } = self.known()?;
+        let named = config.tensor_shapes().into_iter().zip(tensors);
+        named.map(|((name, shape), tensor)| Ok((name, Tensor::from_vec(tensor.values()?, shape, device)?))).collect()
+    }
+
+    /// The tokenizer, the chat template, the licence and the like.
+    #[must_use]
+    pub fn into_companions(self) -> BTreeMap<String, Vec<u8>> {
+        self.companions
+    }
+}
+
+impl KnownModel {
+    /// One file with the tensors under their Hugging Face names.
+    fn writer(&self, layout: ImportLayout) -> SafetensorsWriter {
+        let specs = self.config.tensor_shapes().into_iter().zip(&self.tensors).map(|((name, shape), tensor)| {
+            let dtype = if layout == ImportLayout::SingleF32 { Dtype::F32 } else { tensor.spec.dtype };
+            TensorSpec { name, dtype, shape }
+        });
+        SafetensorsWriter::new(specs, PYTORCH_METADATA)
+    }
+}
+
+fn known_model(mut config: LlamaConfig, found: &BTreeMap<String, SourceTensor>) -> Result<KnownModel, CheckpointError> {
+    if let (true, Some(embeddings), Some(output)) =
+        (config.tie_word_embeddings, found.get(EMBEDDINGS), found.get(OUTPUT))
+        && !output.is_copy_of(embeddings)?
+    {
+        tracing::info!(file = %output.file.path.display(), "lm_head.weight is no copy of the embeddings: it is kept, untied");
+        config.tie_word_embeddings = false;
+    }
+    let tensors = fit(&config, found, |tensor| (tensor.spec.dtype, &tensor.spec.shape))?;
+    Ok(KnownModel { config, tensors })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,24 @@
+//! The files of models, adapters and optimizer state: read, checked, converted and written tensor by tensor.
+
+pub mod bf16;
+mod companions;
+mod config;
+pub mod convert;
+mod error;
+pub mod examples;
+pub mod folder;
+mod gguf;
+mod import;
+pub mod lora;
+pub mod optimizer_state;
+mod shape;
+pub mod tensor_files;
+#[cfg(test)]
+mod testing;
+
+pub use config::{Architecture, Llama3Scaling, LlamaConfig, UnknownArchitecture};
+pub use convert::{Conversion, Precision, declared_dtype};
+pub use error::CheckpointError;
+pub use gguf::stored_name as gguf_tensor_name;
+pub use import::{Import, ImportLayout};
+pub use shape::ModelShape;

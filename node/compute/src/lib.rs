@@ -1,0 +1,31 @@
+//! The interface of all engines, and what they share: requests, grammars, the training step and the terms of a memory
+//! plan. An engine implements [`Compute`].
+
+mod error;
+mod grammar;
+mod inference;
+mod interface;
+pub mod memory;
+mod sampling;
+pub mod train;
+mod trainer_thread;
+mod weight_format;
+mod weights;
+
+pub use error::{ComputeError, EngineError, GpuError, TrainError};
+pub use grammar::{Constraint, Grammars};
+pub use inference::{
+    FinishReason, GenerateRequest, InferenceStats, SampledToken, ScoreRequest, ScoreSink, TokenScores, TokenSink,
+    check_token_ids,
+};
+pub use interface::{
+    Capabilities, Compute, DevicePermit, Engine, ModelSize, Saved, SmallFiles, StandIn, StepInput, StepTrainer,
+    Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu,
+};
+pub use sampling::{GREEDY_BELOW, SamplingParams};
+pub use train::batch::{CheckedTokens, Sample};
+pub use train::options::{TrainerConfig, TrainerOptions};
+pub use train::report::StepReport;
+pub use trainer_thread::{BlockingTrainer, TrainerThread};
+pub use weight_format::WeightFormat;
+pub use weights::{ModelWeights, WeightFiles};

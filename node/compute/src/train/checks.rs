@@ -1,0 +1,86 @@
+//! The check of untrusted servers' tokens, for every trainer: see [`starling_protocol::volunteers`].
+//!
+//! Tokens of the current weights are checked in the pass that computes their gradient, at no further cost. Stale ones
+//! need a forward pass under the weights that sampled them, since one step can move the policy as far as a lie does.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_protocol::planted::{self, Bug};
+use starling_protocol::volunteers::{TokenCheck, is_refused};
+
+use super::driver::{Policy, TokenScore, TrainableModel};
+use crate::{Sample, TrainError};
+
+/// The trained tokens of a sample that are checked.
+fn checked(sample: &Sample) -> impl Iterator<Item = usize> {
+    let claims = sample.claims();
+    sample.trained().filter(move |t| claims.get(*t).is_some_and(Option::is_some))
+}
+
+fn staleness(sample: &Sample, token: usize) -> usize {
+    sample.staleness.get(token).map_or(0, |versions| *versions as usize)
+}
+
+/// The findings in a sample whose checked tokens have `margins`, by a trainer with so many `former` versions.
+pub(super) fn findings(sample: &Sample, margins: &[f32], former: usize) -> Vec<TokenCheck> {
+    let (claims, is_refused) = (sample.claims(), is_refused(margins.iter().copied()));
+    let mut found: Vec<TokenCheck> = Vec::new();
+    for (t, margin) in checked(sample).zip(margins) {
+        let (Some((server, _)), is_conclusive) = (claims[t], staleness(sample, t) <= former) else { continue };
+        match found.last_mut().filter(|last| (last.server, last.is_conclusive) == (server, is_conclusive)) {
+            Some(last) => last.margins.push(*margin),
+            None => found.push(TokenCheck { server, margins: vec![*margin], is_refused, is_conclusive }),
+        }
+    }
+    found
+}
+
+/// Checks the samples with stale tokens before any gradient, or `all`. Returns the batch without those that fail; the
+/// others have the trainer's own log-probabilities as their behaviour, and nothing left to check.
+pub(super) fn ahead<'a>(
+    model: &mut dyn TrainableModel,
+    batch: &'a [Sample],
+    all: bool,
+) -> Result<(Cow<'a, [Sample]>, Vec<TokenCheck>), TrainError> {
+    let is_due = |sample: &Sample| checked(sample).any(|t| all || staleness(sample, t) > 0);
+    let mut scores: BTreeMap<usize, BTreeMap<usize, TokenScore>> =
+        (0..batch.len()).filter(|i| is_due(&batch[*i])).map(|i| (i, BTreeMap::new())).collect();
+    if scores.is_empty() {
+        return Ok((batch.into(), Vec::new()));
+    }
+    // A new trainer has no former weights yet. A token that the nearest ones draw too is as good.
+    let former = model.former_versions();
+    let age = |sample: &Sample, t| staleness(sample, t).min(former);
+    let ages: BTreeSet<usize> = scores.keys().flat_map(|i| checked(&batch[*i]).map(|t| age(&batch[*i], t))).collect();
+    for wanted in ages {
+        let of_age = |sample: &Sample| {
+            let mut loss_mask = vec![false; sample.tokens.len()];
+            checked(sample).for_each(|t| loss_mask[t] = age(sample, t) == wanted);
+            Sample { loss_mask, ..sample.clone() }
+        };
+        let samples: Vec<Sample> = scores.keys().map(|i| of_age(&batch[*i])).collect();
+        let found = model.scores(if wanted == 0 { Policy::Current } else { Policy::Former(wanted) }, &samples)?;
+        if let Some(broken) = found.iter().flatten().find(|score| !score.logprob.is_finite()) {
+            return Err(TrainError::NonFinite { what: "log-probability", got: f64::from(broken.logprob) });
+        }
+        for ((scores, sample), found) in scores.values_mut().zip(&samples).zip(found) {
+            scores.extend(sample.trained().zip(found));
+        }
+    }
+    let (mut passed, mut checks) = (Vec::with_capacity(batch.len()), Vec::new());
+    for (i, mut sample) in batch.iter().cloned().enumerate() {
+        if let Some(scores) = scores.get(&i) {
+            let margins: Vec<f32> = scores.values().map(|score| score.margin).collect();
+            checks.extend(findings(&sample, &margins, former));
+            if is_refused(margins) && !planted::has(Bug::TrainRefused) {
+                continue;
+            }
+            sample.checked.clear();
+            sample.behaviour_logprobs.resize(sample.tokens.len(), 0.0);
+            scores.iter().for_each(|(t, score)| sample.behaviour_logprobs[*t] = score.logprob);
+        }
+        passed.push(sample);
+    }
+    Ok((passed.into(), checks))
+}

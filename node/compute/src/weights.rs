@@ -1,0 +1,52 @@
+//! The weights that a node hands to an engine.
+
+use starling_protocol::files::NamedFiles;
+use starling_protocol::job::WeightDtype;
+use starling_protocol::manifest::Manifest;
+use std::sync::Arc;
+
+/// The files of weights or of an optimizer state, mapped after their hashes were checked (I10). The collector keeps them
+/// while this value lives.
+#[derive(Debug)]
+pub struct WeightFiles {
+    pub manifest: Manifest,
+    pub files: NamedFiles,
+}
+
+impl WeightFiles {
+    /// Files that are not in a store, or whose manifest the caller has checked.
+    #[must_use]
+    pub fn new(manifest: Manifest, files: NamedFiles) -> Arc<Self> {
+        Arc::new(Self { manifest, files })
+    }
+
+    /// The content of the first file, for values that have only one.
+    #[must_use]
+    pub fn first(&self) -> &[u8] {
+        self.files.values().next().map_or(&[], |file| file.bytes())
+    }
+
+    /// Checks that no file has changed since it was opened.
+    ///
+    /// # Errors
+    /// As [`starling_protocol::files::FileBytes::check`].
+    pub fn check(&self) -> std::io::Result<()> {
+        self.files.values().try_for_each(|file| file.check())
+    }
+}
+
+/// The weights of a version.
+#[derive(Clone, Debug)]
+pub struct ModelWeights {
+    pub base: Arc<WeightFiles>,
+    /// Published adapters on the base, unmerged.
+    pub adapters: Option<Arc<[u8]>>,
+    /// The `dtype` of their job, in which a new engine computes so that it agrees with the job's trainer.
+    pub dtype: WeightDtype,
+}
+
+impl From<Arc<WeightFiles>> for ModelWeights {
+    fn from(base: Arc<WeightFiles>) -> Self {
+        Self { base, adapters: None, dtype: WeightDtype::F32 }
+    }
+}

@@ -1,0 +1,67 @@
+//! What the last steps give reason to warn of, for the log and the status.
+
+use super::{Attempt, Training};
+use crate::leader::batch::{Idle, lacks_tempered_logprobs};
+use starling_protocol::ModelName;
+use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
+use starling_protocol::step::{LeftOutSamples, StepMetrics};
+
+pub(super) struct StepWarnings {
+    mismatch_limit: f64,
+    /// The alarm's history of this term; it does not know the steps before.
+    mismatch: MismatchWatch,
+    /// The alarm of the last step, for the status.
+    pub(super) alarm: Option<String>,
+    /// The samples that the last step left out, for the status.
+    left_out: Option<LeftOutSamples>,
+    /// The reasons why the last steps trained nothing, if they did not.
+    idle: Option<Idle>,
+    /// Whether the log has the warning that completions of older releases train at temperature 1.
+    warned_of_temperature: bool,
+}
+
+impl StepWarnings {
+    pub(super) fn new(mismatch_limit: f64) -> Self {
+        let mismatch = MismatchWatch::new(mismatch_limit);
+        Self { mismatch_limit, mismatch, alarm: None, left_out: None, idle: None, warned_of_temperature: false }
+    }
+
+    /// Logs what is wrong with a step, and sets the alarm in its metrics.
+    pub(super) fn observe(&mut self, model: &ModelName, t: &Training, metrics: &mut StepMetrics) {
+        let version = t.batch.next;
+        if !self.warned_of_temperature && lacks_tempered_logprobs(&t.batch) {
+            self.warned_of_temperature = true;
+            tracing::warn!(
+                %model, %version,
+                "some completions train at temperature 1 instead of their sampling temperature: update the servers and clients \
+                 that run an older release"
+            );
+        }
+        if metrics.trained_tokens > 0 {
+            metrics.mismatch_alarm = self.mismatch.observe(metrics.mismatch_kl);
+            self.alarm = metrics.mismatch_alarm.map(|alarm| {
+                let limit = self.mismatch_limit;
+                let (kl, what) =
+                    (metrics.mismatch_kl, if alarm == MismatchAlarm::Rising { "rising" } else { "too high" });
+                tracing::warn!(%model, %version, kl, limit, "mismatch of sampler and trainer is {what}");
+                format!("mismatch KL {what}: {kl:.2e}, limit {limit}")
+            });
+        }
+        if t.attempt != Attempt::Skip && !t.batch.groups.is_empty() {
+            let idle = Idle::of(metrics, t.batch.groups.len(), self.idle.take());
+            if let Some(idle) = idle.as_ref().filter(|idle| idle.is_news()) {
+                tracing::warn!(%model, %version, "{idle}");
+            }
+            self.idle = idle;
+        }
+        self.left_out = metrics.left_out;
+        if let Some(left_out) = metrics.left_out {
+            tracing::warn!(%model, %version, "{left_out}");
+        }
+    }
+
+    pub(super) fn notices(&self) -> impl Iterator<Item = String> {
+        let left_out = self.left_out.map(|left_out| format!("last step: {left_out}"));
+        self.idle.iter().map(ToString::to_string).chain(self.alarm.clone()).chain(left_out)
+    }
+}

@@ -1,0 +1,61 @@
+//! Which engines can train a job's model, and what its owner should know about them.
+
+use crate::error::AdminError;
+use starling_checkpoint::{LlamaConfig, ModelShape};
+use starling_core::NodeCore;
+use starling_protocol::ModelName;
+use starling_protocol::job::JobSpec;
+use starling_protocol::record::NodeRecord;
+
+pub(super) enum Architecture {
+    /// Every engine knows it.
+    Builtin(LlamaConfig),
+    /// Only vLLM and PyTorch may know it.
+    External(ModelShape),
+}
+
+impl Architecture {
+    /// Refuses a model that no engine would take.
+    pub(super) fn of(model: &ModelName, config: &[u8]) -> Result<Self, AdminError> {
+        let external = |_| starling_external::check_config(config).map(Self::External);
+        let refused = |e| AdminError::bad(format!("model.name: {model} can be neither served nor trained: {e}"));
+        LlamaConfig::from_json(config).map(Self::Builtin).or_else(external).map_err(refused)
+    }
+
+    pub(super) fn parameters(&self) -> u64 {
+        match self {
+            Self::Builtin(config) => config.parameter_count(),
+            Self::External(shape) => shape.parameters,
+        }
+    }
+
+    pub(super) fn warnings(&self, core: &NodeCore, spec: &JobSpec) -> Vec<String> {
+        let serves = |record: &NodeRecord| record.models.iter().any(|it| it.model == spec.model && it.is_external());
+        let (own, has_external) = (core.hosting().capabilities(), core.membership().live_records().iter().any(serves));
+        let mut warnings = Vec::new();
+        if let Self::External(shape) = self {
+            let kind = &shape.model_type;
+            warnings.extend((!has_external && !own.takes_other_architectures).then(|| {
+                format!(
+                    "the built-in engine cannot train this {kind} model: the job waits for a server with --engine vllm"
+                )
+            }));
+            warnings.extend(shape.has_experts.then(|| {
+                "mixtures of experts are experimental: sampler and trainer may route a token differently, so watch the \
+                 mismatch KL"
+                    .to_owned()
+            }));
+        }
+        if (has_external || own.has_sampler_mismatch || matches!(self, Self::External(_)))
+            && !spec.supervised
+            && spec.trainer.algorithm.ignores_sampler()
+        {
+            warnings.push(
+                "the algorithm ignores the sampler's probabilities, which differ from the trainer's with vLLM: set \
+                 `algorithm.correction`"
+                    .to_owned(),
+            );
+        }
+        warnings
+    }
+}

@@ -1,0 +1,217 @@
+//! Submission of jobs: the node finds or creates the job's models, fills in the settings that the file left to it, and
+//! puts the job into the model's log. It also stops jobs.
+
+mod architecture;
+mod job_models;
+mod paths;
+pub(crate) mod task_sets;
+mod transcripts;
+
+use crate::error::AdminError;
+use crate::node::Node;
+use crate::serving::model_files;
+use architecture::Architecture;
+use job_models::JobModel;
+use starling_api::types::jobs::{JobChecked, JobStopped, Submission, SubmitReport, WarmStartReport};
+use starling_core::NodeCore;
+use starling_job::job_file::{learning_rate, supervised_learning_rate};
+use starling_protocol::control::{ControlEntry, JobEnd};
+use starling_protocol::job::JobSpec;
+use starling_protocol::lora::{LoraSpec, LoraTarget};
+use starling_protocol::manifest::Layout;
+use starling_protocol::roster::Strangers;
+use starling_protocol::{JobId, ModelName};
+use std::time::Duration;
+
+/// Number of attempts at a request that needs the leader, with a pause in between: a new group elects its leader first,
+/// which takes an election timeout or two.
+const LEADER_TRIES: usize = 20;
+const LEADER_PAUSE: Duration = Duration::from_millis(500);
+/// How long a job waits for its model's `config.json` only to have the architecture checked.
+const CONFIG_WITHIN: Duration = Duration::from_secs(2);
+/// A step's log entry has 32 bytes for each rollout that it consumed, and must fit in one message of 4 MiB.
+const EPISODES_PER_STEP_MAX: u64 = 130_000;
+
+/// `POST /jobs/check`: refuses what can be refused without the models' weights and the job's tasks.
+pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChecked, AdminError> {
+    for spec in std::iter::once(&mut s.spec).chain(s.warm_start.as_mut().map(|stage| &mut stage.spec)) {
+        if spec.deployers.is_empty() {
+            spec.deployers = vec![node.core.node()];
+        }
+        // Programs of former releases post none.
+        if spec.strangers == Strangers::Unsaid {
+            spec.strangers = Strangers::Off;
+        }
+        spec.validate().map_err(AdminError::bad)?;
+    }
+    let episodes = s.spec.episodes_per_step();
+    if episodes > EPISODES_PER_STEP_MAX {
+        return Err(AdminError::bad(format!(
+            "`groups_per_step` times `group_size`: expected at most {EPISODES_PER_STEP_MAX} episodes, got {episodes}"
+        )));
+    }
+    let is_warm_start = |spec: &JobSpec| spec.supervised && spec.model == s.spec.model && !spec.strangers.may_serve();
+    if s.warm_start.as_ref().is_some_and(|stage| !is_warm_start(&stage.spec)) {
+        return Err(AdminError::bad(
+            "warm_start: expected a supervised job of the same model without strangers, got another",
+        ));
+    }
+    job_models::check(node, s).await?;
+    Ok(JobChecked { model: s.spec.model.clone() })
+}
+
+/// Puts a job into its model's log, behind its warm start; creates the models that the mesh lacks.
+pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitReport, AdminError> {
+    let (core, model) = (&node.core, check_job(node, &mut s).await?.model);
+    let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype).await?;
+    for text in std::mem::take(&mut s.files) {
+        core.blobs().put(text.into_bytes()).await.map_err(AdminError::failed)?;
+    }
+    let mut warnings = Vec::new();
+    if let Some(stage) = &mut s.warm_start {
+        prepare(core, &mut stage.spec, stage.chooses_learning_rate, &mut warnings).await?;
+    }
+    prepare(core, &mut s.spec, s.chooses_learning_rate, &mut warnings).await?;
+    if let Some(teacher) = JobModel::teacher(&s) {
+        teacher.create(node, s.spec.trainer.dtype).await?;
+    }
+    let mut warm_start = None;
+    if let Some(stage) = s.warm_start {
+        let (steps, learning_rate) = (stage.spec.steps, stage.spec.trainer.learning_rate);
+        warm_start = Some(WarmStartReport { job: log(core, stage.spec).await?, steps, learning_rate });
+    }
+    let learning_rate = s.chooses_learning_rate.then_some(s.spec.trainer.learning_rate);
+    let job = log(core, JobSpec { warm_start: warm_start.as_ref().map(|stage| stage.job), ..s.spec }).await;
+    if let (Err(_), Some(stage)) = (&job, &warm_start) {
+        // Submitting the file again would otherwise train on the transcripts twice.
+        let stop = ControlEntry::JobEnded { job: stage.job, end: JobEnd::Stopped };
+        drop(with_leader(|| propose(core, &model, &stop)).await);
+    }
+    Ok(SubmitReport { job: job?, model, created, learning_rate, warnings, warm_start })
+}
+
+/// Makes the job's sets durable on two nodes, and fills in the settings that depend on its model.
+async fn prepare(
+    core: &NodeCore,
+    spec: &mut JobSpec,
+    chooses_learning_rate: bool,
+    warnings: &mut Vec<String>,
+) -> Result<(), AdminError> {
+    let model = spec.model.clone();
+    // Replicas of former releases would not know these fields.
+    if with_leader(|| layout(core, &model)).await? != Layout::Files {
+        (spec.optimizer_state_paced, spec.datasets) = (false, Vec::new());
+    }
+    if spec.supervised {
+        let files = with_leader(|| model_files::fetch(core, &model)).await?;
+        warnings.extend(transcripts::tokenize_set(core, spec, files).await?);
+    }
+    let manifests = task_sets::take(core, spec).await?;
+    task_sets::check_voters(core, spec)?;
+    if let Some(first) = manifests.first() {
+        core.place_on_second(&model, first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
+    }
+    let config = || model_files::fetch_one(core, &model, "config.json");
+    let is_all_linear = spec.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
+    let config = match chooses_learning_rate || is_all_linear {
+        true => Some(with_leader(config).await?),
+        false => tokio::time::timeout(CONFIG_WITHIN, config()).await.ok().and_then(Result::ok),
+    };
+    let Some(architecture) = config.map(|config| Architecture::of(&model, &config)).transpose()? else { return Ok(()) };
+    if chooses_learning_rate {
+        let choose = if spec.supervised { supervised_learning_rate } else { learning_rate };
+        spec.trainer.learning_rate = choose(architecture.parameters(), spec.trainer.lora.is_some());
+    }
+    // Former releases know these layers by their names only.
+    if let (Some(lora), true, Architecture::Builtin(_)) = (&mut spec.trainer.lora, is_all_linear, &architecture) {
+        lora.targets = LoraTarget::ALL.to_vec();
+    }
+    for warning in architecture.warnings(core, spec) {
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
+        }
+    }
+    Ok(())
+}
+
+async fn log(core: &NodeCore, spec: JobSpec) -> Result<JobId, AdminError> {
+    let (model, at) = (spec.model.clone(), (core.clock())());
+    let job = spec.id(at.0);
+    let entry = ControlEntry::JobSubmitted { job, spec: Box::new(spec), at };
+    let accepted = with_leader(|| propose(core, &model, &entry)).await;
+    accepted.map(|()| job).map_err(|e| AdminError::failed(format!("the job was not accepted: {e}")))
+}
+
+/// Repeats `work`, which fails until the model has a leader.
+pub(crate) async fn with_leader<T, F: Future<Output = Result<T, String>>>(
+    work: impl Fn() -> F,
+) -> Result<T, AdminError> {
+    let mut message = String::new();
+    for _ in 0..LEADER_TRIES {
+        match work().await {
+            Ok(done) => return Ok(done),
+            Err(e) => message = e,
+        }
+        tokio::time::sleep(LEADER_PAUSE).await;
+    }
+    Err(AdminError::failed(message))
+}
+
+async fn layout(core: &NodeCore, model: &ModelName) -> Result<Layout, String> {
+    match core.groups().state(model).map(|state| state.get()).filter(|state| state.model.is_some()) {
+        Some(state) => Ok(state.layout),
+        None => core.status_at_group(model).await.map(|status| status.layout).map_err(|e| e.to_string()),
+    }
+}
+
+async fn propose(core: &NodeCore, model: &ModelName, entry: &ControlEntry) -> Result<(), String> {
+    core.models().propose(model, entry.clone()).await.map_err(|e| e.to_string())
+}
+
+/// `POST /jobs/{job}/stop`.
+pub(crate) async fn stop(node: Node, job: JobId) -> Result<JobStopped, AdminError> {
+    for a in node.core.models().list() {
+        let state = node.core.groups().state(&a.model);
+        let waits = state.is_some_and(|s| s.borrow().jobs.iter().any(|j| j.job == job && j.end.is_none()));
+        if waits || a.running_job == Some(job) {
+            let entry = ControlEntry::JobEnded { job, end: JobEnd::Stopped };
+            node.core.models().propose(&a.model, entry).await.map_err(AdminError::failed)?;
+            return Ok(JobStopped { job, end: JobEnd::Stopped });
+        }
+    }
+    Err(AdminError::missing(format!("job {job} neither runs nor waits on this mesh, as far as this node knows")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use starling_api::types::jobs::{ModelOrigin, ModelSource};
+    use starling_job::job_file::JobFile;
+
+    fn name(name: &str) -> ModelName {
+        ModelName::new(name).unwrap()
+    }
+
+    #[test]
+    fn a_submission_says_what_the_node_made_and_chose() {
+        let text = "name = 'a'\nsteps = 1\nmodel = { name = 'toy' }\ntasks = 'callers'";
+        let submitted = JobFile::parse(text).unwrap().into_submission(std::path::Path::new("."));
+        let mut submitted = futures::executor::block_on(submitted).unwrap();
+        assert!(submitted.chooses_learning_rate && !submitted.only_existing);
+        let report = |created, learning_rate| SubmitReport {
+            job: JobId([7; 16]),
+            model: name("toy"),
+            created,
+            learning_rate,
+            warnings: Vec::new(),
+            warm_start: None,
+        };
+        let there = report(false, None).text(&submitted);
+        assert!(there.ends_with("trains toy (already on the mesh)"), "{there}");
+        let made = report(true, Some(2e-4)).text(&submitted);
+        assert!(made.contains("a copy of the embedded 0.9 M model, as no model had that name"), "{made}");
+        assert!(made.contains("\nlearning rate 2e-4, by the model's size"), "{made}");
+        submitted.model = ModelSource { from: Some(ModelOrigin::Embedded), ..submitted.model };
+        assert!(report(true, None).text(&submitted).ends_with("a copy of the embedded 0.9 M model)"));
+    }
+}

@@ -1,0 +1,94 @@
+//! The task sets of a submission: their chunks, their check, and their indexes.
+
+use crate::error::AdminError;
+use crate::node::Node;
+use axum::body::Bytes;
+use starling_api::types::jobs::StoredChunk;
+use starling_core::NodeCore;
+use starling_core::blobs::BlobError;
+use starling_core::runtime::blocking;
+use starling_core::task_sets::{TaskReadError, TaskReader};
+use starling_protocol::job::{JobSpec, TrainerSpec};
+use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
+use starling_storage::blobs::put_blob;
+use starling_storage::{Batch, Durability};
+use std::collections::BTreeMap;
+
+/// `POST /tasks/chunks`. The collector deletes a chunk that no job comes to name.
+pub(crate) async fn store_chunk(node: Node, chunk: Bytes) -> Result<StoredChunk, AdminError> {
+    if !(1..=CHUNK_LEN_BYTES).contains(&chunk.len()) {
+        return Err(AdminError::bad(format!("expected a chunk of 1 to {CHUNK_LEN_BYTES} bytes, got {}", chunk.len())));
+    }
+    let store = node.core.store().clone();
+    let stored = blocking(move || put_blob(&*store, &chunk, Durability::Buffered)).await.map_err(AdminError::failed)?;
+    Ok(StoredChunk { hash: stored.map_err(AdminError::failed)? })
+}
+
+/// Checks that every set of `spec` is here and is a task set, and adds the indexes that large sets need.
+/// Returns the manifests of all these, whose chunks are durable.
+pub(crate) async fn take(core: &NodeCore, spec: &mut JobSpec) -> Result<Vec<Manifest>, AdminError> {
+    let mut checked: Vec<(Manifest, Option<Manifest>)> = Vec::new();
+    for (i, set) in spec.tasks.iter_mut().enumerate() {
+        let files = [
+            ("train", Some(&set.train), &mut set.train_index),
+            ("heldout", set.heldout.as_ref(), &mut set.heldout_index),
+        ];
+        for (field, file, index) in files {
+            *index = None;
+            let Some(file) = file else { continue };
+            *index = match checked.iter().find(|(known, _)| known == file) {
+                Some((_, index)) => index.clone(),
+                None => check(core, file, &format!("tasks[{i}].{field}")).await?,
+            };
+            checked.push((file.clone(), index.clone()));
+        }
+    }
+    // Uploaded chunks were not synced one by one.
+    let store = core.store().clone();
+    let synced = blocking(move || store.write(Batch::new(), Durability::Synced)).await.map_err(AdminError::failed)?;
+    synced.map_err(AdminError::failed)?;
+    let all = spec.tasks.iter().flat_map(|set| set.manifests()).map(|file| (file.hash, file.clone()));
+    Ok(all.collect::<BTreeMap<_, _>>().into_values().collect())
+}
+
+/// Reads all of `file`, and stores its index if it needs one.
+async fn check(core: &NodeCore, file: &Manifest, field: &str) -> Result<Option<Manifest>, AdminError> {
+    let index = TaskReader::new(core.blobs().clone()).index(file, None, &[]).await.map_err(|error| match error {
+        TaskReadError::Blob(BlobError::Unavailable { .. }) => AdminError::bad(format!(
+            "field `files`: the file with hash {} is not among them, and the node lacks some of its chunks",
+            file.hash
+        )),
+        TaskReadError::Blob(BlobError::Manifest(_)) | TaskReadError::Set(_) | TaskReadError::OtherBytes => {
+            AdminError::bad(format!("field `{field}`: {error}"))
+        }
+        TaskReadError::Blob(_) | TaskReadError::Stopped(_) => AdminError::failed(error),
+    })?;
+    if !index.is_needed_for(file) {
+        return Ok(None);
+    }
+    let bytes = blocking(move || index.to_bytes()).await.map_err(AdminError::failed)?;
+    core.blobs().put(bytes).await.map(Some).map_err(AdminError::failed)
+}
+
+/// Refuses a job that a voter of its model could not lead. The log would refuse it too, but a
+/// leader of release 0.2.0 names no nodes.
+pub(crate) fn check_voters(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminError> {
+    // The node spells these layers out where it can.
+    let spec = &JobSpec { trainer: TrainerSpec { lora: None, ..spec.trainer.clone() }, ..spec.clone() };
+    let voters = core.models().get(&spec.model).map(|announced| announced.voters).unwrap_or_default();
+    let is_old =
+        |voter: &_| core.membership().of_record(*voter, |record| record.revision < spec.revision()) == Some(true);
+    let old: Vec<String> = voters.into_iter().filter(is_old).map(|voter| voter.short()).collect();
+    if old.is_empty() {
+        return Ok(());
+    }
+    let feature = match spec.tasks.iter().any(|set| set.indexes().next().is_some()) {
+        true => "a task set has more than 256 MiB or a task of more than 64 KiB",
+        false => "the job has `transcripts`, `teacher` or `evaluate.patience`",
+    };
+    Err(AdminError::conflict(format!(
+        "{feature}, which takes a newer release on all voters of {}: update {}",
+        spec.model,
+        old.join(", ")
+    )))
+}

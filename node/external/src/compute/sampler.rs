@@ -1,0 +1,147 @@
+//! The replicas of vLLM as one of the node's engines. If one fails, all are restarted.
+
+use super::external;
+use super::routing::Router;
+use super::turns::Sleeper;
+use crate::{ModelDir, Python, SamplerError, SamplerOptions, SamplerWeights, VllmSampler};
+use parking_lot::Mutex;
+use starling_compute::{
+    ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelWeights, ScoreRequest, ScoreSink,
+    SmallFiles, TokenSink,
+};
+use starling_protocol::{Hash, PolicyVersion};
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(super) struct Sampler {
+    /// At least one.
+    replicas: Vec<VllmSampler>,
+    router: Router,
+    python: Python,
+    files: SmallFiles,
+    /// The served base by its hash: adapters on it are swapped without a reload.
+    base: Mutex<(Hash, Arc<ModelDir>)>,
+    /// All that vLLM takes of a device, with its KV cache.
+    memory_bytes: u64,
+}
+
+/// Calls `work` for all `items` at the same time: a start or a reload takes minutes.
+fn for_all<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<T> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+impl Sampler {
+    pub(super) fn start(
+        replicas: &[SamplerOptions],
+        files: &SmallFiles,
+        weights: &ModelWeights,
+        version: PolicyVersion,
+        memory_bytes: u64,
+    ) -> Result<Self, ComputeError> {
+        let python = replicas[0].python.clone();
+        let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
+        let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
+        let start = |max_lora_rank| -> Result<Vec<_>, SamplerError> {
+            let one = |options: &SamplerOptions| {
+                VllmSampler::start(SamplerOptions { max_lora_rank, ..options.clone() }, &first, version.0)
+            };
+            for_all(replicas, one).into_iter().collect()
+        };
+        let replicas = match start(replicas[0].max_lora_rank) {
+            // vLLM has no adapters for some architectures and precisions, which can still be trained in full.
+            Err(why) if first.adapters.is_none() => {
+                tracing::warn!("vLLM is started once more, without room for adapters: {why}");
+                start(0)
+            }
+            started => started,
+        };
+        let replicas = replicas.map_err(external)?;
+        let base = Mutex::new((weights.base.manifest.hash, base));
+        Ok(Self { replicas, router: Router::new(), python, files: files.clone(), base, memory_bytes })
+    }
+
+    fn queues(&self) -> impl Iterator<Item = usize> {
+        self.replicas.iter().map(VllmSampler::stats).map(|stats| stats.running + stats.waiting)
+    }
+
+    fn replica_for(&self, tokens: &[u32]) -> &VllmSampler {
+        match &self.replicas[..] {
+            [only] => only,
+            all => &all[self.router.choose(tokens, &self.queues().collect::<Vec<_>>())],
+        }
+    }
+}
+
+impl Engine for Sampler {
+    fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
+        self.replica_for(&request.prompt).generate(request, sink)
+    }
+
+    fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
+        self.replica_for(&request.tokens).score(request, sink)
+    }
+
+    fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
+        let (mut served, hash) = (self.base.lock(), weights.base.manifest.hash);
+        let base = match served.0 == hash {
+            true => served.1.clone(),
+            false => ModelDir::create(&self.python, &self.files, &weights.base.files).map_err(external)?,
+        };
+        let next = SamplerWeights { base, adapters: weights.adapters.clone() };
+        for_all(&self.replicas, |vllm| vllm.swap_weights(&next, version.0))
+            .into_iter()
+            .try_for_each(|done| done.map_err(external))?;
+        *served = (hash, next.base);
+        Ok(())
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.replicas.iter().find_map(VllmSampler::failure)
+    }
+
+    fn name(&self) -> &str {
+        self.replicas[0].name()
+    }
+
+    fn numeric_class(&self) -> &str {
+        self.replicas[0].numeric_class()
+    }
+
+    fn weights_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    fn queue(&self) -> usize {
+        self.queues().sum()
+    }
+
+    fn stats(&self) -> InferenceStats {
+        let add = |a: InferenceStats, b: InferenceStats| InferenceStats {
+            running: a.running + b.running,
+            waiting: a.waiting + b.waiting,
+            generated_tokens: a.generated_tokens + b.generated_tokens,
+            prompt_tokens: a.prompt_tokens + b.prompt_tokens,
+            cached_tokens: a.cached_tokens + b.cached_tokens,
+            cache_used: a.cache_used.max(b.cache_used),
+            policy_version: a.policy_version.min(b.policy_version),
+        };
+        self.replicas.iter().map(VllmSampler::stats).reduce(add).unwrap_or_default()
+    }
+}
+
+/// A sampler that cannot sleep or wake reports a failure, and is restarted.
+impl Sleeper for Sampler {
+    fn sleep(&self) {
+        for_all(&self.replicas, VllmSampler::sleep);
+    }
+
+    fn wake(&self) {
+        for_all(&self.replicas, VllmSampler::wake);
+    }
+}
