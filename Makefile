@@ -4,20 +4,20 @@ CARGO ?= cargo
 # One profile for demo, tests and benches: dependencies compile once.
 PROFILE := --release
 # Of `make conformance` and `make environments`: folders of tests/conformance, of examples/environments. Of `make acceptance`:
-# parts of scripts/acceptance.sh. All if empty.
+# parts of scripts/acceptance.sh. If empty, all that are due.
 ONLY ?=
 # Of `make soak`.
 HOURS ?= 2
 SEED ?= 1
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build demo dist packages openapi test conformance environments acceptance soak cuda-check bench verify audit fmt setup
+.PHONY: help build demo dist packages openapi reference site test conformance environments acceptance soak cuda-check bench verify audit fmt setup
 
 help:
 	@echo "make build    compile everything"
 	@echo "make demo     a mesh of five processes trains, loses its leader, heals (about 5 minutes)"
 	@echo "make packages a Python wheel and a .deb of the program, in target/packages"
-	@echo "make test     all tests, with a Python environment of its own for the SDK test"
+	@echo "make test     the tests that CI runs, and a list of those that it skipped"
 	@echo "make conformance   usual SDKs, unmodified, against a mesh with a real model (ONLY=litellm: one of them)"
 	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (ONLY=mcp: one of them)"
 	@echo "make acceptance    both of them, and the other proofs that take too long for every change (ONLY=packages: one part)"
@@ -26,6 +26,8 @@ help:
 	@echo "make bench    measure this machine"
 	@echo "make verify   formatting, lints and types (Rust, Python, JavaScript), links, purity of the protocol crate"
 	@echo "make openapi  generate the control routes of docs/openapi.json from their types"
+	@echo "make reference     generate docs/reference/commands.md from the command line's definition"
+	@echo "make site     the manual as a searchable site, in target/site"
 	@echo "make audit    known vulnerabilities and licences of dependencies (needs cargo-deny)"
 
 setup:
@@ -69,6 +71,12 @@ bench: build
 
 openapi: setup
 	UPDATE_OPENAPI=1 $(CARGO) test $(PROFILE) --locked -p starling-daemon --lib http::openapi::tests::the_document_has_the_control
+
+reference: setup
+	UPDATE_REFERENCE=1 $(CARGO) test $(PROFILE) --locked -p starling-node --lib the_command_reference
+
+site:
+	scripts/site.sh
 
 fmt:
 	$(CARGO) fmt --all

@@ -1,11 +1,16 @@
 #!/usr/bin/env bash
-# acceptance.sh [PART...]: the proofs that take too long for every change, all of them by default. Each part takes less
-# than 45 minutes on two cores, after `make build` and, for `packages` and `tutorials`, after `make dist`.
+# acceptance.sh [--status | PART...]: the proofs that take too long for every change. Without arguments it runs those that
+# have not passed since their subject last changed, so it goes on where it stopped. Each part takes less than 45 minutes
+# on two cores, after `make build` and, for `packages` and `tutorials`, after `make dist`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
+mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages tutorials rustdoc)
+all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages tutorials rustdoc cuda audit)
+. scripts/environment.sh
+# The last run of each part: its name, its commit and its result.
+record=tests/acceptance.tsv
 
 # The end-to-end tests of a module that `make test` leaves out.
 ignored() {
@@ -16,7 +21,6 @@ conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
 notebook() {
   local venv="$target/venv-notebook"
-  . scripts/environment.sh
   environment "$venv" tests/python/requirements-notebook.txt || return
   # TRL's reward functions need none of its dependencies.
   "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps trl==1.20.0 || return
@@ -47,10 +51,9 @@ exports() {
 }
 engines() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
-  # The families' real chat templates are in TRL's package.
-  python3 -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target "$target/trl" trl==1.20.0 || return
   STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
-  export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_TRL_TEMPLATES="$target/trl/trl/chat_templates"
+  export STARLING_TEST_PYTHON_ENGINE
+  trl_templates "$target/trl" || return
   export STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
   mkdir -p "$target/family-templates"
   cp "$STARLING_TEST_TRL_TEMPLATES"/{qwen3,qwen3_5_think,gemma4_v10}.jinja "$target/family-templates" || return
@@ -72,7 +75,14 @@ scaling() {
   STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" ignored scaling
 }
 # The pinned packages from PyPI: 18 GiB for a while.
-engine_install() { "$target/release/starling" --data "$target/installed" engine install && rm -r "$target/installed"; }
+engine_install() {
+  "$target/release/starling" --data "$target/installed" engine install || return
+  # Users get a newer PyTorch than the other tests have.
+  local python="$target/installed/engine/env/bin/python"
+  scripts/vllm_cpu_plugin.sh "$python" || return
+  STARLING_TEST_PYTHON_ENGINE="$python" cargo test --release --locked -p starling-external --test integration -- \
+    --test-threads=1 torch::parity:: vllm::contract:: && rm -r "$target/installed"
+}
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }
@@ -88,19 +98,66 @@ volunteers() {
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
 # A build of its own, so that no other program has the bugs.
-planted() { cargo test --release --locked -p starling-simulations --features planted-bugs --test planted; }
+planted() {
+  cargo test --release --locked -p starling-simulations --features planted-bugs --test planted &&
+    scripts/checkers_checksum.sh >simulations/tests/planted.sha256
+}
+cuda() { make cuda-check; }
+audit() { make audit; }
 packages() { make dist && STARLING_TEST_BIN="$target/dist" ignored packages; }
 tutorials() { make packages && python3 tests/python/tutorials.py "$target/packages"; }
 rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
 
-[ $# -gt 0 ] || set -- "${all[@]}"
+# The paths whose changes can change a part's result.
+subject() {
+  local mesh=(protocol storage node/core node/swim node/transport node/compute)
+  case "$1" in
+    audit) echo deny.toml ;;
+    cuda) echo node/engine node/compute node/checkpoint scripts/cuda.sh ;;
+    engine_install) echo node/external node/compute node/checkpoint tests/python/vllm_cpu_plugin ;;
+    long_jobs) echo "${mesh[@]}" ;;
+    simulation | planted) echo "${mesh[@]}" simulations ;;
+    tutorials) echo . ;;
+    *) echo . :!docs :!README.md :!CHANGELOG.md :!ARCHITECTURE.md ;;
+  esac
+  echo Cargo.lock ":!$record" :!simulations/tests/planted.sha256
+}
+# is_unchanged PART COMMIT
+is_unchanged() {
+  local paths
+  read -ra paths <<<"$(subject "$1" | xargs)"
+  git diff --quiet "$2" -- "${paths[@]}" 2>/dev/null && [ -z "$(git ls-files --others --exclude-standard -- "${paths[@]}")" ]
+}
+is_due() {
+  local commit result
+  read -r _ commit result < <(grep -w "^$1" "$record") || return 0
+  [ "$result" != passed ] || ! is_unchanged "$1" "$commit"
+}
+
+if [ "${1:-}" = --status ]; then
+  for part in "${all[@]}"; do
+    last="$(awk -v part="$part" '$1 == part { print $3 " at " $2 }' "$record")"
+    printf '%-15s %s%s\n' "$part" "${last:-no run on record}" "$(! is_due "$part" || echo ', due')"
+  done
+  exit
+fi
+if [ $# -eq 0 ]; then
+  for part in "${all[@]}"; do
+    if is_due "$part"; then set -- "$@" "$part"; else echo "acceptance: $part has passed, and its subject is unchanged"; fi
+  done
+fi
 for part in "$@"; do
   [[ " ${all[*]} learning " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]} learning, got $part" >&2; exit 2; }
 done
+# A part whose tests were skipped must not go on record as passed.
+export STARLING_TEST_SKIP=never
 failed=()
 for part in "$@"; do
   SECONDS=0
-  "$part" || failed+=("$part")
+  commit="$(git rev-parse --short=8 HEAD)" result=passed
+  is_unchanged "$part" "$commit" || commit+=+changes
+  "$part" || { failed+=("$part") && result=failed; }
+  { grep -vw "^$part" "$record" || true; printf '%s\t%s\t%s\n' "$part" "$commit" "$result"; } | sort -o "$record"
   echo "acceptance: $part took $((SECONDS / 60)) min $((SECONDS % 60)) s"
 done
 [ ${#failed[@]} -eq 0 ] || { echo "acceptance: failed: ${failed[*]}" >&2; exit 1; }

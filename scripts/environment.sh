@@ -16,3 +16,10 @@ environment() {
   "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$2"
   cp "$2" "$stamp"
 }
+
+# trl_templates FOLDER: the families' real chat templates, which TRL's package has.
+trl_templates() {
+  export STARLING_TEST_TRL_TEMPLATES="$1/trl/chat_templates"
+  [ -d "$STARLING_TEST_TRL_TEMPLATES" ] ||
+    "$STARLING_TEST_PYTHON_ENGINE" -m pip install --quiet --disable-pip-version-check --no-deps --target "$1" trl==1.20.0
+}

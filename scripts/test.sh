@@ -17,6 +17,7 @@ export STARLING_TEST_PYTHON_ANTHROPIC="$target/venv-anthropic/bin/python"
 # vLLM and PyTorch on the CPU. Without them their tests are skipped, or fail with STARLING_TEST_SKIP=never.
 if engine_python="$(scripts/engine_cpu.sh)"; then
   export STARLING_TEST_PYTHON_ENGINE="$engine_python"
+  trl_templates "$target/trl"
 else
   echo "test: could not install vLLM and PyTorch" >&2
 fi
@@ -41,7 +42,7 @@ if [ ! -x "$promtool" ] && command -v apt-get >/dev/null; then
     dpkg -x prometheus_*.deb prometheus && rm prometheus_*.deb) ||
     echo "test: could not get promtool" >&2
 fi
-export STARLING_TEST_PROMTOOL="$promtool"
+[ ! -x "$promtool" ] || export STARLING_TEST_PROMTOOL="$promtool"
 # GPU code runs on a Vulkan driver that computes on the processor.
 . scripts/vulkan.sh
 vulkan "$target/vulkan"
@@ -50,21 +51,27 @@ vulkan "$target/vulkan"
 # Built here and now, and so what these sources say: what is edited while tests run changes nothing.
 cargo build --release --locked --workspace
 export STARLING_TEST_BIN="$target/release"
+export STARLING_TEST_SKIPPED="$target/skipped-tests.tsv"
+: >"$STARLING_TEST_SKIPPED"
 failed=0
 all=(--release --locked --workspace)
 if cargo nextest --version >/dev/null 2>&1; then
   # It prints the time of each test. `apart` has no harness, so nextest cannot list it.
-  cargo nextest run "${all[@]}" -E 'not binary(apart)' || failed=1
+  cargo nextest run "${all[@]}" -E 'not binary(apart)' 2>&1 | tee "$target/tests.log" || failed=1
+  echo "test: the slowest tests"
+  sed -n 's/^ *PASS \[ *\([0-9]*\)[.0-9]*s\] \(([ 0-9/]*) \)\?/  \1 s  /p' "$target/tests.log" | sort -rn | sed -n 1,15p
   cargo test "${all[@]}" --test apart || failed=1
   cargo test "${all[@]}" --doc || failed=1
 else
   echo "test: without cargo-nextest the tests run one at a time, and their times are not printed"
   cargo test "${all[@]}" --no-fail-fast -- --test-threads=1 || failed=1
 fi
-# The planted bugs compile six crates again, so they run only within a day of a change to the simulator or to their sites.
-day_before=$(($(git log -1 --format=%ct) - 86400))
-mapfile -t sites < <(git grep -l 'planted::' -- '*.rs')
-if [ -n "$(git log --since="@$day_before" --oneline -- simulations "${sites[@]}")$(git status --porcelain -- simulations "${sites[@]}")" ]; then
+# The planted bugs compile six crates again, so they run only if the checkers have changed since they last passed.
+if [ "$(scripts/checkers_checksum.sh)" != "$(cat simulations/tests/planted.sha256)" ]; then
   scripts/acceptance.sh planted || failed=1
+else
+  printf 'the checkers are unchanged since this last passed\tthe planted bugs\n' >>"$STARLING_TEST_SKIPPED"
 fi
+printf 'they are slow, and `make acceptance` runs them\tthe tests marked #[ignore]\n' >>"$STARLING_TEST_SKIPPED"
+sort -u "$STARLING_TEST_SKIPPED" | awk -F '\t' '$1 != why { why = $1; print "test: skipped, because " why } { print "  " $2 }'
 exit $failed

@@ -9,6 +9,7 @@ echo "verify: lints"
 cargo clippy --release --locked --workspace --all-targets -- -D warnings
 echo "verify: links"
 scripts/links.py
+scripts/site.sh
 echo "verify: names"
 # Names that say nothing of what they hold, and private words for things that have a standard one.
 private='Answer|Asked|Blot|Course|Door|Found|Kept|Known|Lack|Patience|Place|Said|Seen|Standing|Told|Unheeded'
@@ -41,4 +42,11 @@ for crate in starling-core starling-gateway starling-agents starling-engine star
     exit 1
   fi
 done
+echo "verify: only the daemon and what builds on it know the built-in engine"
+allowed='^starling-(engine|daemon|doctor|bench|node|tests) '
+users="$(cargo tree --locked --workspace --invert starling-engine -e normal,build --prefix none)"
+if grep -vE "$allowed" <<<"$users"; then
+  echo "verify: these must use starling-compute or starling-checkpoint instead of starling-engine" >&2
+  exit 1
+fi
 echo "verify: ok"

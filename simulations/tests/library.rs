@@ -7,12 +7,6 @@ use std::sync::Arc;
 /// Seeds of every scenario in this test; `starling sim --seeds 1..2000` by hand goes further.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=3;
 
-/// Runs that once broke a promise: new weights collected while they waited for a second holder; a rollout of which no
-/// token trains, which is never stale; a leader that came back within its term and read an old state; one without a
-/// quorum whose heartbeats kept its follower from a new generation.
-const FOUND: [(&str, u64); 6] =
-    [("drawn", 981), ("drawn", 1093), ("blackout", 12), ("blackout", 14), ("drawn-lines", 1479), ("drawn-lines", 1812)];
-
 /// The library, or the scenarios in `SIM_SCENARIOS`, separated by commas: for work on one of them.
 fn scenarios() -> Vec<Arc<Scenario>> {
     let only = std::env::var("SIM_SCENARIOS").ok();
@@ -23,10 +17,7 @@ fn scenarios() -> Vec<Arc<Scenario>> {
 #[test]
 fn every_scenario_keeps_every_promise() {
     let scenarios = scenarios();
-    let mut plan: Vec<_> = SEEDS.flat_map(|seed| scenarios.iter().map(move |s| (Arc::clone(s), seed))).collect();
-    for (name, seed) in FOUND {
-        plan.extend(scenarios.iter().filter(|s| s.name == name).map(|s| (Arc::clone(s), seed)));
-    }
+    let plan: Vec<_> = SEEDS.flat_map(|seed| scenarios.iter().map(move |s| (Arc::clone(s), seed))).collect();
     let outcomes = run_all(&plan, 2, |o| {
         for v in &o.violations {
             eprintln!("BROKEN: {}: {}", v.invariant, v.conflict);

@@ -2,4 +2,5 @@
 
 mod leadership;
 mod library;
+mod regressions;
 mod strangers;

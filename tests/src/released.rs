@@ -13,12 +13,12 @@ pub fn release() -> PathBuf {
     repository().join("tests/released/794d224")
 }
 
-/// Puts the rows of that release's store into a new one at `path`, as far as they are `wanted`, by family and key.
+/// Puts the rows of the store of a `release` into a new one at `path`, as far as they are `wanted`, by family and key.
 ///
 /// # Errors
 /// When they cannot be read or written.
-pub fn put_rows(path: &Path, wanted: impl Fn(&str, &[u8]) -> bool) -> anyhow::Result<()> {
-    let rows = fs::read(release().join("store.rows"))?;
+pub fn put_rows(release: &Path, path: &Path, wanted: impl Fn(&str, &[u8]) -> bool) -> anyhow::Result<()> {
+    let rows = fs::read(release.join("store.rows"))?;
     let rows: Vec<(String, Vec<u8>, Vec<u8>)> = bare::decode("rows", &rows, rows.len())?;
     let mut batch = Batch::new();
     for (family, key, value) in rows.into_iter().filter(|(family, key, _)| wanted(family, key)) {

@@ -57,8 +57,7 @@ fn bubblewrap(folder: &Path, script: &str) -> anyhow::Result<String> {
 #[tokio::test]
 async fn an_older_bubblewrap_makes_sandboxes_too() -> anyhow::Result<()> {
     let real = Command::new("sh").args(["-c", "command -v bwrap"]).output()?;
-    if !real.status.success() {
-        starling_fixtures::skip("bubblewrap is not installed");
+    if starling_fixtures::lacks_sandbox() {
         return Ok(());
     }
     let folder = tempfile::tempdir()?;

@@ -68,7 +68,12 @@ fn a_wheel_brings_the_command_the_module_and_the_demo_within_a_minute() -> anyho
     };
     let version = output(within("starling").arg("--version"))?;
     ensure!(begun.elapsed() < patience(INSTALL_LIMIT), "{:?}", begun.elapsed());
-    ensure!(wheel.to_string_lossy().contains(&format!("-{}-py3-none-manylinux", version[8..].trim())), "{wheel:?}");
+    ensure!(
+        wheel
+            .to_string_lossy()
+            .contains(&format!("-{}-py3-none-manylinux", version.split(' ').nth(1).unwrap_or_default())),
+        "{wheel:?}"
+    );
     output(within("python").args(["-c", "import starling; starling.run, starling.Unavailable, starling.train"]))?;
     for file in ["man/man1/starling-node-run.1", "bash-completion/completions/starling"] {
         ensure!(venv.join("share").join(file).is_file(), "{file}");
@@ -84,7 +89,7 @@ fn a_wheel_brings_the_command_the_module_and_the_demo_within_a_minute() -> anyho
 #[ignore = "it needs a program with the bundled RocksDB: see `make acceptance`"]
 fn the_deb_names_all_that_the_program_needs() -> anyhow::Result<()> {
     let packages = packages()?;
-    if !(has("dpkg-deb") && has("dh") && has("bwrap")) {
+    if !(has("dpkg-deb") && has("dh")) || starling_fixtures::lacks_sandbox() {
         return Ok(());
     }
     let deb = file(&packages, ".deb")?;

@@ -6,20 +6,24 @@ use axum::routing::post;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use starling_bootstrap::identity::Ed25519Verifier;
-use starling_protocol::RolloutId;
+use starling_core::consensus::stored_states;
 use starling_protocol::rollout::{open_rollouts, verify_rollout};
 use starling_protocol::roster::{Distrust, Level, Strangers};
+use starling_protocol::{Hash, RolloutId};
 use starling_storage::acknowledged::all_acknowledged;
 use starling_storage::schema::{FORMAT_KEY, FORMAT_VERSION};
-use starling_storage::{Family, RocksOptions, RocksStore, Store, blobs, steps};
+use starling_storage::{Family, RocksOptions, RocksStore, SharedStore, Store, blobs, steps};
 use starling_tests::released::{put_rows, release};
 use starling_tests::{Job, Role, TestMesh, patience, repository, starling, starling_binary, until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
+/// The releases after the first, with their store formats.
+const LATER: [(&str, u32); 2] = [("951351b", 7), ("3b7d51c", 8)];
 const LIMIT: Duration = Duration::from_secs(60);
 /// What says something of a route's fields, and may be said better. Fields of these names are not meant.
 const WORDS: [&str; 8] =
@@ -119,7 +123,7 @@ fn merge(into: &mut Value, more: Value) {
 #[test]
 fn every_route_and_field_is_there() -> anyhow::Result<()> {
     let now = read_json(&repository().join("docs/openapi.json"))?;
-    for commit in ["794d224", "951351b"] {
+    for commit in ["794d224", "951351b", "3b7d51c"] {
         let then = read_json(&release().with_file_name(commit).join("openapi.json"))?;
         let mut gone = lacks(&flattened(&then, &then), &flattened(&now, &now), commit);
         // The documents allowed a string as an export's version, which no release ever sent.
@@ -237,14 +241,7 @@ async fn agents_job_files_and_agentjets_requests_train() -> anyhow::Result<()> {
 /// The folder of that release's node, as it was before its job's first step. Chunks of weights and tasks are no part of
 /// the rows, but those of then lie in this repository unchanged.
 fn restore_node(data: &Path) -> anyhow::Result<()> {
-    let first_step = 5_u64.to_be_bytes();
-    let was_there = |family: &str, key: &[u8]| match family {
-        "raft_log" => key[key.len() - first_step.len()..] < first_step[..],
-        "raft_meta" => [&b"inviter"[..], b"lineage", b"vote"].iter().any(|name| key.ends_with(name)),
-        "models" | "consumed" => false,
-        _ => true,
-    };
-    put_rows(&data.join("store"), was_there)?;
+    put_rows(&release(), &data.join("store"), before_entry(5))?;
     let store = RocksStore::open(data.join("store"), &RocksOptions::default())?;
     for folder in ["node/embedded", "tasks/sums", "tasks/calculator"] {
         for file in fs::read_dir(repository().join(folder))? {
@@ -299,7 +296,7 @@ async fn a_node_that_is_updated_trains_on_with_one_that_joins() -> anyhow::Resul
 #[test]
 fn a_store_is_whole() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
-    put_rows(folder.path(), |_, _| true)?;
+    put_rows(&release(), folder.path(), |_, _| true)?;
     let open = || RocksStore::open(folder.path(), &RocksOptions::default());
     let format = |store: &RocksStore| store.get(Family::Meta, FORMAT_KEY);
     ensure!(format(&RocksStore::open_read_only(folder.path())?)? == Some(6_u32.to_be_bytes().to_vec()), "read only");
@@ -319,5 +316,84 @@ fn a_store_is_whole() -> anyhow::Result<()> {
     let versions: Vec<u64> = steps::steps(&store, &model)?.iter().map(|step| step.version.0).collect();
     let acknowledged = all_acknowledged(&store)?.len();
     ensure!((opened.len(), acknowledged, &versions[..]) == (198, 198, &[1, 2]), "{acknowledged}, {versions:?}");
+    Ok(())
+}
+
+/// Selects the rows that a node had before the entry of its log with this index.
+fn before_entry(index: u64) -> impl Fn(&str, &[u8]) -> bool {
+    move |family, key| match family {
+        "raft_log" => key.last_chunk().is_some_and(|last| u64::from_be_bytes(*last) < index),
+        "raft_meta" => [&b"inviter"[..], b"lineage", b"vote"].iter().any(|name| key.ends_with(name)),
+        "models" | "consumed" => false,
+        _ => true,
+    }
+}
+
+#[test]
+fn the_flags_of_later_releases_are_taken() -> anyhow::Result<()> {
+    let binary = starling_binary()?;
+    for (commit, _) in LATER {
+        let commands = read_json(&release().with_file_name(commit).join("commands.json"))?;
+        for (command, flags) in commands.as_object().context("commands")? {
+            for (flag, takes_value) in flags.as_object().context("flags")? {
+                let flag = if takes_value == true { format!("{flag}=x") } else { flag.clone() };
+                let output = Command::new(&binary).args(command.split_whitespace()).args([&flag, "--help"]).output()?;
+                let error = String::from_utf8_lossy(&output.stderr);
+                ensure!(output.status.success() || error.contains("invalid value 'x'"), "{command} {flag}: {error}");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_stores_of_later_releases_are_whole() -> anyhow::Result<()> {
+    for (commit, format) in LATER {
+        let folder = tempfile::tempdir()?;
+        put_rows(&release().with_file_name(commit), folder.path(), |_, _| true)?;
+        let stored = RocksStore::open_read_only(folder.path())?.get(Family::Meta, FORMAT_KEY)?;
+        ensure!(stored == Some(format.to_be_bytes().to_vec()), "{commit}: {stored:?}");
+        let store: SharedStore = Arc::new(RocksStore::open(folder.path(), &RocksOptions::default())?);
+        let rollouts = store.scan(Family::Rollouts, &[], None, usize::MAX)?;
+        for (_, envelope) in &rollouts {
+            verify_rollout(RolloutId::of(envelope), envelope, &Ed25519Verifier)?;
+        }
+        let (model, state) = stored_states(&store)?.into_iter().next().context("a model")?;
+        let jobs: Vec<_> = state.jobs.iter().map(|job| (job.spec.name.as_str(), job.steps)).collect();
+        ensure!(jobs == [("whole", 2), ("kept", 2)], "{commit}: {jobs:?}");
+        let counts = (rollouts.len(), all_acknowledged(&*store)?.len(), steps::steps(&*store, &model)?.len());
+        ensure!(counts == (96, 96, 4), "{commit}: {counts:?}");
+    }
+    Ok(())
+}
+
+/// Trained weights would be too large for the repository, so each node starts before its first step.
+#[tokio::test]
+async fn nodes_of_later_releases_train_on_their_stored_rollouts_and_take_their_job_files() -> anyhow::Result<()> {
+    let weights = fs::read(repository().join("node/embedded/model.safetensors"))?;
+    for (commit, format) in LATER {
+        let mut mesh = TestMesh::new(commit)?;
+        let (files, data) = (release().with_file_name(commit), mesh.root().join("kept"));
+        let store = data.join("store");
+        put_rows(&files, &store, before_entry(4))?;
+        if format < 8 {
+            blobs::put_manifest_bytes(&RocksStore::open(&store, &RocksOptions::default())?, &weights)?;
+        } else {
+            fs::write(store.join("files").join(Hash::of(&weights).to_string()), &weights)?;
+        }
+        for name in ["identity.key", "mesh.json"] {
+            fs::copy(files.join(name), data.join(name))?;
+        }
+        mesh.add("kept", Role::Server).await?;
+        mesh.reach(2, LIMIT).await?;
+        for file in fs::read_dir(files.join("jobs"))? {
+            let job = file?.path().display().to_string();
+            if job.ends_with(".toml") {
+                mesh[0].cli_json(&["job", "submit", &job]).await?;
+            }
+        }
+        mesh.stop_all().await?;
+        mesh.passed();
+    }
     Ok(())
 }

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use starling_core::consensus::{stored_states, upgrade};
 use starling_storage::acknowledged::all_acknowledged;
 use starling_storage::{RocksOptions, RocksStore, SharedStore, fsck, steps};
-use starling_tests::released::put_rows;
+use starling_tests::released::{put_rows, release};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::Command;
@@ -39,7 +39,7 @@ fn an_upgrade_that_is_killed_after_its_first_write() -> anyhow::Result<()> {
 fn an_upgrade_that_is_killed_after_each_of_its_writes_loses_nothing_and_goes_on() -> anyhow::Result<()> {
     let (untouched, folder) = (tempfile::tempdir()?, tempfile::tempdir()?);
     for store in [&untouched, &folder] {
-        put_rows(store.path(), |_, _| true)?;
+        put_rows(&release(), store.path(), |_, _| true)?;
     }
     let whole = contents(untouched.path())?;
     // Each try goes on where the one before was killed, until the last has nothing left to do.

@@ -281,8 +281,7 @@ async fn a_key_for_metrics_reads_them_and_asks_no_model() -> anyhow::Result<()> 
 /// An agent in a sandbox reaches the model's routes, and not the node's metrics.
 #[tokio::test]
 async fn an_agent_in_a_sandbox_reads_no_metrics() -> anyhow::Result<()> {
-    if !Command::new("sh").args(["-c", "command -v bwrap"]).output()?.status.success() {
-        starling_fixtures::skip("bubblewrap is not installed");
+    if starling_fixtures::lacks_sandbox() {
         return Ok(());
     }
     let mut mesh = TestMesh::new("sandbox")?;

@@ -89,7 +89,7 @@ fn a_folder_that_is_read_only_is_named() -> anyhow::Result<()> {
 
 #[test]
 fn a_system_without_user_namespaces_has_no_sandbox() -> anyhow::Result<()> {
-    if lacks("bwrap") {
+    if starling_fixtures::lacks_sandbox() {
         return Ok(());
     }
     // Each user namespace has a limit of its own.
