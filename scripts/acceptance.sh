@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -28,7 +28,8 @@ notebook() {
 }
 # TRL and Optuna lie beside the engine's PyTorch, and not in its environment, which stays as users get it.
 with_trl() {
-  local python packages="$target/recipes/packages"
+  # `datasets` fingerprints with dill, which knows installed modules by this directory's name.
+  local python packages="$target/recipes/site-packages"
   python="$(scripts/engine_cpu.sh)" || return
   if [ ! -d "$packages/trl" ]; then
     local install=("$python" -m pip install --quiet --disable-pip-version-check --target "$packages")
@@ -40,9 +41,10 @@ recipe() { with_trl tests/python/recipes.py "$target/recipes" "$@"; }
 # It runs only when it is named, because it takes an hour and needs BANKING77, a folder with train.csv and test.csv.
 learning() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
-  PYTHONPATH="$target/recipes/packages" with_trl tests/learning/curves.py --model "$target/models/SmolLM2-135M-Instruct" \
+  PYTHONPATH="$target/recipes/site-packages" with_trl tests/learning/curves.py --model "$target/models/SmolLM2-135M-Instruct" \
     --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/learning"
 }
+comparisons() { PYTHONPATH="$target/recipes/site-packages" with_trl tests/python/comparisons.py; }
 recipes() { recipe Recipes && ignored pins; }
 exports() {
   local servers="$target/recipes/servers"

@@ -323,7 +323,14 @@ pub enum JobCommand {
     Submit {
         /// The job file.
         file: PathBuf,
+        /// Check that the model can take the `prompt` of the tasks, for agents that send it as it is.
+        #[arg(long)]
+        check_prompts: bool,
     },
+    /// Show a job's first rows as its model will see them, with the trained tokens marked, the lengths of all rows, and
+    /// the columns that are not used. Nothing is submitted, and no weights are loaded.
+    #[command(after_help = "Example:\n  starling job preview job.toml --rows 5")]
+    Preview(crate::commands::job::PreviewArgs),
     /// Evaluate a model on tasks without training it, and print the mean reward and pass@k. The evaluation waits for
     /// jobs that are running on the model.
     #[command(
@@ -526,9 +533,12 @@ pub enum CheckpointCommand {
         #[arg(long)]
         version: Option<String>,
         /// Write the LoRA adapters of a job with `[trainer.lora]` instead, in PEFT format: `adapter_config.json` and
-        /// `adapter_model.safetensors`. They apply to the weights that the job started from, which --base writes.
+        /// `adapter_model.safetensors`. Unless the Hub has the model that they apply to, it is written into `base/` beside them.
         #[arg(long)]
         adapter: bool,
+        /// With --adapter, never write the base model.
+        #[arg(long, requires = "adapter")]
+        no_base: bool,
         /// Write the base weights that the newest job started from, if its adapters or its KL penalty need them.
         /// With a version, write the base of that version's adapters.
         #[arg(long, conflicts_with = "adapter")]

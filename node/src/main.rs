@@ -3,7 +3,6 @@
 mod processor;
 
 use anyhow::Context;
-use clap::Parser;
 use starling_api::BadInput;
 use starling_api::client::AdminClient;
 use starling_api::data_dir::DataDir;
@@ -140,7 +139,10 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Top => top::top(&client()?).await?,
         Command::Completions(args) => shell::completions(&args)?,
         Command::Man(args) => shell::man(&args)?,
-        Command::Job(JobCommand::Submit { file }) => job::submit(&client()?, &file, json).await?,
+        Command::Job(JobCommand::Submit { file, check_prompts }) => {
+            job::submit(&client()?, &file, check_prompts, json).await?
+        }
+        Command::Job(JobCommand::Preview(args)) => job::preview(&client()?, &args, json).await?,
         Command::Job(JobCommand::Evaluate(asked)) => job::evaluate(&client()?, asked, json).await?,
         Command::Job(JobCommand::Watch { job: id }) => job::watch(&client()?, id.as_deref(), json).await?,
         Command::Job(JobCommand::Report { job: id, out }) => job::report(&client()?, id.as_deref(), out, json).await?,
@@ -152,14 +154,14 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Group(GroupCommand::Reopen { model }) => group::reopen(&client()?, &model, json).await?,
         Command::Rollout(RolloutCommand::List { job, limit }) => rollout::list(&client()?, &job, limit, json).await?,
         Command::Rollout(RolloutCommand::Show { id }) => rollout::show(&client()?, &id, json).await?,
-        Command::Checkpoint(CheckpointCommand::Export { model, out, version, adapter, base, dtype }) => {
+        Command::Checkpoint(CheckpointCommand::Export { model, out, version, adapter, no_base, base, dtype }) => {
             let part = match (adapter, base) {
                 (true, _) => ExportPart::Adapter,
                 (_, true) => ExportPart::Base,
                 _ => ExportPart::Model,
             };
             let query = CheckpointQuery { part, version, dtype };
-            checkpoint::export_command(&client()?, &model, &out, query, json).await?;
+            checkpoint::export_command(&client()?, &model, &out, query, !no_base, json).await?;
         }
         Command::Checkpoint(CheckpointCommand::Pin { model: ModelVersion { model, version }, name }) => {
             model::change(&client()?, &model, ModelChange::Pin { version, name }, json).await?;

@@ -6,12 +6,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// How rewards become advantages. `r` is an episode's reward, `mean` and `std` (population) are taken over its group,
-/// `mean_B` and `std_B` over the episodes of all groups of the batch that have advantages.
+/// How rewards become advantages. `r` is an episode's reward, `mean` and `std` (sample) are taken over its group,
+/// `mean_B` and `std_B` (population) over the episodes of all groups of the batch that have advantages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AdvantageRule {
-    /// `(r − mean) / (std + 1e-6)`: GRPO, arXiv:2402.03300 §4.1.
+    /// `(r − mean) / (std + 1e-4)`: GRPO, arXiv:2402.03300 §4.1, as TRL computes it.
     #[default]
     Grpo,
     /// `r − mean`: Dr. GRPO, arXiv:2503.20783 §3.
@@ -27,6 +27,8 @@ pub enum AdvantageRule {
 
 /// Keeps a quotient finite where a standard deviation is 0.
 const EPSILON: f64 = 1e-6;
+/// TRL's value for a group's standard deviation.
+const GRPO_EPSILON: f64 = 1e-4;
 /// Bound of an advantage's size, so that no finite reward makes a loss overflow: times the largest ratio, `e^20`, it is
 /// 5e14.
 pub const ADVANTAGE_MAX: f32 = 1e6;
@@ -44,10 +46,10 @@ pub fn is_informative(rewards: &[f32]) -> bool {
 ///
 /// ```
 /// use starling_protocol::advantage::{AdvantageRule, batch_advantages};
-/// // python: r = numpy.array([1., 0., 0., 1.]); (r - r.mean()) / (r.std() + 1e-6)  ->  ±0.999998
+/// // python: r = numpy.array([1., 0., 0., 1.]); (r - r.mean()) / (r.std(ddof=1) + 1e-4)  ->  ±0.865875
 /// let a = batch_advantages(AdvantageRule::Grpo, &[vec![1.0, 0.0, 0.0, 1.0], vec![1.0, 1.0]]);
 /// let first = a[0].as_ref().unwrap();
-/// assert!((first[0] - 0.999998).abs() < 1e-6 && (first[1] + 0.999998).abs() < 1e-6);
+/// assert!((first[0] - 0.865875).abs() < 1e-6 && (first[1] + 0.865875).abs() < 1e-6);
 /// assert!(a[1].is_none());
 /// ```
 #[must_use]
@@ -66,7 +68,7 @@ pub fn batch_advantages(rule: AdvantageRule, groups: &[Vec<f32>]) -> Vec<Option<
     let finish = |group: Vec<f64>| -> Vec<f32> {
         let n = group.len() as f64;
         let scale = match rule {
-            AdvantageRule::Grpo => 1.0 / (deviation(&group, 0.0) + EPSILON),
+            AdvantageRule::Grpo => 1.0 / (deviation(&group, 0.0) * (n / (n - 1.0)).sqrt() + GRPO_EPSILON),
             AdvantageRule::MeanOnly => 1.0,
             AdvantageRule::LeaveOneOut => n / (n - 1.0),
             AdvantageRule::Batch | AdvantageRule::GroupMeanBatchStd => batch_scale,
@@ -118,7 +120,7 @@ mod tests {
     }
 
     /// Python (numpy), r = [3, 1, 0, 0] and [2, 0]:
-    ///   grpo:  (r - r.mean()) / r.std()                        mean 1, std 1.2247449
+    ///   grpo:  (r - r.mean()) / (r.std(ddof=1) + 1e-4)         mean 1, std 1.4142136
     ///   rloo:  (r.sum() - r) / (n - 1) is the others' mean
     ///   batch: all six have mean 1 and std 1.1547005
     ///   group_mean_batch_std: the centred six have std sqrt((4 + 0 + 1 + 1 + 1 + 1) / 6) = 1.1547005
@@ -126,7 +128,7 @@ mod tests {
     fn rules_match_numpy() {
         let groups = [vec![3.0, 1.0, 0.0, 0.0], vec![2.0, 0.0]];
         let of = |rule| batch_advantages(rule, &groups).into_iter().map(Option::unwrap).collect::<Vec<_>>();
-        close(&of(AdvantageRule::Grpo)[0], &[1.632_992, 0.0, -0.816_496, -0.816_496]);
+        close(&of(AdvantageRule::Grpo)[0], &[1.414_114, 0.0, -0.707_057, -0.707_057]);
         close(&of(AdvantageRule::MeanOnly)[0], &[2.0, 0.0, -1.0, -1.0]);
         close(&of(AdvantageRule::LeaveOneOut)[0], &[8.0 / 3.0, 0.0, -4.0 / 3.0, -4.0 / 3.0]);
         close(&of(AdvantageRule::LeaveOneOut)[1], &[2.0, -2.0]);

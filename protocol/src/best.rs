@@ -27,7 +27,10 @@ impl JobState {
         };
         // `max` turns NaN into the worst score.
         let merit = |e: &EvaluationCompleted| e.scores.values().map(of_set).sum::<f64>().max(f64::NEG_INFINITY);
-        let merits = self.evaluations.iter().map(merit).enumerate();
-        merits.rev().max_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
+        // A set without any scored episode has the mean 0, which must not beat negative rewards.
+        let scored =
+            |e: &EvaluationCompleted| e.scores.values().filter(|s| s.samples > 0 || s.greedy_samples > 0).count();
+        let merits = self.evaluations.iter().map(|e| (scored(e), merit(e))).enumerate();
+        merits.rev().max_by(|(_, a), (_, b)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(index, _)| index)
     }
 }

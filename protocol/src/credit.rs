@@ -48,7 +48,7 @@ fn compared<'a>(group: &[&'a Rollout]) -> Compared<'a> {
     let turns = |r: &&Rollout| if let Reward::Turns(rewards) = &r.reward { rewards.len() } else { 0 };
     let turns_max = group.iter().map(turns).max().unwrap_or(0);
     let mut all = Compared::new();
-    for (i, rollout) in group.iter().enumerate() {
+    for (i, rollout) in group.iter().enumerate().filter(|(_, rollout)| !rollout.unscored) {
         let mut add = |like, reward| all.entry(like).or_default().push((i, reward));
         match &rollout.reward {
             Reward::Episode(reward) => add(Like::Episode, *reward),

@@ -26,6 +26,7 @@ mod sets;
 mod stragglers;
 mod strangers;
 mod transcripts;
+mod whole_groups;
 
 pub use admission::{Admission, ModelLimits, Surplus};
 pub use batch::{RolloutGroup, TrainingBatch};

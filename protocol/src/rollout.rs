@@ -321,6 +321,10 @@ pub struct Rollout {
     pub lease_seed: u64,
     /// The leader's signature over the lease, [`Lease::body`]; `None` in rollouts of former releases.
     pub lease: Option<Signature>,
+    /// Whether the episode could not be scored: it gets no advantage, and is left out of every mean of rewards. Leaders
+    /// of release 0.3.0 train on `reward` all the same, and judges add their scores to it.
+    #[serde(default)]
+    pub unscored: bool,
 }
 
 /// Why a rollout is refused. Permanent; the gateway that sealed it is at fault.
@@ -497,6 +501,12 @@ impl VerifiedRollout {
 }
 
 impl Rollout {
+    /// The reward as one number; `None` if the episode is unscored.
+    #[must_use]
+    pub fn score(&self) -> Option<f32> {
+        (!self.unscored).then(|| self.reward.value())
+    }
+
     /// An empty record for `assignment`, to be filled by the gateway.
     #[must_use]
     pub fn begin(assignment: &Assignment, gateway: NodeId, agent: String, now: Timestamp) -> Self {
@@ -520,6 +530,7 @@ impl Rollout {
             started: now,
             ended: now,
             lease_seed: assignment.seed,
+            unscored: false,
             lease: assignment.signature.clone(),
         }
     }

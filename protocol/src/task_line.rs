@@ -1,5 +1,8 @@
 //! A line of a task set as JSON.
 
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+
 /// The error in a line of JSON, its place, and the text there: a Python program writes `NaN`, for example.
 #[must_use]
 pub fn json_error(line: &str, error: &serde_json::Error) -> String {
@@ -29,7 +32,7 @@ pub enum TaskIdError {
     Missing,
     /// The `id` has another type.
     #[error("field `id`: expected a string or a number, got {0}")]
-    WrongType(serde_json::Value),
+    WrongType(String),
 }
 
 /// The `id` of a task line, for [`crate::task::TaskIndexer`].
@@ -37,13 +40,24 @@ pub enum TaskIdError {
 /// # Errors
 /// [`TaskIdError`]
 pub fn task_id(line: &str) -> Result<String, TaskIdError> {
-    let value: serde_json::Value =
-        serde_json::from_str(line).map_err(|cause| TaskIdError::Json { line: line.to_owned(), cause })?;
-    match value.get("id") {
-        Some(serde_json::Value::String(id)) => Ok(id.clone()),
-        Some(serde_json::Value::Number(n)) => Ok(n.to_string()),
-        Some(other) => Err(TaskIdError::WrongType(other.clone())),
-        None if value.is_object() => Err(TaskIdError::Missing),
-        None => Err(TaskIdError::NotAnObject),
+    let not_json = |cause| TaskIdError::Json { line: line.to_owned(), cause };
+    let columns =
+        columns(line).map_err(|cause| if cause.is_data() { TaskIdError::NotAnObject } else { not_json(cause) })?;
+    let id = columns.iter().find(|(name, _)| name == "id").ok_or(TaskIdError::Missing)?.1.get();
+    match serde_json::from_str(id) {
+        Ok(serde_json::Value::String(id)) => Ok(id),
+        Ok(serde_json::Value::Number(n)) => Ok(n.to_string()),
+        _ => Err(TaskIdError::WrongType(id.to_owned())),
     }
+}
+
+/// The columns of a row in their order, with the values as they were written: a parsed number may lose digits.
+///
+/// # Errors
+/// When `line` is no JSON object.
+pub fn columns(line: &str) -> serde_json::Result<Vec<(String, &RawValue)>> {
+    let mut columns = Vec::from_iter(serde_json::from_str::<BTreeMap<String, &RawValue>>(line)?);
+    // The values are slices of the line.
+    columns.sort_unstable_by_key(|(_, value)| value.get().as_ptr());
+    Ok(columns)
 }

@@ -11,6 +11,9 @@ use crate::job::JobSpec;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// The name, among the metrics of a step's rollouts, of the share of sequences that the teacher refused to score.
+pub const UNSCORED_METRIC: &str = "teacher_unscored";
+
 /// A job's teacher.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TeacherSpec {

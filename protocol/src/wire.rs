@@ -25,7 +25,9 @@ use serde::{Deserialize, Serialize};
 pub const WIRE_VERSION: u32 = 8;
 /// Number of the newest addition to the messages that nodes ask for before they use it, as leaders do before they put
 /// something new into a model's log. See `docs/internals/development.md`.
-pub const WIRE_REVISION: u32 = 1;
+pub const WIRE_REVISION: u32 = 2;
+/// The revision from which on leaders answer [`JobAsk::ClaimGroup`], and give unscored episodes no advantage.
+pub const GROUP_CLAIM_REVISION: u32 = 2;
 
 /// The revision of the messages that the running node knows.
 #[must_use]

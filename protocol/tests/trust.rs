@@ -81,6 +81,7 @@ fn episode() -> Rollout {
         started: Timestamp(1),
         ended: Timestamp(2),
         lease_seed: 11,
+        unscored: false,
         lease: None,
     };
     rollout.lease = Some(lease(&rollout, LEADER));

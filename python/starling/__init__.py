@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 from ._agent import Episode, Message, ModelError, Unavailable, run
 
 __all__ = ["Episode", "Message", "ModelError", "Unavailable", "run"]
-__all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Step", "TaskSet", "attach", "copy_model", "drop_model", "train"]
+__all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
+__all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
 
 if TYPE_CHECKING:
-    from ._training import EpisodeError, Error, Evaluation, Job, Step, TaskSet, attach, copy_model, drop_model, train
+    from ._training import EpisodeError, Error, Evaluation, Job, Preview, Step, TaskSet, attach, copy_model, drop_model, preview, train
 else:
     # An agent may start once for each episode, and should not pay for importing asyncio and the rest.
     def __getattr__(name):

@@ -9,9 +9,12 @@ import inspect
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
-from typing import Any
+from typing import Any, TypeVar
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 # Threads for `asyncio.to_thread`, whose default of a few would limit the concurrent episodes. They start on demand.
 _THREADS_MAX = 1024
@@ -42,6 +45,23 @@ class Calls:
         with _loop_lock:
             loop = _loop()
         return self._result(asyncio.run_coroutine_threadsafe(result(), loop))
+
+    def each(self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+        """Calls `function` on a thread for each item. Unlike those of an executor, these threads do not delay an exit."""
+
+        def run(item: Item, future: Future[Result]) -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(item))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        if len(items) == 1:
+            return [function(items[0])]
+        futures: list[Future[Result]] = [Future() for _ in items]
+        for pair in zip(items, futures):
+            threading.Thread(target=run, args=pair, name="starling-episode", daemon=True).start()
+        return [self._result(future) for future in futures]
 
     def serve(self, seconds: float) -> None:
         """Runs the functions of `in_caller` for this long."""

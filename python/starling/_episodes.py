@@ -5,31 +5,32 @@ from __future__ import annotations
 import contextlib
 import json
 import threading
-from collections.abc import Callable
+import time
 from typing import Any
 
 from ._agent import Episode, ModelError, Unavailable
 from ._calls import Calls
-from ._errors import EpisodeError, Error, notify
+from ._errors import EpisodeError, Error, Notices
 from ._leases import ABORT_TIME_MAX_S, abort, abort_orphans, noted
 from ._node import Node, Refused
+from ._solver import Solver, Unscored
+
+Lease = dict[str, Any]
 
 _ASK_EVERY_S = 0.05
+_ORPHANS_EVERY_S = 2
 _PAUSE_AFTER_FAILURE_S = 0.2
-# So many causes of retries are shown, each once.
-_CAUSES_SHOWN_MAX = 20
 
 
 class Episodes:
     """Runs episodes from its creation until `close`, or until `failure` is set."""
 
-    def __init__(self, node: Node, job: str, agent: Callable[[Episode], Any], calls: Calls, concurrency: int) -> None:
+    def __init__(self, node: Node, job: str, solver: Solver, calls: Calls) -> None:
         self.failure: BaseException | None = None
-        self._node, self._job, self._agent, self._calls = node, job, agent, calls
-        self._slots = threading.Semaphore(concurrency)
-        self._open: dict[str, dict[str, Any]] = {}
-        self._shown: set[str] = set()
-        abort_orphans(node)
+        self._node, self._job, self._solver, self._calls = node, job, solver, calls
+        self._open: dict[str, Lease] = {}
+        self._ended = threading.Condition()
+        self._retries = Notices()
         self._leasing = threading.Thread(target=self._lease, name="starling-leases", daemon=True)
         self._leasing.start()
 
@@ -42,75 +43,97 @@ class Episodes:
                 break
 
     def _lease(self) -> None:
+        request = {"job": self._job, "agent": "python", **({"group": True} if self._solver.takes_groups else {})}
+        orphans_due = 0.0
         while not self._calls.closed.is_set() and self.failure is None:
-            if not self._slots.acquire(timeout=_ASK_EVERY_S):
-                continue
+            with self._ended:
+                if not self._ended.wait_for(lambda: len(self._open) < self._solver.open_max, _ASK_EVERY_S):
+                    continue
             try:
-                lease = self._node.request("/v1/episodes", {"job": self._job, "agent": "python"})
-            except Refused as error:
-                self._slots.release()
+                if time.monotonic() >= orphans_due:
+                    abort_orphans(self._node)
+                    orphans_due = time.monotonic() + _ORPHANS_EVERY_S
+                first = self._node.request("/v1/episodes", request)
+            except Exception as error:
                 # A job that is queued or over is not found; the iteration notices its end, and a lost node.
-                if error.status not in (404, 429, 503):
+                if not isinstance(error, Refused) or error.status not in (404, 429, 503):
                     self.failure = error
                 self._calls.closed.wait(_ASK_EVERY_S)
                 continue
+            leases = [first, *({**first, **own} for own in first.get("rest_of_group", ()))]
             if self._calls.closed.is_set():
-                self._abort(lease, "its Python process stopped running episodes")
+                for lease in leases:
+                    self._abort(lease, "its Python process stopped running episodes")
                 return
-            self._open[lease["episode"]] = lease
-            threading.Thread(target=self._run, args=(lease,), name="starling-episode", daemon=True).start()
+            self._open.update({lease["episode"]: lease for lease in leases})
+            threading.Thread(target=self._run, args=(leases,), name="starling-episode", daemon=True).start()
 
-    def _run(self, lease: dict[str, Any]) -> None:
+    def _run(self, leases: list[Lease]) -> None:
         try:
-            purpose = "train" if lease["purpose"] == "train" else "eval"
-            episode = Episode(lease["task"], lease["base_url"], lease["api_key"], lease["model"], lease["seed"], lease["task_set"], purpose)
-            with noted(self._node, lease["episode"], lease["api_key"]):
-                self._end(lease, self._calls.awaited(self._agent(episode)))
+            with noted(self._node, {lease["episode"]: lease["api_key"] for lease in leases}):
+                results = self._solver.solve(self._node, self._calls, [_episode(lease) for lease in leases])
+                self._calls.each(lambda pair: self._end(*pair), list(zip(leases, map(_end_request, results))))
         except BaseException as error:  # Even `sys.exit` in an agent has to reach the caller.
-            if not self._calls.closed.is_set():
-                self._fail(lease, error)
+            self._fail(leases, error)
         finally:
-            if not self._calls.closed.is_set():
-                del self._open[lease["episode"]]
-            self._slots.release()
+            with self._ended:
+                for lease in () if self._calls.closed.is_set() else leases:
+                    del self._open[lease["episode"]]
+                self._ended.notify()
 
-    def _end(self, lease: dict[str, Any], result: Any) -> None:
+    def _end(self, lease: Lease, body: Any) -> None:
         try:
-            reward, metrics = result if isinstance(result, tuple) else (result, {})
-            reward = reward if isinstance(reward, (list, dict)) else float(reward)
-            # NumPy's numbers are none for JSON.
-            body = json.loads(json.dumps({"reward": reward, "metrics": metrics}, default=float, allow_nan=False))
-        except (TypeError, ValueError):
-            raise EpisodeError(f"expected a finite reward, or a pair of it and a dict of metrics, got {result!r:.200}") from None
-        self._node.insist(f"/v1/episodes/{lease['episode']}/end", body, lease["api_key"])
+            self._node.insist(f"/v1/episodes/{lease['episode']}/end", body, lease["api_key"])
+        except Refused as error:
+            self._fail([lease], error)
 
-    def _fail(self, lease: dict[str, Any], error: BaseException) -> None:
+    def _fail(self, leases: list[Lease], error: BaseException) -> None:
         """Retries what the environment or the mesh is to blame for, and stops at the user's own mistakes."""
+        if self._calls.closed.is_set():
+            return
         if isinstance(error, Unavailable):
             # With this beginning the leader's status shows the cause.
             cause = f"environment unavailable: {error}"
         else:
             cause = str(error) if isinstance(error, Error) else f"the agent raised {type(error).__name__}: {error}"
-        task = f"task {lease['task_id']} of the set {lease['task_set']}"
-        was_open = self._is_open(lease)
-        self._abort(lease, cause)
+        first = leases[0]
+        task = f"task {first['task_id']} of the set {first['task_set']}"
+        was_open = all(self._is_open(lease) for lease in leases)
+        for lease in leases:
+            self._abort(lease, cause)
         if not was_open:
             return
         if isinstance(error, Unavailable) or (isinstance(error, (ModelError, Refused)) and error.status in (408, 429, 502, 503, 504)):
-            if cause not in self._shown and len(self._shown) < _CAUSES_SHOWN_MAX:
-                self._shown.add(cause)
-                notify(f"{task} is retried: {cause}")
+            self._retries.add(f"{task} is retried: {cause}", cause)
             self._calls.closed.wait(_PAUSE_AFTER_FAILURE_S)
             return
-        failure = EpisodeError(f"{task}: {cause}\nThe task is {lease['task']!r:.300}", lease["task_id"])
+        failure = EpisodeError(f"{task}: {cause}\nThe task is {first['task']!r:.300}", first["task_id"])
         failure.__cause__ = error.__cause__ if isinstance(error, Error) else error
         self.failure = self.failure or failure
 
-    def _is_open(self, lease: dict[str, Any]) -> bool:
+    def _is_open(self, lease: Lease) -> bool:
         """An episode that another client took over, or that a restart lost, fails in whatever way the agent's SDK has."""
         with contextlib.suppress(Refused):
             return any(episode["state"] == "open" for episode in self._node.request("/v1/episodes", key=lease["api_key"])["data"])
         return False
 
-    def _abort(self, lease: dict[str, Any], cause: str) -> bool:
+    def _abort(self, lease: Lease, cause: str) -> bool:
         return abort(self._node, lease["episode"], lease["api_key"], cause)
+
+
+def _episode(lease: Lease) -> Episode:
+    purpose = "train" if lease["purpose"] == "train" else "eval"
+    return Episode(lease["task"], lease["base_url"], lease["api_key"], lease["model"], lease["seed"], lease["task_set"], purpose)
+
+
+def _end_request(result: Any) -> Any:
+    try:
+        if isinstance(result, Unscored):
+            body = {"reward": 0, "unscored": True, "metrics": result.metrics}
+        else:
+            reward, metrics = result if isinstance(result, tuple) else (result, {})
+            body = {"reward": reward if isinstance(reward, (list, dict)) else float(reward), "metrics": metrics}
+        # NumPy's numbers are none for JSON.
+        return json.loads(json.dumps(body, default=float, allow_nan=False))
+    except (TypeError, ValueError):
+        raise EpisodeError(f"expected a finite reward, or a pair of it and a dict of metrics, got {result!r:.200}") from None

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import sys
+
+_NOTICES_MAX = 20
+# Rows and other nodes must not control the terminal.
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 class Error(Exception):
@@ -18,4 +23,17 @@ class EpisodeError(Error):
 
 
 def notify(message: str) -> None:
-    print(f"starling: {message}", file=sys.stderr, flush=True)
+    # One write, so that the lines of threads do not mix.
+    print(f"starling: {_CONTROL.sub('?', message)}\n", end="", file=sys.stderr, flush=True)
+
+
+class Notices:
+    """Shows each notice once, and only the first twenty, because each row may have one."""
+
+    def __init__(self) -> None:
+        self._shown: set[str] = set()
+
+    def add(self, message: str, key: str | None = None) -> None:
+        if (key or message) not in self._shown and len(self._shown) < _NOTICES_MAX:
+            self._shown.add(key or message)
+            notify(message + ("; further notices of this kind are not shown" if len(self._shown) == _NOTICES_MAX else ""))

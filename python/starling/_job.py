@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ._agent import Episode
 from ._calls import Calls
 from ._episodes import Episodes
 from ._errors import Error, notify
 from ._metrics import Evaluation, Step, evaluation_of, step_of
 from ._node import PATIENCE_S, Node
+from ._progress import Progress
 from ._rewards import Rewards
-
-Agent = Callable[[Episode], Any]
+from ._solver import Solver
 
 _LOOK_EVERY_S = 0.2
 
@@ -25,34 +23,35 @@ _LOOK_EVERY_S = 0.2
 class Job:
     """Iterating over a job runs its episodes and yields its steps. `train` and `attach` make one."""
 
-    def __init__(self, node: Node, job: str, solver: Rewards | Agent | None, concurrency: int) -> None:
+    def __init__(self, node: Node, job: str, solver: Solver | None) -> None:
         self.id = job
-        self._node, self._solver, self._concurrency = node, solver, concurrency
+        self._node, self._solver = node, solver
         entry = self._entry()
         self.name: str = entry["name"]
         self.model: str = entry["model"]
         self._yielded = Step(0, 0, 0.0, {})
         self._is_stopped = False
         first = entry.get("warm_start")
-        self.warm_start: Job | None = Job(node, first, None, concurrency) if first else None
+        self.warm_start: Job | None = Job(node, first, None) if first else None
 
     def __repr__(self) -> str:
         return f"Job(id={self.id!r}, name={self.name!r}, model={self.model!r})"
 
     def __iter__(self) -> Iterator[Step]:
         """Yields the steps that this object has not yielded yet. Leaving the loop pauses this process's episodes, not the job."""
-        calls, episodes, solver = Calls(), None, self._solver
+        calls, episodes, progress, solver = Calls(), None, None, self._solver
         entry = self._entry()
         try:
             if self.warm_start is not None and self.warm_start._entry()["end"] is None:
                 notify(f"job {self.name} begins after its warm start, whose steps `job.warm_start` yields")
                 self.warm_start.wait()
+            if entry["end"] is None or entry["steps"] > self._yielded.number:
+                progress = Progress(self._node, entry, self._yielded)
             while True:
                 if isinstance(solver, Rewards):
                     solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
                 if episodes is None and solver is not None and entry["end"] is None:
-                    agent = functools.partial(solver.solve, self._node, calls) if isinstance(solver, Rewards) else solver
-                    episodes = Episodes(self._node, self.id, agent, calls, self._concurrency)
+                    episodes = Episodes(self._node, self.id, solver, calls)
                 if entry["steps"] > self._yielded.number:
                     for summary, flat in self._steps_after(self._yielded.version):
                         self._yielded = step_of(self._yielded.number + 1, summary, flat)
@@ -60,10 +59,14 @@ class Job:
                 if episodes is not None and episodes.failure is not None:
                     raise episodes.failure
                 if entry["end"] is not None:
+                    if progress is not None:
+                        progress.finish()
                     return
                 calls.serve(_LOOK_EVERY_S)
                 entry = self._entry()
         finally:
+            if progress is not None:
+                progress.close()
             if entry["end"] is None and not self._is_stopped:
                 notify(f"job {self.name} is not over. {how_to_go_on(self._node, self.id)}")
             if episodes is not None:
@@ -94,13 +97,21 @@ class Job:
         return next((evaluation for evaluation in self.evaluations if evaluation.version == version), None)
 
     def export(
-        self, folder: str | os.PathLike[str], *, version: int | str | None = None, adapter: bool = False, dtype: str | None = None
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        version: int | str | None = None,
+        adapter: bool = False,
+        dtype: str | None = None,
+        base: bool = True,
     ) -> Path:
         """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT.
 
         `version` is `"best"`, a pin's name or a version's number. The default is the job's newest step.
+        Unless the Hub has the model that an adapter applies to, it is written beside the adapter; `base=False` leaves it out.
         """
         options = [*(["--adapter"] if adapter else []), *(["--dtype", dtype] if dtype else [])]
+        options += ["--no-base"] if adapter and not base else []
         path = Path(folder).expanduser().absolute()
         self._node.command("checkpoint", "export", "--out", str(path), *options, "--", self._versioned(version))
         return path

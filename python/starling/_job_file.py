@@ -10,12 +10,15 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Union
 
+from ._rows import write_rows
+
 Model = Union[str, os.PathLike[str], Mapping[str, Any]]
 Source = Union[str, os.PathLike[str], Mapping[str, Any], Iterable[Mapping[str, Any]]]
 
 _EMBEDDED_MODEL = "starling-byte"
 _HUB = "hf://"
 _HUB_NAME = re.compile(r"(?P<owner>\w[\w.-]*)/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
+_TOML_ERROR = re.compile(r"TOML parse error at line \d+, column (?P<column>\d+)\n.*\n *\d+ \| (?P<line>.+)\n.*\n(?P<cause>(?s:.*))")
 _FILE_ENDINGS = (".jsonl", ".json", ".csv", ".tsv", ".parquet", ".txt", ".gz", ".gguf", ".safetensors")
 
 
@@ -48,32 +51,77 @@ def teacher_table(teacher: Model, has_reward: bool) -> dict[str, Any]:
     return {"alone": not has_reward, **table, "model": model_table(table["model"])}
 
 
-def transcripts_table(folder: Path, transcripts: Source, heldout: Source | None = None) -> dict[str, Any]:
-    """The job file's `transcripts` for a source, or for such a table. Rows are written into `folder`."""
-    table = dict(transcripts) if isinstance(transcripts, Mapping) and "train" in transcripts else {"train": transcripts}
-    if heldout is not None:
-        table["heldout"] = heldout
-    for split in ("train", "heldout"):
-        if table.get(split) is not None:
-            table[split] = _source(table[split], folder / f"transcripts-{split}.jsonl", f"transcripts.{split}", needs_prompt=False)
-    return table
+class JobFiles:
+    """A job file in `folder`, with a file for each argument that has rows."""
+
+    def __init__(self, folder: Path) -> None:
+        self.job = folder / "job.toml"
+        self._arguments: dict[Path, str] = {}
+
+    def transcripts_table(self, transcripts: Source, heldout: Source | None) -> dict[str, Any]:
+        """The job file's `transcripts` for a source, or for such a table."""
+        if isinstance(transcripts, Mapping) and "train" in transcripts:
+            splits = [split for split in ("train", "heldout") if transcripts.get(split) is not None]
+            table = {**transcripts, **{split: self._source(transcripts[split], f"transcripts.{split}") for split in splits}}
+        else:
+            table = {"train": self._source(transcripts, "transcripts")}
+        return table if heldout is None else {**table, "heldout": self._source(heldout, "heldout")}
+
+    def task_tables(self, tasks: Any, heldout: Source | None, needs_prompt: bool) -> list[dict[str, Any]]:
+        """The job file's `tasks` for a source, or for a list of `TaskSet`."""
+        are_sets = isinstance(tasks, (list, tuple)) and tasks and all(isinstance(item, TaskSet) for item in tasks)
+        if are_sets and heldout is not None:
+            raise TypeError("heldout: expected it in each TaskSet, got it beside them")
+        tables = []
+        for one in tasks if are_sets else [TaskSet("tasks", tasks, heldout)]:
+            tables.append({"name": one.name, **one.keys})
+            for split, source, argument in (("train", one.train, "tasks"), ("heldout", one.heldout, "heldout")):
+                if source is not None:
+                    tables[-1][split] = self._source(source, f"{one.name}.{split}" if are_sets else argument, needs_prompt)
+        return tables
+
+    def write(self, keys: Mapping[str, Any]) -> None:
+        job = dict(keys)
+        if job.get("tasks") and all("heldout" in table for table in job["tasks"]):
+            job.setdefault("evaluate", {"at_start": True, "at_end": job.get("steps") != 0})
+        self.job.write_text("".join(f"{pair}\n" for pair in _pairs(job, "")), encoding="utf-8")
+
+    def with_arguments(self, message: str) -> str:
+        """An error of the command line with the caller's arguments in place of these files."""
+        message = message.replace(f"{self.job}: ", "")
+        if found := _TOML_ERROR.fullmatch(message):
+            before = found["line"][: int(found["column"]) - 1]
+            return f"{_key_at(before) or json.JSONDecoder().raw_decode(found['line'])[0]}: {found['cause']}"
+        for file, argument in self._arguments.items():
+            if file.name in message:
+                message = message.replace(str(file), file.name).replace(f"{file.name}: {file.name}", file.name).replace(file.name, argument)
+                message = re.sub(r"\bline (\d+)", lambda line: f"row {int(line[1]) - 1}", message)
+        return message
+
+    def _source(self, source: Source, argument: str, needs_prompt: bool = False) -> Any:
+        if isinstance(source, (str, os.PathLike)):
+            return _location(source)
+        if isinstance(source, Mapping):
+            if not source.keys() & {"path", "url", "command"}:
+                raise ValueError(f"{argument}: expected rows, such as one split of a dataset, got a dict with the keys {list(source)}")
+            return {key: _location(value) if key == "path" else value for key, value in source.items()}
+        file = self.job.with_name(f"starling-rows-{len(self._arguments)}.jsonl")
+        self._arguments[file] = argument
+        write_rows(source, file, argument, needs_prompt)
+        return file.name
 
 
-def write(folder: Path, sets: list[TaskSet], keys: Mapping[str, Any], needs_prompt: bool) -> Path:
-    """Writes a job with these `keys` into `folder`, and returns the job file."""
-    tables = []
-    for index, tasks in enumerate(sets):
-        table = {"name": tasks.name, **tasks.keys}
-        for split, source in (("train", tasks.train), ("heldout", tasks.heldout)):
-            if source is not None:
-                table[split] = _source(source, folder / f"{split}-{index}.jsonl", f"{tasks.name}.{split}", needs_prompt)
-        tables.append(table)
-    job = {**keys, "tasks": tables or None}
-    if tables and all("heldout" in table for table in tables):
-        job.setdefault("evaluate", {"at_start": True, "at_end": job.get("steps") != 0})
-    file = folder / "job.toml"
-    file.write_text("".join(f"{pair}\n" for pair in _pairs(job, "")), encoding="utf-8")
-    return file
+def _key_at(start: str) -> str:
+    """The dotted key whose value follows the `start` of a line that `_pairs` wrote."""
+    path = [""]
+    for token in re.finditer(r'("(?:[^"\\]|\\.)*")( = )?|[][{},]', start):
+        if token[0] in "[{":
+            path.append("")
+        elif token[0] in "]}":
+            path.pop()
+        else:
+            path[-1] = json.loads(token[1]) if token[2] else ""
+    return ".".join(filter(None, path))
 
 
 def _location(path: str | os.PathLike[str]) -> str:
@@ -85,32 +133,6 @@ def _location(path: str | os.PathLike[str]) -> str:
         if name and not os.path.exists(name["owner"]) and not path.lower().endswith(_FILE_ENDINGS):
             return _HUB + path
     return os.path.abspath(os.path.expanduser(path))
-
-
-def _source(source: Source, file: Path, field: str, needs_prompt: bool) -> Any:
-    if isinstance(source, (str, os.PathLike)):
-        return _location(source)
-    if isinstance(source, Mapping):
-        if not source.keys() & {"path", "url", "command"}:
-            raise ValueError(f"{field}: expected rows, such as one split of a dataset, got a dict with the keys {list(source)}")
-        return {key: _location(value) if key == "path" else value for key, value in source.items()}
-    with file.open("w", encoding="utf-8") as lines:
-        for index, row in enumerate(source):
-            if not isinstance(row, Mapping):
-                raise TypeError(f"{field}, row {index}: expected a dict, got {row!r:.80}")
-            if needs_prompt and "prompt" not in row:
-                raise ValueError(f"{field}, row {index}: expected a column `prompt`, got the columns {list(row)}")
-            try:
-                print(json.dumps(dict(row), allow_nan=False, default=_plain), file=lines)
-            except (TypeError, ValueError) as error:
-                raise ValueError(f"{field}, row {index}: {error}") from None
-    return file.name
-
-
-def _plain(value: Any) -> Any:
-    if hasattr(value, "tolist"):  # NumPy's and PyTorch's numbers and arrays.
-        return value.tolist()
-    raise TypeError(f"expected values that JSON can hold, got {type(value).__name__}")
 
 
 def _pairs(table: Mapping[str, Any], prefix: str) -> list[str]:

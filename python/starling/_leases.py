@@ -1,7 +1,7 @@
 """The episodes that Python processes have open on a node, noted in its data directory.
 
 A node keeps the episodes of a killed process open for 15 minutes, and runs them again sooner only once it knows how long
-they usually take. Only an episode's own key can abort it. So each key is in a file that its process locks, and the next
+they usually take. Only an episode's own key can abort it. So the keys are in a file that their process locks, and any other
 process aborts the episodes whose file has no lock.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from ._node import Node, Refused
 
@@ -19,12 +19,13 @@ ABORT_TIME_MAX_S = 2
 
 
 @contextlib.contextmanager
-def noted(node: Node, episode: str, key: str) -> Iterator[None]:
-    path = node.data / "python-episodes" / episode
+def noted(node: Node, keys: Mapping[str, str]) -> Iterator[None]:
+    """Notes the key of each episode of a group, in one file."""
+    path = node.data / "python-episodes" / min(keys)
     path.parent.mkdir(mode=0o700, exist_ok=True)
     with path.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        print(key, end="", file=file, flush=True)
+        print(*(f"{episode}:{key}" for episode, key in keys.items()), end="", file=file, flush=True)
         try:
             yield
         finally:
@@ -35,8 +36,9 @@ def abort_orphans(node: Node) -> None:
     for path in node.data.glob("python-episodes/*"):
         with contextlib.suppress(FileNotFoundError, BlockingIOError), path.open() as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # An empty file is about to be locked.
-            if (key := file.read()) and abort(node, path.name, key, "its Python process has died"):
+            # An empty file is about to be locked, and one of release 0.3.0 has only a key.
+            entries = [entry.rpartition(":") for entry in file.read().split()]
+            if entries and all(abort(node, episode or path.name, key, "its Python process has died") for episode, _, key in entries):
                 os.unlink(path)
 
 

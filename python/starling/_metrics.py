@@ -9,7 +9,7 @@ from typing import Any
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """A committed step. `number` counts from 1 in its job, and `reward` is the mean over its episodes, or NaN without any."""
+    """A committed step. `number` counts from 1 in its job, and `reward` is the mean over its scored episodes, or NaN without any."""
 
     number: int
     version: int
@@ -29,7 +29,7 @@ class Evaluation:
 
 def step_of(number: int, summary: dict[str, Any], flat: dict[str, float]) -> Step:
     episodes, means = summary["metrics"]["episodes"], summary["metrics"]["reward"]
-    reward = sum(mean * episodes[name] for name, mean in means.items()) / (sum(episodes.values()) or math.nan)
+    reward = sum(mean * episodes[name] for name, mean in means.items()) / (sum(episodes[name] for name in means) or math.nan)
     return Step(number, summary["version"], reward, flat)
 
 

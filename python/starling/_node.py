@@ -102,9 +102,12 @@ class Node:
 
     def _answers(self) -> bool:
         try:
-            self.request("/starling/v1/status", timeout_s=PATIENCE_S)
+            version = self.request("/starling/v1/status", timeout_s=PATIENCE_S)["version"]
         except Refused:
             return False
+        # The releases before 0.4.0 all call themselves so.
+        if version == "0.1.0":
+            raise Error(f"the node on {self.data} runs an older release than this package: restart it with {self._program[0]}")
         return True
 
     def _start(self, options: Sequence[str]) -> None:

@@ -1,65 +1,132 @@
-"""An agent that samples one completion of a task's `prompt` and scores it with reward functions in TRL's convention."""
+"""Samples a group of completions of a task's `prompt`, and scores it with reward functions in TRL's convention."""
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import functools
 import math
 import re
+import threading
 import types
 from collections.abc import Callable, Sequence
+from concurrent.futures import CancelledError
 from typing import Any
 
 from ._agent import Episode, Unavailable
 from ._calls import Calls
-from ._errors import EpisodeError, notify
+from ._completions import BadPrompt, Completion, complete
+from ._errors import EpisodeError, Notices
 from ._node import Node
+from ._solver import Unscored, task_name
 
 RewardFunction = Callable[..., Any]
 
 
+@dataclasses.dataclass
+class _Function:
+    name: str
+    call: RewardFunction
+    weight: float
+    # Unknown until its first call with a group. Release 0.3.0 documented lists of one element.
+    takes_groups: bool | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class _Score:
+    """NaN stands for `None`, as in TRL."""
+
+    reward: float
+    logged: dict[str, float]
+
+
 class Rewards:
-    def __init__(self, functions: RewardFunction | Sequence[RewardFunction], weights: Sequence[float] | None) -> None:
+    def __init__(self, functions: RewardFunction | Sequence[RewardFunction], weights: Sequence[float] | None, concurrency: int) -> None:
         listed = list(functions) if isinstance(functions, (list, tuple)) else [functions]
         weights = [1.0] * len(listed) if weights is None else weights
         if len(weights) != len(listed):
             raise ValueError(f"reward_weights: expected one for each of {len(listed)} reward functions, got {len(weights)}")
-        self._functions: dict[str, tuple[RewardFunction, float]] = {}
+        self._functions: list[_Function] = []
         for index, (function, weight) in enumerate(zip(listed, weights)):
             if not callable(function):
                 raise TypeError(f"reward: expected a function or a list of functions, got {function!r:.80}")
             name = _name(function)
-            self._functions[f"{name}_{index}" if name in self._functions else name] = (function, weight)
+            is_taken = any(other.name == name for other in self._functions)
+            self._functions.append(_Function(f"{name}_{index}" if is_taken else name, function, weight))
         # The part of transformers' `TrainerState` that schedules of rewards read.
         self.state = types.SimpleNamespace(global_step=0, max_steps=0)
-        self._has_warned = False
+        # Completions that wait for their group hold no slot, and leave room for as many that are sampled.
+        self.takes_groups, self.open_max = bool(listed), 2 * concurrency
+        self._sampling, self._scoring = threading.Semaphore(concurrency), threading.Semaphore(concurrency)
+        self._notices, self._skipped = Notices(), Notices()
 
-    def solve(self, node: Node, calls: Calls, episode: Episode) -> tuple[float, dict[str, float]]:
-        """The weighted sum of the rewards, and each of them as a metric."""
-        completion, ids = _complete(node, episode)
+    def solve(self, node: Node, calls: Calls, episodes: list[Episode]) -> list[Any]:
+        """For each episode the weighted sum of the rewards, and each of them as a metric."""
+
+        def sample(episode: Episode) -> Completion:
+            with self._sampling:
+                return complete(node, episode)
+
+        first = episodes[0]
+        try:
+            completions = calls.each(sample, episodes)
+        except BadPrompt as error:
+            self._skipped.add(f"{task_name(first)} is skipped: {error}")
+            return [Unscored({"unscored": True})] * len(episodes)
         if not self._functions:
-            return 0.0, {}
-        metrics: dict[str, float] = {}
-        arguments: dict[str, Any] = {name: [value] for name, value in episode.task.items() if name not in ("prompt", "completion")}
-        arguments.update(prompts=[episode.task["prompt"]], completions=[completion], completion_ids=[ids], trainer_state=self.state)
-        # There is no table of completions to which `log_extra` could add a column.
-        arguments.update(log_metric=metrics.__setitem__, log_extra=lambda column, values: None)
-        terms = []
-        for name, (function, weight) in self._functions.items():
+            return [0.0] * len(episodes)
+        if len(episodes) == 1 and first.purpose == "train":
+            self._notices.add(
+                "reward functions are called with one completion at a time, because this node has no invitation, or the job's "
+                "leader runs release 0.3.0, which also counts None as 0"
+            )
+        by_function = [self._scores(calls, function, first.task, completions) for function in self._functions]
+        return [self._result(first, scores) for scores in zip(*by_function)]
+
+    def _result(self, episode: Episode, scores: Sequence[_Score]) -> Unscored | tuple[float, dict[str, float]]:
+        given = [(function, score.reward) for function, score in zip(self._functions, scores) if not math.isnan(score.reward)]
+        metrics = {name: value for score in scores for name, value in score.logged.items()}
+        metrics.update({function.name: reward for function, reward in given}, unscored=not given)
+        if given:
+            return sum(function.weight * reward for function, reward in given), metrics
+        what = "such completions get no advantage, and are left out of the mean reward"
+        self._notices.add(f"every reward function returned None for a completion of {task_name(episode)}; {what}", what)
+        return Unscored(metrics)
+
+    def _scores(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
+        failure = None
+        if len(completions) > 1 and function.takes_groups is not False:
             try:
-                result = calls.awaited(calls.in_caller(functools.partial(function, **arguments)))
-            except Unavailable:
-                raise
-            except Exception as error:
-                raise EpisodeError(f"the reward function {name} raised {type(error).__name__}: {error}") from error
-            reward = _only_reward(name, result)
-            if not math.isnan(reward):
-                metrics[name] = reward
-                terms.append(reward * weight)
-        # An episode cannot end without a reward, and one that is given back returns for ever if its row cannot be scored.
-        if not terms and not self._has_warned:
-            self._has_warned = True
-            notify(f"every reward function returned None for task {episode.task.get('id')}; such episodes get the reward 0")
-        return sum(terms), {"unscored": not terms, **metrics}
+                scores = self._call(calls, function, task, completions)
+            except EpisodeError as error:
+                if function.takes_groups:
+                    raise
+                failure = error
+            else:
+                function.takes_groups = function.takes_groups is not False
+                return scores
+        scores = calls.each(lambda completion: self._call(calls, function, task, [completion])[0], completions)
+        if failure is not None:
+            function.takes_groups = False
+            self._notices.add(f"{failure}; it is called with one completion at a time from now on", function.name)
+        return scores
+
+    def _call(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
+        logged: dict[str, float] = {}
+        row = {**{name: value for name, value in task.items() if name not in ("prompt", "completion")}, "prompts": task["prompt"]}
+        # A function may change its arguments, and then be called again.
+        rows = [copy.deepcopy({**row, "completions": completion.value, "completion_ids": completion.ids}) for completion in completions]
+        arguments: dict[str, Any] = {name: [row[name] for row in rows] for name in rows[0]}
+        # There is no table of completions to which `log_extra` could add a column.
+        arguments.update(trainer_state=self.state, log_metric=logged.__setitem__, log_extra=lambda column, values: None)
+        try:
+            with self._scoring:
+                result = calls.awaited(calls.in_caller(functools.partial(function.call, **arguments)))
+        except (Unavailable, CancelledError):
+            raise
+        except Exception as error:
+            raise EpisodeError(f"the reward function {function.name} raised {type(error).__name__}: {error}") from error
+        return [_Score(reward, logged) for reward in _rewards(function.name, result, len(completions))]
 
 
 def _name(function: Any) -> str:
@@ -69,35 +136,13 @@ def _name(function: Any) -> str:
     return re.sub(r"[^\w.-]", "", getattr(function, "__name__", type(function).__name__))
 
 
-def _only_reward(name: str, result: Any) -> float:
-    """NaN stands for `None`, as in TRL."""
+def _rewards(name: str, result: Any, count: int) -> list[float]:
     try:
-        (value,) = result
-        reward = math.nan if value is None else float(value)
-        if not math.isinf(reward) and not isinstance(value, str):
-            return reward
+        values = list(result)
+        rewards = [math.nan if value is None else float(value) for value in values]
+        if len(rewards) == count and not any(map(math.isinf, rewards)) and not any(isinstance(value, str) for value in values):
+            return rewards
     except (TypeError, ValueError):
         pass
-    raise EpisodeError(f"the reward function {name}: expected a list with 1 finite number or None for 1 completion, got {result!r:.200}")
-
-
-def _complete(node: Node, episode: Episode) -> tuple[Any, list[int]]:
-    """The completion and its token ids: text for a text, and a list with one message for a conversation."""
-
-    def post(path: str, **fields: Any) -> Any:
-        return node.request(path, {"model": episode.model, **fields}, episode.api_key)
-
-    prompt = episode.task.get("prompt")
-    if isinstance(prompt, str):
-        text = post("/v1/completions", prompt=prompt)["choices"][0]["text"]
-        # This API does not return the sampled ids.
-        return text, post("/tokenize", prompt=text, add_special_tokens=False)["tokens"]
-    if not isinstance(prompt, list):
-        raise EpisodeError(f"expected a column `prompt` with a text or a list of messages, got the columns {list(episode.task)}")
-    choice = post("/v1/chat/completions", messages=prompt, return_token_ids=True)["choices"][0]
-    content, reasoning = choice["message"]["content"] or "", choice["message"].get("reasoning_content")
-    if reasoning is not None:
-        # The API takes the reasoning out of the text, where format rewards look for it.
-        is_cut_off = choice["finish_reason"] == "length" and not content
-        content = f"<think>\n{reasoning}" + ("" if is_cut_off else f"\n</think>\n\n{content}")
-    return [{"role": "assistant", "content": content}], choice["token_ids"]
+    expected = "1 finite number or None for 1 completion" if count == 1 else f"a finite number or None for each of {count} completions"
+    raise EpisodeError(f"the reward function {name}: expected a list with {expected}, got {result!r:.200}")

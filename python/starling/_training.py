@@ -1,22 +1,26 @@
-"""The package's functions: submitting a job, attaching to one of the mesh, and copying and dropping models."""
+"""The package's functions: previewing and submitting a job, attaching to one of the mesh, and copying and dropping models."""
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import os
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from ._errors import EpisodeError, Error, notify
-from ._job import Agent, Job, how_to_go_on, listed_jobs
-from ._job_file import Model, Source, TaskSet, model_table, teacher_table, transcripts_table, write
+from ._job import Job, how_to_go_on, listed_jobs
+from ._job_file import JobFiles, Model, Source, TaskSet, model_table, teacher_table
 from ._metrics import Evaluation, Step
 from ._node import Node
 from ._rewards import RewardFunction, Rewards
+from ._solver import Agent, AgentSolver, Solver
 
-__all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Step", "TaskSet", "attach", "copy_model", "drop_model", "train"]
+__all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
+__all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
 
 # A node that has just started needs a moment to hear of the mesh's jobs.
 _JOB_KNOWN_WITHIN_S = 10
@@ -51,7 +55,7 @@ def train(
         reward: One or several reward functions as TRL calls them, for tasks with a column `prompt`.
         reward_weights: The weight of each reward function.
         agent: In place of `reward`, a function or coroutine function that takes an `Episode` and returns its reward.
-        concurrency: The most episodes that run at once.
+        concurrency: The most episodes of an agent, or completions, that run at once.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: Other keys of a job file, with dicts for its tables.
@@ -63,24 +67,53 @@ def train(
         raise TypeError("expected `reward`, `agent` or `teacher`, got none of them")
     solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency)
     table = model_table(model)
-    with tempfile.TemporaryDirectory(prefix="starling-") as folder:
-        keys = {"name": table.get("name"), "steps": steps, "model": table, **keys}
-        if teacher is not None:
-            keys["teacher"] = teacher_table(teacher, has_reward)
-        if transcripts is not None:
-            keys["transcripts"] = transcripts_table(Path(folder), transcripts, heldout if tasks is None else None)
-        file = write(Path(folder), [] if tasks is None else _task_sets(tasks, heldout), keys, needs_prompt=agent is None)
+    keys = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
+    with _job_file(table, tasks, heldout, transcripts, keys, needs_prompt=agent is None) as arguments:
         node = Node(data, node_options)
         # The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C.
         for job in listed_jobs(node):
             if job["model"] == table.get("name") and job["end"] is None:
                 raise Error(f"model: job {job['name']} on {job['model']} is not over. {how_to_go_on(node, job['job'])}")
-        report = node.command("job", "submit", str(file))
-    for warning in report.get("warnings", ()):
-        notify(warning)
+        report = node.command("job", "submit", *arguments)
+    for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
+        notify(remark)
     if "path" in table and not report["created"]:
         notify(f"the mesh already has {report['model']}, so the job continues from its weights there")
-    return Job(node, report["job"], solver, concurrency)
+    return Job(node, report["job"], solver)
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class Preview:
+    """Prints as `starling job preview` does. `sets` has the same as data, with the token ids."""
+
+    sets: list[dict[str, Any]]
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
+
+
+def preview(
+    *,
+    model: Model,
+    tasks: Source | Sequence[TaskSet] | None = None,
+    heldout: Source | None = None,
+    transcripts: Source | None = None,
+    rows: int = 3,
+    data: str | os.PathLike[str] | None = None,
+    node_options: Sequence[str] = (),
+    **keys: Any,
+) -> Preview:
+    """Returns the first `rows` of each set as the model will see them, the lengths of all, and the unused columns.
+
+    It takes the arguments of `train`, submits nothing and loads no weights.
+    """
+    if tasks is None and transcripts is None:
+        raise TypeError("expected `tasks` or `transcripts`, got neither")
+    of_file = {key: value for key, value in keys.items() if key not in ("teacher", "reward", "reward_weights", "agent", "concurrency")}
+    with _job_file(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, bool(keys.get("reward"))) as arguments:
+        shown = Node(data, node_options).command("job", "preview", f"--rows={rows}", *arguments)
+    return Preview(shown["sets"], shown["text"])
 
 
 def attach(
@@ -108,7 +141,7 @@ def attach(
         named = [entry for entry in jobs if entry["name"] == job]
         found = named[-1:] or [entry for entry in jobs if entry["job"].startswith(job)]
         if len(found) == 1:
-            return Job(node, found[0]["job"], solver, concurrency)
+            return Job(node, found[0]["job"], solver)
         if found or time.monotonic() > deadline:
             known = ", ".join(f"{entry['name']} ({entry['job'][:8]})" for entry in jobs[-10:]) or "none"
             raise Error(f"job: expected the name or id of one job on {node.data}, got {job!r}; the newest jobs are: {known}")
@@ -128,21 +161,32 @@ def drop_model(name: str, *, data: str | os.PathLike[str] | None = None, node_op
 
 def _solver(
     reward: RewardFunction | Sequence[RewardFunction] | None, weights: Sequence[float] | None, agent: Agent | None, concurrency: int
-) -> Rewards | Agent | None:
+) -> Solver | None:
     if concurrency < 1:
         raise ValueError(f"concurrency: expected at least 1, got {concurrency}")
     if agent is None:
-        return None if reward is None else Rewards(reward, weights)
+        return None if reward is None else Rewards(reward, weights, concurrency)
     if reward is not None or weights is not None:
         raise TypeError("expected either `agent` or `reward` with its weights, got both")
     if not callable(agent):
         raise TypeError(f"agent: expected a function that takes an episode, got {agent!r:.80}")
-    return agent
+    return AgentSolver(agent, concurrency)
 
 
-def _task_sets(tasks: Any, heldout: Source | None) -> list[TaskSet]:
-    if not (isinstance(tasks, (list, tuple)) and tasks and all(isinstance(item, TaskSet) for item in tasks)):
-        return [TaskSet("tasks", tasks, heldout)]
-    if heldout is not None:
-        raise TypeError("heldout: expected it in each TaskSet, got it beside them")
-    return list(tasks)
+@contextlib.contextmanager
+def _job_file(
+    model: dict[str, Any], tasks: Any, heldout: Source | None, transcripts: Source | None, keys: dict[str, Any], needs_prompt: bool
+) -> Iterator[list[str]]:
+    """Yields the arguments by which a command reads the job from temporary files, which its errors then do not name."""
+    with tempfile.TemporaryDirectory(prefix="starling-") as folder:
+        files, keys = JobFiles(Path(folder)), {"name": model.get("name"), "model": model, **keys}
+        if transcripts is not None:
+            keys["transcripts"] = files.transcripts_table(transcripts, heldout if tasks is None else None)
+        if tasks is not None:
+            keys["tasks"] = files.task_tables(tasks, heldout, needs_prompt)
+        files.write(keys)
+        try:
+            yield [str(files.job), *(["--check-prompts"] if needs_prompt else [])]
+        except Error as error:
+            error.args = (files.with_arguments(str(error)),)
+            raise

@@ -701,6 +701,7 @@ fn audit_finds_episodes_that_ended_for_one_model_only(store: SharedStore) {
             started: Timestamp(0),
             ended: Timestamp(1),
             lease_seed: 0,
+            unscored: false,
             lease: None,
         };
         let sealed = rollout.seal(&Nobody).unwrap();

@@ -128,8 +128,8 @@ await run({
     const pairs = trained.filter(other);
     const chosen = pairs.find((r) => r.reward !== other(r).reward) ?? pairs[0];
     await show(page, `episode/${chosen.id}`);
-    // In a group of two, GRPO's advantages are the sign of the difference.
-    const advantage = ["-1", "0", "+1"][Math.sign(chosen.reward - other(chosen).reward) + 1];
+    // In a group of two, GRPO's advantages are the sign of the difference, divided by √2.
+    const advantage = ["-0.707", "0", "+0.707"][Math.sign(chosen.reward - other(chosen).reward) + 1];
     await page.getByText(`Advantage: ${advantage}.`).waitFor();
     const expression = await page.locator(".task .facts div", { hasText: /^expression/ }).locator("dd").textContent();
     const conversation = await page.locator(".talk").textContent();

@@ -8,6 +8,7 @@ import re
 import threading
 import urllib.parse
 
+PAGE = 5
 TOKEN = "hf_stand_in_secret"
 API = re.compile(r"/api/(?P<kind>models|datasets)/(?P<name>[^/]+/[^/]+)(/(?P<route>revision|tree)/(?P<revision>[^/]+)(?P<folder>/.+)?)?/?")
 FILE = re.compile(r"(/(?P<kind>datasets))?/(?P<name>[^/]+/[^/]+)/resolve/(?P<revision>[^/]+)/(?P<file>.+)")
@@ -24,11 +25,14 @@ class Repository:
 
 
 class Hub(http.server.ThreadingHTTPServer):
-    """`repositories` are by kind and name, as in `("models", "org/name")`. `downloads` lists the files that were sent."""
+    """`repositories` are by kind and name, as in `("models", "org/name")`. `downloads` lists the files that were sent.
+
+    `faults` has, for a file's name or "api", what its next requests get: a status, "cut", "flip", or "whole" to ignore a range.
+    """
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
-        self.repositories, self.downloads, self.failing = {}, [], set()
+        self.repositories, self.downloads, self.faults, self.offsets, self.sizes = {}, [], {}, [], {}
         self.endpoint = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -42,29 +46,42 @@ class Handler(http.server.BaseHTTPRequestHandler):
             return self.refuse(401, "RepoNotFound")
         if found["revision"] not in (None, "main", repository.commit):
             return self.refuse(404, "RevisionNotFound")
+        faults = self.server.faults.get(found.groupdict().get("file", "api"))
+        fault = faults.pop(0) if faults else None
+        if isinstance(fault, int):
+            return self.reply(fault, b"{}", {"RateLimit": '"api";r=0;t=1'})
         if found.re is API and found["folder"]:
             return self.refuse(404, "EntryNotFound")
         if found.re is API:
-            return self.reply(200, json.dumps(self.describe(repository, found)).encode())
+            return self.describe(repository, found)
         if repository.gated and self.headers["Authorization"] != f"Bearer {TOKEN}":
             return self.refuse(401, "GatedRepo")
         content = repository.files.get(found["file"])
         if content is None:
             return self.refuse(404, "EntryNotFound")
+        offset = 0 if fault == "whole" else int(self.headers.get("Range", "bytes=0-")[6:-1])
         if self.command == "GET":
-            if found["file"] in self.server.failing:
-                return self.refuse(403, "Expired")
             self.server.downloads.append(f"{found['name']}/{found['file']}")
-        return self.reply(200, content, {"ETag": f'"{hashlib.sha256(content).hexdigest()}"', "X-Repo-Commit": repository.commit})
+            self.server.offsets.append(offset)
+        entry, rest = self.entry(found["file"], content), content[offset:]
+        headers = {"ETag": f'"{entry.get("lfs", entry)["oid"]}"', "X-Repo-Commit": repository.commit, "Content-Length": str(len(rest))}
+        return self.reply(206 if offset else 200, {"cut": rest[:1000], "flip": rest[::-1]}.get(fault, rest), headers)
 
     do_HEAD = do_GET
 
+    def entry(self, name, data):
+        size = self.server.sizes.get(name, len(data))
+        lfs = {"lfs": {"oid": hashlib.sha256(data).hexdigest(), "size": size, "pointerSize": 130}} if size > 100_000 else {}
+        return {"type": "file", "path": name, "size": size, "oid": hashlib.sha1(b"blob %d\0" % size + data).hexdigest(), **lfs}
+
     def describe(self, repository, found):
-        files = repository.files.items()
         if found["route"] == "tree":
-            return [{"type": "file", "path": name, "size": len(data), "oid": hashlib.sha1(data).hexdigest()} for name, data in files]
+            start = int(self.path.partition("cursor=")[2] or 0)
+            rest = list(repository.files.items())[start:]
+            link = f'<{self.server.endpoint}{self.path.partition("?")[0]}?recursive=true&cursor={start + PAGE}>; rel="next"'
+            return self.reply(200, json.dumps([self.entry(*file) for file in rest[:PAGE]]).encode(), {"Link": link} if rest[PAGE:] else {})
         about = {"id": found["name"], "sha": repository.commit, "private": False, "gated": repository.gated and "manual"}
-        return {**about, "siblings": [{"rfilename": name} for name in repository.files]}
+        return self.reply(200, json.dumps({**about, "siblings": [{"rfilename": name} for name in repository.files]}).encode())
 
     def refuse(self, status, code):
         self.reply(status, json.dumps({"error": code}).encode(), {"X-Error-Code": code})

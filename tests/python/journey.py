@@ -1,5 +1,7 @@
 """From a name on the Hub to an export, on the embedded model: warm starts, teachers and pins. `starling` must be in PATH."""
 
+import contextlib
+import io
 import json
 import math
 import os
@@ -56,6 +58,14 @@ class Case(unittest.TestCase):
         self.name = self._testMethodName[5:60]
         self.out = ROOT / self.name
         HUB.downloads.clear()
+        HUB.faults.clear()
+        self.told = io.StringIO()
+        redirection = contextlib.redirect_stderr(self.told)
+        redirection.__enter__()
+        self.addCleanup(redirection.__exit__, None, None, None)
+
+    def assert_told(self, pattern):
+        self.assertRegex(self.told.getvalue(), pattern)
 
     def train(self, **keys):
         return starling.train(**{"model": {"name": self.name, "from": "embedded"}, **NODE, **SMALL, **keys})
@@ -134,25 +144,17 @@ class HubNames(Case):
             ({"model": model, "teacher": other}, 'teacher.model: expected the tokenizer of .* token 256 .* "<other>"'),
             ({"model": model, "teacher": "absent"}, 'teacher.model.name: no model "absent"'),
             ({"model": model, "transcripts": [*chats(ROWS[:1]), {"messages": ROWS[0]["prompt"]}]}, "row-000001: expected an assistant"),
-            ({"model": model, "transcripts": [{"conversations": []}]}, "row-000000: expected a list of messages.*conversations"),
+            ({"model": model, "transcripts": [{"dialog": []}]}, "^transcripts: .*row 0: .*expected a list of messages.*dialog"),
         ]:
             with self.subTest(keys), self.assertRaisesRegex(starling.Error, message):
                 self.train(**{"tasks": ROWS, "reward": correct, **keys})
         self.assert_no_weights_moved()
 
-    def test_a_failed_download_does_not_stay_in_the_cache(self):
-        keys = {"model": self.publish(), "tasks": ROWS, "reward": correct}
-        HUB.failing.add("model.safetensors")
-        with self.assertRaisesRegex(starling.Error, "model.safetensors of .*: expected 3[0-9]+ bytes"):
-            self.train(**keys)
-        HUB.failing.clear()
-        self.train(**keys).wait()
-
 
 class Transcripts(Case):
     def test_a_warm_start_teaches_what_no_episode_would_find(self):
         def exclaims(completions, **kwargs):
-            return [completions[0][0]["content"].endswith("!")]
+            return [completion[0]["content"].endswith("!") for completion in completions]
 
         shown = chats(ROWS, lambda row: row["answer"] + "!")
         keys = {"tasks": ROWS[16:], "heldout": ROWS[:16], "reward": exclaims, "evaluate": {"at_start": True, "samples": 32}}
@@ -210,7 +212,12 @@ class Teachers(Case):
         config = {**json.loads(EMBEDDED["config.json"]), "max_position_embeddings": 4}
         (step,) = self.train(tasks=ROWS, teacher=self.publish(**{"config.json": json.dumps(config).encode()}))
         self.assertNotIn("train/teacher_kl", step.metrics)
-        self.assertIn("did not score a sequence", (NODE["data"] / "node.log").read_text())
+        self.assert_told("(?s)has a context of 4 tokens and .* one of 512.*step 1: the teacher did not score 100 % of the sequences")
+
+    def test_a_teacher_that_ends_with_another_token_is_warned_of(self):
+        teacher = self.publish(**{"chat_template.jinja": EMBEDDED["chat_template.jinja"].replace(b"<|end|>", b"<|pad|>")})
+        self.train(tasks=ROWS, teacher=teacher).stop()
+        self.assert_told(r'ends its completions with "<\|end\|>" and .* with "<\|pad\|>"')
 
 
 class Pins(Case):

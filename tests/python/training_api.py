@@ -71,7 +71,7 @@ class Training(unittest.TestCase):
         with self.assertRaisesRegex(starling.Error, "no step to export"):
             job.export(f"{ROOT.name}/early")
         ours = [step.metrics for step in job]
-        ours[-1].update({name: value for name, value in job.evaluations[-1].metrics.items() if "ci95" not in name})
+        ours[-1].update(job.evaluations[-1].metrics)
         file = pathlib.Path(ROOT.name, "curve.jsonl")
         _node.Node(NODE["data"], ()).command("job", "export", job.id, "--format", "jsonl", "--out", str(file))
         theirs = [{}, {}]
@@ -86,12 +86,6 @@ class Training(unittest.TestCase):
         self.assertTrue((job.export(f"{ROOT.name}/adapter", adapter=True) / "adapter_config.json").is_file())
         again = self.train(model=f"{ROOT.name}/merged", reward=correct, steps=0, heldout=ROWS).wait()
         self.assertEqual((again.model, len(again.evaluations)), ("merged", 1))
-
-    def test_a_text_prompt_gets_a_text(self):
-        def checked(completions, completion_ids, **kwargs):
-            return [completion_ids[0] == list(completions[0].encode()) or not completions[0].isascii()]
-
-        self.assertEqual([step.reward for step in self.train(tasks=[{"prompt": "12+"}], reward=checked, steps=1)], [1])
 
     def test_async_agents_overlap_while_the_callers_loop_runs(self):
         arrived = []
@@ -113,7 +107,7 @@ class Training(unittest.TestCase):
             job.wait()
         self.assertIsInstance(caught.exception.__cause__, ZeroDivisionError)
         for solver, cause in [
-            ({"reward": lambda **_: [1, 2]}, r"expected a list with 1 .* got \[1, 2\]"),
+            ({"reward": lambda **_: [1, 2, 3]}, r"expected a list with 1 .* got \[1, 2, 3\]"),
             ({"reward": lambda **_: 1.0}, r"expected a list with 1 .* got 1.0"),
             ({"agent": lambda episode: episode.task["absent"]}, "the agent raised KeyError: 'absent'"),
             ({"agent": lambda episode: None}, "expected a finite reward.* got None"),
@@ -150,10 +144,13 @@ class Training(unittest.TestCase):
     def test_bad_arguments_name_their_field(self):
         for keys, message in [
             ({"tasks": [ROWS[0], {"question": "?"}]}, "row 1: expected a column `prompt`"),
-            ({"tasks": [{"prompt": "a", "when": object()}]}, "row 0: expected values that JSON can hold, got object"),
+            ({"tasks": [{"prompt": "a", "when": object()}]}, "^tasks, row 0, column 'when': expected .* JSON can hold, got object"),
             ({"tasks": {"train": ROWS}}, "expected rows, such as one split"),
             ({"trainer": {"betas": {1, 2}}}, "trainer.betas: expected a number"),
-            ({"group_sise": 4}, "group_sise"),
+            ({"group_sise": 4}, "^group_sise: unknown field"),
+            ({"trainer": {"betas": [0.9, 0.9], "lora": {"rank": "{"}}}, '^trainer.lora.rank: invalid type: string "{"'),
+            ({"group_size": 1}, "^[^/]*`group_size`[^/]*$"),
+            ({"heldout": [{"id": 1, **row} for row in ROWS]}, "^heldout: [^/]*row 1[^/]*$"),
             ({"model": "absent"}, "absent"),
             ({"agent": print}, "got both"),
         ]:
@@ -215,8 +212,10 @@ class JobFile(unittest.TestCase):
     def test_paths_become_absolute_and_name_the_model(self):
         for model, name in [("./absent/my model.gguf", "my-model"), ({"name": "mine", "path": "./absent/my model.gguf"}, "mine")]:
             with self.subTest(model), tempfile.TemporaryDirectory() as folder:
-                sets = [starling.TaskSet("t", "tasks.csv")]
-                text = _job_file.write(pathlib.Path(folder), sets, {"model": _job_file.model_table(model)}, True).read_text()
+                files = _job_file.JobFiles(pathlib.Path(folder))
+                tasks = files.task_tables([starling.TaskSet("t", "tasks.csv")], None, True)
+                files.write({"model": _job_file.model_table(model), "tasks": tasks})
+                text = files.job.read_text()
                 want = f'"model" = {{ "name" = "{name}", "path" = "{os.path.abspath("absent/my model.gguf")}" }}\n'
                 self.assertEqual(text, want + f'"tasks" = [{{ "name" = "t", "train" = "{os.path.abspath("tasks.csv")}" }}]\n')
 

@@ -212,6 +212,7 @@ impl Liar {
             started: now(),
             ended: now(),
             lease_seed: 0,
+            unscored: false,
             lease: None,
         };
         Ok(rollout.seal(&self.key)?)

@@ -149,6 +149,7 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         (&post, "/members", vec![], json!({ "change": { "revoke": { "whom": "0011223344556677" } } })),
         (&get, "/jobs", vec![], json!({})),
         (&post, "/jobs", vec![], json!({ "spec": 5 })),
+        (&post, "/jobs/preview", vec![], json!({ "rows": 1 })),
         (&post, "/jobs/check", vec![], json!({ "spec": 5 })),
         (&get, "/models", vec![], json!({})),
         (&get, "/models/{model}", model.to_vec(), json!({})),

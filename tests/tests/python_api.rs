@@ -26,6 +26,16 @@ async fn a_python_script_trains_attaches_and_exports() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn reward_functions_get_whole_groups_and_scripts_hear_of_trouble() -> anyhow::Result<()> {
+    unittest("scores.py", &[]).await
+}
+
+#[tokio::test]
+async fn rows_models_and_exports_are_the_ones_that_were_named() -> anyhow::Result<()> {
+    unittest("sources.py", &[]).await
+}
+
+#[tokio::test]
 async fn models_and_datasets_come_from_a_hub() -> anyhow::Result<()> {
     unittest("journey.py", &["HubNames"]).await
 }

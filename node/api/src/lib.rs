@@ -3,6 +3,7 @@
 //! [`routes`] declares each route once, with the [`types`] of its request and response. The node's router,
 //! [`client::AdminClient`] and the [`openapi`] document all follow from these declarations.
 
+pub mod adapter_base;
 pub mod checkpoint;
 pub mod client;
 pub mod data_dir;
@@ -14,6 +15,7 @@ pub mod overview;
 pub mod points;
 pub mod progress;
 pub mod routes;
+pub mod step_notices;
 pub mod terminal;
 pub mod types;
 pub mod units;

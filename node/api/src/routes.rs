@@ -12,6 +12,7 @@ use crate::types::models::{
     CheckpointQuery, ExportRequest, Exported, ModelChange, ModelChanged, ModelDetails, ModelList, ModelQuery, Reopened,
 };
 use crate::types::nodes::{NodeList, PauseRequest, PauseStatus};
+use crate::types::preview::{Preview, PreviewRequest};
 use crate::types::rollouts::{RolloutDetails, RolloutList, RolloutPrefix, RolloutsQuery};
 use crate::types::status::Status;
 use reqwest::Method;
@@ -160,6 +161,8 @@ routes! {
     SUBMIT_JOB: POST "/jobs", Route<Body<Submission>, SubmitReport>;
     /// Checks a job by its models' configurations and tokenizers, before their weights are downloaded.
     CHECK_JOB: POST "/jobs/check", Route<Body<Submission>, JobChecked>;
+    /// Tokenizes a job's rows without submitting it. No weights are read.
+    PREVIEW_JOB: POST "/jobs/preview", Route<Body<PreviewRequest>, Preview>;
     /// Stores a chunk of a task set, so that a job can name the set without bringing it.
     STORE_TASK_CHUNK: POST "/tasks/chunks", Route<Chunk, StoredChunk>;
     /// Stops a job.

@@ -69,6 +69,30 @@ pub(crate) fn read(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, CheckpointEr
     Ok(files)
 }
 
+/// Replaces the tokenizer, the chat template and the generation settings among a base model's `files` with those that
+/// the adapter in `dir` was saved with.
+///
+/// # Errors
+/// `Io` and `Text` with the path; `Json` for a file that does not parse.
+pub fn apply_adapter(files: &mut BTreeMap<String, Vec<u8>>, dir: &Path) -> Result<(), CheckpointError> {
+    let mut own = read(dir)?;
+    // The card and the licence stay those of the base.
+    own.retain(|name, _| !name.starts_with(char::is_uppercase));
+    let about = |files: &BTreeMap<String, Vec<u8>>| -> Map<String, Value> {
+        files.get(ABOUT).and_then(|bytes| serde_json::from_slice(bytes).ok()).unwrap_or_default()
+    };
+    let (mut merged, mut own_about) = (about(files), about(&own));
+    own_about.retain(|key, value| key != "chat_template" || !value.is_null());
+    if own.contains_key(TEMPLATE) || own_about.contains_key("chat_template") {
+        files.retain(|name, _| !name.starts_with("chat_template"));
+        merged.shift_remove("chat_template");
+    }
+    merged.extend(own_about);
+    files.extend(own);
+    files.insert(ABOUT.to_owned(), format!("{:#}\n", Value::Object(merged)).into_bytes());
+    Ok(())
+}
+
 /// The templates of that folder, in the form of `tokenizer_config.json`.
 fn named_templates(dir: &Path) -> Result<Vec<Value>, CheckpointError> {
     let entries = std::fs::read_dir(dir.join(MORE_TEMPLATES)).into_iter().flatten().flatten();

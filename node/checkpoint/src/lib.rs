@@ -1,7 +1,7 @@
 //! The files of models, adapters and optimizer state: read, checked, converted and written tensor by tensor.
 
 pub mod bf16;
-mod companions;
+pub mod companions;
 mod config;
 pub mod convert;
 mod error;

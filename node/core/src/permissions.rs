@@ -145,9 +145,13 @@ impl Request {
 fn action_of(ask: &Ask) -> Action {
     match ask {
         Ask::Status | Ask::NextVersion { .. } | Ask::LeaseClock => Action::ReadStatus,
-        Ask::Job(JobAsk::Claim { .. } | JobAsk::ClaimForTask | JobAsk::Collection { .. } | JobAsk::TaskLine { .. }) => {
-            Action::RunEpisodes
-        }
+        Ask::Job(
+            JobAsk::Claim { .. }
+            | JobAsk::ClaimForTask
+            | JobAsk::ClaimGroup
+            | JobAsk::Collection { .. }
+            | JobAsk::TaskLine { .. },
+        ) => Action::RunEpisodes,
         Ask::Job(JobAsk::Announce { .. }) => Action::AnnounceRollouts,
         Ask::Job(JobAsk::Abort { .. } | JobAsk::AgentFailed { .. }) => Action::GiveBack,
         Ask::Job(JobAsk::VolunteerFailed { .. }) => Action::ReportVolunteer,

@@ -6,12 +6,15 @@ use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
 use crate::serving::model_loading::Arrivals;
 use crate::waits::Waits;
+use parking_lot::Mutex;
 use starling_agents::Runner;
+use starling_api::types::status::Loading;
 use starling_core::NodeCore;
 use starling_gateway::Gateway;
 use starling_mesh::Mesh;
 use starling_protocol::Hash;
 use starling_protocol::node_status::DrainReport;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The parts of a running node that HTTP handlers use.
@@ -34,6 +37,8 @@ pub struct Node {
     pub network: Hash,
     /// Models of `--model` that are still on their way to the mesh.
     pub arrivals: Arrivals,
+    /// The progress of each set that is being tokenized.
+    pub tokenizing: Arc<Mutex<BTreeMap<Hash, Loading>>>,
     /// What the node waits for, and since when.
     pub waits: Arc<Waits>,
     /// What is counted for `/metrics`.

@@ -1,7 +1,7 @@
 //! A small model as a whole in memory, for tests and benchmarks. Nodes stream theirs: see [`Import`].
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use candle_core::{DType, Device};
 use starling_checkpoint::folder::{self, write};

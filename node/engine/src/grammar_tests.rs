@@ -4,13 +4,13 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use candle_core::Device;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use starling_checkpoint::LlamaConfig;
 use starling_checkpoint::examples::tiny_config;
 use starling_compute::{
     Constraint, EngineError, FinishReason, GenerateRequest, Grammars, SampledToken, SamplingParams, TokenSink,
 };
-use starling_fixtures::grammar::{END, PERSON, WORDS, text, tokenizer};
+use starling_fixtures::grammar::{END, PERSON, text, tokenizer};
 use starling_protocol::penalties::Penalties;
 
 use crate::infer::{InferenceEngine, InferenceOptions};

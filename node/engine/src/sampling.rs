@@ -8,7 +8,7 @@
 use std::collections::{HashMap, HashSet};
 
 use llguidance::toktrie::SimpleVob;
-use starling_compute::{EngineError, GREEDY_BELOW, SamplingParams};
+use starling_compute::{GREEDY_BELOW, SamplingParams};
 use starling_protocol::draw::Noise;
 use starling_protocol::penalties::Penalties;
 

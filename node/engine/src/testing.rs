@@ -5,9 +5,6 @@ use std::sync::OnceLock;
 
 use candle_core::{Device, Tensor};
 use starling_checkpoint::LlamaConfig;
-use starling_checkpoint::tensor_files::{
-    Dtype, INDEX_FILE, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec,
-};
 
 use crate::device::{ComputeDevice, DeviceChoice};
 use crate::error::DeviceError;

@@ -11,7 +11,7 @@ use candle_core::{DType, Device, Tensor};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use safetensors::tensor::{Dtype, TensorView};
+use safetensors::tensor::Dtype;
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
 
@@ -286,6 +286,7 @@ fn normal(rng: &mut ChaCha8Rng, count: usize, std: f64) -> Vec<f32> {
 mod tests {
     use super::*;
     use safetensors::SafeTensors;
+    use safetensors::tensor::TensorView;
     use starling_checkpoint::examples::tiny_config;
 
     #[test]

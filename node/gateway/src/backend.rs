@@ -116,6 +116,10 @@ pub trait Backend: Send + Sync + 'static {
     fn now(&self) -> Timestamp;
     /// Leases one episode.
     async fn claim(&self, filter: ClaimRequest) -> Result<Assignment, ClaimError>;
+    /// Leases the episodes of one group, at least one. Only the first needs to have the task's line.
+    async fn claim_group(&self, job: JobId) -> Result<Vec<Assignment>, ClaimError> {
+        Ok(vec![self.claim(ClaimRequest { job: Some(job), ..ClaimRequest::default() }).await?])
+    }
     /// Episodes in a group of the job that trains `model` on callers' tasks.
     async fn group_size(&self, model: &ModelName) -> Result<usize, ClaimError>;
     /// Starts an answer on a server of the model.

@@ -18,6 +18,19 @@ use std::sync::Arc;
 /// An episode with its role in the whole one; `None` for the whole one itself.
 type Member<'a> = (Option<&'a str>, &'a Arc<Episode>);
 
+/// How an episode was scored.
+pub(crate) struct Outcome {
+    pub(crate) reward: Reward,
+    /// See [`Rollout::unscored`].
+    pub(crate) unscored: bool,
+}
+
+impl<R: Into<Reward>> From<R> for Outcome {
+    fn from(reward: R) -> Self {
+        Self { reward: reward.into(), unscored: false }
+    }
+}
+
 impl Gateway {
     /// Ends an episode: its rollout is sealed and held durably when this returns. A second end gets the first one's
     /// rollout, whatever its reward. Once begun it completes even if the returned future is dropped.
@@ -30,19 +43,19 @@ impl Gateway {
         reward: impl Into<Reward>,
         metrics: BTreeMap<String, f64>,
     ) -> Result<RolloutId, EndError> {
-        self.end_task(episode, reward.into(), metrics, None).await
+        self.end_task(episode, Outcome::from(reward), metrics, None).await
     }
 
     pub(crate) async fn end_task(
         &self,
         id: EpisodeId,
-        reward: Reward,
+        outcome: Outcome,
         metrics: BTreeMap<String, f64>,
         task_id: Option<&str>,
     ) -> Result<RolloutId, EndError> {
         let episode = self.whole(id).ok_or(EndError::Unknown(id))?;
         let task_id = episode.task_run(task_id)?;
-        if let Some((field, got)) = reward.not_finite() {
+        if let Some((field, got)) = outcome.reward.not_finite() {
             return Err(EndError::NotFinite { field, got: got.into() });
         }
         let metrics = metrics
@@ -52,7 +65,7 @@ impl Gateway {
         let turn = Arc::clone(&episode.ending).lock_owned().await;
         let gateway = self.clone();
         let sealing = tokio::spawn(async move {
-            let result = gateway.seal(&episode, task_id, reward, metrics).await;
+            let result = gateway.seal(&episode, task_id, outcome, metrics).await;
             drop(turn);
             result
         });
@@ -73,7 +86,7 @@ impl Gateway {
         &self,
         episode: &Arc<Episode>,
         task_id: String,
-        reward: Reward,
+        Outcome { reward, unscored }: Outcome,
         metrics: BTreeMap<String, f32>,
     ) -> Result<RolloutId, EndError> {
         let backend = &self.0.backend;
@@ -91,6 +104,7 @@ impl Gateway {
             return Err(EndError::LeaseLost(id));
         }
         let (played, mut rollouts) = self.records(&members, &reward)?;
+        rollouts.iter_mut().for_each(|rollout| rollout.unscored = unscored);
         for (_, member) in &members {
             member.closed.send_replace(true);
         }

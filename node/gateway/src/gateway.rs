@@ -10,7 +10,7 @@ use serde::Serialize;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::rollout::OUTPUT_LEN_BYTES_MAX;
 use starling_protocol::roster::Level;
-use starling_protocol::{EpisodeId, EpisodeKey, Hash, RolloutId, Timestamp};
+use starling_protocol::{EpisodeId, EpisodeKey, Hash, JobId, RolloutId, Timestamp};
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -159,7 +159,7 @@ pub struct EpisodeInfo {
     /// The sealed rollout, once it is acknowledged.
     pub rollout: Option<RolloutId>,
     pub cause: Option<String>,
-    pub job: starling_protocol::JobId,
+    pub job: JobId,
     pub model: starling_protocol::ModelName,
     /// The episode in which this one takes a role; both begin and end together.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -260,6 +260,34 @@ impl Gateway {
     ) -> Result<EpisodeHandle, BeginError> {
         let assignment = self.0.backend.claim(filter).await?;
         self.open(assignment, agent, options).await
+    }
+
+    /// Leases a group, and opens all of its episodes or none.
+    pub(crate) async fn begin_group(&self, job: JobId, agent: &str) -> Result<Vec<EpisodeHandle>, BeginError> {
+        let mut leased = self.0.backend.claim_group(job).await?.into_iter();
+        // An episode is silent while the others of its group take their turns.
+        let idle_max = self.0.config.episode_idle_max.checked_mul(u32::try_from(leased.len()).unwrap_or(1));
+        let mut opened = Vec::new();
+        while let Some(assignment) = leased.next() {
+            match self.open(assignment, agent, EpisodeOptions { idle_max, any_model: false }).await {
+                Ok(handle) => opened.push(handle),
+                Err(why) => {
+                    self.abort_all(&opened, &why.to_string()).await;
+                    for unopened in leased {
+                        self.0.backend.abort(&unopened, why.to_string()).await;
+                    }
+                    return Err(why);
+                }
+            }
+        }
+        Ok(opened)
+    }
+
+    /// Gives back episodes that were just opened, which no agent can have ended.
+    pub(crate) async fn abort_all(&self, opened: &[EpisodeHandle], cause: &str) {
+        for handle in opened {
+            let _ = self.abort(handle.assignment.episode, cause).await;
+        }
     }
 
     /// Opens an episode that the node has leased already.

@@ -1,27 +1,22 @@
-//! Repositories of the Hugging Face Hub, read with its own client into its usual cache. Only the command that submits a
-//! job runs this code, so the user's token reaches no node.
+//! Repositories of the Hugging Face Hub, read into the cache of its own libraries. Only the command that submits a job
+//! runs this code, so the user's token reaches no node.
+//!
+//! The `hf-hub` crate is not used, because it neither resumes downloads, nor waits out rate limits, nor checks hashes.
 
-use crate::http_client::explain;
-use anyhow::{Context, anyhow, bail, ensure};
-use futures::TryStreamExt;
-use hf_hub::progress::{DownloadEvent, ProgressEvent, ProgressHandler};
-use hf_hub::repository::{RepoTreeEntry, RepoType, RepoTypeDataset, RepoTypeModel};
-use hf_hub::{HFClient, HFError, HFRepository};
-use starling_api::progress::Progress;
-use starling_api::units::show_bytes;
-use starling_protocol::words::and_time_left;
-use std::collections::BTreeMap;
+mod client;
+mod download;
+mod snapshot;
+
+pub(crate) use snapshot::Snapshot;
+
+use anyhow::Context;
 use std::fmt;
-use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
 
 /// The beginning of a path that can only mean the Hub.
 const SCHEME: &str = "hf://";
 /// Endings by which `tasks/train.csv` is a file that is missing, and no repository.
 const FILE_ENDINGS: [&str; 9] = ["jsonl", "json", "csv", "tsv", "parquet", "txt", "gz", "gguf", "safetensors"];
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(30);
-const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// `owner/name`, perhaps with `@revision`: a branch, a tag or a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,184 +73,44 @@ impl fmt::Display for HubName {
     }
 }
 
-/// A repository at one commit.
-#[derive(Debug)]
-pub(crate) struct Snapshot<T: RepoType> {
-    repository: HFRepository<T>,
-    pub(crate) name: HubName,
-    pub(crate) commit: String,
-    /// Whether it is gated or private, or the Hub could not be asked.
-    pub(crate) is_gated: bool,
-    /// The length of each file by its path.
-    pub(crate) files: BTreeMap<String, u64>,
-    /// Its directory in the cache, which has the files that were downloaded.
-    pub(crate) dir: PathBuf,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RepositoryKind {
+    Model,
+    Dataset,
 }
 
-impl Snapshot<RepoTypeModel> {
-    /// Lists a model's files. While the Hub is out of reach, these are the ones that the cache has.
-    pub(crate) async fn of_model(name: &HubName) -> anyhow::Result<Self> {
-        let repository = client()?.model(&name.owner, &name.name);
-        let asked = match is_offline() {
-            true => None,
-            false => Some(repository.info().revision(name.revision()).send().await),
-        };
-        let unreachable = match asked {
-            Some(Ok(info)) => {
-                let is_gated = info.private == Some(true) || info.gated.is_some_and(|gated| gated != false);
-                return Self::list(repository, name, info.sha, is_gated).await;
-            }
-            Some(Err(error @ HFError::Request { .. })) => explained(error, name, "model"),
-            Some(Err(error)) => return Err(explained(error, name, "model")),
-            None => anyhow!("{name} is not in the cache, and HF_HUB_OFFLINE is set"),
-        };
-        let cached = repository.snapshot_download().revision(name.revision()).local_files_only(true).send().await;
-        let Ok(dir) = cached else { return Err(unreachable) };
-        let file = |entry: std::fs::DirEntry| {
-            Some((entry.file_name().into_string().ok()?, entry.path().metadata().ok()?.len()))
-        };
-        let files = std::fs::read_dir(&dir)?.flatten().filter_map(file).collect();
-        let commit = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        tracing::warn!("the Hub was not reached, so {name} is taken from the cache, at commit {commit}");
-        Ok(Self { repository, name: name.clone(), commit, is_gated: true, files, dir })
+impl fmt::Display for RepositoryKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Model => "model",
+            Self::Dataset => "dataset",
+        })
     }
 }
 
-impl Snapshot<RepoTypeDataset> {
-    /// Lists a dataset's files. The cache alone would not tell whether it has all parts of a split.
-    pub(crate) async fn of_dataset(name: &HubName) -> anyhow::Result<Self> {
-        ensure!(!is_offline(), "HF_HUB_OFFLINE is set: name the dataset's directory instead");
-        let repository = client()?.dataset(&name.owner, &name.name);
-        let info = repository.info().revision(name.revision()).send().await;
-        Self::list(repository, name, info.map_err(|e| explained(e, name, "dataset"))?.sha, false).await
-    }
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-impl<T: RepoType> Snapshot<T> {
-    async fn list(
-        repository: HFRepository<T>,
-        name: &HubName,
-        commit: Option<String>,
-        is_gated: bool,
-    ) -> anyhow::Result<Self> {
-        let kind = T::default();
-        let is_commit = |commit: &String| commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let commit = commit.filter(is_commit).with_context(|| format!("the Hub names no commit of {name}"))?;
-        let listed = async { repository.list_tree().revision(&commit).recursive(true).send()?.try_collect().await };
-        let entries: Vec<_> = listed.await.map_err(|e| explained(e, name, kind.singular()))?;
-        let stays_inside = |path: &str| Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-        let file = |entry| match entry {
-            RepoTreeEntry::File { path, size, .. } if stays_inside(&path) => Some((path, size)),
-            _ => None,
-        };
-        let cached = hf_hub::resolve_cache_dir().join(format!("{}--{}--{}", kind.plural(), name.owner, name.name));
-        let (dir, files) = (cached.join("snapshots").join(&commit), entries.into_iter().filter_map(file).collect());
-        // The client notes a branch's commit only when it downloads by the branch's name, which may move meanwhile.
-        if name.revision() != commit {
-            let reference = cached.join("refs").join(name.revision());
-            let noted = std::fs::create_dir_all(reference.parent().unwrap_or(&cached));
-            // A shared cache may be read-only, and complete.
-            drop(noted.and_then(|()| std::fs::write(reference, &commit)));
-        }
-        Ok(Self { repository, name: name.clone(), commit, is_gated, files, dir })
-    }
-
-    /// `owner/name@commit`.
-    pub(crate) fn pinned(&self) -> String {
-        format!("{}@{}", self.name.repository(), self.commit)
-    }
-
-    /// Downloads those of `files` that the cache lacks. Standard error shows the progress.
-    pub(crate) async fn download(&self, files: &[String]) -> anyhow::Result<()> {
-        let len_of =
-            |file: &String| self.files.get(file).copied().with_context(|| format!("{} has no {file}", self.name));
-        let lens = files.iter().map(len_of).collect::<anyhow::Result<Vec<u64>>>()?;
-        let is_cached = |file: &String, len: u64| self.dir.join(file).metadata().is_ok_and(|found| found.len() == len);
-        let missing: Vec<_> = files.iter().zip(lens).filter(|(file, len)| !is_cached(file, *len)).collect();
-        let (progress, since) = (Arc::<Mutex<Progress>>::default(), Instant::now());
-        let (mut done_bytes, of_bytes) = (0, missing.iter().map(|(_, len)| len).sum());
-        for (file, len) in missing {
-            let shown = Shown { progress: progress.clone(), name: self.name.repository(), done_bytes, of_bytes, since };
-            let download = self.repository.download_file().filename(file).revision(&self.commit);
-            let download = download.force_download(self.dir.join(file).exists()).progress(shown).send().await;
-            download.map_err(|e| explained(e, &self.name, T::default().singular())).with_context(|| file.clone())?;
-            // The client stores the body of a failed request as the file.
-            if !is_cached(file, len) {
-                let link = self.dir.join(file);
-                drop(link.canonicalize().and_then(std::fs::remove_file).and_then(|()| std::fs::remove_file(link)));
-                bail!("{file} of {}: expected {len} bytes from the Hub, got others: try again", self.name);
-            }
-            done_bytes += len;
-        }
-        Ok(())
-    }
+fn is_set(name: &str) -> bool {
+    variable(name).is_some_and(|value| ["1", "true", "yes", "on"].contains(&&*value.to_lowercase()))
 }
 
-/// The progress of one file among several.
-struct Shown {
-    progress: Arc<Mutex<Progress>>,
-    name: String,
-    /// Of the files before this one.
-    done_bytes: u64,
-    of_bytes: u64,
-    since: Instant,
+/// The path in the first of the `variables` that is set, or else `name` in Hugging Face's home directory.
+fn configured_path(variables: &[&str], name: &str) -> PathBuf {
+    let caches = || variable("XDG_CACHE_HOME").unwrap_or_else(|| "~/.cache".into());
+    let home = || variable("HF_HOME").unwrap_or_else(|| format!("{}/huggingface", caches()));
+    let path = variables.iter().copied().find_map(variable).unwrap_or_else(|| format!("{}/{name}", home()));
+    let path = path
+        .strip_prefix("~/")
+        .zip(std::env::home_dir())
+        .map_or_else(|| PathBuf::from(&path), |(rest, home)| home.join(rest));
+    // The node, which reads the files, has another working directory.
+    std::path::absolute(&path).unwrap_or(path)
 }
 
-impl ProgressHandler for Shown {
-    fn on_progress(&self, event: &ProgressEvent) {
-        let of_file = match event {
-            ProgressEvent::Download(DownloadEvent::Progress { files }) => {
-                files.iter().map(|it| it.bytes_completed).sum()
-            }
-            ProgressEvent::Download(DownloadEvent::AggregateProgress { bytes_completed, .. }) => *bytes_completed,
-            _ => return,
-        };
-        let done = self.done_bytes + of_file;
-        let left = and_time_left(done, self.of_bytes, self.since.elapsed());
-        if let Ok(mut progress) = self.progress.lock() {
-            progress.say(&format!(
-                "downloading {}: {} of {}{left}",
-                self.name,
-                show_bytes(done),
-                show_bytes(self.of_bytes)
-            ));
-        }
-    }
-}
-
-fn is_offline() -> bool {
-    std::env::var("HF_HUB_OFFLINE").is_ok_and(|value| ["1", "true", "yes", "on"].contains(&&*value.to_lowercase()))
-}
-
-fn client() -> anyhow::Result<HFClient> {
-    let http = reqwest::Client::builder().connect_timeout(CONNECT_TIME_MAX).read_timeout(SILENCE_MAX);
-    let http = http.user_agent(concat!("starling/", env!("CARGO_PKG_VERSION"))).build();
-    let http = http.context("expected CA certificates for the Hub, found none: install the package ca-certificates")?;
-    HFClient::builder().client(http).build().context("HF_ENDPOINT")
-}
-
-/// The client's errors quote signed URLs, so those are left out.
-fn explained(error: HFError, name: &HubName, kind: &str) -> anyhow::Error {
-    const LOG_IN: &str = "log in with `hf auth login`, or set HF_TOKEN";
-    match error {
-        HFError::AuthRequired { context } | HFError::Forbidden { context }
-            if context.error_code.as_deref() == Some("GatedRepo") =>
-        {
-            anyhow!("the {kind} {name} is gated: accept its terms on its page of the Hugging Face Hub, and {LOG_IN}")
-        }
-        // The Hub does not tell a private repository from a missing one.
-        HFError::AuthRequired { .. }
-        | HFError::Forbidden { .. }
-        | HFError::RepoNotFound { .. }
-        | HFError::RevisionNotFound { .. } => anyhow!(
-            "{name} is neither a path on this machine nor a {kind} of the Hugging Face Hub; if it is private or gated, {LOG_IN}"
-        ),
-        HFError::Request { source, .. } => anyhow!("cannot get {name} from the Hugging Face Hub: {}", explain(source)),
-        HFError::Http { context } | HFError::RateLimited { context, .. } => {
-            anyhow!("cannot get {name} from the Hugging Face Hub, which responds with {}", context.status)
-        }
-        other => anyhow!("cannot get {name} from the Hugging Face Hub: {other}"),
-    }
+fn is_hex(text: &str, len: usize) -> bool {
+    text.len() == len && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

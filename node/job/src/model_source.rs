@@ -1,11 +1,11 @@
 //! `model` of a job file: a name in the mesh, files on this machine, or repositories of the Hugging Face Hub.
 
-use crate::hub::{HubName, Snapshot};
+use crate::hub::{HubName, RepositoryKind, Snapshot};
 use crate::text_or_table::text_or_table;
 use anyhow::{Context, bail, ensure};
-use hf_hub::repository::RepoTypeModel;
 use serde::{Deserialize, Deserializer};
-use starling_api::types::jobs::{HubOrigin, ModelOrigin, ModelSource};
+use starling_api::adapter_base::{ADAPTER_CONFIG, BASE_DIRECTORY};
+use starling_api::types::jobs::{HubOrigin, ModelOrigin, ModelSource, SourcePart};
 use starling_protocol::ModelName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
-const ADAPTER_CONFIG: &str = "adapter_config.json";
 const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 /// Largest file beside the weights that is downloaded; a node reads no larger one.
 const SMALL_LEN_BYTES_MAX: u64 = 64 << 20;
@@ -98,7 +97,11 @@ impl ModelChoice {
             source.adapter = source.path.take_if(is_adapter);
         }
         if let (Some(adapter), None, None) = (&source.adapter, &source.path, &hub.weights) {
-            let named = base_of(adapter).and_then(|named| place("path", Path::new(&named), base));
+            // An export that has been moved still names its own base by the old path.
+            let own = adapter.join(BASE_DIRECTORY);
+            let named = base_of(adapter).map(PathBuf::from);
+            let named = named.map(|named| if named.ends_with(BASE_DIRECTORY) && own.is_dir() { own } else { named });
+            let named = named.and_then(|named| place("path", &named, base));
             (source.path, hub.weights) = named.with_context(|| {
                 format!(
                     "the base model of the adapter {}, which `{field}.path` can name beside `{field}.adapter`",
@@ -132,7 +135,7 @@ fn base_of(dir: &Path) -> anyhow::Result<String> {
 
 /// Weights that are to be downloaded once the node has accepted all else.
 #[derive(Debug, Default)]
-pub struct PendingWeights(Vec<(Snapshot<RepoTypeModel>, Vec<String>)>);
+pub struct PendingWeights(Vec<(Snapshot, Vec<String>)>);
 
 impl PendingWeights {
     /// Downloads them. Standard error shows the progress.
@@ -153,6 +156,14 @@ impl HubParts {
         self.weights.is_none() && self.adapter.is_none()
     }
 
+    /// The weights and the adapter that the job names, here or in `source`.
+    pub(crate) fn named(&self, source: &ModelSource) -> Vec<SourcePart> {
+        let part = |(hub, path): (&Option<HubName>, &Option<PathBuf>)| {
+            hub.as_ref().map(|name| SourcePart::Hub(name.to_string())).or_else(|| path.clone().map(SourcePart::Path))
+        };
+        [(&self.weights, &source.path), (&self.adapter, &source.adapter)].into_iter().filter_map(part).collect()
+    }
+
     /// Downloads all but the model's weights, which are added to `pending`, and has `source` name the directories.
     ///
     /// # Errors
@@ -161,15 +172,16 @@ impl HubParts {
         let (mut model, mut adapter) = (None, None);
         for (name, snapshot) in [(&self.weights, &mut model), (&self.adapter, &mut adapter)] {
             if let Some(name) = name {
-                *snapshot = Some(Snapshot::of_model(name).await?);
+                *snapshot = Some(Snapshot::of(RepositoryKind::Model, name).await?);
             }
         }
-        let has_weights = |it: &Snapshot<_>| it.files.contains_key(WEIGHTS) || it.files.contains_key(INDEX);
+        let has_weights = |it: &Snapshot| it.files.contains_key(WEIGHTS) || it.files.contains_key(INDEX);
         if adapter.is_none() && source.adapter.is_none() {
             adapter = model.take_if(|it| it.files.contains_key(ADAPTER_CONFIG) && !has_weights(it));
         }
         if let Some(adapter) = &adapter {
             adapter.download(&[ADAPTER_CONFIG.into(), ADAPTER_WEIGHTS.into()]).await?;
+            adapter.download(&small_files(adapter)).await?;
             source.adapter = Some(adapter.dir.clone());
             if model.is_none() && source.path.is_none() {
                 // A stranger's file must not name a directory of this machine.
@@ -177,7 +189,7 @@ impl HubParts {
                 let base = HubName::parse(&named).with_context(|| {
                     format!("{}: expected a base model on the Hub, got {named:?}: name one in `path`", adapter.name)
                 })?;
-                model = Some(Snapshot::of_model(&base).await?);
+                model = Some(Snapshot::of(RepositoryKind::Model, &base).await?);
             }
         }
         let Some(model) = model else { return Ok(()) };
@@ -188,19 +200,23 @@ impl HubParts {
             model.name,
             model.files.keys().filter(|file| !file.starts_with('.')).take(8).collect::<Vec<_>>()
         );
-        let small = model.files.iter().filter(|(file, len)| is_small(file) && **len <= SMALL_LEN_BYTES_MAX);
-        model.download(&small.map(|(file, _)| file.clone()).collect::<Vec<_>>()).await?;
+        model.download(&small_files(&model)).await?;
         let weights = weights_of(&model)?;
         source.path = Some(model.dir.clone());
         source.hub = Some(HubOrigin {
             repository: model.name.repository(),
             revision: model.commit.clone(),
             gated: model.is_gated || adapter.is_some_and(|adapter| adapter.is_gated),
-            len_bytes: weights.iter().filter_map(|file| model.files.get(file)).sum(),
+            len_bytes: weights.iter().filter_map(|file| model.files.get(file)).map(|file| file.len_bytes).sum(),
         });
         pending.0.push((model, weights));
         Ok(())
     }
+}
+
+fn small_files(repository: &Snapshot) -> Vec<String> {
+    let small = repository.files.iter().filter(|(name, file)| is_small(name) && file.len_bytes <= SMALL_LEN_BYTES_MAX);
+    small.map(|(name, _)| name.clone()).collect()
 }
 
 /// Whether a file may be a configuration, a tokenizer, a template or a licence.
@@ -211,7 +227,7 @@ fn is_small(file: &str) -> bool {
 }
 
 /// The files that transformers would load. Repositories often have the same weights in other files too.
-fn weights_of(model: &Snapshot<RepoTypeModel>) -> anyhow::Result<Vec<String>> {
+fn weights_of(model: &Snapshot) -> anyhow::Result<Vec<String>> {
     #[derive(Deserialize)]
     struct Index {
         weight_map: BTreeMap<String, String>,

@@ -1,16 +1,18 @@
 //! Sources of a task set's lines: files, Hugging Face datasets, programs, services. All are read once, when the job is
 //! submitted; from then on the set lies in the mesh.
 
+mod card;
 pub(crate) mod dataset;
 mod json;
 mod parquet;
 mod program;
 mod rows;
+mod splits;
 mod table;
 mod text;
 
 use crate::http_client::{client_for, explain};
-use crate::hub::{HubName, Snapshot};
+use crate::hub::{HubName, RepositoryKind, Snapshot};
 use crate::task_file::Sink;
 use anyhow::{Context, anyhow, ensure};
 use reqwest::Url;
@@ -107,13 +109,15 @@ impl TaskSource {
         let read = match self {
             Self::Path { path, subset, split } => {
                 if let Some(name) = HubName::in_path(path, base)? {
-                    let snapshot = Snapshot::of_dataset(&name).await?;
-                    let files =
-                        dataset::listed_files(snapshot.files.keys(), subset.as_deref(), split.as_deref(), splits);
-                    let files = files.with_context(|| name.to_string())?;
-                    snapshot
-                        .download(&files.iter().map(|file| file.to_string_lossy().into()).collect::<Vec<_>>())
-                        .await?;
+                    let snapshot = Snapshot::of(RepositoryKind::Dataset, &name).await?;
+                    if snapshot.files.contains_key(card::FILE) {
+                        snapshot.download(&[card::FILE.into()]).await?;
+                    }
+                    let listed: Vec<String> = snapshot.files.keys().cloned().collect();
+                    let choose =
+                        || dataset::listed_files(&snapshot.dir, &listed, subset.as_deref(), split.as_deref(), splits);
+                    let files = about.in_scope(choose).with_context(|| name.to_string())?;
+                    snapshot.download(&files).await?;
                     let files: Vec<_> = files.iter().map(|file| snapshot.dir.join(file)).collect();
                     return about.in_scope(|| read_files(&snapshot.dir, &files, out)).map(|()| Some(snapshot.pinned()));
                 }
@@ -175,7 +179,7 @@ fn read_files(path: &Path, files: &[PathBuf], out: &mut Sink<'_>) -> anyhow::Res
     for file in files {
         let _about = tracing::warn_span!("file", name = %file.strip_prefix(path).unwrap_or(file).display()).entered();
         let kind = Kind::of_name(&file.to_string_lossy());
-        let added = open(file).and_then(|file| rows::add_file(file, kind, files.len() == 1, &mut tasks));
+        let added = open_unpacked(file).and_then(|file| rows::add_file(file, kind, files.len() == 1, &mut tasks));
         added.with_context(|| file.display().to_string())?;
     }
     Ok(())
@@ -183,10 +187,21 @@ fn read_files(path: &Path, files: &[PathBuf], out: &mut Sink<'_>) -> anyhow::Res
 
 /// The file, or a copy of what a pipe brings.
 fn open(path: &Path) -> anyhow::Result<File> {
-    let mut file = File::open(path)?;
-    if file.metadata()?.is_file() {
-        return Ok(file);
+    let file = File::open(path)?;
+    if file.metadata()?.is_file() { Ok(file) } else { spooled(file) }
+}
+
+/// As [`open`], for a dataset's file, which its user cannot unpack first.
+fn open_unpacked(path: &Path) -> anyhow::Result<File> {
+    let file = open(path)?;
+    if path.extension().is_some_and(|end| end == "gz") {
+        spooled(flate2::read::MultiGzDecoder::new(file))
+    } else {
+        Ok(file)
     }
+}
+
+fn spooled(mut file: impl Read) -> anyhow::Result<File> {
     let (mut spool, mut part) = (Spool::new()?, vec![0; 1 << 16]);
     while let len @ 1.. = file.read(&mut part)? {
         spool.write(&part[..len])?;

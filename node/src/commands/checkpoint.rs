@@ -3,14 +3,13 @@
 use super::model::ModelVersion;
 use starling_api::checkpoint::check_empty;
 use starling_api::client::AdminClient;
-use starling_api::routes;
 use starling_api::types::jobs::StepsQuery;
 use starling_api::types::models::{CheckpointQuery, ExportPart, Exported};
 use starling_api::units::short;
-use starling_api::{BadInput, print};
+use starling_api::{BadInput, adapter_base, print, routes};
 use starling_protocol::pin;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// `checkpoint export`. The command writes the files itself, since the node may not see `out`.
 ///
@@ -21,6 +20,7 @@ pub async fn export_command(
     model: &str,
     out: &Path,
     mut query: CheckpointQuery,
+    with_base: bool,
     json: bool,
 ) -> anyhow::Result<()> {
     let ModelVersion { model, version } = model.parse().map_err(BadInput::wrap)?;
@@ -30,15 +30,18 @@ pub async fn export_command(
     query.version = query.version.or(version);
     let out = std::path::absolute(out)?;
     check_empty(&out)?;
-    let version = client.download(routes::CHECKPOINT.at(&model), &query, &out).await?;
-    let exported = Exported { model: model.clone(), version, out: out.clone() };
+    let download = async |query, out: PathBuf| client.download(routes::CHECKPOINT.at(&model), &query, &out).await;
+    let version = download(query.clone(), out.clone()).await?;
+    let base = if with_base { adapter_base::add(&out, &query, version, download).await? } else { None };
+    let exported = Exported { model: model.clone(), version, out: out.clone(), base };
     print(json, &exported, || {
         let what = match query.part {
             ExportPart::Model => "version",
             ExportPart::Adapter => "the adapters of version",
             ExportPart::Base => "the weights before the job that made version",
         };
-        format!("wrote {what} {version} of {model} to {}", out.display())
+        let base = exported.base.as_ref().map(|base| format!(", and their base model to {}", base.display()));
+        format!("wrote {what} {version} of {model} to {}{}", out.display(), base.unwrap_or_default())
     })
 }
 

@@ -25,7 +25,8 @@ pub async fn list(client: &AdminClient, job: &str, limit: u32, json: bool) -> an
 fn line(entry: &RolloutEntry) -> String {
     let used = entry.consumed_by.map_or("not trained on".into(), |version| format!("version {version}"));
     let (id, turns) = (short(&entry.id), count(entry.turns, "turn"));
-    format!("{id}  reward {:>6.3}  {turns:<8}  {used:<14}  {}", entry.reward, entry.task.id)
+    let reward = if entry.unscored { "none".into() } else { format!("{:.3}", entry.reward) };
+    format!("{id}  reward {reward:>6}  {turns:<8}  {used:<14}  {}", entry.task.id)
 }
 
 /// `rollout show`.
@@ -40,7 +41,8 @@ pub async fn show(client: &AdminClient, id: &str, json: bool) -> anyhow::Result<
 
 fn shown(details: &RolloutDetails) -> String {
     let r = &details.rollout;
-    let (id, task, reward, turns) = (details.id, &r.task, as_json(&r.reward), r.turns.len());
+    let reward = if r.unscored { "none".into() } else { as_json(&r.reward) };
+    let (id, task, turns) = (details.id, &r.task, r.turns.len());
     let mut out = format!(
         "rollout   {id}\ntask      {} of {}\nreward    {reward}\nagent     {}\nturns     {turns}\n",
         task.id, task.set, r.agent

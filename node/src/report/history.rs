@@ -2,6 +2,7 @@
 
 use super::series::Sample;
 use serde::Serialize;
+use starling_api::step_notices::{self, Learned};
 use starling_api::types::jobs::Job;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
@@ -30,19 +31,6 @@ pub(crate) struct Step {
     pub(crate) metrics: StepMetrics,
 }
 
-/// The source from which a step learned.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Learned {
-    /// Groups with different rewards.
-    FromGroups,
-    /// Nothing, as the rewards of every group were equal.
-    AllEqual,
-    /// Nothing, as no agent called the model.
-    NoCalls,
-    /// Nothing, though there were rewards that differed: the trainer could not take the batch.
-    LeftOut,
-}
-
 impl Step {
     /// A step from a node's list of steps; `submitted` is the time of the job's submission.
     pub(crate) fn read(step: u64, summary: &StepSummary, submitted: Timestamp) -> Self {
@@ -62,23 +50,14 @@ impl Step {
         self.metrics.episodes.is_empty() && self.metrics.reward.is_empty() && self.metrics.timelines > 0
     }
 
-    /// Number of consumed groups, if the job's groups all have `group_size` episodes.
+    /// The number of its groups, if their size is known.
     pub(crate) fn groups(&self, group_size: Option<u64>) -> Option<u64> {
-        let episodes: u64 = self.metrics.episodes.values().sum();
-        group_size.filter(|size| *size > 0).map(|size| episodes.div_ceil(size))
+        step_notices::groups(&self.metrics, group_size)
     }
 
     /// The source from which the step learned.
     pub(crate) fn learned(&self, group_size: Option<u64>) -> Learned {
-        let (known, groups) = (&self.metrics, self.groups(group_size));
-        match known.trained_tokens {
-            1.. => Learned::FromGroups,
-            0 if known.timelines == 0 => Learned::NoCalls,
-            0 if known.groups_uninformative > 0 && groups.is_none_or(|all| all <= known.groups_uninformative) => {
-                Learned::AllEqual
-            }
-            0 => Learned::LeftOut,
-        }
+        Learned::of(&self.metrics, group_size)
     }
 }
 

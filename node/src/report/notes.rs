@@ -1,7 +1,8 @@
 //! Notes that a person should read before the curves.
 
-use super::history::{JobHistory, Learned, Step};
+use super::history::{JobHistory, Step};
 use super::series::show;
+use starling_api::step_notices::Learned;
 use starling_protocol::step::RolloutStats;
 use starling_protocol::words::count;
 use std::collections::BTreeMap;

@@ -2,8 +2,9 @@
 
 use super::curve::steps_in_words;
 use super::frame::escape;
-use super::history::{JobHistory, Learned};
+use super::history::JobHistory;
 use super::series::{Sample, bins, ranges, show, show_seconds};
+use starling_api::step_notices::Learned;
 use starling_protocol::control::EvalScore;
 use std::collections::BTreeMap;
 use std::fmt::Write;

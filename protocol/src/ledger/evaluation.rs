@@ -27,6 +27,8 @@ pub(super) struct EvalSlot {
     /// The agent's own reward, while judges are heard.
     pub(super) judging: Option<Reward>,
     pub(super) reward: Option<f32>,
+    /// Whether the reward only stands in for a missing one.
+    is_unscored: bool,
     /// The figures of the episode that took the place last.
     figures: RolloutFigures,
 }
@@ -44,6 +46,32 @@ pub(super) struct Evaluation {
     pub(super) slots: Vec<EvalSlot>,
     /// When its first episode came in.
     pub(super) since: Option<Timestamp>,
+}
+
+impl Evaluation {
+    /// The places that have the task and the sampling of `slot`.
+    pub(super) fn of_same_task(&self, slot: usize) -> impl Iterator<Item = (usize, &EvalSlot)> {
+        let key = |s: &EvalSlot| (s.set, s.index, s.greedy);
+        let wanted = self.slots.get(slot).map(key);
+        self.slots.iter().enumerate().filter(move |(_, s)| Some(key(s)) == wanted)
+    }
+}
+
+/// The tasks of `count` episodes over a set of `len`: whole passes, then a random sample without replacement. Files are
+/// often sorted by label or difficulty, so their first rows are no sample. It depends on no seed, so that the scores of
+/// all evaluations and jobs compare.
+pub(super) fn evaluated_tasks(len: u32, count: u32) -> impl Iterator<Item = u32> {
+    let rest = count.checked_rem(len).unwrap_or(0);
+    // The first steps of a Fisher–Yates shuffle, which stores only the places that it has changed.
+    let mut moved = BTreeMap::new();
+    let sample = (0..rest).map(move |i| {
+        let hash = blake3::Hasher::new().update(b"starling/evaluated-tasks/1").update(&i.to_le_bytes()).finalize();
+        let random = u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]));
+        let other = i + u32::try_from(random % u64::from(len - i)).unwrap_or(0);
+        let displaced = moved.get(&i).copied().unwrap_or(i);
+        moved.insert(other, displaced).unwrap_or(other)
+    });
+    (0..len).cycle().take((count - rest) as usize).chain(sample)
 }
 
 impl Ledger {
@@ -78,14 +106,15 @@ impl Ledger {
         for (set, tasks) in self.tasks.iter().enumerate().filter(|_| !spec.supervised) {
             let n = tasks.heldout.len().max(1);
             for (greedy, count) in [(false, spec.evaluate.samples), (true, spec.evaluate.greedy)] {
-                slots.extend((0..count).map(|i| EvalSlot {
+                slots.extend(evaluated_tasks(n, count).map(|index| EvalSlot {
                     set,
-                    index: i % n,
+                    index,
                     greedy,
                     attempts: 0,
                     running: None,
                     judging: None,
                     reward: None,
+                    is_unscored: false,
                     figures: RolloutFigures::default(),
                 }));
             }
@@ -100,7 +129,8 @@ impl Ledger {
         let Some(s) = e.slots.get_mut(slot as usize).filter(|s| s.greedy == greedy) else {
             return Admission::Invalid(format!("evaluation slot {slot}, greedy {greedy}: not in the plan"));
         };
-        if s.is_taken() {
+        // A leader of release 0.3.0 has other tasks in the same places.
+        if s.is_taken() || s.index != v.rollout.task.index {
             return Admission::Ignored(Surplus::EvaluationOver);
         }
         if v.oldest_version().is_some_and(|o| o != self.version) {
@@ -111,10 +141,11 @@ impl Ledger {
         if let Some(other) = s.running.take() {
             self.release_place(other);
         }
-        let own = v.rollout.reward.clone();
+        let (own, is_unscored) = (v.rollout.reward.clone(), v.rollout.unscored);
         let rollout = AcceptedRollout::new(v, self.version);
         let judged = self.submit_evaluated(phase, slot, rollout);
         if let Some(s) = self.evaluation.as_mut().and_then(|e| e.slots.get_mut(slot as usize)) {
+            s.is_unscored = is_unscored && !judged;
             if judged { s.judging = Some(own) } else { s.reward = Some(own.value()) }
         }
         Admission::Accepted
@@ -130,14 +161,15 @@ impl Ledger {
         let score = |set: usize| {
             let of = |greedy: bool| -> Vec<f64> {
                 let of_set = e.slots.iter().filter(|s| s.set == set && s.greedy == greedy);
-                of_set.filter_map(|s| s.reward.map(f64::from)).collect()
+                of_set.filter(|s| !s.is_unscored).filter_map(|s| s.reward.map(f64::from)).collect()
             };
             let (sampled, greedy) = (of(false), of(true));
             let mean = |v: &[f64]| if v.is_empty() { 0.0 } else { v.iter().sum::<f64>() / v.len() as f64 };
             let m = mean(&sampled);
             let n = sampled.len() as f64;
             let var = if n > 1.0 { sampled.iter().map(|r| (r - m).powi(2)).sum::<f64>() / (n - 1.0) } else { 0.0 };
-            let counted = e.slots.iter().filter(|s| s.set == set && s.greedy == sampled.is_empty());
+            let only_greedy = self.job.spec.evaluate.samples == 0;
+            let counted = e.slots.iter().filter(|s| s.set == set && s.greedy == only_greedy);
             EvalScore {
                 samples: u32::try_from(sampled.len()).unwrap_or(u32::MAX),
                 mean: m,
@@ -157,7 +189,7 @@ impl Ledger {
     /// The number of sampled episodes of each task of a set, and the number of those that passed.
     fn tried(&self, e: &Evaluation, set: usize) -> Vec<(u32, u32)> {
         let mut tasks = BTreeMap::<u32, (u32, u32)>::new();
-        for slot in e.slots.iter().filter(|s| s.set == set && !s.greedy) {
+        for slot in e.slots.iter().filter(|s| s.set == set && !s.greedy && !s.is_unscored) {
             let (tried, passed) = tasks.entry(slot.index).or_default();
             *tried += 1;
             *passed += u32::from(slot.reward.is_some_and(|r| r >= self.job.spec.evaluate.pass_reward));
@@ -188,7 +220,24 @@ fn pass_at(tasks: &[(u32, u32)]) -> BTreeMap<u32, f64> {
 
 #[cfg(test)]
 mod tests {
-    use super::pass_at;
+    use super::{evaluated_tasks, pass_at};
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn an_evaluation_samples_the_whole_set_and_repeats_no_task_before_all_had_their_turn() {
+        let sample: BTreeSet<u32> = evaluated_tasks(600, 256).collect();
+        assert!(sample.len() == 256 && sample.last() < Some(&600));
+        // Three standard deviations of the hypergeometric distribution, for a sorted and for an alternating set.
+        for half in [sample.range(..300).count(), sample.iter().filter(|task| *task % 2 == 0).count()] {
+            assert!(half.abs_diff(128) <= 18, "{half}");
+        }
+        for len in 1..40 {
+            let mut turns = vec![0; len as usize];
+            evaluated_tasks(len, 37).for_each(|task| turns[task as usize] += 1);
+            assert!(turns.iter().sum::<u32>() == 37 && turns.iter().all(|n| n - 37 / len <= 1), "{turns:?}");
+        }
+        assert_eq!(evaluated_tasks(0, 5).count(), 0);
+    }
 
     #[test]
     fn pass_at_k_is_the_chance_that_one_of_k_drawn_episodes_passed() {

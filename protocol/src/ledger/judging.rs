@@ -92,6 +92,7 @@ impl Ledger {
                 let Some(group) = self.groups.get_mut(&id) else { return };
                 for (rollout, scores) in group.rollouts.values_mut().zip(scores) {
                     rollout.rollout.reward = judging.reward(&rollout.rollout.reward, &scores);
+                    rollout.rollout.unscored = false;
                     rollout.scores = scores;
                 }
                 group.judged = true;

@@ -165,14 +165,18 @@ impl Ledger {
     pub(super) fn open_group(&mut self, now: Timestamp) -> GroupId {
         let (set, kept) = (self.next_set(), self.opens_others_first(now));
         let (place, index) = self.orders[set].take_next(kept);
-        let id = GroupId { term: self.term, seq: self.group_seq };
-        self.group_seq += 1;
         let task = TaskRef {
             set: self.job.spec.tasks[set].name.clone(),
             index,
             id: self.tasks[set].train.get(index).map(|task| task.id.to_owned()).unwrap_or_default(),
         };
-        self.groups.insert(id, OpenGroup::new(task, place));
+        self.insert_group(OpenGroup::new(task, place))
+    }
+
+    pub(super) fn insert_group(&mut self, group: OpenGroup) -> GroupId {
+        let id = GroupId { term: self.term, seq: self.group_seq };
+        self.group_seq += 1;
+        self.groups.insert(id, group);
         id
     }
 

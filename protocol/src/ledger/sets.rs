@@ -91,7 +91,7 @@ impl Ledger {
         for group in picked.iter().filter_map(|id| self.groups.get(id)).filter(|_| !sets.is_empty()) {
             let set = self.set_index(&group.task.set);
             counts[set] += u32::from(self.fills_a_place(group));
-            rewards[set].extend(group.rollouts.values().map(|r| f64::from(r.rollout.reward.value())));
+            rewards[set].extend(group.rollouts.values().filter_map(|r| r.rollout.score().map(f64::from)));
         }
         let mut owed: Vec<f64> = sets.iter().map(|s| s.owed).collect();
         settle(&self.shares(self.job.steps, &sets), &mut owed, &counts);

@@ -71,14 +71,17 @@ impl Ledger {
     /// The episode that is late for longest and was run only once, or whose other run was given up or is late too. Its
     /// own holder runs it again only if no other node has time.
     pub(super) fn straggler(&self, now: Timestamp, holder: NodeId) -> Option<EpisodeId> {
-        let soonest = self.paces.iter().filter_map(|pace| pace.late_after(LATE_MIN)).min()?;
         let others_wait = self.hungry.keys().any(|client| *client != holder);
+        self.straggler_among(now, |lease| !(others_wait && lease.holder == holder))
+    }
+
+    pub(super) fn straggler_among(&self, now: Timestamp, is_eligible: impl Fn(&Lease) -> bool) -> Option<EpisodeId> {
+        let soonest = self.paces.iter().filter_map(|pace| pace.late_after(LATE_MIN)).min()?;
         let is_late = |lease: &Lease| now.since(lease.since) >= soonest && self.is_late(now, lease, LATE_MIN);
         let needs_another = |lease: &Lease| {
             let younger = || lease.rival.and_then(|id| self.leases.get(&id)).filter(|rival| rival.since > lease.since);
             let second_is_late = || younger().is_some_and(|second| self.is_late(now, second, SECOND_LATE_MIN));
-            !(others_wait && lease.holder == holder)
-                && (lease.doubtful || (is_late(lease) && (!lease.hedged || second_is_late())))
+            is_eligible(lease) && (lease.doubtful || (is_late(lease) && (!lease.hedged || second_is_late())))
         };
         let late = self.leases.iter().filter(|(_, lease)| needs_another(lease) && !planted::has(Bug::KeepLeases));
         late.min_by_key(|(_, lease)| lease.since).map(|(episode, _)| *episode)

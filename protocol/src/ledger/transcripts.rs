@@ -1,5 +1,6 @@
 //! Batches of a supervised job, which follow from the log alone: every leader trains the same transcripts in a step.
 
+use super::evaluation::evaluated_tasks;
 use super::{Ledger, TaskPlace, TrainingBatch};
 use crate::mix::with_untrained;
 use std::collections::BTreeSet;
@@ -22,7 +23,8 @@ impl Ledger {
     /// The transcripts on which a supervised job is evaluated.
     #[must_use]
     pub fn heldout_transcripts(&self) -> Vec<TaskPlace> {
-        let count = self.tasks.first().map_or(0, |set| set.heldout.len()).min(self.job.spec.evaluate.samples);
-        (0..count).map(|index| TaskPlace { set: 0, is_heldout: true, index }).collect()
+        let len = self.tasks.first().map_or(0, |set| set.heldout.len());
+        let sample = evaluated_tasks(len, len.min(self.job.spec.evaluate.samples));
+        sample.map(|index| TaskPlace { set: 0, is_heldout: true, index }).collect()
     }
 }

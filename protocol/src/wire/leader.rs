@@ -126,6 +126,9 @@ pub enum JobAsk {
         /// The episode that the caller gives up, because its agent has read tokens that no receipt covers.
         spoiled: Option<EpisodeId>,
     },
+    /// Give me all episodes of one group. Only the first assignment has the task's line. An untrusted node gets a single
+    /// episode.
+    ClaimGroup,
 }
 
 /// Why a claim brought fewer episodes than wanted: whoever waits says for what.
@@ -195,7 +198,7 @@ pub struct MemberState {
 /// Answers of a voter.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LeaderReply {
-    /// Answer to [`JobAsk::Claim`] and [`JobAsk::ClaimForTask`].
+    /// Answer to [`JobAsk::Claim`], [`JobAsk::ClaimGroup`] and [`JobAsk::ClaimForTask`].
     Assigned {
         /// Episodes to run, leased to the caller.
         assignments: Vec<Assignment>,

@@ -11,3 +11,4 @@ mod sets;
 mod stragglers;
 mod strangers;
 mod support;
+mod whole_groups;

@@ -100,7 +100,8 @@ fn a_set_has_its_own_sampling_rule_and_scale() {
         let Credit::Episode(first) = credits[0] else { panic!("{credits:?}") };
         let rewards: Vec<f32> = group.rollouts.iter().map(|r| r.rollout.reward.value()).collect();
         let mean = rewards.iter().sum::<f32>() / rewards.len() as f32;
-        let deviation = (mean * (1.0 - mean)).sqrt();
+        let count = rewards.len() as f32;
+        let deviation = (mean * (1.0 - mean) * count / (count - 1.0)).sqrt() + 1e-4;
         let expected = if group.task.set == own { 0.5 * (rewards[0] - mean) } else { (rewards[0] - mean) / deviation };
         assert!((first - expected).abs() < 1e-4, "{}: {first}, expected {expected}", group.task.set);
     }

@@ -139,7 +139,8 @@ fn a_log_without_its_end_gives_a_prefix_of_whole_batches() {
         shorter += u64::from(kept < whole.twin.done);
         let mut twin = Twin::new(whole.seed);
         twin.perform_up_to(kept);
-        twin.compare(&store, "cut");
+        twin.restore_files(&store);
+        twin.compare(&store, &format!("seed {seed}, {missing} of {len} bytes missing"));
         drop(store);
         // The store goes on from there.
         let writer = Writer::start(dir.path(), whole.seed, kept);

@@ -5,7 +5,7 @@ use starling_protocol::Hash;
 use starling_storage::blobs::get_blob;
 use starling_storage::rollouts::{count, get_rollout, list_all};
 use starling_storage::schema::FORMAT_KEY;
-use starling_storage::{Family, MemoryStore, SharedStore, Store, StoreError, audit};
+use starling_storage::{Family, FileOp, MemoryStore, SharedStore, Store, StoreError, audit};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -48,6 +48,17 @@ impl Twin {
 
     pub(crate) fn content(&self) -> Content {
         content(&self.store).unwrap()
+    }
+
+    /// Puts back the files that later operations deleted. A cut of the log undoes only their rows, while a crash at that
+    /// point would have come before the deletion.
+    pub(crate) fn restore_files(&self, store: &SharedStore) {
+        for (name, len_bytes) in self.store.list_files().unwrap() {
+            if store.read_file(&name, 0, 0).unwrap().is_none() {
+                let bytes = self.store.read_file(&name, 0, len_bytes.try_into().unwrap()).unwrap().unwrap();
+                store.change_file(FileOp::Write { name: &name, offset: 0, bytes: &bytes }).unwrap();
+            }
+        }
     }
 
     /// Checks that `store` has the contents that the acknowledged operations give, with or without the one in flight

@@ -179,7 +179,7 @@ pub struct StepsQuery {
     /// The first version to list.
     #[serde(default)]
     pub from: u64,
-    /// Whether to add `flat_metrics`.
+    /// Whether to add `flat_metrics` and `notices`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flat: bool,
 }
@@ -200,6 +200,9 @@ pub struct StepList {
     /// With `flat`, the metrics of each step under the tags of `starling job export`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flat_metrics: Vec<BTreeMap<String, f64>>,
+    /// With `flat`, the warnings and the alarm that `starling job watch` prints for each step.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<Vec<String>>,
 }
 
 /// A job ready to be submitted: its spec and the task files that the spec's manifests describe.
@@ -225,6 +228,25 @@ pub struct Submission {
     /// Confirms that untrusted servers may get the weights of a model that is gated or private on the Hub.
     #[serde(default)]
     pub share_gated_weights: bool,
+    /// The weights and the adapter as the job file names them, to be compared with those of a model that the mesh has.
+    /// Left out: the paths in `model`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub model_parts: Vec<SourcePart>,
+    /// The same for the teacher.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub teacher_parts: Vec<SourcePart>,
+    /// The `prompt` of each task goes to the model as it is, so the node checks that it can.
+    #[serde(default)]
+    pub check_prompts: bool,
+}
+
+/// The place of a model's weights, or of an adapter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SourcePart {
+    /// `owner/name`, perhaps with `@revision`.
+    Hub(String),
+    Path(PathBuf),
 }
 
 impl Submission {
@@ -240,6 +262,9 @@ impl Submission {
             warm_start: None,
             teacher: None,
             share_gated_weights: false,
+            model_parts: Vec::new(),
+            teacher_parts: Vec::new(),
+            check_prompts: false,
         }
     }
 }
@@ -258,6 +283,9 @@ pub struct WarmStart {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct JobChecked {
     pub model: ModelName,
+    /// Those of the submission's warnings that are about its teacher.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A chunk of a task set that the node has stored.
@@ -329,9 +357,12 @@ pub struct SubmitReport {
     /// The learning rate, if the node chose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub learning_rate: Option<f64>,
-    /// Sentences for people about risks of this job on this mesh's engines.
+    /// Sentences for people about risks of this job: in its rows, in its models, or on this mesh's servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Sentences for people about what is as intended, but may be unexpected.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// The supervised job that runs first, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_start: Option<WarmStartReport>,
@@ -364,12 +395,14 @@ impl SubmitReport {
             format!("\nlearning rate {rate:e}, by the model's size: `trainer.learning_rate` is left to the node")
         });
         let warnings: String = self.warnings.iter().flat_map(|warning| ["\nwarning: ", warning]).collect();
+        let notes: String = self.notes.iter().flat_map(|note| ["\nnote: ", note]).collect();
+        let remarks = crate::terminal::plain(&(notes + &warnings));
         let hub = source.hub.as_ref().filter(|_| self.created);
         let hub = hub.map(|hub| format!(", from {} at commit {}", hub.repository, hub.revision)).unwrap_or_default();
         let first = self.warm_start.as_ref().map(|WarmStartReport { job, steps, learning_rate }| {
             format!("\nits warm start is job {job}: {} at the learning rate {learning_rate:e}", count(*steps, "step"))
         });
         let (rate, first) = (rate.unwrap_or_default(), first.unwrap_or_default());
-        format!("job {} trains {} ({how}{hub}){rate}{first}{warnings}", self.job, self.model)
+        format!("job {} trains {} ({how}{hub}){rate}{first}{remarks}", self.job, self.model)
     }
 }

@@ -7,6 +7,7 @@ pub mod jobs;
 pub mod members;
 pub mod models;
 pub mod nodes;
+pub mod preview;
 pub mod rollouts;
 pub mod status;
 pub mod waits;

@@ -299,4 +299,7 @@ pub struct Exported {
     pub model: ModelName,
     pub version: PolicyVersion,
     pub out: PathBuf,
+    /// The directory of the base model, if it was exported with an adapter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<PathBuf>,
 }

@@ -33,6 +33,9 @@ pub struct RolloutEntry {
     pub id: RolloutId,
     pub task: TaskRef,
     pub reward: f32,
+    /// Whether the episode ended without a score, so that `reward` does not count.
+    #[serde(default)]
+    pub unscored: bool,
     pub turns: usize,
     pub purpose: Purpose,
     pub agent: String,
@@ -46,8 +49,8 @@ impl RolloutEntry {
     #[must_use]
     pub fn new(id: RolloutId, rollout: Rollout, consumed_by: Option<PolicyVersion>) -> Self {
         let (reward, turns) = (rollout.reward.value(), rollout.turns.len());
-        let Rollout { task, purpose, agent, bundle, started, .. } = rollout;
-        Self { id, task, reward, turns, purpose, agent, bundle, started, consumed_by }
+        let Rollout { task, purpose, agent, bundle, started, unscored, .. } = rollout;
+        Self { id, task, reward, unscored, turns, purpose, agent, bundle, started, consumed_by }
     }
 }
 

@@ -227,6 +227,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         started: now,
         ended: now,
         lease_seed: 0,
+        unscored: false,
         lease: None,
     };
     Ok(rollout.seal(signer)?)

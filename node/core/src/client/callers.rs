@@ -1,10 +1,10 @@
-//! Episodes for callers that bring their tasks.
+//! Episodes for callers that bring their tasks, or that score a whole group at once.
 
 use super::pending::{AwaitedPeer, Pending};
 use super::{Claimed, Client, describe, other_question};
 use starling_protocol::collection::CollectionStatus;
-use starling_protocol::wire::{Ask, JobAsk, LeaderReply, WaitReason};
-use starling_protocol::{ModelName, PolicyVersion};
+use starling_protocol::wire::{Ask, GROUP_CLAIM_REVISION, JobAsk, LeaderReply, WaitReason};
+use starling_protocol::{JobId, ModelName, PolicyVersion};
 
 /// The progress of a batch is not known.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,17 +22,32 @@ impl Client {
     /// the caller goes away before there is an answer.
     pub async fn claim_for_task(&self, model: &ModelName) -> Claimed {
         let (this, model) = (self.clone(), model.clone());
-        self.to_the_end(async move { this.ask_for_task(&model).await }).await
+        self.to_the_end(async move { this.ask_once(&model, JobAsk::ClaimForTask).await }).await
     }
 
-    async fn ask_for_task(&self, model: &ModelName) -> Claimed {
+    /// Claims all episodes of one group of `job`, of which only the first has the task's line. A leader of release 0.3.0
+    /// gives a single episode.
+    pub async fn claim_group(&self, job: JobId) -> Claimed {
+        let announced = self.core().models().list().into_iter().find(|a| a.running_job == Some(job));
+        let revision = |leader| self.core().membership().of_record(leader, |record| record.revision);
+        match announced.and_then(|a| Some((revision(a.leader?.0)?, a.model))) {
+            Some((GROUP_CLAIM_REVISION.., model)) => {
+                let this = self.clone();
+                self.to_the_end(async move { this.ask_once(&model, JobAsk::ClaimGroup).await }).await
+            }
+            Some(_) => self.claim_one(&[], Some(job)).await,
+            None => Claimed { wait: Some(format!("the leader of job {job} is not known yet")), ..Claimed::default() },
+        }
+    }
+
+    async fn ask_once(&self, model: &ModelName, ask: JobAsk) -> Claimed {
         if let Some(why) = self.core().refuses_work() {
             return Claimed { wait: Some(why.into()), ..Claimed::default() };
         }
         let inner = &self.0;
         let what = format!("{model}: no answer yet from its leader, which was asked for an episode");
         let _asking = Pending::new(inner, AwaitedPeer::Leader, what);
-        let reply = inner.core.ask_leader(model, Ask::Job(JobAsk::ClaimForTask)).await;
+        let reply = inner.core.ask_leader(model, Ask::Job(ask)).await;
         match reply {
             Ok(LeaderReply::Assigned { assignments, wait, .. }) => {
                 inner.leases.note(&assignments, &[], &[]);

@@ -3,7 +3,7 @@
 use super::measure::measure;
 use super::{Hosting, until_paused};
 use crate::runtime::spawn;
-use starling_compute::DevicePermit;
+use starling_compute::{ComputeError, DevicePermit};
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::job::TrainerSpec;
@@ -15,6 +15,21 @@ impl Hosting {
     pub(crate) fn training_obstacle(&self, model: &ModelName) -> Option<String> {
         let unfit = self.why_unfit(model).map(|why| format!("waiting for a server that can train the model: {why}"));
         unfit.or_else(|| self.troubles.lock().trainer_pause(model))
+    }
+
+    /// What this server's device lacks to train `model` with these settings.
+    #[must_use]
+    pub fn training_shortage(
+        &self,
+        model: &ModelName,
+        config: &[u8],
+        weights_len_bytes: u64,
+        trainer: &TrainerSpec,
+    ) -> Option<String> {
+        match self.compute.check_fit(self.size_of(model, config, weights_len_bytes), Some(trainer)) {
+            Err(ComputeError::Memory(shortage)) => Some(shortage.to_string()),
+            _ => None,
+        }
     }
 
     /// Lets another server lead for a while.

@@ -131,6 +131,7 @@ pub(crate) fn judged_means(batch: &TrainingBatch, judging: &Judging) -> BTreeMap
 /// The figures of the batch and its step; times and the alarm are added by the caller. `context_len` is the model's.
 pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usize) -> StepMetrics {
     let mut sums: BTreeMap<String, (f64, u64)> = BTreeMap::new();
+    let mut episodes = BTreeMap::new();
     // The ledger admits only rollouts of the history that is trained, so counts of steps compare.
     let steps_since = |v: PolicyVersion| batch.version.steps().saturating_sub(v.steps());
     let mut agents: BTreeMap<BundleId, Trained> = BTreeMap::new();
@@ -138,9 +139,12 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
     let (mut tokens, mut alone) = (0u64, 0u64);
     let (mut timelines, mut forks) = (0, BTreeMap::new());
     for r in batch.groups.iter().flat_map(|g| &g.rollouts) {
-        let e = sums.entry(r.rollout.task.set.clone()).or_default();
-        e.0 += f64::from(r.rollout.reward.value());
-        e.1 += 1;
+        *episodes.entry(r.rollout.task.set.clone()).or_default() += 1;
+        if let Some(reward) = r.rollout.score() {
+            let (sum, scored) = sums.entry(r.rollout.task.set.clone()).or_default();
+            *sum += f64::from(reward);
+            *scored += 1;
+        }
         if let Some(bundle) = r.rollout.bundle {
             let of_agent = agents.entry(bundle).or_default();
             of_agent.episodes += 1;
@@ -167,7 +171,7 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         uninformative.map(|g| g.rollouts.iter().map(|r| &r.rollout).collect()).collect();
     StepMetrics {
         reward: sums.iter().map(|(k, (s, n))| (k.clone(), s / (*n as f64))).collect(),
-        episodes: sums.into_iter().map(|(k, (_, n))| (k, n)).collect(),
+        episodes,
         agents,
         groups_uninformative: uninformative.len() as u64,
         trained_tokens: r.trained_tokens,

@@ -63,6 +63,7 @@ fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> Ac
         started: Timestamp(0),
         ended: Timestamp(1),
         lease_seed: 0,
+        unscored: false,
         lease: None,
     };
     AcceptedRollout { id: Hash::of(&[n]), rollout, scores: Vec::new(), oldest_version: PolicyVersion(3) }

@@ -30,7 +30,7 @@ impl Leader {
         let why = if denied.why.level == Level::ShutOut { WaitReason::ShutOut } else { WaitReason::NoStrangers };
         let running = match ask {
             JobAsk::Claim { running, .. } => running,
-            JobAsk::ClaimForTask => Vec::new(),
+            JobAsk::ClaimForTask | JobAsk::ClaimGroup => Vec::new(),
             JobAsk::Collection { .. } => return LeaderReply::Collection(Err(why)),
             JobAsk::Announce { .. }
             | JobAsk::Abort { .. }
@@ -124,6 +124,27 @@ impl Leader {
         }
         let retry_ms = wait.as_ref().map_or(0, |_| millis(open.ledger.retry_after()));
         LeaderReply::Assigned { assignments, revoked, wait, retry_ms, agents }
+    }
+
+    /// Leases a whole group. The limits of untrusted nodes count single episodes, so these get one.
+    pub(super) fn on_claim_group(
+        &self,
+        (now, from): (Timestamp, NodeId),
+        state: &ModelState,
+        open: Option<&mut OpenJob>,
+    ) -> LeaderReply {
+        match open {
+            Some(open) if self.slots_of_stranger(state, from).is_none() => {
+                self.note_claimed();
+                let given = open.ledger.handle_group_claim(now, from);
+                let (assignments, wait) = given.map_or_else(|why| (Vec::new(), Some(why)), |given| (given, None));
+                LeaderReply::Assigned { assignments, revoked: Vec::new(), wait, retry_ms: 0, agents: None }
+            }
+            open => {
+                let one = Claim { want: 1, ahead: 0, stocked: 0, running: Vec::new(), deployed: false };
+                self.on_claim((now, from), state, open, one)
+            }
+        }
     }
 
     /// Leases one episode to a caller that brings its task; else says why not.

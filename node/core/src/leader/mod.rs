@@ -299,6 +299,7 @@ impl Leader {
                 }
                 LeaderReply::Done
             }
+            JobAsk::ClaimGroup => self.on_claim_group((now, from), &state, open),
             JobAsk::ClaimForTask => {
                 let (assignments, wait) = self.on_claim_for_task((now, from), &state, open);
                 LeaderReply::Assigned { assignments, revoked: Vec::new(), wait, retry_ms: 0, agents: None }

@@ -24,6 +24,8 @@ pub(super) type PendingMean = BoxFuture<'static, Result<(String, TokenMean), Tas
 pub(super) struct PreparedSamples {
     pub(super) samples: Vec<Sample>,
     pub(super) teacher_kl: Option<f64>,
+    /// The share of the samples that the teacher did not score.
+    pub(super) unscored: f64,
 }
 
 pub(super) trait BatchSource: Send + Sync {

@@ -41,9 +41,10 @@ impl Leader {
         if let JobAsk::TaskLine { episode, offset, len_bytes } = ask {
             return Some(self.on_task_line(from, episode, offset, len_bytes).await);
         }
+        let is_group = ask == JobAsk::ClaimGroup;
         let mut reply = self.on_ledger_ask(from, ask)?;
         if let LeaderReply::Assigned { assignments, .. } = &mut reply
-            && let Err(why) = self.add_lines(from, assignments).await
+            && let Err(why) = self.add_lines(from, assignments, is_group).await
         {
             for a in assignments {
                 self.with_ledger(|ledger| ledger.handle_abort(from, a.episode));
@@ -54,15 +55,24 @@ impl Leader {
     }
 
     /// Adds the tasks' lines to new assignments, but for the long ones. A lease that has ended meanwhile is left out.
-    async fn add_lines(&self, holder: NodeId, assignments: &mut Vec<Assignment>) -> Result<(), TaskReadError> {
+    async fn add_lines(
+        &self,
+        holder: NodeId,
+        assignments: &mut Vec<Assignment>,
+        is_group: bool,
+    ) -> Result<(), TaskReadError> {
         let lacks_line = |a: &Assignment| a.task_line.is_empty() && !a.has_long_task();
-        for a in assignments.iter_mut().filter(|a| lacks_line(a)) {
+        // A large group with a line in each assignment would not fit into an answer.
+        let with_line = if is_group { 1 } else { assignments.len() };
+        for a in assignments.iter_mut().take(with_line).filter(|a| lacks_line(a)) {
             let span = self.with_ledger(|ledger| span_of(ledger, ledger.leased_task(holder, a.episode)?));
             if let Some(span) = span.flatten() {
                 a.task_line = self.tasks.line(&span, || self.sources()).await?;
             }
         }
-        assignments.retain(|a| !lacks_line(a));
+        if !is_group || assignments.first().is_some_and(lacks_line) {
+            assignments.retain(|a| !lacks_line(a));
+        }
         Ok(())
     }
 

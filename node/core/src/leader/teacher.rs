@@ -15,7 +15,7 @@ use starling_protocol::credit::Credit;
 use starling_protocol::ledger::TrainingBatch;
 use starling_protocol::rollout::Rollout;
 use starling_protocol::step::{EvalScore, StepMetrics};
-use starling_protocol::teacher::TeacherSpec;
+use starling_protocol::teacher::{TeacherSpec, UNSCORED_METRIC};
 
 /// On-policy distillation: rollouts whose tokens a teacher scores.
 pub(super) struct Distillation {
@@ -35,6 +35,9 @@ impl BatchSource for Distillation {
 
     fn amend_metrics(&self, prepared: &PreparedSamples, metrics: &mut StepMetrics) {
         metrics.teacher_kl = prepared.teacher_kl;
+        if let Some(stats) = metrics.rollout_stats.as_mut().filter(|_| prepared.unscored > 0.0) {
+            stats.metrics.insert(UNSCORED_METRIC.into(), prepared.unscored);
+        }
     }
 
     fn scoring_model(&self) -> Option<&ModelName> {
@@ -74,11 +77,16 @@ async fn teach(scorer: Scorer, teacher: TeacherSpec, samples: Vec<Sample>) -> Pr
         async move {
             let logprobs = scorer.logprobs(&teacher.model, None, &sample.tokens).await;
             let kl = logprobs.map(|logprobs| add_term(&mut sample, &logprobs, teacher.weight));
-            (sample, kl.unwrap_or_default())
+            (sample, kl)
         }
     });
     let (samples, kls): (Vec<_>, Vec<_>) = taught.buffered(AT_ONCE).unzip().await;
-    PreparedSamples { samples, teacher_kl: kls.into_iter().fold(TokenMean::default(), TokenMean::with).get() }
+    let unscored = kls.iter().filter(|kl| kl.is_none()).count() as f64 / kls.len().max(1) as f64;
+    PreparedSamples {
+        samples,
+        unscored,
+        teacher_kl: kls.into_iter().flatten().fold(TokenMean::default(), TokenMean::with).get(),
+    }
 }
 
 /// The estimate of the reverse KL divergence from the teacher, whose log-probabilities of the tokens are given.

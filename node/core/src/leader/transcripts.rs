@@ -20,7 +20,8 @@ pub(super) struct Transcripts {
 impl BatchSource for Transcripts {
     fn take_batch(&self, leader: &Leader) -> Option<(TrainingBatch, Option<PendingSamples>)> {
         let (batch, places) = leader.with_ledger(Ledger::take_transcripts)??;
-        let samples = read(leader, places).map(|samples| Ok(PreparedSamples { samples: samples?, teacher_kl: None }));
+        let samples = read(leader, places)
+            .map(|samples| Ok(PreparedSamples { samples: samples?, teacher_kl: None, unscored: 0.0 }));
         Some((batch, Some(samples.boxed())))
     }
 

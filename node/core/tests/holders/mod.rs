@@ -101,6 +101,7 @@ pub(crate) fn seal(n: u32, key: TestKey) -> SealedRollout {
         started: Timestamp(1),
         ended: Timestamp(2),
         lease_seed: 0,
+        unscored: false,
         lease: None,
     };
     rollout.seal(&key).unwrap()

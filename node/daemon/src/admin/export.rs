@@ -5,10 +5,13 @@ use super::versions::Version;
 use crate::error::AdminError;
 use crate::serving::model_files;
 use crate::serving::origin::StoredOrigin;
+use crate::serving::source::StoredSource;
 use anyhow::Context;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use serde_json::{Map, Value};
+use starling_api::adapter_base::{BASE_KEY, GENERATION_CONFIG};
 use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER, write_file};
 use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportPart};
 use starling_checkpoint::lora::{self, MergePrecision};
@@ -39,6 +42,31 @@ fn add_tools(files: &mut SmallFiles) -> Option<ChatFormat> {
         tracing::warn!("the export has the model's own chat template, which may render no tools: {error:#}");
     };
     model_files::add_tools_to_template(files).inspect_err(warn).ok()
+}
+
+/// The generation settings with all tokens at which the node stops, if the model's own lack one. A base model's chat
+/// template often ends a turn with another token than its `eos_token_id`.
+fn with_stop_tokens(files: &SmallFiles, format: &ChatFormat) -> Option<(String, Vec<u8>)> {
+    let object = |name: &str| serde_json::from_slice::<Map<String, Value>>(files.get(name)?).ok();
+    // Without the file, transformers takes these from the model's configuration.
+    let is_inherited =
+        |(key, _): &(String, Value)| ["bos_token_id", "eos_token_id", "pad_token_id"].contains(&key.as_str());
+    let mut settings = object(GENERATION_CONFIG)
+        .or_else(|| Some(object("config.json")?.into_iter().filter(is_inherited).collect()))?;
+    let mut ids = match settings.get("eos_token_id") {
+        Some(Value::Array(ids)) => ids.clone(),
+        id => id.filter(|id| id.is_number()).cloned().into_iter().collect(),
+    };
+    let lacking: Vec<Value> =
+        format.stop_ids().iter().map(|id| Value::from(*id)).filter(|id| !ids.contains(id)).collect();
+    if lacking.is_empty() {
+        return None;
+    }
+    ids.extend(lacking);
+    settings.insert("eos_token_id".into(), ids.into());
+    // With this mark transformers may rebuild the settings from the model's configuration.
+    settings.shift_remove("_from_model_config");
+    Some((GENERATION_CONFIG.into(), format!("{:#}\n", Value::Object(settings)).into_bytes()))
 }
 
 /// The files of a checkpoint, from wherever the mesh has its weights.
@@ -107,7 +135,9 @@ impl Version<'_> {
     }
 
     async fn small_files(&self) -> Result<SmallFiles, AdminError> {
-        model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)
+        let mut files = model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)?;
+        StoredSource::take(&mut files);
+        Ok(files)
     }
 
     fn card(&self, files: &SmallFiles, origin: Option<&StoredOrigin>, adapter_on_origin: Option<bool>) -> Vec<u8> {
@@ -162,17 +192,20 @@ impl Version<'_> {
         let hub =
             origin.as_ref().filter(|origin| lies_on.is_some() && origin.weights == lies_on).map(|it| it.hub.clone());
         let card = self.card(&small, origin.as_ref(), Some(hub.is_some()));
-        let base = hub.as_ref().map_or_else(|| model.to_string(), |hub| hub.repository.clone());
         let prepare = move || -> anyhow::Result<_> {
-            let Some(adapter) = lora::peft_adapter(&bytes, &base)? else { return Ok(None) };
-            let mut config: serde_json::Value = serde_json::from_str(&adapter.config)?;
+            let Some(adapter) = lora::peft_adapter(&bytes, "")? else { return Ok(None) };
+            let mut config: Value = serde_json::from_str(&adapter.config)?;
+            // The name in the mesh may be one of the Hub, where it means other weights.
+            config[BASE_KEY] = hub.as_ref().map(|hub| &*hub.repository).into();
             if let Some(hub) = hub {
                 config["revision"] = hub.revision.into();
             }
             let mut files = vec![(CARD.to_owned(), card)];
             files.extend(small.remove(CARD).map(|card| (BASE_CARD.to_owned(), card)));
             // With the tokenizer beside them, the adapters get the prompts that they were trained on.
-            add_tools(&mut small);
+            if let Some(format) = add_tools(&mut small) {
+                files.extend(with_stop_tokens(&small, &format));
+            }
             files.extend(
                 small
                     .into_iter()
@@ -197,6 +230,7 @@ impl Version<'_> {
         let version = self.version;
         let prepare = move || -> anyhow::Result<CheckpointFiles> {
             if let Some(format) = add_tools(&mut files) {
+                files.extend(with_stop_tokens(&files, &format));
                 files.insert("Modelfile".into(), starling_gateway::modelfile(&format).into_bytes());
             }
             let config = files.remove("config.json").context("the model has no config.json")?;

@@ -4,6 +4,7 @@ use crate::error::AdminError;
 use crate::node::Node;
 use futures::future::join_all;
 use starling_api::points::Point;
+use starling_api::step_notices::{alarm, warnings};
 use starling_api::types::jobs::{Job, JobEntry, JobList, StepList, StepsQuery, UnavailableJobs};
 use starling_protocol::status::JobStatus;
 use starling_protocol::{ModelName, PolicyVersion};
@@ -49,5 +50,10 @@ pub(crate) async fn list(node: &Node) -> JobList {
 pub(super) async fn steps(node: Node, model: ModelName, query: StepsQuery) -> Result<StepList, AdminError> {
     let steps = node.core.steps(&model, PolicyVersion(query.from)).await.map_err(AdminError::failed)?;
     let flat_metrics = steps.iter().filter(|_| query.flat).map(|step| Point::of_step(0, step).values).collect();
-    Ok(StepList { model, steps, flat_metrics })
+    let jobs = if query.flat && !steps.is_empty() { list(&node).await } else { JobList::default() };
+    let notices = steps.iter().filter(|_| query.flat).map(|step| {
+        let group_size = jobs.known().find(|job| job.job == step.job).and_then(|job| job.group_size);
+        warnings(&step.metrics, group_size.map(u64::from)).into_iter().chain(alarm(&step.metrics)).collect()
+    });
+    Ok(StepList { model, flat_metrics, notices: notices.collect(), steps })
 }

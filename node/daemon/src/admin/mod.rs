@@ -49,6 +49,7 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::JOBS, async |node, (), ()| Ok(jobs::list(&node).await))
         .add(routes::SUBMIT_JOB, |node, (), job| to_the_end(async move { submission::submit_job(&node, job).await }))
         .add(routes::CHECK_JOB, async |node, (), mut job| submission::check_job(&node, &mut job).await)
+        .add(routes::PREVIEW_JOB, |node, (), request| submission::preview(node, request))
         .add(routes::STORE_TASK_CHUNK, |node, (), chunk| task_sets::store_chunk(node, chunk))
         .add(routes::STOP_JOB, |node, job, ()| submission::stop(node, job))
         .add(routes::STEPS, jobs::steps)

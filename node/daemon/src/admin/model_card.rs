@@ -32,7 +32,9 @@ impl Card<'_> {
         let library = if self.adapter_on_origin.is_some() { "peft" } else { "transformers" };
         let mut lines =
             vec!["---".to_owned(), format!("library_name: {library}"), "pipeline_tag: text-generation".into()];
-        lines.extend(self.origin.map(|origin| format!("base_model: {}", Value::from(&*origin.hub.repository))));
+        // The Hub and its users take this for the model on which an adapter is loaded.
+        let base_model = self.origin.filter(|_| self.adapter_on_origin != Some(false));
+        lines.extend(base_model.map(|origin| format!("base_model: {}", Value::from(&*origin.hub.repository))));
         lines.extend(self.licence());
         let datasets = jobs.iter().filter_map(|(job, _)| job.settings.as_ref()).flat_map(|it| &it.datasets);
         let datasets: BTreeSet<_> = datasets.filter_map(|dataset| dataset.split('@').next()).collect();
@@ -44,7 +46,7 @@ impl Card<'_> {
         let what = if self.adapter_on_origin.is_some() { "The LoRA adapters of version" } else { "Version" };
         lines.push(format!("{what} {version} of a model that was trained with Starling{}.", base.unwrap_or_default()));
         if self.adapter_on_origin == Some(false) {
-            lines.push("They apply to the weights that their job started from, which `starling checkpoint export --base` writes.".into());
+            lines.push("They apply to the weights that their job started from, which `starling checkpoint export --adapter` writes into `base/`.".into());
         }
         if self.base_card.is_some() {
             lines.push(format!("The base model's own card is [{BASE_CARD}]({BASE_CARD})."));

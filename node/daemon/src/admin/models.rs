@@ -5,6 +5,8 @@ use super::versions::Version;
 use crate::error::AdminError;
 use crate::node::Node;
 use crate::waits;
+use futures::TryFutureExt;
+use starling_api::adapter_base;
 use starling_api::checkpoint::check_empty;
 use starling_api::types::models::{
     ExportRequest, Exported, LeaderReport, ModelChange, ModelChanged, ModelDetails, ModelEntry, ModelList, ModelQuery,
@@ -18,6 +20,7 @@ use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::words::Quotes;
 use starling_protocol::{ModelName, NodeId};
+use std::path::PathBuf;
 
 pub(super) fn list(node: &Node) -> ModelList {
     let core = &node.core;
@@ -127,8 +130,14 @@ pub(super) async fn reopen(node: Node, model: ModelName) -> Result<Reopened, Adm
 pub(super) async fn export(node: Node, model: ModelName, request: ExportRequest) -> Result<Exported, AdminError> {
     let ExportRequest { out, checkpoint } = request;
     check_empty(&out).map_err(AdminError::failed)?;
-    let files = export::files(&node.core, &model, checkpoint).await?;
-    let version = files.version;
-    let save = move || files.save(&out).map(|()| Exported { model, version, out });
-    blocking(save).await.map_err(AdminError::failed)?.map_err(|e| AdminError::failed(format!("{e:#}")))
+    let save = async |query, out: PathBuf| {
+        let files = export::files(&node.core, &model, query).await?;
+        let version = files.version;
+        let saved = blocking(move || files.save(&out)).await.map_err(AdminError::failed)?;
+        saved.map(|()| version).map_err(|e| AdminError::failed(format!("{e:#}")))
+    };
+    let version = save(checkpoint.clone(), out.clone()).await?;
+    let base = adapter_base::add(&out, &checkpoint, version, |query, out| save(query, out).map_err(anyhow::Error::msg));
+    let base = base.await.map_err(|e| AdminError::failed(format!("{e:#}")))?;
+    Ok(Exported { model, version, out, base })
 }

@@ -21,7 +21,8 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     };
     let models: Vec<ModelView> = core.models().list().into_iter().map(view).collect();
     let agents = node.runner.as_ref().map(|runner| agents(runner.stats()));
-    let loading = [node.arrivals.loading(), model_loading::loading(core)].concat();
+    let tokenizing = node.tokenizing.lock().values().cloned().collect();
+    let loading = [node.arrivals.loading(), tokenizing, model_loading::loading(core)].concat();
     let waits = waits::current(node);
 
     // `doing` has the current work first, then the waits, then notices.

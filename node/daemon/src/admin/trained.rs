@@ -89,7 +89,7 @@ fn trained_as(
         return Ok(None);
     };
     if let Some(scores) = scores_of(step, id) {
-        rollout.reward = judging.reward(&rollout.reward, scores);
+        (rollout.reward, rollout.unscored) = (judging.reward(&rollout.reward, scores), false);
     }
     Ok(Some(rollout))
 }

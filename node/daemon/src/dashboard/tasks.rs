@@ -3,10 +3,11 @@
 use super::Page;
 use crate::error::AdminError;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::value::RawValue;
 use starling_core::runtime::blocking;
 use starling_core::task_sets::{Span, TaskReadError, TaskReader};
 use starling_protocol::job::JobSpec;
+use starling_protocol::task_line::columns;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Bounds of a response: 100 rows × 16 fields × 2,000 characters = 3.2 million characters.
@@ -64,16 +65,16 @@ impl Page {
 }
 
 fn fields_of(line: &str) -> Vec<Field> {
-    let task: Map<String, Value> = serde_json::from_str(line).unwrap_or_default();
+    let task = columns(line).unwrap_or_default();
     task.into_iter().filter(|(name, _)| name != "id").take(FIELDS_MAX).map(field).collect()
 }
 
-fn field((name, value): (String, Value)) -> Field {
+fn field((name, value): (String, &RawValue)) -> Field {
     let cut = |text: String| match text.char_indices().nth(FIELD_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     };
-    Field { name: cut(name), text: cut(value.as_str().map_or_else(|| value.to_string(), str::to_owned)) }
+    Field { name: cut(name), text: cut(serde_json::from_str(value.get()).unwrap_or_else(|_| value.to_string())) }
 }
 
 #[cfg(test)]

@@ -74,6 +74,7 @@ const RULES: &[Rule] = &[
         routes: &[
             "POST /starling/v1/jobs",
             "POST /starling/v1/jobs/check",
+            "POST /starling/v1/jobs/preview",
             "POST /starling/v1/tasks/chunks",
             "POST /starling/v1/jobs/{job}/stop",
             "GET /starling/v1/steps/{*model}",

@@ -18,12 +18,14 @@ use crate::serving::host::GatewayHost;
 use crate::serving::judge;
 use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::model_loading::{Arrivals, Stage};
+use crate::serving::source::StoredSource;
 use crate::{admin, dashboard, http, waits};
 use anyhow::{Context, anyhow};
 use futures::future::OptionFuture;
 use libp2p::Multiaddr;
 use starling_agents::{ModelApi, Network, RunError, Runner};
 use starling_api::data_dir::{DataDir, Running};
+use starling_api::types::jobs::SourcePart;
 use starling_api::types::nodes::describe_device;
 use starling_api::{BadInput, wall_clock};
 use starling_bootstrap::identity::{Ed25519Verifier, Identity};
@@ -201,6 +203,7 @@ async fn start(
     let bundles = bundles.context("cannot make the directory for deployed agents")?.map(Arc::new);
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {
+        tokenizing: Arc::default(),
         core: core.clone(),
         mesh: mesh.clone(),
         gateway: gateway.clone(),
@@ -313,6 +316,7 @@ async fn bring_one(core: &Arc<NodeCore>, model: &ModelName, path: &Path, arrival
         ImportError::Failed(e) => e.context(format!("--model {}", path.display())),
     })?;
     arrivals.enter(model, Stage::Founding);
+    let new = new.with_source(StoredSource::of(vec![SourcePart::Path(std::path::absolute(path)?)], None).await);
     new.create(core, model).await.map_err(|e| anyhow!("--model {}: {e}", path.display()))?;
     Ok(true)
 }

@@ -1,7 +1,6 @@
 //! The node behind its gateway: a [`Client`] of the mesh with the chat formats of its models.
 
-use crate::metrics;
-use crate::metrics::Episodes;
+use crate::metrics::{self, Episodes};
 use crate::serving::model_loading::Arrivals;
 use crate::serving::services::Services;
 use async_trait::async_trait;
@@ -9,7 +8,7 @@ use axum::response::Response;
 use futures::stream;
 use parking_lot::Mutex;
 use starling_core::NodeCore;
-use starling_core::client::{Client, Generation, GenerationError};
+use starling_core::client::{Claimed, Client, Generation, GenerationError};
 use starling_gateway::text::ChatFormat;
 use starling_gateway::{
     Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
@@ -17,7 +16,7 @@ use starling_gateway::{
 use starling_protocol::assignment::Assignment;
 use starling_protocol::rollout::Rollout;
 use starling_protocol::wire::{Generate, Scores};
-use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
+use starling_protocol::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::{OnceCell, mpsc};
@@ -51,6 +50,28 @@ impl NodeBackend {
 
     fn core(&self) -> &Arc<NodeCore> {
         self.client.core()
+    }
+
+    /// The claimed episodes, at least one, with the task's line in the first. After an error they have been given back.
+    async fn with_line(&self, claimed: Claimed, job: Option<JobId>) -> Result<Vec<Assignment>, ClaimError> {
+        let Claimed { mut assignments, wait, .. } = claimed;
+        let no_episode = || ClaimError::Wait(wait.unwrap_or_else(|| "the leader gave no reason".into()));
+        let first = assignments.first_mut().ok_or_else(no_episode)?;
+        let checked = match job {
+            // A model's next job may have begun meanwhile.
+            Some(job) if first.job != job => Err(ClaimError::NoJob(job)),
+            _ if first.has_long_task() => {
+                let line = self.client.long_task(first.episode).await;
+                line.map(|line| first.task_line = line).map_err(|why| ClaimError::Wait(why.to_string()))
+            }
+            _ => Ok(()),
+        };
+        if let Err(why) = &checked {
+            for assignment in &assignments {
+                self.client.abort(assignment, why.to_string()).await;
+            }
+        }
+        checked.map(|()| assignments)
     }
 
     async fn fetch_format(&self, model: &ModelName) -> Result<ChatFormat, BackendError> {
@@ -157,23 +178,14 @@ impl Backend for NodeBackend {
             None if filter.brings_task => return Err(ClaimError::NeedsModel),
             None => self.client.claim_one(&models, filter.job).await,
         };
-        // A model's next job may have begun meanwhile.
-        if let Some((job, other)) = filter.job.zip(claimed.assignments.first()).filter(|(job, a)| a.job != *job) {
-            self.client.abort(other, "an episode of another job was asked for".into()).await;
+        Ok(self.with_line(claimed, filter.job).await?.swap_remove(0))
+    }
+
+    async fn claim_group(&self, job: JobId) -> Result<Vec<Assignment>, ClaimError> {
+        if !self.core().models().list().iter().any(|a| a.running_job == Some(job)) {
             return Err(ClaimError::NoJob(job));
         }
-        let no_episode = || ClaimError::Wait(claimed.wait.unwrap_or_else(|| "the leader gave no reason".into()));
-        let mut assignment = claimed.assignments.into_iter().next().ok_or_else(no_episode)?;
-        if assignment.has_long_task() {
-            match self.client.long_task(assignment.episode).await {
-                Ok(line) => assignment.task_line = line,
-                Err(why) => {
-                    self.client.abort(&assignment, why.to_string()).await;
-                    return Err(ClaimError::Wait(why.to_string()));
-                }
-            }
-        }
-        Ok(assignment)
+        self.with_line(self.client.claim_group(job).await, Some(job)).await
     }
 
     async fn group_size(&self, model: &ModelName) -> Result<usize, ClaimError> {

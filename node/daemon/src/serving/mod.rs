@@ -11,4 +11,5 @@ pub(crate) mod model_import;
 pub mod model_loading;
 pub(crate) mod origin;
 pub mod services;
+pub(crate) mod source;
 pub mod template_worker;

@@ -4,12 +4,13 @@ use super::embedded;
 use super::model_files::chat_format;
 use super::model_loading::Arrivals;
 use super::origin::StoredOrigin;
+use super::source::StoredSource;
 use anyhow::{Context, ensure};
 use starling_api::checkpoint::write_file;
 use starling_api::types::jobs::HubOrigin;
 use starling_checkpoint::lora::{self, MergePrecision};
 use starling_checkpoint::tensor_files::SINGLE_FILE;
-use starling_checkpoint::{CheckpointError, Import, ImportLayout};
+use starling_checkpoint::{CheckpointError, Import, ImportLayout, companions};
 use starling_core::NodeCore;
 use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
@@ -120,6 +121,21 @@ impl NewModel {
 
     pub(crate) fn with_origin(self, origin: Option<HubOrigin>) -> Self {
         Self { origin, ..self }
+    }
+
+    pub(crate) fn with_source(mut self, source: Option<StoredSource>) -> Self {
+        source.iter().for_each(|source| source.add_to(&mut self.small_files));
+        self
+    }
+
+    /// The model with the tokenizer and the chat template of the adapter in `dir`.
+    pub(crate) async fn with_files_of(mut self, dir: &Path) -> Result<Self, ImportError> {
+        let from = dir.to_owned();
+        let apply = move || {
+            companions::apply_adapter(&mut self.small_files, &from)?;
+            check_chat_format(&from, &self.small_files).map(|()| self)
+        };
+        blocking(apply).await.map_err(ImportError::failed)?.map_err(|e| ImportError::refused(dir, e))
     }
 
     /// The model with `adapters` merged into its weights. The collector deletes those from before.

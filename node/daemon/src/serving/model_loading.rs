@@ -67,8 +67,8 @@ pub(crate) fn part_of(done_bytes: u64, of_bytes: u64, elapsed: Duration) -> Stri
     format!("{} of {}{left}", show_bytes(done_bytes), show_bytes(of_bytes))
 }
 
-fn progress(text: String, done_bytes: u64, of_bytes: u64, elapsed: Duration) -> Loading {
-    let left = time_left(done_bytes, of_bytes, elapsed);
+pub(crate) fn progress(text: String, done: u64, of: u64, elapsed: Duration) -> Loading {
+    let left = time_left(done, of, elapsed);
     Loading { text, left_ms: left.and_then(|left| left.as_millis().try_into().ok()) }
 }
 

@@ -7,11 +7,11 @@ use crate::nearest::nearest;
 use crate::node::Node;
 use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::origin::StoredOrigin;
+use crate::serving::source::{Likeness, StoredSource};
 use crate::serving::{embedded, model_files};
-use serde_json::Value;
 use starling_api::EMBEDDED_MODEL;
-use starling_api::types::jobs::{ModelOrigin, ModelSource, Submission};
-use starling_checkpoint::{Import, lora};
+use starling_api::types::jobs::{ModelOrigin, ModelSource, SourcePart, Submission};
+use starling_checkpoint::{Import, companions, lora};
 use starling_core::NodeCore;
 use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
@@ -27,12 +27,13 @@ const HEARS_WITHIN: Duration = Duration::from_secs(4);
 /// Most models that an error names.
 const NAMED_MAX: usize = 8;
 
-type SmallFiles = BTreeMap<String, Vec<u8>>;
+pub(super) type SmallFiles = BTreeMap<String, Vec<u8>>;
 
 /// A model that a submission names.
 #[derive(Clone, Copy)]
 pub(super) struct JobModel<'a> {
     source: &'a ModelSource,
+    parts: &'a [SourcePart],
     name: &'a ModelName,
     /// Its key in the job file.
     field: &'static str,
@@ -41,18 +42,30 @@ pub(super) struct JobModel<'a> {
 
 impl<'a> JobModel<'a> {
     pub(super) fn trained(s: &'a Submission) -> Self {
-        Self { source: &s.model, name: &s.spec.model, field: "model", only_existing: s.only_existing }
+        Self {
+            source: &s.model,
+            parts: &s.model_parts,
+            name: &s.spec.model,
+            field: "model",
+            only_existing: s.only_existing,
+        }
     }
 
     /// A mistyped name must not make the embedded model a teacher.
     pub(super) fn teacher(s: &'a Submission) -> Option<Self> {
         let (source, spec) = (s.teacher.as_ref().unwrap_or(&s.model), s.spec.teacher.as_ref()?);
         let is_brought = s.teacher.is_some() && (source.path.is_some() || source.from == Some(ModelOrigin::Embedded));
-        Some(Self { source, name: &spec.model, field: "teacher.model", only_existing: !is_brought })
+        Some(Self {
+            source,
+            parts: &s.teacher_parts,
+            name: &spec.model,
+            field: "teacher.model",
+            only_existing: !is_brought,
+        })
     }
 
     /// Whether the mesh has the model; an error if it must.
-    async fn exists(self, node: &Node) -> Result<bool, AdminError> {
+    pub(super) async fn exists(self, node: &Node) -> Result<bool, AdminError> {
         // Otherwise the embedded model could take the name of a model that this node is still reading.
         node.arrivals.wait(self.name).await;
         let core = &node.core;
@@ -70,8 +83,14 @@ impl<'a> JobModel<'a> {
 
     /// Creates the model, from its path or from the embedded one, unless the mesh has it. Returns whether it is new.
     /// An adapter is merged into weights of the type `merged`.
-    pub(super) async fn create(self, node: &Node, merged: WeightDtype) -> Result<bool, AdminError> {
+    pub(super) async fn create(
+        self,
+        node: &Node,
+        merged: WeightDtype,
+        warnings: &mut Vec<String>,
+    ) -> Result<bool, AdminError> {
         if self.exists(node).await? {
+            warnings.extend(self.check_source(node).await?);
             return Ok(false);
         }
         let (core, field, adapter) = (&node.core, self.field, self.adapter(merged).await?);
@@ -88,10 +107,44 @@ impl<'a> JobModel<'a> {
             ImportError::Failed(e) => AdminError::failed(format!("{e:#}")),
         };
         let mut new = new.map_err(|e| refused("path", e))?.with_origin(self.source.hub.clone());
-        if let Some(adapter) = adapter {
+        if let Some((adapter, dir)) = adapter.zip(self.source.adapter.as_ref()) {
+            new = new.with_files_of(dir).await.map_err(|e| refused("adapter", e))?;
             new = new.merged(core, adapter).await.map_err(|e| refused("adapter", e))?;
         }
+        let new = new.with_source(StoredSource::of(self.parts(), self.source.hub.clone()).await);
         new.create(core, self.name).await.map(|()| true).map_err(AdminError::failed)
+    }
+
+    fn parts(self) -> Vec<SourcePart> {
+        let paths = self.source.path.iter().chain(&self.source.adapter).cloned().map(SourcePart::Path);
+        if self.parts.is_empty() && self.source.name == *self.name { paths.collect() } else { self.parts.to_vec() }
+    }
+
+    /// Refuses a job that names other weights than those from which the mesh's model was imported. Returns a warning
+    /// if that cannot be told.
+    pub(super) async fn check_source(self, node: &Node) -> Result<Option<String>, AdminError> {
+        let (Self { field, name, .. }, parts) = (self, self.parts());
+        if parts.is_empty() {
+            return Ok(None);
+        }
+        // A name of the Hub is also the name by which a job continues the mesh's model.
+        let is_own_name = parts == [SourcePart::Hub(name.to_string())];
+        let stored = StoredSource::take(&mut with_leader(|| model_files::fetch(&node.core, name)).await?);
+        let remedy = format!("to import that, give it another `{field}.name`");
+        let Some((stored, asked)) = stored.zip(StoredSource::of(parts, None).await) else {
+            let warning =
+                format!("{field}: the job uses the mesh's {name}, which may not come from `{field}.path`: {remedy}");
+            return Ok((!is_own_name).then_some(warning));
+        };
+        let both =
+            format!("{field}: the mesh's {name} was imported from {stored}, and this job names {asked}: {remedy}");
+        match stored.compare(&asked) {
+            Likeness::Same => Ok(None),
+            Likeness::Different if !is_own_name => Err(AdminError::conflict(format!(
+                "{both}; to use the mesh's model, name it without a path or an adapter"
+            ))),
+            Likeness::Different | Likeness::Unknown => Ok(Some(format!("{both}; the job uses the mesh's model"))),
+        }
     }
 
     async fn adapter(self, merged: WeightDtype) -> Result<Option<Vec<u8>>, AdminError> {
@@ -103,18 +156,34 @@ impl<'a> JobModel<'a> {
         read.map(Some).map_err(|e| AdminError::bad(format!("{field}: {e}")))
     }
 
-    /// The model's files but for its weights, and whether it is gated. A model of the Hub is checked as far as these tell.
-    async fn describe(self, node: &Node) -> Result<(SmallFiles, bool), AdminError> {
-        let (core, field) = (&node.core, format!("{}.path", self.field));
+    /// The model's files but for its weights, as the mesh has them or will have them.
+    pub(super) async fn small_files(self, node: &Node) -> Result<SmallFiles, AdminError> {
         if self.exists(node).await? {
-            let mut files = with_leader(|| model_files::fetch(core, self.name)).await?;
+            return with_leader(|| model_files::fetch(&node.core, self.name)).await;
+        }
+        let (ModelSource { path, adapter, .. }, field) = (self.source.clone(), self.field);
+        let read = move || {
+            let mut files = embedded::small_files();
+            if let Some(path) = path {
+                super::paths::check_visible(&format!("{field}.path"), &path)?;
+                files = Import::read_small_files(&path).map_err(|e| AdminError::bad(format!("{field}.path: {e}")))?;
+            }
+            if let Some(dir) = adapter {
+                companions::apply_adapter(&mut files, &dir)
+                    .map_err(|e| AdminError::bad(format!("{field}.adapter: {e}")))?;
+            }
+            Ok(files)
+        };
+        blocking(read).await.map_err(AdminError::failed)?
+    }
+
+    /// The model's small files, and whether it is gated. A model of the Hub is checked as far as these tell.
+    async fn describe(self, node: &Node) -> Result<(SmallFiles, bool), AdminError> {
+        let (core, field, mut files) = (&node.core, format!("{}.path", self.field), self.small_files(node).await?);
+        if is_known(core, self.name) {
             let is_gated = StoredOrigin::take(&mut files).is_some_and(|origin| origin.hub.gated);
             return Ok((files, is_gated));
         }
-        let Some(path) = self.source.path.clone() else { return Ok((embedded::small_files(), false)) };
-        super::paths::check_visible(&field, &path)?;
-        let files = blocking(move || Import::read_small_files(&path)).await.map_err(AdminError::failed)?;
-        let files = files.map_err(|e| AdminError::bad(format!("{field}: {e}")))?;
         let Some(hub) = &self.source.hub else { return Ok((files, false)) };
         if !core.has(Role::Server) {
             return Err(AdminError::failed(CreateModelError::NotAServer));
@@ -136,11 +205,11 @@ impl<'a> JobModel<'a> {
     }
 }
 
-/// Refuses a submission by its models' small files, so before any weights are downloaded or read.
-pub(super) async fn check(node: &Node, s: &Submission) -> Result<(), AdminError> {
+/// Refuses a submission by its models' small files, so before any weights are downloaded or read. Returns warnings.
+pub(super) async fn check(node: &Node, s: &Submission) -> Result<Vec<String>, AdminError> {
     let (teacher, is_shared) = (JobModel::teacher(s), s.spec.strangers.may_serve());
     if teacher.is_none() && !is_shared && s.model.hub.is_none() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let (files, is_gated) = JobModel::trained(s).describe(node).await?;
     if is_gated && is_shared && !s.share_gated_weights {
@@ -150,36 +219,12 @@ pub(super) async fn check(node: &Node, s: &Submission) -> Result<(), AdminError>
             s.spec.model
         )));
     }
-    let Some(teacher) = teacher else { return Ok(()) };
+    let Some(teacher) = teacher else { return Ok(Vec::new()) };
     let (of_teacher, _) = teacher.describe(node).await?;
-    let differs = blocking(move || first_difference(&files, &of_teacher)).await.map_err(AdminError::failed)?;
-    differs.map_or(Ok(()), |(id, own, other)| {
-        Err(AdminError::bad(format!(
-            "teacher.model: expected the tokenizer of {}, in which token {id} is {own}, got that of {}, in which it is \
-             {other}; such a model can teach through its transcripts",
-            s.spec.model, teacher.name
-        )))
-    })
-}
-
-/// The first id that two models' tokenizers give to different tokens, with these. The teacher may have more tokens.
-fn first_difference(own: &SmallFiles, teacher: &SmallFiles) -> Option<(u64, String, String)> {
-    let (own, teacher) = (vocabulary(own), vocabulary(teacher));
-    let (id, token) = own.into_iter().find(|(id, token)| teacher.get(id) != Some(token))?;
-    Some((id, format!("{token:?}"), teacher.get(&id).map_or("missing".into(), |token| format!("{token:?}"))))
-}
-
-fn vocabulary(files: &SmallFiles) -> BTreeMap<u64, String> {
-    let tokenizer: Value =
-        files.get("tokenizer.json").and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default();
-    let vocab = &tokenizer["model"]["vocab"];
-    let by_name =
-        vocab.as_object().into_iter().flatten().filter_map(|(token, id)| Some((id.as_u64()?, token.as_str())));
-    // Unigram models list their tokens with scores.
-    let listed = (0..).zip(vocab.as_array().into_iter().flatten()).filter_map(|(id, it)| Some((id, it[0].as_str()?)));
-    let added = tokenizer["added_tokens"].as_array().into_iter().flatten();
-    let added = added.filter_map(|token| Some((token["id"].as_u64()?, token["content"].as_str()?)));
-    by_name.chain(listed).chain(added).map(|(id, token)| (id, token.to_owned())).collect()
+    let names = (s.spec.model.clone(), teacher.name.clone());
+    blocking(move || super::teacher::check((&names.0, &files), (&names.1, &of_teacher)))
+        .await
+        .map_err(AdminError::failed)?
 }
 
 /// Whether the node knows the model. Just after its start it may have models in its store that it has not announced

@@ -2,10 +2,15 @@
 //! puts the job into the model's log. It also stops jobs.
 
 mod architecture;
+mod capacity;
 mod job_models;
 mod paths;
+mod rows;
 pub(crate) mod task_sets;
-mod transcripts;
+mod teacher;
+mod tokenizer;
+
+pub(crate) use rows::preview;
 
 use crate::error::AdminError;
 use crate::node::Node;
@@ -56,24 +61,21 @@ pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChec
             "warm_start: expected a supervised job of the same model without strangers, got another",
         ));
     }
-    job_models::check(node, s).await?;
-    Ok(JobChecked { model: s.spec.model.clone() })
+    Ok(JobChecked { model: s.spec.model.clone(), warnings: job_models::check(node, s).await? })
 }
 
 /// Puts a job into its model's log, behind its warm start; creates the models that the mesh lacks.
 pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitReport, AdminError> {
-    let (core, model) = (&node.core, check_job(node, &mut s).await?.model);
-    let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype).await?;
-    for text in std::mem::take(&mut s.files) {
-        core.blobs().put(text.into_bytes()).await.map_err(AdminError::failed)?;
-    }
-    let mut warnings = Vec::new();
+    let (core, JobChecked { model, warnings: of_models }) = (&node.core, check_job(node, &mut s).await?);
+    let rows::Tokenized { submission: mut s, mut warnings, notes } = rows::prepare(node, s).await?;
+    warnings.extend(of_models);
+    let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype, &mut warnings).await?;
     if let Some(stage) = &mut s.warm_start {
         prepare(core, &mut stage.spec, stage.chooses_learning_rate, &mut warnings).await?;
     }
     prepare(core, &mut s.spec, s.chooses_learning_rate, &mut warnings).await?;
     if let Some(teacher) = JobModel::teacher(&s) {
-        teacher.create(node, s.spec.trainer.dtype).await?;
+        teacher.create(node, s.spec.trainer.dtype, &mut warnings).await?;
     }
     let mut warm_start = None;
     if let Some(stage) = s.warm_start {
@@ -81,13 +83,18 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         warm_start = Some(WarmStartReport { job: log(core, stage.spec).await?, steps, learning_rate });
     }
     let learning_rate = s.chooses_learning_rate.then_some(s.spec.trainer.learning_rate);
+    let trainer = (s.spec.steps > 0).then(|| s.spec.trainer_spec());
     let job = log(core, JobSpec { warm_start: warm_start.as_ref().map(|stage| stage.job), ..s.spec }).await;
     if let (Err(_), Some(stage)) = (&job, &warm_start) {
         // Submitting the file again would otherwise train on the transcripts twice.
         let stop = ControlEntry::JobEnded { job: stage.job, end: JobEnd::Stopped };
         drop(with_leader(|| propose(core, &model, &stop)).await);
     }
-    Ok(SubmitReport { job: job?, model, created, learning_rate, warnings, warm_start })
+    let job = job?;
+    if let Some(trainer) = trainer {
+        warnings.extend(capacity::warning(core, &model, &trainer).await);
+    }
+    Ok(SubmitReport { job, model, created, learning_rate, warnings, notes, warm_start })
 }
 
 /// Makes the job's sets durable on two nodes, and fills in the settings that depend on its model.
@@ -101,10 +108,6 @@ async fn prepare(
     // Replicas of former releases would not know these fields.
     if with_leader(|| layout(core, &model)).await? != Layout::Files {
         (spec.optimizer_state_paced, spec.datasets) = (false, Vec::new());
-    }
-    if spec.supervised {
-        let files = with_leader(|| model_files::fetch(core, &model)).await?;
-        warnings.extend(transcripts::tokenize_set(core, spec, files).await?);
     }
     let manifests = task_sets::take(core, spec).await?;
     task_sets::check_voters(core, spec)?;
@@ -204,6 +207,7 @@ mod tests {
             created,
             learning_rate,
             warnings: Vec::new(),
+            notes: Vec::new(),
             warm_start: None,
         };
         let there = report(false, None).text(&submitted);

@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use starling_checkpoint::LlamaConfig;
 use starling_compute::FinishReason;
 use starling_compute::{
-    Constraint, EngineError, GenerateRequest, GpuError, InferenceStats, SampledToken, SamplingParams, ScoreRequest,
-    ScoreSink, TokenSink, WeightFormat,
+    EngineError, GenerateRequest, GpuError, InferenceStats, SampledToken, ScoreRequest, ScoreSink, TokenSink,
+    WeightFormat,
 };
 use starling_protocol::job::WeightDtype;
 use starling_protocol::wire::Delay;

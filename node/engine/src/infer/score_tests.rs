@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use candle_core::Device;
 use starling_checkpoint::examples::{tiny_config, tiny_configs};
-use starling_compute::FinishReason;
-use starling_compute::{SampledToken, TokenScores};
+use starling_compute::{FinishReason, SampledToken, SamplingParams, TokenScores};
 
 use super::*;
 use crate::score::sequence_logprobs;

@@ -6,8 +6,7 @@ use std::time::Duration;
 use candle_core::Device;
 use half::bf16;
 use starling_checkpoint::examples::{tiny_config, tiny_configs};
-use starling_compute::FinishReason;
-use starling_compute::SampledToken;
+use starling_compute::{FinishReason, SampledToken, SamplingParams};
 
 use super::*;
 use crate::cpu::model::Matrix;

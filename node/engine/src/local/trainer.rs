@@ -4,7 +4,7 @@ use super::SharedBases;
 use crate::{ComputeDevice, Trainer};
 use starling_checkpoint::lora;
 use starling_compute::{
-    BlockingTrainer, ComputeError, Saved, StepInput, StepReport, Stepped, TrainerConfig, TrainerStart, WeightFiles,
+    BlockingTrainer, ComputeError, Saved, StepInput, StepReport, Stepped, TrainerConfig, TrainerStart,
 };
 use starling_protocol::files::FileSink;
 

@@ -9,6 +9,7 @@ use starling_compute::{
 use starling_protocol::NodeId;
 use starling_protocol::algorithm::Preset;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
+use starling_protocol::volunteers::TokenCheck;
 
 use super::*;
 use crate::testing::{devices, varied_weights};

@@ -31,8 +31,6 @@ use starling_compute::train::loss::Loss;
 use starling_compute::{Sample, StepReport, TrainError, TrainerConfig};
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
-use starling_protocol::step::LeftOutSamples;
-use starling_protocol::volunteers::TokenCheck;
 
 use crate::device::{ComputeDevice, flops_per_s};
 use crate::kernels::rope::RopeTable;

@@ -20,7 +20,7 @@ use starling_protocol::files::{FileBytes, NamedFiles};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 
-use super::{Trainer, batch};
+use super::Trainer;
 use crate::cpu::CpuModel;
 use crate::cpu::model::{Holding, Matrix};
 use crate::device::ComputeDevice;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use candle_core::{Device, Tensor};
-use safetensors::tensor::{Dtype, SafeTensors};
+use safetensors::tensor::Dtype;
 use starling_checkpoint::optimizer_state::{FILE, OptimizerState, StatePart};
-use starling_checkpoint::tensor_files::{EMBEDDINGS, SafetensorsWriter, TensorOutput, TensorSpec, widen};
-use starling_compute::{TrainError, TrainerConfig};
+use starling_checkpoint::tensor_files::{EMBEDDINGS, widen};
+use starling_compute::TrainError;
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 

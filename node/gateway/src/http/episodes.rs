@@ -4,13 +4,15 @@ use super::{bearer, unauthorized};
 use crate::api::ApiError;
 use crate::api::fields::parse;
 use crate::backend::ClaimRequest;
+use crate::ending::Outcome;
 use crate::episode::{Episode, KEY_PREFIX};
 use crate::gateway::{EpisodeHandle, EpisodeInfo, Gateway, info};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use starling_protocol::reward::Reward;
 use starling_protocol::{EpisodeId, JobId, ModelName};
@@ -24,6 +26,15 @@ struct Begin {
     job: Option<JobId>,
     agent: Option<String>,
     brings_task: Option<bool>,
+    group: Option<bool>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Begun {
+    #[serde(flatten)]
+    lease: Value,
+    /// As it was written, because a parsed number may lose digits.
+    task: Box<RawValue>,
 }
 
 /// Header with the scheme of the caller's URL, set by the end of its TLS: the node itself, or a proxy before it.
@@ -50,7 +61,7 @@ pub(super) async fn begin(
     State(gateway): State<Gateway>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<Begun>, ApiError> {
     let body = gateway.body(body).await?;
     let begin: Begin = parse(&body)?;
     let agent = begin.agent.unwrap_or_else(|| "http".into());
@@ -58,24 +69,31 @@ pub(super) async fn begin(
         return Err(ApiError::invalid("agent", "at most 256 bytes"));
     }
     let brings_task = begin.brings_task.unwrap_or(false);
-    let handle = gateway.begin(ClaimRequest { model: begin.model, job: begin.job, brings_task }, agent).await?;
-    let a = &handle.assignment;
-    let task: Value = match serde_json::from_str(&a.task_line) {
+    let handles = match (begin.group, begin.job) {
+        (Some(true), Some(job)) if !brings_task => gateway.begin_group(job, &agent).await?,
+        (Some(true), _) => return Err(ApiError::invalid("group", "it together with `job`, and without `brings_task`")),
+        (_, job) => vec![gateway.begin(ClaimRequest { model: begin.model, job, brings_task }, agent).await?],
+    };
+    let (handle, a) = (&handles[0], &handles[0].assignment);
+    let task = match serde_json::from_str(&a.task_line) {
         Ok(task) => task,
         Err(e) => {
             let cause = format!("task {:?} is not JSON: {e}", a.task.id);
-            // The episode was opened a moment ago, and no agent knows it.
-            let _ = gateway.abort(a.episode, cause.clone()).await;
+            gateway.abort_all(&handles, &cause).await;
             return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "task_malformed", cause));
         }
     };
-    let base_url = base_url(&headers, &handle);
-    Ok(Json(json!({
-        "episode": a.episode, "api_key": handle.key.0, "base_url": base_url, "model": a.model, "job": a.job,
-        "task": task, "task_id": a.task.id, "task_set": a.task.set, "seed": a.seed, "purpose": a.purpose,
+    let mut lease = json!({
+        "episode": a.episode, "api_key": handle.key.0, "base_url": base_url(&headers, handle), "model": a.model,
+        "job": a.job, "task_id": a.task.id, "task_set": a.task.set, "seed": a.seed, "purpose": a.purpose,
         "policy_version": a.policy_version, "sampling": a.sampling,
         "lease_expires_ms": a.lease_expires, "lease_ttl_ms": a.lease_ttl_ms,
-    })))
+    });
+    if begin.group == Some(true) {
+        let own = |EpisodeHandle { assignment, key, .. }: &EpisodeHandle| json!({ "episode": assignment.episode, "api_key": key.0, "seed": assignment.seed });
+        lease["rest_of_group"] = handles[1..].iter().map(own).collect();
+    }
+    Ok(Json(Begun { lease, task }))
 }
 
 /// The episode in the path, if the key belongs to it.
@@ -99,6 +117,7 @@ fn own(gateway: &Gateway, id: &str, headers: &HeaderMap) -> Result<Arc<Episode>,
 #[serde(deny_unknown_fields)]
 struct End {
     reward: Reward,
+    unscored: Option<bool>,
     metrics: Option<BTreeMap<String, Metric>>,
     task_id: Option<String>,
 }
@@ -127,7 +146,8 @@ pub(super) async fn end(
     let body = gateway.body(body).await?;
     let end: End = parse(&body)?;
     let metrics = end.metrics.into_iter().flatten().map(|(name, Metric(value))| (name, value)).collect();
-    let rollout = gateway.end_task(episode.id(), end.reward, metrics, end.task_id.as_deref()).await?;
+    let outcome = Outcome { reward: end.reward, unscored: end.unscored.unwrap_or(false) };
+    let rollout = gateway.end_task(episode.id(), outcome, metrics, end.task_id.as_deref()).await?;
     Ok(Json(json!({ "episode": episode.id(), "rollout": rollout })))
 }
 

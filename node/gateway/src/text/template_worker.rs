@@ -14,6 +14,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -23,8 +24,8 @@ const SOON: Duration = Duration::from_millis(20);
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// Longest text of a rendering: more than any context has room for.
 const TEXT_LEN_BYTES_MAX: u64 = 64 << 20;
-/// Most idle processes of each template.
-const IDLE_MAX: usize = 4;
+/// Most idle processes of each template. With fewer than cores, tokenizing a set would keep starting new ones.
+static IDLE_MAX: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(0, usize::from).max(4));
 
 /// The program that calls [`serve`], with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +74,7 @@ impl Apart {
         }
         let text = message.map_err(|e| FormatError::Render(wrong(&e)))?;
         let mut idle = idle();
-        if idle.len() < IDLE_MAX {
+        if idle.len() < *IDLE_MAX {
             idle.push(process);
         }
         text.map_err(FormatError::Render)

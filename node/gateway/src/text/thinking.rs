@@ -106,6 +106,13 @@ impl ThoughtTags {
         }
     }
 
+    /// The reasoning with which `text` begins, with or without its opening tag, and the rest.
+    pub(crate) fn split(self, text: &str) -> Option<(&str, &str)> {
+        let (reasoning, rest) = text.split_once(self.close)?;
+        let opened = reasoning.trim_start().strip_prefix(self.open).and_then(|it| it.strip_prefix(self.label));
+        Some((opened.unwrap_or(reasoning), rest))
+    }
+
     /// What a model writes after `prompt` to give the answer that `whole` ends with. A template may open or close a
     /// reasoning block in prompts only, and may print no `reasoning` in `whole`.
     pub(crate) fn answer_after(self, prompt: &str, whole: &str, reasoning: &str) -> Option<String> {
@@ -115,13 +122,12 @@ impl ThoughtTags {
         }
         let (opened, reasoning) = (self.before_opening(prompt), reasoning.trim());
         let rest = after(whole, prompt).or_else(|| after(whole, opened?))?;
-        let (printed, answer) =
-            rest.split_once(close).map_or((None, rest), |(it, answer)| (Some(it), answer.trim_start()));
+        let (printed, answer) = rest.split_once(close).map_or((None, rest), |(it, answer)| (Some(it), answer));
         let is_whole = printed.map_or(reasoning.is_empty() && opened.is_none(), |it| it.contains(reasoning));
         let opening = if opened.is_some() { String::new() } else { [open, label, line].concat() };
         Some(match is_whole && after(whole, prompt).is_some() {
             true => rest.to_owned(),
-            false => [&opening, reasoning, line, close, line, line, answer].concat(),
+            false => [&opening, reasoning, line, close, line, line, answer.trim_start()].concat(),
         })
     }
 

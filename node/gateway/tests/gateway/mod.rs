@@ -18,3 +18,4 @@ mod structured;
 mod support;
 mod templates;
 mod thinking;
+mod transcripts;

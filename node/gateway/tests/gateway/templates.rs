@@ -28,7 +28,7 @@ fn list(value: &Value) -> &[Value] {
 }
 
 /// A model with a token for each byte and these special tokens, of which `</s>` and `<|eom_id|>` end a completion.
-fn format(template: &str, specials: &[&str]) -> ChatFormat {
+pub(super) fn format(template: &str, specials: &[&str]) -> ChatFormat {
     let mut tokenizer: Value = serde_json::from_str(&byte_model::tokenizer_json()).unwrap();
     let added = specials.iter().zip(256..).map(|(special, id)| {
         let mut token = tokenizer["added_tokens"][0].clone();
@@ -47,9 +47,9 @@ fn format(template: &str, specials: &[&str]) -> ChatFormat {
     .unwrap()
 }
 
-const SPECIALS: [&str; 6] = ["</s>", "<|end|>", "<|system|>", "<|user|>", "<|assistant|>", "<|tool|>"];
+pub(super) const SPECIALS: [&str; 6] = ["</s>", "<|end|>", "<|system|>", "<|user|>", "<|assistant|>", "<|tool|>"];
 
-fn own(name: &str) -> String {
+pub(super) fn own(name: &str) -> String {
     std::fs::read_to_string(goldens().join(format!("templates/{name}.jinja"))).unwrap()
 }
 
@@ -253,7 +253,7 @@ impl Model {
         let mut asked = vec![row.clone(), row.clone()];
         asked[0]["messages"].as_array_mut().unwrap().truncate(1);
         row["messages"].as_array_mut().unwrap().push(json!({ "role": "assistant", "content": "It rains." }));
-        let sequences = starling_gateway::supervised::tokenize(&self.format, &row).unwrap();
+        let sequences = starling_gateway::supervised::tokenize(&self.format, &row.to_string()).unwrap().sequences;
         let turns = sequences.iter().flat_map(|sequence| {
             let text = |range: std::ops::Range<usize>| self.format.decode_all(&sequence.tokens[range]);
             sequence.trained.iter().map(move |(start, end)| [text(0..*start), text(*start..*end)])
@@ -324,31 +324,6 @@ async fn the_templates_of_a_directory_agree_with_transformers() {
     let made = Command::new(python).arg(goldens().join("make_templates.py")).arg(&dir).arg("--every").output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     check(&dir, &serde_json::from_slice(&made.stdout).unwrap()).await;
-}
-
-#[test]
-fn only_the_answers_of_a_transcript_that_are_meant_to_train_do() {
-    let format = format(&own("no_tools"), &SPECIALS);
-    let trained = |row: Value| {
-        let sequences = starling_gateway::supervised::tokenize(&format, &row).map_err(|e| e.to_string())?;
-        let spans = sequences.iter().flat_map(|it| it.trained.iter().map(|(start, end)| &it.tokens[*start..*end]));
-        Ok::<_, String>(spans.map(|answer| format.decode(answer)).collect::<Vec<_>>())
-    };
-    let say = |text: &str| json!({ "role": "assistant", "content": text, "tool_calls": null });
-    let unweighted = json!({ "role": "assistant", "content": "a", "weight": 0 });
-    assert_eq!(trained(json!({ "messages": [user("1"), unweighted, user("2"), say("b"), user("3")] })).unwrap(), ["b"]);
-    assert_eq!(
-        trained(json!({ "prompt": [user("1"), say("a"), user("2")], "completion": [say("b")] })).unwrap(),
-        ["b"]
-    );
-    let call =
-        json!({ "role": "assistant", "tool_calls": [{ "function": { "name": "calc", "arguments": { "x": 1 } } }] });
-    let messages = json!([user("1"), call, { "role": "tool", "name": "calc", "content": "2" }, say("b")]);
-    let as_texts = json!({ "messages": messages.to_string(), "tools": calc().to_string() });
-    assert_eq!(trained(as_texts).unwrap(), [r#"{"name": "calc", "arguments": {"x": 1}}"#, "b"]);
-    assert!(
-        trained(json!({ "messages": [user("1"), unweighted] })).unwrap_err().starts_with("expected an assistant's")
-    );
 }
 
 #[test]

@@ -143,6 +143,9 @@ impl JobFile {
         let submission = Submission {
             only_existing: model.from == Some(ModelOrigin::Mesh),
             chooses_learning_rate: !has_rate && spec.steps > 0,
+            model_parts: model_on_hub.named(&model),
+            teacher_parts: teacher_on_hub.iter().zip(&teacher).flat_map(|(hub, source)| hub.named(source)).collect(),
+            check_prompts: false,
             model,
             spec,
             files: reader.files,

@@ -3,7 +3,7 @@
 use crate::task_source::TaskSource;
 use crate::text_or_table::text_or_table;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use starling_gateway::supervised::Row;
 use starling_protocol::algorithm::Preset;
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec, TaskSetSpec, TrainerSpec};
@@ -88,21 +88,6 @@ impl TranscriptsTable {
 /// The id of a line that has something to train on. The node checks the rest, once it has the model's chat template.
 pub(super) fn id_of(line: &str) -> Result<String, String> {
     let id = crate::task_file::task_id(line)?;
-    let row: Value = serde_json::from_str(line).unwrap_or_default();
-    let list = |column: &str| match &row[column] {
-        Value::String(text) => serde_json::from_str::<Vec<Value>>(text).ok(),
-        other => other.as_array().cloned(),
-    };
-    let Some(messages) = list("messages").or_else(|| list("prompt").and(list("completion"))) else {
-        let columns: Vec<_> = row.as_object().into_iter().flat_map(|row| row.keys()).collect();
-        return Err(format!(
-            "transcript {id}: expected a list of messages in `messages`, or in both `prompt` and `completion`, got the \
-             columns {columns:?}"
-        ));
-    };
-    let roles: Vec<_> = messages.iter().filter_map(|message| message["role"].as_str()).collect();
-    match roles.contains(&"assistant") {
-        true => Ok(id),
-        false => Err(format!("transcript {id}: expected an assistant's message to train on, got the roles {roles:?}")),
-    }
+    Row::read(line).map_err(|error| format!("transcript {id}: {error}"))?;
+    Ok(id)
 }

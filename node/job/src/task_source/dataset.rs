@@ -1,5 +1,7 @@
 //! Folders laid out as Hugging Face datasets: finds the files of a split, and of a subset.
 
+use super::card::{self, Card};
+use super::splits;
 use anyhow::{Context, bail, ensure};
 use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 /// Depth to which a dataset's folders are searched.
 const DEPTH_MAX: usize = 3;
+/// The same where a card names the files.
+const DEPTH_WITH_CARD_MAX: usize = 16;
 /// Names of splits in files and folders, most usual first; for evaluation the first that exists counts.
 pub(crate) const TRAIN: &[&str] = &["train", "training"];
 /// See [`TRAIN`].
@@ -96,7 +100,7 @@ pub(super) fn is_metadata(path: &Path) -> bool {
     is_named_as_metadata(path) && File::open(path).is_ok_and(is_one_object)
 }
 
-fn is_named_as_metadata(path: &Path) -> bool {
+pub(super) fn is_named_as_metadata(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let last_word = name.strip_suffix(".json").and_then(|stem| stem.rsplit(['_', '-', '.']).next());
     last_word.is_some_and(|word| METADATA.contains(&word))
@@ -107,7 +111,7 @@ pub(super) fn is_arrow(path: &Path) -> bool {
 }
 
 /// The files below `dir` that may have rows.
-fn walk(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn walk(dir: &Path, depth_max: usize) -> anyhow::Result<Vec<PathBuf>> {
     let (mut paths, mut folders) = (Vec::new(), vec![(dir.to_owned(), 0)]);
     while let Some((folder, depth)) = folders.pop() {
         for entry in std::fs::read_dir(folder)? {
@@ -120,7 +124,7 @@ fn walk(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
             }
             if !path.is_dir() {
                 paths.push(path);
-            } else if depth < DEPTH_MAX {
+            } else if depth < depth_max {
                 folders.push((path, depth + 1));
             }
         }
@@ -160,19 +164,58 @@ pub(super) fn files(
     split: Option<&str>,
     usual: &[&str],
 ) -> anyhow::Result<Vec<PathBuf>> {
-    choose(&all_files(dir, walk(dir)?)?, subset, split, usual)
+    let has_card = matches!(card_in(dir), Ok(Some(_)));
+    let paths = walk(dir, if has_card { DEPTH_WITH_CARD_MAX } else { DEPTH_MAX })?;
+    let inside = paths.iter().filter_map(|path| Some(path.strip_prefix(dir).ok()?.to_str()?.to_owned()));
+    let mut listed: Vec<String> = inside.collect();
+    listed.sort_unstable();
+    let as_on_hub =
+        || Ok(listed_files(dir, &listed, subset, split, usual)?.iter().map(|file| dir.join(file)).collect());
+    if has_card {
+        return as_on_hub();
+    }
+    // A user's directory may have more than one dataset, so the Hub's wider rules apply only where no name is clear.
+    let all = all_files(dir, paths)?;
+    let is_plain = all.iter().all(|file| file.own_split().is_none() && file.folders == all[0].folders);
+    choose(&all, subset, split, usual).or_else(|error| if is_plain { as_on_hub() } else { Err(error) })
 }
 
-/// As [`files`], among the `listed` ones of a repository, which are not downloaded yet.
-pub(super) fn listed_files<'a>(
-    listed: impl Iterator<Item = &'a String>,
+/// The files that `load_dataset` reads among the `listed` ones of a repository, of which only the card has to be in
+/// `dir`. Where it would refuse the subset or the split, the names of files and directories may still have them.
+pub(super) fn listed_files(
+    dir: &Path,
+    listed: &[String],
     subset: Option<&str>,
     split: Option<&str>,
     usual: &[&str],
-) -> anyhow::Result<Vec<PathBuf>> {
-    let is_hidden = |path: &Path| path.iter().any(|part| part.to_string_lossy().starts_with(['.', '_']));
-    let paths = listed.map(PathBuf::from).filter(|path| !is_hidden(path) && !is_named_as_metadata(path));
-    choose(&all_files(Path::new(""), paths.collect())?, subset, split, usual)
+) -> anyhow::Result<Vec<String>> {
+    let by_names = || -> anyhow::Result<Vec<String>> {
+        let is_hidden = |path: &Path| path.iter().any(|part| part.to_string_lossy().starts_with(['.', '_']));
+        let paths = listed.iter().map(PathBuf::from).filter(|path| !is_hidden(path) && !is_named_as_metadata(path));
+        let chosen = choose(&all_files(Path::new(""), paths.collect())?, subset, split, usual)?;
+        Ok(chosen.iter().map(|file| file.to_string_lossy().into()).collect())
+    };
+    let splits = match (card_in(dir), subset) {
+        (Ok(Some(card)), _) => card.splits(listed, subset),
+        (Ok(None), None) => splits::inferred(listed),
+        (Ok(None), Some("default")) if by_names().is_err() => splits::inferred(listed),
+        (Ok(None), Some(_)) => return by_names(),
+        (Err(error), _) => Err(error),
+    };
+    let wanted = split.map_or(usual.to_vec(), |split| vec![split]);
+    splits.and_then(|splits| splits::files_of(&splits, &wanted)).or_else(|error| {
+        let Ok(files) = by_names() else { return Err(error) };
+        tracing::warn!(
+            "the files are chosen by their names, first {}, where `load_dataset` would fail: {error:#}",
+            files[0]
+        );
+        Ok(files)
+    })
+}
+
+fn card_in(dir: &Path) -> anyhow::Result<Option<Card>> {
+    let Ok(bytes) = std::fs::read(dir.join(card::FILE)) else { return Ok(None) };
+    Card::parse(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}'))
 }
 
 fn choose(all: &[DataFile], subset: Option<&str>, split: Option<&str>, usual: &[&str]) -> anyhow::Result<Vec<PathBuf>> {

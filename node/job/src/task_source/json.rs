@@ -161,13 +161,17 @@ pub(super) fn has_id(object: &str) -> serde_json::Result<bool> {
 /// # Errors
 /// Says how to write the tasks.
 pub(super) fn ensure_one_task(object: &str) -> anyhow::Result<()> {
-    let fields: Map<String, Value> = serde_json::from_str(object)?;
+    // A number beyond f64 is no `Value`, and may well be in a task.
+    let lenient = |(name, raw): (String, &RawValue)| (name, serde_json::from_str(raw.get()).unwrap_or_default());
+    let fields: Map<String, Value> = starling_protocol::task_line::columns(object)?.into_iter().map(lenient).collect();
     ensure!(!fields.is_empty(), "expected tasks, got an empty object");
     let are_columns = fields.values().all(|value| value.get("0").is_some());
     // A conversation is a list of objects, too.
     let is_task = |item: &Value| item.is_object() && item.get("role").is_none();
+    // Beside a prompt, a list of objects is a column, such as tools or test cases.
+    let is_row = ["prompt", "messages", "conversations"].iter().any(|name| fields.contains_key(*name));
     let is_set = |value: &Value| value.as_array().is_some_and(|items| items.iter().any(is_task));
-    let all = fields.iter().find(|(_, value)| are_columns || is_set(value));
+    let all = fields.iter().find(|(_, value)| are_columns || !is_row && is_set(value));
     if let Some((name, _)) = all {
         bail!(
             "expected an object for each task, got a single one with all of them in {name:?}: write one a line, with pandas by \

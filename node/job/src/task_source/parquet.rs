@@ -4,6 +4,8 @@
 //! unpacks the pages that zstd packed: the library is told that their column is not compressed, and hands them over as
 //! they are.
 
+mod values;
+
 use anyhow::bail;
 use bytes::Bytes;
 use parquet::basic::CompressionCodec;
@@ -14,9 +16,7 @@ use parquet::file::metadata::RowGroupMetaData;
 use parquet::file::reader::{FileReader, RowGroupReader};
 use parquet::file::serialized_reader::{SerializedFileReader, SerializedPageReader};
 use parquet::record::reader::{RowIter, TreeBuilder};
-use parquet::record::{Field, Row};
 use parquet::schema::types::Type;
-use serde_json::Value;
 use std::fs::File;
 use std::sync::Arc;
 use zstd_safe::{DCtx, InBuffer, OutBuffer};
@@ -28,11 +28,11 @@ const PAGE_LEN_BYTES_MAX: usize = 1 << 30;
 /// Rows that are decoded at a time. Their pages stay in memory meanwhile.
 const ROWS_AT_ONCE: usize = 8;
 
-/// Hands each row of `file` to `add`.
+/// Hands each row of `file` to `add`, with the values as JSON.
 ///
 /// # Errors
 /// The library's error, or the name of a compression that is not supported.
-pub(super) fn read(file: File, mut add: impl FnMut(Value) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(super) fn read(file: File, mut add: impl FnMut(Vec<(String, String)>) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let reader = SerializedFileReader::new(file.try_clone()?)?;
     let file = Arc::new(file);
     for i in 0..reader.num_row_groups() {
@@ -49,24 +49,10 @@ pub(super) fn read(file: File, mut add: impl FnMut(Value) -> anyhow::Result<()>)
         for row in
             TreeBuilder::new().with_batch_size(ROWS_AT_ONCE).as_iter(group.metadata().schema_descr_ptr(), &group)?
         {
-            add(object_of(&row?))?;
+            add(values::columns(&row?, group.metadata().schema_descr().root_schema()))?;
         }
     }
     Ok(())
-}
-
-fn object_of(row: &Row) -> Value {
-    Value::Object(row.get_column_iter().map(|(name, field)| (name.clone(), value_of(field))).collect())
-}
-
-/// The field as JSON. A single-precision number keeps its short form: 0.1, not 0.10000000149011612.
-fn value_of(field: &Field) -> Value {
-    match field {
-        Field::Float(number) => number.to_string().parse::<f64>().map_or(Value::Null, Value::from),
-        Field::Group(row) => object_of(row),
-        Field::ListInternal(list) => list.elements().iter().map(value_of).collect(),
-        other => other.to_json_value(),
-    }
 }
 
 struct RowGroup<'a> {
@@ -171,7 +157,8 @@ mod tests {
         for file in files {
             let mut rows = Vec::new();
             read(super::super::rows::tests::file_of(file), |row| {
-                rows.push(row);
+                let parsed = row.into_iter().map(|(name, json)| (name, serde_json::from_str(&json).unwrap()));
+                rows.push(serde_json::Value::Object(parsed.collect()));
                 Ok(())
             })
             .unwrap();
@@ -181,7 +168,6 @@ mod tests {
             ];
             assert_eq!(rows, expected);
         }
-        assert_eq!([0.1, f32::NAN].map(|n| value_of(&Field::Float(n))), [json!(0.1), json!(null)]);
         let error = unpack(&[0x28, 0xb5, 0x2f, 0xfd, 0x20], 0).unwrap_err().to_string();
         assert!(error.contains("it is cut off"), "{error}");
     }

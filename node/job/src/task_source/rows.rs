@@ -5,8 +5,10 @@ use super::text::Text;
 use super::{parquet, table};
 use crate::task_file::Sink;
 use anyhow::{Context, bail};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use starling_protocol::task::TASK_LINE_LEN_BYTES_MAX;
+use starling_protocol::task_line::columns;
+use std::fmt::{Display, Write as _};
 use std::fs::File;
 use std::io::{Cursor, Read, Seek};
 
@@ -38,16 +40,27 @@ impl<'a, 'b> TaskLines<'a, 'b> {
         format!("row-{:06}", self.tasks)
     }
 
-    /// A row whose `id` may be missing or a number.
-    pub(super) fn add_row(&mut self, line: usize, row: Map<String, Value>) -> anyhow::Result<()> {
-        let id = match row.get("id") {
-            Some(Value::String(id)) => id.clone(),
-            Some(Value::Number(id)) => id.to_string(),
-            _ => self.name(),
-        };
-        let mut task = Map::from_iter([("id".to_owned(), Value::String(id))]);
-        task.extend(row.into_iter().filter(|(name, _)| name != "id"));
-        self.add(line, &Value::Object(task).to_string())
+    /// A row whose values print as JSON. Its `id` comes first, and is its position unless it has a string or a number.
+    pub(super) fn add_row(
+        &mut self,
+        line: usize,
+        row: impl IntoIterator<Item = (String, impl Display)>,
+    ) -> anyhow::Result<()> {
+        let (mut id, mut rest) = (Value::from(self.name()).to_string(), String::new());
+        for (name, value) in row {
+            if name != "id" {
+                write!(rest, ",{}:{value}", Value::from(name))?;
+                continue;
+            }
+            match value.to_string() {
+                own if own.starts_with('"') => id = own,
+                // Agents of every release rely on a string here.
+                own if own.starts_with(|c: char| c == '-' || c.is_ascii_digit()) => id = Value::from(own).to_string(),
+                own if own == "null" => {}
+                own => write!(rest, ",\"original_id\":{own}")?,
+            }
+        }
+        self.add(line, &format!("{{\"id\":{id}{rest}}}"))
     }
 
     /// Adds an object without an `id`. The rest of it stays as it was written: a parsed number might lose digits.
@@ -71,7 +84,7 @@ pub(super) enum Kind {
 impl Kind {
     /// The format by a file's extension.
     pub(super) fn of_name(name: &str) -> Self {
-        let end = name.rsplit('.').next().unwrap_or_default();
+        let end = name.trim_end_matches(".gz").rsplit('.').next().unwrap_or_default();
         if ["csv", "tsv"].iter().any(|table| end.eq_ignore_ascii_case(table)) { Self::Table } else { Self::Any }
     }
 
@@ -126,7 +139,7 @@ pub(super) fn add_file(file: File, kind: Kind, is_alone: bool, tasks: &mut TaskL
     let Some(mut text) = add_unless_json(file, kind, tasks)? else { return Ok(()) };
     let mut only = OnlyObject::default();
     each_object(&mut text, &mut |line, object| {
-        let row = serde_json::from_str(object).with_context(|| format!("line {line}: expected a JSON object"))?;
+        let row = columns(object).with_context(|| format!("line {line}: expected a JSON object"))?;
         only.note(object);
         // Line numbers are only meaningful within one file.
         tasks.add_row(0, row)
@@ -163,11 +176,7 @@ fn add_unless_json(mut file: File, kind: Kind, tasks: &mut TaskLines<'_, '_>) ->
     file.by_ref().take(parquet::MAGIC.len() as u64).read_to_end(&mut start)?;
     file.rewind()?;
     if start == parquet::MAGIC {
-        let add = |row| {
-            let Value::Object(row) = row else { bail!("expected rows with columns, got {row}") };
-            tasks.add_row(0, row)
-        };
-        return parquet::read(file, add).map(|()| None);
+        return parquet::read(file, |row| tasks.add_row(0, row)).map(|()| None);
     }
     let mut text = without_fence(Text::new(file))?;
     if kind.is_table(&mut text)? { table::read(text, tasks).map(|()| None) } else { Ok(Some(text)) }
@@ -248,13 +257,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn columns_stay_in_their_order() {
-        let Ok(Value::Object(row)) = serde_json::from_str("{\"a\":1,\"id\":7,\"b\":2,\"c\":3}") else {
-            panic!("a row")
-        };
+    fn columns_keep_their_order_and_numbers_their_digits() {
+        let row = columns(r#"{"a":1,"id":7,"b":717897987691852588770249,"c":3}"#).unwrap();
         assert_eq!(
             written(|out| TaskLines::new(out).add_row(0, row)).unwrap(),
-            "{\"id\":\"7\",\"a\":1,\"b\":2,\"c\":3}\n"
+            "{\"id\":\"7\",\"a\":1,\"b\":717897987691852588770249,\"c\":3}\n"
         );
     }
 
@@ -296,5 +303,6 @@ pub(super) mod tests {
             assert!(error.contains(message), "{text}: {error}");
         }
         tasks("{\"messages\":[{\"role\":\"user\",\"content\":\"hi\"}]}").unwrap();
+        tasks(r#"{"conversations":[{"from":"human"}],"tools":[{"type":"function"}],"answer":1e400}"#).unwrap();
     }
 }

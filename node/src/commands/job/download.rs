@@ -12,6 +12,16 @@ use starling_job::model_source::PendingWeights;
 /// # Errors
 /// [`BadInput`] for a name that the Hub does not give out, or the node's refusal.
 pub(super) async fn download_models(client: &AdminClient, job: &mut ReadJob) -> anyhow::Result<()> {
+    let Some(pending) = download_small_files(client, job).await? else { return Ok(()) };
+    client.call_long(routes::CHECK_JOB, &job.submission, || "it checks the job's models".into()).await?;
+    pending.download().await
+}
+
+/// Downloads all but the models' weights. `None` if nothing is needed of the Hub.
+pub(super) async fn download_small_files(
+    client: &AdminClient,
+    job: &mut ReadJob,
+) -> anyhow::Result<Option<PendingWeights>> {
     let (mut pending, mut is_needed) = (PendingWeights::default(), false);
     let model = ("model", &mut job.model_on_hub, Some(&mut job.submission.model));
     for (field, parts, source) in [model, ("teacher.model", &mut job.teacher_on_hub, job.submission.teacher.as_mut())] {
@@ -23,8 +33,5 @@ pub(super) async fn download_models(client: &AdminClient, job: &mut ReadJob) -> 
             is_needed = true;
         }
     }
-    if is_needed {
-        client.call_long(routes::CHECK_JOB, &job.submission, || "it checks the job's models".into()).await?;
-    }
-    pending.download().await
+    Ok(is_needed.then_some(pending))
 }

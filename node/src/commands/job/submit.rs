@@ -28,10 +28,8 @@ struct Submitted {
 ///
 /// # Errors
 /// [`starling_api::BadInput`] for the file, or the node's refusal.
-pub async fn submit(client: &AdminClient, file: &Path, json: bool) -> anyhow::Result<()> {
-    let read =
-        uploading(client, async |upload| read_job(file, upload).await.with_context(|| file.display().to_string()));
-    let mut job = read.await?;
+pub async fn submit(client: &AdminClient, file: &Path, check_prompts: bool, json: bool) -> anyhow::Result<()> {
+    let mut job = read(client, file, check_prompts).await?;
     download_models(client, &mut job).await?;
     let ReadJob { submission, task_sets, .. } = job;
     let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
@@ -40,4 +38,13 @@ pub async fn submit(client: &AdminClient, file: &Path, json: bool) -> anyhow::Re
         let sets = submitted.task_sets.iter().map(ToString::to_string);
         std::iter::once(submitted.report.text(&submission)).chain(sets).collect::<Vec<_>>().join("\n")
     })
+}
+
+/// Reads a job file, and uploads its large sets.
+pub(super) async fn read(client: &AdminClient, file: &Path, check_prompts: bool) -> anyhow::Result<ReadJob> {
+    let read =
+        uploading(client, async |upload| read_job(file, upload).await.with_context(|| file.display().to_string()));
+    let mut job = read.await?;
+    job.submission.check_prompts = check_prompts;
+    Ok(job)
 }

@@ -6,6 +6,8 @@ use super::service::ServiceJudges;
 use crate::serving::backend::NodeBackend;
 use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use starling_core::leader::{JudgeFailure, Judges};
 use starling_gateway::{AskError, Backend, Gateway, asked_again, number_in, winner_in};
@@ -15,6 +17,15 @@ use starling_protocol::ledger::{AcceptedRollout, Unjudged};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
+
+/// The line that a judge's program reads.
+#[derive(Serialize)]
+struct Question<'a> {
+    #[serde(flatten)]
+    of_episode: Value,
+    /// As it was written, because a parsed number may lose digits.
+    task: &'a RawValue,
+}
 
 /// Questions that the judge of one group gets at a time.
 const AT_ONCE_MAX: usize = 16;
@@ -72,14 +83,14 @@ impl JudgeSet {
     ) -> Result<Vec<f64>, JudgeFailure> {
         let missing = || JudgeFailure::NotNow(format!("this node has no program of that name: --judge {name}=COMMAND"));
         let program = self.programs.get(name).ok_or_else(missing)?;
-        let task: Value = serde_json::from_str(task).unwrap_or_default();
+        let task = serde_json::from_str(task).unwrap_or(RawValue::NULL);
         let mut asked = Vec::with_capacity(episodes.len());
         for episode in episodes {
             let rollout = &episode.rollout.rollout;
-            let task = json!({
-                "id": rollout.task.id, "task": task, "text": episode.text,
-                "reward": rollout.reward, "metrics": rollout.metrics,
+            let of_episode = json!({
+                "id": rollout.task.id, "text": episode.text, "reward": rollout.reward, "metrics": rollout.metrics,
             });
+            let task = Question { of_episode, task };
             asked.push(async move {
                 let score = program.ask(&rollout.task.id, job.model.as_str(), &task).await;
                 score.map_err(JudgeFailure::Failed)

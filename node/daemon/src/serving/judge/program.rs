@@ -4,7 +4,8 @@
 use super::{Address, TIME_LIMIT};
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use starling_agents::{
     AbortCause, ClaimOutcome, EndRefused, EpisodeHost, EpisodePurpose, EpisodeReport, EpisodeStart, Runner,
     RunnerConfig,
@@ -62,12 +63,12 @@ impl ProgramJudge {
     ///
     /// # Errors
     /// The program's failure, in words.
-    pub async fn ask(&self, id: &str, model: &str, task: &Value) -> Result<f64, String> {
+    pub async fn ask(&self, id: &str, model: &str, task: &impl Serialize) -> Result<f64, String> {
         let (tell, reported) = oneshot::channel();
         let episode = EpisodeId(rand::random());
         let start = EpisodeStart {
             episode,
-            task_line: task.to_string(),
+            task_line: serde_json::to_string(task).map_err(|e| e.to_string())?,
             has_long_task: false,
             base_url: self.at.base_url.clone(),
             api_key: self.at.api_key.clone(),

@@ -133,8 +133,10 @@ pub(super) async fn echo(
             text: echo.text,
             logprobs: echo.logprobs.as_ref().map(|(logprobs, _)| logprobs.clone()),
             finish_reason: Some(finish_reason(FinishReason::Length)),
+            token_ids: settings.token_ids.then(Vec::new),
         };
         if !nothing && let Some(&(id, logprob)) = prompts.scores[i].next.first() {
+            choice.token_ids.iter_mut().for_each(|ids| ids.push(id));
             if let (Some(logprobs), Some((_, mut offset))) = (&mut choice.logprobs, echo.logprobs) {
                 logprobs.add_scored(&target.format, id, Some(logprob), &prompts.scores[i].next, &mut offset);
             }

@@ -50,6 +50,7 @@ pub(super) struct CompletionRequest<'a> {
     #[serde(rename = "user")]
     _user: Option<IgnoredAny>,
     add_special_tokens: Option<bool>,
+    return_token_ids: Option<bool>,
     // Fields that are not honoured; a value without an effect is accepted.
     suffix: Option<Value>,
     num_beams: Option<Value>,
@@ -188,6 +189,7 @@ impl<'a> CompletionRequest<'a> {
             choices,
             logprobs: logprobs.is_some(),
             top_logprobs: logprobs.unwrap_or(0),
+            token_ids: self.return_token_ids.unwrap_or(false),
             ..Settings::default()
         };
         let options = Options { stream, include_usage, echoes, echo: None, logprobs };

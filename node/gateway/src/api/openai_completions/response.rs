@@ -26,6 +26,9 @@ pub(super) struct Choice {
     pub(super) text: String,
     pub(super) logprobs: Option<Logprobs>,
     pub(super) finish_reason: Option<&'static str>,
+    /// vLLM's field for `return_token_ids`: the sampled ids, with the stop token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) token_ids: Option<Vec<u32>>,
 }
 
 /// Usage without the number of thought tokens, which a chat's usage has: here thoughts are text like any other.
@@ -85,6 +88,7 @@ pub(super) fn whole<'a>(id: &'a str, calls: &'a Calls, options: &Options) -> Com
                 text,
                 logprobs,
                 finish_reason: Some(answer.finish().map_or("stop", finish_reason)),
+                token_ids: call.settings.token_ids.then(|| answer.token_ids.clone()),
             });
         }
     }

@@ -44,7 +44,7 @@ impl CompletionStream {
         let mut index = 0;
         for prompt in 0..calls.list.len() {
             for i in 0..calls.list[prompt].answers.len() {
-                let is_scored = self.is_scored(prompt);
+                let (is_scored, wants_ids) = (self.is_scored(prompt), calls.list[prompt].settings.token_ids);
                 let answer = &mut calls.list[prompt].answers[i];
                 let (shown, offset) = &mut self.shown[index];
                 let text = answer.text()[*shown..].to_owned();
@@ -60,7 +60,8 @@ impl CompletionStream {
                         logprobs
                     });
                     let finish_reason = if last { answer.finish().map(finish_reason) } else { None };
-                    self.chunk(calls, vec![Choice { index, text, logprobs, finish_reason }], None, out);
+                    let token_ids = wants_ids.then(|| std::mem::take(&mut answer.token_ids));
+                    self.chunk(calls, vec![Choice { index, text, logprobs, finish_reason, token_ids }], None, out);
                 }
                 index += 1;
             }
@@ -80,7 +81,7 @@ impl Renderer for CompletionStream {
                 self.shown[index].1 = len;
                 logprobs
             });
-            self.chunk(calls, vec![Choice { index, text, logprobs, finish_reason: None }], None, out);
+            self.chunk(calls, vec![Choice { index, text, logprobs, finish_reason: None, token_ids: None }], None, out);
         }
     }
 

@@ -36,6 +36,7 @@ struct TokenizeRequest {
 struct DetokenizeRequest {
     model: Option<String>,
     tokens: Vec<u32>,
+    skip_special_tokens: Option<bool>,
 }
 
 /// Names of the tokenizer's special tokens.
@@ -74,7 +75,7 @@ pub(crate) async fn tokenize(
     agreed(&gateway, model, tokens).await.map(Json)
 }
 
-/// The text of ids, special tokens included.
+/// The text of ids, with special tokens unless they are to be skipped.
 pub(crate) async fn detokenize(
     State(gateway): State<Gateway>,
     headers: HeaderMap,
@@ -82,8 +83,9 @@ pub(crate) async fn detokenize(
 ) -> Result<Json<Value>, ApiError> {
     let _place = admit(&gateway, &headers)?;
     let body = gateway.body(body).await?;
-    let DetokenizeRequest { model, tokens } = fields::parse(&body)?;
-    agreed(&gateway, model, |format| Ok(json!({ "prompt": format.decode_all(&tokens) }))).await.map(Json)
+    let DetokenizeRequest { model, tokens, skip_special_tokens } = fields::parse(&body)?;
+    let decode = if skip_special_tokens == Some(true) { ChatFormat::decode } else { ChatFormat::decode_all };
+    agreed(&gateway, model, |format| Ok(json!({ "prompt": decode(format, &tokens) }))).await.map(Json)
 }
 
 /// The answer of `model`, or the one on which all models agree.

@@ -1,10 +1,10 @@
 //! A committed step as a line.
 
-use crate::report::history::{JobHistory, Learned, Step};
+use crate::report::history::{JobHistory, Step};
 use crate::report::notes::truncated;
 use crate::report::series::{Sample, Scale, bins, parts, show, show_seconds};
+use starling_api::step_notices::{alarm, warnings};
 use starling_api::terminal::{Colour, Terminal, plain};
-use starling_protocol::alarm::MismatchAlarm;
 use std::collections::BTreeMap;
 
 /// Blocks of the small curve behind a reward.
@@ -69,41 +69,12 @@ impl Lines {
         let times = format!("collect {}  train {}", seconds(step.metrics.collect_ms), seconds(step.metrics.train_ms));
         parts.push(Part::new(times, Colour::Soft));
         parts.extend(truncated(step.metrics.rollout_stats.as_ref()).map(|message| Part::new(message, Colour::Look)));
-        parts.extend(nothing(step, history).map(|message| Part::new(message, Colour::Look)));
-        if let (Learned::AllEqual, Some(cause)) = (step.learned(history.group_size), step.metrics.equal_rewards_cause) {
-            parts.push(Part::new(format!("({})", cause.advice()), Colour::Look));
-        }
-        parts.extend(step.metrics.left_out.map(|left_out| Part::new(left_out.to_string(), Colour::Look)));
-        parts.extend(alarm(step).map(|message| Part::new(message, Colour::Alarm)));
+        parts.extend(
+            warnings(&step.metrics, history.group_size).into_iter().map(|message| Part::new(message, Colour::Look)),
+        );
+        parts.extend(alarm(&step.metrics).map(|message| Part::new(message, Colour::Alarm)));
         laid_out(&head, &parts, out)
     }
-}
-
-/// Why a step trained nothing, if it did not train.
-fn nothing(step: &Step, history: &JobHistory) -> Option<String> {
-    let why = match step.learned(history.group_size) {
-        Learned::FromGroups => return None,
-        Learned::AllEqual => match step.groups(history.group_size) {
-            Some(all) => format!("{all} of {all} groups had equal rewards"),
-            None => "all groups had equal rewards".into(),
-        },
-        Learned::NoCalls => "the agent never asked the model".into(),
-        Learned::LeftOut => "the trainer could not take the batch".into(),
-    };
-    Some(format!("{why}: nothing trained"))
-}
-
-/// The alarm on the mismatch in words. Without an alarm the number tells a person nothing.
-fn alarm(step: &Step) -> Option<String> {
-    let kl = step.metrics.mismatch_kl;
-    let kl = if kl.is_finite() { format!("{kl:.2}") } else { "no number".into() };
-    let what = match step.metrics.mismatch_alarm? {
-        MismatchAlarm::Rising => format!("is drifting away from the one that sampled (mismatch KL {kl})"),
-        MismatchAlarm::AboveLimit => {
-            format!("is far from the one that sampled (mismatch KL {kl}, above the job's limit)")
-        }
-    };
-    Some(format!("alarm: the trained model {what}"))
 }
 
 /// A reward's course up to step `last`, in up to eight blocks.
@@ -198,7 +169,7 @@ mod tests {
         let stats =
             |truncated_fraction| RolloutStats { completions: 128, truncated_fraction, ..RolloutStats::default() };
         let all = json!({ "episodes": { "sums": 128 }, "groups_uninformative": 16, "timelines": 128,
-                          "rollout_stats": stats(1.0), "equal_rewards_cause": "max_tokens" });
+                          "reward": { "sums": 0.0 }, "rollout_stats": stats(1.0), "equal_rewards_cause": "max_tokens" });
         let some = json!({ "trained_tokens": 9, "rollout_stats": stats(0.25), "equal_rewards_cause": "max_tokens" });
         let few = json!({ "trained_tokens": 9, "rollout_stats": stats(0.02) });
         let got = lines(&[all, some, few], Terminal::default());

@@ -1,0 +1,135 @@
+//! A job's rows before its model is imported. Transcripts are tokenized by the gateway's code, and the job's log then
+//! names tokens, which every leader trains on as they are. A preview takes the same way, and stores no tokens.
+
+use super::job_models::JobModel;
+use super::tokenizer::{Rows, SetTokenizer};
+use crate::error::AdminError;
+use crate::node::Node;
+use starling_api::types::jobs::Submission;
+use starling_api::types::preview::{Preview, PreviewRequest, RowPreview, SetPreview, TokenSpan};
+use starling_core::runtime::blocking;
+use starling_gateway::text::ChatFormat;
+use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
+use starling_protocol::task::TaskIndexer;
+use starling_protocol::transcript::TokenSequence;
+use starling_storage::Durability;
+use starling_storage::blobs::put_blob;
+
+const PREVIEWED_MAX: usize = 1000;
+
+/// A submission with tokens in place of its transcripts.
+pub(super) struct Tokenized {
+    pub(super) submission: Submission,
+    pub(super) warnings: Vec<String>,
+    pub(super) notes: Vec<String>,
+}
+
+/// Stores the job's sets, tokenizes its transcripts, and checks its prompts if it asks for that.
+pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized, AdminError> {
+    store_files(node, &mut s).await?;
+    let (mut warnings, mut unlike_trl, checks_prompts) = (Vec::new(), Vec::new(), s.check_prompts);
+    if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts {
+        return Ok(Tokenized { submission: s, warnings, notes: Vec::new() });
+    }
+    let (files, node) = (JobModel::trained(&s).small_files(node).await?, node.clone());
+    let work = move || {
+        let tokenizer = SetTokenizer::new(node, &files)?;
+        for (name, file, is_supervised) in
+            files_of(&mut s).filter(|(.., is_supervised)| *is_supervised || checks_prompts)
+        {
+            let mut found = match is_supervised {
+                true => store_tokens(&tokenizer, &name, file)?,
+                false => tokenizer.run((&name, file), Rows::SomePrompts, |_| Ok(()))?,
+            };
+            if is_supervised && !found.unused_columns.is_empty() {
+                found.warnings.push(format!("the columns {:?} are not used", found.unused_columns));
+            }
+            warnings.extend(found.warnings.iter().map(|warning| format!("{name}: {warning}")));
+            found.unlike_trl.retain(|difference| !unlike_trl.contains(difference));
+            unlike_trl.extend(found.unlike_trl);
+        }
+        let note = (!unlike_trl.is_empty()).then(|| format!("unlike in TRL's SFTTrainer, {}", unlike_trl.join("; ")));
+        Ok(Tokenized { submission: s, warnings, notes: note.into_iter().collect() })
+    };
+    blocking(work).await.map_err(AdminError::failed)?
+}
+
+/// `POST /jobs/preview`. The collector deletes the rows, which no job names.
+pub(crate) async fn preview(
+    node: Node,
+    PreviewRequest { mut submission, rows }: PreviewRequest,
+) -> Result<Preview, AdminError> {
+    if rows > PREVIEWED_MAX {
+        return Err(AdminError::bad(format!("rows: expected at most {PREVIEWED_MAX}, got {rows}")));
+    }
+    store_files(&node, &mut submission).await?;
+    let model = JobModel::trained(&submission);
+    if model.exists(&node).await? {
+        model.check_source(&node).await?;
+    }
+    let files = model.small_files(&node).await?;
+    let work = move || {
+        let tokenizer = SetTokenizer::new(node, &files)?;
+        let tasks = if submission.check_prompts { Rows::Prompts } else { Rows::Tasks };
+        let sets = files_of(&mut submission).map(|(name, file, is_supervised)| {
+            let mut first_rows = Vec::new();
+            let found = tokenizer.run((&name, file), if is_supervised { Rows::Transcripts } else { tasks }, |row| {
+                if first_rows.len() < rows {
+                    let sequences = row.sequences.iter().map(|sequence| spans(&tokenizer.format, sequence)).collect();
+                    first_rows.push(RowPreview { id: row.id, sequences });
+                }
+                Ok(())
+            });
+            found.map(|found| SetPreview { first_rows, ..found })
+        });
+        Ok(Preview { context_len: tokenizer.format.context_len(), sets: sets.collect::<Result<_, AdminError>>()? })
+    };
+    blocking(work).await.map_err(AdminError::failed)?
+}
+
+async fn store_files(node: &Node, s: &mut Submission) -> Result<(), AdminError> {
+    for text in std::mem::take(&mut s.files) {
+        node.core.blobs().put(text.into_bytes()).await.map_err(AdminError::failed)?;
+    }
+    Ok(())
+}
+
+/// Each file of rows with its name, and whether it has transcripts.
+fn files_of(s: &mut Submission) -> impl Iterator<Item = (String, &mut Manifest, bool)> {
+    s.warm_start.iter_mut().map(|stage| &mut stage.spec).chain([&mut s.spec]).flat_map(|spec| {
+        let is_supervised = spec.supervised;
+        spec.tasks.iter_mut().flat_map(move |set| {
+            let heldout = set.heldout.as_mut().map(|file| (format!("{}.heldout", set.name), file, is_supervised));
+            std::iter::once((format!("{}.train", set.name), &mut set.train, is_supervised)).chain(heldout)
+        })
+    })
+}
+
+/// Replaces the transcripts in `file` with their tokens.
+fn store_tokens(tokenizer: &SetTokenizer, name: &str, file: &mut Manifest) -> Result<SetPreview, AdminError> {
+    let (mut indexer, mut pending) = (TaskIndexer::new(starling_protocol::task_line::task_id), Vec::new());
+    let mut store = |chunk: &[u8]| {
+        indexer.add_chunk(chunk).map_err(|e| AdminError::bad(format!("{name}, as tokens: {e}")))?;
+        put_blob(&**tokenizer.node.core.store(), chunk, Durability::Buffered).map_err(AdminError::failed)
+    };
+    let found = tokenizer.run((name, file), Rows::Transcripts, |row| {
+        serde_json::to_writer(&mut pending, &row).map_err(AdminError::failed)?;
+        pending.push(b'\n');
+        while pending.len() > CHUNK_LEN_BYTES {
+            store(pending.drain(..CHUNK_LEN_BYTES).as_slice())?;
+        }
+        Ok(())
+    })?;
+    store(&pending)?;
+    *file = indexer.finish().map_err(AdminError::failed)?.0;
+    Ok(found)
+}
+
+fn spans(format: &ChatFormat, sequence: &TokenSequence) -> Vec<TokenSpan> {
+    let marked: Vec<(u32, bool)> = sequence.tokens.iter().copied().zip(sequence.loss_mask()).collect();
+    let span = |run: &[(u32, bool)]| {
+        let tokens: Vec<u32> = run.iter().map(|(id, _)| *id).collect();
+        TokenSpan { text: format.decode_all(&tokens), tokens, trained: run[0].1 }
+    };
+    marked.chunk_by(|a, b| a.1 == b.1).map(span).collect()
+}

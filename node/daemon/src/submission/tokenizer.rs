@@ -1,0 +1,192 @@
+//! Tokenizes the rows of a set on all cores, and sums up what is found in them. Everything here blocks.
+
+use super::job_models::SmallFiles;
+use crate::error::AdminError;
+use crate::node::Node;
+use crate::serving::{model_files, model_loading};
+use rayon::prelude::*;
+use starling_api::types::preview::{Lengths, SetPreview};
+use starling_core::task_sets::{Span, TaskReader};
+use starling_gateway::supervised::{Note, TokenizedRow, TranscriptError, tokenize, tokenize_prompt};
+use starling_gateway::text::ChatFormat;
+use starling_protocol::manifest::Manifest;
+use starling_protocol::task::Task;
+use starling_protocol::transcript::TokenizedTranscript;
+use starling_protocol::words::{and_time_left, count};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+use tokio::runtime::Handle;
+
+/// Bytes of rows that are in memory for each thread.
+const BATCH_BYTES: usize = 1 << 18;
+/// Most different findings and unused columns that are reported of a set. Each row may have other keys.
+const FINDINGS_MAX: usize = 32;
+const COLUMNS_MAX: usize = 1000;
+/// A submission checks so many of a set's first prompts, and as many of its longest other rows.
+const PROMPTS_CHECKED: usize = 2000;
+/// Heartbeats go first.
+const NICENESS: i32 = 10;
+
+/// What a set's rows are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rows {
+    Transcripts,
+    Prompts,
+    /// Tasks, of which a large set has only some tokenized.
+    SomePrompts,
+    /// Tasks that need no `prompt`, because an agent may read any column.
+    Tasks,
+}
+
+pub(super) struct SetTokenizer {
+    pub(super) node: Node,
+    pub(super) format: ChatFormat,
+    pool: rayon::ThreadPool,
+}
+
+impl SetTokenizer {
+    pub(super) fn new(node: Node, files: &SmallFiles) -> Result<Self, AdminError> {
+        let format = model_files::chat_format(files).map_err(|e| AdminError::bad(format!("model: {e}")))?;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let pool = starling_machine::threads::pool(cores, NICENESS, "tokenizer").map_err(AdminError::failed)?;
+        Ok(Self { node, format, pool })
+    }
+
+    /// Hands each usable row of `file` to `take`, in order. Refuses a set without any.
+    pub(super) fn run(
+        &self,
+        (name, file): (&str, &Manifest),
+        rows: Rows,
+        mut take: impl FnMut(TokenizedTranscript) -> Result<(), AdminError>,
+    ) -> Result<SetPreview, AdminError> {
+        let (reader, runtime) = (TaskReader::new(self.node.core.blobs().clone()), Handle::current());
+        let index =
+            runtime.block_on(reader.index(file, None, &[])).map_err(|e| AdminError::bad(format!("{name}: {e}")))?;
+        let mut tasks: Vec<Task<'_>> = (0..index.len()).filter_map(|row| index.get(row)).collect();
+        if rows == Rows::SomePrompts && tasks.len() > 2 * PROMPTS_CHECKED {
+            tasks[PROMPTS_CHECKED..].sort_by_key(|task| std::cmp::Reverse(task.line.len_bytes));
+            tasks.truncate(2 * PROMPTS_CHECKED);
+            tasks.sort_by_key(|task| task.line.offset);
+        }
+        let (mut findings, mut batch, mut batch_bytes, since) = (Findings::default(), Vec::new(), 0, Instant::now());
+        let finished = (1..).zip(&tasks).try_for_each(|(done, task)| {
+            let line =
+                runtime.block_on(reader.line(&Span::new(file, task.line), Vec::new)).map_err(AdminError::failed)?;
+            batch_bytes += line.len();
+            batch.push((task.id, line));
+            let (threads, of) = (self.pool.current_num_threads(), tasks.len() as u64);
+            if done < of && (batch_bytes < BATCH_BYTES * threads || batch.len() < threads) {
+                return Ok(());
+            }
+            let results: Vec<_> =
+                self.pool.install(|| batch.par_iter().map(|(_, line)| self.row(rows, line)).collect());
+            for ((id, _), result) in batch.drain(..).zip(results) {
+                let (row, tokens) = result.map_err(|e| AdminError::bad(format!("{name}: transcript {id}: {e}")))?;
+                findings.add(id, &row, tokens);
+                if !row.sequences.is_empty() {
+                    take(TokenizedTranscript { id: id.into(), sequences: row.sequences })?;
+                }
+            }
+            batch_bytes = 0;
+            let text = format!("tokenizing {name}: {done} of {of} rows{}", and_time_left(done, of, since.elapsed()));
+            self.node.tokenizing.lock().insert(file.hash, model_loading::progress(text, done, of, since.elapsed()));
+            Ok::<_, AdminError>(())
+        });
+        self.node.tokenizing.lock().remove(&file.hash);
+        finished?;
+        let is_usable = rows == Rows::Tasks || !findings.trained.is_empty();
+        let summary = findings.summary(name, index.len(), tasks.len());
+        let unusable =
+            format!("{name}: expected a row that the model can take, got none: {}", summary.warnings.join("; "));
+        if is_usable { Ok(summary) } else { Err(AdminError::bad(unusable)) }
+    }
+
+    /// The row as far as the model's context has room for it, and its number of tokens before that.
+    fn row(&self, rows: Rows, line: &str) -> anyhow::Result<(TokenizedRow, usize)> {
+        let mut row = match rows {
+            Rows::Transcripts => tokenize(&self.format, line)?,
+            Rows::Prompts | Rows::SomePrompts | Rows::Tasks => {
+                tokenize_prompt(&self.format, line).unwrap_or_else(|error| match error {
+                    TranscriptError::NoPrompt(unused_columns) if rows == Rows::Tasks => {
+                        TokenizedRow { unused_columns, ..TokenizedRow::default() }
+                    }
+                    other => {
+                        TokenizedRow { notes: [Note::Skipped(other.to_string())].into(), ..TokenizedRow::default() }
+                    }
+                })
+            }
+        };
+        let (tokens, context) = (row.sequences.iter().map(|it| it.tokens.len()).sum(), self.format.context_len());
+        if rows != Rows::Transcripts && tokens >= context {
+            row.notes.insert(Note::PromptTooLong(context));
+            row.sequences.clear();
+        } else if row.sequences.iter().any(|sequence| sequence.tokens.len() > context) {
+            row.notes.insert(Note::Truncated(context));
+            for sequence in &mut row.sequences {
+                sequence.trained.retain(|(start, _)| *start < context);
+                sequence.trained.iter_mut().for_each(|(_, end)| *end = context.min(*end));
+                sequence.tokens.truncate(sequence.trained.last().map_or(0, |(_, end)| *end));
+            }
+            row.sequences.retain(|sequence| !sequence.tokens.is_empty());
+            anyhow::ensure!(
+                !row.sequences.is_empty(),
+                "expected an answer within the model's context of {context} tokens, got none"
+            );
+        }
+        Ok((row, tokens))
+    }
+}
+
+#[derive(Default)]
+struct Findings {
+    /// Each with its first row, and the number of its rows.
+    notes: BTreeMap<Note, (String, u64)>,
+    unlisted: u64,
+    unused_columns: BTreeSet<String>,
+    tokens: Vec<usize>,
+    /// Of each usable row.
+    trained: Vec<usize>,
+}
+
+impl Findings {
+    fn add(&mut self, id: &str, row: &TokenizedRow, tokens: usize) {
+        for note in &row.notes {
+            let is_about_length = matches!(note, Note::PromptTooLong(_) | Note::Truncated(_));
+            let first = || (if is_about_length { format!("{id} with {tokens} tokens") } else { id.to_owned() }, 0);
+            if self.notes.len() < FINDINGS_MAX || self.notes.contains_key(note) {
+                self.notes.entry(note.clone()).or_insert_with(first).1 += 1;
+            } else {
+                self.unlisted += 1;
+            }
+        }
+        if self.unused_columns.len() < COLUMNS_MAX {
+            self.unused_columns.extend(row.unused_columns.iter().cloned());
+        }
+        self.tokens.extend((tokens > 0).then_some(tokens));
+        if !row.sequences.is_empty() {
+            self.trained.push(row.sequences.iter().flat_map(|it| &it.trained).map(|(start, end)| end - start).sum());
+        }
+    }
+
+    fn summary(self, name: &str, rows: u32, checked: usize) -> SetPreview {
+        let (mut warnings, mut unlike_trl) = (Vec::new(), Vec::new());
+        let at_least = if checked < rows as usize { "at least " } else { "" };
+        for (note, (first, all)) in self.notes {
+            match note {
+                Note::UnlikeTrl(difference) => unlike_trl.push(difference.to_string()),
+                _ => warnings.push(format!("{note} ({at_least}{}, first {first})", count(all, "row"))),
+            }
+        }
+        warnings.extend((self.unlisted > 0).then(|| format!("and {}", count(self.unlisted, "more finding"))));
+        SetPreview {
+            name: name.into(),
+            rows,
+            first_rows: Vec::new(),
+            tokens: Lengths::of(self.tokens),
+            trained_tokens: Lengths::of(self.trained),
+            unused_columns: self.unused_columns.into_iter().collect(),
+            warnings,
+            unlike_trl,
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The forms in which datasets have transcripts and prompts.
+
+use super::messages::{as_openai, tools_of};
+use super::{Difference, Note, TranscriptError};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use starling_protocol::task_line::columns;
+use std::collections::BTreeSet;
+
+/// A row, as far as it can be read without a model.
+#[derive(Debug)]
+pub struct Row {
+    pub(super) content: Content,
+    pub(super) notes: BTreeSet<Note>,
+    pub(super) unused_columns: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) enum Content {
+    /// The body of a chat request, and the positions of the messages that train.
+    Chat {
+        body: String,
+        answers: Vec<usize>,
+    },
+    Text {
+        prompt: String,
+        completion: String,
+    },
+}
+
+/// The columns that have not been read yet.
+struct Columns<'a>(Vec<(String, &'a RawValue)>);
+
+impl<'a> Columns<'a> {
+    fn of(line: &'a str) -> Result<Self, TranscriptError> {
+        let mut all = columns(line).map_err(|e| TranscriptError::Refused(e.to_string()))?;
+        all.retain(|(name, value)| name != "id" && value.get() != "null");
+        Ok(Self(all))
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|(own, _)| own == name)
+    }
+
+    /// The first of `names` that has a value. A table's cell may be empty.
+    fn first_of(&self, names: &[&'static str]) -> Option<&'static str> {
+        names.iter().copied().find(|name| self.0.iter().any(|(own, value)| own == name && value.get() != "\"\""))
+    }
+
+    fn take(&mut self, name: &str) -> Result<Value, TranscriptError> {
+        let Some(at) = self.0.iter().position(|(own, _)| own == name) else { return Ok(Value::Null) };
+        serde_json::from_str(self.0.remove(at).1.get()).map_err(|e| TranscriptError::Refused(format!("`{name}`: {e}")))
+    }
+
+    fn text(&mut self, name: &str) -> Result<String, TranscriptError> {
+        match self.take(name)? {
+            Value::Null => Ok(String::new()),
+            Value::String(text) => Ok(text),
+            Value::Number(number) => Ok(number.to_string()),
+            other => Err(TranscriptError::value(name, "a text", &other)),
+        }
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.0.iter().filter(|(_, value)| value.get() != "\"\"").map(|(name, _)| name.clone()).collect()
+    }
+}
+
+/// Tables hold lists and objects as JSON strings.
+pub(super) fn decoded(value: Value) -> Value {
+    match &value {
+        Value::String(text) if text.trim().is_empty() => Value::Null,
+        Value::String(text) => serde_json::from_str(text).unwrap_or(value),
+        _ => value,
+    }
+}
+
+/// The messages in `value`, or `value` again if it has none.
+fn messages_in(value: Value) -> Result<Vec<Value>, Value> {
+    let is_message = |message: &Value| message.get("role").or_else(|| message.get("from")).is_some();
+    match value {
+        Value::Array(messages) => Ok(messages.into_iter().map(decoded).collect()),
+        Value::String(ref text) => {
+            serde_json::from_str(text).ok().filter(|all: &Vec<Value>| all.iter().any(is_message)).ok_or(value)
+        }
+        other => Err(other),
+    }
+}
+
+fn message(role: &str, content: &str) -> Value {
+    json!({ "role": role, "content": content })
+}
+
+impl Row {
+    /// Reads a transcript: a conversation in OpenAI's or ShareGPT's form, `prompt` and `completion` as messages or as
+    /// texts, or Alpaca's `instruction`, `input` and `output`.
+    ///
+    /// # Errors
+    /// [`TranscriptError`] for a row in no such form, or without an assistant's message.
+    pub fn read(line: &str) -> Result<Self, TranscriptError> {
+        let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
+        let mut differs = |difference| notes.insert(Note::UnlikeTrl(difference));
+        let (mut messages, mut given) = if let Some(name) = columns.first_of(&["messages", "conversations"]) {
+            let messages = messages_in(columns.take(name)?);
+            (messages.map_err(|got| TranscriptError::value(name, "a list of messages", &got))?, 0)
+        } else if columns.has("prompt") && columns.has("completion") {
+            match (messages_in(columns.take("prompt")?), messages_in(columns.take("completion")?)) {
+                (Ok(prompt), Ok(completion)) => {
+                    let given = prompt.len();
+                    ([prompt, completion].concat(), given)
+                }
+                (Err(Value::String(prompt)), Err(Value::String(completion))) => {
+                    return Ok(Self {
+                        content: Content::Text { prompt, completion },
+                        notes,
+                        unused_columns: columns.names(),
+                    });
+                }
+                (Ok(_), Err(got)) => {
+                    return Err(TranscriptError::value("completion", "messages, as in `prompt`", &got));
+                }
+                (Err(Value::String(_)), Err(got)) => return Err(TranscriptError::value("completion", "a text", &got)),
+                (Err(got), _) => {
+                    return Err(TranscriptError::value("prompt", "the same type as in `completion`", &got));
+                }
+            }
+        } else if columns.has("instruction") && columns.has("output") {
+            differs(Difference::Reads("instruction"));
+            (alpaca(&mut columns)?, 0)
+        } else {
+            return Err(TranscriptError::UnknownForm(columns.names()));
+        };
+        if messages.len() > given + 1 {
+            differs(Difference::AssistantOnly);
+        }
+        let has_system = messages.first().is_some_and(|first| first["role"] == "system" || first["from"] == "system");
+        if let Some(name) = columns.first_of(&["system", "system_prompt"]).filter(|_| !has_system) {
+            differs(Difference::Reads(name));
+            messages.insert(0, message("system", &columns.text(name)?));
+            given += 1;
+        }
+        let name = columns.first_of(&["tools", "tool_defs", "functions"]).unwrap_or("tools");
+        if name != "tools" {
+            differs(Difference::Reads(name));
+        }
+        let (tools, mut answers) = (tools_of(columns.take(name)?, &mut notes), Vec::new());
+        for (at, message) in messages.iter_mut().enumerate() {
+            if as_openai(at, message, &tools, &mut notes)? && at >= given.max(1) {
+                answers.push(at);
+            }
+        }
+        let roles: Vec<_> = messages[given..].iter().filter_map(|message| message["role"].as_str()).collect();
+        if !roles.contains(&"assistant") {
+            return Err(TranscriptError::Refused(format!(
+                "expected an assistant's message to train on, got the roles {roles:?}"
+            )));
+        }
+        let variables = decoded(columns.take("chat_template_kwargs")?);
+        let body = json!({ "model": "", "messages": messages, "tools": tools, "chat_template_kwargs": variables });
+        Ok(Self { content: Content::Chat { body: body.to_string(), answers }, notes, unused_columns: columns.names() })
+    }
+
+    /// Reads the `prompt` of a task, which is all that the model gets where reward functions score it.
+    ///
+    /// # Errors
+    /// [`TranscriptError`] if it is neither a text nor a list of messages.
+    pub fn read_prompt(line: &str) -> Result<Self, TranscriptError> {
+        let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
+        let content = match columns.take("prompt")? {
+            Value::String(prompt) => Content::Text { prompt, completion: String::new() },
+            Value::Array(mut messages) => {
+                for (at, message) in messages.iter_mut().enumerate() {
+                    as_openai(at, message, &Value::Null, &mut notes)?;
+                }
+                Content::Chat { body: json!({ "model": "", "messages": messages }).to_string(), answers: Vec::new() }
+            }
+            _ => return Err(TranscriptError::NoPrompt(columns.names())),
+        };
+        notes.retain(|note| matches!(note, Note::UnusedKey(_)));
+        Ok(Self { content, notes, unused_columns: columns.names() })
+    }
+}
+
+/// The instruction and the input are one user's message, after the pairs of `history` if there are any.
+fn alpaca(columns: &mut Columns<'_>) -> Result<Vec<Value>, TranscriptError> {
+    let history = decoded(columns.take("history")?);
+    let pairs = serde_json::from_value::<Option<Vec<[String; 2]>>>(history.clone());
+    let mut pairs =
+        pairs.map_err(|_json| TranscriptError::value("history", "pairs of texts", &history))?.unwrap_or_default();
+    let mut asked = vec![columns.text("instruction")?, columns.text("input")?];
+    asked.retain(|part| !part.is_empty());
+    pairs.push([asked.join("\n"), columns.text("output")?]);
+    Ok(pairs.iter().flat_map(|[asked, answer]| [message("user", asked), message("assistant", answer)]).collect())
+}

@@ -1,0 +1,127 @@
+//! The tokens of a conversation, turn by turn as in an episode.
+
+use super::{Difference, Note, TranscriptError};
+use crate::request::{Chat, Conversation, Message, Role};
+use crate::text::ChatFormat;
+use starling_protocol::transcript::TokenSequence;
+use std::collections::BTreeSet;
+
+/// Up to so many answers, each is rendered with its whole history at once.
+const SHORT: usize = 3;
+
+/// The sequences in which the messages at `answers` train.
+///
+/// Rendering each answer with all of its history takes quadratic time. So a long conversation is first rendered with
+/// only its beginning and the previous answer before each one. That result counts if it has the tokens of the whole
+/// conversation's rendering, which it has unless the template rewrites or numbers earlier turns.
+pub(super) fn tokenize(
+    format: &ChatFormat,
+    chat: &Chat<'_>,
+    answers: &[usize],
+) -> Result<(Vec<TokenSequence>, BTreeSet<Note>), TranscriptError> {
+    let new =
+        || Turns { format, chat, sequences: Vec::new(), notes: BTreeSet::new(), previous: None, has_thoughts: false };
+    let all = new().conversation(&chat.messages[..answers.last().map_or(0, |last| last + 1)]);
+    let whole = format.encode(&format.render_full(&all.messages, &all.context, false)?)?;
+    let is_whole = |turns: &Turns<'_>| matches!(&turns.sequences[..], [only] if whole.starts_with(&only.tokens));
+    let mut turns = new();
+    let mut continues = |at: &usize| turns.add(*at, true).is_ok() && turns.sequences.len() == 1;
+    if !(answers.len() > SHORT && answers.iter().all(&mut continues) && is_whole(&turns)) {
+        turns = new();
+        answers.iter().try_for_each(|at| turns.add(*at, false))?;
+    }
+    if !is_whole(&turns) {
+        turns.notes.insert(Note::UnlikeTrl(Difference::TurnByTurn));
+    }
+    Ok((turns.sequences, turns.notes))
+}
+
+struct Turns<'a> {
+    format: &'a ChatFormat,
+    chat: &'a Chat<'a>,
+    sequences: Vec<TokenSequence>,
+    notes: BTreeSet<Note>,
+    /// The position of the answer that was added last.
+    previous: Option<usize>,
+    /// Whether the last sequence has the end of a reasoning block.
+    has_thoughts: bool,
+}
+
+impl<'a> Turns<'a> {
+    fn conversation(&self, messages: &[Message<'a>]) -> Conversation<'a> {
+        let (tools, variables, thinking) = (self.chat.tools.clone(), self.chat.variables.clone(), self.chat.thinking);
+        Chat { messages: messages.to_vec(), tools, variables, thinking, ..Chat::default() }.conversation(self.format)
+    }
+
+    /// Adds the answer at `at` with its prompt.
+    fn add(&mut self, at: usize, skips_history: bool) -> Result<(), TranscriptError> {
+        let (format, messages) = (self.format, &self.chat.messages);
+        let first_answer = messages.iter().skip(1).position(|m| m.role == Role::Assistant).map_or(0, |at| at + 1);
+        let resumed = self.previous.filter(|_| skips_history).unwrap_or(first_answer);
+        let up_to = |end: usize| self.conversation(&[&messages[..first_answer], &messages[resumed..end]].concat());
+        let (before, with_answer) = (up_to(at), up_to(at + 1));
+        let prompt = before.prompt(format.render_full(&before.messages, &before.context, true)?);
+        let mut suffix = None;
+        if let Some((previous, sequence)) = self.previous.zip(self.sequences.last()) {
+            let known = up_to(previous + 1).messages.len();
+            let remembered = before.remembered(if self.has_thoughts { known } else { 0 });
+            suffix = format.render_suffix(&remembered, &before.context, known, sequence.tokens.last().copied())?;
+        }
+        let suffix = suffix.map(|text| before.prompt(text));
+        self.notes.extend(not_rendered(&messages[self.previous.unwrap_or(0)..at], &prompt));
+        let answer =
+            self.answer(at, &prompt, &format.render_full(&with_answer.messages, &with_answer.context, false)?)?;
+        let mut sequence = self.sequences.pop_if(|_| suffix.is_some()).unwrap_or_default();
+        let known = sequence.tokens.len();
+        sequence.tokens.extend(format.encode(suffix.as_ref().unwrap_or(&prompt))?);
+        sequence.trained.push((sequence.tokens.len(), sequence.tokens.len() + answer.len()));
+        sequence.tokens.extend(answer);
+        self.has_thoughts = (known > 0 && self.has_thoughts) || format.has_thoughts(&sequence.tokens[known..]);
+        self.sequences.push(sequence);
+        self.previous = Some(at);
+        Ok(())
+    }
+
+    /// The tokens that the model would sample after `prompt` to give the message at `at`, with which `whole` ends.
+    fn answer(&mut self, at: usize, prompt: &str, whole: &str) -> Result<Vec<u32>, TranscriptError> {
+        let (format, message, tags) = (self.format, &self.chat.messages[at], self.format.thought_tags());
+        let apart = message.reasoning.as_deref().filter(|reasoning| !reasoning.is_empty());
+        let inline = tags.split(&message.text).filter(|_| format.thinks() && apart.is_none());
+        let (reasoning, content) = inline.unwrap_or((apart.unwrap_or_default(), &message.text));
+        let text = tags.answer_after(prompt, whole, if format.thinks() { reasoning } else { "" });
+        let text = text.ok_or(TranscriptError::NotAfterPrompt(at))?;
+        let calls = message.calls.iter().map(|call| ("a tool call", &*call.name));
+        let parts = [("an answer's reasoning", reasoning), ("an answer's `content`", content)].into_iter().chain(calls);
+        self.notes
+            .extend(parts.filter(|(_, part)| !text.contains(part.trim())).map(|(name, _)| Note::NotRendered(name)));
+        let arguments: String = message.calls.iter().map(|call| call.arguments.to_string()).collect();
+        let quotes = |id: &u32| {
+            let stop = format.decode_all(&[*id]);
+            [reasoning, content, &arguments].iter().map(|part| part.matches(&stop).count()).sum::<usize>()
+        };
+        let quoted: usize = format.stop_ids().iter().filter(|id| format.has_token(**id)).map(quotes).sum();
+        self.notes.extend((quoted > 0).then_some(Note::QuotesStopToken));
+        // The template's text after its own stop token belongs to the next prompt.
+        let mut answer = format.encode(&text)?;
+        match (0..answer.len()).filter(|at| format.stop_ids().contains(&answer[*at])).nth(quoted) {
+            Some(stop) => {
+                self.notes.extend((stop + 1 < answer.len()).then_some(Note::UnlikeTrl(Difference::AfterStopToken)));
+                answer.truncate(stop + 1);
+            }
+            None => answer.extend(format.stop_ids().first()),
+        }
+        Ok(answer)
+    }
+}
+
+/// The messages whose text `prompt` lacks. Templates may quote a tool's result as JSON, and drop former reasoning.
+pub(super) fn not_rendered<'a>(messages: &'a [Message<'_>], prompt: &'a str) -> impl Iterator<Item = Note> + 'a {
+    messages.iter().filter_map(|message| {
+        let name = match message.role {
+            Role::System => "a system message",
+            Role::User => "a user's message",
+            Role::Assistant | Role::Tool => return None,
+        };
+        (!prompt.contains(message.text.trim())).then_some(Note::NotRendered(name))
+    })
+}

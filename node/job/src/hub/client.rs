@@ -1,0 +1,156 @@
+//! Requests about one repository: their authorization, their errors, and when they are repeated.
+
+use super::{HubName, RepositoryKind, configured_path, is_set, variable};
+use crate::http_client::explain;
+use anyhow::{Context, anyhow};
+use reqwest::header::{HeaderMap, RANGE};
+use reqwest::{Response, StatusCode, Url};
+use std::time::Duration;
+
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(30);
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// The Hub counts requests in windows of five minutes. This is four of them.
+const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(1200);
+/// The wait after a 429 that names none.
+const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(30);
+const LOG_IN: &str = "log in with `hf auth login`, or set HF_TOKEN";
+
+/// A request failed. The errors name no URL, because those of downloads are signed.
+#[derive(Debug)]
+pub(super) enum Failure {
+    Permanent(anyhow::Error),
+    Transient(anyhow::Error),
+    RateLimited(anyhow::Error, Duration),
+}
+
+impl Failure {
+    pub(super) fn error(&self) -> &anyhow::Error {
+        let (Self::Permanent(error) | Self::Transient(error) | Self::RateLimited(error, _)) = self;
+        error
+    }
+}
+
+/// The failures of one request so far.
+pub(super) struct Retries {
+    failed: u32,
+    max: u32,
+    rate_limited: Duration,
+}
+
+impl Retries {
+    /// Up to `max` repetitions, after 1, 2, 4 and more seconds. Waits for a rate limit do not count.
+    pub(super) fn up_to(max: u32) -> Self {
+        Self { failed: 0, max, rate_limited: Duration::ZERO }
+    }
+
+    /// Waits until the request may be repeated, or returns its error.
+    pub(super) async fn wait(&mut self, failure: Failure) -> anyhow::Result<()> {
+        let (error, pause) = match failure {
+            Failure::Transient(error) if self.failed < self.max => {
+                self.failed += 1;
+                (error, Duration::from_secs(1 << (self.failed - 1)))
+            }
+            Failure::RateLimited(error, pause) if self.rate_limited + pause <= RATE_LIMIT_WAIT_MAX => {
+                self.rate_limited += pause;
+                (error, pause)
+            }
+            Failure::Permanent(error) | Failure::Transient(error) | Failure::RateLimited(error, _) => {
+                return Err(error);
+            }
+        };
+        tracing::warn!("{error:#}; trying again in {} s", pause.as_secs());
+        tokio::time::sleep(pause).await;
+        Ok(())
+    }
+}
+
+/// It has no `Debug`, which would print the token.
+pub(super) struct HubClient<'a> {
+    http: reqwest::Client,
+    endpoint: Url,
+    token: Option<String>,
+    kind: RepositoryKind,
+    name: &'a HubName,
+}
+
+impl<'a> HubClient<'a> {
+    pub(super) fn new(kind: RepositoryKind, name: &'a HubName) -> anyhow::Result<Self> {
+        let endpoint = variable("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".into());
+        let endpoint: Url = endpoint.parse().context("HF_ENDPOINT: expected a URL")?;
+        let http = reqwest::Client::builder().connect_timeout(CONNECT_TIME_MAX).read_timeout(SILENCE_MAX);
+        let http = http.user_agent(concat!("starling/", env!("CARGO_PKG_VERSION"))).build();
+        let http =
+            http.context("expected CA certificates for the Hub, found none: install the package ca-certificates")?;
+        let stored = || std::fs::read_to_string(configured_path(&["HF_TOKEN_PATH"], "token")).ok();
+        let token = variable("HF_TOKEN").or_else(stored).map(|token| token.trim().to_owned());
+        let token = token.filter(|token| !token.is_empty() && !is_set("HF_HUB_DISABLE_IMPLICIT_TOKEN"));
+        Ok(Self { http, endpoint, token, kind, name })
+    }
+
+    pub(super) fn api_url(&self, route: &str, revision: &str) -> Url {
+        self.url(["api", &format!("{}s", self.kind), &self.name.owner, &self.name.name, route, revision])
+    }
+
+    pub(super) fn file_url(&self, commit: &str, file: &str) -> Url {
+        let kind = (self.kind == RepositoryKind::Dataset).then_some("datasets");
+        self.url(kind.into_iter().chain([&*self.name.owner, &self.name.name, "resolve", commit]).chain(file.split('/')))
+    }
+
+    fn url<'s>(&self, segments: impl IntoIterator<Item = &'s str>) -> Url {
+        let mut url = self.endpoint.clone();
+        if let Ok(mut path) = url.path_segments_mut() {
+            path.pop_if_empty().extend(segments);
+        }
+        url
+    }
+
+    /// Asks for the bytes from `offset` on. The token is not passed on to the host that a download is redirected to.
+    pub(super) async fn get(&self, url: Url, offset: u64) -> Result<Response, Failure> {
+        let (kind, name) = (self.kind, self.name);
+        if is_set("HF_HUB_OFFLINE") {
+            return Err(Failure::Permanent(anyhow!("cannot download {name}, because HF_HUB_OFFLINE is set")));
+        }
+        let mut request = self.http.get(url);
+        if let Some(token) = &self.token {
+            request = request.bearer_auth(token);
+        }
+        if offset > 0 {
+            request = request.header(RANGE, format!("bytes={offset}-"));
+        }
+        let response = request.send().await.map_err(|error| self.broken(error))?;
+        let status = response.status();
+        let refused = || anyhow!("cannot get {name} from the Hugging Face Hub, which responds with {status}");
+        Err(match (status.as_u16(), header(response.headers(), "x-error-code")) {
+            (200..300, _) => return Ok(response),
+            (_, Some("GatedRepo")) => Failure::Permanent(anyhow!(
+                "the {kind} {name} is gated: accept its terms on its page of the Hugging Face Hub, and {LOG_IN}"
+            )),
+            // The Hub does not tell a private repository from a missing one.
+            (401 | 404, _) => Failure::Permanent(anyhow!(
+                "{name} is neither a path on this machine nor a {kind} of the Hugging Face Hub; if it is private or gated, {LOG_IN}"
+            )),
+            (408 | 429 | 500.., _) => match asked_pause(status, response.headers()) {
+                Some(pause) => Failure::RateLimited(refused(), pause),
+                None => Failure::Transient(refused()),
+            },
+            _ => Failure::Permanent(refused()),
+        })
+    }
+
+    pub(super) fn broken(&self, error: reqwest::Error) -> Failure {
+        Failure::Transient(anyhow!("cannot get {} from the Hugging Face Hub: {}", self.name, explain(error)))
+    }
+}
+
+pub(super) fn header<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// The wait that a response asks for. `RateLimit: "api";r=0;t=55` has the seconds until the next window, rounded down.
+fn asked_pause(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
+    let is_limited = status == StatusCode::TOO_MANY_REQUESTS;
+    let limit = header(headers, "ratelimit").filter(|_| is_limited);
+    let reset = limit.and_then(|limit| limit.split([';', ',']).find_map(|part| part.trim().strip_prefix("t=")));
+    let seconds = reset.or_else(|| header(headers, "retry-after")).and_then(|seconds| seconds.parse::<u32>().ok());
+    seconds.map(|seconds| Duration::from_secs(u64::from(seconds) + 1)).or(is_limited.then_some(RATE_LIMIT_PAUSE))
+}

@@ -1,0 +1,62 @@
+"""Writes rows of a dataset as JSON lines."""
+
+from __future__ import annotations
+
+import datetime
+import decimal
+import json
+import math
+import os
+import uuid
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from ._errors import Notices
+
+
+def write_rows(rows: Iterable[Any], file: Path, argument: str, needs_prompt: bool) -> None:
+    notices = Notices()
+
+    def column(index: int, name: str, value: Any) -> Any:
+        place = f"{argument}, row {index}, column {name!r}"
+        try:
+            return _plain(value, lambda change: notices.add(f"{place}: {change}, here and in later rows", f"{name} {change}"))
+        except TypeError as error:
+            raise ValueError(f"{place}: {error}") from None
+
+    # Iterating over a DataFrame of pandas gives the names of its columns.
+    if hasattr(rows, "iloc") and hasattr(rows, "columns") and hasattr(rows, "to_dict"):
+        rows = rows.to_dict("records")
+    with file.open("w", encoding="utf-8") as lines:
+        for index, row in enumerate(rows):
+            if not isinstance(row, Mapping):
+                raise TypeError(f"{argument}, row {index}: expected a dict, got {row!r:.80}")
+            if needs_prompt and "prompt" not in row:
+                raise ValueError(f"{argument}, row {index}: expected a column `prompt`, got the columns {list(row)}")
+            try:
+                line = json.dumps(dict(row), allow_nan=False)
+            except (TypeError, ValueError):
+                line = json.dumps({str(name): column(index, name, value) for name, value in row.items()})
+            print(line, file=lines)
+
+
+def _plain(value: Any, tell: Callable[[str], None]) -> Any:
+    """`value` in JSON's types. `tell` hears of what does not come back as it was."""
+    kind = type(value).__name__
+    if kind in ("NAType", "NaTType") or (isinstance(value, float) and not math.isfinite(value)):
+        tell(f"{value} becomes None")
+        return None
+    if value is None or isinstance(value, (str, int, float)):
+        return value
+    if isinstance(value, Mapping):
+        return {str(key): _plain(item, tell) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_plain(item, tell) for item in value]
+    is_time = isinstance(value, (datetime.date, datetime.time))
+    if is_time or isinstance(value, (datetime.timedelta, decimal.Decimal, uuid.UUID, os.PathLike)) or kind in ("datetime64", "timedelta64"):
+        tell(f"a {kind} becomes a string")
+        return value.isoformat() if is_time else str(value)
+    if hasattr(value, "tolist"):  # NumPy's and PyTorch's numbers and arrays.
+        return _plain(value.tolist(), tell)
+    raise TypeError(f"expected values that JSON can hold, got {kind}")

@@ -1,0 +1,123 @@
+"""What reward functions get, what their results become, and what a script is told. `starling` must be in PATH."""
+
+import concurrent.futures
+import datetime
+import math
+import time
+import unittest
+
+from journey import EMBEDDED, ROWS, Case, command, correct, starling
+
+
+def trained(job):
+    """The rollouts that trained, each with its advantage."""
+    listed = command("rollout", "list", job.id, "--limit", 1000)["rollouts"]
+    shown = [command("rollout", "show", entry["id"]) for entry in listed if entry["consumed_by"] is not None]
+    return [(it["rollout"], it["trained"]["advantages"][0]) for it in shown]
+
+
+class Groups(Case):
+    def test_each_call_gets_one_whole_group_with_several_scripts_and_one_slot(self):
+        calls = []
+
+        def script(number):
+            def ranks(id, **kwargs):
+                calls.append((number, len(id), len(set(id))))
+                time.sleep(0.1)
+                return [-1, -2, None]
+
+            return [step.reward for step in starling.attach(job, reward=ranks, concurrency=1)]
+
+        job = self.train(tasks=ROWS, reward=correct, group_size=3, groups_per_step=4, steps=3)
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            self.assertEqual(list(pool.map(script, (1, 2))), [[-1.5] * 3] * 2)
+        self.assertEqual(set(calls), {(1, 3, 1), (2, 3, 1)})
+        # TRL 1.20 gives the same.
+        advantages = {(None if rollout["unscored"] else rollout["reward"], round(advantage, 6)) for rollout, advantage in trained(job)}
+        self.assertEqual(advantages, {(-1, 0.707007), (-2, -0.707007), (None, 0)})
+
+    def test_a_function_for_lists_of_one_is_called_singly_beside_one_for_groups(self):
+        def pops(completions, **kwargs):
+            completion = completions.pop()
+            assert completion.pop() and not completions
+            return [1]
+
+        def size(completions, **kwargs):
+            return [len(completions) * len(completion) for completion in completions]
+
+        (step,) = self.train(tasks=ROWS, reward=[pops, lambda **_: [10], size], group_size=4)
+        self.assertEqual(step.reward, 15)
+        self.assertEqual(self.told.getvalue().count("one completion at a time from now on"), 2)
+        self.assert_told("(?s)step 1: 2 of 2 groups had equal rewards: nothing trained.*step 1/1, reward 15.000")
+
+    def test_a_function_that_took_a_group_is_not_called_singly_after_an_error(self):
+        results = iter([[0, 1]])
+        job = self.train(tasks=ROWS, reward=lambda **_: next(results, [1]), concurrency=1)
+        with self.assertRaisesRegex(starling.EpisodeError, r"for each of 2 completions, got \[1\]"):
+            job.wait()
+        job.stop()
+
+
+class Values(Case):
+    def test_a_sorted_held_out_set_is_sampled_alike_in_every_evaluation(self):
+        rows = [{"prompt": "1", "is_negative": number < 300} for number in range(600)]
+        job = self.train(tasks=rows, heldout=rows, reward=lambda is_negative, **_: is_negative, sampling={"max_tokens": 1})
+        before, after = job.wait().evaluations
+        self.assertEqual(before.reward, after.reward)
+        self.assertAlmostEqual(before.reward, 0.5, delta=before.metrics["heldout_ci95/tasks"])
+
+    def test_a_completion_is_the_text_of_its_sampled_ids(self):
+        def record(completions, completion_ids, **kwargs):
+            seen.extend(zip(completions, completion_ids))
+            return [0] * len(completions)
+
+        written, seen = "<think></think>\n7", []
+        model = self.publish(**{"chat_template.jinja": b"{# <think> #}" + EMBEDDED["chat_template.jinja"]})
+        prompt = "<|user|>11+17<|end|><|assistant|>"
+        transcripts = {"train": [{"prompt": prompt, "completion": written}], "steps": 60, "batch_size": 1}
+        keys = {"reward": record, "sampling": {"max_tokens": 30, "temperature": 0}, "staleness_max": 0}
+        self.train(model=model, transcripts=transcripts, tasks=[ROWS[0], {"prompt": prompt}], **keys).wait()
+        ids = [*written.encode(), 257]
+        self.assertCountEqual(seen, [(written, ids), ([{"role": "assistant", "content": written}], ids)] * 2)
+
+    def test_values_keep_their_digits_and_unusual_ones_refuse_no_set(self):
+        def checked(answer, when, gap, **kwargs):
+            return [row == ([3**50, 10**400], "2024-02-29T00:00:00", None) for row in zip(answer, when, gap)]
+
+        prompt = [{"role": "user", "content": "1", "thinking": None, "tool_calls": None}]
+        row = {"prompt": prompt, "answer": [3**50, 10**400], "when": datetime.datetime(2024, 2, 29), "gap": math.nan}
+        self.assertEqual([step.reward for step in self.train(tasks=[row], reward=checked)], [1])
+        self.assert_told("tasks, row 0, column 'gap': nan becomes None")
+
+    def test_a_prompt_beyond_the_context_holds_up_neither_training_nor_evaluation(self):
+        rows = [*ROWS[:3], {"id": "long", "prompt": [{"role": "user", "content": "1" * 600}]}]
+        rows = [{"id": str(number), **row} for number, row in enumerate(rows)]
+        for solver, notice in [
+            ({"reward": lambda id, **_: [-1] * len(id)}, "(?s)first long with 603 tokens.*task long of the set tasks is skipped"),
+            ({"agent": lambda episode: -bool(episode.chat(episode.task["prompt"]))}, "task long of the set tasks is not scored"),
+        ]:
+            job = self.train(tasks=rows, heldout=rows, steps=3, groups_per_step=4, evaluate={"at_end": True, "samples": 4}, **solver)
+            self.assertEqual([step.reward for step in job] + [job.evaluations[0].reward], [-1] * 4)
+            self.assert_told(notice)
+
+
+class Waits(Case):
+    def test_a_wait_reaches_a_script_whose_loop_gets_no_step(self):
+        def resume_once_told():
+            deadline = time.monotonic() + 60
+            while not all(part in self.told.getvalue() for part in parts) and time.monotonic() < deadline:
+                time.sleep(0.1)
+            command("node", "resume")
+
+        parts = ["`starling node resume` ends the pause", "step 0/1;"]
+        job = self.train(tasks=ROWS, reward=correct)
+        command("node", "pause")
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            pool.submit(resume_once_told)
+            self.assertEqual(len(list(job)), 1)
+        for part in parts:
+            self.assert_told(part)
+
+
+if __name__ == "__main__":
+    unittest.main()
