@@ -197,7 +197,8 @@ class Teachers(Case):
         # The student learns only from tokens that it samples, and it almost never ends after one digit.
         sevens = chats(ROWS, lambda _: "77")
         self.train(model={"name": "teacher", "from": "embedded"}, transcripts=sevens, steps=12, groups_per_step=8).wait()
-        keys = {"tasks": ROWS[32:], "heldout": ROWS[:32], "teacher": "teacher", "groups_per_step": 64}
+        # The rows are sorted, and whether the student carries its lesson over to unseen operands is a matter of chance.
+        keys = {"tasks": [row for i, row in enumerate(ROWS) if i % 5], "heldout": ROWS[::5], "teacher": "teacher", "groups_per_step": 64}
         evaluate = {"at_start": True, "at_end": True, "samples": 64}
         job = self.train(**keys, steps=12, staleness_max=0, trainer={"learning_rate": 5e-4}, evaluate=evaluate)
         self.assertTrue(all(step.metrics["train/trained_tokens"] > 0 and step.metrics["train/teacher_kl"] != 0 for step in job))

@@ -103,9 +103,13 @@ async fn link(mesh: &TestMesh, i: usize, arguments: &[&str]) -> anyhow::Result<S
 async fn trained(mesh: &TestMesh, name: &str, steps: u64) -> anyhow::Result<(String, Value)> {
     let job = mesh.submit(0, &Job { sets: vec!["sums", "calculator"], ..Job::tiny(name, 100_000) }).await?;
     mesh.reach(steps, LIMIT).await?;
-    let rollouts = mesh[0].cli_json(&["rollout", "list", &job]).await?;
-    let rollouts = rollouts["rollouts"].as_array().cloned().unwrap_or_default();
-    let rollout = rollouts.into_iter().find(|r| r["turns"].as_u64() > Some(0)).context("an episode with a call")?;
+    // The list has only this server's replicas, and the first few rollouts may all lie on others.
+    let rollout = starling_tests::until("it holds an episode with a call", LIMIT, async || {
+        let listed = mesh[0].cli_json(&["rollout", "list", &job]).await.map_err(|e| format!("{e:#}"))?;
+        let mut rollouts = listed["rollouts"].as_array().into_iter().flatten();
+        rollouts.find(|r| r["turns"].as_u64() > Some(0)).cloned().ok_or_else(|| listed.to_string())
+    })
+    .await?;
     Ok((job, rollout))
 }
 
