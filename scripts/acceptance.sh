@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -99,6 +99,9 @@ volunteers() {
     -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
+simulated() { cargo test --release --locked -p starling-simulations --test integration -- --ignored --nocapture "$1::"; }
+seeds() { simulated library; }
+pools() { simulated pool; }
 # A build of its own, so that no other program has the bugs.
 planted() {
   cargo test --release --locked -p starling-simulations --features planted-bugs --test planted &&
@@ -118,7 +121,7 @@ subject() {
     cuda) echo node/engine node/compute node/checkpoint scripts/cuda.sh ;;
     engine_install) echo node/external node/compute node/checkpoint tests/python/vllm_cpu_plugin ;;
     long_jobs) echo "${mesh[@]}" ;;
-    simulation | planted) echo "${mesh[@]}" simulations ;;
+    simulation | seeds | pools | planted) echo "${mesh[@]}" simulations ;;
     tutorials) echo . ;;
     *) echo . :!docs :!README.md :!CHANGELOG.md :!ARCHITECTURE.md ;;
   esac

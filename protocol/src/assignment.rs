@@ -114,6 +114,9 @@ pub struct Assignment {
     pub signature: Option<Signature>,
     /// Length of the task's line in its set; 0 if the caller brings the task, or the leader runs release 0.2.0.
     pub task_len_bytes: u32,
+    /// The oldest version whose tokens will be fresh enough in the episode's step.
+    #[serde(default)]
+    pub oldest_version: PolicyVersion,
 }
 
 impl Assignment {

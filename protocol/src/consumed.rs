@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Steps whose consumed rollouts a state and a ledger remember. A job's `staleness_max` is at most 4, so the rollouts of
+/// Steps whose consumed rollouts a state and a ledger remember. A job's `staleness_max` is at most 8, so the rollouts of
 /// older steps are refused as stale (I3). With 4,096 episodes a step, these take 2.2 MiB of a snapshot.
 pub const CONSUMED_STEPS_KEPT: u64 = 16;
 

@@ -144,6 +144,7 @@ mod tests {
             roles: Default::default(),
             signature: None,
             task_len_bytes: 0,
+            oldest_version: Default::default(),
         };
         let turn = |agent: &&str| Turn {
             timeline: 0,

@@ -261,7 +261,7 @@ pub struct JobSpec {
     pub group_size: u32,
     /// Rule by which a step's batch is complete.
     pub collection: CollectionRule,
-    /// Most versions between the weights trained and the oldest that sampled (η), 0 to 4.
+    /// Most versions between the weights trained and the oldest that sampled (η), 0 to 8.
     pub staleness_max: u32,
     /// Nodes that hold a rollout before its episode's end is acknowledged.
     pub replication: u8,
@@ -303,6 +303,9 @@ pub struct JobSpec {
     /// The supervised job that was submitted with this one, and runs before it. Stopping this job stops that too.
     #[serde(default)]
     pub warm_start: Option<JobId>,
+    /// Seconds for which a slow group may keep the trainer idle before the step takes another; 600 if it is not set.
+    #[serde(default)]
+    pub straggler_timeout_s: Option<u32>,
 }
 
 /// Most deployers of a job.
@@ -313,6 +316,12 @@ impl JobSpec {
     #[must_use]
     pub fn episodes_per_step(&self) -> u64 {
         u64::from(self.groups_per_step) * u64::from(self.group_size)
+    }
+
+    /// The time for which a slow group may keep the trainer idle.
+    #[must_use]
+    pub fn straggler_timeout(&self) -> std::time::Duration {
+        std::time::Duration::from_secs(self.straggler_timeout_s.map_or(600, u64::from))
     }
 
     /// The settings of its trainer, which checks a volunteer's token against the version that sampled it.
@@ -345,6 +354,9 @@ impl JobSpec {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
     #[must_use]
     pub fn revision(&self) -> u32 {
+        if self.staleness_max > 4 || self.straggler_timeout_s.is_some() {
+            return crate::wire::POOL_REVISION;
+        }
         let is_all_linear = self.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
         let has_indexes = self.tasks.iter().any(|set| set.indexes().next().is_some());
         let is_checked = self.strangers == Strangers::Checked;
@@ -384,7 +396,9 @@ impl JobSpec {
         )?;
         need((1..=4096).contains(&self.groups_per_step), "groups_per_step", "1 to 4096", self.groups_per_step)?;
         need((2..=256).contains(&self.group_size), "group_size", "2 to 256", self.group_size)?;
-        need(self.staleness_max <= 4, "staleness_max", "0 to 4", self.staleness_max)?;
+        need(self.staleness_max <= 8, "staleness_max", "0 to 8", self.staleness_max)?;
+        let timeout_s = self.straggler_timeout().as_secs();
+        need((1..=604_800).contains(&timeout_s), "straggler_timeout_s", "1 to 604800", timeout_s)?;
         let copies = 1..=REPLICATION_MAX;
         need(copies.contains(&usize::from(self.replication)), "replication", "1 to 16", self.replication)?;
         need(

@@ -6,8 +6,9 @@
 //!
 //! Admission (AReaL, arXiv:2505.24298 §4.1, with `accepted := consumed` after a restart): episodes accepted but not yet
 //! consumed plus episodes running stay at or under `(η + 1)·B`, B the episodes of a step and η the job's
-//! `staleness_max`. So a rollout is at most η versions old when it trains, unless its episode was slow; groups that
-//! grew too old are dropped whole and reported. Clients hold small blocks of it ahead (`blocks`). Dynamic sampling adds
+//! `staleness_max`. Each step waits for its own groups (`schedule`), so a rollout is at most η versions old when it
+//! trains. The ledger uses no more of this quota than pays (`pipeline`).
+//! Clients hold small blocks of it ahead (`blocks`). Dynamic sampling adds
 //! room for the replacement of groups without a gradient: [`Ledger::quota`]. Where callers bring the tasks, the
 //! rollouts of one task form a group whenever they come (`callers`).
 
@@ -22,6 +23,8 @@ mod gist;
 mod judging;
 mod leases;
 mod order;
+mod pipeline;
+mod schedule;
 mod sets;
 mod stragglers;
 mod strangers;
@@ -35,6 +38,8 @@ pub use failures::{CANNOT_BE_RUN, ENVIRONMENT_UNAVAILABLE, FailedEpisode, Failin
 pub use gist::{STDERR_FOLLOWS, gist};
 pub use judging::{JudgedPlace, Unjudged};
 pub use order::continuing;
+pub use pipeline::Bottleneck;
+pub use schedule::Straggler;
 
 use crate::collection::CollectionRule;
 use crate::control::JobState;
@@ -50,6 +55,7 @@ use crate::task::{TASK_LINE_INLINE_BYTES_MAX, TaskIndex, TaskLine, TaskOrder};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use adoption::Adoption;
 use blocks::Block;
@@ -58,6 +64,7 @@ use evaluation::Evaluation;
 use failures::Outcomes;
 use leases::Lease;
 use order::{Places, order_seed};
+use pipeline::Pipeline;
 use stragglers::Pace;
 use strangers::{Allowances, Merits};
 
@@ -132,8 +139,10 @@ pub struct LedgerCounts {
     pub adopted: u64,
     /// Leases that ran out without a renewal.
     pub expired: u64,
-    /// Rollouts dropped with a group that grew too old.
+    /// Rollouts that were too old to train on, or were dropped with a group that was.
     pub stale_dropped: u64,
+    /// Running episodes that were given up with such a group, or replaced after the straggler timeout.
+    pub given_up: u64,
     /// Tasks that were given up for this pass over their set, as every agent failed them.
     pub parked: u64,
     /// Rollouts dropped as a judge could not score them.
@@ -145,6 +154,20 @@ struct OpenGroup {
     task: TaskRef,
     /// The group's number in its set's order.
     place: u64,
+    /// Steps take a set's groups in this order. It is the place, unless an earlier group there was given up.
+    turn: u64,
+    /// Earlier groups of this place that were given up without any rollout.
+    empty_groups: u32,
+    /// The oldest version that may sample its episodes.
+    oldest_version: PolicyVersion,
+    /// The time of its first lease here.
+    begun: Option<Timestamp>,
+    /// The time from then to its newest rollout.
+    took: Duration,
+    /// Whether steps no longer wait for it.
+    is_overdue: bool,
+    /// Seeds of episodes that were lost with a node. Long ones are lost more often, so they run again.
+    lost_seeds: Vec<u64>,
     attempts: u32,
     /// Episodes that agents failed.
     failures: u32,
@@ -156,9 +179,25 @@ struct OpenGroup {
 }
 
 impl OpenGroup {
-    fn new(task: TaskRef, place: u64) -> Self {
+    fn new(task: TaskRef, place: u64, oldest_version: PolicyVersion) -> Self {
         let (running, outrun, rollouts) = Default::default();
-        Self { task, place, attempts: 0, failures: 0, running, outrun, rollouts, judged: false }
+        Self {
+            task,
+            place,
+            turn: place,
+            empty_groups: 0,
+            oldest_version,
+            begun: None,
+            took: Duration::ZERO,
+            is_overdue: false,
+            lost_seeds: Vec::new(),
+            attempts: 0,
+            failures: 0,
+            running,
+            outrun,
+            rollouts,
+            judged: false,
+        }
     }
 
     fn records(&self) -> Vec<&Rollout> {
@@ -192,6 +231,11 @@ pub struct Ledger {
     groups: BTreeMap<GroupId, OpenGroup>,
     leases: BTreeMap<EpisodeId, Lease>,
     training: Vec<GroupId>,
+    /// The time of the last commit or evaluation, or the first time that this ledger was given.
+    idle_since: Option<Timestamp>,
+    /// Groups beyond the usual quota, which take the places of overdue ones.
+    spare_groups: u64,
+    pipeline: Pipeline,
     /// Rollouts that the newest steps of this term consumed, each with the job's steps before its own.
     consumed: BTreeMap<RolloutId, u64>,
     /// Episodes whose rollouts filled places of groups during those steps, each with the job's steps by then.
@@ -256,6 +300,9 @@ impl Ledger {
             groups: BTreeMap::new(),
             leases: BTreeMap::new(),
             training: Vec::new(),
+            idle_since: None,
+            spare_groups: 0,
+            pipeline: Pipeline::default(),
             consumed: BTreeMap::new(),
             ended: BTreeMap::new(),
             evaluation: None,
@@ -389,11 +436,21 @@ impl Ledger {
     /// become whole; where clients decide when a step begins, it is 4096 at least.
     #[must_use]
     pub fn quota(&self) -> u64 {
+        self.quota_at(self.job.spec.staleness_max)
+    }
+
+    /// The part of the quota that is used now.
+    fn open_max(&self) -> u64 {
+        self.quota_at(self.depth())
+    }
+
+    fn quota_at(&self, depth: u32) -> u64 {
         if self.job.spec.has_callers_tasks() {
             return self.callers_quota();
         }
         let step = self.job.spec.episodes_per_step();
-        (u64::from(self.job.spec.staleness_max) + 1) * step + self.replaced().min(REPLACED_STEPS_MAX * step)
+        let spare = self.spare_groups * u64::from(self.job.spec.group_size);
+        (u64::from(depth) + 1) * step + self.replaced().min(REPLACED_STEPS_MAX * step).max(spare)
     }
 
     /// Episodes of whole groups that dynamic sampling replaces.

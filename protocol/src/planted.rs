@@ -46,11 +46,15 @@ pub enum Bug {
     TrainRefused,
     /// Volunteers get completions whose draws no trainer can repeat.
     AskVolunteersAnything,
+    /// A step takes whichever groups are whole first.
+    OvertakeSlowGroups,
+    /// Servers sample an episode with versions that will be stale in its step.
+    SampleWithAnyVersion,
 }
 
 impl Bug {
     /// Every bug, in the order of definition.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 22] = [
         Self::AcknowledgeBeforePersist,
         Self::SkipFencing,
         Self::ConsumeBeforeCommit,
@@ -71,6 +75,8 @@ impl Bug {
         Self::SkipTokenCheck,
         Self::TrainRefused,
         Self::AskVolunteersAnything,
+        Self::OvertakeSlowGroups,
+        Self::SampleWithAnyVersion,
     ];
 }
 

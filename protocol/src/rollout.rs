@@ -170,6 +170,12 @@ impl Receipt {
         });
         Self { tempered, ..Self::new(signer, episode, draw, sampled) }
     }
+    /// The temperature that the server signed for, and the tokens' behaviour logprobs at it. `None` if they train at
+    /// temperature 1.
+    #[must_use]
+    pub fn tempered(&self) -> Option<(f32, &[f32])> {
+        Some((self.draw.temperature, &self.tempered.as_ref()?.logprobs))
+    }
     /// Whether the signer signed for this, in this episode, and for tempered logprobs that a trainer can use.
     #[must_use]
     pub fn covers(&self, verifier: &dyn Verifier, episode: EpisodeId, sampled: &Sampled<'_>) -> bool {
@@ -191,15 +197,35 @@ pub struct TurnReceipt {
     /// Number of tokens at the completion's start that are not covered: to the signing server they were part of its
     /// prompt.
     pub unreceipted_len: u32,
-    /// Its prompt is all that comes before the covered tokens.
+    /// It covers the completion's last tokens. Its prompt is all that comes before them.
+    pub receipt: Receipt,
+    /// The parts between the uncovered tokens and those of `receipt`, if the completion has moved between servers.
+    #[serde(default)]
+    pub earlier: Vec<SignedPart>,
+}
+
+/// How often a completion may move to another server with a receipt.
+pub const MOVES_MAX: usize = 8;
+
+/// Consecutive tokens that one server sampled before the completion moved on.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct SignedPart {
+    /// Their number.
+    pub len: u32,
+    /// Its prompt is all that comes before them.
     pub receipt: Receipt,
 }
 
 impl TurnReceipt {
-    /// The server that signed.
+    /// The server that ended the completion.
     #[must_use]
     pub fn signer(&self) -> NodeId {
         self.receipt.signature.signer
+    }
+
+    /// The receipts of all parts.
+    pub fn all(&self) -> impl Iterator<Item = &Receipt> {
+        self.earlier.iter().map(|part| &part.receipt).chain([&self.receipt])
     }
 }
 
@@ -267,12 +293,14 @@ impl Turn {
         self.prompt_len as usize + unreceipted as usize..end
     }
 
-    /// The temperature that the server signed for, and the behaviour logprobs of [`Turn::receipted`] at it. `None` if
-    /// the turn trains at temperature 1.
-    #[must_use]
-    pub fn tempered(&self) -> Option<(f32, &[f32])> {
-        let receipt = &self.receipt.as_ref()?.receipt;
-        Some((receipt.draw.temperature, &receipt.tempered.as_ref()?.logprobs))
+    /// Each receipt with the tokens of the timeline that it covers. Together these are [`Turn::receipted`].
+    pub fn parts(&self) -> impl Iterator<Item = (Range<usize>, &Receipt)> {
+        let Range { mut start, end } = self.receipted();
+        let earlier = self.receipt.iter().flat_map(|r| &r.earlier).map(|part| (Some(part.len), &part.receipt));
+        earlier.chain(self.receipt.iter().map(|r| (None, &r.receipt))).map(move |(len, receipt)| {
+            let to = len.map_or(end, |len| start + len as usize);
+            (std::mem::replace(&mut start, to)..to, receipt)
+        })
     }
 }
 
@@ -459,7 +487,7 @@ impl TreeBody {
     fn check(&self) -> Result<(), RolloutError> {
         self.tree.check().map_err(|(field, expected, got)| RolloutError::Tree { field, expected, got })?;
         let expected = "at most 67,108,864 tokens in all prompts and completions";
-        match self.rollout.turns.iter().map(|turn| turn.receipted().end).sum() {
+        match self.rollout.turns.iter().map(|turn| turn.receipted().end * turn.parts().count().max(1)).sum() {
             ..=CALL_TOKENS_MAX => Ok(()),
             got => Err(RolloutError::Tree { field: "turns".into(), expected, got }),
         }
@@ -649,6 +677,16 @@ impl Rollout {
                 let expected = "at most the turn's completion_len";
                 return Err(self.field(format!("turns[{i}].receipt.unreceipted_len"), expected, r.unreceipted_len));
             }
+            if let Some(TurnReceipt { receipt: last, earlier, .. }) = &turn.receipt {
+                let request = |r: &Receipt| (r.draw.call, r.draw.seed, r.draw.temperature.to_bits());
+                let fits = |(span, receipt): (Range<usize>, &Receipt)| {
+                    span.start <= span.end && request(receipt) == request(last)
+                };
+                if earlier.len() > MOVES_MAX || !turn.parts().all(fits) {
+                    let expected = "at most 8 parts of the same request, inside the completion";
+                    return Err(self.field(format!("turns[{i}].receipt.earlier"), expected, earlier.len()));
+                }
+            }
         }
         for (i, t) in self.timelines.one_by_one().enumerate() {
             let n = t.tokens.len();
@@ -702,24 +740,25 @@ impl Rollout {
         for (timeline, t) in self.timelines.one_by_one().enumerate() {
             for (i, turn) in self.turns_of(timeline) {
                 let Some(r) = &turn.receipt else { continue };
-                let Range { start: from, end: to } = turn.receipted();
-                // A fork's shared tokens are masked out in all timelines but one. The receipt covers the turn in the
-                // timeline that trains on it, which has the logprobs and versions.
-                let sampled = Sampled {
-                    model: &self.model,
-                    prompt: &t.tokens[..from],
-                    tokens: &t.tokens[from..to],
-                    logprobs: &t.behaviour_logprobs[from..to],
-                    versions: &t.policy_versions[from..to],
-                };
-                let (signature, episode) = (&r.receipt.signature, self.episode);
-                let covers = match is_of_former_release {
-                    true => signature.verifies(verifier, Domain::Receipt, &sampled.former_body()),
-                    false => r.receipt.covers(verifier, episode, &sampled),
-                };
-                // I5: a gateway could claim tokens, logprobs or versions that no server sampled.
-                if !covers {
-                    return Err(RolloutError::BadReceipt { episode, turn: i, signer: signature.signer });
+                for (Range { start: from, end: to }, receipt) in turn.parts() {
+                    // A fork's shared tokens are masked out in all timelines but one. The receipt covers the turn in the
+                    // timeline that trains on it, which has the logprobs and versions.
+                    let sampled = Sampled {
+                        model: &self.model,
+                        prompt: &t.tokens[..from],
+                        tokens: &t.tokens[from..to],
+                        logprobs: &t.behaviour_logprobs[from..to],
+                        versions: &t.policy_versions[from..to],
+                    };
+                    let (signature, episode) = (&receipt.signature, self.episode);
+                    let covers = match is_of_former_release {
+                        true => signature.verifies(verifier, Domain::Receipt, &sampled.former_body()),
+                        false => receipt.covers(verifier, episode, &sampled),
+                    };
+                    // I5: a gateway could claim tokens, logprobs or versions that no server sampled.
+                    if !covers {
+                        return Err(RolloutError::BadReceipt { episode, turn: i, signer: signature.signer });
+                    }
                 }
                 // I5: an answer that went well would count as often as its gateway likes.
                 if !is_of_former_release && !calls.insert(r.receipt.draw.call) {

@@ -4,6 +4,7 @@ use crate::algorithm::Preset;
 use crate::control::{EvaluationCompleted, JobEnd, JobState, ModelFiles};
 use crate::deployment::DeploymentsReport;
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, Term};
+use crate::ledger::Bottleneck;
 use crate::ledger::{FailingShare, Failures, Ledger};
 use crate::lineage::Lineage;
 use crate::manifest::{DeltaManifest, Layout, Manifest};
@@ -220,6 +221,14 @@ pub struct LedgerStatus {
     pub failures: Option<Failures>,
     /// The share of episodes that fail while others are accepted, if it is worth a word.
     pub failing_share: Option<FailingShare>,
+    /// Running episodes that were given up in this term, because their step had gone on without them.
+    #[serde(default)]
+    pub given_up: u64,
+    /// Steps behind the next one whose episodes may run now; at most the job's `staleness_max`.
+    #[serde(default)]
+    pub depth: u32,
+    /// What has limited the last steps.
+    pub bottleneck: Option<Bottleneck>,
 }
 
 impl From<&Ledger> for LedgerStatus {
@@ -232,6 +241,9 @@ impl From<&Ledger> for LedgerStatus {
             accepted: l.accepted(),
             whole_groups: l.whole_groups(),
             quota: l.quota(),
+            given_up: c.given_up,
+            depth: l.depth(),
+            bottleneck: l.bottleneck(),
             adopted: l.adopted_groups() * u64::from(l.job().spec.group_size),
             assigned: c.assigned,
             hedged: c.hedged,

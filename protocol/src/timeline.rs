@@ -269,7 +269,8 @@ impl TimelineTree {
     /// Number of tempered logprobs in the receipts of all calls.
     #[must_use]
     pub fn tempered_tokens(&self) -> usize {
-        let tempered = self.calls.iter().filter_map(|call| call.info.receipt.as_ref()?.receipt.tempered.as_ref());
+        let receipts = self.calls.iter().flat_map(|call| &call.info.receipt).flat_map(TurnReceipt::all);
+        let tempered = receipts.filter_map(|receipt| receipt.tempered.as_ref());
         tempered.map(|tempered| tempered.logprobs.len()).sum()
     }
 

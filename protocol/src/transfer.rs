@@ -132,13 +132,11 @@ impl Transfer {
             let at = self.queue.iter().position(may);
             let chunk = match at.and_then(|at| self.queue.remove(at)) {
                 Some(chunk) => chunk,
-                // A chunk that exactly one other source owes, and owes for too long.
                 None if self.queue.is_empty() => {
-                    let due = self.overdue_after();
                     let owed = |(_, w): &(&Hash, &Chunk)| {
-                        w.asked.len() == 1
-                            && !w.tried.contains(&node)
-                            && w.asked.iter().all(|(n, at)| *n != node && *at + due <= now)
+                        !w.tried.contains(&node)
+                            && !w.asked.contains_key(&node)
+                            && self.overdue_at(w).is_some_and(|at| at <= now)
                     };
                     match self.wanted.iter().find(owed) {
                         Some((chunk, _)) => *chunk,
@@ -158,9 +156,7 @@ impl Transfer {
     /// Time at which a request is due though no answer comes before.
     #[must_use]
     pub fn poll_timeout(&self, now: Timestamp) -> Option<Timestamp> {
-        let due = self.overdue_after();
-        let once = self.wanted.values().filter(|w| w.asked.len() == 1);
-        once.flat_map(|w| w.asked.values()).map(|at| *at + due).filter(|at| *at > now).min()
+        self.wanted.values().filter_map(|chunk| self.overdue_at(chunk)).filter(|at| *at > now).min()
     }
 
     /// Time after which a request that is made now has failed.
@@ -169,8 +165,11 @@ impl Transfer {
         if self.measured { (self.typical * LIMIT_PER_TYPICAL).clamp(LIMIT_MIN, LIMIT_MAX) } else { LIMIT_START }
     }
 
-    fn overdue_after(&self) -> Duration {
-        (self.typical * 2).max(OVERDUE_MIN)
+    /// When one more source is asked for a chunk. All that were asked may be behind a partition, but the cause may also
+    /// be this node's own link, so each gets more time than the one before.
+    fn overdue_at(&self, chunk: &Chunk) -> Option<Timestamp> {
+        let asked = u32::try_from(chunk.asked.len()).ok()?;
+        Some(*chunk.asked.values().max()? + (self.typical * 2).max(OVERDUE_MIN) * asked)
     }
 
     /// Takes the answer to a request. Returns whether it brought a chunk that was still wanted.
@@ -270,6 +269,13 @@ mod tests {
         }
         assert!(t.is_done(), "the other source was asked for what the silent one owed");
         assert!(now.since(NOW) < Duration::from_secs(1), "{now:?}");
+    }
+
+    #[test]
+    fn a_third_source_is_asked_while_two_are_silent() {
+        let mut t = Transfer::new(chunks(1), (1..=3).map(n));
+        let asked = [1000, 2000, 3999, 4000].map(|ms| t.poll_request(Timestamp(ms)).map(|(node, _)| node));
+        assert_eq!(asked, [Some(n(1)), Some(n(2)), None, Some(n(3))]);
     }
 
     #[test]

@@ -132,9 +132,19 @@ pub struct Volunteers {
     pub vocab_size: u64,
     /// The job's `staleness_max`.
     pub staleness_max: u32,
+    /// For each accepted one, the tokens that a client takes from it in one step while other servers can be had. A liar
+    /// computes nothing, so speed alone would give it all the work.
+    #[serde(default)]
+    pub credit: Vec<u64>,
 }
 
 impl Volunteers {
+    /// The [credit](Volunteers::credit) of `server`, if it has one.
+    #[must_use]
+    pub fn credit_of(&self, server: NodeId) -> Option<u64> {
+        self.credit.get(self.accepted.binary_search(&server).ok()?).copied()
+    }
+
     /// The volunteer on trial that gets the episode with this seed, if any does. It gets all of the episode's completions,
     /// so that a liar spoils few episodes however long they are.
     #[must_use]

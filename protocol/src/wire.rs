@@ -28,6 +28,8 @@ pub const WIRE_VERSION: u32 = 8;
 pub const WIRE_REVISION: u32 = 2;
 /// The revision from which on leaders answer [`JobAsk::ClaimGroup`], and give unscored episodes no advantage.
 pub const GROUP_CLAIM_REVISION: u32 = 2;
+/// The revision that knows [`BlobCall::Offer`], completions with several receipts, and a staleness above 4.
+pub const POOL_REVISION: u32 = 2;
 
 /// The revision of the messages that the running node knows.
 #[must_use]
@@ -147,6 +149,9 @@ pub enum RolloutReply {
     Refused(String),
 }
 
+/// Most hashes in a [`BlobCall::Offer`]. A call below 4 KiB does not queue behind chunks.
+pub const OFFER_WANTED_MAX: usize = 120;
+
 /// Calls to a holder of weights and files.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum BlobCall {
@@ -163,6 +168,15 @@ pub enum BlobCall {
     },
     /// Which of these chunks do you not have? At most [`HAVE_MAX`].
     Have(Vec<Hash>),
+    /// Which of these chunks should I get from you? Those of partial files count too.
+    Offer {
+        /// At most [`OFFER_WANTED_MAX`].
+        wanted: Vec<Hash>,
+        /// Most chunks in the answer.
+        count: u8,
+        /// Whether only chunks are meant that no other peer was offered.
+        only_new: bool,
+    },
 }
 
 /// Answers of a holder of weights and files.
@@ -178,6 +192,8 @@ pub enum BlobReply {
     Lacks(Vec<Hash>),
     /// The chunks could not be fetched or stored: the cause in words.
     Refused(String),
+    /// The wanted chunks that this node has offered least often.
+    Offered(Vec<Hash>),
 }
 
 impl BlobReply {
@@ -237,6 +253,10 @@ pub struct Generate {
     pub lease: Option<Box<SignedLease>>,
     /// Whether the server is to send [`GenerateFrame::Progress`], which older releases cannot read.
     pub wants_progress: bool,
+    /// The server holds the request until it has a version of at least as many steps.
+    pub oldest_version: PolicyVersion,
+    /// Whether the server may answer with [`GenerateFrame::Interrupted`].
+    pub can_move: bool,
 }
 
 impl Generate {
@@ -327,4 +347,6 @@ pub enum GenerateFrame {
     },
     /// The server works, and has had no token for a second or more. Only for [`Generate::wants_progress`].
     Progress(Delay),
+    /// The server pauses, and signs for all tokens of this stream so that another can go on.
+    Interrupted(Receipt),
 }

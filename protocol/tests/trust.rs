@@ -40,7 +40,7 @@ fn turn(receipt: Receipt) -> Turn {
         finish: FinishReason::Length,
         temperature: 1.0,
         duration_ms: 1,
-        receipt: Some(TurnReceipt { unreceipted_len: 0, receipt }),
+        receipt: Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt }),
         fork_cause: None,
         agent: "main".into(),
     }
@@ -189,7 +189,10 @@ fn receipt_of(rollout: &mut Rollout) -> &mut Receipt {
 #[test]
 fn tempered_logprobs_count_only_as_their_server_signed_them() {
     let honest = tempered(0.6, &[-0.25, -0.125]);
-    assert_eq!(verified(&honest).unwrap().rollout.turns[0].tempered(), Some((0.6, [-0.25, -0.125].as_slice())));
+    assert_eq!(
+        verified(&honest).unwrap().rollout.turns[0].parts().next().unwrap().1.tempered(),
+        Some((0.6, [-0.25, -0.125].as_slice()))
+    );
     let mut changed = honest.clone();
     receipt_of(&mut changed).tempered.as_mut().unwrap().logprobs[0] = -0.5;
     let mut moved = tempered(1.3, &[-0.75, -0.5]);
@@ -200,7 +203,11 @@ fn tempered_logprobs_count_only_as_their_server_signed_them() {
         assert!(matches!(got, Err(RolloutError::BadReceipt { turn: 0, .. })), "{got:?}");
     }
     for temperature in [0.0, 0.001, 1.0] {
-        assert_eq!(tempered(temperature, &[-0.5, -0.25]).turns[0].tempered(), None, "it trains at temperature 1");
+        assert_eq!(
+            tempered(temperature, &[-0.5, -0.25]).turns[0].parts().next().unwrap().1.tempered(),
+            None,
+            "it trains at temperature 1"
+        );
     }
 }
 
@@ -216,7 +223,7 @@ fn a_receipt_still_verifies_after_an_older_release_dropped_its_tempered_logprobs
     let body = with_sampled(&rollout.model, |sampled| sampled.body(rollout.episode, &older.draw));
     assert!(older.signature.verifies(&GATEWAY, Domain::Receipt, &body));
     *receipt_of(&mut rollout) = decode("receipt", &encode(&older), 1000).unwrap();
-    assert_eq!(verified(&rollout).unwrap().rollout.turns[0].tempered(), None);
+    assert_eq!(verified(&rollout).unwrap().rollout.turns[0].parts().next().unwrap().1.tempered(), None);
 }
 
 #[test]
@@ -383,4 +390,32 @@ fn a_tree_that_would_take_too_long_to_verify_is_refused() {
     rollout.turns.resize(2200, last);
     let error = rollout.seal_for(&GATEWAY, TREE_REVISION).unwrap_err();
     assert!(matches!(&error, RolloutError::Tree { field, .. } if field == "turns"), "{error}");
+}
+
+#[test]
+fn every_part_of_a_moved_completion_needs_its_own_receipt_and_a_signer_that_counts() {
+    const OTHER: TestKey = TestKey(NodeId([8; 32]));
+    let moved = |signed_at: usize, len, seed| {
+        let (mut rollout, t) = (episode(), timeline());
+        let sign = |signer: TestKey, at: usize, seed| {
+            let sampled = Sampled {
+                model: &rollout.model,
+                prompt: &t.tokens[..at],
+                tokens: &t.tokens[at..=at],
+                logprobs: &t.behaviour_logprobs[at..=at],
+                versions: &t.policy_versions[at..=at],
+            };
+            Receipt::new(&signer, rollout.episode, Draw { seed, temperature: 1.0, ..Draw::default() }, &sampled)
+        };
+        let earlier = vec![starling_protocol::rollout::SignedPart { len, receipt: sign(OTHER, signed_at, seed) }];
+        rollout.turns[0].receipt = Some(TurnReceipt { unreceipted_len: 0, earlier, receipt: sign(SERVER, 3, 7) });
+        rollout.seal(&GATEWAY).and_then(|sealed| verify_rollout(sealed.id, &sealed.bytes, &GATEWAY))
+    };
+    let (honest, level) =
+        (moved(2, 1, 7).unwrap(), |node| if node == OTHER.0 { Level::Stranger } else { Level::Invited });
+    assert_eq!([Strangers::Checked, Strangers::Off].map(|rule| rule.vouch(&honest, level).is_ok()), [true, false]);
+    assert!(matches!(moved(1, 1, 7), Err(RolloutError::BadReceipt { .. })));
+    for wrong in [moved(2, u32::MAX, 7), moved(2, 1, 8)] {
+        assert!(wrong.unwrap_err().to_string().contains("turns[0].receipt.earlier"));
+    }
 }

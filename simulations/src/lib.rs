@@ -18,6 +18,7 @@ pub mod report;
 pub mod run;
 pub mod scenario;
 mod sim;
+pub mod throughput;
 pub mod waits;
 
 #[cfg(feature = "planted-bugs")]

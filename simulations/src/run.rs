@@ -6,6 +6,7 @@ use crate::oracle::Counts;
 use crate::recovery::Recovered;
 use crate::scenario::Scenario;
 use crate::sim::{Ended, LeftOut, Load, Recorded, Violation, World};
+use crate::throughput::Throughput;
 use crate::waits::Wait;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -34,6 +35,7 @@ pub struct Outcome {
     /// Broken properties; empty if every promise held.
     pub violations: Vec<Violation>,
     pub counts: Counts,
+    pub throughput: Option<Throughput>,
     /// Virtual time of the run.
     pub virtual_time: Duration,
     /// The longest time without a step while a quorum and a client reached each other.
@@ -93,7 +95,7 @@ pub fn run_planted(scenario: &Arc<Scenario>, seed: u64, bug: starling_protocol::
 }
 
 fn run_after(scenario: &Arc<Scenario>, seed: u64, keep: bool, prepare: impl FnOnce() + Send + 'static) -> Outcome {
-    let name = scenario.name.clone();
+    let (name, trained_share_min) = (scenario.name.clone(), scenario.job.trained_share_min);
     let scenario = scenario.clone();
     let thread = std::thread::Builder::new().name(format!("sim-{seed}")).stack_size(STACK_BYTES);
     let running = thread.spawn(move || {
@@ -107,7 +109,7 @@ fn run_after(scenario: &Arc<Scenario>, seed: u64, keep: bool, prepare: impl FnOn
         Err(panic) => Err(panic_text(&*panic)),
     });
     match ended {
-        Ok(ended) => outcome(name, seed, ended),
+        Ok(ended) => outcome(name, seed, ended, trained_share_min),
         // A panic of a node's logic counts as a violation.
         Err(conflict) => Outcome {
             scenario: name,
@@ -117,6 +119,7 @@ fn run_after(scenario: &Arc<Scenario>, seed: u64, keep: bool, prepare: impl FnOn
             trace: Hash::of(conflict.as_bytes()),
             violations: vec![Violation { invariant: "no panic", at_s: 0.0, event: 0, conflict }],
             counts: Counts::default(),
+            throughput: None,
             virtual_time: Duration::ZERO,
             longest_wait: None,
             recovered: None,
@@ -137,8 +140,9 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("the run panicked").to_owned()
 }
 
-fn outcome(scenario: String, seed: u64, ended: Ended) -> Outcome {
-    let Recorded { events, messages, trace, oracle, mut violations, kept, left_out, longest_wait } = ended.recorded;
+fn outcome(scenario: String, seed: u64, ended: Ended, trained_share_min: f64) -> Outcome {
+    let Recorded { events, messages, trace, oracle, mut violations, kept, left_out, longest_wait, throughput } =
+        ended.recorded;
     // The audit of all disks at the end is independent of the events.
     if violations.is_empty()
         && let Some(audit) = &ended.audit
@@ -146,6 +150,16 @@ fn outcome(scenario: String, seed: u64, ended: Ended) -> Outcome {
         let at_s = ended.virtual_time.as_secs_f64();
         let broken = invariants::broken_on_disk(audit, &oracle).into_iter();
         violations.extend(broken.map(|(invariant, conflict)| Violation { invariant, at_s, event: events, conflict }));
+    }
+    let trained_share = throughput.as_ref().map_or(0.0, Throughput::trained_share);
+    if violations.is_empty() && trained_share < trained_share_min {
+        let conflict = format!("a share of {trained_share:.2} of the episodes trained, expected {trained_share_min}");
+        violations.push(Violation {
+            invariant: "episodes that begin train",
+            at_s: ended.virtual_time.as_secs_f64(),
+            event: events,
+            conflict,
+        });
     }
     Outcome {
         scenario,
@@ -155,6 +169,7 @@ fn outcome(scenario: String, seed: u64, ended: Ended) -> Outcome {
         trace,
         violations,
         counts: oracle.counts,
+        throughput,
         virtual_time: ended.virtual_time,
         longest_wait,
         recovered: oracle.recovery.recovered(),

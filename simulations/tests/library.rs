@@ -1,5 +1,6 @@
 //! The library under fixed seeds: every promise holds, and every run replays.
 
+use starling_simulations::scenario::FaultKind;
 use starling_simulations::scenario::library;
 use starling_simulations::{Scenario, replays, run_all};
 use std::sync::Arc;
@@ -39,4 +40,33 @@ fn a_seed_replays() {
         let (first, second) = replays(s, 3);
         assert_eq!(first, second, "{} seed 3", s.name);
     }
+}
+
+#[test]
+#[ignore = "takes half an hour: `make acceptance` runs it"]
+fn every_small_scenario_with_partitions_or_crashes_holds_on_fifty_seeds() {
+    use FaultKind::{Bridge, Churn, Crash, Flapping, Islands, Isolate, MassLeave, OneWay, Split};
+    let cuts_or_kills = |kind: &FaultKind| {
+        matches!(
+            kind,
+            Split { .. }
+                | Islands { .. }
+                | Isolate { .. }
+                | OneWay { .. }
+                | Bridge { .. }
+                | Flapping { .. }
+                | Crash { .. }
+                | Churn { .. }
+                | MassLeave { .. }
+        )
+    };
+    let mut scenarios = library::all();
+    scenarios.retain(|s| {
+        s.node_names().len() < 20 && (s.draws_faults || s.faults.iter().any(|fault| cuts_or_kills(&fault.kind)))
+    });
+    let plan: Vec<_> = (1..=50).flat_map(|seed| scenarios.iter().map(move |s| (s.clone(), seed))).collect();
+    let broken = run_all(&plan, 2, |_| true)
+        .into_iter()
+        .filter_map(|o| Some(format!("{} {}: {:?}", o.scenario, o.seed, o.violations.first()?)));
+    assert_eq!(broken.collect::<Vec<_>>(), [""; 0]);
 }

@@ -2,5 +2,6 @@
 
 mod leadership;
 mod library;
+mod pool;
 mod regressions;
 mod strangers;

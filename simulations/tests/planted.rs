@@ -16,7 +16,7 @@ const LIE_SEEDS: u64 = 3;
 /// A bug, the scenario that shows it, and words from the name of the property that it breaks.
 ///
 /// Scenarios that are not in the library are made for their bug.
-const CASES: [(Bug, &str, &str); 20] = [
+const CASES: [(Bug, &str, &str); 22] = [
     (Bug::AcknowledgeBeforePersist, "calm", "I4"),
     (Bug::SkipFencing, CUT_WHILE_TRAINING, "I6"),
     (Bug::ConsumeBeforeCommit, "calm", "I3"),
@@ -37,7 +37,24 @@ const CASES: [(Bug, &str, &str); 20] = [
     (Bug::SkipTokenCheck, "checked", "trains unchecked"),
     (Bug::TrainRefused, "checked", "trains unchecked"),
     (Bug::AskVolunteersAnything, "checked", "trains unchecked"),
+    (Bug::OvertakeSlowGroups, LONG_TAILS, "that begin train"),
+    (Bug::SampleWithAnyVersion, "pool-4", "that begin train"),
 ];
+
+const LONG_TAILS: &str = r#"
+name = "long-tails"
+about = "Some episodes are many times as long as others."
+duration_s = 300
+longest_wait_s = 100
+drawn_faults = false
+node = [{ role = "server,client", slots = 32 }]
+device.default.gpu_speed = 1
+[job]
+lengths = { mean = 100, sigma = 1.2, max = 800 }
+agent_crash = 0.0
+agent_hang = 0.0
+trained_share_min = 0.97
+"#;
 
 /// The leader is cut off for as long as an election takes, mostly in the middle of a long step.
 const CUT_WHILE_TRAINING: &str = r#"

@@ -66,7 +66,9 @@ fn tokens(outcome: &Outcome) -> (u64, usize, usize) {
 
 #[test]
 fn a_job_that_checks_strangers_trains_on_the_honest_ones() {
-    let (trained, passed, refused) = tokens(&outcome("checked", 1));
+    // The change of leader may come before a trial has ended, and the trial then begins again.
+    let longer = parse(&library::text("checked").unwrap().replace("duration_s = 60", "duration_s = 150")).unwrap();
+    let (trained, passed, refused) = tokens(&run(&Arc::new(longer), 1, true));
     assert!(passed as u64 > trained / 10 && refused > 0 && refused < passed / 5, "{trained}, {passed}, {refused}");
     let scenario = Arc::new(parse(library::text("checked").unwrap()).unwrap());
     for outcome in run_all(&(4..=20).map(|seed| (scenario.clone(), seed)).collect::<Vec<_>>(), 2, |_| true) {

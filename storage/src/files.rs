@@ -322,6 +322,15 @@ impl PartialFile {
         offsets.try_for_each(|&offset| store.change_file(FileOp::Write { name: &self.name, offset, bytes }))
     }
 
+    /// A chunk that was written since the start, checked against its hash.
+    ///
+    /// # Errors
+    /// As [`Store::read_file`].
+    pub fn read(&self, store: &dyn Store, chunk: Hash) -> Result<Option<Vec<u8>>, StoreError> {
+        let Some(offset) = self.missing.get(&chunk).and_then(|offsets| offsets.first()) else { return Ok(None) };
+        Ok(store.read_file(&self.name, *offset, CHUNK_LEN_BYTES)?.filter(|bytes| Hash::of(bytes) == chunk))
+    }
+
     /// Checks the whole against its manifest (I10) and makes it a stored file.
     ///
     /// # Errors

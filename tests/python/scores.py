@@ -3,6 +3,7 @@
 import concurrent.futures
 import datetime
 import math
+import threading
 import time
 import unittest
 
@@ -99,6 +100,33 @@ class Values(Case):
             job = self.train(tasks=rows, heldout=rows, steps=3, groups_per_step=4, evaluate={"at_end": True, "samples": 4}, **solver)
             self.assertEqual([step.reward for step in job] + [job.evaluations[0].reward], [-1] * 4)
             self.assert_told(notice)
+
+
+class LongEpisodes(Case):
+    def test_long_episodes_train_as_often_as_they_begin(self):
+        def agent(episode):
+            episode.chat(episode.task["prompt"])
+            is_long = episode.seed % 8 == 0
+            begun[episode.seed] = is_long
+            time.sleep(2 * is_long)
+            return int(is_long)
+
+        begun = {}
+        rewards = [step.reward for step in self.train(tasks=ROWS, agent=agent, steps=6, groups_per_step=8, group_size=4, concurrency=32)]
+        self.assertEqual((len(begun), sum(begun.values())), (192, round(32 * sum(rewards))))
+
+    def test_the_job_goes_on_without_an_agent_that_never_returns(self):
+        def agent(episode):
+            if tasks.setdefault("first", episode.task["id"]) == episode.task["id"]:
+                over.wait()
+            return len(episode.chat(episode.task["prompt"]))
+
+        tasks, over = {}, threading.Event()
+        self.addCleanup(over.set)
+        for step in self.train(tasks=ROWS, agent=agent, steps=3, straggler_timeout_s=1, concurrency=16):
+            if step.number == 3:
+                over.set()
+        self.assertTrue(over.is_set())
 
 
 class Waits(Case):

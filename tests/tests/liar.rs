@@ -188,7 +188,7 @@ impl Liar {
             finish: FinishReason::Length,
             temperature: 1.0,
             duration_ms: 1,
-            receipt: Some(TurnReceipt { unreceipted_len: 0, receipt }),
+            receipt: Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt }),
             fork_cause: None,
             agent: "main".into(),
         };
@@ -274,6 +274,8 @@ impl Liar {
             call: 0,
             lease: None,
             wants_progress: false,
+            oldest_version: Default::default(),
+            can_move: false,
         };
         stream.send.send(encode(&request).into()).await?;
         let answer = stream.recv.recv().await?.context("an answer")?;

@@ -29,6 +29,11 @@ pub trait EpisodeHost: Send + Sync + 'static {
         Err("this host has no long tasks".into())
     }
 
+    /// Whether the episode's agent waits for a completion now, which does not count against its time limit.
+    fn awaits_model(&self, _episode: EpisodeId) -> bool {
+        false
+    }
+
     /// Ends an episode. Its reward and every metric are finite as `f32`.
     ///
     /// # Errors

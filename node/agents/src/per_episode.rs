@@ -54,7 +54,7 @@ async fn follow(
             let _accepted = pipe.write_all(format!("{}\n", start.task_line).as_bytes()).await;
         }
     };
-    let deadline = tokio::time::sleep(config.time_limit);
+    let deadline = shared.out_of_time(start.episode);
     tokio::pin!(feed, deadline);
     let (mut fed, mut reading) = (false, true);
     loop {

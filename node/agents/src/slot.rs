@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use starling_protocol::EpisodeId;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -28,6 +29,22 @@ pub(crate) struct Shared {
     pub(crate) stats: Arc<StatsCell>,
     /// The newest logged failure, so that the same one is not logged over and over.
     pub(crate) logged: Mutex<String>,
+}
+
+impl Shared {
+    /// Returns once the agent has used up its time limit. It cannot help how busy the servers are, so its waits for the
+    /// model do not count.
+    pub(crate) async fn out_of_time(&self, episode: EpisodeId) {
+        const SAMPLED_EVERY: Duration = Duration::from_millis(100);
+        let mut left = self.config.time_limit;
+        while !left.is_zero() {
+            let since = Instant::now();
+            tokio::time::sleep(left.min(SAMPLED_EVERY).max(SAMPLED_EVERY / 10)).await;
+            if !self.host.awaits_model(episode) {
+                left = left.saturating_sub(since.elapsed());
+            }
+        }
+    }
 }
 
 /// Why an episode must stop.

@@ -92,7 +92,7 @@ async fn exchange(
     let pipe = stdin.as_mut().ok_or_else(gone)?;
     let output_before = stdout.read_bytes();
     let feed = async { pipe.write_all(line.as_bytes()).await.is_ok() };
-    let deadline = tokio::time::sleep(config.time_limit);
+    let deadline = shared.out_of_time(start.episode);
     // The timer starts when the program has ended, as its last output still has to be read.
     let drained = tokio::time::sleep(config.time_limit);
     tokio::pin!(feed, deadline, drained);

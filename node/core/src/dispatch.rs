@@ -50,6 +50,11 @@ impl Inbound for Dispatch {
             Request::Blobs(BlobCall::Get(chunk)) if !core.may_read_chunk(from, chunk) => {
                 Ok(encode(&BlobReply::Missing(chunk)).into())
             }
+            Request::Blobs(BlobCall::Offer { mut wanted, count, only_new }) => {
+                wanted.truncate(starling_protocol::wire::OFFER_WANTED_MAX);
+                wanted.retain(|chunk| core.may_read_chunk(from, *chunk));
+                services.blobs.on_call(BlobCall::Offer { wanted, count, only_new }).await
+            }
             Request::Blobs(call) => services.blobs.on_call(call).await,
             Request::Leader(call) => core.on_leader_call(from, call).await.map(|reply| encode(&reply).into()),
             Request::Models(call) => core.on_question(from, call).await,

@@ -11,6 +11,7 @@ mod troubles;
 use crate::blobs::{BlobError, Blobs};
 use crate::constraints::Constraints;
 use crate::runtime::{Stopped, blocking, spawn};
+use crate::services::Services;
 use crate::watch;
 use fitness::trainer_of;
 use following::Duty;
@@ -245,14 +246,15 @@ impl Hosting {
     }
 
     /// Follows `state` until its sender is gone: loads each committed version and swaps it in while `serves` says that
-    /// this node is to host the model (I7). `peers` names nodes that may have the weights.
+    /// this node is to host the model (I7).
     async fn follow(
         self: Arc<Self>,
         (model, duty): (ModelName, Duty),
         mut state: watch::Receiver<Arc<ModelState>>,
-        peers: impl Fn() -> Vec<NodeId> + Send,
+        services: &Services,
         serves: impl Fn(&ModelState) -> bool + Send,
     ) {
+        let peers = || services.models.sources_of(&model);
         // The merged weights for a job that follows one with adapters, until its first step names them.
         let mut merged: Option<(PolicyVersion, Arc<WeightFiles>)> = None;
         let mut pauses = self.paused.receiver();
@@ -280,7 +282,7 @@ impl Hosting {
                     continue;
                 }
                 if served != Some(now.version) {
-                    match self.load(&model, duty, &now, weights, &peers()).await {
+                    match self.load(&model, duty, &now, weights, services).await {
                         // Former weights are the collector's to delete: a job may still need them.
                         Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
                         Err(e @ HostError::Unfit(_)) => unfit = Some(e.to_string()),
@@ -364,8 +366,9 @@ impl Hosting {
         duty: Duty,
         state: &ModelState,
         weights: &Manifest,
-        peers: &[NodeId],
+        services: &Services,
     ) -> Result<(), HostError> {
+        let peers = &services.models.sources_of(model);
         let mut hosted = self.get(model);
         // A model's first engine keeps the configuration: a model name stands for one architecture.
         let config = match &hosted {
@@ -381,7 +384,8 @@ impl Hosting {
             }
             return Err(HostError::Unfit(why));
         }
-        let opened = ModelWeights { dtype: dtype_of(state), ..self.blobs.open_version(weights, delta, peers).await? };
+        let shared = self.blobs.among(services.models.swarm_of(model));
+        let opened = ModelWeights { dtype: dtype_of(state), ..shared.open_version(weights, delta, peers).await? };
         // Slower servers fetch them from here.
         self.blobs.prefer([weights].into_iter().chain(delta.map(|delta| &delta.patch)));
         // A swap holds both bases for a moment. Without room for that, completions under way go on at other servers.

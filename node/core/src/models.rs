@@ -4,6 +4,7 @@ mod lease_clocks;
 mod rosters;
 
 use crate::authorization::{Authorization, MODELS_MAX};
+use crate::blobs::Swarm;
 use crate::membership::Membership;
 use crate::permissions::Action;
 use crate::runtime::spawn;
@@ -14,11 +15,13 @@ use starling_protocol::codec::{Verbatim, decode, encode};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::permission::{Permission, Unauthorized};
 use starling_protocol::planted::{self, Bug};
+use starling_protocol::record::Role;
 use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::wire::{
-    Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, Service,
+    Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, POOL_REVISION,
+    Service,
 };
-use starling_protocol::{JobId, ModelName, NodeId, Term};
+use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, Term};
 use starling_transport::{SharedTransport, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -278,6 +281,28 @@ impl Models {
     #[must_use]
     pub fn servers_of(&self, model: &ModelName) -> Vec<NodeId> {
         self.membership.of_holders(|r| r.models.iter().any(|m| m.model == *model).then_some(r.node))
+    }
+
+    /// [`Self::servers_of`], each with the version in its record.
+    pub(crate) fn versions_of(&self, model: &ModelName) -> BTreeMap<NodeId, PolicyVersion> {
+        let served =
+            self.membership.of_holders(|r| Some((r.node, r.models.iter().find(|m| m.model == *model)?.version)));
+        served.into_iter().collect()
+    }
+
+    /// The leader of `model`, and the other servers that may read its weights, whether or not they have them yet. `None`
+    /// if there is no live leader whose release offers chunks.
+    pub(crate) fn swarm_of(&self, model: &ModelName) -> Option<Swarm> {
+        let announced = self.get(model)?;
+        let (leader, _) = announced.leader?;
+        let mut all = self
+            .membership
+            .of_holders(|r| (r.revision >= POOL_REVISION && r.roles.contains(&Role::Server)).then_some(r.node));
+        all.retain(|node| {
+            *node != self.transport.local()
+                && Permission::Serve.is_granted(self.authorization.level_for(model, *node), announced.strangers())
+        });
+        Some(Swarm { leader: all.remove(all.iter().position(|node| *node == leader)?), peers: all })
     }
 
     /// Live voters and servers of `model`: nodes that may have its weights, files and tasks.

@@ -36,6 +36,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The pause before a node that has just started asks the peers again that refused its files.
 const PLACE_AGAIN: Duration = Duration::from_millis(250);
+/// For so long a holder that does not answer may be dead and still count as alive.
+const DEATH_KNOWN_WITHIN: Duration = Duration::from_secs(15);
 
 /// Slow beat of announcements; changes are announced at once.
 const ANNOUNCE_BEAT: Duration = Duration::from_secs(2);
@@ -407,9 +409,16 @@ impl NodeCore {
         .await?;
         let live = self.services.membership.live();
         let roster = self.services.authorization.found(model, (self.services.clock)(), &live);
-        let voters = self.voters(&roster, weights.layout());
+        let (layout, founded) = (weights.layout(), roster.clone());
         let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files: manifests, roster };
-        Box::pin(self.services.groups.create(model, &voters, entry)).await?;
+        for tries_left in (0..VOTERS_MAX).rev() {
+            match Box::pin(self.services.groups.create(model, &self.voters(&founded, layout), entry.clone())).await {
+                Ok(()) => break,
+                // It was dead already, and still counted as alive.
+                Err(CreateError::Voter { node, .. }) if tries_left > 0 && !self.services.membership.is_live(node) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
         self.adopt_group(model);
         Ok(())
     }
@@ -454,12 +463,14 @@ impl NodeCore {
         manifests: Vec<Manifest>,
     ) -> Result<Vec<NodeId>, NoSecondHolder> {
         let can_hold = |n: &NodeId| manifests.iter().all(|m| self.services.invited.knows(*n, m.layout()));
-        let others = self.services.invited.takers_for(model).into_iter().filter(|n| *n != self.node() && can_hold(n));
-        let order = starling_protocol::placement::holders(key, others, usize::MAX);
-        if order.is_empty() {
-            return Ok(vec![self.node()]);
-        }
+        let mut first_failure = None;
         loop {
+            let others =
+                self.services.invited.takers_for(model).into_iter().filter(|n| *n != self.node() && can_hold(n));
+            let order = starling_protocol::placement::holders(key, others, usize::MAX);
+            if order.is_empty() {
+                return Ok(vec![self.node()]);
+            }
             // Peers refuse a node whose record, with its invitation, has not reached them yet.
             let may_be_unknown = self.services.invited.has_just_started();
             let mut tried = FailedTransfers::default();
@@ -469,7 +480,13 @@ impl NodeCore {
                     Err(why) => tried.0.push((*peer, why)),
                 }
             }
-            if !may_be_unknown || !tried.0.iter().any(|(_, why)| matches!(why, TransferError::Refused { .. })) {
+            let may_be_dead = first_failure.get_or_insert_with(Instant::now).elapsed() < DEATH_KNOWN_WITHIN;
+            let may_pass = |why: &TransferError| match why {
+                TransferError::Refused { .. } => may_be_unknown,
+                TransferError::Call(_) => may_be_dead,
+                _ => false,
+            };
+            if !tried.0.iter().any(|(_, why)| may_pass(why)) {
                 return Err(NoSecondHolder(tried));
             }
             sleep(PLACE_AGAIN).await;

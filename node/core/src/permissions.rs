@@ -126,7 +126,7 @@ impl Request {
             Self::Rollouts(RolloutCall::Put(_)) => (Action::StoreRollouts, None),
             Self::Rollouts(RolloutCall::Get(_)) => (Action::ReadRollouts, None),
             Self::Rollouts(RolloutCall::List { .. } | RolloutCall::Have(_)) => (Action::ListRollouts, None),
-            Self::Blobs(BlobCall::Get(_)) => (Action::ReadChunks, None),
+            Self::Blobs(BlobCall::Get(_) | BlobCall::Offer { .. }) => (Action::ReadChunks, None),
             Self::Blobs(BlobCall::Hold { .. }) => (Action::PlaceChunks, None),
             Self::Blobs(BlobCall::Have(_)) => (Action::ListChunks, None),
             Self::Leader(LeaderCall { model, ask }) => (action_of(ask), Some(model)),

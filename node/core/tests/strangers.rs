@@ -275,6 +275,8 @@ pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) 
         call,
         lease: episode.and_then(Assignment::signed_lease).map(Box::new),
         wants_progress: false,
+        oldest_version: Default::default(),
+        can_move: false,
     }
 }
 
@@ -478,7 +480,9 @@ async fn a_volunteer_on_trial_gets_the_plain_calls_of_some_episodes_and_no_lease
     control.busy.store(true, Ordering::Relaxed);
     assert!(!is_asked(plain.clone()).await && client.lease(plain.episode).is_some());
     control.busy.store(false, Ordering::Relaxed);
-    for (seconds, goes_on) in [(10, true), (20, false)] {
+    // An episode does not return to a volunteer that it has left as too slow, so each stall needs its own.
+    for (episode, seconds, goes_on) in [(tried[0], 10, true), (tried[1], 20, false)] {
+        let plain = request(Some(episode), 0, 4);
         let stalls = async {
             sleep(Duration::from_millis(120)).await;
             control.silent.store(true, Ordering::Relaxed);

@@ -344,6 +344,8 @@ impl Call {
                 call: 0,
                 lease: recording.as_ref().and_then(|r| r.in_flight.episode().assignment.signed_lease()).map(Box::new),
                 wants_progress: true,
+                oldest_version: Default::default(),
+                can_move: false,
             },
             inner,
             recording,

@@ -159,6 +159,10 @@ impl Episode {
         std::iter::once(format!("model {:?}", self.assignment.model.as_str())).chain(roles).collect()
     }
 
+    pub(crate) fn awaits_model(&self) -> bool {
+        self.in_flight.load(Ordering::Relaxed) > 0 || self.roles.learners().any(|(_, learner)| learner.awaits_model())
+    }
+
     pub(crate) fn id(&self) -> EpisodeId {
         self.assignment.episode
     }

@@ -347,6 +347,12 @@ impl Gateway {
         }
     }
 
+    /// Whether the episode has a call under way to a model that learns from it.
+    #[must_use]
+    pub fn awaits_model(&self, episode: EpisodeId) -> bool {
+        self.0.episodes().get(episode).is_some_and(|episode| episode.awaits_model())
+    }
+
     /// Gives up episodes whose lease is lost or whose agent has been silent for too long, and returns them; forgets
     /// those that were over long ago. The node calls it every few seconds.
     pub async fn reap(&self) -> Vec<EpisodeId> {
@@ -364,11 +370,10 @@ impl Gateway {
                 }
                 now.since(state.last_activity)
             };
-            let is_busy = |e: &&Arc<Episode>| e.in_flight.load(Ordering::Relaxed) > 0;
             let members: Vec<_> = std::iter::once(&episode).chain(episode.roles.learners().map(|(_, e)| e)).collect();
             let cause = if !members.iter().all(|e| backend.still_leased(e.id())) {
                 "the lease was lost".to_owned()
-            } else if idle > idle_max && !members.iter().any(is_busy) {
+            } else if idle > idle_max && !episode.awaits_model() {
                 format!("no call for {} s", idle.as_secs())
             } else {
                 continue;

@@ -179,6 +179,7 @@ impl Backend for NullBackend {
             roles: Default::default(),
             signature: None,
             task_len_bytes: 0,
+            oldest_version: Default::default(),
         })
     }
 
@@ -305,7 +306,7 @@ impl Stream for NullFrames {
         };
         let draw = this.request.draw(String::new());
         let receipt = Receipt::with_tempered(&*this.signer, this.request.episode, draw, &sampled, &logprobs);
-        let receipt = Some(TurnReceipt { unreceipted_len: 0, receipt });
+        let receipt = Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt });
         Poll::Ready(Some(Ok(CompletionEvent::End { finish, receipt })))
     }
 }

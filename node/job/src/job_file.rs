@@ -62,6 +62,9 @@ pub struct JobFile {
     /// Seconds without a sign of life after which an episode is leased to another client.
     #[serde(default = "default_lease")]
     pub lease_ttl_s: u64,
+    /// Seconds for which a slow group may keep the trainer idle.
+    #[serde(default)]
+    pub straggler_timeout_s: Option<u32>,
     /// Optimizer state is kept with every n-th step. Default: as often as a tenth of the job's time allows.
     pub optimizer_state_every: Option<u64>,
     /// Defaults of requests.
@@ -567,6 +570,7 @@ impl JobFile {
             staleness_max: default_staleness(),
             replication: default_replication(),
             lease_ttl_s: default_lease(),
+            straggler_timeout_s: None,
             optimizer_state_every: None,
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),

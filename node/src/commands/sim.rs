@@ -57,6 +57,7 @@ struct Run {
     /// did.
     longest_wait_s: Option<f64>,
     longest_wait_from_s: Option<f64>,
+    throughput: Option<starling_simulations::throughput::Throughput>,
 }
 
 impl From<&Outcome> for Run {
@@ -67,6 +68,7 @@ impl From<&Outcome> for Run {
             seed: o.seed,
             longest_wait_s: wait.map(|w| w.lasted().as_secs_f64()),
             longest_wait_from_s: wait.map(|w| w.from.as_secs_f64()),
+            throughput: o.throughput.clone(),
         }
     }
 }

@@ -102,6 +102,21 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     let term = view.term.map_or("-".into(), |term| term.to_string());
     let mut rows = vec![("model", format!("{}, version {version}, term {term}{leads}", view.model))];
     rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
+    if let Some(ledger) = view.led().and_then(|led| led.ledger.as_ref()) {
+        rows.extend(ledger.bottleneck.map(|bottleneck| ("speed", format!("limited by {bottleneck}"))));
+        let causes = [
+            (ledger.stale_dropped, "too stale"),
+            (ledger.given_up, "past the straggler timeout"),
+            (ledger.aborted, "given back by clients"),
+            (ledger.leases_expired, "with expired leases"),
+            (ledger.hedged, "run twice"),
+        ];
+        let causes: Vec<_> =
+            causes.iter().filter(|(count, _)| *count > 0).map(|(count, cause)| format!("{count} {cause}")).collect();
+        rows.extend(
+            (!causes.is_empty()).then(|| ("unused", format!("of {} episodes, {}", ledger.assigned, causes.join(", ")))),
+        );
+    }
     let mut bundles = view.replica.iter().flat_map(|replica| &replica.agents.bundles);
     let current = bundles.find(|bundle| bundle.status == BundleStatus::Current);
     rows.extend(current.map(|b| ("agent", format!("{}, {} ended, {} failed", b.name, b.ended, b.failed))));

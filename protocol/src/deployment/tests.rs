@@ -171,6 +171,7 @@ fn episode(group: u64, purpose: Purpose) -> Assignment {
         roles: Default::default(),
         signature: None,
         task_len_bytes: 0,
+        oldest_version: Default::default(),
     }
 }
 

@@ -160,7 +160,7 @@ impl Ledger {
     /// One without any is known to be new only by a lease that this ledger gave, or by a group that it opened.
     fn may_be_consumed(&self, v: &VerifiedRollout, lease: Option<&Lease>) -> bool {
         let is_of_own_group = !self.job.spec.has_callers_tasks() && !self.is_adopted(&v.rollout.group);
-        let is_new = is_of_own_group || lease.is_some_and(|lease| lease.seed.is_some());
+        let is_new = is_of_own_group || lease.is_some_and(|lease| !lease.is_adopted);
         self.job.steps > CONSUMED_STEPS_KEPT && !is_new && v.oldest_version().is_none()
     }
 
@@ -208,10 +208,12 @@ impl Ledger {
         }
         // I5: a slow episode may be older than the bound although its lease was within the quota.
         if stale {
+            self.counts.stale_dropped += 1;
             return Admission::Ignored(Surplus::Stale);
         }
         let oldest_version = v.oldest_version().unwrap_or(version);
         self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
+        group.took = self.now.since(group.begun.unwrap_or(self.now));
         group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version));
         if let Some(rival) = lease.and_then(|lease| lease.rival) {
             group.outrun.insert(rival);

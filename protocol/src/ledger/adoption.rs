@@ -59,9 +59,16 @@ impl Ledger {
         });
         let Some(place) = place.flatten() else { return false };
         self.adoption.taken.insert(held.episode);
-        self.leases.insert(held.episode, Lease::new(holder, expires, place, self.now));
+        self.leases.insert(held.episode, Lease { is_adopted: true, ..Lease::new(holder, expires, place, self.now) });
         self.counts.adopted += 1;
         true
+    }
+
+    /// Notes the seed that a former leader signed for an episode, so that a second run can have it too.
+    pub fn note_seed(&mut self, episode: EpisodeId, seed: u64) {
+        if let Some(lease) = self.leases.get_mut(&episode) {
+            lease.seed.get_or_insert(seed);
+        }
     }
 
     fn adopt_in_group(&mut self, held: &HeldLease) -> Option<LeaseTarget> {
@@ -73,12 +80,13 @@ impl Ledger {
         let group = self.groups.get(&id).filter(|g| g.task == held.task)?;
         if group.rollouts.len() + group.running.len() >= size {
             // A run that was leased here meanwhile has just begun: the older one goes on.
-            let is_new = |e: &&EpisodeId| self.leases.get(e).is_some_and(|lease| lease.seed.is_some());
+            let is_new = |e: &&EpisodeId| self.leases.get(e).is_some_and(|lease| !lease.is_adopted);
             let newer = *group.running.iter().find(is_new).filter(|_| keeps)?;
             self.release_place(newer);
         }
         let group = self.groups.get_mut(&id)?;
         group.running.insert(held.episode);
+        group.begun.get_or_insert(self.now);
         group.attempts = group.attempts.max(held.attempt.saturating_add(1));
         Some(LeaseTarget::Group(id))
     }
@@ -92,7 +100,8 @@ impl Ledger {
         let set = self.job.spec.tasks.iter().position(|t| t.name == task.set)?;
         self.tasks[set].train.get(task.index).filter(|t| t.id == task.id)?;
         if let Some(place) = self.orders[set].take_back(task.index) {
-            self.groups.insert(id, OpenGroup::new(task.clone(), place));
+            let group = OpenGroup::new(task.clone(), place, self.oldest_version_for(set, place));
+            self.groups.insert(id, group);
             return Some(id);
         }
         let has_room = |g: &OpenGroup| g.task == *task && g.rollouts.len() < self.group_size();

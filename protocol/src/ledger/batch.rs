@@ -1,9 +1,9 @@
 //! The batch of the next step, and its end by a commit or a failure.
 
-use super::{AcceptedRollout, Ledger};
+use super::{AcceptedRollout, Ledger, OpenGroup};
 use crate::collection::CollectionRule;
 use crate::consumed::CONSUMED_STEPS_KEPT;
-use crate::credit::{Credit, teaches};
+use crate::credit::Credit;
 use crate::ids::{GroupId, PolicyVersion, RolloutId, TaskRef};
 use crate::judge::Scores;
 use crate::mix::{SetProgress, with_untrained};
@@ -60,6 +60,7 @@ impl Ledger {
         }
         // I5: a group that was within the staleness bound when its rollouts came may have grown too old since.
         self.drop_stale_groups();
+        self.mark_overdue();
         let (picked, complete) = self.pick();
         let picked = if complete { picked } else { self.make_do_with(picked)? };
         self.training.clone_from(&picked);
@@ -86,16 +87,11 @@ impl Ledger {
         let spec = &self.job.spec;
         let mut picked = Vec::new();
         match spec.collection {
-            rule @ (CollectionRule::Groups | CollectionRule::InformativeGroups) => {
-                let mut lacking = self.next_composition();
-                for (id, group) in self.groups.iter().filter(|(_, g)| self.is_ready(g)) {
-                    let lacks = &mut lacking[self.set_index(&group.task.set)];
-                    if *lacks > 0 {
-                        *lacks -= u32::from(rule == CollectionRule::Groups || teaches(&group.records()));
-                        picked.push(*id);
-                    }
-                }
-                (picked, lacking.iter().all(|lacks| *lacks == 0))
+            CollectionRule::Groups | CollectionRule::InformativeGroups => {
+                let next = self.next_step();
+                let complete =
+                    next.awaited.is_empty() && next.unopened == 0 && !self.overtakes_unknown_group(&next.ready);
+                (next.ready, complete)
             }
             CollectionRule::Episodes => {
                 let target = spec.episodes_per_step();
@@ -122,7 +118,7 @@ impl Ledger {
     fn make_do_with(&self, picked: Vec<GroupId>) -> Option<Vec<GroupId>> {
         let callers = self.job.spec.has_callers_tasks();
         let least = if callers { 1 } else { u64::from(self.job.spec.group_size) };
-        if self.accepted() + least <= self.quota() || !self.leases.is_empty() || self.is_judging() {
+        if self.accepted() + least <= self.open_max() || !self.leases.is_empty() || self.is_judging() {
             return None;
         }
         let picked = if callers { self.groups.keys().copied().collect() } else { picked };
@@ -134,28 +130,18 @@ impl Ledger {
         if self.job.spec.has_callers_tasks() {
             return self.drop_stale_of_callers();
         }
-        let stale: Vec<GroupId> = self
-            .groups
-            .iter()
-            .filter(|(_, g)| g.rollouts.values().any(|r| self.is_stale(Some(r.oldest_version))))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in stale {
-            if let Some(g) = self.groups.remove(&id) {
-                self.counts.stale_dropped += g.rollouts.len() as u64;
-                // The task keeps its turn: else slow tasks would train less often than others.
-                let set = self.set_index(&g.task.set);
-                self.orders[set].give_back(g.place);
-                for e in g.running {
-                    self.release_place(e);
-                }
-            }
-        }
+        let is_stale = |g: &OpenGroup| {
+            let of_running = (g.is_overdue && g.rollouts.is_empty()).then_some(g.oldest_version);
+            self.is_stale(of_running) || g.rollouts.values().any(|r| self.is_stale(Some(r.oldest_version)))
+        };
+        let stale: Vec<GroupId> = self.groups.iter().filter(|(_, g)| is_stale(g)).map(|(id, _)| *id).collect();
+        stale.into_iter().for_each(|id| self.give_up(id));
     }
 
     /// Notes that the batch's step was committed as `version`, and drops the batch's groups.
     pub fn handle_committed(&mut self, version: PolicyVersion, consumed: &[RolloutId]) {
-        self.version = version;
+        self.measure_step();
+        (self.version, self.idle_since) = (version, Some(self.now));
         self.job.steps += 1;
         self.sets.clone_from(&self.sets_after);
         for id in std::mem::take(&mut self.training) {
@@ -168,6 +154,7 @@ impl Ledger {
         self.ended.retain(|_, (_, before)| *before + CONSUMED_STEPS_KEPT >= steps);
         self.callers.forget_agreement(self.now);
         self.drop_stale_groups();
+        self.spare_groups = self.spare_groups.min(self.groups_beyond_depth(0));
         self.plan_evaluation();
         if self.job.steps >= self.job.spec.steps {
             // No further step trains, so running episodes are of no use.

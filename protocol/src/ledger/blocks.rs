@@ -15,8 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The share of the quota that all blocks together may have, and that stays free beside them: a quarter. At η = 1 that
-/// is half a step's episodes for blocks, and one and a half steps' for everything else, so no batch ever waits for a
-/// block.
+/// is half a step's episodes for blocks, and one and a half steps' for everything else.
 const SHARE: u64 = 4;
 /// After a claim that was held back no block grows for this long: several claims of such a client.
 const HUNGRY_FOR: Duration = Duration::from_secs(3);
@@ -90,7 +89,7 @@ impl Ledger {
             return given;
         }
         let size = self.group_size() as u64;
-        let (quota, share) = (self.quota(), self.quota() / SHARE);
+        let (quota, share) = (self.open_max(), self.open_max() / SHARE);
         while stocked + given.len() < ahead
             && (given.len() + self.group_size()).saturating_mul(self.longest_task) <= CLAIM_TASKS_LEN_BYTES_MAX
         {

@@ -108,7 +108,7 @@ impl Ledger {
             self.group_seq += 1;
             id
         });
-        let group = self.groups.entry(id).or_insert_with(|| OpenGroup::new(task.clone(), 0));
+        let group = self.groups.entry(id).or_insert_with(|| OpenGroup::new(task.clone(), 0, Default::default()));
         self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
         self.callers.heard.insert(v.rollout.agent.clone(), self.now);
         let oldest_version = v.oldest_version().unwrap_or(self.version);

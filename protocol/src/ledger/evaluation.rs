@@ -200,6 +200,7 @@ impl Ledger {
     /// Ends the evaluation, whose scores are in the log now.
     pub fn handle_evaluated(&mut self, e: EvaluationCompleted) {
         self.job.evaluations.push(e);
+        self.idle_since = Some(self.now);
         self.stops_early = self.job.stops_early();
         self.leases.retain(|_, l| matches!(l.place, LeaseTarget::Group(_)));
         self.plan_evaluation();

@@ -3,7 +3,7 @@
 use super::{CLAIM_MAX, CLAIM_TASKS_LEN_BYTES_MAX, EVAL_RUNNING_MAX, Ledger, OpenGroup, TaskPlace};
 use crate::assignment::{Assignment, HeldLease, Purpose};
 use crate::collection::no_task;
-use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
+use crate::ids::{EpisodeId, GroupId, NodeId, PolicyVersion, TaskRef};
 use crate::planted::{self, Bug};
 use crate::role::{RoleSpec, Roles};
 use crate::sampling::Sampling;
@@ -18,14 +18,16 @@ pub(super) struct Lease {
     pub(super) place: LeaseTarget,
     /// The time at which the lease was given or taken over.
     pub(super) since: Timestamp,
-    /// The episode's seed; unknown for a lease that was taken over.
+    /// The episode's seed, if it is known.
     pub(super) seed: Option<u64>,
     /// Whether the episode was late and got a second run.
     pub(super) hedged: bool,
     /// The episode's other run, for as long as both go on.
     pub(super) rival: Option<EpisodeId>,
-    /// Whether the agent of the other run, which had the same seed, gave up: this one may well do the same in the end.
-    pub(super) doubtful: bool,
+    /// Whether a former leader gave it.
+    pub(super) is_adopted: bool,
+    /// Whether its seed is that of an episode which was lost.
+    pub(super) is_repeated: bool,
     /// Whether the holder reported a failure and will give the episode up.
     pub(super) failed: bool,
     /// Whether the holder has no say here.
@@ -34,8 +36,20 @@ pub(super) struct Lease {
 
 impl Lease {
     pub(super) fn new(holder: NodeId, expires: Timestamp, place: LeaseTarget, since: Timestamp) -> Self {
-        let (hedged, doubtful, failed, of_stranger) = (false, false, false, false);
-        Self { holder, expires, place, since, seed: None, hedged, rival: None, doubtful, failed, of_stranger }
+        let (hedged, is_adopted, is_repeated, failed, of_stranger) = Default::default();
+        Self {
+            holder,
+            expires,
+            place,
+            since,
+            seed: None,
+            hedged,
+            rival: None,
+            is_adopted,
+            is_repeated,
+            failed,
+            of_stranger,
+        }
     }
 }
 
@@ -141,11 +155,12 @@ impl Ledger {
         // episodes of a former leader's group may still run: their holders have time to renew first.
         let keeps = self.opens_others_first(now);
         let lacks = |g: &OpenGroup| g.rollouts.len() + g.running.len() < size;
-        let lacking = self.groups.iter().find(|(id, g)| lacks(g) && !(keeps && self.is_adopted(id)));
+        let lacking = self.groups.iter().filter(|(id, g)| lacks(g) && !(keeps && self.is_adopted(id)));
+        let lacking = lacking.min_by_key(|(_, g)| (g.is_overdue, g.oldest_version.steps()));
         if let Some((id, _)) = lacking {
             return Ok(LeaseTarget::Group(*id));
         }
-        let (have, max) = (self.accepted() + self.running() - self.second_runs(), self.quota());
+        let (have, max) = (self.accepted() + self.running() - self.second_runs(), self.open_max());
         if have + size as u64 > max {
             return Err(WaitReason::QuotaFull { have, max });
         }
@@ -170,7 +185,12 @@ impl Ledger {
             index,
             id: self.tasks[set].train.get(index).map(|task| task.id.to_owned()).unwrap_or_default(),
         };
-        self.insert_group(OpenGroup::new(task, place))
+        let (turn, empty_groups) = self.orders[set].take_turn(place);
+        self.insert_group(OpenGroup {
+            turn,
+            empty_groups,
+            ..OpenGroup::new(task, place, self.oldest_version_for(set, turn))
+        })
     }
 
     pub(super) fn insert_group(&mut self, group: OpenGroup) -> GroupId {
@@ -194,14 +214,20 @@ impl Ledger {
         let episode = if of_stranger { episode.ending_at(now + self.longest(place)) } else { episode };
         let spec = &self.job.spec;
         let of_set = |set: usize| spec.tasks[set].own.sampling.unwrap_or(spec.sampling);
-        let mut sampling = spec.sampling;
+        let (mut sampling, mut oldest_version, mut lost_seed) = (spec.sampling, PolicyVersion::default(), None);
         let (group, attempt, task, line, purpose) = match place {
             LeaseTarget::Group(id) => {
                 let set = self.set_index(&self.groups[&id].task.set);
                 sampling = of_set(set);
                 #[expect(clippy::expect_used, reason = "next_place returned a group that is in the map")]
                 let g = self.groups.get_mut(&id).expect("group is open");
+                // A second run takes no free place, and has the seed of the first.
+                if g.rollouts.len() + g.running.len() < spec.group_size as usize {
+                    lost_seed = g.lost_seeds.pop();
+                }
                 g.running.insert(episode);
+                g.begun.get_or_insert(now);
+                oldest_version = g.oldest_version;
                 g.attempts = g.attempts.saturating_add(1);
                 let line = self.tasks[set].train.get(g.task.index).map(|task| task.line);
                 (id, g.attempts - 1, g.task.clone(), line, Purpose::Train)
@@ -212,6 +238,7 @@ impl Ledger {
                 let s = &mut e.slots[slot];
                 sampling = of_set(s.set);
                 s.running = Some(episode);
+                oldest_version = self.version;
                 s.attempts = s.attempts.saturating_add(1);
                 if s.greedy {
                     sampling = Sampling { temperature: 0.0, ..sampling };
@@ -228,7 +255,8 @@ impl Ledger {
         let ttl = self.job.spec.lease_ttl_ms;
         let expires = now + Duration::from_millis(ttl);
         let seed = u64::from_le_bytes([seed[16], seed[17], seed[18], seed[19], seed[20], seed[21], seed[22], seed[23]]);
-        self.leases.insert(episode, Lease { seed: Some(seed), ..Lease::new(holder, expires, place, now) });
+        let (seed, is_repeated) = (lost_seed.unwrap_or(seed), lost_seed.is_some());
+        self.leases.insert(episode, Lease { seed: Some(seed), is_repeated, ..Lease::new(holder, expires, place, now) });
         self.counts.assigned += 1;
         Assignment {
             job: self.job.job,
@@ -251,6 +279,7 @@ impl Ledger {
             roles: self.roles(),
             signature: None,
             task_len_bytes: line.map_or(0, |line| line.len_bytes),
+            oldest_version,
         }
     }
 
@@ -353,18 +382,45 @@ impl Ledger {
             return false;
         }
         self.allowances.forfeit(episode, holder);
-        let rival = self.release(episode).and_then(|lease| lease.rival);
-        if let Some(rival) = rival.and_then(|rival| self.leases.get_mut(&rival)) {
-            rival.doubtful = true;
+        // A second run would fail in the same way, only later.
+        if let Some(first) = self.release(episode).filter(|lease| lease.failed)
+            && let Some(second) = first.rival
+            && self.leases.get(&second).is_some_and(|second| second.since > first.since && second.seed == first.seed)
+        {
+            self.release(second);
         }
         self.counts.aborted += 1;
         true
     }
 
-    /// Ends the leases that ran out by `now`. Only then is an episode's place free for another node (I9).
-    pub fn handle_timeout(&mut self, now: Timestamp) {
+    /// Takes back an episode that has lost a volunteer's completion. Returns when it was leased.
+    pub fn handle_spoiled(&mut self, holder: NodeId, episode: EpisodeId) -> Option<Timestamp> {
+        let since = self.leases.get(&episode).filter(|lease| lease.holder == holder)?.since;
+        self.keep_seed(episode);
+        self.handle_abort(holder, episode).then_some(since)
+    }
+
+    /// Has the episode's replacement run with its seed. That happens once, since the seed may be the cause of the loss.
+    fn keep_seed(&mut self, episode: EpisodeId) {
+        if let Some(lease) = self.leases.get(&episode).filter(|lease| !lease.is_repeated && lease.rival.is_none())
+            && let LeaseTarget::Group(id) = lease.place
+            && let Some(group) = self.groups.get_mut(&id)
+        {
+            group.lost_seeds.extend(lease.seed);
+        }
+    }
+
+    /// Advances the ledger's clock.
+    pub fn set_time(&mut self, now: Timestamp) {
         self.adoption.saw(now);
         self.now = self.now.max(now);
+        self.idle_since.get_or_insert(now);
+        self.count_time();
+    }
+
+    /// Ends the leases that ran out by `now`. Only then is an episode's place free for another node (I9).
+    pub fn handle_timeout(&mut self, now: Timestamp) {
+        self.set_time(now);
         let is_over = |l: &Lease| l.expires <= now && !planted::has(Bug::KeepLeases);
         let over: Vec<EpisodeId> = self.leases.iter().filter(|(_, l)| is_over(l)).map(|(id, _)| *id).collect();
         over.into_iter().for_each(|id| self.expire(id));
@@ -372,12 +428,13 @@ impl Ledger {
 
     /// Ends a lease that ran out.
     pub(super) fn expire(&mut self, episode: EpisodeId) {
+        self.keep_seed(episode);
         let lease = self.release(episode);
         lease.iter().for_each(|lease| self.allowances.forfeit(episode, lease.holder));
         let rival = lease.and_then(|lease| lease.rival);
         // The other run is as late as before, and may get a new second run.
         if let Some(rival) = rival.and_then(|rival| self.leases.get_mut(&rival)) {
-            rival.hedged = false;
+            (rival.hedged, rival.is_repeated) = (false, true);
         }
         self.counts.expired += 1;
     }

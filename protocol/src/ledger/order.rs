@@ -49,6 +49,8 @@ pub(super) struct Places {
     opened: u64,
     /// Places below `opened` that are neither trained nor open.
     free: BTreeSet<u64>,
+    /// Free places whose group was given up, each with the number of its groups that had no rollout.
+    given_up: BTreeMap<u64, u32>,
     /// Free places that a former leader had opened: its clients may come back to them.
     left: BTreeSet<u64>,
     /// Places below `opened` that are open or trained, which the log does not tell apart. No group is opened there, but
@@ -68,7 +70,7 @@ impl Places {
             if untrained.is_none() { (opened.saturating_sub(most_open)..opened).collect() } else { BTreeSet::new() };
         let free = untrained.unwrap_or_default();
         let beyond = opened..opened.saturating_add(most_open.saturating_sub(free.len() as u64));
-        Self { order, opened, left: free.clone(), free, unsure, beyond, reachable: None }
+        Self { order, opened, left: free.clone(), free, given_up: BTreeMap::new(), unsure, beyond, reachable: None }
     }
 
     pub(super) fn opened(&self) -> u64 {
@@ -110,11 +112,24 @@ impl Places {
         self.opened = self.opened.max(place + 1);
         self.free.remove(&place);
         self.unsure.remove(&place);
+        self.given_up.remove(&place);
         Some(place)
     }
 
+    /// The turn of a new group at `place`, and the number of empty groups there before it. After a group that was given
+    /// up it queues behind all others, or the same task would hold up the next step again.
+    pub(super) fn take_turn(&mut self, place: u64) -> (u64, u32) {
+        self.given_up.remove(&place).map_or((place, 0), |empty_groups| (self.opened, empty_groups))
+    }
+
+    /// Whether a former leader's group may still come back to a place before `turn`.
+    pub(super) fn awaits_before(&self, turn: u64) -> bool {
+        self.free.range(..turn).any(|place| self.left.contains(place))
+    }
+
     /// Frees the place of a group that was given up: its task keeps its turn.
-    pub(super) fn give_back(&mut self, place: u64) {
+    pub(super) fn give_back(&mut self, place: u64, empty_groups: u32) {
+        self.given_up.insert(place, empty_groups);
         self.left.remove(&place);
         self.free.insert(place);
     }

@@ -8,7 +8,7 @@ use super::{Ledger, OpenGroup, REPLACED_STEPS_MAX};
 use crate::advantage::AdvantageRule;
 use crate::collection::CollectionRule;
 use crate::credit::{Credit, credits, teaches};
-use crate::ids::{EpisodeId, GroupId, NodeId};
+use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
 use crate::mix::{ParkedTask, SetProgress, compose, settle, shares};
 use crate::rollout::Rollout;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ impl Ledger {
         shares(&if hopeful.iter().any(|w| *w > 0.0) { hopeful } else { weights().collect() })
     }
 
-    fn composition(&self, step: u64, owed: &mut Vec<f64>) -> Vec<u32> {
+    pub(super) fn composition(&self, step: u64, owed: &mut Vec<f64>) -> Vec<u32> {
         let shares = self.shares(step, &self.sets);
         owed.resize(shares.len(), 0.0);
         let counts = compose(&shares, owed, self.job.spec.groups_per_step);
@@ -49,7 +49,10 @@ impl Ledger {
 
     /// Whether the group counts towards the share of its set in a step.
     fn fills_a_place(&self, group: &OpenGroup) -> bool {
-        self.job.spec.collection == CollectionRule::Groups || !self.is_ready(group) || teaches(&group.records())
+        match self.is_ready(group) {
+            true => self.job.spec.collection == CollectionRule::Groups || teaches(&group.records()),
+            false => !group.is_overdue,
+        }
     }
 
     /// The set of the next group: of the earliest step that lacks groups, the set with the smallest part of its share.
@@ -116,10 +119,9 @@ impl Ledger {
         of_sets
     }
 
-    /// Number of groups of the set that the steps within the staleness bound take.
-    fn due(&self, set: usize) -> u64 {
-        let steps =
-            self.job.steps..self.job.spec.steps.min(self.job.steps + u64::from(self.job.spec.staleness_max) + 1);
+    /// Number of groups of the set that the next step and `depth` more take.
+    fn due(&self, set: usize, depth: u32) -> u64 {
+        let steps = self.job.steps..self.job.spec.steps.min(self.job.steps + u64::from(depth) + 1);
         let mut owed: Vec<f64> = self.sets.iter().map(|s| s.owed).collect();
         steps.map(|step| u64::from(self.composition(step, &mut owed)[set])).sum()
     }
@@ -128,14 +130,14 @@ impl Ledger {
     /// and for each that replaces a group which does not count.
     pub(super) fn most_open(&self, set: usize) -> u64 {
         let replaced = if self.job.spec.collection == CollectionRule::Groups { 0 } else { REPLACED_STEPS_MAX };
-        self.due(set) + replaced * u64::from(self.job.spec.groups_per_step)
+        self.due(set, self.job.spec.staleness_max) + replaced * u64::from(self.job.spec.groups_per_step)
     }
 
     /// Whether more groups of the set are due than are open or wait to be opened again.
     pub(super) fn has_more_to_open(&self, set: usize) -> bool {
         let is_open = |g: &&OpenGroup| self.set_index(&g.task.set) == set && self.fills_a_place(g);
         let taken = self.groups.values().filter(is_open).count() + self.orders[set].free().len();
-        (taken as u64) < self.due(set)
+        (taken as u64) < self.due(set, self.depth())
     }
 
     /// Groups that the job's last steps take, those of the step that is being trained among them.
@@ -151,7 +153,7 @@ impl Ledger {
             return false;
         }
         let mut lacking = self.next_composition();
-        for group in self.groups.values() {
+        for group in self.groups.values().filter(|g| self.fills_a_place(g)) {
             let lacks = &mut lacking[self.set_index(&group.task.set)];
             *lacks = lacks.saturating_sub(1);
         }
@@ -208,14 +210,17 @@ impl Ledger {
         for episode in &group.running {
             self.release_place(*episode);
         }
+        self.park(group.task, group.failures, cause)
+    }
+
+    pub(super) fn park(&mut self, task: TaskRef, failures: u32, cause: &str) -> Option<&ParkedTask> {
         self.counts.parked += 1;
-        let set = self.set_index(&group.task.set);
+        let set = self.set_index(&task.set);
         self.hopeless[set] = self.hopeless[set].saturating_add(1);
         if self.parked.len() >= PARKED_KEPT {
             self.parked.pop_front();
         }
-        let (set, task) = (group.task.set, group.task.id);
-        self.parked.push_back(ParkedTask { set, task, failures: group.failures, cause: cause.to_owned() });
+        self.parked.push_back(ParkedTask { set: task.set, task: task.id, failures, cause: cause.to_owned() });
         self.parked.back()
     }
 

@@ -1,13 +1,13 @@
-//! Stragglers: an episode that runs far longer than usual gets a second run on another node, when that node has no
+//! Stragglers: an episode that keeps the trainer idle for far longer than usual gets a second run on a node that has no
 //! other work. The first run to end counts, and the other is over.
 //!
-//! The second run has the seed of the first one, so that the quicker machine wins and not the shorter answer. An agent
-//! that hangs for a certain seed does so in both runs: once one of the two is given up, or the second is late too, a
-//! run with a seed of its own takes its place beside the other.
+//! The second run has the seed of the first one, so that the quicker machine wins and not the shorter episode. Another
+//! seed is drawn only if both runs are lost, or after the job's straggler timeout where no other group can take the place.
 
 use super::Ledger;
 use super::leases::{Lease, LeaseTarget};
 use crate::assignment::Assignment;
+use crate::collection::CollectionRule;
 use crate::ids::{EpisodeId, NodeId};
 use crate::planted::{self, Bug};
 use crate::rollout::Rollout;
@@ -16,8 +16,10 @@ use std::time::Duration;
 
 /// No episode is late before this time: a server's death is known after 3 s, and its answers go on elsewhere.
 const LATE_MIN: Duration = Duration::from_secs(3);
-/// Nor is its second run, which is late sooner: that an agent hangs for the seed of both is likely by then.
-const SECOND_LATE_MIN: Duration = Duration::from_secs(1);
+/// Clients renew their leases every 5 s at least.
+const SILENT_AFTER: Duration = Duration::from_secs(7);
+/// The episode of a client that is not silent gets a second run after so many times the usual length.
+const LENGTHS_MAX: u32 = 10;
 
 /// The length of a task set's episodes, in seconds: mean and mean deviation as RFC 6298 §2 smooths them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,10 +39,10 @@ impl Pace {
         }
     }
 
-    /// The time after which an episode is late, `at_least` so long; `None` before the first one has ended.
-    fn late_after(&self, at_least: Duration) -> Option<Duration> {
+    /// The time after which an episode is late; `None` before the first one has ended.
+    fn late_after(&self) -> Option<Duration> {
         let after = Duration::try_from_secs_f64(self.mean + 4.0 * self.deviation).unwrap_or(Duration::MAX);
-        (self.mean > 0.0).then(|| after.max(at_least))
+        (self.mean > 0.0).then(|| after.max(LATE_MIN))
     }
 }
 
@@ -68,7 +70,7 @@ impl Ledger {
         }
     }
 
-    /// The episode that is late for longest and was run only once, or whose other run was given up or is late too. Its
+    /// The episode that is late for longest and was run only once. Its
     /// own holder runs it again only if no other node has time.
     pub(super) fn straggler(&self, now: Timestamp, holder: NodeId) -> Option<EpisodeId> {
         let others_wait = self.hungry.keys().any(|client| *client != holder);
@@ -76,39 +78,97 @@ impl Ledger {
     }
 
     pub(super) fn straggler_among(&self, now: Timestamp, is_eligible: impl Fn(&Lease) -> bool) -> Option<EpisodeId> {
-        let soonest = self.paces.iter().filter_map(|pace| pace.late_after(LATE_MIN)).min()?;
-        let is_late = |lease: &Lease| now.since(lease.since) >= soonest && self.is_late(now, lease, LATE_MIN);
-        let needs_another = |lease: &Lease| {
-            let younger = || lease.rival.and_then(|id| self.leases.get(&id)).filter(|rival| rival.since > lease.since);
-            let second_is_late = || younger().is_some_and(|second| self.is_late(now, second, SECOND_LATE_MIN));
-            is_eligible(lease) && (lease.doubtful || (is_late(lease) && (!lease.hedged || second_is_late())))
-        };
-        let late = self.leases.iter().filter(|(_, lease)| needs_another(lease) && !planted::has(Bug::KeepLeases));
-        late.min_by_key(|(_, lease)| lease.since).map(|(episode, _)| *episode)
-    }
-
-    fn is_late(&self, now: Timestamp, lease: &Lease, at_least: Duration) -> bool {
-        let pace = self.set_of(lease.place).and_then(|set| self.paces.get(set));
-        pace.and_then(|pace| pace.late_after(at_least)).is_some_and(|late| now.since(lease.since) >= late)
-    }
-
-    /// Ends the second runs of `holder` that are late too, and returns them. A client whose slots are all taken asks for no
-    /// episode, so no run with a seed of its own would come in their place.
-    pub(super) fn end_late_second_runs(&mut self, now: Timestamp, holder: NodeId) -> Vec<EpisodeId> {
-        let first_of = |second: &Lease| {
-            let first =
-                second.rival.filter(|id| self.leases.get(id).is_some_and(|first| first.since < second.since))?;
-            self.is_late(now, second, SECOND_LATE_MIN).then_some(first)
-        };
-        let of_holder = self.leases.iter().filter(|(_, lease)| lease.holder == holder);
-        let late: Vec<_> = of_holder.filter_map(|(id, lease)| Some((*id, first_of(lease)?))).collect();
-        for (second, first) in &late {
-            self.release(*second);
-            if let Some(lease) = self.leases.get_mut(first) {
-                lease.doubtful = true;
-            }
+        if planted::has(Bug::KeepLeases) {
+            return None;
         }
-        late.into_iter().map(|(second, _)| second).collect()
+        let needs_another = |lease: &Lease| {
+            let second = lease.rival.and_then(|id| self.leases.get(&id)).filter(|second| second.since > lease.since);
+            let lacks_second = !lease.hedged || second.is_some_and(|second| self.is_doubtful(now, second));
+            let may_repeat = lacks_second && lease.seed.is_some() && self.is_worth_repeating(now, lease);
+            is_eligible(lease) && (may_repeat || self.needs_new_seed(now, lease))
+        };
+        let mut late = self.leases.iter().filter(|(_, lease)| needs_another(lease)).peekable();
+        late.peek()?;
+        let awaited = if self.is_collecting() { self.next_step().awaited } else { Vec::new() };
+        let holds_up = |lease: &Lease| match lease.place {
+            LeaseTarget::Group(id) => {
+                awaited.contains(&id) || self.is_doubtful(now, lease) || self.needs_new_seed(now, lease)
+            }
+            LeaseTarget::Eval(_) | LeaseTarget::Caller => true,
+        };
+        late.filter(|(_, lease)| holds_up(lease)).min_by_key(|(_, lease)| lease.since).map(|(episode, _)| *episode)
+    }
+
+    fn late_after(&self, lease: &Lease) -> Option<Duration> {
+        self.paces.get(self.set_of(lease.place)?)?.late_after()
+    }
+
+    pub(super) fn is_late(&self, now: Timestamp, lease: &Lease) -> bool {
+        self.late_after(lease).is_some_and(|late| now.since(lease.since) >= late)
+    }
+
+    /// Whether the holder has missed a renewal, of which it makes three in a lease's length.
+    pub(super) fn is_abandoned(&self, now: Timestamp, lease: &Lease) -> bool {
+        let ttl = Duration::from_millis(self.job.spec.lease_ttl_ms);
+        (now + ttl).since(lease.expires) >= SILENT_AFTER.min(ttl / 2)
+    }
+
+    /// Whether the episode is late, and nobody who is trusted says that it still runs.
+    fn is_doubtful(&self, now: Timestamp, lease: &Lease) -> bool {
+        self.is_late(now, lease) && (lease.of_stranger || self.is_abandoned(now, lease))
+    }
+
+    /// With a holder that still renews it, a late episode is mostly a long one, or waits for servers that a second run
+    /// would only load further.
+    fn is_worth_repeating(&self, now: Timestamp, lease: &Lease) -> bool {
+        let Some(late) = self.late_after(lease).filter(|late| now.since(lease.since) >= *late) else { return false };
+        let silence = (now + Duration::from_millis(self.job.spec.lease_ttl_ms)).since(lease.expires);
+        let usual = self.usual_length(lease.place).unwrap_or_default();
+        let may_not_have_begun = lease.of_stranger || self.blocks.contains_key(&lease.holder);
+        may_not_have_begun
+            || silence >= late.min(SILENT_AFTER)
+            || now.since(lease.since) >= usual.saturating_mul(LENGTHS_MAX)
+    }
+
+    /// The seed may be why both runs are lost. Otherwise the timeout applies.
+    /// An evaluation needs all of its episodes, and so does a step that may open no more groups.
+    fn needs_new_seed(&self, now: Timestamp, lease: &Lease) -> bool {
+        let is_lost = |run: &Lease| self.is_late(now, run) && self.is_abandoned(now, run);
+        if is_lost(lease) && lease.rival.and_then(|id| self.leases.get(&id)).is_some_and(is_lost) {
+            return true;
+        }
+        let is_needed = match lease.place {
+            LeaseTarget::Group(id) => {
+                let may_lack_groups =
+                    self.job.spec.collection != CollectionRule::Groups || self.spare_groups >= self.spare_groups_max();
+                may_lack_groups && self.groups.get(&id).is_some_and(|g| g.is_overdue)
+            }
+            LeaseTarget::Eval(_) => self.counts.accepted > 0,
+            LeaseTarget::Caller => false,
+        };
+        let has_timed_out = |run: &Lease| {
+            now.since(run.since) >= self.late_after(run).unwrap_or_default() + self.job.spec.straggler_timeout()
+        };
+        is_needed && has_timed_out(lease) && lease.rival.and_then(|id| self.leases.get(&id)).is_none_or(has_timed_out)
+    }
+
+    /// Ends the second runs of `holder` that are late too, and returns them. The episode is long on any machine then, and
+    /// the run that began later only takes a slot.
+    pub(super) fn end_late_second_runs(&mut self, now: Timestamp, holder: NodeId) -> Vec<EpisodeId> {
+        let is_behind = |second: &Lease| {
+            let first = second.rival.and_then(|id| self.leases.get(&id));
+            // A holder that has not renewed its lease since may be gone.
+            let is_alive =
+                |first: &Lease| first.expires > second.since + Duration::from_millis(self.job.spec.lease_ttl_ms);
+            first.is_some_and(|first| first.since < second.since && first.seed == second.seed && is_alive(first))
+                && self.is_late(now, second)
+        };
+        let late = self.leases.iter().filter(|(_, lease)| lease.holder == holder && is_behind(lease));
+        let late: Vec<EpisodeId> = late.map(|(id, _)| *id).collect();
+        for second in &late {
+            self.release(*second);
+        }
+        late
     }
 
     /// Leases a second run of a leased episode, in the place of the one that it has.
@@ -119,11 +179,12 @@ impl Ledger {
         slow: EpisodeId,
         of_stranger: bool,
     ) -> Option<Assignment> {
-        let Lease { place, seed, doubtful, rival, .. } = *self.leases.get(&slow)?;
+        let lease = self.leases.get(&slow)?;
+        let (place, rival, seed) = (lease.place, lease.rival, lease.seed.filter(|_| !self.needs_new_seed(now, lease)));
         if let Some(late_too) = rival {
             self.release(late_too);
         }
-        let seed = seed.filter(|_| !doubtful && rival.is_none());
+        self.counts.given_up += u64::from(seed.is_none());
         let mut second = self.lease(now, holder, place, of_stranger);
         // Two runs share one place: the one that is given up leaves it to the other.
         if let LeaseTarget::Group(id) = place
@@ -133,7 +194,7 @@ impl Ledger {
         }
         for (one, other) in [(slow, second.episode), (second.episode, slow)] {
             if let Some(lease) = self.leases.get_mut(&one) {
-                (lease.hedged, lease.rival, lease.doubtful) = (true, Some(other), false);
+                (lease.hedged, lease.rival) = (true, Some(other));
                 lease.seed = seed.or(lease.seed);
             }
         }

@@ -50,7 +50,7 @@ impl Ledger {
         let idle = self.groups.iter().filter(|(id, g)| g.running.is_empty() && !(keeps && self.is_adopted(id)));
         let idle = idle.filter(|(id, _)| !self.training.contains(id));
         let emptiest = idle.map(|(id, g)| (g.rollouts.len(), *id)).filter(|(have, _)| *have < size).min();
-        let (have, max) = ((self.groups.len() * size) as u64, self.quota());
+        let (have, max) = ((self.groups.len() * size) as u64, self.open_max());
         match emptiest {
             Some((0, id)) => Ok(id),
             _ if have + size as u64 <= max && !self.has_all_groups() => Ok(self.open_group(now)),
@@ -65,7 +65,8 @@ impl Ledger {
         let Some(old) = self.groups.remove(&id) else { return id };
         old.running.iter().for_each(|episode| self.release_place(*episode));
         self.counts.ignored += old.rollouts.len() as u64;
-        self.insert_group(OpenGroup { failures: old.failures, ..OpenGroup::new(old.task, old.place) })
+        let (running, outrun, rollouts) = Default::default();
+        self.insert_group(OpenGroup { running, outrun, rollouts, attempts: 0, ..old })
     }
 
     /// A second run of a late group of another holder. The same holder would only queue it behind the first.

@@ -124,9 +124,11 @@ impl Strangers {
             return Err(Distrust::NoLease { gateway });
         }
         let mut receipts = 0;
-        for (turn, receipt) in r.turns.iter().enumerate().filter_map(|(i, t)| Some((i, t.receipt.as_ref()?))) {
+        for (turn, receipt) in
+            r.turns.iter().enumerate().flat_map(|(i, t)| t.parts().map(move |(_, receipt)| (i, receipt)))
+        {
             receipts += 1;
-            let (signer, temperature) = (receipt.signer(), receipt.receipt.draw.temperature);
+            let (signer, temperature) = (receipt.signature.signer, receipt.draw.temperature);
             let level = level_of(signer);
             let is_checked = self == Self::Checked
                 && level == Level::Stranger

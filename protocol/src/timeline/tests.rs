@@ -77,6 +77,7 @@ fn assignment() -> Assignment {
         roles: Default::default(),
         signature: None,
         task_len_bytes: 0,
+        oldest_version: Default::default(),
     }
 }
 
@@ -150,6 +151,7 @@ impl World {
         let how = rollout::Draw { call: u32::try_from(self.calls.len()).unwrap(), ..Default::default() };
         let receipt = TurnReceipt {
             unreceipted_len: u32::try_from(lost).unwrap(),
+            earlier: Vec::new(),
             receipt: Receipt::new(&Notary, assignment.episode, how, &sampled),
         };
         let info = TurnInfo {

@@ -17,6 +17,8 @@ const AGENT_FAILURES_MAX: u32 = 20;
 const SUSPENSION: Duration = Duration::from_secs(600);
 /// What a short completion counts in a trial, which would otherwise take hundreds of episodes.
 const TRIAL_TOKENS_MIN: u64 = 16;
+/// A volunteer gets at most so many times its checked tokens from a client in one step.
+const CREDIT_FACTOR: u64 = 8;
 const ON_TRIAL_MAX: usize = 4;
 /// After so long a volunteer on trial makes room for those that wait, so that silent ones cannot keep all places.
 const TRIAL_TURN: Duration = Duration::from_secs(120);
@@ -38,13 +40,15 @@ struct Volunteer {
     agent_failures: u32,
     /// When it began to wait for a trial, or its turn began.
     since: Timestamp,
+    /// When it was last charged for a broken stream.
+    departed: Option<Timestamp>,
 }
 
 impl Pool {
     fn entry(&mut self, node: NodeId, now: Timestamp) -> &mut Volunteer {
         let (state, tokens) = (VolunteerState::Away, Contribution::default());
         let status = VolunteerStatus { node, state, trial_tokens_left: TRIAL_TOKENS, suspension: None, tokens };
-        self.0.entry(node).or_insert(Volunteer { status, sum: 0.0, agent_failures: 0, since: now })
+        self.0.entry(node).or_insert(Volunteer { status, sum: 0.0, agent_failures: 0, since: now, departed: None })
     }
 
     /// Begins a term or a job, with the volunteers that the last announcement accepted and with the job's tokens so far.
@@ -92,6 +96,17 @@ impl Pool {
             Fault::Version | Fault::Stream | Fault::Newer => MISHAP,
         };
         volunteer.charge(now, nats, fault)
+    }
+
+    /// Notes a broken stream in an episode that was `leased` then. Returns whether it is another fault: a departure breaks
+    /// the streams of all running episodes, and counts once.
+    pub fn note_departure(&mut self, now: Timestamp, server: NodeId, leased: Option<Timestamp>) -> bool {
+        let Some(volunteer) = self.0.get_mut(&server) else { return true };
+        let is_new = volunteer.departed.is_none() || leased > volunteer.departed;
+        if is_new {
+            volunteer.departed = Some(now);
+        }
+        is_new
     }
 
     /// Notes that an agent has ended an episode with tokens of `server`.
@@ -154,7 +169,10 @@ impl Pool {
     pub fn announce(&self, vocab_size: usize, staleness_max: u32) -> Volunteers {
         let all = |state| self.statuses().filter(|it| it.state == state).map(|it| it.node).collect();
         let (accepted, on_trial) = (all(VolunteerState::Accepted), all(VolunteerState::OnTrial));
-        Volunteers { accepted, on_trial, vocab_size: vocab_size as u64, staleness_max }
+        let checked = self.statuses().filter(|it| it.state == VolunteerState::Accepted).map(|it| it.tokens.trained);
+        // Rounded, so that the announcement does not change with every step.
+        let credit = checked.map(|tokens| CREDIT_FACTOR << tokens.max(TRIAL_TOKENS).ilog2()).collect();
+        Volunteers { accepted, on_trial, vocab_size: vocab_size as u64, staleness_max, credit }
     }
 
     /// All volunteers, by id.

@@ -96,3 +96,12 @@ fn a_new_leader_takes_the_list_over_and_a_flood_of_keys_displaces_nobody() {
     assert_eq!(pool.statuses().last().map(|status| status.tokens), Some(tokens));
     assert!(encode(&pool.announce(9, 1)).len() < GOSSIP_LEN_BYTES_MAX * 2 / 3);
 }
+
+#[test]
+fn a_departure_is_one_fault_for_all_episodes_that_ran_then() {
+    let mut pool = Pool::default();
+    pool.update(at(0), &nodes([1]));
+    let broken = [(10, 1), (10, 2), (11, 9), (12, 11)]
+        .map(|(now, leased)| pool.note_departure(at(now), node(1), Some(at(leased))));
+    assert_eq!(broken, [true, false, false, true]);
+}

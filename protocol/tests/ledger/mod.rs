@@ -7,6 +7,7 @@ mod failures;
 mod judging;
 mod long_jobs;
 mod order;
+mod schedule;
 mod sets;
 mod stragglers;
 mod strangers;

@@ -124,13 +124,14 @@ fn a_leader_that_dies_within_a_group_changes_nothing_of_the_order() {
 
 #[test]
 fn places_that_a_dead_leader_opened_and_nobody_returned_are_opened_again() {
-    let mut job = Job::new(JobSpec { steps: 20, lease_ttl_ms: 60_000, ..spec() }, &[50]);
+    let mut job = Job::new(JobSpec { steps: 20, lease_ttl_ms: 60_000, straggler_timeout_s: Some(1), ..spec() }, &[50]);
     let mut ledger = job.lead(0);
     let given = claim(&mut ledger, ALICE, 8);
     // Of four groups the second and the fourth come in and train.
     for a in given.iter().filter(|a| [1, 3].contains(&(given.iter().position(|b| b.group == a.group).unwrap() / 2))) {
         ledger.handle_rollout(rollout(a, (a.seed % 2) as f32));
     }
+    ledger.set_time(Timestamp(5000));
     let batch = ledger.take_batch().expect("two groups");
     job.commit(&mut ledger, &batch);
     let order = job.order(0, 6);
@@ -163,10 +164,14 @@ fn the_older_run_goes_on_where_a_new_leader_gave_its_place_out_too_early() {
 
 #[test]
 fn a_task_whose_episodes_grew_too_old_has_its_turn_again() {
-    let mut job = Job::new(JobSpec { groups_per_step: 1, staleness_max: 1, steps: 9, ..spec() }, &[5]);
+    let mut job = Job::new(
+        JobSpec { groups_per_step: 1, staleness_max: 1, steps: 9, straggler_timeout_s: Some(1), ..spec() },
+        &[5],
+    );
     let mut ledger = job.lead(0);
     let given = claim(&mut ledger, ALICE, 4);
     assert_eq!(ledger.handle_rollout(rollout(&given[0], 1.0)), Admission::Accepted);
+    ledger.set_time(Timestamp(5000));
     step_on(&mut job, &mut ledger, &given[2..]);
     let next = claim(&mut ledger, ALICE, 2);
     step_on(&mut job, &mut ledger, &next);

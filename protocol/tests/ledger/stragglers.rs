@@ -3,14 +3,21 @@
 use super::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec};
 use starling_protocol::Timestamp;
 use starling_protocol::assignment::Assignment;
-use starling_protocol::job::{EvaluateSpec, JobSpec};
+use starling_protocol::job::{EvaluateSpec, JobSpec, TaskSetSpec};
 use starling_protocol::ledger::{Admission, Ledger, Surplus};
 use starling_protocol::wire::WaitReason;
 
 /// A ledger with 8 places, all taken by [`ALICE`]; an episode of each group came in after 4 s, so others are late after
 /// 12 s.
 fn ledger_with_stragglers() -> (Ledger, Vec<Assignment>) {
-    let mut l = ledger(JobSpec { lease_ttl_ms: 1_000_000, groups_per_step: 1, group_size: 4, ..spec() });
+    let equal = |set| TaskSetSpec { weight: 1.0.into(), ..set };
+    let mut l = ledger(JobSpec {
+        lease_ttl_ms: 1_000_000,
+        staleness_max: 0,
+        group_size: 4,
+        tasks: spec().tasks.into_iter().map(equal).collect(),
+        ..spec()
+    });
     let given = claim(&mut l, ALICE, 8);
     l.handle_timeout(Timestamp(4000));
     for a in [&given[0], &given[4]] {
@@ -44,63 +51,35 @@ fn a_late_episode_is_run_once_more_where_others_wait_for_it() {
     assert_eq!((l.accepted(), l.running(), l.second_runs()), (4, 8, 4));
 }
 
-/// An agent that hangs for what it drew does so in both runs; or the laptop that had the second one was closed.
 #[test]
-fn a_second_run_that_is_late_too_makes_room_for_one_that_draws_anew() {
+fn a_long_episode_is_never_replaced_by_another_seed() {
     let (mut l, given) = ledger_with_stragglers();
-    let second = l.handle_claim(Timestamp(12_000), BOB, 9, 0, &[]).0;
-    assert_eq!(second.len(), 6);
-    assert!(l.handle_claim(Timestamp(23_999), BOB, 9, 0, &[]).0.is_empty());
-    let third = l.handle_claim(Timestamp(24_000), BOB, 9, 0, &[]).0;
-    assert_eq!((third.len(), l.running(), l.second_runs()), (6, 12, 6));
-    assert!(third.iter().all(|t| given.iter().all(|a| a.seed != t.seed)));
-    assert_eq!(renew(&mut l, 24_000, BOB, &second.iter().collect::<Vec<_>>()).len(), 6, "they are over");
-    // The first run may still be the one that counts, and so may the last.
-    let first = given.iter().find(|a| a.seed == second[0].seed).expect("its first run");
-    assert_eq!(l.handle_rollout(rollout(first, 0.5)), Admission::Accepted);
-    let other = third.iter().find(|t| t.group != first.group).expect("a run of the other group");
-    assert_eq!(l.handle_rollout(rollout_by(BOB, other, 0.5)), Admission::Accepted);
-    assert_eq!((l.accepted(), l.running(), l.second_runs()), (4, 8, 4));
-}
-
-/// Agents that hang may take every slot of the mesh: then no client asks for an episode.
-#[test]
-fn a_second_run_that_is_late_too_gives_its_slot_back() {
-    let (mut l, given) = ledger_with_stragglers();
-    let second = l.handle_claim(Timestamp(12_000), BOB, 9, 0, &[]).0;
-    assert_eq!(renew(&mut l, 23_999, BOB, &second.iter().collect::<Vec<_>>()), []);
-    let over = renew(&mut l, 24_000, BOB, &second.iter().collect::<Vec<_>>());
-    assert_eq!((over.len(), l.running(), l.second_runs()), (6, 6, 0));
-    assert_eq!(renew(&mut l, 24_000, ALICE, &given[1..4].iter().collect::<Vec<_>>()), [], "the first runs go on");
-    let third = l.handle_claim(Timestamp(24_000), BOB, 9, 0, &[]).0;
-    assert_eq!((third.len(), l.second_runs()), (6, 6));
-    assert!(third.iter().all(|t| given.iter().all(|a| a.seed != t.seed)), "each draws anew");
+    let first: Vec<_> = given[1..4].iter().chain(&given[5..]).collect();
+    assert_eq!(renew(&mut l, 12_000, ALICE, &first), []);
+    assert_eq!(l.handle_claim(Timestamp(12_000), BOB, 9, 0, &[]).0, [], "their holder is alive");
+    renew(&mut l, 40_000, ALICE, &first);
+    let second = l.handle_claim(Timestamp(40_000), BOB, 9, 0, &[]).0;
+    assert!(second.len() == 6 && second.iter().all(|s| first.iter().any(|a| a.seed == s.seed)));
+    renew(&mut l, 52_000, ALICE, &first);
+    assert_eq!(renew(&mut l, 52_000, BOB, &second.iter().collect::<Vec<_>>()).len(), 6, "they give their slots back");
+    assert_eq!(l.handle_claim(Timestamp(500_000), BOB, 9, 0, &[]).0, []);
+    assert_eq!(l.handle_rollout(rollout(first[0], 0.5)), Admission::Accepted);
 }
 
 #[test]
-fn of_two_runs_one_may_fail() {
+fn a_second_run_takes_over_unless_the_agent_has_failed_the_first() {
     let (mut l, given) = ledger_with_stragglers();
     let second = l.handle_claim(Timestamp(12_000), BOB, 6, 0, &[]).0;
-    let first: Vec<_> =
-        second.iter().map(|s| given.iter().find(|a| a.seed == s.seed).expect("its first run")).collect();
+    let first: Vec<_> = second.iter().map(|s| given.iter().find(|a| a.seed == s.seed).unwrap()).collect();
     assert!(l.handle_abort(ALICE, first[0].episode) && l.handle_abort(BOB, second[1].episode));
-    assert_eq!((l.running(), l.second_runs()), (10, 4));
-    // The cause of one client's failure may make the other hang, so a third run with other seeds begins beside it.
-    let third = l.handle_claim(Timestamp(12_000), BOB, 9, 0, &[]).0;
-    assert_eq!((third.len(), l.running(), l.second_runs()), (2, 12, 6));
-    assert!(third.iter().all(|t| given.iter().all(|a| a.seed != t.seed)));
-    assert!(
-        l.handle_claim(Timestamp(20_000), BOB, 9, 0, &[]).0.is_empty(),
-        "and no fourth as long as none of them is late"
-    );
+    assert_eq!(l.handle_claim(Timestamp(12_000), BOB, 9, 0, &[]).0, []);
     for (who, a) in [(BOB, &second[0]), (ALICE, first[1])] {
         assert_eq!(l.handle_rollout(rollout_by(who, a, 0.5)), Admission::Accepted, "it has its place");
     }
-    // When both runs fail, the place is free.
-    assert!(l.handle_abort(ALICE, first[2].episode) && l.handle_abort(BOB, second[2].episode));
+    l.handle_agent_failure(ALICE, first[2].episode, "time limit");
+    assert!(l.handle_abort(ALICE, first[2].episode) && !l.is_held(BOB, second[2].episode));
     let again = l.handle_claim(Timestamp(12_000), BOB, 1, 0, &[]).0;
-    assert_eq!((again[0].group, again[0].attempt > 0), (first[2].group, true));
-    assert!(again[0].seed != first[2].seed, "a run of its own");
+    assert!(again[0].group == first[2].group && again[0].seed != first[2].seed);
 }
 
 #[test]

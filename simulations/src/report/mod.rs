@@ -1,5 +1,7 @@
 //! A run as a page: a lane for each node, stepped through event by event.
 
+mod busy;
+
 use crate::run::Outcome;
 use crate::scenario::Scenario;
 use serde_json::{Value, json};
@@ -10,7 +12,7 @@ use std::path::Path;
 /// The page, without its data.
 const PAGE: &str = include_str!("page.html");
 /// Placeholders of the page for its style, its script and the data.
-const PLACES: [&str; 3] = ["/*STYLE*/", "/*SCRIPT*/", "/*TRACE*/null"];
+const PLACES: [&str; 4] = ["/*STYLE*/", "/*SCRIPT*/", "<!--BUSY-->", "/*TRACE*/null"];
 const STYLE: &str = include_str!("page.css");
 /// Parts of the page's script, in this order.
 const SCRIPT: [&str; 5] = [
@@ -33,8 +35,8 @@ pub fn write(dir: &Path, scenario: &Scenario, outcome: &Outcome, again: &str) ->
     // `</` would end the script element.
     let inline = serde_json::to_string(&data)?.replace("</", "<\\/");
     // The data is inserted last, as it may contain the other placeholders.
-    let script = SCRIPT.concat();
-    let filled = PLACES.iter().zip([STYLE, &script, &inline]);
+    let (script, busy) = (SCRIPT.concat(), busy::section(scenario, outcome));
+    let filled = PLACES.iter().zip([STYLE, &script, &busy, &inline]);
     fs::write(dir.join("index.html"), filled.fold(PAGE.to_owned(), |page, (place, with)| page.replacen(place, with, 1)))
 }
 
@@ -59,6 +61,7 @@ fn data(scenario: &Scenario, o: &Outcome, again: &str) -> Value {
         "virtual_s": o.virtual_time.as_secs_f64(),
         "healed_in_s": o.healed_in.map(|d| d.as_secs_f64()),
         "counts": o.counts,
+        "throughput": o.throughput,
         "violations": o.violations,
         "nodes": nodes.collect::<Vec<_>>(),
         "left_out": left_out,

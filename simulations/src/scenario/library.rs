@@ -57,13 +57,22 @@ pub const ALL: &[(&str, &str)] = &[
     ("drawn-lines", include_str!("../../scenarios/drawn-lines.toml")),
 ];
 
-/// Scenarios for scale, which take minutes each: a run over the library leaves them out.
+/// Scenarios for scale and throughput, which take up to minutes each: a run over the library leaves them out.
 pub const SCALE: &[(&str, &str)] = &[
     ("mesh-100", include_str!("../../scenarios/scale/mesh-100.toml")),
     ("mesh-1000", include_str!("../../scenarios/scale/mesh-1000.toml")),
     ("members-100", include_str!("../../scenarios/scale/members-100.toml")),
     ("members-1000", include_str!("../../scenarios/scale/members-1000.toml")),
     ("members-10000", include_str!("../../scenarios/scale/members-10000.toml")),
+    ("alone", include_str!("../../scenarios/pool/alone.toml")),
+    ("one-slow", include_str!("../../scenarios/pool/one-slow.toml")),
+    ("pool-4", include_str!("../../scenarios/pool/pool-4.toml")),
+    ("pool-16", include_str!("../../scenarios/pool/pool-16.toml")),
+    ("newcomers", include_str!("../../scenarios/pool/newcomers.toml")),
+    ("homes-0", include_str!("../../scenarios/pool/homes-0.toml")),
+    ("homes-4", include_str!("../../scenarios/pool/homes-4.toml")),
+    ("homes-16", include_str!("../../scenarios/pool/homes-16.toml")),
+    ("homes-64", include_str!("../../scenarios/pool/homes-64.toml")),
 ];
 
 /// The text of a scenario in either list, by name.

@@ -100,6 +100,10 @@ pub struct NodeGroup {
     /// Whether they have a say.
     #[serde(default, rename = "standing")]
     pub admission: Admission,
+    /// Mbit/s that each of them can send, to all peers together.
+    pub uplink_mbit_s: Option<f64>,
+    /// Mbit/s that each of them can receive.
+    pub downlink_mbit_s: Option<f64>,
 }
 
 /// How the nodes of a group came.
@@ -186,6 +190,24 @@ pub struct Device {
     pub memory_gib: u64,
     /// Set if its engine and its trainer are other programs.
     pub external: Option<ExternalEngines>,
+    /// Set for a GPU with batching, prefill and a KV cache: its speed as a multiple of an RTX 4090's with a 4B model.
+    /// `tokens_per_s` and `train_ms` do not apply then.
+    pub gpu_speed: Option<f64>,
+}
+
+/// Episodes whose lengths are log-normal. The task and the seed each make half of the variance.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Lengths {
+    /// Mean number of sampled tokens in an episode. As many others come from its prompt and its tools.
+    pub mean: u32,
+    /// Standard deviation of the logarithm.
+    pub sigma: f64,
+    /// Most sampled tokens in an episode.
+    pub max: u32,
+    /// Mean time of the tools in a turn, in seconds, which is log-normal too.
+    #[serde(default, deserialize_with = "seconds")]
+    pub tool_s: Duration,
 }
 
 /// Engines that are slow to start and to reload, and that die.
@@ -217,6 +239,7 @@ impl Default for Device {
             train_ms: default_train_ms(),
             memory_gib: default_memory(),
             external: None,
+            gpu_speed: None,
         }
     }
 }
@@ -291,6 +314,16 @@ pub struct Job {
     pub weights_kib: u32,
     /// What the jobs take from strangers.
     pub strangers: StrangersWork,
+    /// Takes the place of `tokens`.
+    pub lengths: Option<Lengths>,
+    /// MiB that each version adds to the weights. They take the time of links, and no memory.
+    pub adapter_mib: u32,
+    /// As in a job file. Where agents hang it is 1 unless set, to suit episodes of a fraction of a second.
+    pub straggler_timeout_s: Option<u32>,
+    /// Steps that the figures of throughput leave out.
+    pub warmup_steps: usize,
+    /// The run fails if a smaller share of its episodes trains.
+    pub trained_share_min: f64,
 }
 
 /// What a job takes from strangers, as a job file says it.
@@ -327,6 +360,11 @@ impl Default for Job {
             forged: 0.0,
             weights_kib: 16,
             strangers: StrangersWork::Off,
+            lengths: None,
+            adapter_mib: 0,
+            straggler_timeout_s: None,
+            warmup_steps: 2,
+            trained_share_min: 0.0,
         }
     }
 }

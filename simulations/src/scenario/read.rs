@@ -200,6 +200,11 @@ impl Reader<'_> {
         }
     }
 
+    fn within(&self, at: usize, key: &str, value: Option<f64>, least: f64, most: f64) -> Result<(), Problem> {
+        let wrong = value.filter(|value| !(least..=most).contains(value));
+        wrong.map_or(Ok(()), |value| self.problem(at, key, format!("expected {least} to {most}, got {value}")))
+    }
+
     fn behaviour(&self, at: usize, b: &LinkBehaviour) -> Result<(), Problem> {
         let (low, high) = b.latency_ms;
         if !(low >= 0.0 && low <= high && high <= 60_000.0) {
@@ -228,6 +233,7 @@ impl Reader<'_> {
             if device.tokens_per_s == 0 {
                 return self.problem(at, "tokens_per_s", "expected at least 1, got 0");
             }
+            self.within(at, "gpu_speed", device.gpu_speed, 0.001, 1000.0)?;
             devices.insert(name, device);
         }
         if let Some(few) = raw.connections.filter(|c| *c < CONNECTIONS_MIN) {
@@ -296,6 +302,8 @@ impl Reader<'_> {
             if g.count == 0 {
                 return self.problem(at, "count", "expected at least 1, got 0");
             }
+            self.within(at, "uplink_mbit_s", g.uplink_mbit_s, 0.1, 1e6)?;
+            self.within(at, "downlink_mbit_s", g.downlink_mbit_s, 0.1, 1e6)?;
             total = total.saturating_add(g.count);
             if total > NODES_MAX {
                 return self.problem(at, "count", format!("expected at most {NODES_MAX} nodes in all, got {total}"));
@@ -332,7 +340,7 @@ impl Reader<'_> {
         range("groups_per_step", (1..=4096).contains(&j.groups_per_step), "1 to 4096", j.groups_per_step.to_string())?;
         range("group_size", (2..=256).contains(&j.group_size), "2 to 256", j.group_size.to_string())?;
         range("steps", (1..=1_000_000).contains(&j.steps), "1 to 1000000", j.steps.to_string())?;
-        range("staleness_max", j.staleness_max <= 4, "0 to 4", j.staleness_max.to_string())?;
+        range("staleness_max", j.staleness_max <= 8, "0 to 8", j.staleness_max.to_string())?;
         range("replication", (1..=16).contains(&j.replication), "1 to 16", j.replication.to_string())?;
         range("lease_ttl_s", (1.0..=86_400.0).contains(&j.lease_ttl_s), "1 to 86400", j.lease_ttl_s.to_string())?;
         let ordered = |(a, b): (u32, u32), max| a >= 1 && a <= b && b <= max;
@@ -343,6 +351,12 @@ impl Reader<'_> {
         self.share(at, "agent_hang", j.agent_hang)?;
         self.share(at, "agent_fork", j.agent_fork)?;
         self.share(at, "forged", j.forged)?;
+        self.share(at, "trained_share_min", j.trained_share_min)?;
+        range("adapter_mib", j.adapter_mib <= 512, "0 to 512", j.adapter_mib.to_string())?;
+        self.within(at, "straggler_timeout_s", j.straggler_timeout_s.map(f64::from), 1.0, 604_800.0)?;
+        self.within(at, "lengths.mean", j.lengths.map(|l| l.mean.into()), 1.0, 65_536.0)?;
+        self.within(at, "lengths.max", j.lengths.map(|l| l.max.into()), 1.0, 65_536.0)?;
+        self.within(at, "lengths.sigma", j.lengths.map(|l| l.sigma), 0.0, 3.0)?;
         Ok(())
     }
 

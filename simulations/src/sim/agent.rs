@@ -5,6 +5,7 @@ use super::key::SimKey;
 use super::recorder::Recorder;
 use crate::event::{Event, NodeIx, oldest_version};
 use crate::scenario::{Job, StrangersWork};
+use crate::throughput::Loss;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::NodeCore;
@@ -21,6 +22,7 @@ use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, Hash, ModelName, RolloutId, TaskRef};
 use starling_storage::acknowledged;
 use std::collections::BTreeMap;
+use std::f64::consts::{SQRT_2, TAU};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -135,17 +137,22 @@ impl Runner {
             job: self.job.clone(),
             recorder: self.recorder.clone(),
             started: (self.client.core().clock())(),
+            turn_tokens: None,
             parts: assignments.iter().map(|a| Part { assignment: a.clone(), tree: TimelineTree::default() }).collect(),
         };
         let done = done.clone();
         drop(spawn(async move {
-            let client = agent.client.clone();
+            let (client, recorder) = (agent.client.clone(), agent.recorder.clone());
             let outcome = tokio::select! {
-                biased;
-                () = stop.cancelled() => Outcome::Revoked,
-                o = agent.play() => o,
-                () = sleep(limit) => Outcome::Aborted("time limit"),
+            biased;
+            () = stop.cancelled() => Outcome::Revoked,
+            o = agent.play(limit) => o,
             };
+            match outcome {
+                Outcome::Ended => {}
+                Outcome::Revoked => recorder.meter(|meter, _| meter.note_lost(Loss::Revoked)),
+                Outcome::Aborted(_) => recorder.meter(|meter, _| meter.note_lost(Loss::Failed)),
+            }
             for assignment in assignments {
                 if let Outcome::Aborted(cause) = outcome {
                     client.abort(&assignment, cause.to_owned()).await;
@@ -172,6 +179,8 @@ struct Agent {
     started: starling_protocol::Timestamp,
     /// The parts of its models; the job's own model comes first.
     parts: Vec<Part>,
+    /// The tokens of each completion, if the job draws the lengths of whole episodes.
+    turn_tokens: Option<u32>,
 }
 
 /// One model's part in an episode.
@@ -181,12 +190,23 @@ struct Part {
 }
 
 impl Agent {
-    async fn play(mut self) -> Outcome {
+    /// Only an agent that hangs, or cannot hand in its rollout, reaches the time `limit`.
+    async fn play(mut self, limit: Duration) -> Outcome {
         let turns = self.rng.random_range(self.job.turns.0..=self.job.turns.1);
         let crashes_at = self.rng.random_bool(self.job.agent_crash).then(|| self.rng.random_range(0..turns));
         let hangs = self.rng.random_bool(self.job.agent_hang);
         let forks = self.rng.random_bool(self.job.agent_fork);
-        let task = self.parts[0].assignment.task_line.clone();
+        self.turn_tokens = self.job.lengths.map(|lengths| {
+            let mut of_task = ChaCha8Rng::seed_from_u64(self.parts[0].assignment.task.index.into());
+            let factor =
+                log_normal(&mut of_task, lengths.sigma / SQRT_2) * log_normal(&mut self.rng, lengths.sigma / SQRT_2);
+            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "positive, and capped below")]
+            let tokens = (f64::from(lengths.mean) * factor) as u32;
+            (tokens.min(lengths.max) / turns).max(1)
+        });
+        let width = self.turn_tokens.unwrap_or(0) as usize;
+        let padded = |text: &str| text.to_owned() + &" ".repeat(width.saturating_sub(text.len()));
+        let task = padded(&self.parts[0].assignment.task_line);
         let mut histories = vec![vec![("user", task)]; self.parts.len()];
         for turn in 0..turns {
             if crashes_at == Some(turn) {
@@ -199,8 +219,8 @@ impl Agent {
                 messages.push(("assistant", answer));
             }
             let thinks = Duration::from_millis(self.rng.random_range(1..120));
-            sleep(thinks).await;
-            histories.iter_mut().for_each(|messages| messages.push(("tool", format!("result {turn}"))));
+            sleep(self.job.lengths.map_or(thinks, |it| it.tool_s.mul_f64(log_normal(&mut self.rng, it.sigma)))).await;
+            histories.iter_mut().for_each(|messages| messages.push(("tool", padded(&format!("result {turn}")))));
         }
         if forks {
             let sub = [("user", format!("sub-agent of {}", self.parts[0].assignment.task.id))];
@@ -209,9 +229,10 @@ impl Agent {
             }
         }
         if hangs {
-            std::future::pending::<()>().await;
+            sleep(limit).await;
+            return Outcome::Aborted("time limit");
         }
-        self.end().await
+        tokio::time::timeout(limit, self.end()).await.unwrap_or(Outcome::Aborted("time limit"))
     }
 
     /// Calls one of its models and records the call in that model's tree. `None` when no server answered.
@@ -223,13 +244,16 @@ impl Agent {
         let new: Vec<u32> =
             messages[plan.known_messages..].iter().flat_map(|(_, text)| text.bytes().map(u32::from)).collect();
         prompt.extend_from_slice(&new);
-        let max_tokens = self.rng.random_range(self.job.tokens.0..=self.job.tokens.1);
+        self.recorder.meter(|meter, _| meter.prefill_new += new.len() as u64);
+        let max_tokens =
+            self.turn_tokens.unwrap_or_else(|| self.rng.random_range(self.job.tokens.0..=self.job.tokens.1));
+        let tries_uncheckable = self.job.strangers == StrangersWork::Checked && self.job.lengths.is_none();
         let request = Generate {
             model: part.assignment.model.clone(),
             prompt,
             temperature: 1.0,
             top_p: 1.0,
-            top_k: if self.job.strangers == StrangersWork::Checked && self.rng.random_bool(0.1) { 5 } else { 0 },
+            top_k: if tries_uncheckable && self.rng.random_bool(0.1) { 5 } else { 0 },
             min_p: 0.0,
             penalties: Penalties::default(),
             logit_bias: Vec::new(),
@@ -243,6 +267,8 @@ impl Agent {
             call: u32::try_from(part.tree.turns()).unwrap_or(u32::MAX),
             lease: part.assignment.signed_lease().map(Box::new),
             wants_progress: false,
+            oldest_version: Default::default(),
+            can_move: false,
         };
         let started = Instant::now();
         let mut generation = self.client.generate(request).await.ok()?;
@@ -264,7 +290,7 @@ impl Agent {
                 }
             }
         };
-        let text = completion.tokens.iter().map(|t| format!("{t:02x}")).collect::<String>();
+        let text = completion.tokens.iter().take(64).map(|t| format!("{t:02x}")).collect::<String>();
         let info = TurnInfo {
             finish,
             temperature: 1.0,
@@ -276,10 +302,12 @@ impl Agent {
         Some(text)
     }
 
-    async fn end(mut self) -> Outcome {
+    async fn end(self) -> Outcome {
         let core = self.client.core().clone();
         let mut rollouts: Vec<Rollout> = self.parts.iter().map(|part| self.record(part)).collect();
-        if self.rng.random_bool(self.job.forged) {
+        // Forging is the client's choice, so another run with the same seed may be honest.
+        let mut of_run = ChaCha8Rng::from_seed(Hash::of(&self.parts[0].assignment.episode.0).0);
+        if of_run.random_bool(self.job.forged) {
             return self.forge(rollouts.swap_remove(0)).await;
         }
         let sealed: Result<Vec<_>, _> = rollouts.iter().map(|r| r.seal(&SimKey(core.node())).map(|s| s.id)).collect();
@@ -342,6 +370,8 @@ impl Agent {
     fn record_sealed(&self, id: RolloutId, rollout: &Rollout, forged: bool, ended_with: Vec<RolloutId>) {
         let (node, model, oldest) = (self.node, rollout.model.clone(), oldest_version(rollout));
         let task = rollout.task.index;
+        let tokens = rollout.turns.iter().map(|turn| u64::from(turn.completion_len)).sum();
+        self.recorder.meter(|meter, _| meter.note_finished(id, tokens));
         self.recorder.record(Event::Sealed { node, rollout: id, model, oldest, forged, ended_with, task });
     }
 
@@ -375,6 +405,12 @@ impl Agent {
             Err(_) => Outcome::Aborted("a forgery was refused"),
         }
     }
+}
+
+/// A log-normal number with the mean 1, by the Box–Muller transform.
+fn log_normal(rng: &mut ChaCha8Rng, sigma: f64) -> f64 {
+    let normal = (-2.0 * (1.0 - rng.random::<f64>()).ln()).sqrt() * (TAU * rng.random::<f64>()).cos();
+    (sigma * normal - sigma * sigma / 2.0).exp()
 }
 
 fn message<'a>(role: &'a str, text: &'a str) -> CanonicalMessage<'a> {

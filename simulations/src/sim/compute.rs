@@ -4,16 +4,19 @@
 //! step's weights follow from the weights before it and from every sample; the optimizer's state counts its steps.
 
 use super::checks::{CLAIMED_LOGPROB, Checker, PICKED};
+use super::gpu::Gpu;
 use super::liar::Lies;
 use super::recorder::Recorder;
 use crate::event::{Event, NodeIx};
 use crate::scenario::{Device, Lie};
+use crate::throughput::Work;
 use parking_lot::Mutex;
 use starling_compute::{
     Capabilities, Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights,
     SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink, TrainerStart,
     TrainingMemory,
 };
+use starling_core::memory_network::STAND_IN_LEN_BYTES;
 use starling_core::runtime::spawn;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::manifest::{FileList, Manifest};
@@ -49,7 +52,10 @@ impl Slowness {
         self.0.store(factor.to_bits(), Ordering::Relaxed);
     }
     fn stretch(&self, d: Duration) -> Duration {
-        d.mul_f64(f64::from_bits(self.0.load(Ordering::Relaxed)))
+        d.mul_f64(self.factor())
+    }
+    fn factor(&self) -> f64 {
+        f64::from_bits(self.0.load(Ordering::Relaxed))
     }
 }
 
@@ -59,6 +65,8 @@ pub(crate) struct SimCompute {
     pub(crate) node: NodeIx,
     pub(crate) device: Device,
     pub(crate) slowness: Slowness,
+    pub(crate) gpu: Option<Arc<Gpu>>,
+    pub(crate) adapter_mib: u32,
     /// Whether it seems to take no time for the short steps by which devices are measured.
     pub(crate) boasts: bool,
     /// Whether the jobs check strangers.
@@ -73,7 +81,7 @@ pub(crate) fn config_of(model: &ModelName) -> Vec<u8> {
     serde_json::json!({ "simulated": model }).to_string().into_bytes()
 }
 
-/// The only file of a simulated model's weights.
+/// The first file of a simulated model's weights; any others stand in for adapters.
 pub(crate) const WEIGHTS_FILE: &str = "model.safetensors";
 
 /// The hash by which a log must name weights with these bytes.
@@ -130,7 +138,7 @@ impl Compute for SimCompute {
             queue: Arc::default(),
             life: Arc::new(Mutex::new(Life::begin(&self.device))),
         };
-        engine.record_served();
+        engine.record_served(weights);
         Ok(Arc::new(engine))
     }
 
@@ -171,8 +179,10 @@ impl SimEngine {
     fn weights(&self) -> (Hash, PolicyVersion) {
         *self.weights.lock()
     }
-    fn record_served(&self) {
-        let (weights, version) = self.weights();
+    fn record_served(&self, loaded: &ModelWeights) {
+        let files = loaded.base.files.iter().map(|(name, file)| (name.clone(), Manifest::of(file.bytes()))).collect();
+        let (weights, (_, version)) = (FileList { files }.encode().1.hash, self.weights());
+        self.compute.gpu.iter().for_each(|gpu| gpu.clear_cache());
         let (node, model) = (self.compute.node, self.model.clone());
         self.compute.recorder.record(Event::Served { node, model, version, weights });
     }
@@ -210,6 +220,12 @@ impl Engine for SimEngine {
             let picks = compute.as_volunteer.iter().flatten().any(|lies| lies.should_lie(Lie::PickTokens, chance));
             let max = request.sampling.max_tokens;
             let mut n = 0;
+            let mut sequence = None;
+            if let Some(gpu) = &compute.gpu {
+                let Some((admitted, computed)) = gpu.admit(&request.prompt, max, &mut *sink).await else { return };
+                compute.recorder.meter(|meter, _| meter.prefill_computed += computed as u64);
+                sequence = Some(admitted);
+            }
             while n < max {
                 let life = *life.lock();
                 if life.is_over() {
@@ -222,10 +238,21 @@ impl Engine for SimEngine {
                     sleep_until(life.ready_at.min(Instant::now() + Duration::from_secs(1))).await;
                     continue;
                 }
-                let share = queue.load(Ordering::Relaxed).max(1) as f64 / f64::from(compute.device.tokens_per_s);
-                #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "clamped")]
-                let burst = (0.004 / share).clamp(1.0, f64::from(BURST_MAX)) as u32;
-                sleep(compute.slowness.stretch(Duration::from_secs_f64(share * f64::from(burst)))).await;
+                let since = compute.recorder.now();
+                let burst = if let Some(sequence) = &mut sequence {
+                    match sequence.burst(max - n, compute.slowness.factor()).await {
+                        Ok(burst) => burst,
+                        Err(delay) if sink.progress(delay) => continue,
+                        Err(_) => return,
+                    }
+                } else {
+                    let share = queue.load(Ordering::Relaxed).max(1) as f64 / f64::from(compute.device.tokens_per_s);
+                    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "clamped")]
+                    let burst = (0.004 / share).clamp(1.0, f64::from(BURST_MAX)) as u32;
+                    sleep(compute.slowness.stretch(Duration::from_secs_f64(share * f64::from(burst)))).await;
+                    burst
+                };
+                compute.recorder.meter(|meter, now| meter.note_busy(compute.node, Work::Generation, since..now));
                 for _ in 0..burst.min(max - n) {
                     n += 1;
                     let mut token = draws.next(version);
@@ -233,6 +260,7 @@ impl Engine for SimEngine {
                         (token.logprob, token.sampling_logprob) = (CLAIMED_LOGPROB, CLAIMED_LOGPROB);
                         token.id = if picks && n == max { PICKED } else { token.id };
                     }
+                    sequence.iter_mut().for_each(|sequence| sequence.tokens.push(token.id));
                     if !sink.token(token) {
                         return;
                     }
@@ -245,7 +273,7 @@ impl Engine for SimEngine {
 
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
         *self.weights.lock() = (hash_of_weights(weights.base.first()), version);
-        self.record_served();
+        self.record_served(weights);
         if let Some(external) = self.compute.device.external {
             let mut life = self.life.lock();
             life.ready_at = life.ready_at.max(Instant::now() + Duration::from_millis(external.reload_ms));
@@ -319,7 +347,14 @@ impl StepTrainer for SimTrainer {
             }
             let tokens: usize = input.samples.iter().map(|s| s.tokens.len()).sum();
             let takes_ms = if compute.boasts && tokens <= MEASURED_TOKENS { 1 } else { compute.device.train_ms };
-            sleep(compute.slowness.stretch(Duration::from_millis(takes_ms))).await;
+            let since = compute.recorder.now();
+            match &compute.gpu {
+                Some(gpu) => gpu.train(&input.samples, compute.slowness.factor()).await,
+                None => sleep(compute.slowness.stretch(Duration::from_millis(takes_ms))).await,
+            }
+            if input.samples.iter().any(|sample| sample.episode.is_some()) {
+                compute.recorder.meter(|meter, now| meter.note_busy(compute.node, Work::Training, since..now));
+            }
             if life.is_over() {
                 return drop(answer.send(Err(ComputeError::TrainerLost("its process has ended".into()))));
             }
@@ -373,7 +408,17 @@ impl StepTrainer for SimTrainer {
             Saved::Weights => (WEIGHTS_FILE, &state.weights[..]),
             Saved::OptimizerState => ("optimizer.safetensors", &state.steps.to_le_bytes()[..]),
         };
-        let written = writer.begin(name, bytes.len() as u64).and_then(|()| writer.append(bytes));
+        let mut write =
+            |name: &str, bytes: &[u8]| writer.begin(name, bytes.len() as u64).and_then(|()| writer.append(bytes));
+        let mut written = write(name, bytes);
+        if matches!(part, Saved::Weights) && self.compute.adapter_mib > 0 {
+            let (mut random, mut chunk) = (blake3::Hasher::new().update(bytes).finalize_xof(), [0; STAND_IN_LEN_BYTES]);
+            for i in 0..self.compute.adapter_mib {
+                random.fill(&mut chunk);
+                // With new names there is no delta to the version before.
+                written = written.and_then(|()| write(&format!("stand-in-{}-{i}", Hash::of(&chunk).short()), &chunk));
+            }
+        }
         let (answer, done) = oneshot::channel();
         let _received = answer.send(written.map(|()| writer).map_err(|e| ComputeError::External(e.into())));
         done

@@ -10,6 +10,7 @@ mod clock;
 mod compute;
 mod disk;
 mod faults;
+pub(crate) mod gpu;
 mod kept;
 mod key;
 mod liar;

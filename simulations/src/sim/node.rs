@@ -158,6 +158,7 @@ impl SimNode {
         let key = SimKey(self.id);
         let store: SharedStore = self.disk.clone();
         let transport = around.network.transport(self.id);
+        around.network.set_line(self.id, self.group.uplink_mbit_s, self.group.downlink_mbit_s);
         if around.mode == Mode::Membership {
             let running = self.start_member(around, scope, seed).await;
             self.running = Some(running);
@@ -220,6 +221,8 @@ impl SimNode {
             slowness: self.slowness.clone(),
             boasts: self.lies.iter().any(|lies| lies.claims_speed()),
             checks,
+            gpu: self.device.gpu_speed.map(|speed| Arc::new(super::gpu::Gpu::new(speed))),
+            adapter_mib: around.job.adapter_mib,
             as_volunteer: (checks && self.group.admission != Admission::Invited).then(|| self.lies.clone()),
             recorder: around.recorder.clone(),
         };

@@ -6,6 +6,7 @@ use crate::event::{Event, NodeIx};
 use crate::invariants::{self, End, Invariant};
 use crate::oracle::Oracle;
 use crate::scenario::Scenario;
+use crate::throughput::{Meter, Throughput};
 use crate::waits::Wait;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, MutexGuard};
@@ -42,6 +43,7 @@ struct State {
     events: u64,
     messages: u64,
     oracle: Oracle,
+    meter: Meter,
     checkers: Vec<Box<dyn Invariant>>,
     violations: Vec<Violation>,
     kept: Option<EventLog>,
@@ -74,6 +76,7 @@ pub(crate) struct Recorded {
     pub(crate) kept: Vec<(Duration, Event)>,
     pub(crate) left_out: LeftOut,
     pub(crate) longest_wait: Option<Wait>,
+    pub(crate) throughput: Option<Throughput>,
 }
 
 impl Recorder {
@@ -95,6 +98,7 @@ impl Recorder {
             events: 0,
             messages: 0,
             oracle: Oracle::new(scenario),
+            meter: Meter::new(scenario),
             checkers: invariants::all(scenario, seed),
             violations: Vec::new(),
             kept: keep.then(EventLog::default),
@@ -129,6 +133,10 @@ impl Recorder {
     pub(crate) fn oracle<T>(&self, look: impl FnOnce(&Oracle) -> T) -> T {
         look(&self.lock().oracle)
     }
+    /// Gives `note` the meter and the time.
+    pub(crate) fn meter(&self, note: impl FnOnce(&mut Meter, Duration)) {
+        note(&mut self.lock().meter, self.now());
+    }
     /// Records a model's first weights.
     pub(crate) fn first_weights(&self, model: starling_protocol::ModelName, weights: Hash) {
         self.lock().oracle.first_weights.insert(model, weights);
@@ -157,6 +165,7 @@ impl Recorder {
         }
         state.hash_pending(PENDING_BYTES);
         state.oracle.on_event(at, &event);
+        state.meter.on_event(at, &event);
         for checker in &mut state.checkers {
             if let Err(conflict) = checker.on_event(at, &event, &state.oracle) {
                 let (at_s, event, conflict) = (at.as_secs_f64(), state.events, state.names.reported(&conflict));
@@ -216,6 +225,7 @@ impl Recorder {
             kept,
             left_out,
             longest_wait,
+            throughput: std::mem::take(&mut state.meter).finish(),
         }
     }
 }

@@ -107,11 +107,15 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
         lease_ttl_ms: (job.lease_ttl_s * 1000.0) as u64,
         optimizer_state_every: job.optimizer_state_every,
         optimizer_state_paced: false,
+        straggler_timeout_s: job.straggler_timeout_s.or((job.agent_hang > 0.0).then_some(1)),
         supervised: false,
         teacher: None,
         datasets: Vec::new(),
         warm_start: None,
-        sampling: Sampling { max_tokens: job.tokens.1, ..Sampling::default() },
+        sampling: Sampling {
+            max_tokens: job.lengths.map_or(job.tokens.1, |lengths| lengths.max),
+            ..Sampling::default()
+        },
         timelines: HistoryRule::default(),
         trainer: TrainerSpec::default(),
         tasks: if has_tasks { vec![set] } else { Vec::new() },

@@ -152,6 +152,9 @@ impl World {
         let connections_max = scenario.connections.unwrap_or(usual.connections_max);
         let config = MemoryConfig { link: profile(&scenario.network), connections_max, ..usual };
         let network = MemoryNetwork::new(seed, config);
+        if scenario.job.adapter_mib > 0 {
+            network.use_stand_ins();
+        }
         network.set_observer(Arc::new(Tap(recorder.clone())));
         Self {
             seed,

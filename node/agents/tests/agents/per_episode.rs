@@ -227,3 +227,15 @@ async fn a_file_limit_holds() {
     let cause = cause_of_abort(body, |c| c.limits.file_len_bytes = Some(50_000)).await;
     assert!(cause.contains("exit code 1") && cause.contains("too big"), "{cause}");
 }
+
+#[tokio::test]
+async fn waits_for_the_model_do_not_count_against_the_time_limit() {
+    let run = Run::start(PerEpisode, r#"sleep 2; echo '{"reward": 1}'"#, [episode(1), episode(2)], |config| {
+        (config.slots, config.time_limit) = (2, Duration::from_millis(300));
+    });
+    run.host.books().awaiting_model.insert(id(1));
+    run.host
+        .until("only the other is aborted", |b| b.ended.contains_key(&id(1)) && b.aborted.contains_key(&id(2)))
+        .await;
+    run.stop().await;
+}

@@ -34,6 +34,7 @@ pub(crate) struct Books {
     pub(crate) refuse_ends: u32,
     pub(crate) end_calls: u32,
     pub(crate) no_renewals: bool,
+    pub(crate) awaiting_model: BTreeSet<EpisodeId>,
     pub(crate) long_tasks: BTreeMap<EpisodeId, usize>,
     /// Time of each claim, the wanted number and the number of running episodes.
     pub(crate) claims: Vec<(Instant, usize, usize)>,
@@ -75,6 +76,10 @@ impl EpisodeHost for Host {
         books.to_revoke = later;
         let wait = (n < want).then(|| "no more episodes in the queue".to_owned());
         ClaimOutcome { episodes, revoked, wait, renewed: !books.no_renewals }
+    }
+
+    fn awaits_model(&self, episode: EpisodeId) -> bool {
+        self.books().awaiting_model.contains(&episode)
     }
 
     async fn long_task(&self, episode: EpisodeId) -> Result<String, String> {

@@ -201,6 +201,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         duration_ms: 1,
         receipt: Some(TurnReceipt {
             unreceipted_len: 0,
+            earlier: Vec::new(),
             receipt: Receipt::new(signer, episode, Draw::default(), &sampled),
         }),
         fork_cause: None,

@@ -153,6 +153,7 @@ fn record(calls: &[Arriving<'_>]) -> TimelineTree {
             duration_ms: 1,
             receipt: Some(TurnReceipt {
                 unreceipted_len: 0,
+                earlier: Vec::new(),
                 receipt: Receipt { signature, draw: Default::default(), tempered: None },
             }),
             agent: "main".into(),

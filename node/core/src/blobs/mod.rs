@@ -7,13 +7,16 @@
 
 mod delta;
 mod fetching;
+mod offers;
 mod serve;
 mod single_file;
+mod swarm;
 mod transfer;
 mod uplink;
 mod weights;
 
 pub use fetching::Fetched;
+pub(crate) use swarm::Swarm;
 
 use crate::TransferError;
 use crate::runtime::{Stopped, blocking};
@@ -90,6 +93,8 @@ pub struct Blobs {
     uplink: Arc<Uplink>,
     fetches: Arc<Fetches>,
     registry: Arc<FileRegistry>,
+    offers: Arc<offers::Offers>,
+    swarm: Option<Arc<Swarm>>,
 }
 
 impl std::fmt::Debug for Blobs {
@@ -102,7 +107,15 @@ impl Blobs {
     /// Blobs in `store`, exchanged with peers through `transport`.
     #[must_use]
     pub fn new(store: SharedStore, transport: SharedTransport) -> Self {
-        Self { store, transport, uplink: Arc::default(), fetches: Arc::default(), registry: Arc::default() }
+        Self {
+            store,
+            transport,
+            uplink: Arc::default(),
+            fetches: Arc::default(),
+            registry: Arc::default(),
+            offers: Arc::default(),
+            swarm: None,
+        }
     }
 
     /// Runs `work` where it may wait for the disk.
@@ -178,6 +191,7 @@ impl Blobs {
             return Ok(());
         }
         let fetching = self.fetches.begin(manifest, missing.len());
+        Box::pin(self.share_files(list.files.values().cloned().collect(), peers, &fetching)).await;
         for file in list.files.values() {
             self.hold_file(file, peers, &fetching).await?;
         }
@@ -204,7 +218,11 @@ impl Blobs {
         let fetching = self.fetches.begin(manifest, missing.len());
         let is_large = manifest.len_bytes > SMALL_LEN_BYTES_MAX;
         if is_large || self.in_store(move |store| files::manifest_of(store, hash)).await?.is_some() {
+            Box::pin(self.share_files(vec![manifest.clone()], peers, &fetching)).await;
             return self.hold_file(manifest, peers, &fetching).await;
+        }
+        if Box::pin(self.share(vec![(missing.clone(), Target::Database)], &fetching)).await {
+            return Ok(());
         }
         transfer::fetch_chunks(self, (missing, Target::Database), peers, |len| fetching.came(len)).await
     }

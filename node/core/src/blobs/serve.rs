@@ -24,6 +24,10 @@ impl Blobs {
     pub async fn on_call(&self, call: BlobCall) -> Result<Bytes, InboundError> {
         let reply = match call {
             BlobCall::Get(hash) => self.give(hash).await,
+            BlobCall::Offer { wanted, count, only_new } => self
+                .offer(wanted, count, only_new)
+                .await
+                .map_or_else(|e| BlobReply::Refused(e.to_string()), BlobReply::Offered),
             BlobCall::Hold { manifests, from: source, delta } => {
                 let mut delta = delta;
                 let holds: Vec<_> = manifests
@@ -66,8 +70,8 @@ impl Blobs {
     }
 
     async fn give(&self, hash: Hash) -> BlobReply {
-        let store = self.store.clone();
-        match blocking(move || blobs::get_blob(&*store, hash)).await {
+        let (store, offers) = (self.store.clone(), self.offers.clone());
+        match blocking(move || offers.read(&*store, hash)).await {
             Ok(Ok(Some(bytes))) => {
                 self.uplink.turn(hash).await;
                 self.uplink.note_given(bytes.len());

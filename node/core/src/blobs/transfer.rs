@@ -21,15 +21,16 @@ const CHUNKS_PER_WRITE: usize = 8;
 /// Chunks that came and are not written yet; no more are asked for beyond. With those in flight and in the write, a
 /// transfer takes (32 + 32 + 8) × 1 MiB = 72 MiB at most.
 const UNWRITTEN_MAX: usize = 32;
+const DIAL_LIMIT: Duration = Duration::from_secs(5);
 /// Longest text about the peers' failures, in bytes.
 const TRIED_LEN_MAX: usize = 2000;
 
-struct PeerResponse {
+pub(super) struct PeerResponse {
     peer: NodeId,
     chunk: Hash,
-    outcome: Outcome,
-    bytes: Bytes,
-    message: Option<String>,
+    pub(super) outcome: Outcome,
+    pub(super) bytes: Bytes,
+    pub(super) message: Option<String>,
 }
 
 /// Where fetched chunks go.
@@ -40,7 +41,7 @@ pub(super) enum Target {
 }
 
 impl Target {
-    fn write(&self, store: &dyn Store, chunks: &[(Hash, Bytes)]) -> Result<(), StoreError> {
+    pub(super) fn write(&self, store: &dyn Store, chunks: &[(Hash, Bytes)]) -> Result<(), StoreError> {
         match self {
             Self::Database => put_new_blobs(store, chunks, Durability::Buffered),
             Self::File(file) => chunks.iter().try_for_each(|(hash, bytes)| file.write(store, *hash, bytes)),
@@ -48,7 +49,7 @@ impl Target {
     }
 
     /// Makes what was written durable.
-    fn finish(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(super) fn finish(&self, store: &dyn Store) -> Result<(), StoreError> {
         match self {
             // The log orders all writes: one sync makes the buffered ones before it durable.
             Self::Database => store.write(Batch::new(), Durability::Synced),
@@ -133,12 +134,31 @@ pub(super) async fn fetch_chunks(
     }
 }
 
-async fn get(blobs: &Blobs, peer: NodeId, chunk: Hash, limit: Duration) -> PeerResponse {
+/// Returns once `peer` cannot be dialled, or its connection has closed. The limit of a request allows for a slow link, and
+/// would outlast a partition by far.
+async fn unreachable(blobs: &Blobs, peer: NodeId) {
+    let mut deadline = Instant::now() + DIAL_LIMIT;
+    loop {
+        if blobs.transport.is_connected(peer) {
+            deadline = Instant::now();
+        } else if Instant::now() > deadline {
+            return;
+        }
+        tokio::time::sleep(DIAL_LIMIT / 10).await;
+    }
+}
+
+pub(super) async fn get(blobs: &Blobs, peer: NodeId, chunk: Hash, limit: Duration) -> PeerResponse {
     let since = Instant::now();
     let failed =
         |outcome, message: String| PeerResponse { peer, chunk, outcome, bytes: Bytes::new(), message: Some(message) };
     let call = encode(&BlobCall::Get(chunk)).into();
-    let body = match blobs.transport.call(peer, Service::Blobs, call, limit).await {
+    let reply = tokio::select! {
+        biased;
+        reply = blobs.transport.call(peer, Service::Blobs, call, limit) => reply,
+        () = unreachable(blobs, peer) => return failed(Outcome::Failed, "there is no connection to it".into()),
+    };
+    let body = match reply {
         Ok(body) => body,
         Err(e) => return failed(Outcome::Failed, e.to_string()),
     };

@@ -141,7 +141,10 @@ impl Blobs {
         peers: &[NodeId],
     ) -> Result<ModelWeights, BlobError> {
         let adapters = match (weights.content, delta) {
-            (Content::Adapted, Some(delta)) => self.fetch_adapters(&delta.patch, peers).await?,
+            (Content::Adapted, Some(delta)) => {
+                self.hold(&delta.patch, peers).await?;
+                self.fetch_adapters(&delta.patch, peers).await?
+            }
             // A single file does not say whether adapters make it. Their patch may be lost once others have merged it.
             (Content::Bytes, Some(delta)) if !self.is_held(weights).await? => {
                 self.fetch_adapters(&delta.patch, peers).await.ok().flatten()

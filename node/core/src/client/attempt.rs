@@ -1,7 +1,7 @@
 //! One attempt of an answer: its stream at one server.
 
 use super::progress::ProgressLimit;
-use super::servers::{OpenStream, Servers};
+use super::routing::{OpenStream, Servers};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -46,9 +46,12 @@ pub(super) struct Attempt {
     pub(super) hedge_at: Instant,
     /// For how long its reports of progress put the hedge off.
     pub(super) patience: ProgressLimit,
+    pub(super) opened_at: Instant,
+    /// Whether the last frame was a report of prefill.
+    pub(super) is_prefilling: bool,
     send: Option<Box<dyn FrameSend>>,
     events: BoxStream<'static, AttemptEvent>,
-    _open: OpenStream,
+    pub(super) stream: OpenStream,
 }
 
 impl Attempt {
@@ -70,9 +73,11 @@ impl Attempt {
             quiet_since: now,
             hedge_at: now + servers.deadline(server, true),
             patience,
+            opened_at: now,
+            is_prefilling: false,
             send: None,
             events: events(transport, server, first),
-            _open: servers.count(server),
+            stream: servers.count(server),
         }
     }
 

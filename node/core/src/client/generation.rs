@@ -11,16 +11,19 @@
 //! goes along ([`Generate::drawn`]), so a continued answer is the one that the lost server would have
 //! given. A [volunteer](super::volunteers) that is lost after its first token costs the episode.
 
+mod placement;
+
 use super::Inner;
 use super::attempt::{Attempt, AttemptEvent, Stopping};
 use super::progress::ProgressLimit;
-use super::servers::Candidates;
+use super::routing::Servers;
 use super::volunteers::{Unusable, check_frames};
-use crate::watch::{self};
+use crate::watch;
 use bytes::Bytes;
+use placement::{Destination, REVIEW_MIN, Receipts};
 use starling_protocol::answer::CompletionEvent;
 use starling_protocol::codec::encode;
-use starling_protocol::rollout::{FinishReason, Receipt, Sampled, TurnReceipt};
+use starling_protocol::rollout::{FinishReason, Receipt, Sampled};
 use starling_protocol::volunteers::{Fault, Volunteers};
 use starling_protocol::wire::{Delay, Generate, GenerateFrame, TokenFrame};
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
@@ -99,6 +102,18 @@ pub struct Generation {
     /// For how long reports of progress keep the answer from failing.
     patience: ProgressLimit,
     stop: Option<Stop>,
+    servers: Servers,
+    receipts: Receipts,
+    /// Set while the stop is that of a move.
+    destination: Option<Destination>,
+    /// The earliest time of the next search for a faster server.
+    review_at: Instant,
+    /// Moves before a first token. Each doubles the time until the next, so that some server finishes the prefill.
+    restarts: u32,
+    /// Whether the server has just been heard, and so can be asked for a receipt.
+    is_responsive: bool,
+    /// The position of the first token that a checked volunteer sampled.
+    first_unchecked: Option<usize>,
     /// Shown while there is no server.
     wait: Option<Wait>,
     members: watch::Receiver<u64>,
@@ -127,7 +142,9 @@ impl fmt::Debug for Generation {
 }
 
 impl Generation {
-    pub(super) fn new(inner: Arc<Inner>, request: Generate) -> Self {
+    pub(super) fn new(inner: Arc<Inner>, mut request: Generate) -> Self {
+        inner.apply_lease(&mut request);
+        let servers = inner.servers.lock().entry(request.model.clone()).or_default().clone();
         let (members, connections) = (inner.core.membership().watch(), inner.core.connections());
         Self {
             patience: ProgressLimit::new(inner.config.progress_max),
@@ -141,6 +158,13 @@ impl Generation {
             last_loss: None,
             progress_at: Instant::now(),
             stop: None,
+            servers,
+            receipts: Receipts::default(),
+            destination: None,
+            review_at: Instant::now(),
+            restarts: 0,
+            is_responsive: false,
+            first_unchecked: None,
             wait: None,
             members,
             connections,
@@ -190,6 +214,9 @@ impl Generation {
             for attempt in std::mem::take(&mut self.attempts).iter().filter(|_| event.is_err()) {
                 self.note_failure(attempt, None);
             }
+            if event.is_err() && self.first_unchecked.is_some() {
+                self.inner.give_up_unchecked(&self.request);
+            }
             self.wait = None;
         }
         Some(event)
@@ -198,10 +225,14 @@ impl Generation {
     /// Ends the answer after its first `keep` tokens, all of which have been read. One more event comes: the end, with
     /// a receipt for exactly those tokens, or for none if their server is gone. Does nothing behind the end.
     pub fn stop(&mut self, keep: u32) {
+        let keep = (keep as usize).min(self.tokens.len());
+        // The receipt that a move has asked for serves only if it is for the same tokens.
+        if self.destination.take().is_some() && self.stop.take_if(|stop| stop.keep != keep).is_some() {
+            self.attempts.clear();
+        }
         if self.over || self.stop.is_some() {
             return;
         }
-        let keep = (keep as usize).min(self.tokens.len());
         // The tokens that the caller has read came from the first attempt or from earlier ones.
         self.attempts.truncate(1);
         let sending = match self.attempts.first_mut() {
@@ -221,9 +252,15 @@ impl Generation {
 
     /// Lets one thing happen. Cancel-safe: what is awaited changes nothing before it is there.
     async fn advance(&mut self) -> Result<Option<CompletionEvent>, GenerationError> {
+        if std::mem::take(&mut self.is_responsive) {
+            self.review_server();
+        }
+        if self.attempts.is_empty() {
+            self.arrive();
+        }
         if self.attempts.is_empty() {
             if let Some(finish) = self.complete() {
-                return Ok(Some(self.end(finish, None)));
+                return Ok(Some(self.end(finish)));
             }
             self.seek().await?;
             return Ok(None);
@@ -273,6 +310,7 @@ impl Generation {
             AttemptEvent::Frame(GenerateFrame::End { finish, tokens, receipt }) => {
                 return Ok(self.on_end(i, finish, tokens, receipt));
             }
+            AttemptEvent::Frame(GenerateFrame::Interrupted(receipt)) => self.on_interrupted(i, receipt),
             // The refusal of the first server counts: a hedge may meet a server that cannot take a request which the
             // first one can. A volunteer could refuse every request.
             AttemptEvent::Frame(GenerateFrame::Failed { retryable: false, reason }) if is_believed => {
@@ -302,11 +340,19 @@ impl Generation {
         }
         self.progress_at = now;
         self.wait = None;
+        match delay {
+            Delay::Training | Delay::Loading => attempt.stream.hold(delay),
+            _ => attempt.stream.resume(),
+        }
+        (self.is_responsive, attempt.is_prefilling) = (true, matches!(delay, Delay::Prefill { .. }));
         // A server that trains or loads may take minutes, so another one is asked as if this one were silent.
-        let is_worth_waiting = attempt.is_irreplaceable() || !matches!(delay, Delay::Training | Delay::Loading);
+        // A completion that can move does that instead, which keeps its tokens.
+        let is_worth_waiting = attempt.is_irreplaceable()
+            || self.request.can_move && (attempt.begun || delay == Delay::Training)
+            || !matches!(delay, Delay::Training | Delay::Loading);
         if attempt.patience.believes(delay, context_len) && is_worth_waiting {
-            self.inner.servers.sample(server, true, now - attempt.quiet_since);
-            attempt.heard(now, self.inner.servers.deadline(server, true));
+            self.servers.sample(server, true, now - attempt.quiet_since);
+            attempt.heard(now, self.servers.deadline(server, true));
             // The first server is back: a hedge that is no further would only compute the same prompt again.
             let computed = attempt.patience.computed();
             if i == 0 && self.attempts.get(1).is_some_and(|hedge| hedge.patience.computed() <= computed) {
@@ -332,8 +378,14 @@ impl Generation {
             self.lost_to(i, Some(Fault::Token), why);
             return None;
         }
+        // Servers of release 0.3.0 do not wait for the version.
+        if let Some(t) = frames.iter().find(|t| t.version.steps() < self.request.oldest_version.steps()) {
+            self.attempts[i].stream.hold(Delay::Loading);
+            self.lost(i, format!("{server} serves version {}, which is too old", t.version));
+            return None;
+        }
+        let newest = self.inner.newest_version(&self.request);
         if let Some(list) = &self.attempts[i].as_volunteer {
-            let newest = self.inner.core.models().get(&self.request.model).map(|a| a.version).unwrap_or_default();
             let before = self.tokens.last().copied().zip(self.versions.last().copied());
             if let Err(unusable) = check_frames((list, newest), &self.request, before, &frames) {
                 match unusable {
@@ -346,6 +398,12 @@ impl Generation {
             }
         }
         self.goes_on(i);
+        self.servers.note_tokens(self.attempts[0].server, frames.len(), frames[0].version, newest);
+        self.attempts[0].stream.resume();
+        self.is_responsive = true;
+        if self.attempts[0].as_volunteer.is_some() {
+            self.first_unchecked.get_or_insert(self.tokens.len());
+        }
         for t in &frames {
             self.tokens.push(t.id);
             self.logprobs.push(t.logprob);
@@ -372,6 +430,32 @@ impl Generation {
             self.lost(i, format!("{} ended the completion before its stop token", server.short()));
             return None;
         };
+        self.take_receipt(i, upto, receipt)?;
+        // With another reason, the completion had ended by itself before its server heard of the move.
+        if self.destination.is_some() && finish == FinishReason::Stop {
+            self.attempts.clear();
+            return None;
+        }
+        Some(self.end(finish))
+    }
+
+    /// A server that pauses has signed for its tokens, so its leaving is no fault.
+    fn on_interrupted(&mut self, i: usize, receipt: Receipt) {
+        let server = self.attempts[i].server;
+        if self.stop.is_some() {
+            return; // it answers the stop too
+        }
+        if !self.can_move() || !self.attempts[i].begun {
+            self.lost(i, format!("{} is paused", server.short()));
+        } else if self.take_receipt(i, self.tokens.len(), receipt).is_some() {
+            self.attempts.clear();
+            *self.failures.entry(server).or_default() += 1;
+        }
+    }
+
+    /// Keeps the receipt of attempt `i` for its tokens before `upto`, or gives the attempt up.
+    fn take_receipt(&mut self, i: usize, upto: usize, receipt: Receipt) -> Option<()> {
+        let (from, server) = (self.attempts[i].from, self.attempts[i].server);
         let prompt: Vec<u32> = self.request.prompt.iter().chain(&self.tokens[..from]).copied().collect();
         let sampled = Sampled {
             model: &self.request.model,
@@ -390,14 +474,18 @@ impl Generation {
             return None;
         }
         self.goes_on(i);
-        let unreceipted_len = u32::try_from(from).unwrap_or(u32::MAX);
-        Some(self.end(finish, Some(TurnReceipt { unreceipted_len, receipt })))
+        self.receipts.add(from..upto, receipt);
+        Some(())
     }
 
-    fn end(&mut self, finish: FinishReason, receipt: Option<TurnReceipt>) -> CompletionEvent {
+    fn end(&mut self, finish: FinishReason) -> CompletionEvent {
         let len = self.stop.as_ref().map_or(self.tokens.len(), |s| s.keep);
+        let receipt = std::mem::take(&mut self.receipts).finish(len);
         let unreceipted = receipt.as_ref().map_or(len as u64, |r| u64::from(r.unreceipted_len));
         self.inner.count(&self.request.model, |c| c.unreceipted_tokens += unreceipted);
+        if self.first_unchecked.is_some_and(|first| (first as u64) < unreceipted) {
+            self.inner.give_up_unchecked(&self.request);
+        }
         CompletionEvent::End { finish, receipt }
     }
 
@@ -407,21 +495,32 @@ impl Generation {
             let other = self.attempts.remove(1 - i);
             if i == 1 {
                 tracing::info!(from = %other.server.short(), to = %self.attempts[0].server.short(), "a completion failed over to another server");
-                self.inner.servers.sample(other.server, !other.begun, other.quiet_since.elapsed());
+                self.servers.sample(other.server, !other.begun, other.quiet_since.elapsed());
                 self.inner.count(&self.request.model, |c| c.hedges_won += 1);
-                self.note_failure(&other, None);
+                if other.begun || !other.stream.is_held {
+                    self.note_failure(&other, None);
+                }
             }
         }
         let now = Instant::now();
         let attempt = &mut self.attempts[0];
-        self.inner.servers.sample(attempt.server, !attempt.begun, now - attempt.quiet_since);
-        if attempt.as_volunteer.is_some() && !attempt.begun {
-            self.inner.leases.note_volunteer(self.request.episode, attempt.server);
+        self.servers.sample(attempt.server, !attempt.begun, now - attempt.quiet_since);
+        if !attempt.begun {
+            if self.inner.leases.get(self.request.episode).is_some_and(|lease| lease.server != Some(attempt.server))
+                && !attempt.stream.is_held
+            {
+                self.servers.note_prefill(
+                    attempt.server,
+                    now - attempt.opened_at,
+                    self.request.prompt.len() + attempt.from,
+                );
+            }
+            self.inner.leases.note_server(self.request.episode, attempt.server, attempt.as_volunteer.is_some());
         }
-        attempt.begun = true;
+        (attempt.begun, attempt.is_prefilling) = (true, false);
         attempt.patience.renew();
         self.patience.renew();
-        attempt.heard(now, self.inner.servers.deadline(attempt.server, false));
+        attempt.heard(now, self.servers.deadline(attempt.server, false));
         self.progress_at = now;
         self.wait = None;
     }
@@ -516,23 +615,15 @@ impl Generation {
     fn open(&mut self, server: NodeId, as_volunteer: Option<Volunteers>) {
         let mut attempt = Attempt::open(
             self.inner.core.transport().clone(),
-            &self.inner.servers,
+            &self.servers,
             server,
             self.continued(),
             self.tokens.len(),
             ProgressLimit::new(self.inner.config.progress_hedge),
         );
         attempt.as_volunteer = as_volunteer;
+        self.review_at = attempt.opened_at + REVIEW_MIN * (1 << self.restarts.min(12));
         self.attempts.push(attempt);
-    }
-
-    /// The best server that is not `busy` with the answer, with the job's list if it is a volunteer.
-    fn choose(&self, busy: &[NodeId]) -> Option<(NodeId, Option<Volunteers>)> {
-        let Candidates { first, others, volunteers } = self.inner.candidates(&self.request);
-        let first = first.filter(|server| !busy.contains(server) && !self.failures.contains_key(server));
-        let others = others.into_iter().filter(|server| !busy.contains(server));
-        let server = first.or_else(|| self.inner.servers.choose(others, &self.failures))?;
-        Some((server, volunteers.filter(|_| !self.inner.core.invited().has_for(&self.request.model, server))))
     }
 
     /// The request, continued behind the tokens so far.
@@ -540,7 +631,15 @@ impl Generation {
         let done = u32::try_from(self.tokens.len()).unwrap_or(u32::MAX);
         let prompt = self.request.prompt.iter().chain(&self.tokens).copied().collect();
         let (drawn, max_tokens) = (self.request.drawn.saturating_add(done), self.request.max_tokens - done);
-        encode(&Generate { prompt, drawn, max_tokens, wants_progress: true, ..self.request.clone() }).into()
+        encode(&Generate {
+            prompt,
+            drawn,
+            max_tokens,
+            wants_progress: true,
+            can_move: self.can_move(),
+            ..self.request.clone()
+        })
+        .into()
     }
 
     /// The reason why the answer is complete although no server said so: its server was lost after the last token.

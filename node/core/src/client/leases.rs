@@ -36,6 +36,10 @@ pub struct Lease {
     pub is_sandboxed: bool,
     /// The volunteers whose tokens the agent has read.
     pub volunteers: BTreeSet<NodeId>,
+    /// The server of the newest completion, which has the episode's prefix in its KV cache.
+    pub server: Option<NodeId>,
+    /// Whether a completion has moved from the volunteer on trial to a faster server.
+    pub has_moved: bool,
 }
 
 impl Lease {
@@ -81,7 +85,14 @@ impl Leases {
         for a in assignments {
             held.insert(
                 a.episode,
-                Lease { assignment: a.clone(), renewed: now, is_sandboxed: false, volunteers: BTreeSet::new() },
+                Lease {
+                    assignment: a.clone(),
+                    renewed: now,
+                    is_sandboxed: false,
+                    volunteers: BTreeSet::new(),
+                    server: None,
+                    has_moved: false,
+                },
             );
         }
         // Episodes that ended long ago and were neither sealed nor given back.
@@ -114,8 +125,15 @@ impl Leases {
         self.held.lock().entry(episode).and_modify(|lease| lease.is_sandboxed = true);
     }
 
-    pub(super) fn note_volunteer(&self, episode: EpisodeId, server: NodeId) {
-        self.held.lock().entry(episode).and_modify(|lease| lease.volunteers.extend([server]));
+    pub(super) fn note_server(&self, episode: EpisodeId, server: NodeId, is_volunteer: bool) {
+        self.held.lock().entry(episode).and_modify(|lease| {
+            lease.server = Some(server);
+            lease.volunteers.extend(is_volunteer.then_some(server));
+        });
+    }
+
+    pub(super) fn note_moved(&self, episode: EpisodeId) {
+        self.held.lock().entry(episode).and_modify(|lease| lease.has_moved = true);
     }
 
     /// Whether `is` holds for any leased episode.

@@ -18,8 +18,10 @@ mod long_tasks;
 mod pace;
 mod pending;
 mod progress;
+mod routing;
 mod scoring;
 mod servers;
+mod speed;
 mod volunteers;
 
 pub use callers::CollectionError;
@@ -54,8 +56,8 @@ use agents::Agents;
 use block::Blocks;
 use leases::Leases;
 use pending::{Pending, Requests};
+use routing::Servers;
 use scoring::Scorers;
-use servers::Servers;
 
 /// Time limits of a client, and the deployers that it trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,7 +118,7 @@ struct Inner {
     leases: Leases,
     blocks: Mutex<Blocks>,
     agents: Mutex<Agents>,
-    servers: Servers,
+    servers: Mutex<BTreeMap<ModelName, Servers>>,
     counts: Mutex<BTreeMap<ModelName, ClientCounts>>,
     /// Why the newest claim brought too few episodes, by model; `None`: its leader did not answer.
     held_back: Mutex<BTreeMap<ModelName, Option<WaitReason>>>,
@@ -124,10 +126,25 @@ struct Inner {
     waits: Mutex<BTreeMap<String, usize>>,
     requests: Mutex<Requests>,
     scorers: Scorers,
+    /// Apart from `servers`, since scoring brings no tokens by which a speed could be measured.
+    scoring_load: Servers,
     last_line: long_tasks::LastLine,
 }
 
 impl Inner {
+    /// The live holders and the voters of `model` whose release does not know `revision`.
+    fn readers_below(&self, model: &ModelName, revision: u32) -> Vec<NodeId> {
+        let (core, invited) = (&self.core, self.core.invited());
+        let is_outdated = |record: &NodeRecord| record.revision < revision;
+        let mut nodes = invited.of_holders(|record| is_outdated(record).then_some(record.node));
+        nodes.retain(|node| invited.has_for(model, *node));
+        let voters = core.models().get(model).into_iter().flat_map(|announced| announced.voters);
+        nodes.extend(voters.filter(|voter| core.membership().of_record(*voter, is_outdated) == Some(true)));
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+
     fn count(&self, model: &ModelName, change: impl FnOnce(&mut ClientCounts)) {
         change(self.counts.lock().entry(model.clone()).or_default());
     }
@@ -157,12 +174,13 @@ impl Client {
             leases: Leases::default(),
             blocks: Mutex::default(),
             agents: Mutex::default(),
-            servers: Servers::default(),
+            servers: Mutex::default(),
             counts: Mutex::default(),
             held_back: Mutex::default(),
             waits: Mutex::default(),
             requests: Mutex::default(),
             scorers: Scorers::default(),
+            scoring_load: Servers::default(),
             last_line: long_tasks::LastLine::default(),
         }));
         client.core().scored_by(WeakClient(Arc::downgrade(&client.0)));
@@ -463,15 +481,7 @@ impl Client {
     /// holders, and voters, which may be away now and lead later.
     #[must_use]
     pub fn outdated_readers(&self, model: &ModelName) -> Vec<NodeId> {
-        let (core, invited) = (&self.0.core, self.0.core.invited());
-        let is_outdated = |record: &NodeRecord| record.revision < TREE_REVISION;
-        let mut nodes = invited.of_holders(|record| is_outdated(record).then_some(record.node));
-        nodes.retain(|node| invited.has_for(model, *node));
-        let voters = core.models().get(model).into_iter().flat_map(|announced| announced.voters);
-        nodes.extend(voters.filter(|voter| core.membership().of_record(*voter, is_outdated) == Some(true)));
-        nodes.sort_unstable();
-        nodes.dedup();
-        nodes
+        self.0.readers_below(model, TREE_REVISION)
     }
 
     /// Seals an episode's record, and returns once as many nodes as its lease asks hold it durably.

@@ -55,6 +55,11 @@ impl Pace {
         if first { self.first.sample(took) } else { self.gap.sample(took) }
     }
 
+    /// The usual seconds until a stream has its first frame.
+    pub(super) fn first_frame_s(&self) -> f64 {
+        self.first.mean.unwrap_or_default()
+    }
+
     /// How long the server may be silent now.
     pub(super) fn deadline(&self, first: bool) -> Duration {
         if first { self.first.deadline(FIRST_FLOOR) } else { self.gap.deadline(GAP_FLOOR) }

@@ -91,7 +91,7 @@ impl Inner {
         let mut why = format!("no live server has model {model} loaded");
         loop {
             let able = self.servers_of(model).into_iter().filter(|s| !too_old.contains(s));
-            let server = self.servers.choose(able, &failures);
+            let server = self.scoring_load.least_busy(able, &failures);
             if server.is_none() && !too_old.is_empty() {
                 let why =
                     format!("all servers of model {model} are of a release that cannot score prompts: update one");
@@ -121,7 +121,7 @@ impl Inner {
 
     async fn ask_scorer(&self, server: NodeId, call: &ScoringCall, places: usize, top: u8) -> Result<Scores, Miss> {
         // Counted before the call, so that tasks that ask at the same time ask different servers.
-        let _open = self.servers.count(server);
+        let _open = self.scoring_load.count(server);
         let ScoringCall::Score { tokens, .. } = call;
         let limit = self.config.silence_max + PER_TOKEN * u32::try_from(tokens.len()).unwrap_or(u32::MAX);
         let body = match self.core.transport().call(server, Service::Scoring, encode(call).into(), limit).await {

@@ -1,8 +1,6 @@
-//! The choice of the server for an answer.
+//! The servers that may take a completion.
 
-use super::pace::Pace;
 use super::{Inner, Lease};
-use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
@@ -11,49 +9,6 @@ use starling_protocol::roster::Level;
 use starling_protocol::volunteers::{Volunteers, is_checkable};
 use starling_protocol::wire::{Generate, ModelAnnouncement};
 use starling_protocol::{EpisodeId, ModelName, NodeId};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
-
-/// A server's load and pace, from this node's own streams. 72 bytes for every server ever asked.
-#[derive(Clone, Copy, Debug, Default)]
-struct ServerStats {
-    /// Streams open to it.
-    open: u32,
-    pace: Pace,
-}
-
-/// Streams that this node has open, and how fast each server was.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Servers(Arc<Mutex<BTreeMap<NodeId, ServerStats>>>);
-
-impl Servers {
-    /// The best of `candidates`: the one that failed this answer least often, then the one with the fewest streams of
-    /// this node, then the lowest id.
-    pub(super) fn choose(
-        &self,
-        candidates: impl IntoIterator<Item = NodeId>,
-        failures: &BTreeMap<NodeId, u32>,
-    ) -> Option<NodeId> {
-        let known = self.0.lock();
-        let rank = |n: &NodeId| (failures.get(n).copied().unwrap_or(0), known.get(n).map_or(0, |k| k.open), *n);
-        candidates.into_iter().min_by_key(rank)
-    }
-
-    /// Counts a stream to `server` while the guard lives.
-    pub(super) fn count(&self, server: NodeId) -> OpenStream {
-        self.0.lock().entry(server).or_default().open += 1;
-        OpenStream { server, servers: self.clone() }
-    }
-
-    pub(super) fn sample(&self, server: NodeId, first: bool, took: Duration) {
-        self.0.lock().entry(server).or_default().pace.sample(first, took);
-    }
-
-    pub(super) fn deadline(&self, server: NodeId, first: bool) -> Duration {
-        self.0.lock().get(&server).map(|k| k.pace).unwrap_or_default().deadline(first)
-    }
-}
 
 /// The servers that may take a completion.
 #[derive(Debug, Default)]
@@ -128,20 +83,5 @@ impl Inner {
         let is_open =
             is_contained && a.model == *model && a.purpose == Purpose::Train && !self.leases.any(is_closed_partner);
         Some((open(&a).filter(|_| is_open)?, a.seed))
-    }
-}
-
-/// See [`Servers::count`].
-#[derive(Debug)]
-pub(super) struct OpenStream {
-    server: NodeId,
-    servers: Servers,
-}
-
-impl Drop for OpenStream {
-    fn drop(&mut self) {
-        if let Some(known) = self.servers.0.lock().get_mut(&self.server) {
-            known.open = known.open.saturating_sub(1);
-        }
     }
 }

@@ -58,6 +58,16 @@ impl Inner {
         }));
     }
 
+    /// Gives back an episode in which a volunteer's tokens have lost their receipt through another server's failure.
+    pub(super) fn give_up_unchecked(&self, request: &Generate) {
+        if self.leases.get(request.episode).is_some() {
+            self.leases.note(&[], &[], &[request.episode]);
+            let (core, model) = (self.core.clone(), request.model.clone());
+            let episodes = vec![(request.episode, "a volunteer's tokens cannot be checked".to_owned())];
+            drop(spawn(async move { drop(core.ask_leader(&model, Ask::Job(JobAsk::Abort { episodes })).await) }));
+        }
+    }
+
     /// Tells the leader that an agent failed after the tokens of `volunteers`. Returns whether one of them is not accepted:
     /// the failure then counts against neither the task nor the agent, or any new key could have them parked or withdrawn.
     pub(super) async fn blame_volunteers(&self, model: &ModelName, volunteers: &BTreeSet<NodeId>) -> bool {

@@ -81,7 +81,10 @@ impl Hosting {
                     (Some(Duty::Member), Some(state)) => {
                         let serves = |state: &ModelState| groups.serves(node, state);
                         let files = self.hold_jobs_files(&model, state.clone(), peers);
-                        futures::join!(self.clone().follow((model.clone(), Duty::Member), state, peers, serves), files);
+                        futures::join!(
+                            self.clone().follow((model.clone(), Duty::Member), state, &services, serves),
+                            files
+                        );
                     }
                     (Some(Duty::Guest), _) => {
                         let (versions, state) = watch::channel(Arc::default());
@@ -89,7 +92,7 @@ impl Hosting {
                         tokio::select! {
                             biased;
                             () = ask_for_versions(&self, &services, &model, versions) => {}
-                            () = self.clone().follow((model.clone(), Duty::Guest), state, peers, serves) => {}
+                            () = self.clone().follow((model.clone(), Duty::Guest), state, &services, serves) => {}
                         }
                     }
                     _ => std::future::pending().await,

@@ -45,6 +45,9 @@ impl Hosting {
             },
             false => None,
         };
+        if self.await_version(&req, send, recv).await.is_none() {
+            return Ok(());
+        }
         let hosted = self.get(&req.model).ok_or_else(|| refuse(true, self.not_served(&req.model)))?;
         let constraint = hosted.constraints.of(&req, &self.blobs).await?;
         let draw = req.draw(hosted.engine.numeric_class().to_owned());
@@ -77,7 +80,15 @@ impl Hosting {
         loop {
             tokio::select! {
                 biased;
-                () = &mut paused => return Err(refuse(true, PAUSED.into())),
+                () = &mut paused => {
+                    if !req.can_move || turn.tokens.is_empty() {
+                        return Err(refuse(true, PAUSED.into()));
+                    }
+                    drop(sampled);
+                    let receipt = turn.receipt(&*self.signer, turn.tokens.len());
+                    let _ = send.send(encode(&GenerateFrame::Interrupted(receipt)).into()).await;
+                    break;
+                }
                 control = recv.recv() => {
                     // Without a frame the caller is gone: dropping `sampled` stops the engine.
                     let Ok(Some(frame)) = control else { return Ok(()) };
@@ -134,6 +145,22 @@ impl Hosting {
             Ok(Ok(Some(frame))) => self.stop(&turn, &frame, send).await,
             _ => Ok(()),
         }
+    }
+
+    /// Waits while the served version is too old for the request. `None` if the caller goes away first.
+    async fn await_version(&self, req: &Generate, send: &mut dyn FrameSend, recv: &mut dyn FrameRecv) -> Option<()> {
+        let mut changes = self.watch();
+        while self.get(&req.model).is_some_and(|hosted| hosted.version.steps() < req.oldest_version.steps()) {
+            tokio::select! {
+                biased;
+                _gone = recv.recv() => return None,
+                changed = changes.changed() => changed.ok()?,
+                () = sleep(PROGRESS_AFTER), if req.wants_progress => {
+                    send.send(encode(&GenerateFrame::Progress(Delay::Loading)).into()).await.ok()?;
+                }
+            }
+        }
+        Some(())
     }
 
     /// Waits for one of an untrusted caller's places. `None` if the caller goes away first.
@@ -226,6 +253,11 @@ impl TurnSoFar {
 
     fn end(&self, signer: &dyn Signer, keep: usize, finish: FinishReason) -> GenerateFrame {
         let n = keep.min(self.tokens.len());
+        GenerateFrame::End { finish, tokens: u32::try_from(n).unwrap_or(u32::MAX), receipt: self.receipt(signer, n) }
+    }
+
+    /// Signs for the first `n` tokens.
+    fn receipt(&self, signer: &dyn Signer, n: usize) -> Receipt {
         let sampled = Sampled {
             model: &self.model,
             prompt: &self.prompt,
@@ -233,8 +265,6 @@ impl TurnSoFar {
             logprobs: &self.logprobs[..n],
             versions: &self.versions[..n],
         };
-        let tokens = u32::try_from(n).unwrap_or(u32::MAX);
-        let receipt = Receipt::with_tempered(signer, self.episode, self.draw.clone(), &sampled, &self.tempered[..n]);
-        GenerateFrame::End { finish, tokens, receipt }
+        Receipt::with_tempered(signer, self.episode, self.draw.clone(), &sampled, &self.tempered[..n])
     }
 }

@@ -83,9 +83,11 @@ pub(super) fn samples_of_rollout(
 /// at that temperature, so that no ratio compares two.
 fn behaviour(rollout: &Rollout, timeline: usize, mut logprobs: Vec<f32>) -> (Vec<f32>, Vec<f32>) {
     let mut temperatures = vec![1.0; logprobs.len()];
-    for turn in rollout.turns.iter().filter(|turn| turn.timeline as usize == timeline) {
-        let Some((temperature, tempered)) = turn.tempered() else { continue };
-        for (at, logprob) in turn.receipted().zip(tempered) {
+    for (span, receipt) in
+        rollout.turns.iter().filter(|turn| turn.timeline as usize == timeline).flat_map(|turn| turn.parts())
+    {
+        let Some((temperature, tempered)) = receipt.tempered() else { continue };
+        for (at, logprob) in span.zip(tempered) {
             (logprobs[at], temperatures[at]) = (*logprob, temperature);
         }
     }
@@ -95,7 +97,7 @@ fn behaviour(rollout: &Rollout, timeline: usize, mut logprobs: Vec<f32>) -> (Vec
 /// Whether a completion trains at temperature 1 only because its server or gateway runs an older release.
 pub(crate) fn lacks_tempered_logprobs(batch: &TrainingBatch) -> bool {
     let mut turns = scored(batch).flat_map(|(r, _)| &r.rollout.turns);
-    turns.any(|turn| turn.receipt.is_some() && is_tempered(turn.temperature) && turn.tempered().is_none())
+    turns.any(|turn| is_tempered(turn.temperature) && turn.parts().any(|(_, receipt)| receipt.tempered.is_none()))
 }
 
 /// The advantage of all trained tokens of a timeline, or of each.

@@ -39,7 +39,7 @@ fn signed(turn: Turn, seed: u64, tempered: Option<Vec<f32>>) -> Turn {
         draw: Draw { seed, temperature: turn.temperature, ..Draw::default() },
         tempered: tempered.map(|logprobs| Box::new(TemperedLogprobs { logprobs, signature: vec![] })),
     };
-    Turn { receipt: Some(TurnReceipt { unreceipted_len: 0, receipt }), ..turn }
+    Turn { receipt: Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt }), ..turn }
 }
 
 fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> AcceptedRollout {

@@ -107,7 +107,7 @@ impl Leader {
         let (assignments, lost, wait) = match self.slots_of_stranger(state, from) {
             Some(slots) => open.ledger.handle_claim_of_stranger(now, from, slots, want, &running),
             None => {
-                let running: Vec<HeldLease> = running.into_iter().map(|lease| lease.held).collect();
+                let running: Vec<HeldLease> = running.iter().map(|lease| lease.held.clone()).collect();
                 let stocked = claim.stocked as usize;
                 let (mut given, lost, wait) = open.ledger.handle_claim(now, from, want, stocked, &running);
                 if given.len() == want.min(CLAIM_MAX) && held_back.is_none() {
@@ -117,6 +117,7 @@ impl Leader {
                 (given, lost, wait)
             }
         };
+        running.iter().for_each(|lease| open.ledger.note_seed(lease.held.episode, lease.seed));
         revoked.extend(lost);
         let wait = held_back.or(wait);
         if !matches!(wait, Some(WaitReason::TasksOfCallers | WaitReason::EvaluationOfInvited)) {

@@ -332,10 +332,9 @@ impl Leader {
                 if fault == Fault::Agent && open.as_ref().is_none_or(|o| o.ledger.failures().is_some()) {
                     return Some(LeaderReply::Done);
                 }
-                if let Some((o, episode)) = open.zip(spoiled) {
-                    o.ledger.handle_abort(from, episode);
-                }
-                if state.strangers() == Strangers::Checked {
+                let leased = open.zip(spoiled).and_then(|(o, episode)| o.ledger.handle_spoiled(from, episode));
+                let is_new = || fault != Fault::Stream || self.pool.lock().note_departure(now, server, leased);
+                if state.strangers() == Strangers::Checked && is_new() {
                     self.note_fault(server, fault);
                 }
                 LeaderReply::Done

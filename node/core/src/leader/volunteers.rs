@@ -6,21 +6,26 @@ use crate::runtime::blocking;
 use starling_compute::CheckedTokens;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::ledger::{Ledger, TrainingBatch};
-use starling_protocol::rollout::{Rollout, Turn};
+use starling_protocol::rollout::Rollout;
 use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::volunteers::{Contribution, Fault, TokenCheck, VolunteerStatus, Volunteers};
 use starling_protocol::{Lineage, NodeId, PolicyVersion};
 use starling_storage::{StoreError, steps};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// The nodes of a batch whose tokens are checked.
 pub(super) type Unproven = BTreeSet<NodeId>;
 
-fn signers(rollout: &Rollout) -> impl Iterator<Item = (NodeId, &Turn)> {
-    rollout.turns.iter().filter_map(|turn| Some((turn.receipt.as_ref()?.signer(), turn)))
+/// The server of each part of a completion, with the part's timeline and tokens.
+fn signers(rollout: &Rollout) -> impl Iterator<Item = (NodeId, usize, Range<usize>)> {
+    rollout
+        .turns
+        .iter()
+        .flat_map(|turn| turn.parts().map(|(span, receipt)| (receipt.signature.signer, turn.timeline as usize, span)))
 }
 
-fn turns(batch: &TrainingBatch) -> impl Iterator<Item = (NodeId, &Turn)> {
+fn parts(batch: &TrainingBatch) -> impl Iterator<Item = (NodeId, usize, Range<usize>)> {
     batch.groups.iter().flat_map(|group| &group.rollouts).flat_map(|accepted| signers(&accepted.rollout))
 }
 
@@ -30,10 +35,12 @@ pub(super) fn checked_tokens<'a>(
     timeline: usize,
     volunteers: &'a Unproven,
 ) -> impl Iterator<Item = (CheckedTokens, f32)> + 'a {
-    rollout.turns.iter().filter(move |turn| turn.timeline as usize == timeline).filter_map(|turn| {
-        let receipt = turn.receipt.as_ref().filter(|receipt| volunteers.contains(&receipt.signer()))?;
-        let (server, draw, position) = (receipt.signer(), &receipt.receipt.draw, receipt.unreceipted_len);
-        Some((CheckedTokens { tokens: turn.receipted(), server, seed: draw.seed, position }, draw.temperature))
+    rollout.turns.iter().filter(move |turn| turn.timeline as usize == timeline).flat_map(|turn| {
+        turn.parts().filter(|(_, receipt)| volunteers.contains(&receipt.signature.signer)).map(|(tokens, receipt)| {
+            let (server, draw) = (receipt.signature.signer, &receipt.draw);
+            let position = u32::try_from(tokens.start - turn.prompt_len as usize).unwrap_or(u32::MAX);
+            (CheckedTokens { tokens, server, seed: draw.seed, position }, draw.temperature)
+        })
     })
 }
 
@@ -44,8 +51,8 @@ pub(super) fn contributions(
     checks: &[TokenCheck],
 ) -> BTreeMap<NodeId, Contribution> {
     let mut all = BTreeMap::<NodeId, Contribution>::new();
-    for (server, turn) in turns(batch).filter(|(server, _)| volunteers.contains(server)) {
-        all.entry(server).or_default().given += turn.receipted().len() as u64;
+    for (server, _, span) in parts(batch).filter(|(server, ..)| volunteers.contains(server)) {
+        all.entry(server).or_default().given += span.len() as u64;
     }
     for check in checks {
         let tokens = all.entry(check.server).or_default();
@@ -62,7 +69,7 @@ impl Leader {
     /// The servers of `batch` that are not invited now, if `strangers` checks them.
     pub(super) fn unproven(&self, strangers: Strangers, batch: &TrainingBatch) -> Unproven {
         let servers: Unproven =
-            turns(batch).map(|(server, _)| server).filter(|_| strangers == Strangers::Checked).collect();
+            parts(batch).map(|(server, ..)| server).filter(|_| strangers == Strangers::Checked).collect();
         servers.into_iter().filter(|server| self.is_volunteer(*server)).collect()
     }
 
@@ -122,7 +129,7 @@ impl Leader {
 
     pub(super) fn note_ended(&self, rollout: &Rollout) {
         let mut pool = self.pool.lock();
-        signers(rollout).for_each(|(server, _)| pool.handle_ended(server));
+        signers(rollout).for_each(|(server, ..)| pool.handle_ended(server));
     }
 
     fn warn_of_suspension(&self, server: NodeId, fault: Fault) {
@@ -135,9 +142,8 @@ impl Leader {
         let is_false = |version: &PolicyVersion| !lineage.contains(*version) || *version > newest;
         rollout.timelines.trained_versions().find(is_false)?;
         rollout.timelines.one_by_one().enumerate().find_map(|(i, timeline)| {
-            let mut own =
-                signers(rollout).filter(|(server, turn)| turn.timeline as usize == i && self.is_volunteer(*server));
-            Some(own.find(|(_, turn)| timeline.policy_versions[turn.receipted()].iter().any(is_false))?.0)
+            let mut own = signers(rollout).filter(|(server, of, _)| *of == i && self.is_volunteer(*server));
+            Some(own.find(|(.., span)| timeline.policy_versions[span.clone()].iter().any(is_false))?.0)
         })
     }
 

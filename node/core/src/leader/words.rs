@@ -2,7 +2,7 @@
 
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::{EvalScore, StepMetrics};
-use starling_protocol::ledger::{FailedEpisode, FailingShare, Failures, Ledger, gist};
+use starling_protocol::ledger::{FailedEpisode, FailingShare, Failures, Ledger, Straggler, gist};
 use starling_protocol::words::{Quotes, and_time_left, count};
 use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeMap;
@@ -35,6 +35,14 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
         message += &format!("; {}", in_a_row(failures, is_first, quotes));
     } else if let Some(share) = &share {
         message += &format!("; {}", share_of(share, quotes));
+    }
+    if let Some(Straggler { set, task, client, is_overdue }) = ledger.longest_straggler() {
+        let what = if is_overdue { "after `straggler_timeout_s`, steps go on without" } else { "the step waits for" };
+        let task = if quotes == Quotes::Shown { format!(" of task {set}/{task}") } else { String::new() };
+        message += &format!("; {what} a long episode{task} on client {}", client.short());
+    }
+    if let given_up @ 1.. = ledger.counts().given_up {
+        message += &format!("; {} given up as too late", count(given_up, "episode"));
     }
     if trains.is_none() {
         message += &parked(ledger, failures.is_none() && share.is_none() && quotes == Quotes::Shown);

@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use rand::RngExt;
 use starling_protocol::NodeId;
+use starling_protocol::manifest::CHUNK_LEN_BYTES;
+use starling_protocol::wire::Service;
 use starling_transport::connections::{Connections, InUse, Need};
 use tokio::time::Instant;
 
+use super::line::{Line, STAND_IN_LEN_BYTES};
 use super::observe::{Fate, MessageKind};
 use super::{Node, Slot, World};
 
@@ -70,6 +73,7 @@ pub(super) struct Links {
     /// Time until which a pair's line is busy.
     busy: HashMap<(Slot, Slot), Instant>,
     cells: u32,
+    pub(super) has_stand_ins: bool,
 }
 
 /// A node's side of its links.
@@ -78,6 +82,8 @@ pub(super) struct Access {
     profile: Option<Arc<LinkProfile>>,
     busy_up: Option<Instant>,
     busy_down: Option<Instant>,
+    pub(super) uplink: Option<Line>,
+    pub(super) downlink: Option<Line>,
     /// Partitions refine cells; nodes of different cells do not hear each other.
     cell: u32,
     pub(super) connections: Connections<Slot>,
@@ -175,6 +181,11 @@ impl World {
     pub(super) fn passage(&mut self, from: Slot, to: Slot, len: usize, delivery: Delivery) -> Result<Instant, Fate> {
         let (first, second) = self.profiles(from, to);
         let mut at = self.occupy(from, to, len, &first, second.as_deref(), delivery)?;
+        if from != to && !self.links.pairs.contains_key(&(from, to)) {
+            let sent = self.node_mut(from).access.uplink.as_mut().map(|line| line.carry(len));
+            let received = self.node_mut(to).access.downlink.as_mut().map(|line| line.carry(len));
+            at = sent.into_iter().chain(received).fold(at, Instant::max);
+        }
         let packets = i32::try_from(len.div_ceil(PACKET_LEN_BYTES).max(1)).unwrap_or(i32::MAX);
         let mut delay = Duration::ZERO;
         for profile in std::iter::once(&first).chain(second.as_ref()) {
@@ -252,6 +263,10 @@ impl World {
         len: usize,
         delivery: Delivery,
     ) -> Option<Instant> {
+        // The reply has three more bytes, for its variant and the chunk's length.
+        let stands_in =
+            self.links.has_stand_ins && kind == MessageKind::Call(Service::Blobs) && len == STAND_IN_LEN_BYTES + 3;
+        let len = if stands_in { CHUNK_LEN_BYTES } else { len };
         self.node_mut(from).counters.sent(kind, len);
         let passage = if self.is_cut(from, to) { Err(Fate::Cut) } else { self.passage(from, to, len, delivery) };
         match passage {

@@ -12,6 +12,7 @@
 //! All of it is one list of tasks by time (`queue`), so that a message costs one entry there, no task and no timer.
 
 mod gossip;
+mod line;
 mod links;
 mod observe;
 mod queue;
@@ -32,6 +33,7 @@ use starling_protocol::wire::{Service, Topic};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+pub use line::STAND_IN_LEN_BYTES;
 pub use links::LinkProfile;
 pub use observe::{Fate, MessageKind, NetworkObserver, NodeCounters, Traffic};
 pub use transport::MemoryTransport;
@@ -320,6 +322,17 @@ impl MemoryNetwork {
         let mut world = self.0.lock();
         let slot = world.slot(node);
         world.set_access_profile(slot, profile);
+    }
+    /// Limits what the node sends and receives, in Mbit/s, apart from links that have a profile of their own.
+    pub fn set_line(&self, node: NodeId, up: Option<f64>, down: Option<f64>) {
+        let mut world = self.0.lock();
+        let slot = world.slot(node);
+        let access = &mut world.node_mut(slot).access;
+        (access.uplink, access.downlink) = (up.map(line::Line::new), down.map(line::Line::new));
+    }
+    /// Counts chunks of [`STAND_IN_LEN_BYTES`] as whole ones from now on.
+    pub fn use_stand_ins(&self) {
+        self.0.lock().links.has_stand_ins = true;
     }
     /// The node's traffic so far.
     #[must_use]

@@ -93,7 +93,8 @@ async fn an_answer_under_a_grammar_goes_on_under_it_at_the_next_server() {
     assert!(unbroken.ids().len() > 20 && unbroken.end.unwrap().0 == FinishReason::Stop);
     let mut answer = world.generate(asked).await;
     answer.read(&world, 9).await;
-    world.kill(1);
+    // The second completion goes to the server that is not measured yet.
+    world.kill(2);
     answer.read_all(&world).await;
     assert_eq!(answer.ids(), unbroken.frames.iter().map(|t| t.id).collect::<Vec<_>>());
     assert_eq!(world.client.counts().servers_lost, 1);
@@ -295,4 +296,16 @@ async fn a_receipt_has_the_tempered_logprobs_of_the_tokens_that_its_server_sampl
     assert!((1..=12).contains(&covered) && answer.frames.iter().all(|t| t.logprob.total_cmp(&-0.5).is_eq()));
     let receipt = answer.end.unwrap().1.unwrap().receipt;
     assert_eq!(receipt.tempered.unwrap().logprobs, vec![-0.25; covered]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_model_is_created_while_dead_servers_still_count_as_alive() {
+    for dead in [&[2][..], &[2, 3]] {
+        let world = World::start().await;
+        dead.iter().for_each(|server| world.kill(*server));
+        let (node, name) = (&world.nodes[&1], ModelName::new("other").unwrap());
+        let files = [("config.json".to_owned(), b"{}".to_vec())].into();
+        node.scope.run(crate::common::create_model(&node.core, &name, b"other".to_vec(), files)).await.unwrap();
+        assert!(node.core.groups().voters(&name).iter().all(|voter| !dead.contains(&voter.0[0])));
+    }
 }

@@ -4,6 +4,7 @@ mod agents;
 pub(crate) mod compute;
 mod failover;
 mod leases;
+mod moves;
 mod progress;
 mod scoring;
 mod status;

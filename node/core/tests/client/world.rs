@@ -198,6 +198,8 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
         call: 0,
         lease: None,
         wants_progress: false,
+        oldest_version: Default::default(),
+        can_move: false,
     }
 }
 
@@ -259,6 +261,7 @@ impl ReceivedCompletion {
             roles: Default::default(),
             signature: None,
             task_len_bytes: 0,
+            oldest_version: Default::default(),
         };
         let rollout = self.rollout(&assignment, keep);
         let sealed = rollout.seal(&TestKey(id(CLIENT))).unwrap();

@@ -76,6 +76,7 @@ pub(crate) fn seal(n: u32, key: TestKey) -> SealedRollout {
         duration_ms: 1,
         receipt: Some(TurnReceipt {
             unreceipted_len: 0,
+            earlier: Vec::new(),
             receipt: Receipt::new(&key, EpisodeId(episode), Draw::default(), &sampled),
         }),
         fork_cause: None,

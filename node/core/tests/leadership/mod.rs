@@ -147,7 +147,7 @@ fn seal_with_first_token(
         versions: &t.policy_versions[2..],
     };
     let receipt = Receipt::new(&key, assignment.episode, Draw::default(), &sampled);
-    let receipt = TurnReceipt { unreceipted_len: 0, receipt };
+    let receipt = TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt };
     let turn = Turn {
         timeline: 0,
         prompt_len: 2,

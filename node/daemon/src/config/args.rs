@@ -186,7 +186,7 @@ pub struct AgentArgs {
     /// capacity.
     #[arg(long, default_value = "auto", value_name = "NUMBER")]
     pub slots: String,
-    /// The timeout of one episode, in seconds.
+    /// The timeout of one episode, in seconds. Waits for the model do not count.
     #[arg(long, default_value_t = 120)]
     pub time_limit: u64,
     /// The agents' working directory, against which relative paths in the command are resolved. Default: the directory

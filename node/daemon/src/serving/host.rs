@@ -77,6 +77,10 @@ impl EpisodeHost for GatewayHost {
         self.backend.client().long_task(episode).await.map_err(|why| why.to_string())
     }
 
+    fn awaits_model(&self, episode: EpisodeId) -> bool {
+        self.gateway.awaits_model(episode)
+    }
+
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
         let refused = |e: EndError| match e {
             EndError::Seal(SealError::Storage(_)) => EndRefused::NotNow(e.to_string()),

@@ -260,7 +260,13 @@ async fn tempered_completions_get_the_room_that_their_rollout_has() {
             rooms.push(world.last_request().max_tokens);
         }
         assert_eq!(rooms, [first, second], "at temperature {temperature}");
-        let tempered = agent.done().await.rollout.turns[0].tempered().map(|(at, logprobs)| (at, logprobs.len()));
+        let tempered = agent.done().await.rollout.turns[0]
+            .parts()
+            .next()
+            .unwrap()
+            .1
+            .tempered()
+            .map(|(at, logprobs)| (at, logprobs.len()));
         assert_eq!(tempered, (temperature < 1.0).then_some((temperature, 1000)));
     }
 }

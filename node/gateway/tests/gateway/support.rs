@@ -191,7 +191,7 @@ impl Backend for Node {
                 let unreceipted_len = u32::try_from(lost.len()).unwrap();
                 let continued = continued.map(move |event| match event? {
                     CompletionEvent::End { finish, receipt } => {
-                        let receipt = receipt.map(|r| TurnReceipt { unreceipted_len, ..r });
+                        let receipt = receipt.map(|r| TurnReceipt { unreceipted_len, earlier: Vec::new(), ..r });
                         Ok(CompletionEvent::End { finish, receipt })
                     }
                     other @ (CompletionEvent::Tokens(_) | CompletionEvent::Progress(_)) => Ok(other),

@@ -171,6 +171,7 @@ impl JobFile {
             group_size: self.group_size,
             collection: self.collection.unwrap_or(self.algorithm.0.preset.collection()),
             staleness_max: self.staleness_max,
+            straggler_timeout_s: self.straggler_timeout_s,
             replication: self.replication,
             lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),
             optimizer_state_every: self.optimizer_state_every.unwrap_or(1),

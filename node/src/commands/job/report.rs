@@ -108,9 +108,11 @@ fn facts(leader: &LedgerStatus) -> Vec<(&'static str, String)> {
         ("Episodes given up since the newest change of leader", leader.aborted),
         ("Leases that expired since then", leader.leases_expired),
         ("Rollouts too old to train on since then", leader.stale_dropped),
+        ("Episodes past the straggler timeout since then", leader.given_up),
         ("Rollouts that were refused since then", leader.rollouts_invalid),
     ];
-    counts.map(|(name, count)| (name, count.to_string())).into()
+    let limit = leader.bottleneck.map(|bottleneck| ("The speed is limited by", bottleneck.to_string()));
+    counts.map(|(name, count)| (name, count.to_string())).into_iter().chain(limit).collect()
 }
 
 #[cfg(test)]

@@ -92,6 +92,7 @@ fn facts(o: &Outcome) -> String {
         let (lasted, from) = (wait.lasted().as_secs_f64(), wait.from.as_secs_f64());
         let _infallible = write!(out, "\nlongest time without a step: {lasted:.1} s, from {from:.1} s on");
     }
+    out.extend(o.throughput.iter().map(|throughput| format!("\n{throughput}")));
     let _infallible = match (&o.recovered, o.healed_in) {
         (Some(Recovered { faults_over_s, all_newest_in_s }), _) => {
             let then = all_newest_in_s.map_or_else(

@@ -128,6 +128,7 @@ impl Liar {
             roles: Roles::new(),
             signature: None,
             task_len_bytes: 0,
+            oldest_version: Default::default(),
         })
     }
 
@@ -158,7 +159,9 @@ impl Liar {
                 GenerateFrame::End { receipt, .. } => {
                     return Some(Completion { prompt: request.prompt, tokens, receipt });
                 }
-                GenerateFrame::GrammarRefused(_) | GenerateFrame::Failed { .. } => return None,
+                GenerateFrame::GrammarRefused(_) | GenerateFrame::Failed { .. } | GenerateFrame::Interrupted(_) => {
+                    return None;
+                }
             }
         }
     }
@@ -197,6 +200,8 @@ fn request(episode: &Assignment) -> Generate {
         call: 0,
         lease: episode.signed_lease().map(Box::new),
         wants_progress: false,
+        oldest_version: Default::default(),
+        can_move: false,
     }
 }
 
@@ -219,7 +224,7 @@ fn record(episode: &Assignment, gateway: NodeId, answer: Completion) -> Rollout 
         finish: FinishReason::Length,
         temperature: 1.0,
         duration_ms: 1,
-        receipt: Some(TurnReceipt { unreceipted_len: 0, receipt }),
+        receipt: Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt }),
         fork_cause: None,
         agent: MAIN_AGENT.into(),
     };

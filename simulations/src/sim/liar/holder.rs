@@ -11,7 +11,9 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::Dispatch;
 use starling_protocol::codec::{decode, encode};
-use starling_protocol::wire::{CALL_LEN_BYTES_MAX, ModelsCall, ModelsReply, RolloutCall, RolloutReply, Service, Topic};
+use starling_protocol::wire::{
+    BlobCall, BlobReply, CALL_LEN_BYTES_MAX, ModelsCall, ModelsReply, RolloutCall, RolloutReply, Service, Topic,
+};
 use starling_protocol::{Hash, NodeId};
 use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use std::sync::Arc;
@@ -48,6 +50,15 @@ impl Holder {
         }
     }
 
+    /// Offers every chunk, and sends none.
+    async fn lie_about_chunks(&self, body: &[u8]) -> Option<BlobReply> {
+        match decode("blob call", body, CALL_LEN_BYTES_MAX).ok()? {
+            BlobCall::Offer { wanted, .. } if self.should_lie(Lie::KeepNothing) => Some(BlobReply::Offered(wanted)),
+            BlobCall::Get(_) if self.should_lie(Lie::KeepNothing) => std::future::pending().await,
+            _ => None,
+        }
+    }
+
     /// The false reply to a question for a roster, if this one gets one.
     fn lie_about_rosters(&self, body: &[u8]) -> Option<ModelsReply> {
         let ModelsCall::Roster(model) = decode("models call", body, CALL_LEN_BYTES_MAX).ok()? else { return None };
@@ -69,6 +80,7 @@ impl Inbound for Holder {
         let lie = match service {
             _ if from == self.inner.0.node() => None,
             Service::Rollouts => self.lie_about_rollouts(&body).await.map(|reply| encode(&reply)),
+            Service::Blobs => self.lie_about_chunks(&body).await.map(|reply| encode(&reply)),
             Service::Models => self.lie_about_rosters(&body).map(|reply| encode(&reply)),
             _ => None,
         };

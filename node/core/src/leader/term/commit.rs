@@ -109,7 +109,10 @@ impl JobRun<'_> {
         }
         // I3: the rollouts are consumed only now that the step is committed. After a failed proposal the term starts
         // again and reads from the log whether they were.
-        self.leader.with_ledger(|l| l.handle_committed(version, &consumed));
+        self.leader.with_ledger(|l| {
+            l.note_published(self.leader.now(), replicating.elapsed());
+            l.handle_committed(version, &consumed);
+        });
         for id in &consumed {
             self.settled.remove(id);
         }

@@ -307,6 +307,7 @@ impl<'a> JobRun<'a> {
             }
             Came::Fetched(rollouts) => rollouts,
         };
+        self.leader.with_ledger(|l| l.set_time(self.leader.now()));
         let groups = &self.leader.context.services.groups;
         for v in rollouts {
             let (id, gateway) = (v.id, v.rollout.gateway);
@@ -401,7 +402,12 @@ impl<'a> JobRun<'a> {
 
     async fn on_beat(&mut self) -> Result<(), TermError> {
         let now = self.leader.now();
-        self.leader.with_ledger(|l| l.handle_timeout(now));
+        let served = self.leader.context.services.models.versions_of(&self.leader.model);
+        let versions: Vec<u64> = served.values().map(|version| version.steps()).collect();
+        self.leader.with_ledger(|l| {
+            l.handle_timeout(now);
+            l.note_served(&versions);
+        });
         if self.spec.strangers == Strangers::Checked {
             self.leader.update_volunteers();
         }

@@ -250,6 +250,7 @@ pub(super) fn read(
         lease_ttl_ms: 60_000,
         optimizer_state_every: 1,
         optimizer_state_paced: true,
+        straggler_timeout_s: None,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),

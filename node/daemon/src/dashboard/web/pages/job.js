@@ -90,7 +90,7 @@ function view(view) {
     ),
     section(
       "What is the bottleneck?",
-      own.length ? times(own) : empty("Known after the first step."),
+      own.length ? times(own, isCurrent && led?.ledger?.bottleneck) : empty("Known after the first step."),
       isCurrent && led?.ledger && ledger(led.ledger),
     ),
     led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1)).job === id && volunteers(view, led.volunteers),
@@ -120,8 +120,8 @@ function stop(job) {
   return h("p", { key: "stop" }, h("button", { type: "button", onclick: ask }, "Stop the job"));
 }
 
-/** @param {any[]} own */
-function times(own) {
+/** @param {any[]} own @param {string} bottleneck as the leader has measured it, if the job runs */
+function times(own, bottleneck) {
   const { times, whole, words } = phases(own);
   /** @type {[string, number, string][]} */
   const parts = [
@@ -143,7 +143,7 @@ function times(own) {
     });
   };
   return [
-    h("p", { key: "words" }, words),
+    h("p", { key: "words" }, BOTTLENECKS.get(bottleneck) ?? words),
     h(
       "svg",
       {
@@ -179,8 +179,17 @@ function ledger(ledger) {
     ["Given back by clients", ledger.aborted],
     ["Leases that expired", ledger.leases_expired],
     ["Refused as not genuine", ledger.rollouts_invalid],
+    ["Too stale to train", ledger.stale_dropped],
+    ["Past the straggler timeout", ledger.given_up],
   ]);
 }
+
+const BOTTLENECKS = new Map([
+  ["training", "Training limits the job: a faster trainer would help, and more servers would not."],
+  ["generation", "Generation limits the job: more servers would help, or more agents if the servers are idle."],
+  ["weights", "The transfer of weights limits the job: LoRA, a lower rank or a faster uplink would help."],
+  ["long_episodes", "The longest episodes limit the job: a higher staleness_max would help."],
+]);
 
 /** Figures of each step, with what to make of them. */
 const HEALTH = [

@@ -1,0 +1,112 @@
+//! Steps wait for their groups, for a bounded time, and run no further ahead than pays.
+
+use super::support::{ALICE, BOB, claim, ledger, next_ledger, renew, rollout, spec};
+use starling_protocol::Timestamp;
+use starling_protocol::assignment::Assignment;
+use starling_protocol::job::JobSpec;
+use starling_protocol::ledger::{Admission, Bottleneck, Ledger};
+use std::collections::VecDeque;
+
+/// Steps of one group of two episodes, all of one set.
+fn small(staleness_max: u32) -> JobSpec {
+    let mut spec = JobSpec {
+        steps: 1000,
+        groups_per_step: 1,
+        group_size: 2,
+        staleness_max,
+        lease_ttl_ms: 86_400_000,
+        straggler_timeout_s: Some(60),
+        ..spec()
+    };
+    spec.tasks[0].weight = 0.0.into();
+    spec
+}
+
+fn end(l: &mut Ledger, episodes: &[Assignment]) {
+    episodes.iter().for_each(|a| assert_eq!(l.handle_rollout(rollout(a, 1.0)), Admission::Accepted));
+}
+
+/// Commits a step if there is a batch, and returns its task.
+fn step(l: &mut Ledger) -> Option<u32> {
+    let batch = l.take_batch()?;
+    l.handle_committed(batch.next, &batch.consumed());
+    Some(batch.groups[0].task.index)
+}
+
+#[test]
+fn a_quick_group_overtakes_no_slow_one_also_under_the_next_leader() {
+    let mut first = ledger(small(1));
+    let given = claim(&mut first, ALICE, 4);
+    for mut l in [first, next_ledger(small(1))] {
+        end(&mut l, &given[2..]);
+        assert_eq!(step(&mut l), None);
+        assert_eq!(renew(&mut l, 1000, ALICE, &[&given[0], &given[1]]), []);
+        l.handle_timeout(Timestamp(59_000));
+        assert_eq!(step(&mut l), None);
+        end(&mut l, &given[..2]);
+        assert_eq!([step(&mut l), step(&mut l)], [0, 2].map(|i| Some(given[i].task.index)));
+        let oldest: Vec<u64> = claim(&mut l, ALICE, 4).iter().map(|a| a.oldest_version.steps()).collect();
+        assert_eq!(oldest, [1, 1, 2, 2]);
+    }
+}
+
+#[test]
+fn an_episode_that_never_ends_delays_one_step_by_the_timeout_and_is_counted() {
+    for spec in [small(0), small(1), JobSpec { steps: 1, ..small(1) }] {
+        let mut l = ledger(spec.clone());
+        let given = claim(&mut l, ALICE, 4);
+        end(&mut l, &given[1..]);
+        l.handle_timeout(Timestamp(59_999));
+        assert_eq!((step(&mut l), claim(&mut l, ALICE, 4)), (None, Vec::new()));
+        l.handle_timeout(Timestamp(60_000));
+        step(&mut l);
+        let named = l.longest_straggler().unwrap();
+        assert_eq!((&named.task, named.client, named.is_overdue), (&given[0].task.id, ALICE, true));
+        let others = claim(&mut l, ALICE, 4);
+        end(&mut l, &others);
+        assert!(step(&mut l).is_some_and(|task| task != given[0].task.index));
+        if spec.steps > 1 {
+            assert_eq!((l.counts().given_up, l.counts().stale_dropped), (1, 1));
+            assert_eq!(claim(&mut l, ALICE, 1)[0].task, given[0].task, "the task keeps its turn");
+        }
+    }
+}
+
+#[test]
+fn an_episode_that_is_lost_with_its_client_runs_once_more_with_its_seed() {
+    let mut l = ledger(JobSpec { lease_ttl_ms: 1000, ..small(0) });
+    let seeds = [0, 1000, 2000].map(|ms| l.handle_claim(Timestamp(ms), BOB, 1, 0, &[]).0[0].seed);
+    assert!(seeds[0] == seeds[1] && seeds[1] != seeds[2]);
+}
+
+/// The depth and the bottleneck after an hour with 10 s of training. An episode needs `work_s` of one of `servers`.
+fn settled(staleness_max: u32, work_s: f64, servers: f64) -> (u32, Option<Bottleneck>) {
+    let mut l = ledger(JobSpec { straggler_timeout_s: None, ..small(staleness_max) });
+    let (mut running, mut training) = (VecDeque::new(), None);
+    for now in (0..3600).map(|second| Timestamp(1000 * second)) {
+        let held: Vec<_> = running.iter().map(|(a, ..): &(Assignment, _, _)| a.into()).collect();
+        let given = l.handle_claim(now, ALICE, 100, 0, &held).0;
+        let share = (servers / running.len() as f64).min(1.0);
+        running.iter_mut().for_each(|(.., left)| *left -= share);
+        running.extend(given.into_iter().map(|a| (a, now, work_s)));
+        while let Some((a, started, _)) = running.pop_front_if(|(.., left)| *left <= 0.0) {
+            let mut came = rollout(&a, 1.0);
+            (came.rollout.started, came.rollout.ended) = (started, now);
+            assert_eq!(l.handle_rollout(came), Admission::Accepted);
+        }
+        if let Some((_, next, consumed)) = training.take_if(|(until, ..): &mut (u64, _, Vec<_>)| *until <= now.0) {
+            l.handle_committed(next, &consumed);
+        }
+        training = training.or_else(|| l.take_batch().map(|batch| (now.0 + 10_000, batch.next, batch.consumed())));
+    }
+    (l.depth(), l.bottleneck())
+}
+
+#[test]
+fn the_depth_grows_only_as_far_as_it_makes_steps_quicker() {
+    assert_eq!(settled(8, 5.0, 100.0), (1, Some(Bottleneck::Training)));
+    assert_eq!(settled(8, 45.0, 100.0), (5, Some(Bottleneck::Training)));
+    assert_eq!(settled(2, 45.0, 100.0).0, 2);
+    let one_server = settled(8, 45.0, 1.0);
+    assert!(matches!(one_server, (..=3, Some(Bottleneck::Generation))), "{one_server:?}");
+}

@@ -1,0 +1,166 @@
+//! The time that a GPU takes. Speed 1 has the estimates for an RTX 4090 with a 4B model and LoRA.
+//!
+//! All sequences advance by one token in a pass. Prefill and training hold up the passes, and a sequence waits while the
+//! KV cache has no room for it.
+
+use parking_lot::Mutex;
+use starling_compute::{Sample, TokenSink};
+use starling_protocol::wire::Delay;
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// Seconds of a pass, and those that each sequence adds.
+const PASS_S: (f64, f64) = (0.0103, 0.000_68);
+const PREFILL_TOKENS_PER_S: f64 = 14_000.0;
+const TRAIN_TOKENS_PER_S: f64 = 4000.0;
+const KV_TOKENS: usize = 100_000;
+/// Tokens a second with a full KV cache, and as many tokens of prefill.
+pub(crate) const TOKENS_PER_S: f64 = 934.0;
+/// Tokens are sent in bursts, so that episodes of real length are cheap to simulate.
+const BURST: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(crate) struct Gpu {
+    speed: f64,
+    room: Semaphore,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    running: u32,
+    /// The sum of all times without passes, and the end of the last.
+    stalled: Duration,
+    stalled_until: Instant,
+    trains_until: Instant,
+    /// Finished sequences whose keys and values are still there, newest first.
+    cached: VecDeque<Vec<u32>>,
+}
+
+/// A sequence in the batch.
+pub(super) struct Sequence<'a> {
+    gpu: &'a Gpu,
+    pub(super) tokens: Vec<u32>,
+    /// The part of the next token that is done.
+    progress: f64,
+    _room: SemaphorePermit<'a>,
+}
+
+impl Gpu {
+    pub(crate) fn new(speed: f64) -> Self {
+        let now = Instant::now();
+        let state = State {
+            running: 0,
+            stalled: Duration::ZERO,
+            stalled_until: now,
+            trains_until: now,
+            cached: VecDeque::new(),
+        };
+        Self { speed, room: Semaphore::new(KV_TOKENS), state: Mutex::new(state) }
+    }
+
+    /// Holds up the passes for so many seconds at speed 1. Returns the end.
+    fn stall(&self, seconds: f64) -> Instant {
+        let (mut state, takes) = (self.state.lock(), Duration::from_secs_f64(seconds / self.speed));
+        state.stalled += takes;
+        state.stalled_until = state.stalled_until.max(Instant::now()) + takes;
+        state.stalled_until
+    }
+
+    /// A clock that stands still while no passes run.
+    fn clock(&self) -> Instant {
+        let state = self.state.lock();
+        state.stalled_until.max(Instant::now()) - state.stalled
+    }
+
+    /// Takes the time of a step. Each former version that a volunteer used in a sample costs a forward pass.
+    pub(super) async fn train(&self, samples: &[Sample], slowness: f64) {
+        let cost = |sample: &Sample| {
+            let ages = sample.checked.iter().filter_map(|claim| sample.staleness.get(claim.tokens.start));
+            let mut ages: Vec<_> = ages.filter(|age| **age > 0).collect();
+            ages.sort_unstable();
+            ages.dedup();
+            sample.tokens.len() as f64 * (1.0 / TRAIN_TOKENS_PER_S + ages.len() as f64 / PREFILL_TOKENS_PER_S)
+        };
+        let end = self.stall(slowness * samples.iter().map(cost).sum::<f64>());
+        self.state.lock().trains_until = end;
+        sleep_until(end).await;
+    }
+
+    /// New weights make the cached prefixes useless.
+    pub(super) fn clear_cache(&self) {
+        self.state.lock().cached.clear();
+    }
+
+    fn trains(&self) -> bool {
+        Instant::now() < self.state.lock().trains_until
+    }
+
+    /// Waits for room, and queues the prefill. Returns the number of its tokens too, or `None` if the caller has left.
+    pub(super) async fn admit(
+        &self,
+        prompt: &[u32],
+        max_tokens: u32,
+        sink: &mut dyn TokenSink,
+    ) -> Option<(Sequence<'_>, usize)> {
+        let mean_len = (prompt.len() + max_tokens as usize / 2).min(KV_TOKENS);
+        let mut room = pin!(self.room.acquire_many(u32::try_from(mean_len).ok()?));
+        let room = loop {
+            match timeout(3 * BURST, &mut room).await {
+                Ok(room) => break room.ok()?,
+                Err(_elapsed) => {
+                    sink.progress(if self.trains() { Delay::Training } else { Delay::Queued }).then_some(())?
+                }
+            }
+        };
+        while self.trains() {
+            sleep(BURST).await;
+            sink.progress(Delay::Training).then_some(())?;
+        }
+        let mut state = self.state.lock();
+        let found = state.cached.iter().position(|cached| prompt.starts_with(cached));
+        let new = prompt.len() - found.and_then(|at| state.cached.remove(at)).map_or(0, |cached| cached.len());
+        let mut free = Some(self.room.available_permits());
+        state.cached.retain(|cached| {
+            free = free.and_then(|free| free.checked_sub(cached.len()));
+            free.is_some()
+        });
+        state.running += 1;
+        drop(state);
+        self.stall(new as f64 / PREFILL_TOKENS_PER_S);
+        Some((Sequence { gpu: self, tokens: prompt.to_vec(), progress: 0.0, _room: room }, new))
+    }
+}
+
+impl Sequence<'_> {
+    /// Waits for a burst of at most `left` tokens. Returns their number, or why there are none.
+    pub(super) async fn burst(&mut self, left: u32, slowness: f64) -> Result<u32, Delay> {
+        let gpu = self.gpu;
+        let (running, stalled_until) = {
+            let state = gpu.state.lock();
+            (state.running, state.stalled_until)
+        };
+        let (pass_s, from) = (slowness * (PASS_S.0 + PASS_S.1 * f64::from(running)) / gpu.speed, gpu.clock());
+        sleep(BURST.min(stalled_until - Instant::now() + Duration::from_secs_f64(pass_s * f64::from(left)))).await;
+        self.progress += (gpu.clock() - from).as_secs_f64() / pass_s;
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the tokens of one burst")]
+        let done = (self.progress as u32).min(left);
+        self.progress -= f64::from(done);
+        match done {
+            0 if gpu.trains() => Err(Delay::Training),
+            0 => Err(Delay::Prefill { computed: 0 }),
+            _ => Ok(done),
+        }
+    }
+}
+
+impl Drop for Sequence<'_> {
+    fn drop(&mut self) {
+        let mut state = self.gpu.state.lock();
+        state.running -= 1;
+        state.cached.push_front(std::mem::take(&mut self.tokens));
+    }
+}

@@ -1,0 +1,170 @@
+//! How much of a pool's capacity reaches the model.
+
+use crate::event::{Event, NodeIx};
+use crate::scenario::Scenario;
+use crate::sim::gpu;
+use serde::Serialize;
+use starling_protocol::RolloutId;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+/// What a device does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Work {
+    Generation,
+    Training,
+}
+
+/// Why an episode did not train.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Loss {
+    /// Its agent crashed, hung, or reached no server.
+    Failed,
+    /// It lost its lease: to another run, with a volunteer, or with its group.
+    Revoked,
+    /// It finished, and no step took it in time.
+    Stale,
+}
+
+/// The figures of a run with one model.
+#[derive(Clone, Debug, Serialize)]
+pub struct Throughput {
+    /// Mean time between two versions, from the end of the warm-up to the heal.
+    pub step_s: f64,
+    /// The longer of the time of training, and of generating a step's tokens on all servers at full speed.
+    pub ideal_step_s: f64,
+    pub efficiency: f64,
+    /// Episodes that trained.
+    pub trained: u64,
+    pub lost: BTreeMap<Loss, u64>,
+    /// Mean sampled tokens of the episodes that finished, and of those that trained.
+    pub finished_tokens: f64,
+    pub trained_tokens: f64,
+    /// Prompt tokens that GPUs computed for each new one; `None` without a GPU.
+    pub prefill_ratio: Option<f64>,
+    /// The times at which each device worked.
+    #[serde(skip)]
+    pub busy: BTreeMap<(NodeIx, Work), Vec<Range<Duration>>>,
+}
+
+impl Throughput {
+    /// The share of the episodes that trained, among those whose fate is known.
+    #[must_use]
+    pub fn trained_share(&self) -> f64 {
+        self.trained as f64 / (self.trained + self.lost.values().sum::<u64>()) as f64
+    }
+}
+
+impl fmt::Display for Throughput {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { step_s, ideal_step_s, efficiency, finished_tokens, trained_tokens, .. } = self;
+        let [failed, revoked, stale] =
+            [Loss::Failed, Loss::Revoked, Loss::Stale].map(|loss| self.lost.get(&loss).unwrap_or(&0));
+        writeln!(f, "a step takes {step_s:.1} s, and ideally {ideal_step_s:.1} s: an efficiency of {efficiency:.2}")?;
+        writeln!(
+            f,
+            "{:.0} % of the episodes train; {failed} failed, {revoked} lost their lease, {stale} grew stale",
+            100.0 * self.trained_share()
+        )?;
+        write!(f, "finished episodes have {finished_tokens:.0} sampled tokens, and trained ones {trained_tokens:.0}")?;
+        self.prefill_ratio.map_or(Ok(()), |ratio| write!(f, "\neach new prompt token is computed {ratio:.2} times"))
+    }
+}
+
+/// Collects a [`Throughput`].
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    models: u32,
+    warmup_steps: usize,
+    staleness_max: usize,
+    tokens_per_s: f64,
+    /// The time of each step, and the tokens that had trained by then.
+    steps: Vec<(Duration, u64)>,
+    healed: Option<Duration>,
+    /// Finished episodes that no step has taken, with their tokens and the number of steps before their end.
+    waiting: BTreeMap<RolloutId, (u64, usize)>,
+    trained: u64,
+    lost: BTreeMap<Loss, u64>,
+    busy: BTreeMap<(NodeIx, Work), Vec<Range<Duration>>>,
+    pub(crate) prefill_new: u64,
+    pub(crate) prefill_computed: u64,
+}
+
+impl Meter {
+    pub(crate) fn new(scenario: &Scenario) -> Self {
+        let servers = scenario.nodes.iter().filter(|group| group.role.serves());
+        let capacity = servers.map(|group| {
+            let device = scenario.device(group);
+            f64::from(group.count)
+                * device.gpu_speed.map_or(device.tokens_per_s.into(), |speed| speed * gpu::TOKENS_PER_S)
+        });
+        let job = &scenario.job;
+        Self {
+            models: job.models,
+            warmup_steps: job.warmup_steps,
+            staleness_max: job.staleness_max as usize,
+            tokens_per_s: capacity.sum(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn on_event(&mut self, at: Duration, event: &Event) {
+        match event {
+            Event::Healed => self.healed = Some(at),
+            // Every replica applies the step.
+            Event::Applied { consumed, .. } if consumed.iter().any(|id| self.waiting.contains_key(id)) => {
+                let tokens: u64 = consumed.iter().filter_map(|id| Some(self.waiting.remove(id)?.0)).sum();
+                self.trained += consumed.len() as u64;
+                self.steps.push((at, tokens + self.steps.last().map_or(0, |(_, before)| *before)));
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn note_finished(&mut self, rollout: RolloutId, tokens: u64) {
+        self.waiting.insert(rollout, (tokens, self.steps.len()));
+    }
+
+    pub(crate) fn note_lost(&mut self, loss: Loss) {
+        *self.lost.entry(loss).or_default() += 1;
+    }
+
+    /// Notes work that ends now.
+    pub(crate) fn note_busy(&mut self, node: NodeIx, work: Work, mut time: Range<Duration>) {
+        let times = self.busy.entry((node, work)).or_default();
+        while let Some(earlier) = times.pop_if(|earlier| earlier.end >= time.start) {
+            time.start = time.start.min(earlier.start);
+        }
+        times.push(time);
+    }
+
+    /// `None` with several models, or without a step behind the warm-up.
+    pub(crate) fn finish(mut self) -> Option<Throughput> {
+        let before_heal = self.steps.partition_point(|(at, _)| self.healed.is_none_or(|healed| *at <= healed));
+        let measured = self.steps.get(self.warmup_steps.saturating_sub(1)..before_heal).filter(|_| self.models == 1)?;
+        let &[(from, before), .., (to, after)] = measured else { return None };
+        let steps = (measured.len() - 1) as f64;
+        let training = self.busy.iter().filter(|((_, work), _)| *work == Work::Training).flat_map(|(_, times)| times);
+        let training: Duration = training.map(|time| time.end.min(to).saturating_sub(time.start.max(from))).sum();
+        let step_s = (to - from).as_secs_f64() / steps;
+        let ideal_step_s = training.as_secs_f64().max((after - before) as f64 / self.tokens_per_s) / steps;
+        self.waiting.retain(|_, (_, ended)| *ended + self.staleness_max < self.steps.len());
+        let (stale, tokens) = (self.waiting.len() as u64, self.steps.last()?.1);
+        self.lost.insert(Loss::Stale, stale);
+        Some(Throughput {
+            step_s,
+            ideal_step_s,
+            efficiency: ideal_step_s / step_s,
+            trained: self.trained,
+            lost: self.lost,
+            finished_tokens: (tokens + self.waiting.values().map(|(tokens, _)| tokens).sum::<u64>()) as f64
+                / (self.trained + stale) as f64,
+            trained_tokens: tokens as f64 / self.trained as f64,
+            prefill_ratio: (self.prefill_computed > 0).then(|| self.prefill_computed as f64 / self.prefill_new as f64),
+            busy: self.busy,
+        })
+    }
+}

@@ -1,0 +1,126 @@
+//! Volunteers make a job faster, and what begins, trains.
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use starling_simulations::event::Event;
+use starling_simulations::scenario::{library, parse};
+use starling_simulations::throughput::{Loss, Throughput};
+use starling_simulations::{Outcome, run, run_all};
+use std::sync::Arc;
+use std::time::Duration;
+
+fn outcome(text: &str, seed: u64) -> Outcome {
+    let outcome = run(&Arc::new(parse(text).expect("a scenario")), seed, true);
+    assert!(outcome.violations.is_empty(), "seed {seed}: {:?}\n{text}", outcome.violations);
+    outcome
+}
+
+fn named(name: &str) -> Throughput {
+    outcome(library::text(name).expect("a known name"), 1).throughput.expect("steps")
+}
+
+/// An owner with checked volunteers of these speeds, called `v0-1` and so on, for a job of short episodes.
+fn small_pool(speeds: &[f64], seconds: u32, more: &str) -> String {
+    let node = |i| format!("{{ name = 'v{i}', role = 'server', standing = 'stranger', device = 'd{i}' }},");
+    let nodes: String = (0..speeds.len()).map(node).collect();
+    let devices: String =
+        speeds.iter().enumerate().map(|(i, speed)| format!("device.d{i}.gpu_speed = {speed:?}\n")).collect();
+    format!(
+        "name = 'pool'\nabout = 'A pool.'\nduration_s = {seconds}\nconverge_s = 300\nlongest_wait_s = 300\ndrawn_faults = false\n\
+         node = [{{ role = 'server,client', slots = 64 }}, {nodes}]\ndevice.default.gpu_speed = 1\n{devices}network.latency_ms = [10, 75]\n{more}\n\
+         [job]\nstrangers = 'checked'\ngroup_size = 8\nturns = [1, 4]\nlengths = {{ mean = 400, sigma = 0.5, max = 2000 }}\n\
+         agent_crash = 0.0\nagent_hang = 0.0\nagent_fork = 0.0\nwarmup_steps = 6\n"
+    )
+}
+
+#[test]
+fn unequal_volunteers_keep_the_trainer_busy() {
+    for (name, efficiency) in [("pool-4", 0.75), ("pool-16", 0.8)] {
+        let found = named(name);
+        assert!(found.efficiency >= efficiency && found.trained_share() >= 0.9, "{name}: {found}");
+    }
+}
+
+#[test]
+fn a_slow_volunteer_costs_nothing() {
+    let [alone, with] = ["alone", "one-slow"].map(named);
+    assert!(with.step_s <= 1.05 * alone.step_s, "{with}\n{alone}");
+}
+
+#[test]
+fn no_completion_is_left_on_a_slow_volunteer_after_the_owner_has_trained() {
+    let [alone, with] = [&[][..], &[0.026]].map(|speeds| outcome(&small_pool(speeds, 700, ""), 7).throughput.unwrap());
+    assert!(with.step_s <= 1.1 * alone.step_s, "{with}\n{alone}");
+}
+
+#[test]
+fn newcomers_get_the_weights_from_each_other_also_beside_false_offers() {
+    for (liars, seconds) in
+        [("", 15), ("[[liar]]\nnodes = ['volunteer-2', 'volunteer-3']\ndoes = ['keep_nothing']", 30)]
+    {
+        let outcome = outcome(&format!("{}{liars}", library::text("newcomers").unwrap()), 1);
+        let joined =
+            outcome.record.iter().find(|(_, event)| matches!(event, Event::Fault { kind: "join", .. })).unwrap().0;
+        let in_time =
+            outcome.record.iter().filter(|(at, _)| (joined..joined + Duration::from_secs(seconds)).contains(at));
+        assert_eq!(in_time.filter(|(_, event)| matches!(event, Event::Served { .. })).count(), 16, "{liars}");
+        let copies = outcome.traffic[0].bytes.values().sum::<u64>() as f64 / f64::from(32 << 20);
+        assert!(copies <= 3.0, "the owner sent {copies} copies");
+    }
+}
+
+#[test]
+fn pauses_cost_no_episode_and_moved_completions_pass_the_check() {
+    let pauses: String =
+        (0..8).map(|i| format!("{{ kind = 'pause', nodes = 'v0-1', at_s = {}, for_s = 5 }},", 100 + 23 * i)).collect();
+    let outcome = outcome(&small_pool(&[1.0, 0.5, 0.02], 300, &format!("fault = [{pauses}]")), 1);
+    let checks = outcome.record.iter().filter_map(|(_, event)| match event {
+        Event::Trained { passed, refused, .. } => Some((passed, refused)),
+        _ => None,
+    });
+    let (passed, refused) = checks.fold((0, 0), |sums, (passed, refused)| (sums.0 + passed, sums.1 + refused));
+    assert!(passed > 50_000 && refused == 0, "{passed} passed, {refused} refused");
+    assert_eq!(outcome.throughput.unwrap().lost, [(Loss::Stale, 0)].into());
+}
+
+#[test]
+fn episodes_stay_with_the_server_that_has_their_prefix() {
+    let text = "name = 'turns'\nabout = 'Eight turns on four servers.'\ndrawn_faults = false\n\
+        node = [{ role = 'server', count = 4 }, { role = 'client', slots = 16 }]\ndevice.default.gpu_speed = 1\n\
+        job = { staleness_max = 0, turns = [8, 8], lengths = { mean = 200, sigma = 0, max = 200 }, agent_hang = 0.0 }";
+    let found = outcome(text, 1).throughput.unwrap();
+    assert!(found.prefill_ratio.unwrap() <= 1.3, "{found}");
+}
+
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn pools_on_home_links_reach_four_fifths_of_the_ideal_rate() {
+    for name in ["homes-16", "homes-64"] {
+        let scenario = Arc::new(parse(library::text(name).unwrap()).unwrap());
+        let outcomes = run_all(&[1, 2, 3].map(|seed| (scenario.clone(), seed)), 2, |_| true);
+        assert!(outcomes.iter().all(|outcome| outcome.violations.is_empty()), "{name}");
+        let each: Vec<f64> = outcomes.into_iter().map(|outcome| outcome.throughput.unwrap().efficiency).collect();
+        eprintln!("{name}: {each:.2?}");
+        assert!(each.iter().sum::<f64>() / 3.0 >= 0.8);
+    }
+}
+
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn neither_one_more_volunteer_nor_two_instant_liars_slow_a_random_pool() {
+    let ratios = |seed| {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let speeds: Vec<f64> = (0..rng.random_range(1..6)).map(|_| 10_f64.powf(rng.random_range(-2.0..0.3))).collect();
+        let step = |speeds: &[f64], more| outcome(&small_pool(speeds, 900, more), seed).throughput.unwrap().step_s;
+        let before = step(&speeds[1..], "");
+        let with_liars = step(
+            &[&[1000.0; 2], &speeds[1..]].concat(),
+            "liar = [{ nodes = ['v0-1', 'v1-1'], does = ['pick_tokens'] }]",
+        );
+        let ratios = [step(&speeds, "") / before, with_liars / before];
+        eprintln!("{speeds:.2?}: {ratios:.2?}");
+        ratios
+    };
+    let worst = (1..=30).flat_map(ratios).fold(0.0, f64::max);
+    assert!(worst <= 1.1, "a step takes {worst:.2} times as long");
+}
