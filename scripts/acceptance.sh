@@ -38,11 +38,12 @@ with_trl() {
   PATH="$target/release:$PATH:$target/recipes/servers/bin" "$python" "$@"
 }
 recipe() { with_trl tests/python/recipes.py "$target/recipes" "$@"; }
-# It runs only when it is named, because it takes an hour and needs BANKING77, a folder with train.csv and test.csv.
+# It runs only when it is named, because it takes over an hour and needs BANKING77, a folder with train.csv and test.csv.
 learning() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
   PYTHONPATH="$target/recipes/site-packages" with_trl tests/learning/curves.py --model "$target/models/SmolLM2-135M-Instruct" \
-    --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/learning"
+    --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/learning" || return
+  with_trl tests/learning/staleness.py --model "$target/models/SmolLM2-135M-Instruct" --banking77 "$BANKING77"
 }
 comparisons() { PYTHONPATH="$target/recipes/site-packages" with_trl tests/python/comparisons.py; }
 recipes() { recipe Recipes && ignored pins; }

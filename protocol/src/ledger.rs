@@ -20,6 +20,7 @@ mod callers;
 mod evaluation;
 mod failures;
 mod gist;
+mod groups;
 mod judging;
 mod leases;
 mod order;
@@ -28,6 +29,7 @@ mod schedule;
 mod sets;
 mod stragglers;
 mod strangers;
+mod table;
 mod transcripts;
 mod whole_groups;
 
@@ -41,32 +43,30 @@ pub use order::continuing;
 pub use pipeline::Bottleneck;
 pub use schedule::Straggler;
 
-use crate::collection::CollectionRule;
 use crate::control::JobState;
-use crate::credit::teaches;
-use crate::ids::{EpisodeId, GroupId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
+use crate::ids::{EpisodeId, GroupId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::judge::Scores;
 use crate::lineage::Lineage;
 use crate::manifest::Manifest;
 use crate::mix::{ParkedTask, SetProgress, untrained};
-use crate::planted::{self, Bug};
 use crate::rollout::{Rollout, VerifiedRollout};
 use crate::task::{TASK_LINE_INLINE_BYTES_MAX, TaskIndex, TaskLine, TaskOrder};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use adoption::Adoption;
 use blocks::Block;
 use callers::Callers;
 use evaluation::Evaluation;
 use failures::Outcomes;
-use leases::Lease;
+use groups::{GroupIndex, GroupRules, OpenGroup};
+use leases::{Lease, LeaseIndex};
 use order::{Places, order_seed};
 use pipeline::Pipeline;
 use stragglers::Pace;
 use strangers::{Allowances, Merits};
+use table::Table;
 
 /// Most episodes in one answer to a claim.
 pub const CLAIM_MAX: usize = 256;
@@ -149,62 +149,6 @@ pub struct LedgerCounts {
     pub unjudged: u64,
 }
 
-#[derive(Clone, Debug)]
-struct OpenGroup {
-    task: TaskRef,
-    /// The group's number in its set's order.
-    place: u64,
-    /// Steps take a set's groups in this order. It is the place, unless an earlier group there was given up.
-    turn: u64,
-    /// Earlier groups of this place that were given up without any rollout.
-    empty_groups: u32,
-    /// The oldest version that may sample its episodes.
-    oldest_version: PolicyVersion,
-    /// The time of its first lease here.
-    begun: Option<Timestamp>,
-    /// The time from then to its newest rollout.
-    took: Duration,
-    /// Whether steps no longer wait for it.
-    is_overdue: bool,
-    /// Seeds of episodes that were lost with a node. Long ones are lost more often, so they run again.
-    lost_seeds: Vec<u64>,
-    attempts: u32,
-    /// Episodes that agents failed.
-    failures: u32,
-    running: BTreeSet<EpisodeId>,
-    /// Late episodes whose second run came first, and second runs that came after the first.
-    outrun: BTreeSet<EpisodeId>,
-    rollouts: BTreeMap<RolloutId, AcceptedRollout>,
-    judged: bool,
-}
-
-impl OpenGroup {
-    fn new(task: TaskRef, place: u64, oldest_version: PolicyVersion) -> Self {
-        let (running, outrun, rollouts) = Default::default();
-        Self {
-            task,
-            place,
-            turn: place,
-            empty_groups: 0,
-            oldest_version,
-            begun: None,
-            took: Duration::ZERO,
-            is_overdue: false,
-            lost_seeds: Vec::new(),
-            attempts: 0,
-            failures: 0,
-            running,
-            outrun,
-            rollouts,
-            judged: false,
-        }
-    }
-
-    fn records(&self) -> Vec<&Rollout> {
-        self.rollouts.values().map(|r| &r.rollout).collect()
-    }
-}
-
 /// The ledger of one job in one term.
 #[derive(Debug)]
 pub struct Ledger {
@@ -228,8 +172,10 @@ pub struct Ledger {
     first_seq: u64,
     group_seq: u64,
     episode_seq: u64,
-    groups: BTreeMap<GroupId, OpenGroup>,
-    leases: BTreeMap<EpisodeId, Lease>,
+    groups: Table<GroupId, OpenGroup, GroupIndex>,
+    leases: Table<EpisodeId, Lease, LeaseIndex>,
+    /// Episodes that needed a second run at the last look, with their holders, the longest-running first.
+    stragglers: VecDeque<(NodeId, EpisodeId)>,
     training: Vec<GroupId>,
     /// The time of the last commit or evaluation, or the first time that this ledger was given.
     idle_since: Option<Timestamp>,
@@ -279,6 +225,7 @@ impl Ledger {
         let lens = tasks.iter().flat_map(|t| t.train.line_lens());
         let mut ledger = Self {
             stops_early: job.stops_early(),
+            groups: Table::new(GroupIndex::new(&job.spec)),
             job,
             term,
             version,
@@ -297,8 +244,8 @@ impl Ledger {
             first_seq: 0,
             group_seq: 0,
             episode_seq: 0,
-            groups: BTreeMap::new(),
-            leases: BTreeMap::new(),
+            leases: Table::new(LeaseIndex::default()),
+            stragglers: VecDeque::new(),
             training: Vec::new(),
             idle_since: None,
             spare_groups: 0,
@@ -413,18 +360,23 @@ impl Ledger {
     /// Accepted rollouts that no step consumed yet.
     #[must_use]
     pub fn accepted(&self) -> u64 {
-        self.groups.values().map(|g| g.rollouts.len() as u64).sum()
+        self.groups.index().accepted
     }
     /// Whole groups that could train now.
     #[must_use]
     pub fn whole_groups(&self) -> u64 {
-        self.groups.values().filter(|g| self.is_whole(g)).count() as u64
+        self.groups.values().filter(|g| self.rules().is_whole(g)).count() as u64
     }
     /// Groups that a leader of an earlier term opened; they are completed on top of the quota, or a full quota of
     /// broken groups would wait for ever.
     #[must_use]
     pub fn adopted_groups(&self) -> u64 {
-        self.groups.keys().filter(|id| self.is_adopted(id)).count() as u64
+        self.groups.index().adopted
+    }
+    /// The number of leases and groups that were read so far, a measure of work that needs no clock.
+    #[must_use]
+    pub fn rows_read(&self) -> u64 {
+        self.leases.reads() + self.groups.reads()
     }
     /// Whether all steps and evaluations of the job are done, or it stops early.
     #[must_use]
@@ -450,28 +402,14 @@ impl Ledger {
         }
         let step = self.job.spec.episodes_per_step();
         let spare = self.spare_groups * u64::from(self.job.spec.group_size);
-        (u64::from(depth) + 1) * step + self.replaced().min(REPLACED_STEPS_MAX * step).max(spare)
-    }
-
-    /// Episodes of whole groups that dynamic sampling replaces.
-    fn replaced(&self) -> u64 {
-        if self.job.spec.collection == CollectionRule::Groups {
-            return 0;
-        }
-        let dull = self.groups.values().filter(|g| self.is_ready(g) && !teaches(&g.records()));
-        dull.map(|g| g.rollouts.len() as u64).sum()
+        (u64::from(depth) + 1) * step + self.groups.index().replaced.min(REPLACED_STEPS_MAX * step).max(spare)
     }
 
     fn group_size(&self) -> usize {
         self.job.spec.group_size as usize
     }
 
-    fn is_whole(&self, g: &OpenGroup) -> bool {
-        let have = if planted::has(Bug::CountTimelines) {
-            g.rollouts.values().map(|r| r.rollout.timelines.len()).sum()
-        } else {
-            g.rollouts.len()
-        };
-        have >= self.group_size()
+    fn rules(&self) -> &GroupRules {
+        &self.groups.index().rules
     }
 }

@@ -1,8 +1,8 @@
-//! What a node reports of its client, its maintenance and its drain.
+//! What a node reports of its client, its maintenance, its drain and its slow peers.
 
 #![expect(missing_docs, reason = "some counters say all by their names")]
 
-use crate::ids::ModelName;
+use crate::ids::{ModelName, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -57,4 +57,37 @@ pub struct DrainReport {
     /// Models in whose groups this node still votes. Once the drain is done, no other node could take these seats, and
     /// the other voters are a quorum without this node.
     pub votes_in: Vec<ModelName>,
+}
+
+/// A peer that has delayed this node within the last ten minutes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SlowPeer {
+    /// The peer's id.
+    pub peer: NodeId,
+    /// What it did.
+    pub cause: Slowness,
+    /// How often it did that.
+    pub times: u64,
+}
+
+/// How a peer has delayed this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Slowness {
+    /// A completion moved away from it, because another server was more than ten times as fast.
+    SlowTokens,
+    /// It offered a chunk of weights and did not send it.
+    FalseOffer,
+}
+
+impl std::fmt::Display for SlowPeer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (peer, count) = (self.peer.short(), |what| crate::words::count(self.times, what));
+        match self.cause {
+            Slowness::SlowTokens => {
+                write!(f, "{peer} has under a tenth of the best server's speed: {} moved away", count("completion"))
+            }
+            Slowness::FalseOffer => write!(f, "{peer} offered {} of weights that it did not send", count("chunk")),
+        }
+    }
 }

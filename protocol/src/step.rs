@@ -3,21 +3,25 @@
 mod equal_rewards;
 mod left_out;
 mod stats;
+mod unused;
 
 pub use equal_rewards::EqualRewardsCause;
 pub use left_out::LeftOutSamples;
 pub use stats::{NAMES_MAX, RolloutFigures, RolloutStats, most_frequent};
+pub use unused::UnusedEpisodes;
 
 use crate::alarm::MismatchAlarm;
 use crate::assignment::EvalPhase;
 use crate::deployment::{BundleId, Trained};
 use crate::ids::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Term};
 use crate::judge::Scores;
+use crate::ledger::Bottleneck;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
 use crate::not_finite;
 use crate::time::Timestamp;
 use crate::volunteers::Contribution;
+use crate::wire::POOL_REVISION;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -121,6 +125,12 @@ pub struct StepMetrics {
     /// The tokens of each volunteer, in a job with `strangers = "checked"`.
     #[serde(default)]
     pub volunteers: BTreeMap<NodeId, Contribution>,
+    /// What limited the steps just before this one; null in a leader's first two steps, in a job without episodes, and
+    /// while a voter runs an older release.
+    pub bottleneck: Option<Bottleneck>,
+    /// The episodes that did not train, since the step before; null in a job without episodes, and while a voter runs an
+    /// older release.
+    pub unused: Option<UnusedEpisodes>,
 }
 
 impl StepMetrics {
@@ -183,15 +193,22 @@ impl StepCommitted {
     #[must_use]
     pub fn revision(&self) -> u32 {
         let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, volunteers, .. } = &self.metrics;
+        if self.metrics.bottleneck.is_some() || self.metrics.unused.is_some() {
+            return POOL_REVISION;
+        }
         let has_figures = rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some();
         u32::from(has_figures || engines.is_some() || !volunteers.is_empty())
     }
 
-    /// The step without the figures that revision 0 does not know.
+    /// The step without the figures of the newest revision that it uses.
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
-        (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
-        (self.metrics.engines, self.metrics.volunteers) = (None, BTreeMap::new());
+        if self.revision() == POOL_REVISION {
+            (self.metrics.bottleneck, self.metrics.unused) = (None, None);
+        } else {
+            (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
+            (self.metrics.engines, self.metrics.volunteers) = (None, BTreeMap::new());
+        }
         self
     }
 }

@@ -28,7 +28,8 @@ pub const WIRE_VERSION: u32 = 8;
 pub const WIRE_REVISION: u32 = 2;
 /// The revision from which on leaders answer [`JobAsk::ClaimGroup`], and give unscored episodes no advantage.
 pub const GROUP_CLAIM_REVISION: u32 = 2;
-/// The revision that knows [`BlobCall::Offer`], completions with several receipts, and a staleness above 4.
+/// The revision that knows [`BlobCall::Offer`], completions with several receipts, a staleness above 4, and the
+/// bottleneck of a step.
 pub const POOL_REVISION: u32 = 2;
 
 /// The revision of the messages that the running node knows.

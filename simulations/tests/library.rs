@@ -1,9 +1,11 @@
 //! The library under fixed seeds: every promise holds, and every run replays.
 
-use starling_simulations::scenario::FaultKind;
-use starling_simulations::scenario::library;
-use starling_simulations::{Scenario, replays, run_all};
+use starling_protocol::PolicyVersion;
+use starling_simulations::event::Event;
+use starling_simulations::scenario::{FaultKind, library, parse};
+use starling_simulations::{Scenario, replays, run, run_all};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Seeds of every scenario in this test; `starling sim --seeds 1..2000` by hand goes further.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=3;
@@ -69,4 +71,39 @@ fn every_small_scenario_with_partitions_or_crashes_holds_on_fifty_seeds() {
         .into_iter()
         .filter_map(|o| Some(format!("{} {}: {:?}", o.scenario, o.seed, o.violations.first()?)));
     assert_eq!(broken.collect::<Vec<_>>(), [""; 0]);
+}
+
+/// The longest time from the end of a partition to the next step, in runs of `islands`.
+fn longest_wait_after_healing(seeds: impl Iterator<Item = u64>) -> Duration {
+    let scenario = Arc::new(parse(library::text("islands").expect("a known name")).expect("a scenario"));
+    let of_seed = |seed| {
+        let record = run(&scenario, seed, true).record;
+        let mut newest = PolicyVersion(0);
+        let mut steps = Vec::new();
+        for (at, event) in &record {
+            if let Event::Applied { version, .. } = event
+                && *version > newest
+            {
+                newest = *version;
+                steps.push(*at);
+            }
+        }
+        let heals = record.iter().filter(|(_, event)| matches!(event, Event::Fault { begins: false, .. }));
+        let waits = heals.map(|(healed, _)| *steps.iter().find(|at| *at > healed).expect("a step") - *healed);
+        waits.max().expect("a partition")
+    };
+    seeds.map(of_seed).max().expect("a seed")
+}
+
+#[test]
+fn islands_commit_within_ten_seconds_of_healing() {
+    assert!(longest_wait_after_healing([1, 930_008].into_iter()) <= Duration::from_secs(10));
+}
+
+#[test]
+#[ignore = "takes a minute: `make acceptance` runs it"]
+fn islands_commit_within_ten_seconds_of_healing_on_fifty_seeds() {
+    let longest = longest_wait_after_healing(1..=50);
+    eprintln!("the longest wait is {longest:.1?}");
+    assert!(longest <= Duration::from_secs(10));
 }

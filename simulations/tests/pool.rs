@@ -70,6 +70,26 @@ fn newcomers_get_the_weights_from_each_other_also_beside_false_offers() {
 }
 
 #[test]
+fn a_relay_carries_a_quarter_of_its_uplink_and_newcomers_behind_it_still_get_the_weights() {
+    let served_after = |more: &str| {
+        let text = format!(
+            "name = 'relayed'\nabout = 'Four newcomers.'\nduration_s = 200\nconverge_s = 300\nlongest_wait_s = 300\n\
+             node = [{{ name = 'owner', role = 'server,client', uplink_mbit_s = 40 }},\n\
+             {{ role = 'server', standing = 'stranger', count = 4, absent = true, uplink_mbit_s = 40{more} }}]\n\
+             fault = [{{ kind = 'join', at_s = 5, nodes = 'server-*' }}]\ndevice.default.train_ms = 210000\n\
+             job = {{ strangers = 'checked', steps = 1, weights_kib = 32768, agent_hang = 0.0 }}"
+        );
+        let record = outcome(&text, 1).record;
+        let mut served = record.iter().filter(|(_, event)| matches!(event, Event::Served { .. }));
+        served.nth(4).unwrap().0.as_secs_f64() - 5.0
+    };
+    let [direct, relayed] = ["", ", relay = 'owner-1'"].map(served_after);
+    eprintln!("{direct:.1} s directly, {relayed:.1} s behind a relay");
+    // The owner's uplink takes 27 s for four copies.
+    assert!(direct < 20.0 && (26.0..60.0).contains(&relayed), "{direct} s, {relayed} s");
+}
+
+#[test]
 fn pauses_cost_no_episode_and_moved_completions_pass_the_check() {
     let pauses: String =
         (0..8).map(|i| format!("{{ kind = 'pause', nodes = 'v0-1', at_s = {}, for_s = 5 }},", 100 + 23 * i)).collect();
@@ -123,4 +143,16 @@ fn neither_one_more_volunteer_nor_two_instant_liars_slow_a_random_pool() {
     };
     let worst = (1..=30).flat_map(ratios).fold(0.0, f64::max);
     assert!(worst <= 1.1, "a step takes {worst:.2} times as long");
+}
+
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn hanging_agents_delay_a_step_by_no_more_than_the_timeout() {
+    let step_s = |hanging: &str| {
+        let text = library::text("pool-16").unwrap().replace("agent_hang = 0.0", hanging);
+        [1, 2, 3].map(|seed| outcome(&text, seed).throughput.unwrap().step_s).iter().sum::<f64>() / 3.0
+    };
+    let [usual, hanging] = ["agent_hang = 0.0", "agent_hang = 0.01\nstraggler_timeout_s = 10"].map(step_s);
+    eprintln!("a step takes {usual:.1} s, and {hanging:.1} s with hanging agents");
+    assert!(usual < hanging && hanging <= usual + 10.0);
 }

@@ -33,6 +33,7 @@ class Hub(http.server.ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
         self.repositories, self.downloads, self.faults, self.offsets, self.sizes = {}, [], {}, [], {}
+        self.requests_with_token = 0
         self.endpoint = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -40,6 +41,7 @@ class Hub(http.server.ThreadingHTTPServer):
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         path = urllib.parse.unquote(urllib.parse.urlsplit(self.path).path)
+        self.server.requests_with_token += "Authorization" in self.headers
         found = API.fullmatch(path) or FILE.fullmatch(path)
         repository = found and self.server.repositories.get((found["kind"] or "models", found["name"]))
         if not repository:

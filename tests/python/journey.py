@@ -9,6 +9,7 @@ import pathlib
 import subprocess
 import sys
 import tempfile
+import time
 import unittest
 from unittest import mock
 
@@ -148,6 +149,53 @@ class HubNames(Case):
         ]:
             with self.subTest(keys), self.assertRaisesRegex(starling.Error, message):
                 self.train(**{"tasks": ROWS, "reward": correct, **keys})
+        self.assert_no_weights_moved()
+
+
+class VolunteersBase(Case):
+    def setUp(self):
+        super().setUp()
+        self.model = self.publish()
+        job = self.train(model=self.model, tasks=ROWS, reward=correct, strangers="checked", trainer={"lora": {"rank": 2}})
+        self.addCleanup(job.stop)
+        self.ticket = command("ticket", "--strangers")["ticket"]
+        self.weights = f"{self.model}/model.safetensors"
+
+    def join(self, name, *options, cache="empty"):
+        """The log of a volunteer with a token, once it serves the model."""
+        HUB.downloads.clear()
+        HUB.requests_with_token = 0
+        self.out.mkdir(exist_ok=True)
+        log, program = self.out / f"{name}.log", ["starling", "--data", self.out / name]
+        words = [*program, "join", self.ticket, "--role", "server", "--http", "127.0.0.1:0", *NODE["node_options"], *options]
+        environment = {**os.environ, "HF_TOKEN": TOKEN, "HF_HOME": str(ROOT / cache)}
+        with log.open("w") as output, subprocess.Popen(words, stderr=output, stdout=output, env=environment) as node:
+            try:
+                deadline = time.monotonic() + 120
+                while f"{self.model} with the engine" not in subprocess.run([*program, "status"], capture_output=True, text=True).stdout:
+                    self.assertTrue(node.poll() is None and time.monotonic() < deadline, log.read_text())
+                    time.sleep(0.1)
+            finally:
+                node.terminate()
+        self.assertEqual(HUB.requests_with_token, 0)
+        self.assertFalse((ROOT / "empty").exists())
+        return log.read_text()
+
+    def test_the_base_comes_from_the_hub_or_its_cache_only_with_consent(self):
+        self.assertNotIn("from the Hub", self.join("unasked"))
+        self.assert_no_weights_moved()
+        self.assertIn("came from the Hub", self.join("cached", "--base-from-hub", cache="hf"))
+        self.assert_no_weights_moved()
+        HUB.faults["model.safetensors"] = ["cut", 429]
+        self.assertIn("came from the Hub", self.join("downloading", "--base-from-hub"))
+        self.assertEqual(HUB.downloads, [self.weights] * 2)
+
+    def test_other_bytes_and_gated_repositories_leave_the_base_to_peers(self):
+        HUB.faults["model.safetensors"] = ["flip"]
+        self.assertRegex(self.join("misled", "--base-from-hub"), "comes from peers.*other bytes at offset 0")
+        # The mesh still says that it is public, as a peer would that is after the weights in this cache.
+        HUB.repositories["models", self.model].gated = True
+        self.assertRegex(self.join("gated", "--base-from-hub", cache="hf"), "comes from peers.*is gated or private")
         self.assert_no_weights_moved()
 
 

@@ -37,7 +37,7 @@ async fn rows_models_and_exports_are_the_ones_that_were_named() -> anyhow::Resul
 
 #[tokio::test]
 async fn models_and_datasets_come_from_a_hub() -> anyhow::Result<()> {
-    unittest("journey.py", &["HubNames"]).await
+    unittest("journey.py", &["HubNames", "VolunteersBase"]).await
 }
 
 #[tokio::test]

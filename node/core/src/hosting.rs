@@ -4,11 +4,12 @@ mod fitness;
 mod following;
 mod generation;
 mod measure;
+mod mirrored;
 mod scoring;
 mod strangers;
 mod troubles;
 
-use crate::blobs::{BlobError, Blobs};
+use crate::blobs::{BlobError, Blobs, Mirror};
 use crate::constraints::Constraints;
 use crate::runtime::{Stopped, blocking, spawn};
 use crate::services::Services;
@@ -102,6 +103,9 @@ pub struct Hosting {
     places: strangers::UntrustedPermits,
     /// What the leader of each model last said of this node as a volunteer.
     as_volunteer: Mutex<BTreeMap<ModelName, VolunteerStatus>>,
+    mirror: Option<Arc<dyn Mirror>>,
+    /// The models for which the mirror was asked.
+    mirrored: Mutex<BTreeSet<ModelName>>,
 }
 
 impl std::fmt::Debug for Hosting {
@@ -118,6 +122,7 @@ impl Hosting {
         signer: Arc<dyn Signer>,
         compute: Arc<dyn Compute>,
         trainers: Arc<RwLock<()>>,
+        mirror: Option<Arc<dyn Mirror>>,
     ) -> Arc<Self> {
         let (changed, _) = watch::channel(0);
         Arc::new(Self {
@@ -133,6 +138,8 @@ impl Hosting {
             failed: watch::channel(0).0,
             places: strangers::UntrustedPermits::default(),
             as_volunteer: Mutex::default(),
+            mirror,
+            mirrored: Mutex::default(),
         })
     }
 
@@ -376,13 +383,17 @@ impl Hosting {
             None => Arc::new(self.config(state, peers).await?),
         };
         let delta = state.weights_delta.as_ref();
-        let weights_len_bytes = state.made_by_adapters().map_or(weights, |made| &made.base).len_bytes;
+        let base = state.made_by_adapters().map_or(weights, |made| &made.base);
+        let weights_len_bytes = base.len_bytes;
         if let Err(why) = self.check_fit(model, &config, weights_len_bytes) {
             // An old version must not answer in place of one that does not fit.
             if hosted.is_some() {
                 self.change(|models| drop(models.remove(model)));
             }
             return Err(HostError::Unfit(why));
+        }
+        if hosted.is_none() {
+            Box::pin(self.try_mirror((model, state), base, peers)).await?;
         }
         let shared = self.blobs.among(services.models.swarm_of(model));
         let opened = ModelWeights { dtype: dtype_of(state), ..shared.open_version(weights, delta, peers).await? };

@@ -28,6 +28,7 @@ mod questions;
 pub mod rollouts;
 pub mod runtime;
 mod services;
+mod slow_peers;
 pub mod task_sets;
 mod transfer_error;
 pub mod watch;

@@ -97,6 +97,8 @@ pub struct CoreConfig {
     /// Seeds election timeouts and SWIM; from the OS in a node, from the scenario in the simulator.
     pub seed: u64,
     pub clock: Clock,
+    /// A source of models' base weights outside the mesh, if the operator allows one.
+    pub mirror: Option<Arc<dyn crate::blobs::Mirror>>,
 }
 
 impl std::fmt::Debug for CoreConfig {
@@ -173,7 +175,8 @@ impl NodeCore {
             shutdown.clone(),
         );
         let trainers = Arc::default();
-        let hosting = Hosting::new(blobs.clone(), signer.clone(), config.compute.clone(), Arc::clone(&trainers));
+        let hosting =
+            Hosting::new(blobs.clone(), signer.clone(), config.compute.clone(), Arc::clone(&trainers), config.mirror);
         let clock = config.clock;
         let pause = watch::channel(None).0;
         let services = Services {

@@ -54,6 +54,8 @@ struct Recording {
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     caller: Caller,
+    /// The episode that waits for a frozen model, whose calls it does not record.
+    waiting: Option<Arc<Episode>>,
     pub(crate) model: ModelName,
     pub(crate) format: Arc<ChatFormat>,
     defaults: Sampling,
@@ -74,7 +76,8 @@ impl Target {
                 Some(RoleTarget::Frozen(model)) => {
                     e.state().last_activity = inner.backend.now();
                     let (model, format) = (model.clone(), inner.backend.chat_format(model).await?);
-                    return Ok(Self { caller: Caller::Open, model, format, defaults: a.sampling, greedy });
+                    let (defaults, waiting) = (a.sampling, Some(Arc::clone(&e)));
+                    return Ok(Self { caller: Caller::Open, waiting, model, format, defaults, greedy });
                 }
                 // Another route passes a service's requests on before they come here.
                 Some(RoleTarget::Service { .. }) => {
@@ -89,11 +92,11 @@ impl Target {
                 }
             };
             let (model, format, defaults) = (e.assignment.model.clone(), Arc::clone(&e.format), e.assignment.sampling);
-            return Ok(Self { caller: Caller::Episode(e, agent), model, format, defaults, greedy });
+            return Ok(Self { caller: Caller::Episode(e, agent), waiting: None, model, format, defaults, greedy });
         }
         let model = ModelName::new(name).map_err(|e| ApiError::invalid("model", e.expected))?;
         let format = inner.backend.chat_format(&model).await?;
-        Ok(Self { caller, model, format, defaults: Sampling::default(), greedy: false })
+        Ok(Self { caller, waiting: None, model, format, defaults: Sampling::default(), greedy: false })
     }
 
     /// The exact ids of a prompt, history as it was sampled.
@@ -190,6 +193,7 @@ impl Target {
 pub(crate) struct Call {
     inner: Arc<Inner>,
     recording: Option<Recording>,
+    _waiting: Option<InFlight>,
     pub(crate) created: u64,
     pub(crate) model: ModelName,
     pub(crate) settings: Settings,
@@ -349,6 +353,7 @@ impl Call {
             },
             inner,
             recording,
+            _waiting: target.waiting.clone().map(InFlight::new),
             sampling,
             settings,
             started,

@@ -347,7 +347,7 @@ impl Gateway {
         }
     }
 
-    /// Whether the episode has a call under way to a model that learns from it.
+    /// Whether the episode has a call under way to a model of the mesh.
     #[must_use]
     pub fn awaits_model(&self, episode: EpisodeId) -> bool {
         self.0.episodes().get(episode).is_some_and(|episode| episode.awaits_model())

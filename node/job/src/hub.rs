@@ -1,12 +1,14 @@
 //! Repositories of the Hugging Face Hub, read into the cache of its own libraries. Only the command that submits a job
-//! runs this code, so the user's token reaches no node.
+//! uses the user's token. A node reads nothing but a [`PublicModel`].
 //!
 //! The `hf-hub` crate is not used, because it neither resumes downloads, nor waits out rate limits, nor checks hashes.
 
 mod client;
 mod download;
+mod public_model;
 mod snapshot;
 
+pub use public_model::PublicModel;
 pub(crate) use snapshot::Snapshot;
 
 use anyhow::Context;

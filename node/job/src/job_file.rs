@@ -53,9 +53,9 @@ pub struct JobFile {
     /// When a step's batch is complete; `None`: the algorithm's default.
     #[serde(default)]
     pub collection: Option<CollectionRule>,
-    /// Number of versions by which a rollout may lag.
-    #[serde(default = "default_staleness")]
-    pub staleness_max: u32,
+    /// Number of versions by which a rollout may lag; `None`: 1, or 4 in a LoRA job with volunteers.
+    #[serde(default)]
+    pub staleness_max: Option<u32>,
     /// Number of holders of a rollout.
     #[serde(default = "default_replication")]
     pub replication: u8,
@@ -505,9 +505,6 @@ fn default_groups() -> u32 {
 fn default_group_size() -> u32 {
     8
 }
-fn default_staleness() -> u32 {
-    1
-}
 fn default_replication() -> u8 {
     2
 }
@@ -567,7 +564,7 @@ impl JobFile {
             groups_per_step: default_groups(),
             group_size: default_group_size(),
             collection: None,
-            staleness_max: default_staleness(),
+            staleness_max: None,
             replication: default_replication(),
             lease_ttl_s: default_lease(),
             straggler_timeout_s: None,

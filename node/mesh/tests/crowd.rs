@@ -112,6 +112,7 @@ impl Member {
         let mesh = Mesh::start(config).await.unwrap();
         let role = if seed.is_multiple_of(10) { Role::Server } else { Role::Client };
         let config = CoreConfig {
+            mirror: None,
             roles: vec![role],
             record: record(mesh.local(), role),
             invitation: Default::default(),

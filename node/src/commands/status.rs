@@ -10,6 +10,7 @@ use starling_api::{print, routes, wall_clock};
 use starling_protocol::deployment::BundleStatus;
 use starling_protocol::record::{HostedModel, Intake};
 use starling_protocol::status::JobStatus;
+use starling_protocol::step::UnusedEpisodes;
 use starling_protocol::volunteers::VolunteerStatus;
 use starling_protocol::words::count;
 use starling_protocol::{NodeId, Timestamp};
@@ -74,6 +75,7 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
         rows.extend(a.last_failure.iter().map(|failure| ("failure", failure.trim_end().to_owned())));
     }
     rows.extend(failures_of_clients(status).map(|failure| ("failure", failure)));
+    rows.extend(status.slow_peers.iter().take(PEERS_SHOWN).map(|slow| ("slow", slow.to_string())));
     rows.extend(refused(&status.refused).into_iter().map(|text| ("refused", text)));
     rows.extend(doing(&status.doing, &status.waits, wall_clock()).into_iter().map(|text| ("now", text)));
     rows.extend(status.advice.iter().map(|advice| ("advice", advice.clone())));
@@ -104,18 +106,16 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
     if let Some(ledger) = view.led().and_then(|led| led.ledger.as_ref()) {
         rows.extend(ledger.bottleneck.map(|bottleneck| ("speed", format!("limited by {bottleneck}"))));
-        let causes = [
-            (ledger.stale_dropped, "too stale"),
-            (ledger.given_up, "past the straggler timeout"),
-            (ledger.aborted, "given back by clients"),
-            (ledger.leases_expired, "with expired leases"),
-            (ledger.hedged, "run twice"),
-        ];
-        let causes: Vec<_> =
-            causes.iter().filter(|(count, _)| *count > 0).map(|(count, cause)| format!("{count} {cause}")).collect();
-        rows.extend(
-            (!causes.is_empty()).then(|| ("unused", format!("of {} episodes, {}", ledger.assigned, causes.join(", ")))),
-        );
+        let unused = UnusedEpisodes {
+            stale: ledger.stale_dropped,
+            given_up: ledger.given_up,
+            aborted: ledger.aborted,
+            expired: ledger.leases_expired,
+            second_runs: ledger.hedged,
+        };
+        if unused != UnusedEpisodes::default() {
+            rows.push(("unused", format!("of {} episodes, {unused}", ledger.assigned)));
+        }
     }
     let mut bundles = view.replica.iter().flat_map(|replica| &replica.agents.bundles);
     let current = bundles.find(|bundle| bundle.status == BundleStatus::Current);

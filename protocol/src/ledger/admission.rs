@@ -85,7 +85,7 @@ impl Ledger {
         match &admission {
             Admission::Accepted => {
                 self.counts.accepted += 1;
-                self.merits.note(gateway);
+                self.note_merit(gateway);
                 self.outcomes.note_accepted();
             }
             Admission::Ignored(_) => self.counts.ignored += 1,
@@ -136,7 +136,7 @@ impl Ledger {
         if holder.is_none() && r.episode.lease_end().is_some_and(|end| end <= self.now) {
             return Admission::Ignored(Surplus::LeaseEnded);
         }
-        self.allowances.redeem(r.episode);
+        self.allowances.redeem(r.episode, r.gateway);
         // Only this run's lease ends here. Another run of the episode goes on until this one is found to count.
         let lease = self.release(r.episode);
         if let Err(why) = self.limits.check(r) {
@@ -194,8 +194,7 @@ impl Ledger {
         }
         let (size, stale) = (self.group_size(), self.is_stale(v.oldest_version()));
         let (in_training, version) = (self.training.contains(&id), self.version);
-        #[expect(clippy::expect_used, reason = "inserted just above when it was missing")]
-        let group = self.groups.get_mut(&id).expect("group is open");
+        let group = &self.groups[&id];
         if group.task != v.rollout.task {
             return Admission::Invalid(format!("task {:?}, its group has {:?}", v.rollout.task, group.task));
         }
@@ -213,10 +212,13 @@ impl Ledger {
         }
         let oldest_version = v.oldest_version().unwrap_or(version);
         self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
-        group.took = self.now.since(group.begun.unwrap_or(self.now));
-        group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version));
-        if let Some(rival) = lease.and_then(|lease| lease.rival) {
-            group.outrun.insert(rival);
+        let rival = lease.and_then(|lease| lease.rival);
+        self.groups.update(&id, |group| {
+            group.took = self.now.since(group.begun.unwrap_or(self.now));
+            group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version));
+            group.outrun.extend(rival);
+        });
+        if let Some(rival) = rival {
             self.release(rival);
         }
         // A late rollout took the place of its replacement, whose run is surplus now.

@@ -66,8 +66,8 @@ impl Ledger {
 
     /// Notes the seed that a former leader signed for an episode, so that a second run can have it too.
     pub fn note_seed(&mut self, episode: EpisodeId, seed: u64) {
-        if let Some(lease) = self.leases.get_mut(&episode) {
-            lease.seed.get_or_insert(seed);
+        if self.leases.get(&episode).is_some_and(|lease| lease.seed.is_none()) {
+            self.leases.update(&episode, |lease| lease.seed = Some(seed));
         }
     }
 
@@ -84,11 +84,12 @@ impl Ledger {
             let newer = *group.running.iter().find(is_new).filter(|_| keeps)?;
             self.release_place(newer);
         }
-        let group = self.groups.get_mut(&id)?;
-        group.running.insert(held.episode);
-        group.begun.get_or_insert(self.now);
-        group.attempts = group.attempts.max(held.attempt.saturating_add(1));
-        Some(LeaseTarget::Group(id))
+        self.groups.update(&id, |group| {
+            group.running.insert(held.episode);
+            group.begun.get_or_insert(self.now);
+            group.attempts = group.attempts.max(held.attempt.saturating_add(1));
+            LeaseTarget::Group(id)
+        })
     }
 
     /// The group for episodes of a former leader's group `id` with this task: that group, which is opened again if its
@@ -101,7 +102,7 @@ impl Ledger {
         self.tasks[set].train.get(task.index).filter(|t| t.id == task.id)?;
         if let Some(place) = self.orders[set].take_back(task.index) {
             let group = OpenGroup::new(task.clone(), place, self.oldest_version_for(set, place));
-            self.groups.insert(id, group);
+            self.groups.insert(id, OpenGroup { is_adopted: true, ..group });
             return Some(id);
         }
         let has_room = |g: &OpenGroup| g.task == *task && g.rollouts.len() < self.group_size();

@@ -96,7 +96,7 @@ impl Ledger {
             CollectionRule::Episodes => {
                 let target = spec.episodes_per_step();
                 let mut counted = 0;
-                for (id, group) in &self.groups {
+                for (id, group) in self.groups.iter() {
                     if counted >= target {
                         break;
                     }
@@ -122,7 +122,7 @@ impl Ledger {
             return None;
         }
         let picked = if callers { self.groups.keys().copied().collect() } else { picked };
-        let enough = callers || self.groups.values().all(|g| self.is_whole(g));
+        let enough = callers || self.groups.values().all(|g| self.rules().is_whole(g));
         (enough && !picked.is_empty()).then_some(picked)
     }
 
@@ -161,6 +161,7 @@ impl Ledger {
             self.groups.clear();
             self.leases.clear();
         }
+        self.find_stragglers(self.now);
     }
 
     /// Notes that the step was not committed: its rollouts are not consumed, and its groups may train again.

@@ -57,18 +57,22 @@ impl Ledger {
     /// fewer episodes than it wanted for want of places.
     pub(super) fn note_claim(&mut self, now: Timestamp, holder: NodeId, stocked: u64, refused: bool) {
         let until = now + Duration::from_millis(self.job.spec.lease_ttl_ms);
-        self.blocks.retain(|_, b| b.until > now);
         self.blocks.remove(&holder);
         if stocked > 0 {
             self.blocks.insert(holder, Block { size: stocked, until });
         }
-        let hungry_for = HUNGRY_FOR.max(self.retry_after() * 2);
-        self.hungry.retain(|_, at| now < *at + hungry_for);
         if refused {
             self.hungry.insert(holder, now);
         } else {
             self.hungry.remove(&holder);
         }
+    }
+
+    /// Forgets the blocks and the refused claims of clients that have stopped claiming.
+    pub(super) fn forget_silent_clients(&mut self, now: Timestamp) {
+        self.blocks.retain(|_, b| b.until > now);
+        let hungry_for = HUNGRY_FOR.max(self.retry_after() * 2);
+        self.hungry.retain(|_, at| now < *at + hungry_for);
     }
 
     /// Leases whole new groups to `holder` until its block of `stocked` has `ahead` episodes, as far as there is slack.

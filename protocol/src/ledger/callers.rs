@@ -58,9 +58,8 @@ impl Ledger {
         // Episodes that surely train within `staleness_max` steps; the rest of the quota is for groups that may not
         // become whole.
         let (counted, max) = match spec.collection {
-            CollectionRule::Groups => (self.episodes_of(|g| self.is_whole(g)), fresh),
-            CollectionRule::InformativeGroups => {
-                (self.episodes_of(|g| self.is_whole(g) && teaches(&g.records())), fresh)
+            CollectionRule::Groups | CollectionRule::InformativeGroups => {
+                (self.groups.index().in_whole - self.groups.index().replaced, fresh)
             }
             CollectionRule::Episodes => (self.accepted(), fresh),
             CollectionRule::AnyClientAgrees | CollectionRule::AllClientsAgree => (0, u64::MAX),
@@ -85,10 +84,6 @@ impl Ledger {
         }
     }
 
-    fn episodes_of(&self, counts: impl Fn(&OpenGroup) -> bool) -> u64 {
-        self.groups.values().filter(|g| counts(g)).map(|g| g.rollouts.len() as u64).sum()
-    }
-
     /// Adds a rollout to its task's group, and opens the group if it is the first.
     pub(super) fn admit_of_caller(&mut self, v: VerifiedRollout, leased: bool) -> Admission {
         let task = &v.rollout.task;
@@ -103,16 +98,12 @@ impl Ledger {
             return Admission::Ignored(Surplus::GroupFull);
         }
         let open = self.groups.iter().find(|(id, g)| g.task.id == task.id && !self.training.contains(id));
-        let id = open.map(|(id, _)| *id).unwrap_or_else(|| {
-            let id = GroupId { term: self.term, seq: self.group_seq };
-            self.group_seq += 1;
-            id
-        });
-        let group = self.groups.entry(id).or_insert_with(|| OpenGroup::new(task.clone(), 0, Default::default()));
+        let id = open.map(|(id, _)| *id);
+        let id = id.unwrap_or_else(|| self.insert_group(OpenGroup::new(task.clone(), 0, Default::default())));
         self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
         self.callers.heard.insert(v.rollout.agent.clone(), self.now);
         let oldest_version = v.oldest_version().unwrap_or(self.version);
-        group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version));
+        self.groups.update(&id, |group| group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version)));
         Admission::Accepted
     }
 
@@ -131,12 +122,10 @@ impl Ledger {
             .flat_map(|(id, g)| g.rollouts.values().filter(|r| stale(r)).map(|r| (*id, r.id)))
             .collect();
         for (group, rollout) in old {
-            if let Some(g) = self.groups.get_mut(&group) {
-                g.rollouts.remove(&rollout);
-                self.counts.stale_dropped += 1;
-            }
+            self.groups.update(&group, |g| g.rollouts.remove(&rollout));
+            self.counts.stale_dropped += 1;
         }
-        self.groups.retain(|_, g| !g.rollouts.is_empty());
+        self.groups.retain(|g| !g.rollouts.is_empty());
     }
 
     /// Whether clients agree that the next step begins.
@@ -212,7 +201,7 @@ impl Ledger {
                 tasks.push(TaskProgress { task: g.task.id.clone(), episodes });
             }
         }
-        let whole = || self.waiting().filter(|(_, g)| self.is_whole(g));
+        let whole = || self.waiting().filter(|(_, g)| self.rules().is_whole(g));
         let backlog = |(name, c): (&str, ClientVote)| ClientBacklog {
             name: name.to_owned(),
             must_agree: c.must_agree,

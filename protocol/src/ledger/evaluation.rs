@@ -202,7 +202,7 @@ impl Ledger {
         self.job.evaluations.push(e);
         self.idle_since = Some(self.now);
         self.stops_early = self.job.stops_early();
-        self.leases.retain(|_, l| matches!(l.place, LeaseTarget::Group(_)));
+        self.leases.retain(|l| matches!(l.place, LeaseTarget::Group(_)));
         self.plan_evaluation();
     }
 }

@@ -129,9 +129,10 @@ impl Ledger {
 
     /// Notes that an episode of `holder` failed. A repeated report counts once.
     pub(super) fn note_failed(&mut self, holder: NodeId, episode: EpisodeId, cause: &str) {
-        let Some(lease) = self.leases.get_mut(&episode).filter(|l| l.holder == holder && !l.failed) else { return };
-        lease.failed = true;
-        let lease = lease.clone();
+        let Some(lease) = self.leases.get(&episode).filter(|l| l.holder == holder && !l.failed).cloned() else {
+            return;
+        };
+        self.leases.update(&episode, |lease| lease.failed = true);
         let TaskRef { set, id: task, .. } = self.task_of(&lease).unwrap_or_else(no_task);
         let full_cause = cause[..cause.floor_char_boundary(FULL_CAUSE_LEN_BYTES_MAX)].to_owned();
         let (client, at_ms) = (holder, self.now);

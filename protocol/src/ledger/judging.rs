@@ -1,6 +1,6 @@
 //! Whole groups and episodes of evaluations that judges must score before they count.
 
-use super::{AcceptedRollout, Ledger, OpenGroup, TaskPlace};
+use super::{AcceptedRollout, Ledger, TaskPlace};
 use crate::assignment::EvalPhase;
 use crate::ids::GroupId;
 use crate::judge::Scores;
@@ -30,14 +30,9 @@ impl Ledger {
         !self.job.spec.judging.judges.is_empty()
     }
 
-    /// Whether a group may train: it is whole, and scored if the job has judges.
-    pub(super) fn is_ready(&self, group: &OpenGroup) -> bool {
-        self.is_whole(group) && (group.judged || !self.has_judges())
-    }
-
     /// Whether a whole group waits for judges.
     pub(super) fn is_judging(&self) -> bool {
-        self.groups.values().any(|g| self.is_whole(g) && !self.is_ready(g))
+        self.groups.values().any(|g| self.rules().is_whole(g) && !self.rules().is_ready(g))
     }
 
     /// Queues a group that became whole for the judges.
@@ -89,13 +84,14 @@ impl Ledger {
         }
         match (judged.place, scores) {
             (JudgedPlace::Group(id), Some(scores)) => {
-                let Some(group) = self.groups.get_mut(&id) else { return };
-                for (rollout, scores) in group.rollouts.values_mut().zip(scores) {
-                    rollout.rollout.reward = judging.reward(&rollout.rollout.reward, &scores);
-                    rollout.rollout.unscored = false;
-                    rollout.scores = scores;
-                }
-                group.judged = true;
+                self.groups.update(&id, |group| {
+                    for (rollout, scores) in group.rollouts.values_mut().zip(scores) {
+                        rollout.rollout.reward = judging.reward(&rollout.rollout.reward, &scores);
+                        rollout.rollout.unscored = false;
+                        rollout.scores = scores;
+                    }
+                    group.judged = true;
+                });
             }
             (JudgedPlace::Group(id), None) => {
                 let dropped = self.groups.remove(&id).map_or(0, |group| group.rollouts.len());

@@ -1,5 +1,6 @@
 //! Leases: the holder of each running episode, the time until which it has it, and the choice of the next episode.
 
+use super::table::{Change, Index};
 use super::{CLAIM_MAX, CLAIM_TASKS_LEN_BYTES_MAX, EVAL_RUNNING_MAX, Ledger, OpenGroup, TaskPlace};
 use crate::assignment::{Assignment, HeldLease, Purpose};
 use crate::collection::no_task;
@@ -9,6 +10,7 @@ use crate::role::{RoleSpec, Roles};
 use crate::sampling::Sampling;
 use crate::time::Timestamp;
 use crate::wire::WaitReason;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
@@ -32,11 +34,15 @@ pub(super) struct Lease {
     pub(super) failed: bool,
     /// Whether the holder has no say here.
     pub(super) of_stranger: bool,
+    /// Whether the holder is a stranger of whom no rollout has counted yet.
+    pub(super) of_untried: bool,
+    /// Whether the holder is a stranger who may take longer than usual, since the episode's first run did.
+    pub(super) is_extended: bool,
 }
 
 impl Lease {
     pub(super) fn new(holder: NodeId, expires: Timestamp, place: LeaseTarget, since: Timestamp) -> Self {
-        let (hedged, is_adopted, is_repeated, failed, of_stranger) = Default::default();
+        let (hedged, is_adopted, is_repeated, failed, of_stranger, of_untried, is_extended) = Default::default();
         Self {
             holder,
             expires,
@@ -49,8 +55,35 @@ impl Lease {
             is_repeated,
             failed,
             of_stranger,
+            of_untried,
+            is_extended,
         }
     }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LeaseIndex {
+    by_expiry: BTreeSet<(Timestamp, EpisodeId)>,
+    by_holder: BTreeSet<(NodeId, EpisodeId)>,
+    /// The numbers of leases with these properties.
+    pub(super) with_rival: u64,
+    pub(super) of_invited: u64,
+    pub(super) of_untried: u64,
+}
+
+impl Index<EpisodeId, Lease> for LeaseIndex {
+    fn apply(&mut self, change: Change, episode: EpisodeId, lease: &Lease) {
+        change.list(&mut self.by_expiry, (lease.expires, episode));
+        change.list(&mut self.by_holder, (lease.holder, episode));
+        change.count(&mut self.with_rival, lease.rival.is_some());
+        change.count(&mut self.of_invited, !lease.of_stranger);
+        change.count(&mut self.of_untried, lease.of_untried);
+    }
+}
+
+/// The episodes of one node in a set that is sorted by node.
+pub(super) fn episodes_of(all: &BTreeSet<(NodeId, EpisodeId)>, node: NodeId) -> impl Iterator<Item = EpisodeId> {
+    all.range((node, EpisodeId([0; 16]))..=(node, EpisodeId([u8::MAX; 16]))).map(|(_, episode)| *episode)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,13 +119,13 @@ impl Ledger {
         stocked: usize,
         running: &[HeldLease],
     ) -> (Vec<Assignment>, Vec<EpisodeId>, Option<WaitReason>) {
-        self.handle_timeout(now);
+        self.expire_leases(now);
         let expires = now + Duration::from_millis(self.job.spec.lease_ttl_ms);
         let mut revoked = Vec::new();
         for held in running {
-            let goes_on = match self.leases.get_mut(&held.episode) {
+            let goes_on = match self.leases.get(&held.episode) {
                 Some(lease) if lease.holder == holder => {
-                    lease.expires = expires;
+                    self.leases.update(&held.episode, |lease| lease.expires = expires);
                     true
                 }
                 // I9: the episode is leased to another node, which alone may go on with it.
@@ -106,7 +139,7 @@ impl Ledger {
             }
         }
         if want == 0 {
-            revoked.extend(self.end_late_second_runs(now, holder));
+            revoked.extend(self.end_late_second_runs(now, holder, running));
         }
         let mut given = Vec::new();
         let mut wait = None;
@@ -153,12 +186,8 @@ impl Ledger {
         let size = self.group_size();
         // Groups that lack episodes come first, so that a crash delays its group and not the batch after it. Missing
         // episodes of a former leader's group may still run: their holders have time to renew first.
-        let keeps = self.opens_others_first(now);
-        let lacks = |g: &OpenGroup| g.rollouts.len() + g.running.len() < size;
-        let lacking = self.groups.iter().filter(|(id, g)| lacks(g) && !(keeps && self.is_adopted(id)));
-        let lacking = lacking.min_by_key(|(_, g)| (g.is_overdue, g.oldest_version.steps()));
-        if let Some((id, _)) = lacking {
-            return Ok(LeaseTarget::Group(*id));
+        if let Some(id) = self.groups.index().first_lacking(self.opens_others_first(now)) {
+            return Ok(LeaseTarget::Group(id));
         }
         let (have, max) = (self.accepted() + self.running() - self.second_runs(), self.open_max());
         if have + size as u64 > max {
@@ -211,7 +240,9 @@ impl Ledger {
         let mut episode = [0; 16];
         episode.copy_from_slice(&seed[..16]);
         let episode = EpisodeId(episode);
-        let episode = if of_stranger { episode.ending_at(now + self.longest(place)) } else { episode };
+        let extension = of_stranger.then(|| self.extension(holder, place)).flatten();
+        let end = || now + self.longest(place) + extension.unwrap_or_default();
+        let episode = if of_stranger { episode.ending_at(end()) } else { episode };
         let spec = &self.job.spec;
         let of_set = |set: usize| spec.tasks[set].own.sampling.unwrap_or(spec.sampling);
         let (mut sampling, mut oldest_version, mut lost_seed) = (spec.sampling, PolicyVersion::default(), None);
@@ -219,16 +250,17 @@ impl Ledger {
             LeaseTarget::Group(id) => {
                 let set = self.set_index(&self.groups[&id].task.set);
                 sampling = of_set(set);
-                #[expect(clippy::expect_used, reason = "next_place returned a group that is in the map")]
-                let g = self.groups.get_mut(&id).expect("group is open");
-                // A second run takes no free place, and has the seed of the first.
-                if g.rollouts.len() + g.running.len() < spec.group_size as usize {
-                    lost_seed = g.lost_seeds.pop();
-                }
-                g.running.insert(episode);
-                g.begun.get_or_insert(now);
+                self.groups.update(&id, |g| {
+                    // A second run takes no free place, and has the seed of the first.
+                    if g.rollouts.len() + g.running.len() < spec.group_size as usize {
+                        lost_seed = g.lost_seeds.pop();
+                    }
+                    g.running.insert(episode);
+                    g.begun.get_or_insert(now);
+                    g.attempts = g.attempts.saturating_add(1);
+                });
+                let g = &self.groups[&id];
                 oldest_version = g.oldest_version;
-                g.attempts = g.attempts.saturating_add(1);
                 let line = self.tasks[set].train.get(g.task.index).map(|task| task.line);
                 (id, g.attempts - 1, g.task.clone(), line, Purpose::Train)
             }
@@ -256,7 +288,8 @@ impl Ledger {
         let expires = now + Duration::from_millis(ttl);
         let seed = u64::from_le_bytes([seed[16], seed[17], seed[18], seed[19], seed[20], seed[21], seed[22], seed[23]]);
         let (seed, is_repeated) = (lost_seed.unwrap_or(seed), lost_seed.is_some());
-        self.leases.insert(episode, Lease { seed: Some(seed), is_repeated, ..Lease::new(holder, expires, place, now) });
+        let lease = Lease::new(holder, expires, place, now);
+        self.leases.insert(episode, Lease { seed: Some(seed), is_repeated, is_extended: extension.is_some(), ..lease });
         self.counts.assigned += 1;
         Assignment {
             job: self.job.job,
@@ -326,12 +359,12 @@ impl Ledger {
     /// Renews the lease of a holder that fetches its task, which may take longer than a lease lasts. Returns the task,
     /// or `None` if `holder` has no such lease.
     pub fn handle_task_request(&mut self, now: Timestamp, holder: NodeId, episode: EpisodeId) -> Option<TaskPlace> {
-        self.handle_timeout(now);
+        self.expire_leases(now);
         if episode.lease_end().is_some_and(|end| end <= now) {
             return None;
         }
         let task = self.leased_task(holder, episode)?;
-        self.leases.get_mut(&episode)?.expires = now + Duration::from_millis(self.job.spec.lease_ttl_ms);
+        self.leases.update(&episode, |lease| lease.expires = now + Duration::from_millis(self.job.spec.lease_ttl_ms));
         Some(task)
     }
 
@@ -339,16 +372,16 @@ impl Ledger {
     /// names.
     pub(super) fn release(&mut self, episode: EpisodeId) -> Option<Lease> {
         let lease = self.leases.remove(&episode)?;
-        if let Some(rival) = lease.rival.and_then(|rival| self.leases.get_mut(&rival)) {
-            rival.rival = None;
+        if let Some(rival) = lease.rival {
+            self.leases.update(&rival, |rival| rival.rival = None);
         }
         match lease.place {
             LeaseTarget::Group(id) => {
-                if let Some(g) = self.groups.get_mut(&id)
-                    && g.running.remove(&episode)
-                {
-                    g.running.extend(lease.rival);
-                }
+                self.groups.update(&id, |g| {
+                    if g.running.remove(&episode) {
+                        g.running.extend(lease.rival);
+                    }
+                });
             }
             LeaseTarget::Eval(slot) => {
                 if let Some(s) = self.evaluation.as_mut().and_then(|e| e.slots.get_mut(slot))
@@ -382,6 +415,10 @@ impl Ledger {
             return false;
         }
         self.allowances.forfeit(episode, holder);
+        // Servers refuse its requests from then on, so the episode failed only because it is long.
+        if episode.lease_end().is_some_and(|end| end <= self.now) {
+            self.keep_seed(episode);
+        }
         // A second run would fail in the same way, only later.
         if let Some(first) = self.release(episode).filter(|lease| lease.failed)
             && let Some(second) = first.rival
@@ -403,10 +440,10 @@ impl Ledger {
     /// Has the episode's replacement run with its seed. That happens once, since the seed may be the cause of the loss.
     fn keep_seed(&mut self, episode: EpisodeId) {
         if let Some(lease) = self.leases.get(&episode).filter(|lease| !lease.is_repeated && lease.rival.is_none())
-            && let LeaseTarget::Group(id) = lease.place
-            && let Some(group) = self.groups.get_mut(&id)
+            && let (LeaseTarget::Group(id), Some(seed)) = (lease.place, lease.seed)
+            && self.groups.get(&id).is_some_and(|group| !group.lost_seeds.contains(&seed))
         {
-            group.lost_seeds.extend(lease.seed);
+            self.groups.update(&id, |group| group.lost_seeds.push(seed));
         }
     }
 
@@ -418,12 +455,28 @@ impl Ledger {
         self.count_time();
     }
 
-    /// Ends the leases that ran out by `now`. Only then is an episode's place free for another node (I9).
+    /// Does all that has to read every lease or client, so that no claim need do it. The leader calls it once a second.
     pub fn handle_timeout(&mut self, now: Timestamp) {
+        self.expire_leases(now);
+        self.forget_silent_clients(now);
+        self.allowances.forget_ended(now);
+        self.find_stragglers(now);
+    }
+
+    /// Ends the leases that ran out by `now`. Only then is an episode's place free for another node (I9).
+    pub(super) fn expire_leases(&mut self, now: Timestamp) {
         self.set_time(now);
-        let is_over = |l: &Lease| l.expires <= now && !planted::has(Bug::KeepLeases);
-        let over: Vec<EpisodeId> = self.leases.iter().filter(|(_, l)| is_over(l)).map(|(id, _)| *id).collect();
-        over.into_iter().for_each(|id| self.expire(id));
+        while let Some(&(expires, episode)) = self.leases.index().by_expiry.first()
+            && expires <= now
+            && !planted::has(Bug::KeepLeases)
+        {
+            self.expire(episode);
+        }
+    }
+
+    /// The episodes that are leased to `holder`.
+    pub(super) fn held_by(&self, holder: NodeId) -> Vec<EpisodeId> {
+        episodes_of(&self.leases.index().by_holder, holder).collect()
     }
 
     /// Ends a lease that ran out.
@@ -433,8 +486,8 @@ impl Ledger {
         lease.iter().for_each(|lease| self.allowances.forfeit(episode, lease.holder));
         let rival = lease.and_then(|lease| lease.rival);
         // The other run is as late as before, and may get a new second run.
-        if let Some(rival) = rival.and_then(|rival| self.leases.get_mut(&rival)) {
-            (rival.hedged, rival.is_repeated) = (false, true);
+        if let Some(rival) = rival {
+            self.leases.update(&rival, |rival| (rival.hedged, rival.is_repeated) = (false, true));
         }
         self.counts.expired += 1;
     }
@@ -442,6 +495,6 @@ impl Ledger {
     /// The time at which the next lease runs out, for [`Ledger::handle_timeout`]; `None` without leases.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Timestamp> {
-        self.leases.values().map(|l| l.expires).min()
+        self.leases.index().by_expiry.first().map(|(expires, _)| *expires)
     }
 }

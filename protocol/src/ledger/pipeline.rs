@@ -21,7 +21,7 @@ const PROBE_GAIN: f64 = 1.4;
 const BUSY_SHARE: f64 = 0.8;
 
 /// What keeps a job from being faster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Bottleneck {
     /// The trainer is hardly ever idle.

@@ -7,8 +7,6 @@
 
 use super::leases::{Lease, LeaseTarget};
 use super::{Ledger, OpenGroup};
-use crate::collection::CollectionRule;
-use crate::credit::teaches;
 use crate::ids::{GroupId, NodeId, PolicyVersion};
 use crate::planted::{self, Bug};
 
@@ -43,12 +41,12 @@ impl Ledger {
         // Callers may never complete a group.
         let waits = !spec.has_callers_tasks() && !planted::has(Bug::OvertakeSlowGroups);
         let mut groups: Vec<_> =
-            self.groups.iter().filter(|(_, g)| self.is_ready(g) || waits && !g.is_overdue).collect();
+            self.groups.iter().filter(|(_, g)| self.rules().is_ready(g) || waits && !g.is_overdue).collect();
         groups.sort_by_key(|(_, group)| group.turn);
         for (id, group) in groups {
             let lacks = &mut lacking[self.set_index(&group.task.set)];
-            if *lacks > 0 && self.is_ready(group) {
-                *lacks -= u32::from(spec.collection == CollectionRule::Groups || teaches(&group.records()));
+            if *lacks > 0 && self.rules().is_ready(group) {
+                *lacks -= u32::from(self.rules().fills_a_place(group));
                 next.ready.push(*id);
             } else if *lacks > 0 {
                 *lacks -= 1;
@@ -70,8 +68,7 @@ impl Ledger {
     /// The oldest version whose tokens are still fresh in the step of a group that is opened now with this turn.
     pub(super) fn oldest_version_for(&self, set: usize, turn: u64) -> PolicyVersion {
         let spec = &self.job.spec;
-        let is_ahead = |g: &&OpenGroup| g.turn <= turn && self.set_index(&g.task.set) == set;
-        let mut ahead = self.groups.values().filter(is_ahead).count() + self.orders[set].free().range(..turn).count();
+        let mut ahead = self.groups.index().up_to_turn(set, turn) + self.orders[set].free().range(..turn).count();
         let mut owed: Vec<f64> = self.sets.iter().map(|s| s.owed).collect();
         let mut slack = u64::from(spec.staleness_max);
         for step in self.job.steps..self.job.steps + slack {
@@ -99,9 +96,9 @@ impl Ledger {
         while std::mem::take(&mut looks) {
             for id in self.next_step().awaited {
                 let usual = self.usual_length(LeaseTarget::Group(id)).unwrap_or_default();
-                if let Some(group) = self.groups.get_mut(&id) {
-                    group.is_overdue = group.begun.is_some_and(|begun| self.now >= begun + usual + timeout);
-                    looks |= group.is_overdue;
+                if self.groups[&id].begun.is_some_and(|begun| self.now >= begun + usual + timeout) {
+                    self.groups.update(&id, |group| group.is_overdue = true);
+                    looks = true;
                 }
             }
         }

@@ -4,10 +4,10 @@
 //! its own, and no set opens more groups than the steps within the staleness bound will take. So a slow set is waited
 //! for, and a quick one cannot fill the quota.
 
-use super::{Ledger, OpenGroup, REPLACED_STEPS_MAX};
+use super::{Ledger, REPLACED_STEPS_MAX};
 use crate::advantage::AdvantageRule;
 use crate::collection::CollectionRule;
-use crate::credit::{Credit, credits, teaches};
+use crate::credit::{Credit, credits};
 use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
 use crate::mix::{ParkedTask, SetProgress, compose, settle, shares};
 use crate::rollout::Rollout;
@@ -47,23 +47,13 @@ impl Ledger {
         self.composition(self.job.steps, &mut self.sets.iter().map(|s| s.owed).collect())
     }
 
-    /// Whether the group counts towards the share of its set in a step.
-    fn fills_a_place(&self, group: &OpenGroup) -> bool {
-        match self.is_ready(group) {
-            true => self.job.spec.collection == CollectionRule::Groups || teaches(&group.records()),
-            false => !group.is_overdue,
-        }
-    }
-
     /// The set of the next group: of the earliest step that lacks groups, the set with the smallest part of its share.
     pub(super) fn next_set(&self) -> usize {
         if self.sets.len() < 2 {
             return 0;
         }
-        let mut have = vec![0_u32; self.sets.len()];
-        for group in self.groups.values().filter(|g| self.fills_a_place(g)) {
-            have[self.set_index(&group.task.set)] += 1;
-        }
+        let filling = |set| u32::try_from(self.groups.index().filling(set)).unwrap_or(u32::MAX);
+        let mut have: Vec<u32> = (0..self.sets.len()).map(filling).collect();
         // One group at a time is tried of a set whose tasks were all parked, to find out whether agents can do them
         // now.
         let tried = |set: &usize| self.hopeless[*set] >= HOPELESS_MAX && have[*set] == 0;
@@ -93,7 +83,7 @@ impl Ledger {
         let mut rewards = vec![Vec::new(); sets.len()];
         for group in picked.iter().filter_map(|id| self.groups.get(id)).filter(|_| !sets.is_empty()) {
             let set = self.set_index(&group.task.set);
-            counts[set] += u32::from(self.fills_a_place(group));
+            counts[set] += u32::from(self.rules().fills_a_place(group));
             rewards[set].extend(group.rollouts.values().filter_map(|r| r.rollout.score().map(f64::from)));
         }
         let mut owed: Vec<f64> = sets.iter().map(|s| s.owed).collect();
@@ -135,9 +125,7 @@ impl Ledger {
 
     /// Whether more groups of the set are due than are open or wait to be opened again.
     pub(super) fn has_more_to_open(&self, set: usize) -> bool {
-        let is_open = |g: &&OpenGroup| self.set_index(&g.task.set) == set && self.fills_a_place(g);
-        let taken = self.groups.values().filter(is_open).count() + self.orders[set].free().len();
-        (taken as u64) < self.due(set, self.depth())
+        self.groups.index().filling(set) + (self.orders[set].free().len() as u64) < self.due(set, self.depth())
     }
 
     /// Groups that the job's last steps take, those of the step that is being trained among them.
@@ -152,12 +140,7 @@ impl Ledger {
         if self.job.spec.collection != CollectionRule::Groups || (self.groups.len() as u64) < self.groups_left() {
             return false;
         }
-        let mut lacking = self.next_composition();
-        for group in self.groups.values().filter(|g| self.fills_a_place(g)) {
-            let lacks = &mut lacking[self.set_index(&group.task.set)];
-            *lacks = lacks.saturating_sub(1);
-        }
-        lacking.iter().all(|lacks| *lacks == 0)
+        self.next_composition().into_iter().enumerate().all(|(set, due)| self.groups.index().filling(set) >= due.into())
     }
 
     /// Advantages of the groups' episodes, by the rule and scale of their sets. Sets without a rule of their own are
@@ -185,7 +168,7 @@ impl Ledger {
 
     /// Notes a new rollout of a group. Once a group is whole, judges may score it, and its set gets its share again.
     pub(super) fn note_accepted(&mut self, id: GroupId) {
-        let whole = self.groups.get(&id).filter(|g| self.is_whole(g)).map(|g| self.set_index(&g.task.set));
+        let whole = self.groups.get(&id).filter(|g| self.rules().is_whole(g)).map(|g| self.set_index(&g.task.set));
         let Some(set) = whole else { return };
         self.submit_group(id);
         if let Some(hopeless) = self.hopeless.get_mut(set) {
@@ -201,9 +184,8 @@ impl Ledger {
         let super::leases::LeaseTarget::Group(id) = lease.place else { return None };
         let (per_episode, more) = FAILURES_MAX;
         let most = per_episode * self.job.spec.group_size + more;
-        let group = self.groups.get_mut(&id)?;
-        group.failures += 1;
-        if group.failures < most || self.training.contains(&id) || self.is_whole(&self.groups[&id]) {
+        self.groups.update(&id, |group| group.failures += 1)?;
+        if self.groups[&id].failures < most || self.training.contains(&id) || self.rules().is_whole(&self.groups[&id]) {
             return None;
         }
         let group = self.groups.remove(&id)?;

@@ -4,14 +4,15 @@
 //! The second run has the seed of the first one, so that the quicker machine wins and not the shorter episode. Another
 //! seed is drawn only if both runs are lost, or after the job's straggler timeout where no other group can take the place.
 
-use super::Ledger;
 use super::leases::{Lease, LeaseTarget};
-use crate::assignment::Assignment;
+use super::{CLAIM_MAX, Ledger};
+use crate::assignment::{Assignment, HeldLease};
 use crate::collection::CollectionRule;
 use crate::ids::{EpisodeId, NodeId};
 use crate::planted::{self, Bug};
 use crate::rollout::Rollout;
 use crate::time::Timestamp;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// No episode is late before this time: a server's death is known after 3 s, and its answers go on elsewhere.
@@ -70,25 +71,31 @@ impl Ledger {
         }
     }
 
-    /// The episode that is late for longest and was run only once. Its
-    /// own holder runs it again only if no other node has time.
-    pub(super) fn straggler(&self, now: Timestamp, holder: NodeId) -> Option<EpisodeId> {
+    /// The straggler that runs longest. Its own holder runs it again only if no other node has time.
+    pub(super) fn straggler(&mut self, now: Timestamp, holder: NodeId) -> Option<EpisodeId> {
         let others_wait = self.hungry.keys().any(|client| *client != holder);
-        self.straggler_among(now, |lease| !(others_wait && lease.holder == holder))
+        self.take_straggler(now, others_wait.then_some(holder), |_| true)
     }
 
-    pub(super) fn straggler_among(&self, now: Timestamp, is_eligible: impl Fn(&Lease) -> bool) -> Option<EpisodeId> {
-        if planted::has(Bug::KeepLeases) {
-            return None;
+    /// Takes the first straggler off the list that still needs a second run, and that `skipped` does not hold.
+    pub(super) fn take_straggler(
+        &mut self,
+        now: Timestamp,
+        skipped: Option<NodeId>,
+        is_eligible: impl Fn(&Lease) -> bool,
+    ) -> Option<EpisodeId> {
+        loop {
+            let first = self.stragglers.iter().position(|(holder, _)| Some(*holder) != skipped)?;
+            let (_, episode) = self.stragglers.remove(first)?;
+            if self.leases.get(&episode).is_some_and(|lease| is_eligible(lease) && self.needs_another_run(now, lease)) {
+                return Some(episode);
+            }
         }
-        let needs_another = |lease: &Lease| {
-            let second = lease.rival.and_then(|id| self.leases.get(&id)).filter(|second| second.since > lease.since);
-            let lacks_second = !lease.hedged || second.is_some_and(|second| self.is_doubtful(now, second));
-            let may_repeat = lacks_second && lease.seed.is_some() && self.is_worth_repeating(now, lease);
-            is_eligible(lease) && (may_repeat || self.needs_new_seed(now, lease))
-        };
-        let mut late = self.leases.iter().filter(|(_, lease)| needs_another(lease)).peekable();
-        late.peek()?;
+    }
+
+    /// Lists the episodes that hold up the job and need a second run. A holder's claim skips its own, so the list has no
+    /// more of them than one claim can take.
+    pub(super) fn find_stragglers(&mut self, now: Timestamp) {
         let awaited = if self.is_collecting() { self.next_step().awaited } else { Vec::new() };
         let holds_up = |lease: &Lease| match lease.place {
             LeaseTarget::Group(id) => {
@@ -96,7 +103,19 @@ impl Ledger {
             }
             LeaseTarget::Eval(_) | LeaseTarget::Caller => true,
         };
-        late.filter(|(_, lease)| holds_up(lease)).min_by_key(|(_, lease)| lease.since).map(|(episode, _)| *episode)
+        let mut late: Vec<_> =
+            self.leases.iter().filter(|(_, lease)| self.needs_another_run(now, lease) && holds_up(lease)).collect();
+        late.sort_by_key(|(_, lease)| lease.since);
+        let mut room = BTreeMap::new();
+        let has_room = |(holder, _): &(NodeId, EpisodeId)| room.entry(*holder).or_insert(0..CLAIM_MAX).next().is_some();
+        self.stragglers = late.into_iter().map(|(episode, lease)| (lease.holder, *episode)).filter(has_room).collect();
+    }
+
+    fn needs_another_run(&self, now: Timestamp, lease: &Lease) -> bool {
+        let second = lease.rival.and_then(|id| self.leases.get(&id)).filter(|second| second.since > lease.since);
+        let lacks_second = !lease.hedged || second.is_some_and(|second| self.is_doubtful(now, second));
+        let may_repeat = lacks_second && lease.seed.is_some() && self.is_worth_repeating(now, lease);
+        (may_repeat || self.needs_new_seed(now, lease)) && !planted::has(Bug::KeepLeases)
     }
 
     fn late_after(&self, lease: &Lease) -> Option<Duration> {
@@ -154,7 +173,12 @@ impl Ledger {
 
     /// Ends the second runs of `holder` that are late too, and returns them. The episode is long on any machine then, and
     /// the run that began later only takes a slot.
-    pub(super) fn end_late_second_runs(&mut self, now: Timestamp, holder: NodeId) -> Vec<EpisodeId> {
+    pub(super) fn end_late_second_runs(
+        &mut self,
+        now: Timestamp,
+        holder: NodeId,
+        running: &[HeldLease],
+    ) -> Vec<EpisodeId> {
         let is_behind = |second: &Lease| {
             let first = second.rival.and_then(|id| self.leases.get(&id));
             // A holder that has not renewed its lease since may be gone.
@@ -163,8 +187,8 @@ impl Ledger {
             first.is_some_and(|first| first.since < second.since && first.seed == second.seed && is_alive(first))
                 && self.is_late(now, second)
         };
-        let late = self.leases.iter().filter(|(_, lease)| lease.holder == holder && is_behind(lease));
-        let late: Vec<EpisodeId> = late.map(|(id, _)| *id).collect();
+        let is_late = |id: &EpisodeId| self.leases.get(id).is_some_and(|it| it.holder == holder && is_behind(it));
+        let late: Vec<EpisodeId> = running.iter().map(|held| held.episode).filter(is_late).collect();
         for second in &late {
             self.release(*second);
         }
@@ -187,16 +211,14 @@ impl Ledger {
         self.counts.given_up += u64::from(seed.is_none());
         let mut second = self.lease(now, holder, place, of_stranger);
         // Two runs share one place: the one that is given up leaves it to the other.
-        if let LeaseTarget::Group(id) = place
-            && let Some(group) = self.groups.get_mut(&id)
-        {
-            group.running.remove(&slow);
+        if let LeaseTarget::Group(id) = place {
+            self.groups.update(&id, |group| group.running.remove(&slow));
         }
         for (one, other) in [(slow, second.episode), (second.episode, slow)] {
-            if let Some(lease) = self.leases.get_mut(&one) {
+            self.leases.update(&one, |lease| {
                 (lease.hedged, lease.rival) = (true, Some(other));
                 lease.seed = seed.or(lease.seed);
-            }
+            });
         }
         second.seed = seed.unwrap_or(second.seed);
         self.counts.hedged += 1;
@@ -206,6 +228,6 @@ impl Ledger {
     /// Second runs of late episodes: they count as running, and take no place.
     #[must_use]
     pub fn second_runs(&self) -> u64 {
-        self.leases.values().filter(|l| l.rival.is_some()).count() as u64 / 2
+        self.leases.index().with_rival / 2
     }
 }

@@ -3,12 +3,12 @@
 //! Identities are free, so what one stranger may hold up must be little: some places, for some minutes.
 
 use super::Ledger;
-use super::leases::{Lease, LeaseTarget};
+use super::leases::{LeaseTarget, episodes_of};
 use crate::assignment::{Assignment, SignedLease};
 use crate::ids::{EpisodeId, NodeId};
 use crate::time::Timestamp;
 use crate::wire::WaitReason;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Episodes that a stranger may run at first.
@@ -34,8 +34,8 @@ const ANNOUNCEMENTS_PER_LEASE: u64 = 2;
 #[derive(Debug, Default)]
 pub(super) struct Allowances {
     /// Leases that were given back or expired before their signed end, with their holders. Servers and holders still
-    /// honour them, so they count against the limit until then. At most one for each lease given in ten minutes.
-    forfeited: BTreeMap<EpisodeId, NodeId>,
+    /// honour them, so they count against the limit until then. At most one for each lease that has not ended.
+    forfeited: BTreeSet<(NodeId, EpisodeId)>,
     /// Rollouts that each stranger may still announce.
     announcements: BTreeMap<NodeId, u64>,
 }
@@ -43,18 +43,21 @@ pub(super) struct Allowances {
 impl Allowances {
     pub(super) fn forfeit(&mut self, episode: EpisodeId, holder: NodeId) {
         if episode.lease_end().is_some() {
-            self.forfeited.insert(episode, holder);
+            self.forfeited.insert((holder, episode));
         }
     }
 
     /// The episode's rollout came after all.
-    pub(super) fn redeem(&mut self, episode: EpisodeId) {
-        self.forfeited.remove(&episode);
+    pub(super) fn redeem(&mut self, episode: EpisodeId, holder: NodeId) {
+        self.forfeited.remove(&(holder, episode));
     }
 
-    fn forfeited_by(&mut self, now: Timestamp, stranger: NodeId) -> u64 {
-        self.forfeited.retain(|episode, _| episode.lease_end().is_some_and(|end| now < end));
-        self.forfeited.values().filter(|holder| **holder == stranger).count() as u64
+    pub(super) fn forget_ended(&mut self, now: Timestamp) {
+        self.forfeited.retain(|(_, episode)| episode.lease_end() > Some(now));
+    }
+
+    fn forfeited_by(&self, now: Timestamp, stranger: NodeId) -> u64 {
+        episodes_of(&self.forfeited, stranger).filter(|episode| episode.lease_end() > Some(now)).count() as u64
     }
 
     fn note_leases(&mut self, stranger: NodeId, new: u64, most: u64) {
@@ -75,7 +78,7 @@ impl Allowances {
 pub(super) struct Merits(BTreeMap<NodeId, u32>);
 
 impl Merits {
-    pub(super) fn note(&mut self, gateway: NodeId) {
+    fn note(&mut self, gateway: NodeId) {
         if self.0.len() >= GATEWAYS_MAX && !self.0.contains_key(&gateway) {
             let least = self.0.iter().min_by_key(|(node, counted)| (**counted, **node)).map(|(node, _)| *node);
             least.map(|node| self.0.remove(&node));
@@ -96,7 +99,7 @@ impl Merits {
 
 impl Ledger {
     /// [`Ledger::handle_claim`] for a stranger with `slots` for agents. It runs a few episodes at a time and none of an
-    /// evaluation, has none ahead, and loses a lease for good when the episode takes far longer than usual.
+    /// evaluation, has none ahead, and loses a lease when the episode takes far longer than usual.
     pub fn handle_claim_of_stranger(
         &mut self,
         now: Timestamp,
@@ -105,13 +108,13 @@ impl Ledger {
         want: usize,
         running: &[SignedLease],
     ) -> (Vec<Assignment>, Vec<EpisodeId>, Option<WaitReason>) {
-        self.handle_timeout(now);
+        self.expire_leases(now);
         self.end_overdue(now, stranger);
         let (most, forfeited) = (self.merits.most(stranger, slots), self.allowances.forfeited_by(now, stranger));
-        let of = |is: &dyn Fn(&Lease) -> bool| self.leases.values().filter(|lease| is(lease)).count() as u64;
-        let mut free = most.saturating_sub(of(&|lease| lease.holder == stranger) + forfeited);
-        if self.merits.is_untried(stranger) && self.leases.values().any(|lease| !lease.of_stranger) {
-            let taken = of(&|lease| lease.of_stranger && self.merits.is_untried(lease.holder));
+        let mut free = most.saturating_sub(self.held_by(stranger).len() as u64 + forfeited);
+        let is_untried = self.merits.is_untried(stranger);
+        if is_untried && self.leases.index().of_invited > 0 {
+            let taken = self.leases.index().of_untried;
             free = free.min((self.quota() / UNTRIED_PART).max(FIRST_MAX).saturating_sub(taken));
         }
         let (mut renewed, mut revoked) = (Vec::new(), Vec::new());
@@ -129,8 +132,11 @@ impl Ledger {
         let wanted = if evaluates { 0 } else { want.min(usize::try_from(free).unwrap_or(usize::MAX)) };
         let (given, ended, wait) = self.claim(now, (stranger, true), wanted, 0, &renewed);
         let mut new = 0;
-        for lease in self.leases.values_mut().filter(|lease| lease.holder == stranger) {
-            new += u64::from(!std::mem::replace(&mut lease.of_stranger, true));
+        for episode in self.held_by(stranger) {
+            self.leases.update(&episode, |lease| {
+                new += u64::from(!lease.of_stranger);
+                (lease.of_stranger, lease.of_untried) = (true, is_untried);
+            });
         }
         self.allowances.note_leases(stranger, new, most);
         revoked.extend(ended);
@@ -151,15 +157,36 @@ impl Ledger {
 
     /// Ends the leases of `stranger` that it has had for too long, however often it renewed them.
     fn end_overdue(&mut self, now: Timestamp, stranger: NodeId) {
-        let is_overdue = |(id, lease): &(&EpisodeId, &Lease)| {
-            let has_ended = || id.lease_end().is_some_and(|end| end <= now);
-            lease.holder == stranger && (now.since(lease.since) >= self.longest(lease.place) || has_ended())
-        };
-        let overdue: Vec<EpisodeId> = self.leases.iter().filter(is_overdue).map(|(id, _)| *id).collect();
-        overdue.into_iter().for_each(|id| self.expire(id));
+        for episode in self.held_by(stranger) {
+            let lease = &self.leases[&episode];
+            let is_too_long = !lease.is_extended && now.since(lease.since) >= self.longest(lease.place);
+            if is_too_long || episode.lease_end().is_some_and(|end| end <= now) {
+                self.expire(episode);
+            }
+        }
     }
 
-    /// The longest time for which a stranger may have a lease on `place`.
+    /// Notes that a rollout of `gateway` has counted.
+    pub(super) fn note_merit(&mut self, gateway: NodeId) {
+        if self.merits.is_untried(gateway) {
+            for episode in self.held_by(gateway) {
+                self.leases.update(&episode, |lease| lease.of_untried = false);
+            }
+        }
+        self.merits.note(gateway);
+    }
+
+    /// The time that `stranger` gets beyond [`Ledger::longest`] if the next lease on `place` repeats an episode. Without
+    /// it, the longest episodes would never train in a job whose clients are all untrusted.
+    pub(super) fn extension(&self, stranger: NodeId, place: LeaseTarget) -> Option<Duration> {
+        let LeaseTarget::Group(id) = place else { return None };
+        let group = self.groups.get(&id)?;
+        let is_second_run = group.rollouts.len() + group.running.len() >= self.group_size();
+        let repeats = is_second_run || !group.lost_seeds.is_empty();
+        (repeats && !self.merits.is_untried(stranger)).then(|| self.job.spec.straggler_timeout())
+    }
+
+    /// The longest time for which a stranger may have the first run of an episode on `place`.
     pub(super) fn longest(&self, place: LeaseTarget) -> Duration {
         let usual = self.usual_length(place);
         usual.map_or(UNKNOWN_LENGTH_MAX, |usual| usual.max(LENGTH_MIN).saturating_mul(LENGTHS_MAX))

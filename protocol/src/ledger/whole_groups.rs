@@ -14,7 +14,7 @@ impl Ledger {
     /// # Errors
     /// The reason why no group is free.
     pub fn handle_group_claim(&mut self, now: Timestamp, holder: NodeId) -> Result<Vec<Assignment>, WaitReason> {
-        self.handle_timeout(now);
+        self.expire_leases(now);
         let spec = &self.job.spec;
         let place = if spec.has_callers_tasks() {
             Err(WaitReason::TasksOfCallers)
@@ -46,10 +46,7 @@ impl Ledger {
     /// A group without any episode. One that has some rollouts is started over only if no other can be opened, because
     /// clients that lease single episodes may still complete it.
     fn empty_group(&mut self, now: Timestamp) -> Result<GroupId, WaitReason> {
-        let (size, keeps) = (self.group_size(), self.keeps_places(now));
-        let idle = self.groups.iter().filter(|(id, g)| g.running.is_empty() && !(keeps && self.is_adopted(id)));
-        let idle = idle.filter(|(id, _)| !self.training.contains(id));
-        let emptiest = idle.map(|(id, g)| (g.rollouts.len(), *id)).filter(|(have, _)| *have < size).min();
+        let (size, emptiest) = (self.group_size(), self.groups.index().emptiest_idle(self.keeps_places(now)));
         let (have, max) = ((self.groups.len() * size) as u64, self.open_max());
         match emptiest {
             Some((0, id)) => Ok(id),
@@ -66,12 +63,12 @@ impl Ledger {
         old.running.iter().for_each(|episode| self.release_place(*episode));
         self.counts.ignored += old.rollouts.len() as u64;
         let (running, outrun, rollouts) = Default::default();
-        self.insert_group(OpenGroup { running, outrun, rollouts, attempts: 0, ..old })
+        self.insert_group(OpenGroup { running, outrun, rollouts, attempts: 0, is_adopted: false, ..old })
     }
 
     /// A second run of a late group of another holder. The same holder would only queue it behind the first.
     fn hedge_group(&mut self, now: Timestamp, holder: NodeId) -> Option<Vec<Assignment>> {
-        let slow = self.straggler_among(now, |lease| lease.holder != holder && lease.rival.is_none())?;
+        let slow = self.take_straggler(now, Some(holder), |lease| lease.rival.is_none())?;
         let running: Vec<EpisodeId> = match self.leases.get(&slow)?.place {
             LeaseTarget::Group(id) if self.groups.get(&id)?.running.len() < self.group_size() => {
                 let id = self.start_over(id);

@@ -66,6 +66,7 @@ fn clients_that_are_held_back_ask_the_later_the_more_they_are() {
     }
     assert_eq!(last, Duration::from_secs(2));
     // When leases have run out, one client of the crowd gets episodes, and clients that ask no more are forgotten.
+    l.handle_timeout(Timestamp(5_000));
     assert_eq!(l.handle_claim(Timestamp(5_000), crowd(0), 1, 0, &[]).0.len(), 1);
     assert_eq!(l.retry_after(), Duration::ZERO);
 }
@@ -87,7 +88,7 @@ fn a_block_takes_nothing_that_another_client_could_begin_at_once() {
     l.handle_committed(PolicyVersion(1), &batch.consumed());
     assert_eq!(l.running(), 16);
     assert!(l.handle_reserve(Timestamp(1), ALICE, 2, 0).is_empty());
-    l.handle_claim(Timestamp(3001), ALICE, 0, 0, &[]);
+    l.handle_timeout(Timestamp(3001));
     assert_eq!(l.handle_reserve(Timestamp(3001), ALICE, 2, 0).len(), 2);
 }
 

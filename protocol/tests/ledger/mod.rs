@@ -3,6 +3,7 @@
 mod adoption;
 mod batches;
 mod blocks;
+mod claim_work;
 mod failures;
 mod judging;
 mod long_jobs;

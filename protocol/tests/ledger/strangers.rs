@@ -76,6 +76,25 @@ fn where_the_usual_time_is_known_a_stranger_has_four_times_as_long() {
 }
 
 #[test]
+fn a_long_episode_of_a_stranger_runs_again_with_its_seed_and_may_then_take_until_the_straggler_timeout() {
+    for gives_up_first in [false, true] {
+        let mut l = ledger(wide());
+        let mut came = rollout_by(BOB, &asks(&mut l, 0, 1, &[]).0[0], 1.0);
+        came.rollout.ended = Timestamp(5000);
+        l.handle_timeout(Timestamp(5000));
+        assert_eq!(l.handle_rollout(came), Admission::Accepted);
+        let first = asks(&mut l, 5000, 1, &[]).0.remove(0);
+        assert_eq!(first.episode.lease_end(), Some(Timestamp(25_000)));
+        l.handle_timeout(Timestamp(25_000));
+        assert!(!gives_up_first || l.handle_abort(BOB, first.episode));
+        let again = asks(&mut l, 25_000, 1, &[]).0;
+        assert_eq!((again[0].seed, again[0].episode.lease_end()), (first.seed, Some(Timestamp(645_000))));
+        assert_eq!(asks(&mut l, 644_000, 0, &again).1, []);
+        assert_eq!(l.handle_rollout(rollout_by(BOB, &again[0], 1.0)), Admission::Accepted);
+    }
+}
+
+#[test]
 fn a_stranger_brings_a_new_leader_as_many_leases_as_it_may_have() {
     let former = |n: u8| {
         let mut a = claim(&mut ledger(wide()).counting_from(u64::from(n) << 20), BOB, 1).remove(0);

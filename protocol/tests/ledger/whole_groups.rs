@@ -54,6 +54,7 @@ fn a_late_group_gets_a_whole_second_run_on_another_node() {
     let late = groups.iter().rfind(|group| group[0].task.set == "b").unwrap();
     l.handle_timeout(Timestamp(100));
     groups.iter().filter(|group| *group != late).flatten().for_each(|a| end(&mut l, a, Some(1.0)));
+    l.handle_timeout(Timestamp(9000));
     assert!(l.handle_group_claim(Timestamp(9000), ALICE).is_err());
     let second = group(&mut l, 9000, BOB);
     assert_eq!((second.len(), second[0].group), (3, late[0].group));

@@ -104,6 +104,8 @@ pub struct NodeGroup {
     pub uplink_mbit_s: Option<f64>,
     /// Mbit/s that each of them can receive.
     pub downlink_mbit_s: Option<f64>,
+    /// The node through which they reach others that have a relay too.
+    pub relay: Option<String>,
 }
 
 /// How the nodes of a group came.

@@ -274,6 +274,15 @@ impl Reader<'_> {
             liars: Vec::new(),
         };
         let members = Members::of(&scenario);
+        for group in &raw.nodes {
+            let is_direct = |relay: &String| {
+                scenario.node_names().iter().any(|(name, of)| name == relay && scenario.nodes[*of].relay.is_none())
+            };
+            if let Some(relay) = group.get_ref().relay.as_ref().filter(|relay| !is_direct(relay)) {
+                let what = format!("expected the name of a node that has no relay itself, got {relay:?}");
+                return self.problem(group.span().start, "relay", what);
+            }
+        }
         for link in raw.links {
             let at = link.span().start;
             scenario.links.push(self.link(at, link.into_inner(), &scenario.network, &members)?);
@@ -433,6 +442,12 @@ mod tests {
         assert!(e.what.contains("slots"), "{e}");
         let e = wrong("[[fault]]\nkind = \"isolate\"\nat_s = 1\nnodes = \"leader\"\nperiod_s = 2\n");
         assert_eq!((e.line, e.key.as_str()), (12, "period_s"), "{e}");
+    }
+
+    #[test]
+    fn a_relay_is_a_node_that_needs_none() {
+        assert!(parse(&format!("{HEAD}relay = 'server-1'")).is_ok());
+        assert_eq!(["server-9", "client-1"].map(|name| wrong(&format!("relay = '{name}'")).key), ["relay"; 2]);
     }
 
     #[test]

@@ -159,6 +159,9 @@ impl SimNode {
         let store: SharedStore = self.disk.clone();
         let transport = around.network.transport(self.id);
         around.network.set_line(self.id, self.group.uplink_mbit_s, self.group.downlink_mbit_s);
+        if let Some(relay) = &self.group.relay {
+            around.network.set_relay(self.id, SimKey::named(relay).0);
+        }
         if around.mode == Mode::Membership {
             let running = self.start_member(around, scope, seed).await;
             self.running = Some(running);
@@ -227,6 +230,7 @@ impl SimNode {
             recorder: around.recorder.clone(),
         };
         CoreConfig {
+            mirror: None,
             record: NodeRecord {
                 node: self.id,
                 roles: roles.clone(),

@@ -1,5 +1,6 @@
 //! Jobs with `strangers = "checked"` on real processes: honest volunteers train the model, and liars do not.
 
+mod home_links;
 mod liar;
 
 use anyhow::{Context, ensure};
@@ -122,6 +123,11 @@ async fn liars_are_named_and_suspended_while_an_honest_volunteer_trains_the_mode
         honest.trained > 100 && honest.refused == 0 && false_ones.trained == 0 && false_ones.refused > 0,
         "{honest}; {false_ones}"
     );
+    let report = pool.mesh.root().join("report");
+    let summary = pool.mesh[0].cli_json(&["job", "report", &job, "--out", &report.display().to_string()]).await?;
+    let page = std::fs::read_to_string(report.join("index.html"))?;
+    ensure!(summary["unused"]["aborted"].as_u64() > Some(0) && page.contains("given back by clients"), "{summary}");
+    ensure!(summary["bottleneck"].is_string() && page.contains("The speed is limited by"), "{summary}");
     let http = reqwest::Client::builder().no_proxy().build()?;
     for (i, name) in [(0, "starling_volunteer_tokens_total"), (2, "starling_own_volunteer_tokens_total")] {
         let page = http.get(format!("{}/metrics", pool.mesh[i].http())).send().await?.text().await?;

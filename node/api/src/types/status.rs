@@ -5,7 +5,7 @@ use super::nodes::{Connection, Reach};
 use super::waits::Wait;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_protocol::node_status::{ClientCounts, MaintenanceStatus};
+use starling_protocol::node_status::{ClientCounts, MaintenanceStatus, SlowPeer};
 use starling_protocol::record::{DeviceRecord, HostedModel, Intake, Pause};
 use starling_protocol::{Hash, ModelName, NodeId, Timestamp};
 use std::collections::BTreeMap;
@@ -58,6 +58,9 @@ pub struct Status {
     /// The models whose running job has `strangers = "checked"`.
     #[serde(default)]
     pub open_to_volunteers: Vec<ModelName>,
+    /// Peers that have delayed this node within the last ten minutes.
+    #[serde(default)]
+    pub slow_peers: Vec<SlowPeer>,
 }
 
 /// The resources of the node's process.

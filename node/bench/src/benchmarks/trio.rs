@@ -136,6 +136,7 @@ pub(super) async fn start_member(
 
 fn core_config(node: NodeId, role: Role) -> CoreConfig {
     CoreConfig {
+        mirror: None,
         roles: vec![role],
         record: NodeRecord {
             node,

@@ -7,6 +7,7 @@
 
 mod delta;
 mod fetching;
+mod mirror;
 mod offers;
 mod serve;
 mod single_file;
@@ -16,13 +17,16 @@ mod uplink;
 mod weights;
 
 pub use fetching::Fetched;
+pub use mirror::{Mirror, MirroredFiles};
 pub(crate) use swarm::Swarm;
 
 use crate::TransferError;
 use crate::runtime::{Stopped, blocking};
+use crate::slow_peers::SlowPeers;
 use fetching::{Fetches, Fetching};
 use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::manifest::{DeltaManifest, FileList, Manifest, ManifestError};
+use starling_protocol::node_status::SlowPeer;
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, HAVE_MAX, Service};
 use starling_protocol::{Hash, NodeId};
 use starling_storage::files::{self, FilesWriter, PartialFile, SMALL_LEN_BYTES_MAX};
@@ -95,6 +99,7 @@ pub struct Blobs {
     registry: Arc<FileRegistry>,
     offers: Arc<offers::Offers>,
     swarm: Option<Arc<Swarm>>,
+    slow_peers: Arc<SlowPeers>,
 }
 
 impl std::fmt::Debug for Blobs {
@@ -115,7 +120,14 @@ impl Blobs {
             registry: Arc::default(),
             offers: Arc::default(),
             swarm: None,
+            slow_peers: Arc::default(),
         }
+    }
+
+    /// The peers that have offered chunks and not sent them.
+    #[must_use]
+    pub fn slow_peers(&self) -> Vec<SlowPeer> {
+        self.slow_peers.list()
     }
 
     /// Runs `work` where it may wait for the disk.
@@ -204,7 +216,7 @@ impl Blobs {
     }
 
     /// Whether all that `manifest` describes is stored here.
-    async fn is_held(&self, manifest: &Manifest) -> Result<bool, BlobError> {
+    pub(crate) async fn is_held(&self, manifest: &Manifest) -> Result<bool, BlobError> {
         let manifest = manifest.clone();
         self.in_store(move |store| blobs::is_held(store, &manifest)).await
     }
@@ -230,18 +242,23 @@ impl Blobs {
     /// Makes sure that the byte string of `manifest` is stored as a file.
     async fn hold_file(&self, manifest: &Manifest, peers: &[NodeId], fetching: &Fetching) -> Result<(), BlobError> {
         let _alone = self.registry.lock(Work::Fetch(manifest.hash, peers.to_vec())).await;
-        let (manifest, same) = (manifest.clone(), manifest.clone());
-        let resume = move |store: &SharedStore| match files::has_file(store, &manifest)? {
-            true => Ok(None),
-            false => PartialFile::resume(store, &manifest).map(Some),
-        };
-        let Some(file) = self.in_store(resume).await? else { return Ok(()) };
+        let Some(file) = self.resume(manifest).await? else { return Ok(()) };
         let wanted = (file.missing(), Target::File(file.into()));
         let Err(error) = transfer::fetch_chunks(self, wanted, peers, |len| fetching.came(len)).await else {
             return Ok(());
         };
         // A transfer from other peers writes the same bytes into the same file, and may have completed it.
+        let same = manifest.clone();
         if self.in_store(move |store| files::has_file(store, &same)).await? { Ok(()) } else { Err(error) }
+    }
+
+    /// What is here of the file of `manifest`; `None` if it is whole.
+    async fn resume(&self, manifest: &Manifest) -> Result<Option<PartialFile>, BlobError> {
+        let file = manifest.clone();
+        self.in_store(move |store| {
+            (!files::has_file(store, &file)?).then(|| PartialFile::resume(store, &file)).transpose()
+        })
+        .await
     }
 
     /// The list of the files that `manifest` describes.

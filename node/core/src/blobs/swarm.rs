@@ -11,11 +11,10 @@ use super::{BlobError, Blobs, HAVE_LIMIT};
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use starling_protocol::manifest::Manifest;
+use starling_protocol::node_status::Slowness;
 use starling_protocol::transfer::Outcome;
 use starling_protocol::wire::{BlobCall, BlobReply, OFFER_WANTED_MAX};
 use starling_protocol::{Hash, NodeId};
-use starling_storage::SharedStore;
-use starling_storage::files::{self, PartialFile};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,11 +96,8 @@ impl Blobs {
         let (mut alone, mut parts) = (Vec::new(), Vec::new());
         for (hash, file) in files {
             alone.push(self.registry.lock(Work::Fetch(hash, sources.to_vec())).await);
-            let resume = move |store: &SharedStore| {
-                (!files::has_file(store, &file)?).then(|| PartialFile::resume(store, &file)).transpose()
-            };
             // The ordinary transfer meets the same error, and reports it.
-            let Ok(file) = self.in_store(resume).await else { return };
+            let Ok(file) = self.resume(&file).await else { return };
             parts.extend(file.map(|file| (file.missing(), Target::File(file.into()))));
         }
         self.share(parts, fetching).await;
@@ -233,6 +229,7 @@ impl Download<'_> {
         let (key, response) = ((self.blobs.rank(&chunk.0), chunk), get(self.blobs, peer, chunk, CHUNK_LIMIT).await);
         let Outcome::Came { after } = response.outcome else {
             tracing::warn!(peer = %peer.short(), why = response.message, "a peer did not send a chunk that it had offered");
+            self.blobs.slow_peers.note(peer, Slowness::FalseOffer);
             self.state.lock().wanted.entry(key).and_modify(|it| it.asked_at = None);
             return Ok(false);
         };

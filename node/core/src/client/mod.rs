@@ -52,12 +52,14 @@ use tokio::time::{Instant, timeout};
 use crate::NodeCore;
 use crate::rollouts::{Ended, ReplicateError};
 use crate::runtime::spawn;
+use crate::slow_peers::SlowPeers;
 use agents::Agents;
 use block::Blocks;
 use leases::Leases;
 use pending::{Pending, Requests};
 use routing::Servers;
 use scoring::Scorers;
+use starling_protocol::node_status::SlowPeer;
 
 /// Time limits of a client, and the deployers that it trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,6 +121,7 @@ struct Inner {
     blocks: Mutex<Blocks>,
     agents: Mutex<Agents>,
     servers: Mutex<BTreeMap<ModelName, Servers>>,
+    slow_servers: SlowPeers,
     counts: Mutex<BTreeMap<ModelName, ClientCounts>>,
     /// Why the newest claim brought too few episodes, by model; `None`: its leader did not answer.
     held_back: Mutex<BTreeMap<ModelName, Option<WaitReason>>>,
@@ -175,6 +178,7 @@ impl Client {
             blocks: Mutex::default(),
             agents: Mutex::default(),
             servers: Mutex::default(),
+            slow_servers: SlowPeers::default(),
             counts: Mutex::default(),
             held_back: Mutex::default(),
             waits: Mutex::default(),
@@ -190,6 +194,12 @@ impl Client {
     #[must_use]
     pub fn core(&self) -> &Arc<NodeCore> {
         &self.0.core
+    }
+
+    /// The servers that completions have left because they were very slow.
+    #[must_use]
+    pub fn slow_servers(&self) -> Vec<SlowPeer> {
+        self.0.slow_servers.list()
     }
 
     /// Claims up to `want` episodes of `models` (all with a running job when empty) and renews the leases of `running`.

@@ -16,6 +16,8 @@ const AFFINITY: f64 = 1.5;
 const NOISE_S: f64 = 0.5;
 /// A running completion moves only to a server that is so many times as fast.
 const MOVE_GAIN: f64 = 2.0;
+/// The status names a server that a completion leaves, if another is so many times as fast.
+const NAMED_GAIN: f64 = 10.0;
 /// Streams that a server gets before it is measured, while measured ones can be had.
 const PROBES: u32 = 2;
 /// For so long a server's report holds that it trains or loads weights.
@@ -172,6 +174,14 @@ impl Servers {
         idle().filter(|_| may_probe).map(|it| it.server).or(best)
     }
 
+    /// Whether `server` is far slower than the fastest one, if each had a single stream.
+    pub(super) fn is_very_slow(&self, server: NodeId) -> bool {
+        let own = self.stats(server).speed.per_token(1);
+        let times = |stats: &ServerStats| stats.speed.per_token(1).or(stats.before_hold);
+        let best = self.0.lock().values().filter_map(times).reduce(f64::min);
+        own.zip(best).is_some_and(|(own, best)| own > NAMED_GAIN * best)
+    }
+
     /// Counts a stream to `server` while the guard lives.
     pub(super) fn count(&self, server: NodeId) -> OpenStream {
         self.add_streams(server, 1);
@@ -285,6 +295,8 @@ mod tests {
         assert_eq!(all.map(|it| burst.iter().filter(|stream| stream.server == it.server).count()), [16, 12, 0]);
         let moves = |from: usize| servers.faster_than(&servers.count(all[from].server), &all[..1], DEMAND, 100, true);
         assert_eq!([moves(1), moves(2)], [None, Some(all[0].server)]);
+        servers.note_tokens(all[0].server, 50, DEMAND.newest, DEMAND.newest);
+        assert_eq!(all.map(|it| servers.is_very_slow(it.server)), [false, false, true]);
     }
 
     #[tokio::test(start_paused = true)]

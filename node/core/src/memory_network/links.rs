@@ -84,6 +84,10 @@ pub(super) struct Access {
     busy_down: Option<Instant>,
     pub(super) uplink: Option<Line>,
     pub(super) downlink: Option<Line>,
+    /// The part of the uplink that carries other nodes' messages.
+    pub(super) relayed: Option<Line>,
+    /// The node through which peers that need a relay themselves reach this one.
+    pub(super) relay: Option<Slot>,
     /// Partitions refine cells; nodes of different cells do not hear each other.
     cell: u32,
     pub(super) connections: Connections<Slot>,
@@ -185,6 +189,14 @@ impl World {
             let sent = self.node_mut(from).access.uplink.as_mut().map(|line| line.carry(len));
             let received = self.node_mut(to).access.downlink.as_mut().map(|line| line.carry(len));
             at = sent.into_iter().chain(received).fold(at, Instant::max);
+            if let Some(relay) = self.node(from).access.relay.and(self.node(to).access.relay) {
+                let Access { uplink, downlink, relayed, .. } = &mut self.node_mut(relay).access;
+                at = [downlink, relayed, uplink]
+                    .into_iter()
+                    .flatten()
+                    .map(|line| line.carry(len))
+                    .fold(at, Instant::max);
+            }
         }
         let packets = i32::try_from(len.div_ceil(PACKET_LEN_BYTES).max(1)).unwrap_or(i32::MAX);
         let mut delay = Duration::ZERO;

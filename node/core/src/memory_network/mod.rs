@@ -329,6 +329,13 @@ impl MemoryNetwork {
         let slot = world.slot(node);
         let access = &mut world.node_mut(slot).access;
         (access.uplink, access.downlink) = (up.map(line::Line::new), down.map(line::Line::new));
+        // The default of `--relay`.
+        access.relayed = up.map(|up| line::Line::new((up / 4.0).max(4.0)));
+    }
+    /// Has messages to the node pass through `relay`, if their sender has a relay too. Only the bandwidth is modelled.
+    pub fn set_relay(&self, node: NodeId, relay: NodeId) {
+        let (slot, relay) = self.slots(node, relay);
+        self.0.lock().node_mut(slot).access.relay = Some(relay);
     }
     /// Counts chunks of [`STAND_IN_LEN_BYTES`] as whole ones from now on.
     pub fn use_stand_ins(&self) {

@@ -153,6 +153,7 @@ async fn start_node(network: &Arc<MemoryNetwork>, started: Instant, n: u8, run: 
     let node = id(n);
     let clock = control.clone();
     let config = CoreConfig {
+        mirror: None,
         maintenance: MaintenanceConfig::default(),
         roles: vec![role],
         record: record(node, role),

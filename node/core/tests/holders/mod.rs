@@ -188,6 +188,7 @@ impl World {
         let transport = self.network.transport(node).shared();
         let (started, run) = (self.started, self.runs);
         let config = CoreConfig {
+            mirror: None,
             roles: vec![role],
             record: record(node, role),
             invitation,

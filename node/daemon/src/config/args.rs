@@ -38,6 +38,10 @@ pub struct RunArgs {
     /// file. The name before `=` defaults to the name of the directory or file. Can be repeated.
     #[arg(long, value_name = "[NAME=]PATH")]
     pub model: Vec<String>,
+    /// Server role: take a model's base weights from the Hugging Face Hub or its cache instead of from peers, if they
+    /// are those of a public, ungated repository. No token is sent, and the mesh's hashes are checked.
+    #[arg(long)]
+    pub base_from_hub: bool,
     /// The weight format for inference: f32 as in training, or bf16 or q8_0. These need a half or a quarter of the
     /// memory and memory bandwidth, but sample from weights that differ slightly from the trained ones.
     #[arg(long, default_value = "f32", value_name = "FORMAT")]

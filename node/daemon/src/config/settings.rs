@@ -67,6 +67,8 @@ pub struct RunSettings {
     pub models: Vec<ModelName>,
     /// Models to create on the mesh: name and folder or file.
     pub bring: Vec<(ModelName, PathBuf)>,
+    /// Whether base models may come from the Hub.
+    pub base_from_hub: bool,
     /// The device that computes.
     pub device: DeviceChoice,
     /// `--engine`, or vLLM where options for several GPUs are given; [`Self::engine_choice`] also considers `--device`.
@@ -134,6 +136,9 @@ impl RunSettings {
         if !args.model.is_empty() && !roles.contains(&Role::Server) {
             bail!("--model: only with the server role, add --role server");
         }
+        if args.base_from_hub && !roles.contains(&Role::Server) {
+            bail!("--base-from-hub: only with the server role, add --role server");
+        }
         let agent = agents::runner(&args.agents, data, http.listen).map_err(|e| Refused::Agents.mark(e))?;
         let engine = args.engine.engine.parse().context("--engine")?;
         if engine == EngineChoice::Builtin && args.engine.engine_python.is_some() {
@@ -171,6 +176,7 @@ impl RunSettings {
                 .map_err(|e| Refused::Agents.mark(e))?,
             models: args.models.iter().map(|m| m.parse()).collect::<Result<_, _>>().context("--models")?,
             bring: args.model.iter().map(|m| model_source(m)).collect::<anyhow::Result<_>>()?,
+            base_from_hub: args.base_from_hub,
             weight_format: args.weight_format.parse().context("--weight-format")?,
             device: args.device.parse().context("--device")?,
             engine,

@@ -15,6 +15,7 @@ use crate::serving::agentjet::NodeTraining;
 use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
 use crate::serving::host::GatewayHost;
+use crate::serving::hub_mirror::HubMirror;
 use crate::serving::judge;
 use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::model_loading::{Arrivals, Stage};
@@ -356,6 +357,7 @@ fn core_config(
             ..GroupConfig::with_times(settings.heartbeat, settings.election_timeout)
         },
         compute,
+        mirror: settings.base_from_hub.then(|| Arc::new(HubMirror) as _),
         seed: rand::random(),
         clock: Arc::new(wall_clock),
     }

@@ -5,6 +5,7 @@ pub mod backend;
 pub mod bundles;
 pub mod embedded;
 pub mod host;
+pub(crate) mod hub_mirror;
 pub mod judge;
 pub mod model_files;
 pub(crate) mod model_import;

@@ -186,6 +186,20 @@ async fn each_model_is_called_by_role_or_name_and_ends_with_its_own_reward() {
 }
 
 #[tokio::test]
+async fn a_wait_for_any_model_of_the_mesh_stops_the_agents_clock() {
+    let w = World::new();
+    let (episode, key) = w.begin().await;
+    for model in ["planner", "solver", "judge"] {
+        let body = json!({ "model": model, "messages": [user("hi")], "stream": true }).to_string();
+        let request = Request::post("/v1/chat/completions").header("authorization", format!("Bearer {key}"));
+        let response = w.gateway.router().oneshot(request.body(Body::from(body)).unwrap()).await.unwrap();
+        assert!(w.gateway.awaits_model(episode), "{model}");
+        response.into_body().collect().await.unwrap();
+        assert!(!w.gateway.awaits_model(episode), "{model}");
+    }
+}
+
+#[tokio::test]
 async fn a_model_that_was_not_called_learns_nothing() {
     let w = World::new();
     let (episode, key) = w.begin().await;

@@ -24,6 +24,15 @@ pub(super) enum Failure {
 }
 
 impl Failure {
+    pub(super) fn broken(name: &HubName, error: reqwest::Error) -> Self {
+        Self::Transient(anyhow!("cannot get {name} from the Hugging Face Hub: {}", explain(error)))
+    }
+
+    /// For a caller that has another source, and so need not wait for minutes.
+    pub(super) fn without_rate_limit_wait(self) -> Self {
+        if let Self::RateLimited(error, _) = self { Self::Transient(error) } else { self }
+    }
+
     pub(super) fn error(&self) -> &anyhow::Error {
         let (Self::Permanent(error) | Self::Transient(error) | Self::RateLimited(error, _)) = self;
         error
@@ -74,17 +83,22 @@ pub(super) struct HubClient<'a> {
 }
 
 impl<'a> HubClient<'a> {
+    /// A client with the user's token, if there is one.
     pub(super) fn new(kind: RepositoryKind, name: &'a HubName) -> anyhow::Result<Self> {
+        let stored = || std::fs::read_to_string(configured_path(&["HF_TOKEN_PATH"], "token")).ok();
+        let token = variable("HF_TOKEN").or_else(stored).map(|token| token.trim().to_owned());
+        let token = token.filter(|token| !token.is_empty() && !is_set("HF_HUB_DISABLE_IMPLICIT_TOKEN"));
+        Ok(Self { token, ..Self::anonymous(kind, name)? })
+    }
+
+    pub(super) fn anonymous(kind: RepositoryKind, name: &'a HubName) -> anyhow::Result<Self> {
         let endpoint = variable("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".into());
         let endpoint: Url = endpoint.parse().context("HF_ENDPOINT: expected a URL")?;
         let http = reqwest::Client::builder().connect_timeout(CONNECT_TIME_MAX).read_timeout(SILENCE_MAX);
         let http = http.user_agent(concat!("starling/", env!("CARGO_PKG_VERSION"))).build();
         let http =
             http.context("expected CA certificates for the Hub, found none: install the package ca-certificates")?;
-        let stored = || std::fs::read_to_string(configured_path(&["HF_TOKEN_PATH"], "token")).ok();
-        let token = variable("HF_TOKEN").or_else(stored).map(|token| token.trim().to_owned());
-        let token = token.filter(|token| !token.is_empty() && !is_set("HF_HUB_DISABLE_IMPLICIT_TOKEN"));
-        Ok(Self { http, endpoint, token, kind, name })
+        Ok(Self { http, endpoint, token: None, kind, name })
     }
 
     pub(super) fn api_url(&self, route: &str, revision: &str) -> Url {
@@ -138,7 +152,7 @@ impl<'a> HubClient<'a> {
     }
 
     pub(super) fn broken(&self, error: reqwest::Error) -> Failure {
-        Failure::Transient(anyhow!("cannot get {} from the Hugging Face Hub: {}", self.name, explain(error)))
+        Failure::broken(self.name, error)
     }
 }
 

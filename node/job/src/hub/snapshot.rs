@@ -41,11 +41,18 @@ pub(crate) struct HubFile {
 }
 
 #[derive(Deserialize)]
-struct Revision {
+pub(super) struct Revision {
     sha: String,
     private: Option<bool>,
     /// `false`, or the kind of approval.
     gated: Option<Value>,
+}
+
+impl Revision {
+    /// Whether the repository is gated or private.
+    pub(super) fn is_gated(&self) -> bool {
+        self.private == Some(true) || self.gated.as_ref().is_some_and(|gated| *gated != false)
+    }
 }
 
 #[derive(Deserialize)]
@@ -68,15 +75,14 @@ struct Lfs {
 impl Snapshot {
     /// Lists a repository. After any failure, a commit that the cache has for this name is used at once.
     pub(crate) async fn of(kind: RepositoryKind, name: &HubName) -> anyhow::Result<Self> {
-        let cache = configured_path(&["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"], "hub");
-        let cache = cache.join(format!("{kind}s--{}--{}", name.owner, name.name));
+        let cache = cache_of(kind, name);
         let (client, mut retries) = (HubClient::new(kind, name)?, Retries::up_to(RETRIES));
         let (commit, is_gated, files) = loop {
             match list(&client, name).await {
-                Ok((Revision { sha, private, gated }, files)) => {
+                Ok((revision, files)) => {
                     // A shared cache may be read-only, and complete.
-                    drop(remember(&cache, name, &sha, &files));
-                    break (sha, private == Some(true) || gated.is_some_and(|gated| gated != false), files);
+                    drop(remember(&cache, name, &revision.sha, &files));
+                    break (revision.sha.clone(), revision.is_gated(), files);
                 }
                 Err(failure) => match cached(&cache, kind, name) {
                     Some((commit, files)) => {
@@ -97,9 +103,19 @@ impl Snapshot {
     }
 }
 
-async fn list(client: &HubClient<'_>, name: &HubName) -> Result<(Revision, Files), Failure> {
+/// The directory of a repository in the cache.
+pub(super) fn cache_of(kind: RepositoryKind, name: &HubName) -> PathBuf {
+    let cache = configured_path(&["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"], "hub");
+    cache.join(format!("{kind}s--{}--{}", name.owner, name.name))
+}
+
+pub(super) async fn revision_of(client: &HubClient<'_>, name: &HubName) -> Result<Revision, Failure> {
     let response = client.get(client.api_url("revision", name.revision()), 0).await?;
-    let revision: Revision = response.json().await.map_err(|error| client.broken(error))?;
+    response.json().await.map_err(|error| client.broken(error))
+}
+
+async fn list(client: &HubClient<'_>, name: &HubName) -> Result<(Revision, Files), Failure> {
+    let revision = revision_of(client, name).await?;
     if !is_hex(&revision.sha, 40) {
         return Err(Failure::Permanent(anyhow!("the Hub names no commit of {name}")));
     }

@@ -157,6 +157,15 @@ impl JobFile {
         Ok(ReadJob { submission, task_sets, first_task, model_on_hub, teacher_on_hub })
     }
 
+    /// Volunteers get new weights late and sample slowly, so their jobs need more room. Former adapters cost the trainer
+    /// little memory, and the leader uses the room only as far as it pays, which it cannot do with callers' tasks.
+    fn default_staleness(&self) -> u32 {
+        let has_volunteers = matches!(self.strangers, StrangersChoice::Checked);
+        let has_own_tasks = matches!(self.tasks, Some(TasksChoice::Sets(_)));
+        let is_corrected = !self.algorithm.spec(self.sampling.max_tokens).ignores_sampler();
+        if has_volunteers && has_own_tasks && is_corrected && self.trainer.lora.is_some() { 4 } else { 1 }
+    }
+
     fn without_tasks(&self) -> anyhow::Result<JobSpec> {
         let SamplingTable { temperature, top_p, top_k, max_tokens } = self.sampling;
         let (own, t) = (self.model.name(), &self.trainer);
@@ -170,7 +179,7 @@ impl JobFile {
             groups_per_step: self.groups_per_step,
             group_size: self.group_size,
             collection: self.collection.unwrap_or(self.algorithm.0.preset.collection()),
-            staleness_max: self.staleness_max,
+            staleness_max: self.staleness_max.unwrap_or_else(|| self.default_staleness()),
             straggler_timeout_s: self.straggler_timeout_s,
             replication: self.replication,
             lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),

@@ -226,3 +226,12 @@ fn an_evaluation_has_episodes_unless_none_are_typed() {
     }
     assert!(evaluation("at_end=true,samples=0").unwrap_err().to_string().contains("evaluate.samples"));
 }
+
+#[test]
+fn only_a_lora_job_with_volunteers_and_an_importance_ratio_allows_a_staleness_of_four_by_default() {
+    let staleness = |keys: &[&str]| job(&keys.join("\n")).unwrap().staleness_max;
+    let (lora, checked) = ("trainer.lora.rank=4", "strangers='checked'");
+    assert_eq!([staleness(&[lora, checked]), staleness(&[lora, "strangers='trusted'"])], [4, 1]);
+    assert_eq!([staleness(&[lora]), staleness(&[checked]), staleness(&[lora, checked, "algorithm='rloo'"])], [1; 3]);
+    assert_eq!(staleness(&[lora, checked, "staleness_max=0"]), 0);
+}

@@ -3,7 +3,7 @@
 use super::choice::{meant, running_or_newest, whole_job};
 use super::leader::{Failures, details, doing};
 use crate::report;
-use crate::report::history::JobHistory;
+use crate::report::history::{JobHistory, Step};
 use crate::report::{Note, Page, Tone, term_marks};
 use serde::Serialize;
 use starling_api::client::AdminClient;
@@ -13,7 +13,9 @@ use starling_api::terminal::plain;
 use starling_api::types::jobs::StepsQuery;
 use starling_api::types::models::ModelDetails;
 use starling_protocol::control::{EvaluationCompleted, JobEnd};
+use starling_protocol::ledger::Bottleneck;
 use starling_protocol::status::LedgerStatus;
+use starling_protocol::step::UnusedEpisodes;
 use starling_protocol::{JobId, ModelName};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -34,6 +36,10 @@ struct Summary<'a> {
     terms: Vec<u64>,
     episodes: u64,
     groups_uninformative: u64,
+    /// What limited most of its steps.
+    bottleneck: Option<Bottleneck>,
+    /// The episodes that did not train, up to the last step.
+    unused: Option<UnusedEpisodes>,
     /// The counters of the model's leader while the job runs.
     leader: Option<&'a LedgerStatus>,
     page: PathBuf,
@@ -66,6 +72,8 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         terms: history.terms().iter().map(|(term, ..)| term.0).collect(),
         episodes: history.steps.iter().flat_map(|s| s.metrics.episodes.values()).sum(),
         groups_uninformative: history.steps.iter().map(|s| s.metrics.groups_uninformative).sum(),
+        bottleneck: bottleneck(&history.steps).or(leader.and_then(|leader| leader.bottleneck)),
+        unused: unused(&history.steps),
         leader,
         page: dir.join("index.html"),
     };
@@ -82,7 +90,7 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         history: &history,
         marks: term_marks(&history),
         agents: agent_names(&status),
-        facts: leader.map(facts).unwrap_or_default(),
+        facts: facts(&summary),
     };
     report::write(&dir, &page, &summary)?;
     print(json, &summary, || format!("{} has the curves of job {}", dir.join("index.html").display(), plain(name)))
@@ -102,17 +110,33 @@ fn agent_names(status: &ModelDetails) -> BTreeMap<String, String> {
     bundles.map(|bundle| (bundle.bundle.to_string(), bundle.name.clone())).collect()
 }
 
-/// Episodes that did not train, by cause, as far as the leader of this term counts them.
-fn facts(leader: &LedgerStatus) -> Vec<(&'static str, String)> {
-    let counts = [
-        ("Episodes given up since the newest change of leader", leader.aborted),
-        ("Leases that expired since then", leader.leases_expired),
-        ("Rollouts too old to train on since then", leader.stale_dropped),
-        ("Episodes past the straggler timeout since then", leader.given_up),
-        ("Rollouts that were refused since then", leader.rollouts_invalid),
-    ];
-    let limit = leader.bottleneck.map(|bottleneck| ("The speed is limited by", bottleneck.to_string()));
-    counts.map(|(name, count)| (name, count.to_string())).into_iter().chain(limit).collect()
+/// What limited most of the steps.
+fn bottleneck(steps: &[Step]) -> Option<Bottleneck> {
+    let mut counts = BTreeMap::<Bottleneck, u64>::new();
+    steps.iter().filter_map(|step| step.metrics.bottleneck).for_each(|it| *counts.entry(it).or_default() += 1);
+    counts.into_iter().max_by_key(|(_, count)| *count).map(|(bottleneck, _)| bottleneck)
+}
+
+/// The episodes that did not train, if any step has counted them.
+fn unused(steps: &[Step]) -> Option<UnusedEpisodes> {
+    let mut counted = steps.iter().filter_map(|step| step.metrics.unused).peekable();
+    counted.peek().is_some().then(|| counted.sum())
+}
+
+/// What limits the job, and its lost work. Only the leader of a running job knows that of its present term.
+fn facts(summary: &Summary<'_>) -> Vec<(&'static str, String)> {
+    let limit = summary.bottleneck.map(|bottleneck| ("The speed is limited by", bottleneck.to_string()));
+    let unused = summary.unused.map(|unused| ("Episodes that did not train, up to the last step", unused.to_string()));
+    let of_term = summary.leader.into_iter().flat_map(|leader| {
+        [
+            ("Episodes given up since the newest change of leader", leader.aborted),
+            ("Leases that expired since then", leader.leases_expired),
+            ("Rollouts too old to train on since then", leader.stale_dropped),
+            ("Episodes past the straggler timeout since then", leader.given_up),
+            ("Rollouts that were refused since then", leader.rollouts_invalid),
+        ]
+    });
+    limit.into_iter().chain(unused).chain(of_term.map(|(name, count)| (name, count.to_string()))).collect()
 }
 
 #[cfg(test)]

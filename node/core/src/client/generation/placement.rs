@@ -7,6 +7,7 @@ use super::Generation;
 use crate::client::Inner;
 use crate::client::routing::{Candidate, Demand, OpenStream};
 use crate::client::servers::Candidates;
+use starling_protocol::node_status::Slowness;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::{MOVES_MAX, Receipt, SignedPart, TurnReceipt};
 use starling_protocol::volunteers::Volunteers;
@@ -154,6 +155,9 @@ impl Generation {
             return;
         };
         tracing::debug!(from = %from.short(), to = %to.short(), tokens = len, "a completion moves to a faster server");
+        if !attempt.stream.is_held && self.servers.is_very_slow(from) {
+            self.inner.slow_servers.note(from, Slowness::SlowTokens);
+        }
         if permitted.first == Some(from) && !attempt.stream.is_held {
             self.inner.leases.note_moved(self.request.episode);
         }

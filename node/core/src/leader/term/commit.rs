@@ -14,6 +14,7 @@ use starling_protocol::NodeId;
 use starling_protocol::control::{Applied, ControlEntry, StepCommitted, StepMetrics};
 use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
 use starling_protocol::planted::{self, Bug};
+use starling_protocol::step::UnusedEpisodes;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use tokio::time::{Instant, timeout};
@@ -64,6 +65,7 @@ impl JobRun<'_> {
         let consumed = t.batch.consumed();
         let mut metrics =
             StepMetrics { train_ms, replicate_ms: millis(replicating), ..self.metrics(&t, &stepped.report) };
+        self.add_use_of_pool(&mut metrics);
         self.warnings.observe(&self.leader.model, &t, &mut metrics);
         let of_volunteers = metrics.volunteers.clone();
         // I2, I3: the log takes the step only if `parent` is still the current version and no step consumed these
@@ -85,8 +87,8 @@ impl JobRun<'_> {
             merged: new_base.filter(|_| before.weights.as_ref().is_some_and(|w| w.content == Content::Adapted)),
         };
         let facts = words::step(&step.metrics);
-        let entry = |step| ControlEntry::StepCommitted(Box::new(step));
-        self.propose_or(entry(step.clone()), || entry(step.for_older_voters())).await?;
+        self.propose_or(step, StepCommitted::for_older_voters, |step| ControlEntry::StepCommitted(Box::new(step)))
+            .await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
         self.leader.pool.lock().handle_step(self.leader.now(), &of_volunteers);
         context.hosting.note_step(&self.leader.model);
@@ -134,6 +136,15 @@ impl JobRun<'_> {
         metrics
     }
 
+    /// Adds what limits the job, and the episodes that went unused since the last call.
+    fn add_use_of_pool(&mut self, metrics: &mut StepMetrics) {
+        let of_ledger = self.leader.with_ledger(|l| (l.bottleneck(), l.counts().clone()));
+        let Some((bottleneck, counts)) = of_ledger.filter(|_| !self.spec.supervised) else { return };
+        (metrics.bottleneck, metrics.unused) =
+            (bottleneck, Some(UnusedEpisodes::between(&self.logged_counts, &counts)));
+        self.logged_counts = counts;
+    }
+
     /// Has a second node hold new weights. Waits, and reports it, while a live holder exists but none takes them.
     async fn place(&self, manifests: Vec<Manifest>, delta: Option<DeltaManifest>) -> Result<Vec<NodeId>, TermError> {
         let refused = |peer: NodeId, why: TransferError| {
@@ -148,15 +159,20 @@ impl JobRun<'_> {
         placed.map_err(|e| TermError::StepLost(Box::new(e)))
     }
 
-    /// Proposes `entry`, or what `older` makes while a voter does not know all of it.
-    pub(super) async fn propose_or(
+    /// Proposes the `entry` of `record`, or of what `older` makes of it, for as long as a voter does not know all of it.
+    pub(super) async fn propose_or<T: Clone>(
         &self,
-        entry: ControlEntry,
-        older: impl FnOnce() -> ControlEntry,
+        mut record: T,
+        older: fn(T) -> T,
+        entry: fn(T) -> ControlEntry,
     ) -> Result<(), TermError> {
-        match self.propose(entry).await {
-            Err(TermError::Propose(ProposeError::Outdated(_))) => self.propose(older()).await,
-            outcome => outcome,
+        loop {
+            let proposed = entry(record.clone());
+            let has_older_form = proposed.revision() > 0;
+            match self.propose(proposed).await {
+                Err(TermError::Propose(ProposeError::Outdated(_))) if has_older_form => record = older(record),
+                outcome => return outcome,
+            }
         }
     }
 

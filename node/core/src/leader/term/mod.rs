@@ -22,10 +22,10 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use starling_checkpoint::ModelShape;
 use starling_compute::{ComputeError, StepInput, Stepped, TrainerHealth};
-use starling_protocol::control::{ControlEntry, JobEnd, JobState, ModelState};
+use starling_protocol::control::{ControlEntry, EvaluationCompleted, JobEnd, JobState, ModelState};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, Ledger, ModelLimits, TrainingBatch, continuing};
+use starling_protocol::ledger::{Admission, Ledger, LedgerCounts, ModelLimits, TrainingBatch, continuing};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Strangers;
 use starling_protocol::volunteers::Fault;
@@ -194,6 +194,8 @@ struct JobRun<'a> {
     /// Whether a step has changed the optimizer's state since it was last saved.
     state_has_changed: bool,
     warnings: StepWarnings,
+    /// The ledger's counts when the last step was proposed.
+    logged_counts: LedgerCounts,
     source: Box<dyn BatchSource>,
     limits: ModelLimits,
     spec: Arc<JobSpec>,
@@ -276,6 +278,7 @@ impl<'a> JobRun<'a> {
             state_has_changed: false,
             base_is_new,
             warnings: StepWarnings::new(run_spec.trainer.mismatch_kl_alarm),
+            logged_counts: LedgerCounts::default(),
             source: source::for_job(&run_spec, scorer.clone()),
             limits,
             spec: Arc::new(run_spec),
@@ -445,8 +448,8 @@ impl<'a> JobRun<'a> {
         if let Some(e) = evaluated.and_then(|e| self.held_out.complete(self.leader, &*self.source, e)) {
             let (when, scores) = (words::when(e.phase), words::scores(&e.scores));
             tracing::info!(model = %self.leader.model, version = %e.version, "evaluated {when}: {scores}");
-            let entry = ControlEntry::EvaluationCompleted;
-            self.propose_or(entry(e.clone()), || entry(e.clone().for_older_voters())).await?;
+            self.propose_or(e.clone(), EvaluationCompleted::for_older_voters, ControlEntry::EvaluationCompleted)
+                .await?;
             self.leader.with_ledger(|l| l.handle_evaluated(e));
             (self.collecting_since, self.may_lack_pin) = (Instant::now(), true);
         }

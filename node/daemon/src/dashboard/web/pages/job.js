@@ -90,8 +90,10 @@ function view(view) {
     ),
     section(
       "What is the bottleneck?",
-      own.length ? times(own, isCurrent && led?.ledger?.bottleneck) : empty("Known after the first step."),
-      isCurrent && led?.ledger && ledger(led.ledger),
+      own.length
+        ? times(own, (isCurrent && led?.ledger?.bottleneck) || own.at(-1).metrics.bottleneck)
+        : empty("Known after the first step."),
+      isCurrent && led?.ledger ? ledger(led.ledger) : own.some((step) => step.metrics.unused) && unused(own),
     ),
     led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1)).job === id && volunteers(view, led.volunteers),
     own.length > 1 && section("How does training go?", h("div", { class: "small-charts" }, health(own))),
@@ -120,7 +122,7 @@ function stop(job) {
   return h("p", { key: "stop" }, h("button", { type: "button", onclick: ask }, "Stop the job"));
 }
 
-/** @param {any[]} own @param {string} bottleneck as the leader has measured it, if the job runs */
+/** @param {any[]} own @param {string} bottleneck as the leader has measured it */
 function times(own, bottleneck) {
   const { times, whole, words } = phases(own);
   /** @type {[string, number, string][]} */
@@ -181,6 +183,18 @@ function ledger(ledger) {
     ["Refused as not genuine", ledger.rollouts_invalid],
     ["Too stale to train", ledger.stale_dropped],
     ["Past the straggler timeout", ledger.given_up],
+  ]);
+}
+
+/** The episodes that did not train, in a job that has no ledger any more. @param {any[]} own */
+function unused(own) {
+  const sum = (/** @type {string} */ cause) => own.reduce((sum, step) => sum + (step.metrics.unused?.[cause] ?? 0), 0);
+  return facts([
+    ["Given back by clients", sum("aborted")],
+    ["Leases that expired", sum("expired")],
+    ["Too stale to train", sum("stale")],
+    ["Past the straggler timeout", sum("given_up")],
+    ["Run twice", sum("second_runs")],
   ]);
 }
 
