@@ -1,9 +1,11 @@
 //! What the node and the worker say to each other. `worker/coordinator.py` has a method for each call.
 
+use super::prefix_tree::TreeShape;
 use serde::{Deserialize, Serialize};
 use starling_checkpoint::optimizer_state::StatePart;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
+use std::borrow::Cow;
 use std::path::Path;
 
 /// A payload has f32 values unless its call says otherwise.
@@ -22,6 +24,8 @@ pub(super) enum Call<'a> {
         /// Tokens on which the worker checks its output layer and measures activations.
         probe: &'a [u32],
     },
+    /// Compares packed samples of these tokens with separate ones. Answered with [`Packing`].
+    ChoosePacking { probe: &'a [u32] },
     /// One pass for each of the first ranks. The reply's payload has the log-probability, the entropy and the margin of
     /// each target. `age` is that of kept weights, from 1; 0 stands for the current ones.
     Logprobs { passes: &'a [PassSamples<'a>], of_reference: bool, age: usize },
@@ -68,7 +72,9 @@ impl From<StatePart> for Part {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct PassSamples<'a> {
     /// The tokens that are computed. The worker pads each row to the longest one.
-    pub(super) rows: Vec<&'a [u32]>,
+    pub(super) rows: Vec<Cow<'a, [u32]>>,
+    /// Set if there is one row, with several samples in it.
+    pub(super) tree: Option<TreeShape>,
     /// For each target, the index of the token that predicts it among the padded rows.
     pub(super) places: Vec<usize>,
     pub(super) targets: Vec<u32>,
@@ -99,6 +105,19 @@ pub(super) struct Loaded {
     pub(super) activations: Activations,
     /// What the fullest GPU has left for passes.
     pub(super) free_bytes: Option<u64>,
+}
+
+/// How the worker computes samples that share a row.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Packing {
+    /// With FlexAttention, which skips what a token does not see.
+    Sparse,
+    /// With SDPA, which computes every pair of the row's tokens and needs so much memory for its masks.
+    /// On a GPU there is a reason for that.
+    Dense { pair_bytes: u64, why_not_flex: Option<String> },
+    /// Not at all, for this reason.
+    Refused(String),
 }
 
 #[derive(Debug, Deserialize)]

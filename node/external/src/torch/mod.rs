@@ -7,6 +7,7 @@ mod calls;
 mod files;
 mod link;
 mod passes;
+mod prefix_tree;
 mod remote_rank;
 mod sources;
 mod training;
@@ -14,9 +15,9 @@ mod training;
 pub use remote_rank::run_remote_rank;
 
 use crate::{ModelDir, Placement, Probe, Python, RemoteRanks};
-use calls::{Call, CheckpointTensor, Loaded};
+use calls::{Call, CheckpointTensor, Loaded, Packing};
 use link::Link;
-use passes::PassLimits;
+use passes::{PairCost, PassLimits};
 use serde::de::DeserializeOwned;
 use starling_checkpoint::lora::AdapterLayout;
 use starling_compute::train::driver::{self, TrainableModel};
@@ -41,7 +42,7 @@ pub struct TorchStart {
     /// One rank for each of its processes. Several ranks shard the model with FSDP.
     pub placement: Placement,
     pub remote: Option<RemoteRanks>,
-    /// `threads`, `nice` and `share_prefixes` are not read. `activation_bytes` is that of a rank, and at most what its GPU has free.
+    /// `threads` and `nice` are not read. `activation_bytes` is that of a rank, and at most what its GPU has free.
     pub config: TrainerConfig,
     /// The weights to train, or the frozen base of adapters.
     pub base: Arc<ModelDir>,
@@ -82,6 +83,8 @@ pub struct TorchTrainer {
     /// That of the current weights, once it was computed.
     probe: Option<Probe>,
     pass_time: Duration,
+    /// Tokens of the last step that its gradients' passes had in common with another sample.
+    tokens_shared: u64,
     is_lost_to_batch: bool,
 }
 
@@ -122,6 +125,7 @@ impl TorchTrainer {
                 ranks: placement.devices.processes() + remote.map_or(0, |remote| remote.count),
                 always_checkpoints: config.gradient_checkpointing,
                 activations: loaded.activations,
+                packing: None,
             },
             halved_tokens: config.micro_batch_tokens,
             adapters: layout,
@@ -136,10 +140,34 @@ impl TorchTrainer {
             former_versions: 0,
             probe: None,
             pass_time: Duration::ZERO,
+            tokens_shared: 0,
             is_lost_to_batch: false,
         };
+        if trainer.config.share_prefixes {
+            trainer.limits.packing = trainer.choose_packing()?;
+        }
         trainer.restore(optimizer_state.as_deref(), adapters.as_deref())?;
         Ok(trainer)
+    }
+
+    /// The cost of attention in packed rows; `None` if they would be wrong for this model or device.
+    fn choose_packing(&mut self) -> Result<Option<PairCost>, TrainError> {
+        let shape = self.base.shape();
+        let (probe, attention) = (Probe::tokens(shape.vocab_size), 2 * shape.layers * shape.hidden_size);
+        // It compiles kernels, and computes up to two pairs of passes.
+        let chosen = self.link.call(&Call::ChoosePacking { probe: &probe }, &[], 3 * self.patience());
+        Ok(match chosen.map_err(|e| self.link.give_up(e))? {
+            Packing::Sparse => Some(PairCost::default()),
+            Packing::Dense { pair_bytes, why_not_flex } => {
+                why_not_flex
+                    .inspect(|why| tracing::warn!("packed samples use the slower SDPA, and not FlexAttention: {why}"));
+                Some(PairCost { tokens: attention as f64 / self.parameters as f64, bytes: pair_bytes })
+            }
+            Packing::Refused(why) => {
+                tracing::warn!("samples are not packed, so shared prefixes are computed for each of them: {why}");
+                None
+            }
+        })
     }
 
     /// Learning rate of later updates. A value that is not finite and above 0 is ignored with a warning.
@@ -154,13 +182,13 @@ impl TorchTrainer {
     /// be undone.
     pub fn step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
         let (config, before) = (self.config.clone(), self.updates);
-        self.pass_time = Duration::ZERO;
+        (self.pass_time, self.tokens_shared) = (Duration::ZERO, 0);
         // A step that failed, or whose gradient was zero, has left it in the memory that the first passes need.
         if self.has_gradient {
             self.clear_gradient()?;
         }
         let outcome = driver::step(self, &config, batch).inspect_err(|_| self.former_versions = 0);
-        outcome.map_err(|error| match error {
+        outcome.map(|report| StepReport { tokens_shared: self.tokens_shared, ..report }).map_err(|error| match error {
             TrainError::Lost { .. } | TrainError::Stopped => error,
             _ if self.updates == before => error,
             _ => {

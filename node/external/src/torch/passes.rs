@@ -1,6 +1,7 @@
-//! How samples are cut into padded passes that fit the memory, and how these are balanced among ranks.
+//! How samples are cut into packed or padded passes that fit the memory, and how these are balanced among ranks.
 
 use super::calls::{Activations, PassSamples};
+use super::prefix_tree::PrefixTree;
 use starling_compute::Sample;
 use starling_compute::train::driver::TokenScore;
 use std::cmp::Reverse;
@@ -9,7 +10,7 @@ use std::cmp::Reverse;
 const UNCHECKPOINTED_BYTES_MAX: u64 = 2 << 30;
 /// Padding of a row that costs less than another pass would.
 const FREE_PADDING: usize = 64;
-/// Gathering the weights for a round costs about as much as computing so many tokens.
+/// Reading or gathering the weights for a round costs about as much as computing so many tokens.
 const ROUND_TOKENS: usize = 256;
 
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +22,26 @@ pub(super) struct PassLimits {
     pub(super) ranks: usize,
     pub(super) always_checkpoints: bool,
     pub(super) activations: Activations,
+    /// `None` if each sample needs a row of its own.
+    pub(super) packing: Option<PairCost>,
+}
+
+/// What each pair of a packed row's tokens costs, whether or not one sees the other.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PairCost {
+    /// Its time, as a part of a token's.
+    pub(super) tokens: f64,
+    pub(super) bytes: u64,
+}
+
+/// A sample with trained tokens.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    index: usize,
+    trained: usize,
+    /// The tokens that are computed, and those among them that the entry before it begins with too.
+    len: usize,
+    common: usize,
 }
 
 /// Samples that are computed together.
@@ -28,8 +49,12 @@ pub(super) struct PassLimits {
 pub(super) struct Pass {
     /// The index of each in its batch, and the number of its trained tokens.
     pub(super) samples: Vec<(usize, usize)>,
-    /// Tokens of each padded row.
+    /// One for each sample, or one for all if they are packed.
+    rows: usize,
+    /// Tokens of each row, with its padding.
     pub(super) width: usize,
+    /// Tokens that packing saves.
+    pub(super) shared: usize,
 }
 
 /// Passes that ranks compute at the same time, one each. The ranks wait for each other at every layer, so a round takes
@@ -45,18 +70,45 @@ impl PassLimits {
         tokens.saturating_mul(token + of.pair_bytes * width as u64).saturating_add(logits)
     }
 
+    fn bytes_of_packed(&self, width: usize, checkpointing: bool) -> u64 {
+        let pair_bytes = self.packing.map_or(0, |pair| pair.bytes);
+        Self { activations: Activations { pair_bytes, ..self.activations }, ..*self }.bytes_of(1, width, checkpointing)
+    }
+
     pub(super) fn checkpoints(&self, pass: &Pass) -> bool {
-        let bytes = self.bytes_of(pass.samples.len(), pass.width, false);
+        let bytes = match pass.is_packed() {
+            true => self.bytes_of_packed(pass.width, false),
+            false => self.bytes_of(pass.rows, pass.width, false),
+        };
         self.always_checkpoints || bytes > self.bytes.unwrap_or(UNCHECKPOINTED_BYTES_MAX)
+    }
+
+    /// The samples that have trained tokens. For packing, those with a common prefix are neighbours; otherwise the longest
+    /// come first, so that little is padded.
+    fn entries(&self, batch: &[Sample]) -> Vec<Entry> {
+        let mut samples: Vec<_> = batch.iter().map(computed).enumerate().filter(|(_, it)| !it.is_empty()).collect();
+        match self.packing {
+            Some(_) => samples.sort_by_key(|(_, tokens)| *tokens),
+            None => samples.sort_by_key(|(_, tokens)| Reverse(tokens.len())),
+        }
+        let before = std::iter::once(&[][..]).chain(samples.iter().map(|(_, tokens)| *tokens));
+        let entry = |(&(index, tokens), before): (&(usize, &[u32]), &[u32])| Entry {
+            index,
+            trained: batch[index].loss_mask.iter().filter(|trains| **trains).count(),
+            len: tokens.len(),
+            common: tokens.iter().zip(before).take_while(|(own, other)| own == other).count(),
+        };
+        samples.iter().zip(before).map(entry).collect()
     }
 
     /// The rounds over the samples that have trained tokens. For several ranks smaller and smaller passes are tried, and
     /// those are taken that end soonest.
     pub(super) fn cut(&self, batch: &[Sample]) -> Vec<Round> {
-        let trained = |sample: &Sample| sample.loss_mask.iter().filter(|trains| **trains).count();
-        let samples = batch.iter().enumerate().map(|(i, sample)| (computed(sample), (i, trained(sample))));
-        let mut samples: Vec<_> = samples.filter(|(len, _)| *len > 0).collect();
-        samples.sort_by_key(|(len, _)| Reverse(*len));
+        let samples = self.entries(batch);
+        // A prefix that fills a pass by itself is the one most worth sharing, unless memory is known to be short.
+        let has_room = self.packing.is_some() && self.bytes.is_some() && !self.always_checkpoints;
+        let longest_prefix = samples.iter().map(|sample| sample.common).max().filter(|_| has_room);
+        let most = self.tokens.max(2 * longest_prefix.unwrap_or(0));
         let rounds = |tokens| {
             let mut passes = Self { tokens, ..*self }.passes(&samples);
             passes.sort_by_key(|pass| Reverse(pass.tokens()));
@@ -66,46 +118,84 @@ impl PassLimits {
         let smaller = |tokens: &usize| Some(tokens - tokens.div_ceil(16)).filter(|less| *less > 0 && self.ranks > 1);
         let duration =
             |rounds: &Vec<Round>| rounds.iter().map(|round| round.0[0].tokens() + ROUND_TOKENS).sum::<usize>();
-        std::iter::successors(Some(self.tokens), smaller).map(rounds).min_by_key(duration).unwrap_or_default()
+        std::iter::successors(Some(most), smaller).map(rounds).min_by_key(duration).unwrap_or_default()
     }
 
-    /// `samples` begins with the longest, so that little is padded.
-    fn passes(&self, samples: &[(usize, (usize, usize))]) -> Vec<Pass> {
+    fn passes(&self, samples: &[Entry]) -> Vec<Pass> {
         let mut passes: Vec<Pass> = Vec::new();
-        for &(len, sample) in samples {
-            match passes.last_mut().filter(|pass| self.has_room(pass, len)) {
-                Some(pass) => pass.samples.push(sample),
-                None => passes.push(Pass { samples: vec![sample], width: len }),
+        for sample in samples {
+            let joined = passes.last_mut().and_then(|pass| match self.packing {
+                Some(pair) => self.pack(pass, sample, pair),
+                None => self.pad(pass, sample),
+            });
+            if joined.is_none() {
+                passes.push(Pass {
+                    samples: vec![(sample.index, sample.trained)],
+                    rows: 1,
+                    width: sample.len,
+                    shared: 0,
+                });
             }
         }
         passes
     }
 
-    fn has_room(&self, pass: &Pass, len: usize) -> bool {
-        let (rows, width) = (pass.samples.len() + 1, pass.width);
-        let fits =
-            rows * width <= self.tokens && self.bytes.is_none_or(|most| self.bytes_of(rows, width, true) <= most);
-        fits && width - len <= FREE_PADDING.max(width / 4)
+    fn fits(&self, tokens: usize, bytes: u64) -> bool {
+        tokens <= self.tokens && self.bytes.is_none_or(|most| bytes <= most)
+    }
+
+    /// Adds a row to the pass, if it fits and needs little padding.
+    fn pad(&self, pass: &mut Pass, sample: &Entry) -> Option<()> {
+        let (rows, width) = (pass.rows + 1, pass.width);
+        let pays = width - sample.len <= FREE_PADDING.max(width / 4);
+        (pays && self.fits(rows * width, self.bytes_of(rows, width, true))).then(|| {
+            pass.samples.push((sample.index, sample.trained));
+            pass.rows = rows;
+        })
+    }
+
+    /// Adds a sample to the pass's row, if it fits and takes less time there than in a pass of its own.
+    fn pack(&self, pass: &mut Pass, sample: &Entry, pair: PairCost) -> Option<()> {
+        let width = pass.width + sample.len - sample.common;
+        // The attention of a single sample is causal, and skips half of the pairs.
+        let time = |tokens: usize, is_packed: bool| {
+            tokens as f64 * (1.0 + tokens as f64 * pair.tokens * if is_packed { 1.0 } else { 0.5 })
+        };
+        let pays =
+            time(width, true) <= time(pass.width, pass.is_packed()) + time(sample.len, false) + ROUND_TOKENS as f64;
+        (pays && self.fits(width, self.bytes_of_packed(width, true))).then(|| {
+            pass.samples.push((sample.index, sample.trained));
+            (pass.width, pass.shared) = (width, pass.shared + sample.common);
+        })
     }
 }
 
 impl Pass {
     /// With the padding.
     pub(super) fn tokens(&self) -> usize {
-        self.samples.len() * self.width
+        self.rows * self.width
+    }
+
+    fn is_packed(&self) -> bool {
+        self.rows < self.samples.len()
     }
 
     fn message<'a>(&self, batch: &'a [Sample]) -> PassSamples<'a> {
-        let mut message = PassSamples::default();
+        let (mut message, mut tree) = (PassSamples::default(), PrefixTree::default());
         for (row, sample) in self.samples.iter().map(|(i, _)| &batch[*i]).enumerate() {
-            message.rows.push(&sample.tokens[..computed(sample)]);
+            let path = self.is_packed().then(|| tree.add(computed(sample)));
+            message.rows.extend(path.is_none().then(|| computed(sample).into()));
             let noises = sample.noises();
             for t in (1..sample.tokens.len()).filter(|t| sample.loss_mask[*t]) {
                 message.keys.push(noises.get(t).copied().flatten().map(|noise| noise.key));
-                message.places.push(row * self.width + t - 1);
+                message.places.push(path.map_or(row * self.width + t - 1, |path| path[t - 1]));
                 message.targets.push(sample.tokens[t]);
                 message.temperatures.push(sample.temperatures.get(t).copied().unwrap_or(1.0));
             }
+        }
+        if self.is_packed() {
+            let (row, shape) = tree.finish();
+            (message.rows, message.tree) = (vec![row.into()], shape);
         }
         message
     }
@@ -132,8 +222,8 @@ impl Round {
 }
 
 /// The tokens before a sample's last trained one, which is only predicted.
-fn computed(sample: &Sample) -> usize {
-    sample.loss_mask.iter().rposition(|trains| *trains).unwrap_or(0)
+fn computed(sample: &Sample) -> &[u32] {
+    &sample.tokens[..sample.loss_mask.iter().rposition(|trains| *trains).unwrap_or(0)]
 }
 
 #[cfg(test)]
@@ -153,6 +243,7 @@ mod tests {
                 ranks,
                 always_checkpoints: false,
                 activations: Activations::default(),
+                packing: None,
             };
             limits.cut(&lengths.iter().copied().map(sample).collect::<Vec<_>>())
         };
@@ -179,12 +270,43 @@ mod tests {
         let batch = [100, 2000, 0, 400, 90, 390, 380].map(sample);
         let activations = Activations { token_bytes: 10, checkpointed_token_bytes: 1, ..Activations::default() };
         let cut = |tokens, bytes| {
-            let limits = PassLimits { tokens, bytes, ranks: 1, always_checkpoints: false, activations };
+            let limits = PassLimits { tokens, bytes, ranks: 1, always_checkpoints: false, activations, packing: None };
             let describe = |pass: &Pass| (pass.samples.iter().map(|s| s.0).collect(), limits.checkpoints(pass));
             limits.cut(&batch).iter().flat_map(|round| &round.0).map(describe).collect::<Vec<(Vec<_>, _)>>()
         };
         assert_eq!(cut(9000, None), [(vec![1], false), (vec![3, 5, 6], false), (vec![0, 4], false)]);
         assert_eq!(cut(800, Some(5000)), [(vec![1], true), (vec![3, 5], true), (vec![6], false), (vec![0, 4], false)]);
         assert_eq!(cut(9000, Some(800))[1], (vec![3, 5], true));
+    }
+
+    /// The widths of the passes of each round, for groups of eight samples with 128 tokens behind prompts of these lengths.
+    fn packed(limits: PassLimits, prompts: &[usize]) -> Vec<Vec<usize>> {
+        let of_group = |(group, prompt): (u32, &usize)| {
+            let tokens = |own| [vec![100 + group; *prompt], vec![own; 128]].concat();
+            (0..8).map(|own| Sample { tokens: tokens(own), ..sample(prompt + 127) }).collect::<Vec<_>>()
+        };
+        let batch: Vec<_> = (0..).zip(prompts).flat_map(of_group).collect();
+        let rounds = limits.cut(&batch);
+        let mut passes = rounds.iter().flat_map(|round| &round.0);
+        assert!(passes.all(|pass| pass.message(&batch).rows.concat().len() == pass.width));
+        assert_eq!(rounds.iter().flat_map(Round::samples).count(), batch.len());
+        rounds.iter().map(|round| round.0.iter().map(Pass::tokens).collect()).collect()
+    }
+
+    #[test]
+    fn a_prompt_is_computed_once_as_far_as_memory_and_the_cost_of_attention_allow() {
+        let activations = Activations { checkpointed_token_bytes: 1, ..Activations::default() };
+        let (packing, bytes) = (Some(PairCost::default()), Some(1 << 30));
+        let sparse = PassLimits { tokens: 8192, bytes, ranks: 1, always_checkpoints: false, activations, packing };
+        // That is 0.18 of the 17,400 tokens in separate rows.
+        assert_eq!(packed(sparse, &[2048]), [[3064]]);
+        assert_eq!(packed(sparse, &[2048; 2]), [[6128]]);
+        assert_eq!(packed(PassLimits { ranks: 2, ..sparse }, &[2048; 2]), [[3064, 3064]]);
+        assert_eq!(packed(PassLimits { bytes: Some(2600), ..sparse }, &[2048]), [[2556], [2556]]);
+        assert_eq!(packed(sparse, &[20_000]), [[21_016]]);
+        assert_eq!(packed(PassLimits { always_checkpoints: true, ..sparse }, &[20_000]), [[20_127]; 8]);
+        // SmolLM2-135M on a CPU, where a row of two groups would take a third longer than two rows.
+        let dense = PassLimits { packing: Some(PairCost { tokens: 2.5e-4, bytes: 11 }), ..sparse };
+        assert_eq!(packed(dense, &[2048; 2]), [[3064], [3064]]);
     }
 }

@@ -8,7 +8,7 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 11] = files![
+const FILES: [(&str, &str); 13] = files![
     "main.py",
     "adamw.py",
     "calls.py",
@@ -16,6 +16,8 @@ const FILES: [(&str, &str); 11] = files![
     "coordinator.py",
     "group.py",
     "language_model.py",
+    "packing_check.py",
+    "prefix_tree.py",
     "rank.py",
     "sharding.py",
     "starling_noise.py",

@@ -139,7 +139,10 @@ impl TrainableModel for TorchTrainer {
     fn add_gradient(&mut self, part: BatchPart<'_>) -> Result<LossSums, TrainError> {
         self.within_memory(part.samples(), |trainer, rounds| {
             let mut sums = LossSums::default();
-            rounds.iter().try_for_each(|round| trainer.add_round(part, round, &mut sums)).map(|()| sums)
+            rounds.iter().try_for_each(|round| trainer.add_round(part, round, &mut sums))?;
+            trainer.tokens_shared +=
+                rounds.iter().flat_map(|round| &round.0).map(|pass| pass.shared as u64).sum::<u64>();
+            Ok(sums)
         })
     }
 

@@ -38,7 +38,7 @@ impl FileSink for Full {
 #[test]
 fn a_bad_batch_changes_nothing_and_a_killed_worker_publishes_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let config = TrainerConfig { lora: Some(all_linear()), seed: 7, ..TrainerConfig::default() };
+    let config = TrainerConfig { lora: Some(all_linear()), seed: 7, share_prefixes: false, ..TrainerConfig::default() };
     let Some(start) = patched(directory.path(), FRAIL, config) else { return };
     let mut trainer = TorchTrainer::start(start.clone()).unwrap();
     let fresh = trainer.published_adapters().unwrap().unwrap();
@@ -76,7 +76,7 @@ fn passes_are_halved_once_and_a_sample_beyond_the_budget_is_left_out() {
     let of_a_former_job = builtin(&llama().1, &lora).optimizer_state().unwrap();
     let mut trainer =
         TorchTrainer::start(TorchStart { optimizer_state: Some(Arc::new(of_a_former_job)), ..start.clone() }).unwrap();
-    // The pass of the longest sample succeeds, and the one of the four others does not.
+    // The longest sample fits into a pass of its own, and not beside the others.
     let fitting = [sample(41, 0), sample(41, 1), sample(140, 2), sample(41, 3), sample(41, 4)];
     let report = trainer.step(&[&fitting[..], &[sample(512, 5)]].concat()).unwrap();
     let ours = builtin(&llama().1, &start.config).step(&fitting).unwrap();
@@ -92,7 +92,7 @@ fn passes_are_halved_once_and_a_sample_beyond_the_budget_is_left_out() {
 #[test]
 fn a_step_that_fails_after_its_first_update_loses_the_worker() {
     let directory = tempfile::tempdir().unwrap();
-    let config = TrainerConfig { minibatches: 2, ..TrainerConfig::default() };
+    let config = TrainerConfig { minibatches: 2, share_prefixes: false, ..TrainerConfig::default() };
     let Some(start) = patched(directory.path(), FRAIL, config) else { return };
     let mut trainer = TorchTrainer::start(start).unwrap();
     let before = weights_of(&mut trainer);

@@ -35,6 +35,12 @@ fn assert_samples_are_apart(trainer: &mut TorchTrainer) {
     let alone = trainer.logprobs(Policy::Current, &[sample(23, 1)]).unwrap();
     let among = trainer.logprobs(Policy::Current, &[sample(70, 0), sample(23, 1), sample(12, 2)]).unwrap();
     assert!(largest_difference(&alone[0], &among[1]) < 1e-4);
+    // These are longer than Gemma's sliding window, and so is their common prefix.
+    let group = group(0, 30, [9, 25, 2]);
+    let together = trainer.logprobs(Policy::Current, &group).unwrap();
+    for (sample, together) in group.into_iter().zip(together) {
+        assert!(largest_difference(&trainer.logprobs(Policy::Current, &[sample]).unwrap()[0], &together) < 1e-4);
+    }
 }
 
 /// Makes a step of adapters and one of all weights. Each of `adapted` is part of the name of an adapted matrix, each of
@@ -62,7 +68,8 @@ fn trains_and_publishes(family: &str, adapted: &[&str], only_full: &[&str], froz
     let lora = TrainerConfig { lora: Some(all_linear()), ..config.clone() };
     let mut trainer = TorchTrainer::start(start(&python, &base, &lora)).unwrap();
     let untrained = Probe::of_file(&trainer.published_adapters().unwrap().unwrap()).unwrap();
-    assert!(trainer.step(&batch(0)).unwrap().changed);
+    let report = trainer.step(&[batch(0), group(1, 20, [5, 6])].concat()).unwrap();
+    assert!(report.changed && (report.tokens_shared >= 20) == (family != "qwen3_5"), "{report:?}");
     assert_samples_are_apart(&mut trainer);
     let (adapters, mut merged) = (trainer.published_adapters().unwrap().unwrap(), Files::new());
     merge_files(&weights, &adapters, MergePrecision::Described, &mut merged).unwrap();

@@ -3,6 +3,7 @@
 mod checks;
 mod failures;
 mod families;
+mod packing;
 mod parity;
 mod ranks;
 
@@ -110,6 +111,17 @@ fn sample(len: u32, seed: u32) -> Sample {
         advantage: [1.0, -0.6, 0.3][seed as usize % 3],
         ..Sample::default()
     }
+}
+
+/// Completions of these lengths behind one prompt, all of which begin with the same token.
+fn group(seed: u32, prompt: u32, lengths: impl IntoIterator<Item = u32>) -> Vec<Sample> {
+    let member = |(own, len)| {
+        let mut member = sample(prompt + len, seed + own);
+        member.tokens[..=prompt as usize].copy_from_slice(&sample(prompt + 1, seed).tokens);
+        member.loss_mask[..prompt as usize].fill(false);
+        member
+    };
+    (1..).zip(lengths).map(member).collect()
 }
 
 /// Samples of several lengths, temperatures and ages, of which two are one episode and one trains nothing.

@@ -17,6 +17,7 @@ from calls import DONE, Reply, as_bytes, dispatch, is_out_of_memory
 from checkpoint_names import CheckpointNames, Piece, Unsupported
 from group import Group
 from language_model import DTYPES, LanguageModel, load
+from prefix_tree import DENSE_PAIR_BYTES
 from rank import free_cache
 from sharding import span
 
@@ -66,6 +67,19 @@ class Coordinator:
             "free_bytes": min((rank["free_bytes"] for rank in started if rank["free_bytes"] is not None), default=None),
         }
         return loaded, None
+
+    def choose_packing(self, probe: list[int]) -> Reply:
+        """FlexAttention has no backward pass on a CPU."""
+
+        def refusal(flex: bool) -> str | None:
+            return next((why for why, _ in self.ranks.call("try_packing", flex=flex, probe=probe) if why), None)
+
+        has_flex = self.own.device.type == "cuda"
+        why_not_flex = refusal(flex=True) if has_flex else None
+        if has_flex and not why_not_flex:
+            return "sparse", None
+        why = refusal(flex=False)
+        return {"refused": why} if why else {"dense": {"pair_bytes": DENSE_PAIR_BYTES, "why_not_flex": why_not_flex}}, None
 
     def _train_adapters(self, model: LanguageModel, names: CheckpointNames, lora: Any, dtype: str) -> list[Piece]:
         pieces = {name: names.whole(f"{name}.weight") for name in model.linear_layers(lora["targets"])}

@@ -13,6 +13,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 import starling_noise
 from checkpoint_names import Unsupported
+from prefix_tree import PrefixTree
 
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 # Logits that are computed at a time: 256 MiB in f32.
@@ -28,9 +29,9 @@ transformers.logging.disable_progress_bar()
 
 
 class Pass:
-    """Samples that are computed together, each in a row of its own, and the tokens that they predict.
+    """Samples that are computed together, and the tokens that they predict.
 
-    Packed into one row, samples would leak into each other through linear attention. Padding follows a row's tokens, where a
+    With a `tree` they are packed into one row. Otherwise each has a row of its own, whose padding follows its tokens, where a
     causal model does not see it, so there is no mask.
     """
 
@@ -42,6 +43,7 @@ class Pass:
         targets: list[int],
         temperatures: list[float],
         keys: list[int | None],
+        tree: dict[str, list[int]] | None = None,
     ) -> None:
         width = max(map(len, rows))
         self.tokens = torch.tensor([row + row[-1:] * (width - len(row)) for row in rows], device=device)
@@ -49,6 +51,7 @@ class Pass:
         self.targets = torch.tensor(targets, device=device)
         self.temperatures = torch.tensor(temperatures, dtype=torch.float32, device=device)
         self.keys = keys
+        self.tree = PrefixTree(device, **tree) if tree else None
 
 
 def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
@@ -147,14 +150,16 @@ class LanguageModel:
         except (AttributeError, TypeError, RuntimeError):
             return False
 
-    def _body(self, tokens: torch.Tensor) -> torch.Tensor:
+    def _body(self, batch: Pass) -> torch.Tensor:
         """For each token the input of `_head`, or else the model's own logits."""
+        arguments = {"input_ids": batch.tokens, "use_cache": False, **(batch.tree.arguments() if batch.tree else {})}
         if self.has_own_head:
-            return self.module.base_model(input_ids=tokens, use_cache=False).last_hidden_state.flatten(0, 1)
-        return self.module(input_ids=tokens, use_cache=False).logits.flatten(0, 1)
+            return self.module.base_model(**arguments).last_hidden_state.flatten(0, 1)
+        return self.module(**arguments).logits.flatten(0, 1)
 
-    def _states(self, batch: Pass) -> torch.Tensor:
-        return self.root(lambda: self._body(batch.tokens)[batch.places])
+    def states(self, batch: Pass) -> torch.Tensor:
+        """Those of `_body` for the tokens that predict a target."""
+        return self.root(lambda: self._body(batch)[batch.places])
 
     def _chunks(self, batch: Pass) -> list[slice]:
         rows = max(1, CHUNK_LOGITS // self.config.vocab_size)
@@ -187,14 +192,14 @@ class LanguageModel:
 
     @torch.no_grad()
     def score(self, batch: Pass) -> torch.Tensor:
-        rows = self._all_rows(batch, self._states(batch))
+        rows = self._all_rows(batch, self.states(batch))
         self.reshard()
         return rows
 
     def forward(self, batch: Pass, checkpointing: bool) -> torch.Tensor:
         """As `score`, and keeps the graph up to the output layer for `backward`."""
         self.pending, self.checkpointing = None, checkpointing
-        states = self._states(batch)
+        states = self.states(batch)
         rows = self._all_rows(batch, states)
         self.pending = batch, states
         return rows
@@ -223,7 +228,7 @@ class LanguageModel:
             kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
 
         with torch.autograd.graph.saved_tensors_hooks(keep, lambda _: torch.empty(0)):
-            self._states(Pass(self.device, [(probe * length)[:length]], [0], [0], [1.0], [None]))
+            self.states(Pass(self.device, [(probe * length)[:length]], [0], [0], [1.0], [None]))
         # The layers that FSDP has gathered are empty again by now.
         weights = {p.untyped_storage().data_ptr() for p in self.module.parameters() if type(p) is torch.nn.Parameter}
         all_layers = sum(storage.nbytes() for place, storage in kept.items() if place not in weights) // length

@@ -11,8 +11,10 @@ from typing import Any
 import torch
 
 import adamw
+import packing_check
 from calls import DONE, Reply
 from language_model import DTYPES, LanguageModel, Pass, empty
+from prefix_tree import PrefixTree, obstacle
 from sharding import local, shard
 
 # All ranks must make the same passes through the layers, so one without samples computes this, with derivatives of zero.
@@ -77,6 +79,14 @@ class Rank:
         for model in self.models:
             model.check_head(probe)
         return {"activations": self.models[0].measure(probe), "free_bytes": self._free_bytes()}, None
+
+    def try_packing(self, flex: bool, probe: list[int]) -> Reply:
+        """Returns why samples cannot be packed with FlexAttention or else with SDPA, or nothing if they can."""
+        PrefixTree.uses_flex = flex
+        why = obstacle(self.models[0].module) or packing_check.difference(self.models[0], probe)
+        self.clear()
+        free_cache()
+        return why or (PrefixTree.flex_failure if flex else None), None
 
     def _free_bytes(self) -> int | None:
         if self.device.type != "cuda":

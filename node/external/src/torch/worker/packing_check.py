@@ -1,0 +1,56 @@
+"""The check at a trainer's start that packed samples get the same states and gradients as samples in rows of their own."""
+
+import torch
+
+from language_model import LanguageModel, Pass
+
+# Of the mean relative error of a token's state or gradient. In bf16 rounding moves the gradients of SmolLM2 by 0.03, and
+# samples that see each other by 0.7.
+TOLERANCES = {torch.float32: 2e-3, torch.bfloat16: 0.25}
+
+
+def difference(model: LanguageModel, probe: list[int]) -> str | None:
+    """Computes two samples with a common prefix and a third one in both ways, and says how they differ. It may leave gradients."""
+    # On a GPU the row spans several blocks of FlexAttention.
+    unit = min(1 if model.device.type == "cpu" else 8, max(1, getattr(model.config, "max_position_embeddings", 512) // 18))
+    prefix, first, second, length = (unit * end for end in (10, 16, 24, 28))
+    tokens = (probe * length)[:length]
+    paths = [[*range(first)], [*range(prefix), *range(first, second)], [*range(second, length)]]
+    width = max(map(len, paths))
+
+    def batch(rows: list[list[int]], places: list[int], tree: dict[str, list[int]] | None = None) -> Pass:
+        return Pass(model.device, [[tokens[i] for i in row] for row in rows], places, [], [], [], tree)
+
+    padded = [path + path[-1:] * (width - len(path)) for path in paths]
+    apart = batch(padded, [row * width + i for row, path in enumerate(paths) for i in range(len(path))])
+    positions = [*range(first), *range(prefix, prefix + second - first), *range(length - second)]
+    ends = [second] * prefix + [first] * (first - prefix) + [second] * (second - first) + [length] * (length - second)
+    packed = batch([[*range(length)]], [i for path in paths for i in path], {"positions": positions, "ends": ends})
+    expected = _states_and_gradients(model, apart, padded)
+    found = _states_and_gradients(model, packed, [[*range(length)]])
+    # The samples are shorter than most windows.
+    kinds = getattr(model.config, "layer_types", None)
+    has_window = "sliding_attention" in kinds if kinds else getattr(model.config, "sliding_window", None)
+    if has_window and not (packed.tree and any(window for window, _ in packed.tree.masks)):
+        return "the model does not tell its attention function of its sliding window"
+    for name, own, other in zip(("states", "gradients"), found, expected):
+        error = ((own - other).norm(dim=1) / other.norm(dim=1).clamp(min=1e-20)).mean().item()
+        if not error <= TOLERANCES[model.dtype]:
+            return f"packed samples have other {name} than separate ones, by {error:.2g} of their norm"
+    return None
+
+
+def _states_and_gradients(model: LanguageModel, batch: Pass, tokens: list[list[int]]) -> tuple[torch.Tensor, torch.Tensor]:
+    """The gradient is that by the embeddings, summed over the copies of a token. It has passed the attention of every layer."""
+    embeddings = model.module.get_input_embeddings()
+    places = torch.tensor(tokens, device=model.device)
+    offsets = torch.zeros(max(map(max, tokens)) + 1, embeddings.weight.shape[1], device=model.device, requires_grad=True)
+    hook = embeddings.register_forward_hook(lambda _module, _ids, output: output + offsets[places].to(output.dtype))
+    try:
+        states = model.states(batch)
+    finally:
+        hook.remove()
+    weights = torch.arange(states.numel(), device=model.device).view(states.shape).sin()
+    states.backward(weights.to(states.dtype), inputs=[offsets])
+    model.reshard()
+    return states.detach().float(), torch.zeros_like(offsets) if offsets.grad is None else offsets.grad
