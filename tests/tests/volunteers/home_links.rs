@@ -63,8 +63,7 @@ async fn six_newcomers_take_at_most_three_copies_from_the_owner() -> anyhow::Res
 #[ignore = "takes minutes: `make acceptance` runs it"]
 async fn smollm2_trains_what_begins_beside_a_volunteer_with_a_fifth_of_a_core() -> anyhow::Result<()> {
     let model = std::env::var("STARLING_TEST_SMOLLM2").context("STARLING_TEST_SMOLLM2")?;
-    let arguments = ["--trust-strangers", "--threads", "1"];
-    let mut mesh = TestMesh::new("home-links")?.with_arguments(&arguments).within(Network::new(4)?);
+    let mut mesh = TestMesh::new("home-links")?.with_arguments(&["--trust-strangers"]).within(Network::new(4)?);
     mesh.add("owner", Role::Server).await?;
     let keys = "steps = 10\ngroups_per_step = 6\ngroup_size = 8\nsampling.max_tokens = 96\ntrainer.lora.rank = 8";
     open_pool(&mut mesh, model.as_ref(), 2, keys).await?;

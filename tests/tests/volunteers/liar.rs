@@ -19,7 +19,7 @@ use starling_protocol::codec::{decode, encode};
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::{NodeRecord, Role};
 use starling_protocol::volunteers::VolunteerStatus;
-use starling_protocol::wire::{FRAME_LEN_BYTES_MAX, Generate, Service, Topic};
+use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, FRAME_LEN_BYTES_MAX, Generate, Service, Topic};
 use starling_protocol::{NodeId, PolicyVersion, Timestamp};
 use starling_storage::MemoryStore;
 use starling_tests::MODEL;
@@ -43,6 +43,8 @@ pub(super) enum Lie {
     Seed,
     /// Its stream breaks after the first token.
     Break,
+    /// It sends true tokens, but only one a second, and offers chunks of weights that it does not send.
+    Stall,
 }
 
 pub(super) struct Liar {
@@ -110,7 +112,12 @@ struct Lying<T>(T, Lie);
 #[async_trait]
 impl Inbound for Lying<Dispatch> {
     async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
-        self.0.on_call(from, service, body).await
+        let is_stalled = self.1 == Lie::Stall && service == Service::Blobs;
+        match decode("blob call", &body, CALL_LEN_BYTES_MAX).ok().filter(|_| is_stalled) {
+            Some(BlobCall::Offer { wanted, .. }) => Ok(encode(&BlobReply::Offered(wanted)).into()),
+            Some(BlobCall::Get(chunk)) => Ok(encode(&BlobReply::Missing(chunk)).into()),
+            _ => self.0.on_call(from, service, body).await,
+        }
     }
     async fn on_generate(&self, from: NodeId, FrameStream { send, recv }: FrameStream) {
         self.0.on_generate(from, FrameStream { send, recv: Box::new(Lying(recv, self.1)) }).await;
@@ -166,8 +173,10 @@ fn solve(prompt: &[u32]) -> Option<i64> {
 
 impl Engine for Lying<Arc<dyn Engine>> {
     fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
-        if self.1 == Lie::Seed {
-            return self.0.generate(request, sink);
+        match self.1 {
+            Lie::Seed => return self.0.generate(request, sink),
+            Lie::Stall => return self.0.generate(request, Box::new(Lying(sink, self.1))),
+            _ => {}
         }
         let answer = format!("{}{MARKER}", solve(&request.prompt).unwrap_or_default());
         let mut picked: Vec<u32> = answer.bytes().map(u32::from).collect();
@@ -180,6 +189,16 @@ impl Engine for Lying<Arc<dyn Engine>> {
     }
     fn queue(&self) -> usize {
         self.0.queue()
+    }
+}
+
+impl TokenSink for Lying<Box<dyn TokenSink>> {
+    fn token(&mut self, token: SampledToken) -> bool {
+        std::thread::sleep(Duration::from_secs(1));
+        self.0.token(token)
+    }
+    fn finish(self: Box<Self>, end: Result<FinishReason, EngineError>) {
+        self.0.finish(end);
     }
 }
 

@@ -10,6 +10,7 @@ use starling_bootstrap::ticket::Ticket;
 use starling_protocol::NodeId;
 use starling_protocol::step::StepSummary;
 use starling_protocol::volunteers::{Contribution, Fault};
+use starling_tests::weights::write_model;
 use starling_tests::{MODEL, Role, TestMesh, repository, until};
 use std::time::Duration;
 
@@ -134,6 +135,35 @@ async fn liars_are_named_and_suspended_while_an_honest_volunteer_trains_the_mode
         let line = format!("{name}{{model=\"{MODEL}\",volunteer=\"{}\",kind=\"refused\"}} 0", pool.honest[0].short());
         ensure!(page.contains(&line), "{page}");
     }
+    pool.mesh.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_volunteer_that_trickles_tokens_and_withholds_chunks_is_named_and_holds_up_nobody() -> anyhow::Result<()> {
+    let mut pool = Pool::open("stalling", 0).await?;
+    let [model, file] = ["model", "job.toml"].map(|name| pool.mesh.root().join(name));
+    write_model(&model)?;
+    let train = repository().join("tasks/sums/train.jsonl");
+    let text = format!(
+        "name = 'pool'\nstrangers = 'checked'\nsteps = 10000\ngroups_per_step = 2\nsampling.max_tokens = 8\n\
+         trainer.lora.rank = 2\nmodel = {{ name = {MODEL:?}, path = {model:?} }}\ntasks = [{{ name = 'sums', train = {train:?} }}]"
+    );
+    std::fs::write(&file, text)?;
+    pool.mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
+    let liar = Liar::join(&pool.ticket, Lie::Stall).await?;
+    let shows = async |mesh: &TestMesh, i: usize, parts: &[&str]| {
+        let status = async || {
+            let text = mesh[i].cli(&["status"]).await.map_err(|e| format!("{e:#}"))?.stdout;
+            if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
+        };
+        until(&format!("the status has {parts:?}"), LIMIT, status).await
+    };
+    let row = format!("slow      {}", liar.id().short());
+    shows(&pool.mesh, 1, &[&format!("{row} has under a tenth of the best server's speed")]).await?;
+    let newcomer = pool.mesh.add_with_ticket("newcomer", Role::Server, Some(pool.ticket.to_string())).await?;
+    shows(&pool.mesh, newcomer, &[&format!("{row} offered"), "serves "]).await?;
+    pool.mesh.reach(pool.mesh.version_of(0).await? + 2, LIMIT).await?;
     pool.mesh.passed();
     Ok(())
 }
