@@ -7,7 +7,12 @@ use std::sync::Arc;
 
 /// Runs so many servers and two clients with one seed after another, until an event at some second `is_situation`.
 fn holds_in(servers: u32, settings: &str, is_situation: impl Fn(u64, &Event) -> bool) {
-    let nodes = format!("node = [{{ role = 'server', count = {servers} }}, {{ role = 'client', count = 2 }}]");
+    holds_beside("", servers, settings, is_situation);
+}
+
+fn holds_beside(others: &str, servers: u32, settings: &str, is_situation: impl Fn(u64, &Event) -> bool) {
+    let nodes =
+        format!("node = [{{ role = 'server', count = {servers} }}, {{ role = 'client', count = 2 }}, {others}]");
     let text = format!("name = 'regression'\nabout = 'A former bug.'\n{nodes}\n{settings}");
     let scenario = Arc::new(parse(&text).expect("a scenario"));
     let reaches = |seed| {
@@ -46,4 +51,21 @@ fn a_leader_and_one_follower_are_left_without_a_quorum() {
     let settings =
         "generation_after_s = 10\nfault = [{ kind = 'mass_leave', nodes = 'followers', share = 0.75, at_s = 10 }]";
     holds_in(5, settings, |at, event| at >= 20 && matches!(event, Event::Entered { .. }));
+}
+
+#[test]
+fn clients_and_volunteers_of_a_greater_branch_that_has_died_out_work_for_the_lesser_one() {
+    let settings = "duration_s = 80\ngeneration_after_s = 10\njob.strangers = 'checked'\n\
+        fault = [{ kind = 'crash', nodes = ['server-1', 'server-2'], at_s = 10 },\n\
+        { kind = 'split', sides = ['server-3', '*'], at_s = 10, for_s = 30 },\n\
+        { kind = 'crash', nodes = ['server-4', 'server-5'], at_s = 30 }]";
+    holds_beside("{ name = 'volunteer', role = 'server', standing = 'stranger' }", 5, settings, |at, event| {
+        at > 60 && matches!(event, Event::Trained { passed: 1.., .. })
+    });
+}
+
+#[test]
+fn a_client_whose_disk_has_failed_ends_an_episode() {
+    let settings = "fault = [{ kind = 'disk_fails', nodes = 'clients', at_s = 10, for_s = 20 }]";
+    holds_in(3, settings, |at, event| (10..30).contains(&at) && matches!(event, Event::Acknowledged { .. }));
 }

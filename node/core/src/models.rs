@@ -114,7 +114,7 @@ impl Models {
     }
 
     /// Takes an announcement of `from`, or one that `from` told when asked, if `from` is invited. That of a lesser
-    /// branch does not replace a greater one's, nor an older term's leader a newer one's. A changed roster and the drop
+    /// branch does not replace that of a live greater one, nor an older term's leader a newer one's. A changed roster and the drop
     /// of a model count only once they are [confirmed](rosters).
     pub fn on_announcement(self: &Arc<Self>, from: NodeId, a: ModelAnnouncement) -> Verdict {
         let level = self.authorization.level_for(&a.model, from);
@@ -145,10 +145,24 @@ impl Models {
         }
     }
 
+    /// Whether `a` replaces the known announcement of another branch, if only one of the two has a live voter. A branch
+    /// whose voters are all gone trains nothing, however great it is.
+    fn prevails_by_life(&self, from: NodeId, a: &ModelAnnouncement) -> Option<bool> {
+        let old = self.lock().get(&a.model).filter(|it| it.announced.branch != a.branch)?.announced.voters.clone();
+        let [old, new] = [&old, &a.voters].map(|voters| voters.iter().any(|voter| self.membership.is_live(*voter)));
+        match (old, new) {
+            (true, false) => Some(false),
+            // Other nodes may pass on a branch that its voters have left.
+            (false, true) if a.voters.contains(&from) => Some(true),
+            _ => None,
+        }
+    }
+
     fn take(&self, from: NodeId, mut a: ModelAnnouncement, is_confirmed: bool) -> Verdict {
         let term = |a: &ModelAnnouncement| a.leader.map_or(Term(0), |(_, t)| t);
         let rank = |a: &ModelAnnouncement| (a.branch, term(a), a.version);
         let (model, heard, is_drop_confirmed) = (a.model.clone(), Instant::now(), a.dropped && is_confirmed);
+        let prevails = self.prevails_by_life(from, &a);
         let mut known = self.lock();
         let is_full = known.len() >= MODELS_MAX;
         match known.get_mut(&model) {
@@ -157,7 +171,7 @@ impl Models {
                 // Whatever a banned node claimed outranks nothing.
                 let is_void = old.announced.dropped && !old.is_drop_confirmed && !a.dropped
                     || self.authorization.level_for(&model, old.from) == Level::ShutOut;
-                let is_older = rank(&old.announced) > rank(&a) && !is_void;
+                let is_older = !prevails.unwrap_or(rank(&old.announced) <= rank(&a)) && !is_void;
                 if is_confirmed && (!is_older || from == self.transport.local()) {
                     old.voters.clone_from(&a.voters);
                 }

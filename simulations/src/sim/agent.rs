@@ -20,7 +20,7 @@ use starling_protocol::rollout::Rollout;
 use starling_protocol::timeline::{CanonicalMessage, Completion, TimelineTree, TurnInfo};
 use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, Hash, ModelName, RolloutId, TaskRef};
-use starling_storage::acknowledged;
+use starling_storage::{Batch, Durability, acknowledged};
 use std::collections::BTreeMap;
 use std::f64::consts::{SQRT_2, TAU};
 use std::sync::Arc;
@@ -377,11 +377,20 @@ impl Agent {
 
     fn acknowledged(&self, rollout: RolloutId, promised: usize) {
         let store = self.client.core().store();
-        let holders = acknowledged::promise(&**store, rollout).ok().flatten().map(|a| a.holders);
+        let recorded = acknowledged::promise(&**store, rollout).ok().flatten();
+        let holders = match recorded {
+            Some(record) => self.recorder.indices(&record.holders),
+            // A client whose disk has failed records no holders, and must have as many all the same.
+            None if store.write(Batch::new(), Durability::Buffered).is_err() => self.recorder.oracle(|oracle| {
+                let facts = oracle.rollouts.get(&rollout).into_iter();
+                facts.flat_map(|facts| facts.durable.iter().chain(facts.destroyed.keys())).copied().collect()
+            }),
+            None => Vec::new(),
+        };
         self.recorder.record(Event::Acknowledged {
             node: self.node,
             rollout,
-            holders: self.recorder.indices(&holders.unwrap_or_default()),
+            holders,
             promised: u32::try_from(promised).unwrap_or(u32::MAX),
         });
     }

@@ -140,8 +140,10 @@ async fn ask_for_versions(
                     hosting.note_as_volunteer(model, *own, (services.clock)());
                 }
                 let state = Arc::new(state_of(model, *status));
-                // I8: the member that replied may lag.
-                if (state.lineage.branch, state.version) >= (known.lineage.branch, known.version) {
+                // I8: the member that replied may lag. A lesser branch counts once the greater one has died out.
+                let (branch, current) = (state.lineage.branch, services.models.get(model).map(|it| it.branch));
+                let has_outlived = branch != known.lineage.branch && current == Some(branch);
+                if has_outlived || (branch, state.version) >= (known.lineage.branch, known.version) {
                     services.groups.published().set(model, Some(state.clone()));
                     versions.replace(state);
                     if has_waited {
