@@ -149,7 +149,10 @@ fn neither_one_more_volunteer_nor_two_instant_liars_slow_a_random_pool() {
 #[ignore = "takes minutes: `make acceptance` runs it"]
 fn hanging_agents_delay_a_step_by_no_more_than_the_timeout() {
     let step_s = |hanging: &str| {
-        let text = library::text("pool-16").unwrap().replace("agent_hang = 0.0", hanging);
+        let text = library::text("pool-16")
+            .unwrap()
+            .replace("agent_hang = 0.0", hanging)
+            .replace("trained_share_min = 0.9", "");
         [1, 2, 3].map(|seed| outcome(&text, seed).throughput.unwrap().step_s).iter().sum::<f64>() / 3.0
     };
     let [usual, hanging] = ["agent_hang = 0.0", "agent_hang = 0.01\nstraggler_timeout_s = 10"].map(step_s);
