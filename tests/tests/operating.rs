@@ -65,6 +65,10 @@ async fn a_paused_server_two_voters_and_a_lost_quorum_each_get_their_advice() ->
     mesh.submit(0, &Job::tiny("advice", 100_000)).await?;
     mesh.reach(1, LIMIT).await?;
     mesh[0].cli_json(&["node", "pause"]).await?;
+    // The pause may find the client's only agent inside a completion, which then waits, so that nothing is claimed.
+    prints(&mesh[client], "status", &["paused", "`starling node resume`"]).await?;
+    mesh.kill(client)?;
+    mesh.start(client).await?;
     let status = prints(&mesh[client], "status", &["its leader is paused", "`starling node resume`"]).await?;
     ensure!(!status.contains("group reopen") && !status.contains("witness"), "{status}");
     mesh[0].cli_json(&["node", "resume"]).await?;
