@@ -3,7 +3,7 @@
 use starling_protocol::Timestamp;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
-use starling_protocol::step::{RolloutStats, StepSummary};
+use starling_protocol::step::{RolloutStats, StepSummary, UnusedEpisodes};
 use std::collections::BTreeMap;
 
 /// The figures of a step, or of an evaluation after it.
@@ -65,6 +65,16 @@ impl Point {
         }
         for (group, counts) in [("episodes", &m.episodes), ("forks", &m.fork_causes)] {
             values.extend(counts.iter().map(|(name, count)| (format!("{group}/{name}"), *count as f64)));
+        }
+        if let Some(UnusedEpisodes { stale, given_up, aborted, expired, second_runs }) = m.unused {
+            let causes = [
+                ("stale", stale),
+                ("given_up", given_up),
+                ("aborted", aborted),
+                ("expired", expired),
+                ("second_runs", second_runs),
+            ];
+            values.extend(causes.map(|(cause, count)| (format!("unused/{cause}"), count as f64)));
         }
         let series = m.rollout_stats.iter().flat_map(RolloutStats::series);
         values.extend(series.map(|(group, name, mean)| (format!("{group}/{name}"), mean)));
@@ -138,6 +148,8 @@ mod tests {
             equal_rewards_cause: Some(EqualRewardsCause::Greedy),
             engines: Some(starling_protocol::step::StepEngines::default()),
             teacher_kl: Some(0.5),
+            bottleneck: Some(starling_protocol::ledger::Bottleneck::Training),
+            unused: Some(UnusedEpisodes { expired: 2, ..UnusedEpisodes::default() }),
             ..StepMetrics::default()
         };
         let (fields, tags) = (serde_json::to_value(&metrics).unwrap(), point(metrics).values);
@@ -146,6 +158,9 @@ mod tests {
         {
             let tag = name.strip_suffix("_ms").map_or(format!("train/{name}"), |phase| format!("time/{phase}_seconds"));
             assert!(tags.contains_key(&tag), "{tag}");
+        }
+        for (cause, count) in fields["unused"].as_object().unwrap() {
+            assert_eq!(tags.get(&format!("unused/{cause}")).copied(), count.as_f64(), "{cause}");
         }
     }
 
