@@ -100,7 +100,8 @@ volunteers() {
     -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
-simulated() { cargo test --release --locked -p starling-simulations --test integration -- --ignored --nocapture "$1::"; }
+# With `-p`, other features would rebuild the mesh's crates.
+simulated() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::"; }
 seeds() { simulated library; }
 pools() { simulated pool; }
 # A build of its own, so that no other program has the bugs.
