@@ -66,7 +66,7 @@ async fn serves(node: &TestNode) -> anyhow::Result<()> {
 }
 
 /// The sum of the samples of a metric that have `label`.
-async fn metric(node: &TestNode, name: &str, label: &str) -> anyhow::Result<f64> {
+pub(crate) async fn metric(node: &TestNode, name: &str, label: &str) -> anyhow::Result<f64> {
     let (_, text) = node.call(Method::GET, "/metrics", None, "").await?;
     let lines = text.as_str().context("metrics are text")?.lines();
     let samples = lines.filter(|line| !line.starts_with('#') && line.contains(name) && line.contains(label));

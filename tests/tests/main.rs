@@ -39,6 +39,7 @@ mod releases;
 mod scaling;
 mod size;
 mod supervised;
+mod throughput;
 mod two_models;
 mod upgrade;
 mod volunteers;
