@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes exports engines scaling engine_install publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -86,6 +86,15 @@ engine_install() {
   STARLING_TEST_PYTHON_ENGINE="$python" cargo test --release --locked -p starling-external --test integration -- \
     --test-threads=1 torch::parity:: vllm::contract:: && rm -r "$target/installed"
 }
+# Both parts share an installation and the engines' compile caches, which stay in the target directory: 12 GiB.
+on_cuda_stub() {
+  export STARLING_TEST_CUDA_STUB="$target/cuda-stub"
+  "$target/release/starling" --data "$STARLING_TEST_CUDA_STUB/data" engine install &&
+    scripts/cuda_stub.sh "$STARLING_TEST_CUDA_STUB/data/engine/env/bin/python" "$STARLING_TEST_CUDA_STUB" &&
+    cargo test --release --locked --workspace --test integration -- --ignored --nocapture --test-threads=1 "cuda_stub::$1::"
+}
+cuda_stub() { on_cuda_stub sampler; }
+cuda_stub_trainer() { on_cuda_stub trainer; }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }
@@ -122,6 +131,7 @@ subject() {
     audit) echo deny.toml ;;
     cuda) echo node/engine node/compute node/checkpoint scripts/cuda.sh ;;
     engine_install) echo node/external node/compute node/checkpoint tests/python/vllm_cpu_plugin ;;
+    cuda_stub*) echo node/external node/compute node/checkpoint tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
     long_jobs) echo "${mesh[@]}" ;;
     simulation | seeds | pools | planted) echo "${mesh[@]}" simulations ;;
     tutorials) echo . ;;
@@ -144,7 +154,7 @@ is_due() {
 if [ "${1:-}" = --status ]; then
   for part in "${all[@]}"; do
     last="$(awk -v part="$part" '$1 == part { print $3 " at " $2 }' "$record")"
-    printf '%-15s %s%s\n' "$part" "${last:-no run on record}" "$(! is_due "$part" || echo ', due')"
+    printf '%-18s %s%s\n' "$part" "${last:-no run on record}" "$(! is_due "$part" || echo ', due')"
   done
   exit
 fi

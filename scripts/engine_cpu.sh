@@ -8,7 +8,8 @@ python="$prefix/bin/python"
 requirements=tests/python/requirements-engine.txt
 # PyPI's PyTorch brings gigabytes of CUDA's libraries.
 conda=(python=3.12 pip pytorch-cpu=2.13 'torchvision=0.28=cpu*')
-wanted="$(echo "${conda[*]}" && cat "$requirements")"
+mapfile -t pinned < <(grep -E '^(vllm|transformers|peft|accelerate)==' node/external/requirements.txt)
+wanted="$(echo "${conda[*]} ${pinned[*]}" && cat "$requirements")"
 
 # Checkouts share the directory.
 mkdir -p "$(dirname "$prefix")"
@@ -20,7 +21,7 @@ if [ "$(cat "$prefix/.requirements" 2>/dev/null)" != "$wanted" ]; then
     command -v micromamba >/dev/null || { echo "setup: micromamba is missing, which installs PyTorch for the CPU" >&2; exit 1; }
     micromamba create -y --quiet -p "$prefix" -c conda-forge "${conda[@]}" >&2
   fi
-  "$python" -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-deps -r "$requirements" >&2
+  "$python" -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-deps -r "$requirements" "${pinned[@]}" >&2
   echo "$wanted" >"$prefix/.requirements"
 fi
 

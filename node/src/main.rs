@@ -171,7 +171,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Checkpoint(CheckpointCommand::List) => checkpoint::list(&client()?, json).await?,
         Command::Pretrain(args) => tokio::task::block_in_place(|| pretrain::pretrain(&args, json))?,
-        Command::Bench(args) => benchmarks::bench(&args, json).await?,
+        Command::Bench(args) => benchmarks::bench(&args, cli.data.as_deref(), json).await?,
         Command::Sim(args) => return tokio::task::block_in_place(|| sim::sim(&args, json)),
         Command::Demo(args) => return demo::demo(&args, json).await,
     }

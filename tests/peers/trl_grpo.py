@@ -1,7 +1,8 @@
-"""The peer of `starling bench size --trl`: TRL's GRPOTrainer with LoRA of rank 16, and vLLM in the same process.
+"""The peer of `starling bench size` and `gpu`: TRL's GRPOTrainer with LoRA of rank 16, and vLLM in the same process.
 
 Arguments: the model's directory, bf16 or f32, the tokens of the prompt, those of a completion, and the number of steps. It
 prints `ready`, and answers each line with the JSON of one step on two completions. Without a GPU, transformers samples.
+A further argument may be JSON with the conversations of all steps, the size of a group, and the samples of a backward pass.
 """
 
 import json
@@ -14,16 +15,17 @@ from typing import Any
 # The libraries print on standard output too.
 answers = os.fdopen(os.dup(1), "w", buffering=1)
 os.dup2(2, 1)
-os.environ.update(HF_HUB_OFFLINE="1", VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", DO_NOT_TRACK="1")
+os.environ.update(HF_HUB_OFFLINE="1", VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", DO_NOT_TRACK="1", USE_HUB_KERNELS="0")
+os.environ.update(VLLM_USE_FLASHINFER_SAMPLER="0", PATH=os.path.dirname(sys.executable) + os.pathsep + os.environ.get("PATH", ""))
 
 import torch  # noqa: E402
-from datasets import Dataset  # noqa: E402
+from datasets import Dataset, table  # noqa: E402
 from peft import LoraConfig  # noqa: E402
 from transformers import AutoTokenizer, TrainerCallback  # noqa: E402
 from trl import GRPOConfig, GRPOTrainer  # noqa: E402
 
 model, dtype = sys.argv[1:3]
-prompt_tokens, sampled_tokens, steps = map(int, sys.argv[3:])
+prompt_tokens, sampled_tokens, steps = map(int, sys.argv[3:6])
 has_gpu = torch.cuda.is_available()
 step = {"tokens": 0.0, "completions_s": 0.0}
 
@@ -58,9 +60,10 @@ class Steps(TrainerCallback):
         print(json.dumps({**step, "rest_s": now() - self.begin - step["completions_s"]}), file=answers)
 
 
-def rewards(prompts: list[str], completion_ids: list[list[int]], **_: Any) -> list[float]:
-    step["tokens"] = sum(map(len, [*tokenizer(prompts)["input_ids"], *completion_ids]))
-    return [0.0, 1.0]
+def rewards(prompts: list[Any], completion_ids: list[list[int]], **_: Any) -> list[float]:
+    encoded = tokenizer(prompts) if isinstance(prompts[0], str) else tokenizer.apply_chat_template(prompts, add_generation_prompt=True)
+    step["tokens"] = sum(map(len, [*encoded["input_ids"], *completion_ids]))
+    return [float(number % 2) for number in range(len(prompts))]
 
 
 def prompt(number: int) -> str:
@@ -69,14 +72,16 @@ def prompt(number: int) -> str:
 
 
 tokenizer = AutoTokenizer.from_pretrained(model)
+groups = json.loads(sys.argv[6]) if sys.argv[6:] else {"size": 2, "micro_batch": 1, "prompts": [prompt(number) for number in range(steps)]}
 with tempfile.TemporaryDirectory() as output:
     config = GRPOConfig(
         output_dir=output,
         max_steps=steps,
         learning_rate=1e-4,
-        num_generations=2,
-        per_device_train_batch_size=1,
-        gradient_accumulation_steps=2,
+        num_generations=groups["size"],
+        per_device_train_batch_size=groups["micro_batch"],
+        gradient_accumulation_steps=len(groups["prompts"]) // steps * groups["size"] // groups["micro_batch"],
+        shuffle_dataset=False,
         gradient_checkpointing=True,
         max_completion_length=sampled_tokens,
         model_init_kwargs={"dtype": {"bf16": "bfloat16", "f32": "float32"}[dtype]},
@@ -93,7 +98,8 @@ with tempfile.TemporaryDirectory() as output:
         model=model,
         args=config,
         reward_funcs=rewards,
-        train_dataset=Dataset.from_dict({"prompt": [prompt(number) for number in range(steps)]}),
+        # datasets 5.2 cannot compute the fingerprint of a table of pyarrow 27.
+        train_dataset=Dataset(table.InMemoryTable.from_pydict({"prompt": groups["prompts"]}), fingerprint="prompts"),
         processing_class=tokenizer,
         peft_config=LoraConfig(r=16, lora_alpha=16, target_modules="all-linear"),
         callbacks=[Steps()],

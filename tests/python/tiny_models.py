@@ -10,7 +10,7 @@ import argparse
 import torch
 import transformers as hf
 
-FAMILIES = ["llama", "qwen3_5", "qwen3_moe", "gemma4", "gemma4_wrapped"]
+FAMILIES = ["llama", "phi3", "qwen3_5", "qwen3_moe", "gemma4", "gemma4_wrapped"]
 
 
 def build(family: str, vocab_size: int, context: int) -> hf.PreTrainedModel:
@@ -30,6 +30,9 @@ def build(family: str, vocab_size: int, context: int) -> hf.PreTrainedModel:
     )
     if family == "llama":
         return hf.LlamaForCausalLM(hf.LlamaConfig(**text))
+    if family == "phi3":
+        # The released configurations name code of their own, which transformers does not need.
+        return hf.Phi3ForCausalLM(hf.Phi3Config(**text, auto_map={"AutoModelForCausalLM": "modeling_phi3.Phi3ForCausalLM"}))
     if family == "qwen3_moe":
         return hf.Qwen3MoeForCausalLM(hf.Qwen3MoeConfig(**text, num_experts=8, num_experts_per_tok=2, moe_intermediate_size=64))
     if family == "qwen3_5":

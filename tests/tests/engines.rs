@@ -126,7 +126,7 @@ async fn a_lone_server_trains_on_external_engines_and_loses_no_episode_with_them
     mesh.add("server", Role::Server).await?;
     submit(&mesh, &(fresh_job("engines", 2, 0.7) + LORA)).await?;
     let hosted = serves(&mesh[0], 0).await?;
-    ensure!(hosted["numeric_class"] == "vllm-0.35-cpu-f32", "{hosted}");
+    ensure!(hosted["numeric_class"].as_str().is_some_and(is_vllm_on_cpu), "{hosted}");
     let request = json!({ "model": MODEL, "messages": [user("What is your name?")], "max_tokens": 6 });
     run_group(&mesh[0], 4, &request).await?;
     serves(&mesh[0], 1).await?;
@@ -320,7 +320,8 @@ async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> an
     let steps = finish(&mut mesh).await?;
     let engines: Vec<_> = steps.iter().filter_map(|step| step.metrics.engines.as_ref()).collect();
     let by_torch = engines.iter().filter(|e| e.trainer.starts_with("torch-")).count();
-    let by_vllm: u64 = engines.iter().filter_map(|e| e.samplers.get("vllm-0.35-cpu-f32")).sum();
+    let by_vllm: u64 =
+        engines.iter().flat_map(|e| &e.samplers).filter(|(class, _)| is_vllm_on_cpu(class)).map(|(_, n)| n).sum();
     let [before, after] = [0, 1].map(|i| job["evaluations"][i]["scores"]["sums"]["mean"].as_f64().unwrap_or(f64::NAN));
     eprintln!(
         "held out {before:.3} to {after:.3}; PyTorch made {by_torch} steps, and vLLM {by_vllm} trained completions"
@@ -329,4 +330,8 @@ async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> an
     ensure!((1..steps.len()).contains(&by_torch) && by_vllm > 0 && after > before + 0.1);
     mesh.passed();
     Ok(())
+}
+
+fn is_vllm_on_cpu(numeric_class: &str) -> bool {
+    numeric_class.starts_with("vllm-0.") && numeric_class.ends_with("-cpu-f32")
 }

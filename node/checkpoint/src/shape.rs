@@ -17,6 +17,13 @@ pub struct ModelShape {
     pub layers: usize,
     pub attention_heads: usize,
     pub kv_heads: usize,
+    /// The values of a token's queries in one layer.
+    pub query_size: usize,
+    /// The inner size of a layer's MLP, summed over the experts that a token passes.
+    pub mlp_size: usize,
+    pub linear_attention_layers: usize,
+    /// The values of the recurrent state that one such layer keeps for a sequence.
+    pub state_size: usize,
     /// The key heads of linear attention; 0 without it.
     pub linear_attention_heads: usize,
     /// Those of the language model, as far as the usual keys tell; norms and biases are left out.
@@ -76,6 +83,11 @@ impl ModelShape {
         let of_layers = size(&["vocab_size_per_layer_input"]) * size(&["hidden_size_per_layer_input"]) * all;
         let embeddings = vocab_size as f64 * hidden * if is_tied { 1.0 } else { 2.0 } + of_layers;
         let parameters = embeddings + all * mlp + cached as f64 * attention + (all - cached as f64) * linear;
+        let active = if experts > 1.0 { size(&["num_experts_per_tok"]) * expert + shared } else { dense };
+        let state =
+            size(&["linear_num_value_heads"]) * size(&["linear_key_head_dim"]) * size(&["linear_value_head_dim"]);
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+        let [mlp_size, state_size] = [active, state].map(|count| count as usize);
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
         let [parameters, embedding_parameters] = [parameters, embeddings].map(|count| count as u64);
         Ok(Self {
@@ -86,6 +98,10 @@ impl ModelShape {
             layers,
             attention_heads: heads,
             kv_heads,
+            query_size: heads * head_dim,
+            mlp_size,
+            linear_attention_layers: layers - cached,
+            state_size,
             linear_attention_heads: find(&["linear_num_key_heads"]).unwrap_or(0),
             parameters,
             embedding_parameters,

@@ -30,6 +30,7 @@ pub trait Compute: Send + Sync + 'static {
         files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
+        outlook: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError>;
 
     /// Starts a trainer. Returns at once; an error in the weights may come with the first step.
@@ -77,6 +78,15 @@ pub trait Compute: Send + Sync + 'static {
     fn unused_gpu(&self) -> Option<UnusedGpu> {
         None
     }
+}
+
+/// What an engine that divides its device's memory at its start must leave room for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outlook {
+    /// Whether this server may come to train the model. A volunteer does not.
+    pub may_train: bool,
+    /// The rank of the adapters that the model's job trains.
+    pub lora_rank: Option<u32>,
 }
 
 /// A GPU of this machine that is not used, or not for all models.

@@ -19,8 +19,8 @@ pub use inference::{
     check_token_ids,
 };
 pub use interface::{
-    Capabilities, Compute, DevicePermit, Engine, ModelSize, Saved, SmallFiles, StandIn, StepInput, StepTrainer,
-    Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu,
+    Capabilities, Compute, DevicePermit, Engine, ModelSize, Outlook, Saved, SmallFiles, StandIn, StepInput,
+    StepTrainer, Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu,
 };
 pub use sampling::{GREEDY_BELOW, SamplingParams};
 pub use train::batch::{CheckedTokens, Sample};

@@ -84,6 +84,8 @@ pub enum Remedy {
     ServeAlone,
     /// So many of the GPUs for training.
     TrainGpus(usize),
+    /// A model of at most so many parameters, with sequences of so many tokens.
+    SmallerModel { parameters: u64, tokens: usize },
 }
 
 impl Shortage {
@@ -134,6 +136,13 @@ impl fmt::Display for Remedy {
             Self::HostMemory(bytes) => write!(f, "{} of free main memory, in turns with inference", Bytes(*bytes)),
             Self::ServeAlone => f.write_str("no other model on this server"),
             Self::TrainGpus(count) => write!(f, "--train-gpus {count}"),
+            Self::SmallerModel { parameters, tokens } => {
+                write!(
+                    f,
+                    "a model of up to about {:.1}B parameters and {tokens} tokens of context",
+                    *parameters as f64 / 1e9
+                )
+            }
             Self::OneMinibatch => f.write_str("`trainer.minibatches = 1`"),
             Self::Format(format) => write!(f, "--weight-format {format}"),
             Self::CacheMemory(mib) => write!(f, "--cache-memory {mib}MiB"),

@@ -18,8 +18,8 @@ use fitness::trainer_of;
 use following::Duty;
 use parking_lot::Mutex;
 use starling_compute::{
-    Capabilities, Compute, ComputeError, Engine, InferenceStats, ModelSize, ModelWeights, SmallFiles, UnusedGpu,
-    WeightFiles,
+    Capabilities, Compute, ComputeError, Engine, InferenceStats, ModelSize, ModelWeights, Outlook, SmallFiles,
+    UnusedGpu, WeightFiles,
 };
 use starling_protocol::control::ModelState;
 use starling_protocol::job::WeightDtype;
@@ -428,11 +428,12 @@ impl Hosting {
             }
         }
         let (compute, version) = (self.compute.clone(), state.version);
+        let outlook = Outlook { may_train: duty == Duty::Member, lora_rank: trainer_of(state).lora.map(|it| it.rank) };
         let constraints = Arc::new(Constraints::new(state.files.get("tokenizer.json").cloned()));
         let loaded = blocking(move || match hosted {
             Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, base: opened.base, ..h }),
             None => {
-                let engine = compute.start_engine(&files, &opened, version)?;
+                let engine = compute.start_engine(&files, &opened, version, outlook)?;
                 let (fitness, shortage) = (Fitness::Unknown, None);
                 Ok(Hosted { engine, config, base: opened.base, version, fitness, shortage, constraints })
             }

@@ -7,7 +7,7 @@ use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_compute::memory::Shortage;
 use starling_external::{
     Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, SetupError, Survey,
-    check_config, is_installed, pinned_gpus,
+    check_architecture, check_config, is_installed, pinned_gpus,
 };
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::Role;
@@ -100,7 +100,10 @@ fn judge(target: &Target, surveyed: &Result<Survey, SetupError>, host_bytes: u64
 
 /// The plan for the job's trainer, or else for full fine-tuning.
 fn plan(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) -> Result<Plan, Finding> {
-    let shape = check_config(&model.config_json).map_err(|error| {
+    let architectures =
+        survey(target).and_then(|it| it.as_ref().ok()).map_or(&[][..], |it| &it.environment.architectures);
+    let shape = check_architecture(&model.config_json, architectures).and_then(|()| check_config(&model.config_json));
+    let shape = shape.map_err(|error| {
         let what = format!("vLLM and PyTorch will not get {}", model.name);
         let remedy = "Use a model that transformers and vLLM load without code of its own.";
         Finding::new(Fault::ModelRefused, what, "this node cannot serve it", remedy).saying(error.to_string())
@@ -115,6 +118,7 @@ fn plan(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) -> R
         stored_dtype: Some(model.dtype),
         dtype: target.settings.engine_dtype,
         trainer: Some(target.trainer(model).unwrap_or(&TrainerSpec::default())),
+        may_train: true,
         gpus,
         parallelism,
         host_free_bytes,
@@ -174,13 +178,26 @@ mod tests {
         "torch_dtype": "bfloat16"}"#;
 
     fn gpu(gib: u64) -> Gpu {
-        Gpu { index: 0, name: "Test".into(), compute_capability: (8, 9), total_bytes: gib << 30, free_bytes: gib << 30 }
+        Gpu {
+            index: 0,
+            name: "Test".into(),
+            uuid: None,
+            compute_capability: (8, 9),
+            total_bytes: gib << 30,
+            free_bytes: gib << 30,
+        }
     }
 
     fn survey(gpu: Gpu) -> Result<Survey, SetupError> {
         let [python, vllm, torch, transformers, peft] = ["3", "0.35", "2", "5", "0"].map(String::from);
         let versions = Versions { python, vllm, torch, transformers, peft };
-        let environment = Environment { program: "python".into(), versions, cuda: None, can_compile: true };
+        let environment = Environment {
+            program: "python".into(),
+            versions,
+            cuda: None,
+            can_compile: true,
+            architectures: Vec::new(),
+        };
         Ok(Survey { environment, gpus: vec![gpu], warnings: Vec::new() })
     }
 

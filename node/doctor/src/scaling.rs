@@ -84,6 +84,7 @@ pub fn plans(
             stored_dtype: Some(model.dtype),
             dtype: settings.engine_dtype,
             trainer: None,
+            may_train: true,
             gpus,
             parallelism,
             host_free_bytes: u64::MAX,

@@ -12,13 +12,14 @@ use std::fmt;
 pub(crate) const WSL_LIBRARIES: &str = "/usr/lib/wsl/lib";
 
 /// All functions that this module calls. cudarc panics on one that the library lacks, so they are looked up first.
-const FUNCTIONS: [&CStr; 12] = [
+const FUNCTIONS: [&CStr; 13] = [
     c"cuDriverGetVersion",
     c"cuInit",
     c"cuDeviceGetCount",
     c"cuDeviceGet",
     c"cuDeviceGetName",
     c"cuDeviceGetAttribute",
+    c"cuDeviceGetUuid_v2",
     c"cuDeviceTotalMem_v2",
     c"cuDevicePrimaryCtxRetain",
     c"cuDevicePrimaryCtxRelease_v2",
@@ -33,6 +34,8 @@ pub struct Gpu {
     /// Its number among those that this process sees.
     pub index: u32,
     pub name: String,
+    /// Such as `GPU-8932f937-d72c-4106-c12f-20bd9faed9f6`; `None` for a GPU that is only described.
+    pub uuid: Option<String>,
     /// Major and minor.
     pub compute_capability: (u16, u16),
     pub total_bytes: u64,
@@ -150,6 +153,10 @@ fn gpu(index: i32, measures: bool) -> Result<Gpu, CudaError> {
         check("cuDeviceGetName", sys::cuDeviceGetName(name.as_mut_ptr().cast(), 255, device))?;
         check("cuDeviceTotalMem", sys::cuDeviceTotalMem_v2(&raw mut total_bytes, device))?;
     }
+    let mut uuid = sys::CUuuid { bytes: [0; 16] };
+    // SAFETY: the pointer is valid during the call.
+    check("cuDeviceGetUuid", unsafe { sys::cuDeviceGetUuid_v2(&raw mut uuid, device) })?;
+    let hex = format!("{:032x}", u128::from_be_bytes(bytemuck::cast(uuid.bytes)));
     let attribute = |attribute| {
         let mut value = 0;
         // SAFETY: the pointer is valid during the call.
@@ -159,6 +166,7 @@ fn gpu(index: i32, measures: bool) -> Result<Gpu, CudaError> {
     Ok(Gpu {
         index: index.unsigned_abs(),
         name: CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy().into_owned(),
+        uuid: Some(["GPU", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")),
         compute_capability: (
             attribute(CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?,
             attribute(CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?,

@@ -91,6 +91,7 @@ impl FromStr for GpuChoice {
             let gpu = |(index, total_bytes): (u32, u64)| Gpu {
                 index,
                 name: "NVIDIA".into(),
+                uuid: None,
                 compute_capability: (8, 0),
                 total_bytes,
                 free_bytes: total_bytes - DRIVER_BYTES,

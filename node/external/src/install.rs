@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// The packages on PyPI, in the order of [`Versions`]. vLLM's wheel dictates the version of PyTorch.
-const PINS: [(&str, &str); 5] =
-    [("vllm", "0.35.0"), ("torch", "2.14.0"), ("transformers", "5.25.1"), ("peft", "0.22.0"), ("accelerate", "1.16.0")];
+const REQUIREMENTS: &str = include_str!("../requirements.txt");
+/// Without it, linear attention trains more slowly. An operator's own environment need not have it.
+const OPTIONAL: &str = "flash-linear-attention";
 /// What those wheels were built for.
 const PINNED_CUDA: CudaVersion = CudaVersion { major: 13, minor: 0 };
 /// The Pythons that vLLM supports, the best tested first.
@@ -73,6 +73,11 @@ fn installed_python(engine_directory: &Path) -> PathBuf {
     engine_directory.join("env/bin/python")
 }
 
+/// The packages on PyPI with their versions.
+fn pins() -> Vec<(&'static str, &'static str)> {
+    REQUIREMENTS.lines().filter_map(|line| line.split_once("==")).collect()
+}
+
 fn requirements(pins: &[(&str, &str)]) -> Vec<String> {
     pins.iter().map(|(name, version)| format!("{name}=={version}")).collect()
 }
@@ -99,9 +104,9 @@ impl Installer<'_> {
             TryLockError::WouldBlock => SetupError::Busy(directory.clone()),
             TryLockError::Error(error) => error.into(),
         })?;
-        let (stamp, pins) = (directory.join("env").join(STAMP), requirements(&PINS).join("\n"));
+        let (stamp, wanted) = (directory.join("env").join(STAMP), requirements(&pins()).join("\n"));
         let program = installed_python(directory);
-        let is_current = fs::read_to_string(&stamp).is_ok_and(|installed| installed == pins);
+        let is_current = fs::read_to_string(&stamp).is_ok_and(|installed| installed == wanted);
         // An update of the system may have removed the Python that the environment links to.
         let intact = is_current.then(|| Environment::inspect(&program).ok()).flatten();
         let environment = match intact.filter(|environment| environment.versions.untested().is_none()) {
@@ -115,7 +120,7 @@ impl Installer<'_> {
             }
         };
         self.test(directory, &mut progress)?;
-        fs::write(stamp, pins)?;
+        fs::write(stamp, wanted)?;
         remove(&directory.join("downloads"))?;
         Ok(environment)
     }
@@ -152,7 +157,10 @@ impl Installer<'_> {
         }
         create.arg(&env);
         // Building a package from source would run its code here, and take hours.
-        install.args(["--only-binary", ":all:", "--cache-dir"]).arg(downloads.join("cache")).args(requirements(&PINS));
+        install
+            .args(["--only-binary", ":all:", "--cache-dir"])
+            .arg(downloads.join("cache"))
+            .args(requirements(&pins()));
         // /tmp is often too small for the wheels.
         let temporary = downloads.join("tmp");
         install.env("TMPDIR", &temporary);
@@ -160,7 +168,7 @@ impl Installer<'_> {
         remove(&env)?;
         remove(&temporary)?;
         fs::create_dir_all(&temporary)?;
-        let installing = format!("Downloading and installing {}", requirements(&PINS).join(", "));
+        let installing = format!("Downloading and installing {}", requirements(&pins()).join(", "));
         for (step, doing, command) in [
             (format!("Creating a Python environment in {}", env.display()), "creating the environment", create),
             (installing, "installing the packages", install),

@@ -20,11 +20,11 @@ pub use install::{
     EngineChoice, Environment, Installation, Installer, Progress, SetupError, Survey, Versions, is_installed,
     pinned_gpus, select,
 };
-pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_config};
+pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_architecture, check_config};
 pub use parallelism::{Parallelism, ParallelismError, RemoteRanks, check_private};
-pub use plan::{Capacity, Plan, PlanInput, Sharing, usual_trainer};
+pub use plan::{Batch, Capacity, Plan, PlanInput, Sharing, usual_trainer};
 pub use probe::Probe;
 pub use process::Process;
 pub use python::{Placement, Python};
-pub use torch::{TorchStart, TorchTrainer, run_remote_rank};
-pub use vllm::{SamplerError, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmSampler};
+pub use torch::{SmallerPasses, TorchStart, TorchTrainer, run_remote_rank};
+pub use vllm::{SamplerError, SamplerMemory, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmFlags, VllmSampler};

@@ -2,12 +2,15 @@
 
 mod keys;
 
+pub use keys::check_architecture;
+
 use crate::Python;
 use safetensors::SafeTensors;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_checkpoint::tensor_files::{INDEX_FILE, SINGLE_FILE};
 use starling_checkpoint::{CheckpointError, ModelShape};
+use starling_protocol::Hash;
 use starling_protocol::files::NamedFiles;
 use std::collections::BTreeMap;
 use std::io;
@@ -68,7 +71,7 @@ impl ModelDir {
         let about = files.get(TOKENIZER_CONFIG).map(|json| keys::checked(TOKENIZER_CONFIG, json)).transpose()?;
         check_weights(weights)?;
 
-        let directory = tempfile::Builder::new().prefix("model-").tempdir_in(python.scratch())?;
+        let directory = named_after(&config, &python.scratch())?;
         let place = |name: &str| directory.path().join(name);
         std::fs::write(place(CONFIG), config.to_string())?;
         if let Some(tokenizer) = files.get(TOKENIZER) {
@@ -101,6 +104,17 @@ impl ModelDir {
     #[must_use]
     pub fn weights(&self) -> &NamedFiles {
         &self.weights
+    }
+}
+
+/// The path is a part of the key of vLLM's compile cache, so the first directory for a configuration always gets the same.
+fn named_after(config: &Value, parent: &Path) -> io::Result<tempfile::TempDir> {
+    let (hash, mut number) = (Hash::of(config.to_string().as_bytes()).short(), 0);
+    loop {
+        match tempfile::Builder::new().prefix(&format!("model-{hash}-{number}")).rand_bytes(0).tempdir_in(parent) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
+            created => return created,
+        }
     }
 }
 

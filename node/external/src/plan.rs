@@ -1,6 +1,8 @@
 //! How vLLM and PyTorch share the GPUs, or main memory: decided before any weight is read.
 
+mod cache;
 mod capacity;
+mod sampler;
 mod serving;
 mod shortage;
 mod sizes;
@@ -8,6 +10,7 @@ mod sizes;
 mod tests;
 
 pub use capacity::Capacity;
+pub use sampler::Batch;
 
 use crate::{Devices, Gpu, Parallelism};
 use serving::{Serving, numbered};
@@ -18,12 +21,10 @@ use starling_compute::memory::{Bytes, LEAST_TOKENS, Remedy, Shortage, usual_lora
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use std::fmt;
 
-/// A trainer runs beside the sampler by preference only if samples of this length fit, and twice as many tokens in
-/// the KV cache.
+/// A trainer is of use if samples of this length fit, and a KV cache if twice as many tokens do.
 const USEFUL_TOKENS: usize = 4096;
-/// The CPU is too slow for more than a few sequences at once, and its memory is also that of all other programs.
-const CPU_CACHE_CONTEXTS: u64 = 4;
-const CPU_CACHE_BYTES_MIN: u64 = 256 << 20;
+/// Engines that could take turns run side by side only if samples of this length fit.
+const LONG_TOKENS: usize = 16_384;
 
 /// A model on a machine.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +38,8 @@ pub struct PlanInput<'a> {
     pub dtype: WeightDtype,
     /// The job's, if there is one.
     pub trainer: Option<&'a TrainerSpec>,
+    /// Whether the sampler leaves room for a trainer. That of a volunteer does not.
+    pub may_train: bool,
     /// With the memory that was free before any engine started; empty for the CPU.
     pub gpus: &'a [Gpu],
     /// It has passed its checks of these GPUs and of this model.
@@ -63,7 +66,7 @@ pub enum Sharing {
 
 /// Where the engines run, and with how much memory. vLLM starts before a job is known, so nothing about the sampler
 /// depends on the trainer. Sizes are those of one process, and so of one GPU.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     pub sharing: Sharing,
     /// The replicas of vLLM: at least one.
@@ -74,12 +77,18 @@ pub struct Plan {
     /// vLLM's weights, in the precision of the computation.
     pub weights_bytes: u64,
     pub kv_cache_bytes: u64,
+    /// Where vLLM has its GPUs to itself, the share that it may take. It then measures its KV cache and its context, and
+    /// those of the plan are estimates.
+    pub gpu_share: Option<f64>,
+    pub batch: Batch,
     /// Tokens of the longest sequence that the KV cache holds, at most the model's context.
     pub context_len: usize,
     /// All that vLLM takes, with weights and KV cache.
     pub sampler_bytes: u64,
     /// What the trainer takes without activations.
     pub trainer_bytes: u64,
+    /// The most that it may allocate on a GPU on which vLLM runs at the same time.
+    pub trainer_limit_bytes: Option<u64>,
     /// What is left for the activations and logits of the trainer's passes.
     pub activation_bytes: u64,
     /// Tokens of the longest sample whose activations fit with gradient checkpointing, at most the model's context.
@@ -144,11 +153,16 @@ impl Arrangement {
     fn trainer_bytes(&self, input: &PlanInput<'_>, sizes: &Sizes<'_>, spec: &TrainerSpec) -> u64 {
         sizes.trainer(spec, self.devices.processes() + input.parallelism.remote_ranks())
     }
+
+    /// What each rank takes with a sample of `tokens`.
+    fn needs(&self, input: &PlanInput<'_>, sizes: &Sizes<'_>, spec: &TrainerSpec, tokens: usize) -> u64 {
+        self.trainer_bytes(input, sizes, spec).saturating_add(sizes.activations(tokens))
+    }
 }
 
 impl Plan {
-    /// The first that holds samples of 4,096 tokens of: separate GPUs, side by side, and in turns. If none does, the one
-    /// that holds the longest, or else serving only.
+    /// The first that holds useful samples of: separate GPUs, side by side, and in turns. If none does, the one that
+    /// holds the longest, or else serving only.
     ///
     /// # Errors
     /// When the model cannot even be served.
@@ -161,30 +175,7 @@ impl Plan {
     fn without_remedies(input: PlanInput<'_>) -> Result<Self, Shortage> {
         let whole = Sizes::new(&input);
         let serving = Serving::new(&input, &whole);
-        let (sizes, free_bytes) = (whole.divided_by(serving.tensor_parallel_size()), serving.free_bytes);
-        let least_cache = sizes.kv_cache(LEAST_TOKENS).max(input.cache_bytes.unwrap_or(0));
-        let needed_bytes = sizes.sampler().saturating_add(least_cache);
-        if needed_bytes > free_bytes {
-            return Err(shortage::of_processes(needed_bytes, free_bytes, serving.fullest, serving.processes()));
-        }
-        let kv_cache_bytes = match input.cache_bytes {
-            Some(_) => least_cache,
-            None => default_cache_bytes(&input, &sizes, &serving).max(least_cache),
-        };
-        let plan = Self {
-            sharing: Sharing::ServeOnly,
-            samplers: serving.replicas.clone(),
-            trainer: None,
-            remote_ranks: input.parallelism.remote_ranks(),
-            weights_bytes: sizes.served_weights(),
-            kv_cache_bytes,
-            context_len: sizes.context_len(kv_cache_bytes),
-            sampler_bytes: sizes.sampler() + kv_cache_bytes,
-            trainer_bytes: 0,
-            activation_bytes: 0,
-            longest_sample: 0,
-            cannot_train: None,
-        };
+        let (sizes, plan) = sampler::plan(&input, &whole.divided_by(serving.tensor_parallel_size()), &serving)?;
         Ok(match input.trainer {
             Some(trainer) => plan.with_trainer(&input, &sizes, &serving, trainer),
             None => plan,
@@ -203,9 +194,12 @@ impl Plan {
         if may_take_turns && host_bytes <= input.host_free_bytes && beside.room() >= PROCESS_BYTES {
             all.push(Arrangement { sharing: Sharing::InTurns, held_bytes: PROCESS_BYTES, ..beside.clone() });
         }
-        let needs =
-            |way: &Arrangement, tokens| way.trainer_bytes(input, sizes, spec).saturating_add(sizes.activations(tokens));
-        let useful = all.iter().find(|way| way.room() >= needs(way, USEFUL_TOKENS));
+        let needs = |way: &Arrangement, tokens| way.needs(input, sizes, spec, tokens);
+        let has_turns = all.iter().any(|way| way.sharing == Sharing::InTurns);
+        let wanted = |way: &Arrangement| {
+            if has_turns && way.sharing == Sharing::SideBySide { LONG_TOKENS } else { USEFUL_TOKENS }
+        };
+        let useful = all.iter().find(|way| way.room() >= needs(way, wanted(way)));
         let roomiest = || all.iter().max_by_key(|way| i128::from(way.room()) - i128::from(needs(way, 0)));
         let way = useful.or_else(roomiest).unwrap_or(&beside);
         if way.room() < needs(way, LEAST_TOKENS) {
@@ -228,7 +222,9 @@ impl Plan {
         let activation_bytes = way.room() - trainer_bytes;
         let (sharing, trainer, longest_sample) =
             (way.sharing, Some(way.devices.clone()), sizes.longest_sample(activation_bytes));
-        Self { sharing, trainer, trainer_bytes, activation_bytes, longest_sample, ..self }
+        let shares_gpu = sharing == Sharing::SideBySide && serving.first.is_some();
+        let trainer_limit_bytes = shares_gpu.then(|| way.room() - PROCESS_BYTES);
+        Self { sharing, trainer, trainer_bytes, trainer_limit_bytes, activation_bytes, longest_sample, ..self }
     }
 
     /// The trainer's ranks on all machines; 0 if it does not train.
@@ -249,40 +245,6 @@ impl Plan {
 #[must_use]
 pub fn usual_trainer() -> TrainerSpec {
     TrainerSpec { lora: Some(usual_lora()), ..TrainerSpec::default() }
-}
-
-/// The KV cache where the operator has set none.
-fn default_cache_bytes(input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>) -> u64 {
-    let (left, useful) = (serving.free_bytes - sizes.sampler(), sizes.kv_cache(2 * USEFUL_TOKENS));
-    let lora = usual_trainer();
-    let trainer =
-        |way: &Arrangement, tokens| way.trainer_bytes(input, sizes, &lora).saturating_add(sizes.activations(tokens));
-    let shared = Arrangement::beside(input, serving, 0);
-    // On the CPU all processes of both engines draw on one memory.
-    let of_process = |bytes: u64| match shared.devices {
-        Devices::Cpu(ranks) => bytes.saturating_mul(ranks as u64) / serving.processes(),
-        Devices::Gpus(_) => bytes,
-    };
-    let beside = |tokens| left.saturating_sub(of_process(trainer(&shared, tokens)));
-    let can_take_turns = input.parallelism.remote.is_none()
-        && sizes.host_for_turns(&lora, serving.replicas.len()) <= input.host_free_bytes;
-    let is_apart =
-        |way: Arrangement| input.parallelism.train_gpus.is_some() || way.room() >= trainer(&way, USEFUL_TOKENS);
-    let is_shared = serving.first.is_none()
-        || !Arrangement::separate(input, &serving.rest).any(is_apart)
-            && beside(if can_take_turns { USEFUL_TOKENS } else { LEAST_TOKENS }) >= useful;
-    let bytes = if is_shared {
-        // The rest is for longer samples, or a larger trainer.
-        (beside(USEFUL_TOKENS) / 3).max(useful.min(left))
-    } else {
-        // The rest is for the context of a trainer that waits for its turn, and for errors of the estimate.
-        left.saturating_sub(PROCESS_BYTES) / 8 * 7
-    };
-    if serving.first.is_some() {
-        return bytes;
-    }
-    let modest = sizes.kv_cache(input.shape.context_len).saturating_mul(CPU_CACHE_CONTEXTS).min(left / 4);
-    bytes.min(modest.max(useful)).max(CPU_CACHE_BYTES_MIN.min(left / 2))
 }
 
 impl Plan {

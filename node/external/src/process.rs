@@ -12,6 +12,9 @@ const LINES_KEPT: usize = 12;
 /// A longer line counts as several.
 const LINE_LEN_BYTES_MAX: u64 = 512;
 
+/// Our Python code begins a warning for the operator with this. vLLM puts the name of its process before each line.
+const WARNING: &str = "starling warns: ";
+
 /// Dropping it kills the engine and all processes that it started.
 #[derive(Debug)]
 pub struct Process {
@@ -21,7 +24,7 @@ pub struct Process {
 
 impl Process {
     /// Starts `command`, whose standard input the caller has chosen. Its output goes to the node's log under `name`, at
-    /// the level `debug`.
+    /// the level `debug` unless it is a warning of our own code.
     ///
     /// # Errors
     /// As [`Command::spawn`].
@@ -45,7 +48,10 @@ impl Process {
                 let text: String = String::from_utf8_lossy(&line).chars().filter(|c| !c.is_control()).collect();
                 line.clear();
                 if !text.trim().is_empty() {
-                    tracing::debug!("{name}: {text}");
+                    match text.split_once(WARNING) {
+                        Some((_, warning)) => tracing::warn!("{name}: {warning}"),
+                        None => tracing::debug!("{name}: {text}"),
+                    }
                     let mut kept = kept.lock();
                     kept.push_back(text);
                     if kept.len() > LINES_KEPT {

@@ -1,8 +1,9 @@
 //! The Python environment of the engines, and what its processes may know.
 
-use crate::Devices;
 use crate::cuda::WSL_LIBRARIES;
+use crate::{Devices, Gpu};
 use starling_protocol::job::WeightDtype;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -33,6 +34,7 @@ const OFFLINE: [(&str, &str); 8] = [
 pub struct Python {
     program: PathBuf,
     directory: PathBuf,
+    uuids: BTreeMap<u32, String>,
 }
 
 /// Where and how an engine computes.
@@ -51,12 +53,22 @@ impl Python {
     /// # Errors
     /// When the directory cannot be made.
     pub fn new(program: PathBuf, directory: &Path) -> io::Result<Self> {
-        let python = Self { program: std::path::absolute(program)?, directory: std::path::absolute(directory)? };
+        let python = Self {
+            program: std::path::absolute(program)?,
+            directory: std::path::absolute(directory)?,
+            uuids: BTreeMap::new(),
+        };
         drop(std::fs::remove_dir_all(python.scratch()));
         for private in [python.scratch(), python.home()] {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(private)?;
         }
         Ok(python)
+    }
+
+    /// Engines get these GPUs by their UUIDs. vLLM would take a number for NVML's, which orders mixed cards otherwise.
+    #[must_use]
+    pub fn knowing(self, gpus: &[Gpu]) -> Self {
+        Self { uuids: gpus.iter().filter_map(|gpu| Some((gpu.index, gpu.uuid.clone()?))).collect(), ..self }
     }
 
     #[must_use]
@@ -79,9 +91,12 @@ impl Python {
     #[must_use]
     pub fn command(&self, placement: &Placement) -> Command {
         let mut command = Command::new(&self.program);
-        command.env_clear().envs(inherited(std::env::vars_os())).envs(OFFLINE);
+        // Its default is in /tmp, which a reboot empties.
+        command.env_clear().env("TORCHINDUCTOR_CACHE_DIR", self.home().join(".cache/inductor"));
+        command.envs(inherited(std::env::vars_os())).envs(OFFLINE);
         let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
-        let gpus: Vec<_> = placement.devices.gpus().iter().map(|gpu| device(*gpu, visible.as_deref())).collect();
+        let name = |gpu: &u32| device(*gpu, self.uuids.get(gpu), visible.as_deref());
+        let gpus: Vec<_> = placement.devices.gpus().iter().map(name).collect();
         command.env("CUDA_VISIBLE_DEVICES", gpus.join(","));
         command.env("OMP_NUM_THREADS", placement.threads.to_string()).env("HOME", self.home());
         // vLLM compiles kernels with programs of its environment, such as ninja.
@@ -101,8 +116,11 @@ impl Python {
 }
 
 /// The driver's name for the node's GPU number `gpu`, where the node itself sees only those in `visible`.
-fn device(gpu: u32, visible: Option<&str>) -> String {
-    visible.and_then(|all| all.split(',').nth(gpu as usize)).map_or_else(|| gpu.to_string(), str::to_owned)
+fn device(gpu: u32, uuid: Option<&String>, visible: Option<&str>) -> String {
+    // A name that the operator has given may be that of a MIG instance.
+    let given = visible.and_then(|all| all.split(',').nth(gpu as usize));
+    let name = given.filter(|name| name.parse::<u32>().is_err()).or(uuid.map(String::as_str)).or(given);
+    name.map_or_else(|| gpu.to_string(), str::to_owned)
 }
 
 fn inherited(all: impl Iterator<Item = (OsString, OsString)>) -> impl Iterator<Item = (OsString, OsString)> {
@@ -127,7 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_is_numbered_among_those_that_the_node_sees() {
-        assert_eq!([device(1, None), device(1, Some("3,GPU-af"))], ["1", "GPU-af"]);
+    fn a_gpu_is_named_by_its_uuid_or_else_numbered_among_those_that_the_node_sees() {
+        assert_eq!([device(1, None, None), device(1, None, Some("3,5"))], ["1", "5"]);
+        let named = |visible| device(1, Some(&"GPU-af".into()), visible);
+        assert_eq!([named(None), named(Some("3,5")), named(Some("3,MIG-0c"))], ["GPU-af", "GPU-af", "MIG-0c"]);
     }
 }

@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test's helper fails its test by panicking")]
 
 mod common;
+mod cuda_stub;
 mod model_dir;
 mod torch;
 mod vllm;

@@ -78,16 +78,25 @@ fn an_engine_gets_weights_configuration_and_a_tokenizer_without_a_chat_template(
 #[test]
 fn harmless_keys_pass_and_the_origin_of_a_checkpoint_is_left_out() {
     let harmless = json!({
-        "_attn_implementation_autoset": true, "attn_implementation": "sdpa", "quantization_config": null, "auto_map": {},
+        "_attn_implementation_autoset": true, "attn_implementation": "sdpa", "quantization_config": null,
         "transformers.js_config": { "kv_cache_dtype": { "fp16": "float16" } }, "use_mamba_kernels": true,
         "time_step_limit": [0.0, { "__float__": "Infinity" }], "label2id": { "a_file": 0 },
         "vision_config": { "model_type": "", "drop_path": 0.1, "architecture": "mobilenetv5_300m_enc" },
     });
     let model = Model::embedded().with("config.json", &harmless);
     let expected: Value = serde_json::from_slice(&model.files["config.json"]).unwrap();
-    let mut origin = json!({ "_name_or_path": "/etc", "vision_config": harmless["vision_config"] });
+    let mut origin = json!({ "_name_or_path": "/etc", "auto_map": { "AutoModel": "a.B" }, "vision_config": harmless["vision_config"] });
     origin["vision_config"]["_name_or_path"] = "owner/name".into();
     assert_eq!(model.with("config.json", &origin).written_json("config.json"), expected);
+}
+
+#[test]
+fn remote_code_is_refused_only_where_transformers_lacks_the_architecture() {
+    let check = |config: Value| starling_external::check_architecture(config.to_string().as_bytes(), &["phi3".into()]);
+    check(json!({ "model_type": "phi3", "auto_map": { "AutoModel": "a.B" } })).unwrap();
+    check(json!({ "model_type": "own", "auto_map": {} })).unwrap();
+    let error = check(json!({ "model_type": "own", "auto_map": ["a.B", null] })).unwrap_err().to_string();
+    assert!(error.contains("`auto_map`") && error.contains("would need remote code"), "{error}");
 }
 
 #[test]
@@ -95,8 +104,6 @@ fn keys_that_select_code_files_or_repositories_are_refused_at_any_depth() {
     let embedded = Model::embedded();
     let (code, place, kernel) = ("selects code", "a file or a repository", "kernels from a hub");
     for (key, value, reason) in [
-        ("auto_map", json!({ "AutoModel": "a.B" }), "would need remote code"),
-        ("auto_map", json!(["a.B", null]), "if transformers knows the architecture, remove the key"),
         ("auto_mapping", json!({ "parent_library": "a" }), "remote code"),
         ("_auto_class", json!("AutoConfig"), "remote code"),
         ("trust_remote_code", json!(true), "remote code"),

@@ -119,6 +119,22 @@ impl ModelChoice {
     }
 }
 
+/// The directory of the model at `path`, or on the Hub under that name, from where it is downloaded.
+///
+/// # Errors
+/// Why there is none, after the name of the `option` that gave it.
+pub async fn directory(path: &Path, option: &str) -> anyhow::Result<PathBuf> {
+    let found = async {
+        let Some(name) = HubName::in_path(path, Path::new("."))? else { return Ok(path.canonicalize()?) };
+        let (mut source, mut pending) =
+            (ModelSource::named(ModelName::new(name.repository())?), PendingWeights::default());
+        HubParts { weights: Some(name), adapter: None }.describe(&mut source, &mut pending).await?;
+        pending.download().await?;
+        source.path.filter(|_| source.adapter.is_none()).context("expected a whole model, got an adapter")
+    };
+    found.await.with_context(|| format!("{option} {}", path.display()))
+}
+
 /// The base model that the PEFT adapter in `dir` names, with its revision if it names that.
 fn base_of(dir: &Path) -> anyhow::Result<String> {
     #[derive(Deserialize)]

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use starling_bootstrap::Identity;
 use starling_bootstrap::identity::Ed25519Verifier;
 use starling_compute::{
-    Compute, ComputeError, Engine, ModelSize, ModelWeights, SmallFiles, StepTrainer, TrainerStart, TrainingMemory,
+    Compute, ComputeError, Engine, ModelSize, ModelWeights, Outlook, SmallFiles, StepTrainer, TrainerStart,
+    TrainingMemory,
 };
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
@@ -74,6 +75,7 @@ impl Compute for NoCompute {
         _: &SmallFiles,
         _: &ModelWeights,
         _: PolicyVersion,
+        _: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         Err(ComputeError::External("no device in this test".into()))
     }

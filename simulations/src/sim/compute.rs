@@ -13,7 +13,7 @@ use crate::throughput::Work;
 use parking_lot::Mutex;
 use starling_compute::{
     Capabilities, Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights,
-    SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink, TrainerStart,
+    Outlook, SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink, TrainerStart,
     TrainingMemory,
 };
 use starling_core::memory_network::STAND_IN_LEN_BYTES;
@@ -130,6 +130,7 @@ impl Compute for SimCompute {
         files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
+        _: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let engine = SimEngine {
             compute: self.clone(),

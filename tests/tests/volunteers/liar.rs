@@ -7,9 +7,9 @@ use starling_bootstrap::peers::PeerSource;
 use starling_bootstrap::ticket::Ticket;
 use starling_bootstrap::{Ed25519Verifier, Identity};
 use starling_compute::{
-    Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights, SampledToken,
-    ScoreRequest, ScoreSink, SmallFiles, StepTrainer, TokenScores, TokenSink, TrainerOptions, TrainerStart,
-    TrainingMemory,
+    Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights, Outlook,
+    SampledToken, ScoreRequest, ScoreSink, SmallFiles, StepTrainer, TokenScores, TokenSink, TrainerOptions,
+    TrainerStart, TrainingMemory,
 };
 use starling_core::authorization::Invitation;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
@@ -147,8 +147,9 @@ impl Compute for Lying<LocalCompute> {
         files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
+        outlook: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
-        Ok(Arc::new(Lying(self.0.start_engine(files, weights, version)?, self.1)))
+        Ok(Arc::new(Lying(self.0.start_engine(files, weights, version, outlook)?, self.1)))
     }
     fn start_trainer(
         &self,

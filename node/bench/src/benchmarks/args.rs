@@ -6,10 +6,10 @@ use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
 /// `bench`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct BenchArgs {
-    /// The benchmark to run. `all` runs every benchmark except `train`, `generate`, `operators`, `publish`, `size`
-    /// and `step`.
+    /// The benchmark to run. `all` runs every benchmark except `train`, `generate`, `operators`, `publish`, `size`,
+    /// `step` and `gpu`.
     #[arg(value_enum)]
     pub name: BenchName,
     /// The number of runs per measurement. The median is reported.
@@ -19,13 +19,14 @@ pub struct BenchArgs {
     #[arg(long, env = "STARLING_PEER_IROH_BLOBS", value_name = "FILE")]
     pub iroh_blobs: Option<PathBuf>,
     /// For `generate`, `train` and `size`: a Hugging Face model directory or a .gguf file. `train` defaults to
-    /// SmolLM2-135M, and `size` to random weights. `step` needs a directory.
+    /// SmolLM2-135M, and `size` to random weights. `step` needs a directory. `gpu` takes a directory or a name on the
+    /// Hugging Face Hub, and defaults to SmolLM2-360M-Instruct.
     #[arg(long, value_name = "PATH")]
     pub model: Option<PathBuf>,
     /// For `generate`, `size` and `step`: the number of inference threads. Default: the number of CPU cores.
     #[arg(long)]
     pub threads: Option<usize>,
-    /// For `generate`, `train` and `size`: the device, as in `starling node run --device`.
+    /// For `generate`, `train`, `size` and `gpu`: the device, as in `starling node run --device`.
     #[arg(long, default_value = "cpu", value_name = "DEVICE")]
     pub device: String,
     /// For `generate` and `size`: the weight format for inference, which is f32, bf16 or q8_0.
@@ -42,6 +43,9 @@ pub struct BenchArgs {
     /// A Python interpreter with PyTorch, which `train` compares with.
     #[arg(long, env = "STARLING_PEER_TORCH", value_name = "PYTHON")]
     pub torch: Option<PathBuf>,
+    /// For `gpu`: the file of the report.
+    #[arg(long, default_value = "starling-gpu.json", value_name = "FILE")]
+    pub report: PathBuf,
     #[command(flatten)]
     pub size: SizeArgs,
     #[command(flatten)]
@@ -88,9 +92,12 @@ pub enum BenchName {
     Size,
     /// Whole training steps of a real node on three workloads, compared with TRL.
     Step,
+    /// A test of this machine's GPU with training steps on a real model, compared with plain vLLM and with TRL. It
+    /// writes a report without personal data.
+    Gpu,
     /// The second part of `publish`, in a network of its own.
     #[value(hide = true)]
     Commits,
-    /// All benchmarks except `train`, `generate`, `operators`, `publish`, `size` and `step`.
+    /// All benchmarks except `train`, `generate`, `operators`, `publish`, `size`, `step` and `gpu`.
     All,
 }

@@ -11,6 +11,7 @@ mod etcd;
 mod failover;
 mod gateway;
 mod generate;
+mod gpu;
 mod http;
 mod iroh;
 mod litellm;
@@ -37,6 +38,7 @@ use anyhow::Context;
 pub use args::{BenchArgs, BenchName};
 use machine::Machine;
 use report::{Report, Row};
+use starling_api::data_dir::DataDir;
 use starling_api::{BadInput, print};
 use starling_engine::{ComputeDevice, DeviceChoice};
 
@@ -61,7 +63,7 @@ const ALL: [BenchName; 10] = [
 ///
 /// # Errors
 /// When a benchmark fails, or `--runs` is out of range.
-pub async fn bench(args: &BenchArgs, json: bool) -> anyhow::Result<()> {
+pub async fn bench(args: &BenchArgs, data: Option<&std::path::Path>, json: bool) -> anyhow::Result<()> {
     if !(1..=RUNS_MAX).contains(&args.runs) {
         return Err(BadInput::wrap(anyhow::anyhow!("--runs: expected 1 to {RUNS_MAX}, got {}", args.runs)));
     }
@@ -70,6 +72,9 @@ pub async fn bench(args: &BenchArgs, json: bool) -> anyhow::Result<()> {
     }
     if args.name == BenchName::Commits {
         return commits::run().await;
+    }
+    if args.name == BenchName::Gpu {
+        return Box::pin(gpu::run(args, &DataDir::open(data)?, json)).await;
     }
     let names = if args.name == BenchName::All { ALL.to_vec() } else { vec![args.name] };
     let machine = Machine::probe();
@@ -118,6 +123,7 @@ fn text_of(name: BenchName) -> &'static str {
         BenchName::Publish => "publish",
         BenchName::Size => "size",
         BenchName::Step => "step",
+        BenchName::Gpu => "gpu",
         BenchName::NullServers => null_servers::COMMAND,
         BenchName::Commits => commits::COMMAND,
         BenchName::All => "all",
@@ -143,6 +149,6 @@ async fn measure(name: BenchName, args: &BenchArgs) -> anyhow::Result<Vec<Row>> 
         BenchName::Publish => publish::measure().await,
         BenchName::Size => size::measure(args).await,
         BenchName::Step => step::measure(args).await,
-        BenchName::NullServers | BenchName::Commits | BenchName::All => Ok(Vec::new()), // the caller sees to them
+        BenchName::Gpu | BenchName::NullServers | BenchName::Commits | BenchName::All => Ok(Vec::new()), // the caller sees to them
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-/// Limit for an answer: two training steps on a busy machine.
-const LIMIT: Duration = Duration::from_secs(600);
+/// Limit for an answer: vLLM's first start on a GPU, which compiles kernels.
+const LIMIT: Duration = Duration::from_mins(30);
 
 /// The running program; dropping it ends the program.
 pub(super) struct Script {

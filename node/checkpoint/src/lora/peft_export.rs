@@ -83,7 +83,9 @@ pub fn peft_adapter(bytes: &[u8], base_model: &str) -> Result<Option<PeftAdapter
 fn target_modules<'a>(spec: &LoraSpec, factors: &[&'a str]) -> Vec<&'a str> {
     let module = |name: &&'a str| name.strip_prefix("base_model.model.")?.strip_suffix(".lora_A.weight");
     let modules: Vec<&str> = factors.iter().filter_map(module).collect();
-    if spec.is_all_linear() || !modules.iter().all(|module| module.starts_with("model.layers.")) {
+    // A fused layer, such as `qkv_proj`, has a name that is no target's.
+    let is_named = |module: &&str| spec.targets.iter().any(|target| module.rsplit('.').next() == Some(target.name()));
+    if spec.is_all_linear() || !modules.iter().all(|module| module.starts_with("model.layers.") && is_named(module)) {
         return modules;
     }
     let is_adapted = |target: &&str| modules.iter().any(|module| module.rsplit('.').next() == Some(*target));

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use starling_compute::{
     Compute, ComputeError, Constraint, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights,
-    SampledToken, SamplingParams, Saved, ScoreRequest, ScoreSink, SmallFiles, StepInput, StepTrainer, Stepped,
+    Outlook, SampledToken, SamplingParams, Saved, ScoreRequest, ScoreSink, SmallFiles, StepInput, StepTrainer, Stepped,
     TokenScores, TokenSink, TrainerStart, TrainingMemory,
 };
 use starling_core::runtime::spawn;
@@ -77,6 +77,7 @@ impl Compute for FakeCompute {
         _: &SmallFiles,
         _: &ModelWeights,
         version: PolicyVersion,
+        _: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         self.0.engines.fetch_add(1, Ordering::Relaxed);
         let (control, version) = (self.0.clone(), AtomicU64::new(version.0));

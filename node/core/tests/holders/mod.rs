@@ -2,7 +2,8 @@
 
 use crate::common::{TestKey, id, invitation, model, record};
 use starling_compute::{
-    Compute, ComputeError, Engine, ModelSize, ModelWeights, SmallFiles, StepTrainer, TrainerStart, TrainingMemory,
+    Compute, ComputeError, Engine, ModelSize, ModelWeights, Outlook, SmallFiles, StepTrainer, TrainerStart,
+    TrainingMemory,
 };
 use starling_core::authorization::Invitation;
 use starling_core::consensus::GroupConfig;
@@ -38,6 +39,7 @@ impl Compute for NoCompute {
         _: &SmallFiles,
         _: &ModelWeights,
         _: PolicyVersion,
+        _: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         Err(ComputeError::External("no device in this test".into()))
     }

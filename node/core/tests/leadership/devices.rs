@@ -53,6 +53,7 @@ impl Compute for TestCompute {
         _: &SmallFiles,
         _: &ModelWeights,
         _: PolicyVersion,
+        _: starling_compute::Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         Ok(Arc::new(Mute))
     }
@@ -180,8 +181,9 @@ impl Compute for SlowToFree {
         config: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
+        outlook: starling_compute::Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
-        self.0.start_engine(config, weights, version)
+        self.0.start_engine(config, weights, version, outlook)
     }
     fn start_trainer(
         &self,
@@ -243,6 +245,7 @@ impl Compute for Bounded {
         _: &SmallFiles,
         _: &ModelWeights,
         _: PolicyVersion,
+        _: starling_compute::Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         self.load_one_more();
         Ok(Arc::new(self.clone()))

@@ -1,7 +1,7 @@
 //! Servers whose engines cannot take a model, or fail.
 
 use super::*;
-use starling_compute::{Capabilities, SmallFiles};
+use starling_compute::{Capabilities, Outlook, SmallFiles};
 use std::sync::atomic::AtomicBool;
 use tokio::time::Instant;
 
@@ -55,6 +55,7 @@ impl Compute for Faulty {
         _: &SmallFiles,
         _: &ModelWeights,
         _: PolicyVersion,
+        _: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         self.engine_starts.lock().push(Instant::now());
         match self.engines_are_dead.load(Ordering::Relaxed) {

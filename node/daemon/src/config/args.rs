@@ -126,6 +126,10 @@ pub struct EngineArgs {
     /// The precision in which vLLM and PyTorch compute. f32 takes twice the memory.
     #[arg(long, default_value = "bf16", value_name = "bf16|f32")]
     pub engine_dtype: String,
+    /// A further flag for `vllm serve`, such as --vllm-flag=--kv-cache-dtype=fp8. It may be repeated, and overrides
+    /// the node's own flag of that name.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    pub vllm_flag: Vec<String>,
     /// Several GPUs and machines.
     #[command(flatten)]
     pub gpus: GpuArgs,

@@ -42,6 +42,7 @@ pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<
         parallelism: settings.gpus.parallelism,
         dtype: settings.engine_dtype,
         cache_bytes: settings.cache_bytes,
+        vllm_flags: settings.vllm_flags.clone(),
         trainer: compute(settings, &opened).trainer,
         host_free_bytes: opened.trainer_free_bytes,
     };

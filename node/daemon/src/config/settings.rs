@@ -15,7 +15,7 @@ use starling_agents::RunnerConfig;
 use starling_api::units::{parse_bytes, parse_rate, parse_time};
 use starling_compute::WeightFormat;
 use starling_engine::DeviceChoice;
-use starling_external::EngineChoice;
+use starling_external::{EngineChoice, VllmFlags};
 use starling_mesh::Relaying;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::record::Role;
@@ -77,6 +77,7 @@ pub struct RunSettings {
     pub engine_python: Option<PathBuf>,
     /// The precision in which vLLM and PyTorch compute.
     pub engine_dtype: WeightDtype,
+    pub vllm_flags: VllmFlags,
     /// How they divide GPUs and machines.
     pub gpus: GpuSettings,
     pub threads: usize,
@@ -183,6 +184,7 @@ impl RunSettings {
             gpus,
             engine_python: args.engine.engine_python.clone(),
             engine_dtype: engine_dtype(&args.engine.engine_dtype).context("--engine-dtype")?,
+            vllm_flags: VllmFlags::new(&args.engine.vllm_flag)?,
             threads: args.threads.unwrap_or(cores).clamp(1, 256),
             cache_bytes: args.cache_memory.as_deref().map(parse_bytes).transpose().context("--cache-memory")?,
             upload: args.gives.upload.as_deref().map(parse_rate).transpose().context("--upload")?,

@@ -56,16 +56,6 @@ impl Qwen3 {
         rank * 24 * self.hidden * self.layers
     }
 
-    /// A process of vLLM on a GPU of its own.
-    fn sampler(self, gib: u64, tensor_parallel: u64) -> u64 {
-        let weights = 2 * self.parameters / tensor_parallel;
-        let two_adapters = 2 * 2 * self.adapters(64);
-        let pass = 2048 * (2 * 20 * self.hidden + 4 * VOCABULARY);
-        let fixed = process(tensor_parallel) + weights + two_adapters + pass;
-        let kv_cache = (free(gib) - fixed - GIB) / 8 * 7;
-        fixed + kv_cache
-    }
-
     /// A rank without activations.
     fn trainer(self, work: Work, ranks: u64) -> u64 {
         let trained = if work == Work::Lora { self.adapters(16) } else { self.parameters };
@@ -79,8 +69,9 @@ impl Qwen3 {
     }
 
     fn longest_sample(self, activation_bytes: u64) -> u64 {
-        let (logits, token) = (24 << 26, 2 * self.hidden * (self.layers + 3 * 30));
-        ((activation_bytes - logits) / token).min(CONTEXT)
+        let (usable, logits, held) = (activation_bytes / 10 * 9, 24 << 26, 2 * self.hidden * (self.layers + 8));
+        let backward = 2 * (6 * self.hidden + 7 * self.intermediate + 3 * 128 * self.heads);
+        ((usable - logits) / held).min(usable / (held + backward)).min(CONTEXT)
     }
 }
 
@@ -104,7 +95,7 @@ fn the_plans_for_4b_8b_and_32b_equal_the_arithmetic() {
         let (of_vllm, of_torch) = all.split_at(replicas * size);
         assert_eq!((found.parameters, training.len(), of_torch.len() as u64), (model.parameters, 2, local));
         assert_eq!(serving.gpus, of_vllm.chunks(size).collect::<Vec<_>>(), "{found}");
-        assert_eq!((serving.bytes, serving.tokens as u64), (model.sampler(gib, size as u64), CONTEXT), "{found}");
+        assert_eq!((serving.bytes, serving.tokens as u64), (free(gib), CONTEXT), "{found}");
         for plan in training {
             let bytes = model.trainer(plan.work, local + remote);
             assert_eq!((plan.fits, bytes < free(gib)), (trains.contains(&plan.work), plan.fits), "{found}");

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use starling_checkpoint::tensor_files::Dtype;
 use starling_checkpoint::{LlamaConfig, declared_dtype};
 use starling_compute::{
-    Compute, ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelSize, ModelWeights, ScoreRequest,
-    ScoreSink, SmallFiles, StandIn, StepTrainer, TokenSink, TrainerConfig, TrainerHealth, TrainerOptions, TrainerStart,
-    TrainerThread, TrainingMemory, UnusedGpu, WeightFiles,
+    Compute, ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelSize, ModelWeights, Outlook,
+    ScoreRequest, ScoreSink, SmallFiles, StandIn, StepTrainer, TokenSink, TrainerConfig, TrainerHealth, TrainerOptions,
+    TrainerStart, TrainerThread, TrainingMemory, UnusedGpu, WeightFiles,
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::files::{FileBytes, NamedFiles};
@@ -71,6 +71,7 @@ impl Compute for LocalCompute {
         files: &SmallFiles,
         stored: &ModelWeights,
         version: PolicyVersion,
+        _: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let config_json = files.get("config.json").map_or(&[][..], Vec::as_slice);
         let (config, weights) = self.bases.version(config_json, stored)?;

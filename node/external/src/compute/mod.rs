@@ -6,9 +6,10 @@ mod sampler;
 mod trainer;
 mod turns;
 
+use crate::torch::SmallerPasses;
 use crate::{
-    Devices, Installation, Parallelism, Placement, Plan, PlanInput, SamplerOptions, Sharing, check_config,
-    usual_trainer,
+    Devices, Installation, Parallelism, Placement, Plan, PlanInput, SamplerMemory, SamplerOptions, Sharing, VllmFlags,
+    check_architecture, check_config, usual_trainer,
 };
 use bad_batch::BadBatch;
 use parking_lot::Mutex;
@@ -16,8 +17,8 @@ use sampler::Sampler;
 use starling_checkpoint::{ModelShape, declared_dtype};
 use starling_compute::memory::Shortage;
 use starling_compute::{
-    Capabilities, Compute, ComputeError, Engine, ModelSize, ModelWeights, SmallFiles, StepTrainer, TrainerConfig,
-    TrainerHealth, TrainerOptions, TrainerStart, TrainerThread, TrainingMemory,
+    Capabilities, Compute, ComputeError, Engine, ModelSize, ModelWeights, Outlook, SmallFiles, StepTrainer,
+    TrainerConfig, TrainerHealth, TrainerOptions, TrainerStart, TrainerThread, TrainingMemory,
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
@@ -26,10 +27,9 @@ use starling_protocol::words::count;
 use std::sync::Arc;
 use turns::Samplers;
 
-/// The rank up to which vLLM takes adapters without a restart.
-const LORA_RANK: u32 = 64;
-/// Sequences that vLLM computes together.
-const SEQUENCES: usize = 256;
+/// The rank up to which vLLM takes adapters without a restart, if the model has no LoRA job at its start. Its kernels
+/// compute the whole rank, whatever an adapter has.
+const USUAL_LORA_RANK: u32 = 16;
 /// Operations a second that a GPU reaches in training for each byte of its memory: 50 TFLOP/s with 24 GiB. It only has
 /// to rank servers.
 const FLOPS_PER_GPU_BYTE: u64 = 2000;
@@ -40,6 +40,7 @@ pub struct ExternalOptions {
     pub parallelism: Parallelism,
     pub dtype: WeightDtype,
     pub cache_bytes: Option<u64>,
+    pub vllm_flags: VllmFlags,
     pub trainer: TrainerOptions,
     /// Main memory that was free when the node started.
     pub host_free_bytes: u64,
@@ -54,7 +55,7 @@ pub struct ExternalCompute {
     samplers: Arc<Samplers<Sampler>>,
     bad_batch: Arc<BadBatch>,
     /// The limit of a pass since ranks ran out of memory.
-    smaller_passes: Arc<Mutex<Option<usize>>>,
+    smaller_passes: Arc<Mutex<Option<SmallerPasses>>>,
 }
 
 fn external(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
@@ -83,6 +84,18 @@ impl ExternalCompute {
 
     /// The outer error is the model's, the inner one this machine's.
     fn plan(&self, size: ModelSize<'_>, trainer: Option<&TrainerSpec>) -> Result<Result<Plan, Shortage>, ComputeError> {
+        // A model that can be served at all is served whether or not a trainer fits.
+        let may_train = trainer.is_some() && self.samplers.all().iter().all(|sampler| sampler.may_train);
+        self.plan_for(size, trainer, may_train)
+    }
+
+    fn plan_for(
+        &self,
+        size: ModelSize<'_>,
+        trainer: Option<&TrainerSpec>,
+        may_train: bool,
+    ) -> Result<Result<Plan, Shortage>, ComputeError> {
+        check_architecture(size.config, &self.installation.architectures).map_err(external)?;
         let shape = &check_config(size.config).map_err(external)?;
         self.options.parallelism.check_model(shape).map_err(external)?;
         Ok(Plan::new(PlanInput {
@@ -92,6 +105,7 @@ impl ExternalCompute {
             stored_dtype: declared_dtype(size.config),
             dtype: self.options.dtype,
             trainer,
+            may_train,
             gpus: &self.installation.gpus,
             host_free_bytes: self.options.host_free_bytes,
             others_bytes: size.others_bytes,
@@ -117,26 +131,30 @@ impl Compute for ExternalCompute {
         files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
+        outlook: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let size = ModelSize {
             config: files.get("config.json").map_or(&[], Vec::as_slice),
             weights_len_bytes: weights.base.manifest.len_bytes,
             others_bytes: self.samplers.all().iter().map(|sampler| sampler.weights_bytes()).sum(),
         };
-        let plan = self.fitting_plan(size, None)?;
+        let plan = self.plan_for(size, None, outlook.may_train)??;
         tracing::info!("starting vLLM: {plan}");
         let processes = plan.samplers.iter().map(Devices::processes).sum();
         let options = |devices: &Devices| SamplerOptions {
             python: self.installation.python.clone(),
             placement: self.placement(devices.clone(), processes),
-            kv_cache_bytes: plan.kv_cache_bytes,
+            memory: plan.gpu_share.map_or(SamplerMemory::KvCache(plan.kv_cache_bytes), SamplerMemory::Share),
             context_len: plan.context_len,
-            max_batch: SEQUENCES,
-            max_lora_rank: LORA_RANK,
-            sleeps: !devices.is_cpu(),
+            batch: plan.batch,
+            max_lora_rank: outlook.lora_rank.unwrap_or(USUAL_LORA_RANK),
+            sleeps: !devices.is_cpu() && outlook.may_train,
+            flags: self.options.vllm_flags.clone(),
         };
         let replicas: Vec<_> = plan.samplers.iter().map(options).collect();
-        Ok(self.samplers.start(|| Sampler::start(&replicas, files, weights, version, plan.device_bytes()))?)
+        Ok(self
+            .samplers
+            .start(|| Sampler::start(&replicas, files, weights, version, plan.device_bytes(), outlook.may_train))?)
     }
 
     fn start_trainer(
@@ -156,9 +174,11 @@ impl Compute for ExternalCompute {
             python: self.installation.python.clone(),
             placement: self.placement(devices.clone(), devices.processes()),
             remote,
+            memory_bytes: plan.trainer_limit_bytes,
             config: TrainerConfig {
                 seed: start.seed,
-                activation_bytes: Some(plan.activation_bytes),
+                // On a GPU the trainer measures what is left.
+                activation_bytes: devices.is_cpu().then_some(plan.activation_bytes),
                 ..self.options.trainer.with(spec)
             },
             files: SmallFiles::from([("config.json".to_owned(), config.to_vec())]),

@@ -12,6 +12,9 @@ use starling_compute::{
 use starling_protocol::{Hash, PolicyVersion};
 use std::sync::Arc;
 
+/// Each start takes minutes.
+const REDUCTIONS_MAX: usize = 3;
+
 #[derive(Debug)]
 pub(super) struct Sampler {
     /// At least one.
@@ -23,6 +26,8 @@ pub(super) struct Sampler {
     base: Mutex<(Hash, Arc<ModelDir>)>,
     /// All that vLLM takes of a device, with its KV cache.
     memory_bytes: u64,
+    /// Whether its plan has left room for a trainer.
+    pub(super) may_train: bool,
 }
 
 /// Calls `work` for all `items` at the same time: a start or a reload takes minutes.
@@ -36,6 +41,39 @@ fn for_all<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<
     })
 }
 
+/// Starts the replicas, and tries again with less for as long as that may help.
+fn start_fitting(
+    mut replicas: Vec<SamplerOptions>,
+    first: &SamplerWeights,
+    version: PolicyVersion,
+) -> Result<Vec<VllmSampler>, SamplerError> {
+    let mut reductions = 0..REDUCTIONS_MAX;
+    loop {
+        let started = for_all(&replicas, |options| VllmSampler::start(options.clone(), first, version.0));
+        let why = match started.into_iter().collect::<Result<Vec<_>, _>>() {
+            Ok(started) => return Ok(started),
+            Err(why) => why,
+        };
+        if why.is_lack_of_memory() {
+            let smaller = replicas.iter().map(SamplerOptions::smaller).collect::<Option<_>>();
+            let Some(smaller) = reductions.next().and(smaller) else { return Err(why) };
+            replicas = smaller;
+            let (sequences, context_len) = (replicas[0].batch.sequences, replicas[0].context_len);
+            tracing::warn!(
+                sequences,
+                context_len,
+                "vLLM lacks memory for its plan, and is started with a smaller one: {why}"
+            );
+        } else if first.adapters.is_none() && replicas[0].max_lora_rank > 0 {
+            // vLLM has no adapters for some architectures and precisions, which can still be trained in full.
+            tracing::warn!("vLLM is started once more, without room for adapters: {why}");
+            replicas.iter_mut().for_each(|options| options.max_lora_rank = 0);
+        } else {
+            return Err(why);
+        }
+    }
+}
+
 impl Sampler {
     pub(super) fn start(
         replicas: &[SamplerOptions],
@@ -43,27 +81,15 @@ impl Sampler {
         weights: &ModelWeights,
         version: PolicyVersion,
         memory_bytes: u64,
+        may_train: bool,
     ) -> Result<Self, ComputeError> {
         let python = replicas[0].python.clone();
         let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
-        let start = |max_lora_rank| -> Result<Vec<_>, SamplerError> {
-            let one = |options: &SamplerOptions| {
-                VllmSampler::start(SamplerOptions { max_lora_rank, ..options.clone() }, &first, version.0)
-            };
-            for_all(replicas, one).into_iter().collect()
-        };
-        let replicas = match start(replicas[0].max_lora_rank) {
-            // vLLM has no adapters for some architectures and precisions, which can still be trained in full.
-            Err(why) if first.adapters.is_none() => {
-                tracing::warn!("vLLM is started once more, without room for adapters: {why}");
-                start(0)
-            }
-            started => started,
-        };
-        let replicas = replicas.map_err(external)?;
+        let replicas = start_fitting(replicas.to_vec(), &first, version).map_err(external)?;
+        tracing::info!("vLLM serves contexts of up to {} tokens", replicas[0].context_len());
         let base = Mutex::new((weights.base.manifest.hash, base));
-        Ok(Self { replicas, router: Router::new(), python, files: files.clone(), base, memory_bytes })
+        Ok(Self { replicas, router: Router::new(), python, files: files.clone(), base, memory_bytes, may_train })
     }
 
     fn queues(&self) -> impl Iterator<Item = usize> {

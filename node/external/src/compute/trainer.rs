@@ -4,6 +4,7 @@ use super::bad_batch::BadBatch;
 use super::external;
 use super::sampler::Sampler;
 use super::turns::Samplers;
+use crate::torch::SmallerPasses;
 use crate::{ModelDir, Placement, Python, RemoteRanks, TorchStart, TorchTrainer};
 use parking_lot::Mutex;
 use starling_compute::train::driver::TrainableModel as _;
@@ -21,11 +22,12 @@ pub(super) struct Setup {
     pub(super) python: Python,
     pub(super) placement: Placement,
     pub(super) remote: Option<RemoteRanks>,
+    pub(super) memory_bytes: Option<u64>,
     pub(super) config: TrainerConfig,
     pub(super) files: SmallFiles,
     pub(super) bad_batch: Arc<BadBatch>,
     /// What [`TorchTrainer::smaller_passes`] of an earlier trainer said.
-    pub(super) smaller_passes: Arc<Mutex<Option<usize>>>,
+    pub(super) smaller_passes: Arc<Mutex<Option<SmallerPasses>>>,
     /// The samplers that it takes turns with, if the GPU does not hold both.
     pub(super) turns: Option<Arc<Samplers<Sampler>>>,
 }
@@ -34,7 +36,7 @@ pub(super) struct Trainer {
     /// Once it is lost, the reason.
     torch: Result<TorchTrainer, String>,
     name: String,
-    smaller_passes: Arc<Mutex<Option<usize>>>,
+    smaller_passes: Arc<Mutex<Option<SmallerPasses>>>,
     bad_batch: Arc<BadBatch>,
     turns: Option<Arc<Samplers<Sampler>>>,
 }
@@ -46,10 +48,12 @@ fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
 impl Setup {
     /// Whatever keeps a trainer from starting is no fault of a batch.
     pub(super) fn start(self, start: &TrainerStart, stop: Arc<AtomicBool>) -> Result<Trainer, ComputeError> {
-        let Self { python, placement, remote, mut config, files, bad_batch, smaller_passes, turns } = self;
-        if let Some(tokens) = *smaller_passes.lock() {
+        let Self { python, placement, remote, memory_bytes, mut config, files, bad_batch, smaller_passes, turns } =
+            self;
+        if let Some(SmallerPasses { tokens, bytes }) = *smaller_passes.lock() {
             tracing::warn!(tokens, "a rank has run out of memory before, so passes are smaller and checkpointed");
             (config.micro_batch_tokens, config.gradient_checkpointing) = (tokens, true);
+            config.activation_bytes = config.activation_bytes.into_iter().chain(bytes).min();
         }
         let directory = |weights: &WeightFiles| ModelDir::create(&python, &files, &weights.files).map_err(lost);
         let base = directory(&start.weights.base)?;
@@ -58,7 +62,18 @@ impl Setup {
         let reference = reference.transpose()?;
         let optimizer_state = start.optimizer_state.as_ref().and_then(|state| state.files.values().next().cloned());
         let adapters = start.weights.adapters.clone();
-        let start = TorchStart { python, placement, remote, config, base, adapters, optimizer_state, reference, stop };
+        let start = TorchStart {
+            python,
+            placement,
+            remote,
+            memory_bytes,
+            config,
+            base,
+            adapters,
+            optimizer_state,
+            reference,
+            stop,
+        };
         let torch = match &turns {
             Some(turns) => turns.asleep(|| TorchTrainer::start(start).and_then(|mut it| it.offload().map(|()| it))),
             None => TorchTrainer::start(start),
@@ -80,7 +95,7 @@ impl Trainer {
             let torch = self.torch.as_mut().map_err(|why| ComputeError::TrainerLost(why.as_str().into()))?;
             let done = match work(torch) {
                 Err(cause @ TrainError::Lost { .. }) => {
-                    torch.smaller_passes().inspect(|tokens| *self.smaller_passes.lock() = Some(*tokens));
+                    torch.smaller_passes().inspect(|smaller| *self.smaller_passes.lock() = Some(*smaller));
                     Err(lost(cause))
                 }
                 done => turns.map_or(Ok(()), |_| torch.offload()).map_err(lost).and(done.map_err(external)),

@@ -98,6 +98,7 @@ fn two_gpus_are_measured_and_no_context_is_left() {
         let gpu = |index, compute_capability, gib: u64| Gpu {
             index,
             name: format!("Stub {index}"),
+            uuid: Some("GPU-0#1#2#3#-4#5#-6#7#-8#9#-a#b#c#d#e#f#".replace('#', &index.to_string())),
             compute_capability,
             total_bytes: gib << 30,
             free_bytes: (gib - 1) << 30,

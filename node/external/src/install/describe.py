@@ -18,10 +18,17 @@ def torch_cuda() -> object:
     return version and dict(zip(("major", "minor"), map(int, version.split("."))))
 
 
+def architectures() -> list[str]:
+    transformers = importlib.util.find_spec("transformers")
+    models = os.path.join(os.path.dirname(transformers.origin), "models") if transformers and transformers.origin else ""
+    return os.listdir(models) if os.path.isdir(models) else []
+
+
 versions = {"python": ".".join(map(str, sys.version_info[:3]))}
 for package in sys.argv[1:]:
     for distribution in importlib.metadata.distributions(name=package):
         versions.setdefault(package, distribution.version)
 has_compiler = any(shutil.which(name) for name in (os.environ.get("CC", "gcc"), "clang"))
 has_headers = os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h"))
-print(json.dumps({"versions": versions, "cuda": torch_cuda(), "can_compile": has_compiler and has_headers}))
+can_compile = has_compiler and has_headers
+print(json.dumps({"versions": versions, "cuda": torch_cuda(), "can_compile": can_compile, "architectures": architectures()}))

@@ -1,7 +1,7 @@
 //! What a Python environment has, found without importing any of it.
 
 use super::run::run;
-use super::{PINS, SetupError};
+use super::{OPTIONAL, SetupError, pins};
 use crate::CudaVersion;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -22,6 +22,8 @@ pub struct Environment {
     pub cuda: Option<CudaVersion>,
     /// Whether there are a C compiler and Python's headers, with which Triton builds the launchers of its kernels.
     pub can_compile: bool,
+    /// The architectures that transformers has, by the names of their modules.
+    pub architectures: Vec<String>,
 }
 
 /// Versions as their packages state them, such as `2.14.0+cu130`.
@@ -40,6 +42,8 @@ struct Description {
     versions: BTreeMap<String, String>,
     cuda: Option<CudaVersion>,
     can_compile: bool,
+    #[serde(default)]
+    architectures: Vec<String>,
 }
 
 impl Environment {
@@ -49,29 +53,39 @@ impl Environment {
         let program = std::path::absolute(program).unwrap_or_else(|_| program.to_owned());
         let mut command = Command::new(&program);
         // The engines see neither PYTHONPATH nor the user's own packages.
-        command.args(["-I", "-c", include_str!("describe.py")]).args(PINS.map(|(name, _)| name));
+        command.args(["-I", "-c", include_str!("describe.py")]).args(pins().iter().map(|(name, _)| name));
         let mut description = None::<Description>;
         let ran = run(command, DESCRIBES_WITHIN, |line| {
             description = serde_json::from_str(line).ok().or(description.take());
         });
-        let Description { mut versions, cuda, can_compile } = ran
+        let Description { mut versions, cuda, can_compile, architectures } = ran
             .and_then(|()| description.ok_or_else(|| "it does not run Python code".into()))
             .map_err(|why| SetupError::NotPython { program: program.clone(), why })?;
-        let missing: Vec<_> = PINS.into_iter().filter(|(name, _)| !versions.contains_key(*name)).collect();
+        let missing: Vec<_> =
+            pins().into_iter().filter(|(name, _)| *name != OPTIONAL && !versions.contains_key(*name)).collect();
         if !missing.is_empty() {
             return Err(SetupError::MissingPackages { program, missing });
         }
         let [python, vllm, torch, transformers, peft] =
             ["python", "vllm", "torch", "transformers", "peft"].map(|name| versions.remove(name).unwrap_or_default());
-        Ok(Self { program, versions: Versions { python, vllm, torch, transformers, peft }, cuda, can_compile })
+        Ok(Self {
+            program,
+            versions: Versions { python, vllm, torch, transformers, peft },
+            cuda,
+            can_compile,
+            architectures,
+        })
     }
 }
 
 impl Versions {
     /// A sentence about the packages whose versions are not the pinned ones.
     pub(super) fn untested(&self) -> Option<String> {
-        let found = [&self.vllm, &self.torch, &self.transformers, &self.peft];
-        let other = PINS.into_iter().zip(found).filter(|((_, pinned), found)| found.split('+').next() != Some(pinned));
+        let found =
+            [("vllm", &self.vllm), ("torch", &self.torch), ("transformers", &self.transformers), ("peft", &self.peft)];
+        let found = BTreeMap::from(found);
+        let both = pins().into_iter().filter_map(|pin| Some((pin, *found.get(pin.0)?)));
+        let other = both.filter(|((_, pinned), found)| found.split('+').next() != Some(pinned));
         let other: Vec<_> =
             other.map(|((name, pinned), found)| format!("{name} {found} (expected {pinned})")).collect();
         (!other.is_empty()).then(|| {

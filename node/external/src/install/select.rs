@@ -30,6 +30,8 @@ pub struct Installation {
     /// Sentences for the operator.
     pub warnings: Vec<String>,
     pub versions: Versions,
+    /// As in [`Environment`].
+    pub architectures: Vec<String>,
 }
 
 /// What vLLM and PyTorch would run on. Unlike [`select`] it changes no file, so a node may be running.
@@ -65,8 +67,14 @@ pub(super) fn select_with(
         return Ok(None);
     }
     match Survey::new(python, directory, &driver()) {
-        Ok(Survey { environment: Environment { program, versions, .. }, gpus, warnings }) => {
-            Ok(Some(Installation { python: Python::new(program, directory)?, gpus, warnings, versions }))
+        Ok(Survey { environment: Environment { program, versions, architectures, .. }, gpus, warnings }) => {
+            Ok(Some(Installation {
+                python: Python::new(program, directory)?.knowing(&gpus),
+                gpus,
+                warnings,
+                versions,
+                architectures,
+            }))
         }
         Err(error) if is_required => Err(error),
         Err(error) => {

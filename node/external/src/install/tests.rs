@@ -40,9 +40,9 @@ impl Machine {
     }
 
     fn describe(&self, change: impl FnOnce(&mut serde_json::Value)) {
-        let versions = std::collections::BTreeMap::from(PINS);
+        let versions = std::collections::BTreeMap::from_iter(pins());
         let mut description = json!({ "versions": versions, "cuda": { "major": 13, "minor": 0 }, "can_compile": true });
-        description["versions"]["torch"] = json!("2.14.0+cu130");
+        description["versions"]["torch"] = json!(format!("{}+cu130", pins()[1].1));
         change(&mut description);
         self.write("description", &description.to_string());
     }
@@ -69,6 +69,7 @@ fn driver(major: u32, capabilities: &[(u16, u16)]) -> Result<Driver, CudaError> 
     let gpu = |(index, capability): (u32, &(u16, u16))| Gpu {
         index,
         name: "Test".into(),
+        uuid: None,
         compute_capability: *capability,
         total_bytes: 1 << 34,
         free_bytes: 1 << 33,
@@ -162,7 +163,7 @@ fn missing_packages_are_errors_and_untested_versions_are_warnings() {
     });
     let warnings = survey(driver(12, &[(7, 5)])).unwrap().warnings;
     assert_eq!(warnings.len(), 3, "{warnings:?}");
-    for (warning, part) in warnings.iter().zip(["vllm 0.32.0 (expected 0.35.0)", "--engine-dtype f32", "python3-dev"]) {
+    for (warning, part) in warnings.iter().zip(["vllm 0.32.0 (expected 0.", "--engine-dtype f32", "python3-dev"]) {
         assert!(warning.contains(part), "{warning}");
     }
     machine.describe(|description| drop(description["versions"].as_object_mut().unwrap().remove("peft")));
@@ -186,6 +187,6 @@ fn a_program_that_hangs_is_given_up() {
 fn a_real_environment_for_the_cpu_is_accepted_even_beside_a_gpu() {
     let Some(python) = starling_fixtures::engine_python() else { return };
     let survey = Survey::new(Some(&python), Path::new("/nowhere"), &driver(13, &[(8, 9)])).unwrap();
-    assert_eq!((survey.environment.versions.vllm.as_str(), survey.gpus.len()), (PINS[0].1, 0));
+    assert_eq!((survey.environment.versions.vllm.as_str(), survey.gpus.len()), (pins()[0].1, 0));
     assert!(survey.warnings.last().unwrap().contains("run on the CPU"), "{:?}", survey.warnings);
 }

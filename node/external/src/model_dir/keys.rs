@@ -7,8 +7,9 @@ use super::{ModelDirError, is_plain, quoted, refused};
 use serde_json::{Map, Value};
 
 /// Keys that record where a checkpoint came from, or what tokenizes for it. Most checkpoints have some, and vLLM looks
-/// for files under `_name_or_path`, so engines do not get them.
-const DROPPED: [&str; 7] = [
+/// for files under `_name_or_path`, so engines do not get them. Without `auto_map`, they use the code of transformers.
+const DROPPED: [&str; 8] = [
+    "auto_map",
     "_name_or_path",
     "name_or_path",
     "base_model_name_or_path",
@@ -42,7 +43,7 @@ impl Selection {
             && value.as_array().is_none_or(|list| !list.is_empty());
         let names_something = || has_text(value, &|text| !text.is_empty());
         let (selection, selects) = match key {
-            "auto_map" | "auto_mapping" | "_auto_class" | "trust_remote_code" => (Self::RemoteCode, is_set),
+            "auto_mapping" | "_auto_class" | "trust_remote_code" => (Self::RemoteCode, is_set),
             "custom_pipelines" | "custom_generate" | "io_processor_plugin" | "fusion_config" | "kernel_config"
             | "use_kernels" | "allow_all_kernels" | "sentence_transformers" | "sbert_ce_default_activation_function"
             // It gives any key a second name.
@@ -125,4 +126,21 @@ fn check(file: &str, path: &str, value: &mut Value) -> Result<(), ModelDirError>
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => Ok(()),
     }
+}
+
+/// Refuses a `config.json` that names remote code for an architecture which is not among the installed `architectures`.
+///
+/// # Errors
+/// `Refused`.
+pub fn check_architecture(json: &[u8], architectures: &[String]) -> Result<(), ModelDirError> {
+    let config: Value = serde_json::from_slice(json).unwrap_or_default();
+    let module = config["model_type"].as_str().unwrap_or_default().replace('-', "_");
+    if !has_text(&config["auto_map"], &|_| true) || architectures.contains(&module) {
+        return Ok(());
+    }
+    let got = format!(
+        "`auto_map`: {}; the model would need remote code, which engines never run",
+        quoted(&config["auto_map"].to_string())
+    );
+    Err(refused("config.json", "an architecture that transformers knows", got))
 }

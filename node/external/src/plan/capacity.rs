@@ -32,6 +32,7 @@ impl Capacity {
                     stored_dtype: None,
                     dtype,
                     trainer,
+                    may_train: trainer.is_some(),
                     gpus: std::slice::from_ref(gpu),
                     parallelism: Parallelism::default(),
                     host_free_bytes,
@@ -57,11 +58,16 @@ fn typical_shape(parameters: u64) -> ModelShape {
         120..250 => 40,
         _ => 64,
     };
+    let hidden_size = usize::try_from((parameters / 13 / layers as u64).isqrt()).unwrap_or(usize::MAX);
     ModelShape {
         model_type: String::new(),
         vocab_size: 151_936,
         context_len: 40_960,
-        hidden_size: usize::try_from((parameters / 13 / layers as u64).isqrt()).unwrap_or(usize::MAX),
+        hidden_size,
+        query_size: hidden_size,
+        mlp_size: hidden_size * 7 / 2,
+        linear_attention_layers: 0,
+        state_size: 0,
         layers,
         attention_heads: 32,
         kv_heads: 8,

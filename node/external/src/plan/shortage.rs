@@ -1,6 +1,6 @@
 //! The changes with which a model or job would fit.
 
-use super::{Plan, PlanInput, usual_trainer};
+use super::{Capacity, Plan, PlanInput, USEFUL_TOKENS, usual_trainer};
 use crate::Parallelism;
 use starling_compute::memory::{Remedy, Shortage};
 use starling_protocol::job::{TrainerSpec, WeightDtype};
@@ -24,7 +24,9 @@ pub(super) fn with_remedies(mut shortage: Shortage, input: PlanInput<'_>) -> Sho
             Remedy::Bf16Engine => PlanInput { dtype: WeightDtype::Bf16, ..input },
             Remedy::CacheMemory(mib) => PlanInput { cache_bytes: Some(mib << 20), ..input },
             Remedy::HostMemory(host_free_bytes) => PlanInput { host_free_bytes, ..input },
-            Remedy::Bf16Training | Remedy::OneMinibatch | Remedy::Format(_) => return false,
+            Remedy::Bf16Training | Remedy::OneMinibatch | Remedy::Format(_) | Remedy::SmallerModel { .. } => {
+                return false;
+            }
             Remedy::ServeAlone => PlanInput { others_bytes: 0, ..input },
             Remedy::TrainGpus(count) => {
                 PlanInput { parallelism: Parallelism { train_gpus: Some(count), ..input.parallelism }, ..input }
@@ -37,5 +39,11 @@ pub(super) fn with_remedies(mut shortage: Shortage, input: PlanInput<'_>) -> Sho
     let split = (1..input.gpus.len()).map(Remedy::TrainGpus).find(helps);
     let usual = split.into_iter().chain([Remedy::Lora, Remedy::Bf16Engine, Remedy::ServeAlone]).chain(cache);
     shortage.remedies = usual.chain(shortage.remedies).filter(helps).collect();
+    if let ([gpu], true) = (input.gpus, shortage.remedies.is_empty()) {
+        let Capacity { served, lora, full } = Capacity::of(gpu, input.host_free_bytes, input.dtype);
+        let parameters = input.trainer.map_or(served, |trainer| if trainer.lora.is_some() { lora } else { full });
+        let is_smaller = (1..input.shape.parameters).contains(&parameters);
+        shortage.remedies.extend(is_smaller.then_some(Remedy::SmallerModel { parameters, tokens: USEFUL_TOKENS }));
+    }
     shortage
 }

@@ -1,8 +1,11 @@
-//! Estimates of the memory that vLLM and PyTorch take. None has been compared with a measurement on a GPU.
+//! Estimates of the memory that vLLM and PyTorch take. `tests/cuda_stub` compares them with what their CUDA builds
+//! allocate.
 //!
 //! A peer chooses the shape, so all arithmetic saturates.
 
-use super::PlanInput;
+use super::cache::Cache;
+use super::sampler::{EPISODE_TOKENS, STEP_EPISODES};
+use super::{Batch, PlanInput};
 use starling_checkpoint::ModelShape;
 use starling_compute::memory::TrainerTensors;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
@@ -11,24 +14,24 @@ use starling_protocol::job::{TrainerSpec, WeightDtype};
 pub(super) const PROCESS_BYTES: u64 = 1 << 30;
 /// The main memory of both engines' processes when they compute on a GPU.
 const HOST_PROCESSES_BYTES: u64 = 6 << 30;
-/// Tokens of one of vLLM's passes. Scoring takes logits for all of them.
-const SAMPLER_PASS_TOKENS: usize = 2048;
-/// Values that one of vLLM's layers computes for a token, in units of the hidden size.
-const SAMPLER_LAYER_WIDTHS: u64 = 20;
-/// Values that a layer keeps for its backward pass, in the same units: 29.4 were measured for Qwen3-4B's proportions.
-const TRAINER_LAYER_WIDTHS: u64 = 30;
+/// What vLLM takes of a GPU beside its tensors. The context of the node's measurement has made room for its own.
+const SAMPLER_GPU_BYTES: u64 = 1 << 30;
+/// Rows of logits that vLLM has at a time when it scores a prompt.
+const SCORED_ROWS: usize = 1024;
+/// The bytes of each logit of a sequence with its copies in f32.
+const SAMPLED_LOGIT_BYTES: u64 = 10;
 /// Logits that the trainer has at a time, and the bytes of each with its probability and their gradients.
 const LOGITS_CHUNK: u64 = 1 << 26;
 const LOGIT_BYTES: u64 = 24;
-/// vLLM has slots for two adapters of rank 64.
-const SAMPLER_RANKS: u32 = 2 * 64;
+/// vLLM has slots for two adapters, usually of rank 16.
+const SAMPLER_RANKS: u32 = 2 * 16;
 /// The sides of all matrices of a layer, in units of the hidden size.
 const ALL_LINEAR_WIDTHS: u64 = 24;
 
 /// NCCL's buffers in a process that computes together with others.
 const COLLECTIVES_BYTES: u64 = 1 << 29;
 /// Sequences of the longest context that count as any number of them.
-const CONTEXTS_MAX: u64 = 4;
+const CONTEXTS_MAX: usize = 4;
 
 #[derive(Clone, Copy)]
 pub(super) struct Sizes<'a> {
@@ -39,6 +42,7 @@ pub(super) struct Sizes<'a> {
     /// The sampler's tensor parallel size. Its sizes are those of one process.
     shards: u64,
     is_on_cpu: bool,
+    pub(super) batch: Batch,
 }
 
 fn product<const N: usize>(factors: [u64; N]) -> u64 {
@@ -66,11 +70,16 @@ impl<'a> Sizes<'a> {
             value_bytes,
             shards: 1,
             is_on_cpu: input.gpus.is_empty(),
+            batch: Batch::most(input.gpus.first()),
         }
     }
 
     pub(super) fn divided_by(&self, tensor_parallel_size: usize) -> Self {
         Self { shards: tensor_parallel_size as u64, ..*self }
+    }
+
+    pub(super) fn with_batch(&self, batch: Batch) -> Self {
+        Self { batch, ..*self }
     }
 
     pub(super) fn served_weights(&self) -> u64 {
@@ -83,27 +92,37 @@ impl<'a> Sizes<'a> {
 
     /// vLLM without its KV cache.
     pub(super) fn sampler(&self) -> u64 {
-        let layer = product([SAMPLER_LAYER_WIDTHS, self.shape.hidden_size as u64, self.value_bytes]);
-        let pass = product([self.within(SAMPLER_PASS_TOKENS), layer + 4 * self.shape.vocab_size as u64]);
+        let Batch { sequences, pass_tokens } = self.batch;
+        let [hidden, mlp, vocab] =
+            [self.shape.hidden_size, self.shape.mlp_size, self.shape.vocab_size].map(|n| n as u64);
+        let layer = product([pass_tokens as u64, sum([4 * hidden, mlp.saturating_mul(3)]), self.value_bytes]);
+        let scored = product([self.within(SCORED_ROWS.min(pass_tokens)), vocab, self.value_bytes]);
+        let pass = layer.max(scored).max(product([sequences as u64, vocab, SAMPLED_LOGIT_BYTES]));
         let adapters = product([self.adapted(SAMPLER_RANKS, ALL_LINEAR_WIDTHS), self.value_bytes]);
-        sum([process(self.shards), self.served_weights(), adapters, pass])
+        let own = if self.is_on_cpu {
+            process(self.shards)
+        } else {
+            process(self.shards) - PROCESS_BYTES + SAMPLER_GPU_BYTES
+        };
+        sum([own, self.served_weights(), adapters, pass])
+    }
+
+    pub(super) fn cache(&self) -> Cache {
+        Cache::new(self.shape, self.value_bytes, self.shards)
     }
 
     /// A KV cache for `tokens` in all.
     pub(super) fn kv_cache(&self, tokens: usize) -> u64 {
-        product([(tokens as u64).min(CONTEXTS_MAX * self.shape.context_len as u64), self.cached_token()])
+        self.cache().bytes_for(1, tokens.min(CONTEXTS_MAX * self.shape.context_len))
+    }
+
+    /// A KV cache for the episodes of a usual step.
+    pub(super) fn step_cache(&self) -> u64 {
+        self.cache().bytes_for(STEP_EPISODES, EPISODE_TOKENS.min(self.shape.context_len))
     }
 
     pub(super) fn context_len(&self, kv_cache_bytes: u64) -> usize {
-        self.tokens(kv_cache_bytes / self.cached_token())
-    }
-
-    /// With an eighth more for the blocks that vLLM reserves or fills in part, and for the states of linear attention.
-    fn cached_token(&self) -> u64 {
-        let bytes = product([self.shape.cached_values_per_token.max(1) as u64, self.value_bytes]);
-        // Where there are fewer key-value heads than processes, several keep the same one.
-        let bytes = bytes.div_ceil(self.shards.min(self.shape.kv_heads as u64));
-        bytes.saturating_add(bytes / 8)
+        self.tokens(self.cache().tokens_in(kv_cache_bytes))
     }
 
     fn tensors(&self, spec: &TrainerSpec) -> TrainerTensors {
@@ -160,23 +179,33 @@ impl<'a> Sizes<'a> {
         ])
     }
 
-    /// A pass over `tokens` with gradient checkpointing.
+    /// A pass over `tokens` with gradient checkpointing, as `torch/passes.rs` counts it, and the tenth that a trainer
+    /// leaves free on a GPU.
     pub(super) fn activations(&self, tokens: usize) -> u64 {
-        sum([self.logits(), product([self.within(tokens), self.trained_token()])])
+        let [held, peak] = self.trained_token().map(|bytes| product([self.within(tokens), bytes]));
+        let bytes = sum([held, self.logits()]).max(peak);
+        if self.is_on_cpu { bytes } else { sum([bytes, bytes.div_ceil(9)]) }
     }
 
     pub(super) fn longest_sample(&self, activation_bytes: u64) -> usize {
-        self.tokens(activation_bytes.saturating_sub(self.logits()) / self.trained_token())
+        let bytes = if self.is_on_cpu { activation_bytes } else { activation_bytes / 10 * 9 };
+        let [held, peak] = self.trained_token();
+        self.tokens((bytes.saturating_sub(self.logits()) / held).min(bytes / peak))
     }
 
     fn logits(&self) -> u64 {
         LOGIT_BYTES * product([self.shape.context_len as u64, self.shape.vocab_size as u64]).min(LOGITS_CHUNK)
     }
 
-    /// The input of every layer, and the values of one layer with gradients of twice their size.
-    fn trained_token(&self) -> u64 {
-        product([self.shape.layers as u64 + 3 * TRAINER_LAYER_WIDTHS, self.shape.hidden_size as u64, self.value_bytes])
-            .max(1)
+    /// What a token holds while the logits are computed, which is mostly the input of each layer, and what it takes in
+    /// the backward pass of one layer. Only a GPU's allocator has been measured, so the CPU gets a wide margin.
+    fn trained_token(&self) -> [u64; 2] {
+        let ModelShape { layers, hidden_size, mlp_size, query_size, .. } = *self.shape;
+        let [layers, hidden, mlp, query] = [layers, hidden_size, mlp_size, query_size].map(|n| n as u64);
+        let (held, layer) =
+            (product([layers + 8, hidden]), sum([6 * hidden, mlp.saturating_mul(7), query.saturating_mul(3)]));
+        let peak = sum([held, product([layer, if self.is_on_cpu { 2 } else { 1 }])]);
+        [if self.is_on_cpu { peak } else { held }, peak].map(|values| product([values, self.value_bytes]).max(1))
     }
 
     fn within(&self, tokens: usize) -> u64 {

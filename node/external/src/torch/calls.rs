@@ -20,9 +20,11 @@ pub(super) enum Call<'a> {
         dtype: WeightDtype,
         /// The precision in which the trained tensors are published, and to which they are rounded for passes.
         published: WeightDtype,
-        lora: Option<&'a LoraSpec>,
+        lora: Option<Lora<'a>>,
         /// Tokens on which the worker checks its output layer and measures activations.
         probe: &'a [u32],
+        /// The most that each rank's allocator may take of its GPU.
+        memory_bytes: Option<u64>,
     },
     /// Compares packed samples of these tokens with separate ones. Answered with [`Packing`].
     ChoosePacking { probe: &'a [u32] },
@@ -47,6 +49,14 @@ pub(super) enum Call<'a> {
     Write { tensor: usize, part: Part },
     /// Moves everything to host memory, until a call computes again. Only for a single rank.
     Offload,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Lora<'a> {
+    #[serde(flatten)]
+    pub(super) spec: &'a LoraSpec,
+    /// Whether targets also match layers such as `qkv_proj`.
+    pub(super) matches_fused: bool,
 }
 
 /// [`StatePart`] in a message.
@@ -131,7 +141,10 @@ pub(super) struct CheckpointTensor {
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub(super) struct Activations {
     pub(super) token_bytes: u64,
+    /// At the peak of a checkpointed pass, by which its logits are freed.
     pub(super) checkpointed_token_bytes: u64,
+    /// What a checkpointed pass holds while it computes the logits.
+    pub(super) held_token_bytes: u64,
     /// For each pair of a row's tokens, where attention needs a mask or keeps its scores.
     pub(super) pair_bytes: u64,
     pub(super) logits_token_bytes: u64,

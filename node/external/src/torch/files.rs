@@ -31,6 +31,12 @@ pub(super) fn trained(
     (Some(layout), factors.collect())
 }
 
+/// Adapters that 0.3.0 has begun on a family with fused layers lack those, and go on without them.
+pub(super) fn has_fused_layers(adapters: &[u8]) -> bool {
+    let names = safetensors::SafeTensors::read_metadata(adapters).map(|(_, header)| header.offset_keys());
+    names.unwrap_or_default().iter().any(|name| name.contains(".qkv_proj.") || name.contains(".gate_up_proj."))
+}
+
 impl CheckpointTensor {
     fn name(&self) -> &str {
         &self.names[0]

@@ -12,10 +12,11 @@ mod remote_rank;
 mod sources;
 mod training;
 
+pub use passes::SmallerPasses;
 pub use remote_rank::run_remote_rank;
 
 use crate::{ModelDir, Placement, Probe, Python, RemoteRanks};
-use calls::{Call, CheckpointTensor, Loaded, Packing};
+use calls::{Call, CheckpointTensor, Loaded, Lora, Packing};
 use link::Link;
 use passes::{PairCost, PassLimits};
 use serde::de::DeserializeOwned;
@@ -30,6 +31,8 @@ use std::time::Duration;
 
 /// What any call may take beside its work: imports, and kernels that are compiled at their first use.
 const PATIENCE: Duration = Duration::from_secs(300);
+/// The first start on a GPU compiles the layers, and tries out many variants of the kernels of linear attention.
+const COMPILING: Duration = Duration::from_mins(40);
 /// A worker that reads its weights more slowly hangs.
 const LOADED_BYTES_PER_S: u64 = 10 << 20;
 /// A worker that updates or moves its parameters more slowly hangs.
@@ -42,6 +45,8 @@ pub struct TorchStart {
     /// One rank for each of its processes. Several ranks shard the model with FSDP.
     pub placement: Placement,
     pub remote: Option<RemoteRanks>,
+    /// The most that each rank may allocate on a GPU that it shares.
+    pub memory_bytes: Option<u64>,
     /// `threads` and `nice` are not read. `activation_bytes` is that of a rank, and at most what its GPU has free.
     pub config: TrainerConfig,
     /// The weights to train, or the frozen base of adapters.
@@ -73,8 +78,12 @@ pub struct TorchTrainer {
     /// The trained tensors in the order of the worker's indexes.
     tensors: Vec<CheckpointTensor>,
     limits: PassLimits,
-    /// Half the tokens of the largest pass of the last samples.
-    halved_tokens: usize,
+    /// The limits to try if the last samples have lacked memory.
+    smaller: SmallerPasses,
+    /// Whether a step has failed for lack of memory, and may succeed with the limits that it has left.
+    has_new_limits: bool,
+    /// Within a step the weights are kept only before they change, so that it can begin anew until then.
+    is_keeping_due: Option<bool>,
     /// Whether anything was added to the gradient since it was cleared.
     has_gradient: bool,
     updates: u64,
@@ -95,22 +104,35 @@ impl TorchTrainer {
     /// `InvalidOption`; `Unsupported` for a model or adapters that the libraries cannot train; `OptimizerState`,
     /// `Adapters` or `Safetensors` for files that belong to another model; `Lost`; `Stopped`.
     pub fn start(start: TorchStart) -> Result<Self, TrainError> {
-        let TorchStart { python, placement, remote, config, base, adapters, optimizer_state, reference, stop } = start;
+        let TorchStart {
+            python,
+            placement,
+            remote,
+            memory_bytes,
+            config,
+            base,
+            adapters,
+            optimizer_state,
+            reference,
+            stop,
+        } = start;
         config.validate()?;
         let is_base = |reference: &Arc<ModelDir>| config.lora.is_some() && Arc::ptr_eq(reference, &base);
         let reference = reference.filter(|reference| config.algorithm.needs_reference() && !is_base(reference));
         let mut link = Link::start(&python, &placement, remote, stop)?;
+        let matches_fused = adapters.as_deref().is_none_or(files::has_fused_layers);
         let load = Call::Load {
             path: base.path(),
             reference: reference.as_deref().map(ModelDir::path),
             dtype: placement.dtype,
             published: if config.lora.is_some() { config.adapter_dtype } else { config.dtype },
-            lora: config.lora.as_ref(),
+            lora: config.lora.as_ref().map(|spec| Lora { spec, matches_fused }),
+            memory_bytes,
             probe: &Probe::tokens(base.shape().vocab_size),
         };
         let files = reference.iter().chain([&base]).flat_map(|model| model.weights().values());
         let bytes: u64 = files.map(|file| file.bytes().len() as u64).sum();
-        let patience = 2 * PATIENCE
+        let patience = if placement.devices.is_cpu() { 2 * PATIENCE } else { COMPILING }
             + Duration::from_secs(bytes / LOADED_BYTES_PER_S)
             + remote.map_or(Duration::ZERO, |it| it.wait);
         let loaded: Loaded = link.call(&load, &[], patience).map_err(|e| link.give_up(e))?;
@@ -127,7 +149,9 @@ impl TorchTrainer {
                 activations: loaded.activations,
                 packing: None,
             },
-            halved_tokens: config.micro_batch_tokens,
+            smaller: SmallerPasses { tokens: config.micro_batch_tokens, bytes: None },
+            has_new_limits: false,
+            is_keeping_due: None,
             adapters: layout,
             tensors,
             link,
@@ -182,17 +206,25 @@ impl TorchTrainer {
     /// be undone.
     pub fn step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
         let (config, before) = (self.config.clone(), self.updates);
-        (self.pass_time, self.tokens_shared) = (Duration::ZERO, 0);
+        self.pass_time = Duration::ZERO;
         // A step that failed, or whose gradient was zero, has left it in the memory that the first passes need.
         if self.has_gradient {
             self.clear_gradient()?;
         }
-        let outcome = driver::step(self, &config, batch).inspect_err(|_| self.former_versions = 0);
+        let outcome = loop {
+            (self.is_keeping_due, self.has_new_limits, self.tokens_shared) = (Some(false), false, 0);
+            let outcome = driver::step(self, &config, batch);
+            if !self.has_new_limits || self.updates != before {
+                break outcome.and_then(|report| self.keep_weights_if_due().map(|()| report));
+            }
+        };
+        self.is_keeping_due = None;
+        let outcome = outcome.inspect_err(|_| self.former_versions = 0);
         outcome.map(|report| StepReport { tokens_shared: self.tokens_shared, ..report }).map_err(|error| match error {
             TrainError::Lost { .. } | TrainError::Stopped => error,
             _ if self.updates == before => error,
             _ => {
-                self.is_lost_to_batch = true;
+                self.is_lost_to_batch = !self.has_new_limits;
                 self.link.lose(format_args!("the step failed after its first update: {error}"))
             }
         })
@@ -212,11 +244,11 @@ impl TorchTrainer {
         self.is_lost_to_batch
     }
 
-    /// The `micro_batch_tokens` for the next trainer, if this one was lost because a rank ran out of memory. Unlike a single
-    /// rank, several cannot try again themselves.
+    /// The limits for the next trainer, if this one was lost to a lack of memory. Several ranks cannot try again
+    /// themselves, nor can a step that has already changed the weights.
     #[must_use]
-    pub fn smaller_passes(&self) -> Option<usize> {
-        self.link.ended_for_lack_of_memory().then_some(self.halved_tokens)
+    pub fn smaller_passes(&self) -> Option<SmallerPasses> {
+        (self.has_new_limits || self.link.ended_for_lack_of_memory()).then_some(self.smaller)
     }
 
     /// Moves everything to host memory and frees the GPU's cache. The next step brings it back; writing adapters,

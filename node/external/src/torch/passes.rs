@@ -34,6 +34,14 @@ pub(super) struct PairCost {
     pub(super) bytes: u64,
 }
 
+/// Limits for checkpointed passes after a lack of memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SmallerPasses {
+    pub tokens: usize,
+    /// A sample that needs more is left out.
+    pub bytes: Option<u64>,
+}
+
 /// A sample with trained tokens.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
@@ -65,9 +73,12 @@ pub(super) struct Round(pub(super) Vec<Pass>);
 impl PassLimits {
     pub(super) fn bytes_of(&self, rows: usize, width: usize, checkpointing: bool) -> u64 {
         let (of, tokens) = (&self.activations, (rows * width) as u64);
-        let token = if checkpointing { of.checkpointed_token_bytes } else { of.token_bytes };
+        let all = |token: u64| tokens.saturating_mul(token + of.pair_bytes * width as u64);
         let logits = tokens.saturating_mul(of.logits_token_bytes).min(of.logits_bytes_max);
-        tokens.saturating_mul(token + of.pair_bytes * width as u64).saturating_add(logits)
+        match checkpointing {
+            true => all(of.held_token_bytes).saturating_add(logits).max(all(of.checkpointed_token_bytes)),
+            false => all(of.token_bytes).saturating_add(logits),
+        }
     }
 
     fn bytes_of_packed(&self, width: usize, checkpointing: bool) -> u64 {
@@ -76,11 +87,35 @@ impl PassLimits {
     }
 
     pub(super) fn checkpoints(&self, pass: &Pass) -> bool {
-        let bytes = match pass.is_packed() {
-            true => self.bytes_of_packed(pass.width, false),
-            false => self.bytes_of(pass.rows, pass.width, false),
-        };
+        self.needs_checkpointing(pass.rows, pass.width, pass.is_packed())
+    }
+
+    fn needs_checkpointing(&self, rows: usize, width: usize, is_packed: bool) -> bool {
+        let bytes = if is_packed { self.bytes_of_packed(width, false) } else { self.bytes_of(rows, width, false) };
         self.always_checkpoints || bytes > self.bytes.unwrap_or(UNCHECKPOINTED_BYTES_MAX)
+    }
+
+    /// The time of a pass in tokens, with the second forward pass of checkpointing.
+    fn time_of(&self, rows: usize, width: usize, is_packed: bool) -> f64 {
+        let repeated = if self.needs_checkpointing(rows, width, is_packed) { 1.4 } else { 1.0 };
+        // The attention of a single sample is causal, and skips half of the pairs.
+        let pair = self.packing.map_or(0.0, |pair| pair.tokens) * if is_packed { 1.0 } else { 0.5 };
+        repeated * (rows * width) as f64 * (1.0 + width as f64 * pair)
+    }
+
+    /// The limits to try after the largest pass of `rounds` has run out of memory: passes of half the size with
+    /// checkpointing, or else without a sample that is so long.
+    pub(super) fn smaller(&self, rounds: &[Round]) -> SmallerPasses {
+        let largest = rounds.first().map(|round| &round.0[0]);
+        match largest.filter(|pass| pass.samples.len() == 1 && self.checkpoints(pass)) {
+            Some(lone) => {
+                SmallerPasses { tokens: self.tokens, bytes: Some(self.bytes_of(1, lone.width, true) / 10 * 9) }
+            }
+            None => SmallerPasses {
+                tokens: (largest.map_or(0, Pass::tokens).min(self.tokens) / 2).max(1),
+                bytes: self.bytes,
+            },
+        }
     }
 
     /// The samples that have trained tokens. For packing, those with a common prefix are neighbours; otherwise the longest
@@ -125,7 +160,7 @@ impl PassLimits {
         let mut passes: Vec<Pass> = Vec::new();
         for sample in samples {
             let joined = passes.last_mut().and_then(|pass| match self.packing {
-                Some(pair) => self.pack(pass, sample, pair),
+                Some(_) => self.pack(pass, sample),
                 None => self.pad(pass, sample),
             });
             if joined.is_none() {
@@ -144,10 +179,12 @@ impl PassLimits {
         tokens <= self.tokens && self.bytes.is_none_or(|most| bytes <= most)
     }
 
-    /// Adds a row to the pass, if it fits and needs little padding.
+    /// Adds a row to the pass, if it fits, needs little padding and does not make the pass need checkpointing.
     fn pad(&self, pass: &mut Pass, sample: &Entry) -> Option<()> {
         let (rows, width) = (pass.rows + 1, pass.width);
-        let pays = width - sample.len <= FREE_PADDING.max(width / 4);
+        let pays = width - sample.len <= FREE_PADDING.max(width / 4)
+            && self.time_of(rows, width, false)
+                <= self.time_of(rows - 1, width, false) + self.time_of(1, width, false) + ROUND_TOKENS as f64;
         (pays && self.fits(rows * width, self.bytes_of(rows, width, true))).then(|| {
             pass.samples.push((sample.index, sample.trained));
             pass.rows = rows;
@@ -155,14 +192,10 @@ impl PassLimits {
     }
 
     /// Adds a sample to the pass's row, if it fits and takes less time there than in a pass of its own.
-    fn pack(&self, pass: &mut Pass, sample: &Entry, pair: PairCost) -> Option<()> {
+    fn pack(&self, pass: &mut Pass, sample: &Entry) -> Option<()> {
         let width = pass.width + sample.len - sample.common;
-        // The attention of a single sample is causal, and skips half of the pairs.
-        let time = |tokens: usize, is_packed: bool| {
-            tokens as f64 * (1.0 + tokens as f64 * pair.tokens * if is_packed { 1.0 } else { 0.5 })
-        };
-        let pays =
-            time(width, true) <= time(pass.width, pass.is_packed()) + time(sample.len, false) + ROUND_TOKENS as f64;
+        let apart = self.time_of(1, pass.width, pass.is_packed()) + self.time_of(1, sample.len, false);
+        let pays = self.time_of(1, width, true) <= apart + ROUND_TOKENS as f64;
         (pays && self.fits(width, self.bytes_of_packed(width, true))).then(|| {
             pass.samples.push((sample.index, sample.trained));
             (pass.width, pass.shared) = (width, pass.shared + sample.common);
@@ -275,7 +308,8 @@ mod tests {
             limits.cut(&batch).iter().flat_map(|round| &round.0).map(describe).collect::<Vec<(Vec<_>, _)>>()
         };
         assert_eq!(cut(9000, None), [(vec![1], false), (vec![3, 5, 6], false), (vec![0, 4], false)]);
-        assert_eq!(cut(800, Some(5000)), [(vec![1], true), (vec![3, 5], true), (vec![6], false), (vec![0, 4], false)]);
+        let apart = [(vec![1], true), (vec![3], false), (vec![5], false), (vec![6], false), (vec![0, 4], false)];
+        assert_eq!(cut(800, Some(5000)), apart, "smaller passes cost less than checkpointing");
         assert_eq!(cut(9000, Some(800))[1], (vec![3, 5], true));
     }
 

@@ -8,19 +8,22 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 13] = files![
+const FILES: [(&str, &str); 16] = files![
     "main.py",
     "adamw.py",
     "calls.py",
     "checkpoint_names.py",
     "coordinator.py",
+    "fusion.py",
     "group.py",
     "language_model.py",
-    "packing_check.py",
+    "memory.py",
     "prefix_tree.py",
     "rank.py",
     "sharding.py",
+    "starling_kernels.py",
     "starling_noise.py",
+    "start_checks.py",
     "wire.py"
 ];
 

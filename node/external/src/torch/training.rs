@@ -2,7 +2,7 @@
 
 use super::calls::Call;
 use super::link::CallError;
-use super::passes::{Pass, Round};
+use super::passes::{Round, SmallerPasses};
 use super::{Probe, TorchTrainer};
 use starling_compute::train::driver::{BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
 use starling_compute::train::loss::LossSums;
@@ -42,28 +42,37 @@ impl TorchTrainer {
         self.patience() + Duration::from_secs(flops / speed)
     }
 
-    /// Runs `work` over `samples`. If it lacks memory, it runs once more, with checkpointing and in passes of half the
-    /// size, which later steps keep.
+    /// Runs `work` over `samples`. If it lacks memory, it runs again with smaller passes, which later steps keep. Where
+    /// that cannot help, the error has [`Self::step`] begin anew.
     fn within_memory<T>(
         &mut self,
         samples: &[Sample],
         mut work: impl FnMut(&mut Self, &[Round]) -> Result<T, CallError>,
     ) -> Result<T, TrainError> {
-        let (rounds, had_gradient) = (self.limits.cut(samples), self.has_gradient);
-        let largest = rounds.iter().flat_map(|round| &round.0).map(Pass::tokens).max().unwrap_or(0);
-        self.halved_tokens = (largest.min(self.limits.tokens) / 2).max(1);
-        let outcome = match work(self, &rounds) {
+        let had_gradient = self.has_gradient;
+        loop {
+            let rounds = self.limits.cut(samples);
+            self.smaller = self.limits.smaller(&rounds);
+            let text = match work(self, &rounds) {
+                Err(CallError::OutOfMemory(text)) => text,
+                outcome => return outcome.map_err(|e| self.link.give_up(e)),
+            };
+            let SmallerPasses { tokens, bytes } = self.smaller;
+            let leaves_out = bytes != self.limits.bytes;
+            let what = if leaves_out { "samples as long as this one are left out" } else { "passes are halved" };
+            tracing::warn!(tokens, "PyTorch ran out of memory, so {what}: {text}");
+            (self.limits.tokens, self.limits.bytes, self.limits.always_checkpoints) = (tokens, bytes, true);
+            self.clear_gradient()?;
             // What a failed pass has added to the gradient cannot be told from that of earlier calls.
-            Err(CallError::OutOfMemory(text)) if !had_gradient => {
-                (self.limits.tokens, self.limits.always_checkpoints) = (self.halved_tokens, true);
-                tracing::warn!(tokens = self.limits.tokens, "PyTorch ran out of memory, so passes are halved: {text}");
-                self.clear_gradient()?;
-                let rounds = self.limits.cut(samples);
-                work(self, &rounds)
+            if leaves_out || had_gradient {
+                self.has_new_limits = true;
+                return Err(TrainError::Unsupported { why: format!("PyTorch ran out of memory ({text})") });
             }
-            outcome => outcome,
-        };
-        outcome.map_err(|e| self.link.give_up(e))
+        }
+    }
+
+    pub(super) fn keep_weights_if_due(&mut self) -> Result<(), TrainError> {
+        if self.is_keeping_due.take() == Some(true) { self.keep_weights() } else { Ok(()) }
     }
 
     fn add_round(&mut self, part: BatchPart<'_>, round: &Round, sums: &mut LossSums) -> Result<(), CallError> {
@@ -123,6 +132,10 @@ impl TrainableModel for TorchTrainer {
     }
 
     fn keep_weights(&mut self) -> Result<(), TrainError> {
+        if let Some(is_due) = &mut self.is_keeping_due {
+            *is_due = true;
+            return Ok(());
+        }
         let (versions, before) = (self.config.former_versions, std::mem::take(&mut self.former_versions));
         if versions > 0 {
             self.call::<()>(&Call::Keep { versions }, &[])?;
@@ -151,6 +164,7 @@ impl TrainableModel for TorchTrainer {
     }
 
     fn apply_gradient(&mut self, update: &Update) -> Result<(), TrainError> {
+        self.keep_weights_if_due()?;
         let [of_vectors, of_matrices] =
             [1, 2].map(|dimensions| update.scalars(self.updates + 1, dimensions).map(f64::from));
         let is_finite = of_vectors.iter().chain(&of_matrices).all(|scalar| scalar.is_finite());

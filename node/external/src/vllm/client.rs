@@ -136,6 +136,12 @@ impl Client {
         response.json::<Version>().await.map(|v| v.version).map_err(|e| failed("/version", &e))
     }
 
+    pub(super) async fn max_model_len(&self) -> Result<usize, SamplerError> {
+        let response = send("/v1/models", self.0.get(url("/v1/models")).timeout(6 * LOOK_UP)).await?;
+        let models: serde_json::Value = response.json().await.map_err(|e| failed("/v1/models", &e))?;
+        usize::deserialize(&models["data"][0]["max_model_len"]).map_err(|e| failed("/v1/models", &e))
+    }
+
     pub(super) async fn metrics(&self) -> Result<Metrics, SamplerError> {
         let response = send("/metrics", self.0.get(url("/metrics")).timeout(LOOK_UP)).await?;
         let text = response.text().await.map_err(|e| failed("/metrics", &e))?;

@@ -30,6 +30,19 @@ pub enum SamplerError {
 }
 
 impl SamplerError {
+    /// Whether vLLM has refused a plan, or run out of memory with it. It tells that only in its last lines.
+    pub(crate) fn is_lack_of_memory(&self) -> bool {
+        let signs = [
+            "out of memory",
+            "KV cache is needed",
+            "memory for the cache blocks",
+            "Mamba cache blocks",
+            "not enough GPU memory",
+            "room for a context",
+        ];
+        matches!(self, Self::Failed(text) if signs.iter().any(|sign| text.contains(sign)))
+    }
+
     pub(super) fn refused(field: impl ToString, expected: impl ToString, got: impl ToString) -> Self {
         Self::Refused { field: field.to_string(), expected: expected.to_string(), got: got.to_string() }
     }

@@ -1,7 +1,7 @@
 //! The command line of `vllm serve`, and the files that it needs beside the model.
 
 use super::adapters::{Shapes, layers_beside_experts};
-use super::{SamplerError, SamplerOptions};
+use super::{SamplerError, SamplerMemory, SamplerOptions};
 use crate::{ModelDir, Process};
 use starling_protocol::job::WeightDtype;
 use std::fs::Permissions;
@@ -19,14 +19,17 @@ const LORA_RANKS: [u32; 9] = [1, 8, 16, 32, 64, 128, 256, 320, 512];
 /// UUID.
 const SOCKET_PARENT_LEN_BYTES_MAX: usize = 50;
 
+const MODULES: [(&str, &str); 5] = [
+    ("starling_draw.py", include_str!("starling_draw.py")),
+    ("starling_grammar.py", include_str!("starling_grammar.py")),
+    ("starling_kernels.py", include_str!("../torch/worker/starling_kernels.py")),
+    ("starling_noise.py", include_str!("../torch/worker/starling_noise.py")),
+    ("starling_sampling.py", include_str!("starling_sampling.py")),
+];
+
 /// The least rank that vLLM accepts and that holds `rank`; 0 for no adapters.
 pub(super) fn lora_rank(rank: u32) -> u32 {
     LORA_RANKS.into_iter().find(|accepted| rank > 0 && *accepted >= rank).unwrap_or(rank)
-}
-
-/// Most tokens in a forward pass. A pass is the least sign of life, so it must not take a CPU long.
-pub(super) fn pass_tokens(options: &SamplerOptions) -> usize {
-    (options.max_batch + 1).max(if options.placement.devices.is_cpu() { 256 } else { 2048 })
 }
 
 /// A sampler's private directories, which are deleted when this value is dropped.
@@ -47,11 +50,7 @@ impl Directories {
         let directories =
             Self { files: private(scratch)?, sockets: private(&parent.unwrap_or_else(|| "/tmp".into()))? };
         std::fs::create_dir(directories.modules())?;
-        std::fs::write(directories.modules().join("starling_sampling.py"), include_str!("starling_sampling.py"))?;
-        std::fs::write(
-            directories.modules().join("starling_noise.py"),
-            include_str!("../torch/worker/starling_noise.py"),
-        )?;
+        MODULES.iter().try_for_each(|(name, text)| std::fs::write(directories.modules().join(name), text))?;
         Ok(directories)
     }
 
@@ -82,6 +81,12 @@ pub(super) fn spawn(
     for switch in ["VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "VLLM_ALLOW_LONG_MAX_MODEL_LEN"] {
         command.env(switch, "1");
     }
+    // vLLM draws nothing itself, and FlashInfer would compile its sampler with a CUDA toolkit at the first start.
+    command.env("VLLM_USE_FLASHINFER_SAMPLER", "0");
+    if !options.placement.devices.is_cpu() {
+        // vLLM then takes one thread, where more would only spin.
+        command.env_remove("OMP_NUM_THREADS");
+    }
     // Its processes listen for each other without authentication.
     command.env("GLOO_SOCKET_IFNAME", "lo").env("NCCL_SOCKET_IFNAME", "=lo");
     let program = options.python.program().display().to_string();
@@ -103,15 +108,15 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
         format!("--served-model-name={BASE_MODEL}"),
         format!("--dtype={dtype}"),
         format!("--tensor-parallel-size={}", options.placement.devices.processes()),
-        // To score a whole context vLLM must have room for one more token, which it never computes.
-        format!("--max-model-len={}", options.context_len + 1),
+        match options.measures_context(model.shape()) {
+            true => "--max-model-len=auto".into(),
+            // To score a whole context vLLM must have room for one more token, which it never computes.
+            false => format!("--max-model-len={}", options.context_len + 1),
+        },
         // The probe has a place of its own, and goes first.
-        format!("--max-num-seqs={}", options.max_batch + 1),
+        format!("--max-num-seqs={}", options.batch.sequences + 1),
         "--scheduling-policy=priority".into(),
-        format!("--max-num-batched-tokens={}", pass_tokens(options)),
-        format!("--kv-cache-memory-bytes={}", options.kv_cache_bytes),
-        // With a fixed KV cache this only says how much memory must be free at the start, and a trainer may have most.
-        "--gpu-memory-utilization=0.05".into(),
+        format!("--max-num-batched-tokens={}", options.batch.pass_tokens.max(options.batch.sequences + 1)),
         "--load-format=safetensors".into(),
         "--generation-config=vllm".into(),
         "--tokens-only".into(),
@@ -121,6 +126,13 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
         "--enable-prompt-tokens-details".into(),
         "--disable-uvicorn-access-log".into(),
     ];
+    match options.memory {
+        // With a fixed KV cache the share only says how much memory must be free at the start, and a trainer may have most.
+        SamplerMemory::KvCache(bytes) => {
+            flags.extend([format!("--kv-cache-memory-bytes={bytes}"), "--gpu-memory-utilization=0.05".into()]);
+        }
+        SamplerMemory::Share(share) => flags.push(format!("--gpu-memory-utilization={share:.4}")),
+    }
     if options.max_lora_rank > 0 {
         // Completions of the previous version end beside those of the current one.
         flags.extend(["--enable-lora", "--max-loras=2", "--max-cpu-loras=3"].map(String::from));
@@ -136,8 +148,12 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
     }
     if options.placement.devices.is_cpu() {
         flags.extend(["--enforce-eager", r#"--compilation-config={"custom_ops":["none"]}"#].map(String::from));
-    } else if options.sleeps {
-        flags.push("--enable-sleep-mode".into());
+    } else {
+        // One process serializes all tokens, and an event for each of them would make it the bottleneck.
+        flags.push("--stream-interval=8".into());
+        flags.extend(options.sleeps.then(|| "--enable-sleep-mode".into()));
     }
+    // The last flag of a name holds.
+    flags.extend_from_slice(&options.flags.0);
     flags
 }

@@ -7,14 +7,16 @@ mod adapters;
 mod client;
 mod draw;
 mod error;
+mod flags;
 mod launch;
 mod loader;
 mod requests;
 mod server;
 
 pub use error::SamplerError;
+pub use flags::VllmFlags;
 
-use crate::{ModelDir, Placement, Python};
+use crate::{Batch, ModelDir, Placement, Python};
 use client::Client;
 use draw::Draws;
 use launch::Directories;
@@ -23,6 +25,7 @@ use parking_lot::Mutex;
 use requests::{Completion, Requests};
 use server::Server;
 use starling_checkpoint::ModelShape;
+use starling_compute::memory::LEAST_TOKENS;
 use starling_compute::{
     EngineError, GenerateRequest, InferenceStats, ScoreRequest, ScoreSink, TokenSink, check_token_ids,
 };
@@ -38,16 +41,45 @@ pub struct SamplerOptions {
     pub python: Python,
     /// Several processes divide the model by tensor parallelism.
     pub placement: Placement,
-    /// Memory of the KV cache in each process. It must hold one sequence of `context_len` tokens.
-    pub kv_cache_bytes: u64,
+    /// It must hold one sequence of `context_len` tokens.
+    pub memory: SamplerMemory,
     /// Tokens of the longest sequence. Longer ones within the model's context end with [`EngineError::NoRoom`].
     pub context_len: usize,
-    /// Most sequences that run together. For each up to 16 further requests wait.
-    pub max_batch: usize,
+    /// For each of its sequences up to 16 further requests wait.
+    pub batch: Batch,
     /// The highest rank of adapters that a swap may bring; 0 for none.
     pub max_lora_rank: u32,
     /// Whether it may [sleep](VllmSampler::sleep).
     pub sleeps: bool,
+    pub flags: VllmFlags,
+}
+
+/// What each of vLLM's processes may take.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum SamplerMemory {
+    /// A KV cache of so many bytes.
+    KvCache(u64),
+    /// This share of its GPU. vLLM measures what is left for the KV cache, and how long a context that holds, if
+    /// `context_len` is less than the model's.
+    Share(f64),
+}
+
+impl SamplerOptions {
+    /// The options to try after vLLM has refused these for lack of memory; `None` if nothing useful is left.
+    pub(crate) fn smaller(&self) -> Option<Self> {
+        let Batch { sequences, pass_tokens } = self.batch;
+        let memory = match self.memory {
+            SamplerMemory::KvCache(bytes) => SamplerMemory::KvCache(bytes / 4 * 3),
+            share @ SamplerMemory::Share(_) => share,
+        };
+        let (batch, context_len) =
+            (Batch { sequences: sequences.div_ceil(4), pass_tokens: (pass_tokens / 2).max(256) }, self.context_len / 2);
+        (context_len >= LEAST_TOKENS).then(|| Self { memory, context_len, batch, ..self.clone() })
+    }
+
+    fn measures_context(&self, shape: &ModelShape) -> bool {
+        matches!(self.memory, SamplerMemory::Share(_)) && self.context_len < shape.context_len
+    }
 }
 
 /// How long vLLM may take before it counts as failed.
@@ -135,8 +167,8 @@ impl VllmSampler {
         let (first, shape) = (Checked::new(weights)?, weights.base.shape().clone());
         options.max_lora_rank = launch::lora_rank(options.max_lora_rank.max(first.rank()));
         options.context_len = options.context_len.min(shape.context_len);
-        if !(1..=65_536).contains(&options.max_batch) {
-            return Err(SamplerError::refused("max_batch", "1 to 65536", options.max_batch));
+        if !(1..=65_536).contains(&options.batch.sequences) {
+            return Err(SamplerError::refused("sequences", "1 to 65536", options.batch.sequences));
         }
         if options.context_len < 2 {
             return Err(SamplerError::refused("context_len", "at least 2", options.context_len));
@@ -162,10 +194,20 @@ impl VllmSampler {
         let watched = server.clone();
         handle.spawn(async move { tokio::join!(watched.watch(timeouts.stall), watched.follow_metrics()) });
         let release = handle.block_on(listening(&server, timeouts.start))?;
+        if !options.placement.devices.is_cpu() {
+            let measured =
+                handle.block_on(server.client.max_model_len()).map_err(|error| server.fail(error))?.saturating_sub(1);
+            if measured < LEAST_TOKENS.min(options.context_len) {
+                return Err(
+                    server.fail(format_args!("vLLM has room for a context of only {measured} tokens in its KV cache"))
+                );
+            }
+            options.context_len = measured.min(shape.context_len);
+        }
 
         let files = owner.directories.files();
         let vocabulary = files.join("vocabulary.json");
-        let requests = Requests::new(server.clone(), options.max_batch, launch::pass_tokens(&options), vocabulary);
+        let requests = Requests::new(server.clone(), options.batch.sequences, options.batch.pass_tokens, vocabulary);
         let (numeric_class, context_len) = (numeric_class(&release, &options.placement), options.context_len);
         let loader = Loader::start(server, handle.clone(), options, timeouts.load, files.to_owned(), (first, version))?;
         Ok(Self {
@@ -256,6 +298,12 @@ impl VllmSampler {
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.owner.server.failure()
+    }
+
+    /// Tokens of the longest sequence that it takes.
+    #[must_use]
+    pub fn context_len(&self) -> usize {
+        self.context_len
     }
 
     /// Such as `vllm 0.35.0`.

@@ -68,7 +68,7 @@ fn a_bad_batch_changes_nothing_and_a_killed_worker_publishes_nothing() {
 }
 
 #[test]
-fn passes_are_halved_once_and_a_sample_beyond_the_budget_is_left_out() {
+fn passes_are_halved_and_a_sample_beyond_the_budget_or_the_memory_is_left_out() {
     let directory = tempfile::tempdir().unwrap();
     let config = TrainerConfig { activation_bytes: Some(10 << 20), ..TrainerConfig::default() };
     let Some(start) = patched(directory.path(), FRAIL, config) else { return };
@@ -85,8 +85,11 @@ fn passes_are_halved_once_and_a_sample_beyond_the_budget_is_left_out() {
     assert_eq!((left_out.samples, left_out.longest_tokens, report.trained_tokens), (1, 512, ours.trained_tokens));
     assert!(left_out.fitting_tokens > 160 && left_out.needed_bytes > left_out.available_bytes, "{left_out}");
 
-    let why = why_lost(trainer.step(&[sample(160, 0)]));
-    assert!(why.contains("out of memory (no room for 159 tokens)"), "{why}");
+    // This one is within the budget, and runs out of memory all the same.
+    let report = trainer.step(&[sample(160, 0), sample(41, 1)]).unwrap();
+    let left_out = report.left_out.unwrap();
+    assert_eq!((left_out.samples, left_out.longest_tokens, report.changed), (1, 160, true));
+    assert!(!trainer.step(&[sample(160, 0)]).unwrap().changed);
 }
 
 #[test]

@@ -65,7 +65,8 @@ fn trains_and_publishes(family: &str, adapted: &[&str], only_full: &[&str], froz
         ..TrainerConfig::default()
     };
 
-    let lora = TrainerConfig { lora: Some(all_linear()), ..config.clone() };
+    let targets = if family == "phi3" { LoraTarget::ALL.to_vec() } else { all_linear().targets };
+    let lora = TrainerConfig { lora: Some(LoraSpec { targets, ..all_linear() }), ..config.clone() };
     let mut trainer = TorchTrainer::start(start(&python, &base, &lora)).unwrap();
     let untrained = Probe::of_file(&trainer.published_adapters().unwrap().unwrap()).unwrap();
     let report = trainer.step(&[batch(0), group(1, 20, [5, 6])].concat()).unwrap();
@@ -129,4 +130,9 @@ fn qwen3_moe_publishes_each_expert_by_itself() {
 fn gemma4_trains_inside_its_wrapper_with_capped_logits() {
     let adapted = ["language_model.layers.3.self_attn.q_proj", "per_layer_input_gate"];
     trains_and_publishes("gemma4_wrapped", &adapted, &["embed_tokens."], &["vision", "layer_scalar"]);
+}
+
+#[test]
+fn phi3_needs_no_remote_code_and_the_default_targets_match_its_fused_layers() {
+    trains_and_publishes("phi3", &["qkv_proj", "o_proj", "gate_up_proj", "down_proj"], &["lm_head"], &[]);
 }

@@ -66,6 +66,7 @@ fn start(python: &Python, base: &Arc<ModelDir>, config: &TrainerConfig) -> Torch
         python: python.clone(),
         placement: CPU,
         remote: None,
+        memory_bytes: None,
         config: config.clone(),
         base: base.clone(),
         adapters: None,

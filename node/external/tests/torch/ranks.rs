@@ -222,7 +222,7 @@ Rank.backward = full
     let mut trainer = TorchTrainer::start(on_ranks(2, start)).unwrap();
     let why = why_lost(trainer.step(&[0, 1, 2, 3].map(|seed| sample(41, seed))));
     assert!(why.starts_with("rank 1 ran out of memory (no room)"), "{why}");
-    assert_eq!(trainer.smaller_passes(), Some(40), "one sample in place of two");
+    assert_eq!(trainer.smaller_passes().unwrap().tokens, 40, "one sample in place of two");
 }
 
 fn free_address() -> SocketAddr {

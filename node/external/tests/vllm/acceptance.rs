@@ -55,6 +55,7 @@ fn sampler_and_trainer_agree_on_smollm2_with_trained_adapters() {
             python,
             placement,
             remote: None,
+            memory_bytes: None,
             config,
             base: base.clone(),
             adapters,

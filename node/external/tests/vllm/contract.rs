@@ -297,7 +297,9 @@ fn vllm_keeps_the_contract() {
     let Some(python) = crate::common::python(&directory.path().join("deep".repeat(30))) else { return };
     let first = Version::new(&python, 1, 1.0);
     let sampler = VllmSampler::start(options(&python), &first.files, 1).unwrap();
-    assert_eq!((sampler.name(), sampler.numeric_class()), ("vllm 0.35.0", "vllm-0.35-cpu-f32"));
+    let pinned = include_str!("../../requirements.txt").lines().find_map(|line| line.strip_prefix("vllm==")).unwrap();
+    assert_eq!(sampler.name(), format!("vllm {pinned}"));
+    assert_eq!(sampler.numeric_class(), format!("vllm-{}-cpu-f32", pinned.rsplit_once('.').unwrap().0));
     let last = contract(&sampler, &python, &first);
 
     sampler.sleep().unwrap();
@@ -353,4 +355,12 @@ fn other_families_sample_and_take_adapters() {
         assert!(alone < 0.1 && adapted > 0.1);
         assert_eq!(sampler.start(request(&prompt, 3, seeded(1, 1.0))).tokens()[2].policy_version, 2);
     }
+}
+
+#[test]
+fn the_fused_kernels_give_the_test_vectors_and_the_draws_of_pytorch() {
+    let Some(python) = starling_fixtures::engine_python() else { return };
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/python/draw_kernels.py");
+    let output = std::process::Command::new(python).arg("-B").arg(script).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -11,7 +11,9 @@ use starling_checkpoint::tensor_files::named_files;
 use starling_compute::{
     EngineError, FinishReason, GenerateRequest, SampledToken, SamplingParams, ScoreSink, TokenScores, TokenSink,
 };
-use starling_external::{Devices, ModelDir, ModelFiles, Placement, Probe, Python, SamplerOptions};
+use starling_external::{
+    Batch, Devices, ModelDir, ModelFiles, Placement, Probe, Python, SamplerMemory, SamplerOptions, VllmFlags,
+};
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
@@ -27,7 +29,7 @@ fn patience() -> Duration {
 }
 
 /// A file of the tiny Llama that the program has built in.
-fn embedded(name: &str) -> Vec<u8> {
+pub(crate) fn embedded(name: &str) -> Vec<u8> {
     std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../embedded").join(name)).unwrap()
 }
 
@@ -77,19 +79,24 @@ fn adapters(rank: u32, size: f32, probe: Option<Probe>) -> Arc<[u8]> {
     adapters_on(&(0..4).flat_map(of_layer).collect::<Vec<_>>(), rank, size, probe)
 }
 
+fn batch(sequences: usize) -> Batch {
+    Batch { sequences, pass_tokens: 256 }
+}
+
 fn options(python: &Python) -> SamplerOptions {
     SamplerOptions {
         python: python.clone(),
         placement: Placement { devices: Devices::Cpu(1), dtype: WeightDtype::F32, threads: 1 },
-        kv_cache_bytes: 64 << 20,
+        memory: SamplerMemory::KvCache(64 << 20),
         context_len: 512,
-        max_batch: 16,
+        batch: batch(16),
         max_lora_rank: 4,
         sleeps: true,
+        flags: VllmFlags::default(),
     }
 }
 
-fn request(prompt: &[u32], max_tokens: u32, sampling: SamplingParams) -> GenerateRequest {
+pub(crate) fn request(prompt: &[u32], max_tokens: u32, sampling: SamplingParams) -> GenerateRequest {
     GenerateRequest { prompt: prompt.to_vec(), sampling: SamplingParams { max_tokens, ..sampling }, constraint: None }
 }
 
@@ -122,10 +129,10 @@ impl TokenSink for Sink {
 }
 
 /// The caller's end of a completion. Dropping it cancels the completion.
-struct Stream(Receiver<Event>);
+pub(crate) struct Stream(Receiver<Event>);
 
 impl Stream {
-    fn new(pause: Duration) -> (Box<dyn TokenSink>, Self) {
+    pub(crate) fn new(pause: Duration) -> (Box<dyn TokenSink>, Self) {
         let (events, stream) = channel();
         (Box::new(Sink { events, pause }), Self(stream))
     }
@@ -169,7 +176,7 @@ impl Stream {
     }
 
     /// The remaining tokens of a completion that must succeed.
-    fn tokens(self) -> Vec<SampledToken> {
+    pub(crate) fn tokens(self) -> Vec<SampledToken> {
         let (tokens, result) = self.rest();
         result.unwrap();
         tokens

@@ -172,7 +172,7 @@ fn a_caller_that_leaves_hangs_up() {
 fn the_queue_and_the_context_have_bounds() {
     let script = Script::new("slow");
     let sampler = VllmSampler::start(
-        SamplerOptions { max_batch: 1, context_len: 400, ..options(&script.python) },
+        SamplerOptions { batch: batch(1), context_len: 400, ..options(&script.python) },
         &script.first,
         1,
     )
@@ -327,7 +327,7 @@ fn a_drop_on_an_async_thread_leaves_nothing() {
 fn throughput() {
     let script = Script::new("");
     let sampler =
-        VllmSampler::start(SamplerOptions { max_batch: 256, ..options(&script.python) }, &script.first, 1).unwrap();
+        VllmSampler::start(SamplerOptions { batch: batch(256), ..options(&script.python) }, &script.first, 1).unwrap();
     let cpu_seconds = || {
         let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
         stat.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<f64>().unwrap() / 100.0).sum::<f64>()

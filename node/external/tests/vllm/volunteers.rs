@@ -90,8 +90,8 @@ fn honest_completions_of_smollm2_pass_and_false_ones_are_refused() {
     let settings = SamplerOptions {
         placement,
         max_lora_rank: 0,
-        max_batch: 64,
-        kv_cache_bytes: 256 << 20,
+        batch: batch(64),
+        memory: SamplerMemory::KvCache(256 << 20),
         ..super::options(&python)
     };
     let vllm = VllmSampler::start(settings, &SamplerWeights { base, adapters: None }, 0).unwrap();

@@ -7,7 +7,7 @@ use starling_external::EngineChoice;
 use std::path::PathBuf;
 use std::time::Duration;
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct SizeArgs {
     /// For `size`: the Qwen3 model whose shapes the random weights have.
     #[arg(long, value_enum, default_value = "0.6b", conflicts_with = "model")]
@@ -33,17 +33,17 @@ pub struct SizeArgs {
     /// For `size`: the cgroup in which those of --memory-limit are created. Default: that of this process.
     #[arg(long, value_name = "DIR", requires = "memory_limit")]
     pub cgroup: Option<PathBuf>,
-    /// For `size` and `step`: the engine of the servers, as in `starling node run`. vllm needs --engine-python.
+    /// For `size`, `step` and `gpu`: the engine of the servers, as in `starling node run`. vllm needs --engine-python.
     #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm")]
     pub engine: EngineChoice,
-    /// For `size` and `step`: a Python with vLLM and PyTorch, such as ~/.starling/engine/env/bin/python.
+    /// For `size`, `step` and `gpu`: a Python with vLLM and PyTorch, such as ~/.starling/engine/env/bin/python.
     #[arg(long, value_name = "PATH", required_if_eq("engine", "vllm"))]
     pub engine_python: Option<PathBuf>,
-    /// For `size` and `step`: the precision in which vLLM and PyTorch compute.
+    /// For `size`, `step` and `gpu`: the precision in which vLLM and PyTorch compute.
     #[arg(long, default_value = "bf16", value_parser = ["bf16", "f32"])]
     pub engine_dtype: String,
-    /// For `step`, and the case `lora` of `size`: a Python with TRL and PEFT, whose GRPO steps ours are compared with.
-    /// On a GPU, `size` needs vLLM in it too.
+    /// For `step`, `gpu` and the case `lora` of `size`: a Python with TRL and PEFT, whose GRPO steps ours are compared with.
+    /// On a GPU, `size` and `gpu` need vLLM in it too.
     #[arg(long, env = "STARLING_PEER_TRL", value_name = "PYTHON")]
     pub trl: Option<PathBuf>,
 }

@@ -34,6 +34,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::block_in_place;
 pub(super) use training::begin;
 use training::{REWARDS, Step};
+pub(super) use trl::{SOURCE as TRL_SOURCE, Step as TrlStep};
 
 /// The model's name on the mesh.
 pub(super) const MODEL: &str = "size";

@@ -6,15 +6,15 @@ use anyhow::Context;
 use serde::Deserialize;
 use std::path::Path;
 
-const SOURCE: &str = include_str!("../../../../../tests/peers/trl_grpo.py");
+pub(in crate::benchmarks) const SOURCE: &str = include_str!("../../../../../tests/peers/trl_grpo.py");
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Step {
-    pub(super) tokens: f64,
+pub(in crate::benchmarks) struct Step {
+    pub(in crate::benchmarks) tokens: f64,
     /// TRL samples the two completions together.
-    pub(super) completions_s: f64,
+    pub(in crate::benchmarks) completions_s: f64,
     /// All else: the passes, the update, and the new weights' way into vLLM.
-    pub(super) rest_s: f64,
+    pub(in crate::benchmarks) rest_s: f64,
 }
 
 pub(super) async fn run(python: &Path, model: &Path, size: &SizeArgs) -> anyhow::Result<Vec<Step>> {

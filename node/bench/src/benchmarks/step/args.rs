@@ -4,7 +4,7 @@ use super::workload::Workload;
 use clap::Args;
 use std::path::PathBuf;
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct StepArgs {
     /// For `step`: the workloads to run, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "short,gsm8k,agent")]

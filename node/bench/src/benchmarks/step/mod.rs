@@ -10,11 +10,12 @@ use super::report::{Better, Row};
 use super::size::{in_temporary_dir, number};
 use anyhow::Context;
 pub(super) use args::StepArgs;
-use node::Node;
+pub(super) use node::{Node, Step};
 use starling_api::BadInput;
 use std::path::Path;
 use trl::Trl;
 use workload::Workload;
+pub(super) use workload::{Episode, Shape};
 
 /// The rows of `step`.
 ///
@@ -77,14 +78,13 @@ impl Bench<'_> {
             Row::new(format!("{}: {what}", shape.name), unit, Better::Less, ours, peer)
         };
         // The first step warms up.
-        let of_steps = |what: &str, unit, our: fn(&node::Step) -> f64, their: Option<fn(&trl::Step) -> f64>| {
+        let of_steps = |what: &str, unit, our: fn(&Step) -> f64, their: Option<fn(&trl::Step) -> f64>| {
             let theirs: Vec<_> = their.into_iter().flat_map(|their| theirs.iter().skip(1).map(their)).collect();
             row(what, unit, &ours.iter().skip(1).map(our).collect::<Vec<_>>(), &theirs)
         };
         let increases = |totals: &[f64]| totals.windows(2).map(|pair| pair[1] - pair[0]).collect::<Vec<_>>();
         let their_peak = trl.as_ref().map(|trl| trl.process.peak_gib()).transpose()?;
-        let rest =
-            |s: &node::Step| s.committed_s - s.generated_s - seconds(s.metrics.train_ms + s.metrics.replicate_ms);
+        let rest = |s: &Step| s.committed_s - s.generated_s - seconds(s.metrics.train_ms + s.metrics.replicate_ms);
         Ok(vec![
             of_steps("whole step", "s", |s| s.served_s, Some(|s| s.whole_s)),
             of_steps("generation", "s", |s| s.generated_s, Some(|s| s.generation_s)),

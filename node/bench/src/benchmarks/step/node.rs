@@ -17,14 +17,14 @@ use std::time::Instant;
 
 /// Seconds from the start of a step until each of its events.
 #[derive(Debug)]
-pub(super) struct Step {
-    pub(super) generated_s: f64,
-    pub(super) committed_s: f64,
-    pub(super) served_s: f64,
-    pub(super) metrics: StepMetrics,
+pub(in crate::benchmarks) struct Step {
+    pub(in crate::benchmarks) generated_s: f64,
+    pub(in crate::benchmarks) committed_s: f64,
+    pub(in crate::benchmarks) served_s: f64,
+    pub(in crate::benchmarks) metrics: StepMetrics,
 }
 
-pub(super) struct Node {
+pub(in crate::benchmarks) struct Node {
     server: Server,
     pub(super) process: Process,
     shape: Shape,
@@ -34,8 +34,14 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) async fn start(args: &BenchArgs, model: &Path, dir: &Path, shape: Shape) -> anyhow::Result<Self> {
-        let no_end = end_tokens(model)?.iter().map(|id| (id.to_string(), json!(-100))).collect();
+    pub(in crate::benchmarks) async fn start(
+        args: &BenchArgs,
+        model: &Path,
+        dir: &Path,
+        shape: Shape,
+    ) -> anyhow::Result<Self> {
+        let ends = if shape.may_end { Vec::new() } else { end_tokens(model)? };
+        let no_end = ends.iter().map(|id| (id.to_string(), json!(-100))).collect();
         let words = ["node", "run", "--model", &format!("{MODEL}={}", model.display())];
         let mut server = Server::start(args, dir, "node", &words)?;
         server.serves(0).await?;
@@ -55,7 +61,7 @@ impl Node {
         Ok(Self { process: Process(server.pid()), server, shape, no_end, steps: 0 })
     }
 
-    pub(super) async fn step(&mut self, episodes: &[Episode]) -> anyhow::Result<Step> {
+    pub(in crate::benchmarks) async fn step(&mut self, episodes: &[Episode]) -> anyhow::Result<Step> {
         let (agent, http, base) = (Agent::new()?, local_http().build()?, self.server.base()?);
         let (query, model) = (StepsQuery { from: self.steps + 1, flat: false }, MODEL.parse()?);
         let start = Instant::now();

@@ -26,24 +26,26 @@ pub enum Workload {
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Shape {
-    pub(super) name: &'static str,
-    pub(super) groups: usize,
-    pub(super) group_size: usize,
+pub(in crate::benchmarks) struct Shape {
+    pub(in crate::benchmarks) name: &'static str,
+    pub(in crate::benchmarks) groups: usize,
+    pub(in crate::benchmarks) group_size: usize,
     /// The tokens of each turn.
-    pub(super) new_tokens: u32,
-    pub(super) lora_rank: Option<u32>,
-    pub(super) learning_rate: f64,
+    pub(in crate::benchmarks) new_tokens: u32,
+    /// Whether a turn may end before it has them all.
+    pub(in crate::benchmarks) may_end: bool,
+    pub(in crate::benchmarks) lora_rank: Option<u32>,
+    pub(in crate::benchmarks) learning_rate: f64,
     /// The episodes in one of TRL's backward passes.
-    pub(super) micro_batch: usize,
+    pub(in crate::benchmarks) micro_batch: usize,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Episode {
-    pub(super) messages: Vec<Value>,
+pub(in crate::benchmarks) struct Episode {
+    pub(in crate::benchmarks) messages: Vec<Value>,
     /// The message that follows each turn but the last.
-    pub(super) results: Vec<Value>,
-    pub(super) reward: f64,
+    pub(in crate::benchmarks) results: Vec<Value>,
+    pub(in crate::benchmarks) reward: f64,
 }
 
 impl Workload {
@@ -53,7 +55,7 @@ impl Workload {
             Self::Gsm8k => ("GSM8K", 2, 8, 128, Some(16), 8),
             Self::Agent => ("agent", 1, 4, 32, Some(16), 1),
         };
-        Shape { name, groups, group_size, new_tokens, lora_rank, learning_rate: 1e-5, micro_batch }
+        Shape { name, groups, group_size, new_tokens, may_end: false, lora_rank, learning_rate: 1e-5, micro_batch }
     }
 
     /// The episodes of a step, group by group. Their rewards alternate, so that every group is informative.

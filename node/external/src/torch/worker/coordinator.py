@@ -16,7 +16,7 @@ import wire
 from calls import DONE, Reply, as_bytes, dispatch, is_out_of_memory
 from checkpoint_names import CheckpointNames, Piece, Unsupported
 from group import Group
-from language_model import DTYPES, LanguageModel, load
+from language_model import DTYPES, LanguageModel, load, targets_of
 from prefix_tree import DENSE_PAIR_BYTES
 from rank import free_cache
 from sharding import span
@@ -37,7 +37,9 @@ class Coordinator:
         # The targets of each rank in the last forward pass.
         self.targets: list[int] = []
 
-    def load(self, path: str, reference: str | None, dtype: str, published: str, lora: Any, probe: list[int]) -> Reply:
+    def load(
+        self, path: str, reference: str | None, dtype: str, published: str, lora: Any, probe: list[int], memory_bytes: int | None
+    ) -> Reply:
         paths, is_sharded = [path, reference] if reference else [path], len(self.ranks) > 1
         # On the meta device the loader reads no weights, and still tells where each parameter is in the checkpoint.
         device = torch.device("meta") if is_sharded else self.own.device
@@ -57,7 +59,7 @@ class Coordinator:
             self.ranks.call("shard")
             for index, model in enumerate(models):
                 self._send_weights(index, model, names[index], dtype)
-        started = [value for value, _ in self.ranks.call("start", published=published, probe=probe)]
+        started = [value for value, _ in self.ranks.call("start", published=published, probe=probe, memory_bytes=memory_bytes)]
         loaded = {
             "version": ".".join(torch.__version__.split(".")[:2]),
             "device": "rocm" if self.own.device.type == "cuda" and torch.version.hip else self.own.device.type,
@@ -82,11 +84,13 @@ class Coordinator:
         return {"refused": why} if why else {"dense": {"pair_bytes": DENSE_PAIR_BYTES, "why_not_flex": why_not_flex}}, None
 
     def _train_adapters(self, model: LanguageModel, names: CheckpointNames, lora: Any, dtype: str) -> list[Piece]:
-        pieces = {name: names.whole(f"{name}.weight") for name in model.linear_layers(lora["targets"])}
+        pieces = {name: names.whole(f"{name}.weight") for name in model.linear_layers(lora["targets"], lora["matches_fused"])}
         adapted = {name: piece for name, piece in pieces.items() if piece}
         if not adapted:
             remedy = "train all weights instead" if "all-linear" in lora["targets"] else "try `all-linear`"
             raise Unsupported(f"trainer.lora.targets: expected linear layers of this checkpoint, got {lora['targets']}; {remedy}")
+        if unmatched := set(lora["targets"]).difference(["all-linear"], *map(targets_of, adapted)):
+            print(f"starling warns: trainer.lora.targets: this model has no {', '.join(sorted(unmatched))}; `all-linear` adapts all it has")
         self.ranks.call("add_adapters", layers=list(adapted), rank=lora["rank"], alpha=lora["alpha"], dtype=dtype)
         self.tensors = [(slot, Piece([], list(factor.shape))) for slot, factor in enumerate(self.own.models[0].trained_parameters())]
         return list(adapted.values())

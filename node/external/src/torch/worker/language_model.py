@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -11,6 +12,7 @@ import transformers
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_layers import GradientCheckpointingLayer
 
+import fusion
 import starling_noise
 from checkpoint_names import Unsupported
 from prefix_tree import PrefixTree
@@ -18,12 +20,10 @@ from prefix_tree import PrefixTree
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 # Logits that are computed at a time: 256 MiB in f32.
 CHUNK_LOGITS = 1 << 26
-# A logit with its log-probability, its probability and their gradients.
-LOGIT_BYTES = 24
-# Tokens of the pass whose activations are measured. Linear attention pads shorter ones.
-MEASURED_TOKENS = 128
 # Names of the layers that choose or weigh experts.
 ROUTERS = {"gate", "router", "shared_expert_gate"}
+# The layers of families such as Phi-3 that compute several of the usual ones at once.
+FUSED_FORMS = {"qkv_proj": ["q_proj", "k_proj", "v_proj"], "gate_up_proj": ["gate_proj", "up_proj"]}
 
 transformers.logging.disable_progress_bar()
 
@@ -52,6 +52,12 @@ class Pass:
         self.temperatures = torch.tensor(temperatures, dtype=torch.float32, device=device)
         self.keys = keys
         self.tree = PrefixTree(device, **tree) if tree else None
+
+
+def targets_of(layer: str, matches_fused: bool = True) -> set[str]:
+    """The targets of LoRA that name a linear layer."""
+    own = layer.rpartition(".")[2]
+    return {own, *FUSED_FORMS.get(own, ())} if matches_fused else {own}
 
 
 def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
@@ -107,6 +113,7 @@ class LanguageModel:
         self.adapters: list[Any] = []
         self.pending: tuple[Pass, torch.Tensor] | None = None
         self.checkpointing = False
+        fusion.adopt(sys.modules[type(self.module).__module__])
         self.layers = [m for m in self.module.modules() if m in self.language_modules and isinstance(m, GradientCheckpointingLayer)]
         for layer in self.layers:
             # The switch of transformers works in training mode only.
@@ -124,9 +131,10 @@ class LanguageModel:
         self.has_own_head = self.root(lambda: self._finds(expected, tokens))
         self.reshard()
         if not self.has_own_head:
-            print("the output layer is of an unknown kind, so all logits of a pass are held at once")
+            print("starling warns: the output layer is of an unknown kind, so all logits of a pass are held at once")
 
     def _run_layer(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        forward = fusion.of_layer(forward)
         if self.checkpointing and torch.is_grad_enabled():
             return checkpoint(functools.partial(forward, **kwargs), *args, use_reentrant=False)
         return forward(*args, **kwargs)
@@ -219,35 +227,6 @@ class LanguageModel:
             by_states.append(part.grad)
         states.backward(torch.cat(by_states))
 
-    def measure(self, probe: list[int]) -> dict[str, int]:
-        """The memory of passes, from what a short one keeps for its backward pass."""
-        length = min(MEASURED_TOKENS, getattr(self.config, "max_position_embeddings", MEASURED_TOKENS))
-        kept: dict[int, torch.UntypedStorage] = {}
-
-        def keep(tensor: torch.Tensor) -> None:
-            kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
-
-        with torch.autograd.graph.saved_tensors_hooks(keep, lambda _: torch.empty(0)):
-            self.states(Pass(self.device, [(probe * length)[:length]], [0], [0], [1.0], [None]))
-        # The layers that FSDP has gathered are empty again by now.
-        weights = {p.untyped_storage().data_ptr() for p in self.module.parameters() if type(p) is torch.nn.Parameter}
-        all_layers = sum(storage.nbytes() for place, storage in kept.items() if place not in weights) // length
-        kept.clear()
-        self.reshard()
-        layers = max(1, len(self.layers))
-        # The backward pass of a layer holds gradients of about twice its activations.
-        backward = 2 * all_layers // layers + (0 if self.has_own_head else LOGIT_BYTES * self.config.vocab_size)
-        between_layers = layers * self.config.hidden_size * self.dtype.itemsize
-        is_eager = self.config._attn_implementation == "eager"
-        mask = 4 if getattr(self.config, "sliding_window", None) else 0
-        return {
-            "token_bytes": all_layers + backward,
-            "checkpointed_token_bytes": between_layers + all_layers // layers + backward,
-            "pair_bytes": 12 * getattr(self.config, "num_attention_heads", 0) if is_eager else mask,
-            "logits_token_bytes": LOGIT_BYTES * self.config.vocab_size,
-            "logits_bytes_max": LOGIT_BYTES * CHUNK_LOGITS,
-        }
-
     def gathered_bytes(self) -> int:
         """What a rank holds in a pass beyond its share: the root and two layers, with FSDP's buffers and their gradients."""
         if not torch.distributed.is_initialized():
@@ -285,12 +264,12 @@ class LanguageModel:
                 found.setdefault(parameter, []).append(name)
         return found
 
-    def linear_layers(self, targets: Sequence[str]) -> list[str]:
+    def linear_layers(self, targets: Sequence[str], matches_fused: bool) -> list[str]:
         """The linear layers of the language model that `targets` name, never the output layer or a router."""
         candidates = self.language_modules - {self.module.get_output_embeddings()}
         names = [name for name, module in self.module.named_modules() if module in candidates and isinstance(module, torch.nn.Linear)]
         names = [name for name in names if ROUTERS.isdisjoint(name.split("."))]
-        return [name for name in names if "all-linear" in targets or name.rpartition(".")[2] in targets]
+        return [name for name in names if "all-linear" in targets or not targets_of(name, matches_fused).isdisjoint(targets)]
 
     def add_adapters(self, layers: list[str], rank: int, alpha: float, dtype: torch.dtype) -> None:
         # The import takes a second, which training all weights need not wait for.

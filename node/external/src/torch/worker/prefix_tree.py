@@ -10,6 +10,7 @@ from torch.nn.attention.flex_attention import create_block_mask, flex_attention
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
 from calls import is_out_of_memory
+from fusion import RECOMPILE_LIMIT
 
 # SDPA's masks of two kinds of layers in f32, and the comparisons that they are made of.
 DENSE_PAIR_BYTES = 11
@@ -60,11 +61,13 @@ class PrefixTree:
 
 @functools.cache
 def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    # Each size of a head needs several graphs. Uncompiled, FlexAttention would hold all scores, so any failure has to raise.
-    torch._dynamo.config.recompile_limit = 64
+    torch._dynamo.config.recompile_limit = RECOMPILE_LIMIT
+    # Uncompiled, FlexAttention would hold all scores, so any failure has to raise.
     return torch.compile(function, dynamic=True, fullgraph=True)
 
 
+# It keeps masks and catches failures, which a compiled layer cannot.
+@torch.compiler.disable
 def attend(
     module: torch.nn.Module,
     query: torch.Tensor,
@@ -86,7 +89,7 @@ def attend(
                 if is_out_of_memory(error):
                     raise
                 PrefixTree.uses_flex, PrefixTree.flex_failure = False, f"{error!r:.300}"
-                print(f"FlexAttention has failed, so packed samples use SDPA: {PrefixTree.flex_failure}")
+                print(f"starling warns: FlexAttention has failed, so packed samples use the slower SDPA: {PrefixTree.flex_failure}")
         attention_mask = prefix_tree.dense_mask(window, query.dtype)
     return sdpa_attention_forward(module, query, key, value, attention_mask, **options)
 

@@ -11,7 +11,8 @@ from typing import Any
 import torch
 
 import adamw
-import packing_check
+import memory
+import start_checks
 from calls import DONE, Reply
 from language_model import DTYPES, LanguageModel, Pass, empty
 from prefix_tree import PrefixTree, obstacle
@@ -36,10 +37,14 @@ class Rank:
             if not torch.cuda.is_available():
                 raise RuntimeError(f"PyTorch {torch.__version__} finds no GPU; `starling doctor` checks the driver")
             torch.cuda.set_device(self.device)
+            # cuDNN, which an H100 prefers, plans its attention anew for each length of a pass, and that takes a second.
+            torch.backends.cuda.enable_cudnn_sdp(False)
         # The trained model, and the reference if it has weights of its own.
         self.models: list[LanguageModel] = []
         self.slots: list[adamw.Slot] = []
         self.is_offloaded, self.is_stale = False, True
+        # The frozen weights in host memory, once they have left the GPU.
+        self.frozen: dict[torch.nn.Parameter, torch.Tensor] = {}
 
     def describe(self) -> dict[str, Any]:
         """All ranks need the same `software`, and each its own `gpu`."""
@@ -73,17 +78,24 @@ class Rank:
         values.copy_(payload.view(DTYPES[dtype]).view(values.shape))
         return DONE
 
-    def start(self, published: str, probe: list[int]) -> Reply:
-        """Ends the loading. Returns the memory that passes need, and what a GPU has left for them."""
+    def start(self, published: str, probe: list[int], memory_bytes: int | None) -> Reply:
+        """Ends the loading. Returns the memory that passes need, and what a GPU has left for them within `memory_bytes`."""
         self.slots = [adamw.Slot(parameter, DTYPES[published]) for parameter in self.models[0].trained_parameters()]
         for model in self.models:
             model.check_head(probe)
-        return {"activations": self.models[0].measure(probe), "free_bytes": self._free_bytes()}, None
+        if self.device.type == "cuda":
+            if memory_bytes is not None:
+                # The allocator would otherwise keep what it has freed, and a sampler beside it could not restart.
+                torch.cuda.set_per_process_memory_fraction(min(1.0, memory_bytes / torch.cuda.mem_get_info()[1]))
+            start_checks.choose_fusion(self.models[0], probe)
+        activations = memory.measure(self.models[0], probe)
+        self.clear()
+        return {"activations": activations, "free_bytes": self._free_bytes()}, None
 
     def try_packing(self, flex: bool, probe: list[int]) -> Reply:
         """Returns why samples cannot be packed with FlexAttention or else with SDPA, or nothing if they can."""
         PrefixTree.uses_flex = flex
-        why = obstacle(self.models[0].module) or packing_check.difference(self.models[0], probe)
+        why = obstacle(self.models[0].module) or start_checks.packing_difference(self.models[0], probe)
         self.clear()
         free_cache()
         return why or (PrefixTree.flex_failure if flex else None), None
@@ -91,12 +103,21 @@ class Rank:
     def _free_bytes(self) -> int | None:
         if self.device.type != "cuda":
             return None
-        torch.cuda.empty_cache()
+        free_cache()
+        free, total = torch.cuda.mem_get_info()
+        allowed = int(torch.cuda.get_per_process_memory_fraction() * total) - torch.cuda.memory_reserved()
         sizes = [slot.master.numel() for slot in self.slots]
-        # The gradients, the temporary copies of the largest tensor, and what is gathered from other ranks.
-        return max(0, torch.cuda.mem_get_info()[0] * 9 // 10 - 4 * (sum(sizes) + max(sizes)) - self.models[0].gathered_bytes())
+        # A tenth for fragmentation, the gradients, the temporary copies of the largest tensor, and what is gathered from other ranks.
+        return max(0, min(free, allowed) * 9 // 10 - 4 * (sum(sizes) + max(sizes)) - self.models[0].gathered_bytes())
 
     def _move(self, device: torch.device) -> None:
+        """Frozen weights are copied to host memory only once."""
+        if device.type == "cpu":
+            trained = {slot.parameter for slot in self.slots}
+            for parameter in (p for model in self.models for p in model.module.parameters() if p not in trained):
+                if parameter not in self.frozen:
+                    self.frozen[parameter] = parameter.data.cpu()
+                parameter.data = self.frozen[parameter]
         for model in self.models:
             model.module.to(device)
         for slot in self.slots:

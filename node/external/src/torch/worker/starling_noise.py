@@ -39,15 +39,32 @@ def gives_test_vectors(kernel: Callable[[Tensor, Tensor], Tensor], device: torch
     return all(abs(row[token].item() - noise) < 1e-3 for row, (_, _, token, noise) in zip(found, TEST_VECTORS))
 
 
+def works(check: Callable[[], bool], device: torch.device, name: str) -> bool:
+    """Whether a kernel for GPUs compiles and passes its check. If it does not, the node's log gets a warning."""
+    if device.type != "cuda":
+        return False
+    try:
+        if check():
+            return True
+        why = "it does not give the test vectors"
+    except Exception as error:
+        why = f"{error!r:.300}"
+    print(f"starling warns: the fused kernel of the {name} is not used, which is slower: {why}")
+    return False
+
+
+def fused_with_noise(logits: Tensor, keys: Tensor) -> Tensor:
+    # PyTorch for the CPU comes without Triton.
+    import starling_kernels
+
+    return starling_kernels.with_noise(logits, keys)
+
+
 @functools.cache
 def kernel_for(device: torch.device) -> Callable[[Tensor, Tensor], Tensor]:
-    """`with_noise`, once it has given the test vectors on `device`. On a GPU it is fused into one kernel if that can be done."""
-    if device.type == "cuda":
-        try:
-            if gives_test_vectors(fused := torch.compile(with_noise, dynamic=True), device):
-                return fused
-        except Exception as error:
-            print(f"the noise of draws is not fused into one kernel, which is slower: {error}")
+    """`with_noise` or its fused form, once that has given the test vectors on `device`."""
+    if works(lambda: gives_test_vectors(fused_with_noise, device), device, "noise"):
+        return fused_with_noise
     if not gives_test_vectors(with_noise, device):
         raise RuntimeError(f"{device} computes other noise than Starling's test vectors; `starling doctor` checks the driver")
     return with_noise

@@ -1,7 +1,11 @@
-"""The check at a trainer's start that packed samples get the same states and gradients as samples in rows of their own."""
+"""The checks at a trainer's start that its faster ways to compute give the same states and gradients as the plain one."""
+
+from collections.abc import Sequence
 
 import torch
 
+import fusion
+from calls import is_out_of_memory
 from language_model import LanguageModel, Pass
 
 # Of the mean relative error of a token's state or gradient. In bf16 rounding moves the gradients of SmolLM2 by 0.03, and
@@ -9,7 +13,25 @@ from language_model import LanguageModel, Pass
 TOLERANCES = {torch.float32: 2e-3, torch.bfloat16: 0.25}
 
 
-def difference(model: LanguageModel, probe: list[int]) -> str | None:
+def choose_fusion(model: LanguageModel, probe: list[int]) -> None:
+    """Turns the fused kernels on unless they fail or differ. It may leave gradients."""
+    length = min(192, getattr(model.config, "max_position_embeddings", 192))
+    batch, tokens = Pass(model.device, [(probe * length)[:length]], [*range(length)], [], [], []), [[*range(length)]]
+    expected = states_and_gradients(model, batch, tokens)
+    fusion.turn_on()
+    try:
+        why = _mismatch(model, states_and_gradients(model, batch, tokens), expected)
+        why = why and f"they give other {why}"
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise
+        why = f"{error!r:.300}"
+        model.reshard()
+    if why:
+        fusion.turn_off(why)
+
+
+def packing_difference(model: LanguageModel, probe: list[int]) -> str | None:
     """Computes two samples with a common prefix and a third one in both ways, and says how they differ. It may leave gradients."""
     # On a GPU the row spans several blocks of FlexAttention.
     unit = min(1 if model.device.type == "cpu" else 8, max(1, getattr(model.config, "max_position_embeddings", 512) // 18))
@@ -26,21 +48,27 @@ def difference(model: LanguageModel, probe: list[int]) -> str | None:
     positions = [*range(first), *range(prefix, prefix + second - first), *range(length - second)]
     ends = [second] * prefix + [first] * (first - prefix) + [second] * (second - first) + [length] * (length - second)
     packed = batch([[*range(length)]], [i for path in paths for i in path], {"positions": positions, "ends": ends})
-    expected = _states_and_gradients(model, apart, padded)
-    found = _states_and_gradients(model, packed, [[*range(length)]])
+    with fusion.paused():
+        expected = states_and_gradients(model, apart, padded)
+    found = states_and_gradients(model, packed, [[*range(length)]])
     # The samples are shorter than most windows.
     kinds = getattr(model.config, "layer_types", None)
     has_window = "sliding_attention" in kinds if kinds else getattr(model.config, "sliding_window", None)
     if has_window and not (packed.tree and any(window for window, _ in packed.tree.masks)):
         return "the model does not tell its attention function of its sliding window"
+    why = _mismatch(model, found, expected)
+    return why and f"packed samples have other {why}"
+
+
+def _mismatch(model: LanguageModel, found: Sequence[torch.Tensor], expected: Sequence[torch.Tensor]) -> str | None:
     for name, own, other in zip(("states", "gradients"), found, expected):
         error = ((own - other).norm(dim=1) / other.norm(dim=1).clamp(min=1e-20)).mean().item()
         if not error <= TOLERANCES[model.dtype]:
-            return f"packed samples have other {name} than separate ones, by {error:.2g} of their norm"
+            return f"{name}, by {error:.2g} of their norm"
     return None
 
 
-def _states_and_gradients(model: LanguageModel, batch: Pass, tokens: list[list[int]]) -> tuple[torch.Tensor, torch.Tensor]:
+def states_and_gradients(model: LanguageModel, batch: Pass, tokens: list[list[int]]) -> tuple[torch.Tensor, torch.Tensor]:
     """The gradient is that by the embeddings, summed over the copies of a token. It has passed the attention of every layer."""
     embeddings = model.module.get_input_embeddings()
     places = torch.tensor(tokens, device=model.device)

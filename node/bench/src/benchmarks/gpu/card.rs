@@ -1,0 +1,61 @@
+//! The GPU that is tested, and the engine that a server would use on it.
+
+use crate::benchmarks::BenchArgs;
+use anyhow::{Context, ensure};
+use serde::Serialize;
+use starling_api::data_dir::DataDir;
+use starling_engine::DeviceChoice;
+use starling_external::{Capacity, Driver, EngineChoice, Survey, is_installed, pinned_gpus};
+use starling_protocol::job::WeightDtype;
+use std::fmt;
+use std::path::PathBuf;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Card {
+    /// The node's `--device`.
+    pub(super) device: String,
+    /// Empty for vLLM on a CPU.
+    gpus: Vec<String>,
+    engine: String,
+    notes: Vec<String>,
+}
+
+impl Card {
+    /// With the Python of vLLM, if that is the engine. Blocks.
+    pub(super) fn find(args: &BenchArgs, data: &DataDir) -> anyhow::Result<(Self, Option<PathBuf>)> {
+        let (python, directory, driver) = (args.size.engine_python.as_deref(), data.engine(), Driver::find());
+        // The default of `--device` suits the other benchmarks.
+        let device = if args.device == "cpu" { "auto" } else { &args.device }.to_owned();
+        let choice: DeviceChoice = device.parse().context("--device")?;
+        let is_builtin = args.size.engine == EngineChoice::Builtin || matches!(choice, DeviceChoice::Vulkan(_));
+        if !is_builtin && (python.is_some() || is_installed(&directory) && pinned_gpus(&driver).is_ok()) {
+            let Survey { environment, gpus, warnings } = Survey::new(python, &directory, &driver)?;
+            let host_bytes = starling_machine::memory().free_bytes;
+            let gpus = gpus.iter().map(|gpu| format!("{gpu} {}", Capacity::of(gpu, host_bytes, WeightDtype::Bf16)));
+            let cuda = driver.as_ref().map(|driver| format!("; the driver supports {}", driver.cuda));
+            let engine = format!("{}{}", environment.versions, cuda.unwrap_or_default());
+            let notes = warnings.iter().map(|warning| super::anonymous(warning)).collect();
+            return Ok((Self { device, gpus: gpus.collect(), engine, notes }, Some(environment.program)));
+        }
+        let opened = choice.open().context("--device")?;
+        ensure!(
+            !opened.is_cpu(),
+            "expected a GPU, got none that either engine can use; `starling doctor` tells why, and NVIDIA's need `starling engine install`"
+        );
+        let gpus = vec![starling_engine::device::probe(&opened)?.record.name];
+        let notes =
+            pinned_gpus(&driver).map(|_| "`starling engine install` would let vLLM and PyTorch use this GPU".into());
+        Ok((Self { device, gpus, engine: "built-in".into(), notes: notes.into_iter().collect() }, None))
+    }
+
+    pub(super) fn has_gpu(&self) -> bool {
+        !self.gpus.is_empty()
+    }
+}
+
+impl fmt::Display for Card {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.gpus.iter().chain(&self.notes).try_for_each(|line| writeln!(f, "{line}"))?;
+        write!(f, "engine: {}", self.engine)
+    }
+}

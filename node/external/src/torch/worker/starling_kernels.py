@@ -1,0 +1,92 @@
+"""Triton kernels for the noise of `protocol/src/draw.rs`. Each is compiled once, so what a start has checked is what runs."""
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+BLOCK = 2048
+WARPS = 16
+
+
+@triton.jit
+def _gumbel(tokens: tl.tensor, key: tl.tensor) -> tl.tensor:
+    x = (tokens.to(tl.uint32) * 0x9E3779B1) ^ key.to(tl.uint32)
+    x = (x ^ (x >> 16)) * 0x85EBCA6B
+    x = (x ^ (x >> 13)) * 0xC2B2AE35
+    u = tl.minimum(((x ^ (x >> 16)).to(tl.float32) + 0.5) * 2.0**-32, 1 - 2.0**-24)
+    # Small values win the draw, and 1 - u would lose their digits.
+    series = u * (1 + u * (1 / 2 + u * (1 / 3 + u * (1 / 4 + u / 5))))
+    return -tl.log(tl.where(u < 1 / 32, series, -tl.log(1 - u)))
+
+
+@triton.jit(do_not_specialize=["vocab_size"], do_not_specialize_on_alignment=["logits", "keys", "output"])
+def _add_noise(logits: tl.tensor, keys: tl.tensor, output: tl.tensor, vocab_size: tl.int32, BLOCK: tl.constexpr) -> None:
+    row, tokens = tl.program_id(0).to(tl.int64), tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+    values = tl.load(logits + row * vocab_size + tokens, tokens < vocab_size)
+    tl.store(output + row * vocab_size + tokens, values + _gumbel(tokens, tl.load(keys + row)), tokens < vocab_size)
+
+
+def with_noise(logits: Tensor, keys: Tensor) -> Tensor:
+    output = torch.empty(logits.shape, device=logits.device)
+    grid = len(logits), triton.cdiv(logits.shape[1], BLOCK)
+    _add_noise[grid](logits.contiguous(), keys.contiguous(), output, logits.shape[1], BLOCK=BLOCK)
+    return output
+
+
+@triton.jit(do_not_specialize=["vocab_size"], do_not_specialize_on_alignment=["logits", "scores", "masks", "table"])
+def _draw(
+    logits: tl.tensor,
+    scores: tl.tensor,
+    masks: tl.tensor,
+    table: tl.tensor,
+    vocab_size: tl.int32,
+    OFFSET: tl.constexpr,
+    NUMBER_MAX: tl.constexpr,
+    BLOCK: tl.constexpr,
+) -> None:
+    table += tl.program_id(0) * 7
+    logits += tl.load(table).to(tl.int64) * vocab_size
+    scores += tl.load(table + 1).to(tl.int64) * vocab_size
+    mask_row, key, is_greedy = tl.load(table + 2).to(tl.int64), tl.load(table + 3).to(tl.int64), tl.load(table + 4) != 0
+    temperature, divisor = tl.load(table + 5).to(tl.float32), tl.load(table + 6).to(tl.float32)
+    masks += mask_row * tl.cdiv(vocab_size, 32)
+
+    # Each lane keeps its own results, so that the loops have no reductions.
+    lanes = tl.arange(0, BLOCK)
+    largest = tl.full([BLOCK], float("-inf"), tl.float32)
+    best_scores, best_logits, best_tokens = largest, largest, tl.zeros([BLOCK], tl.int32)
+    for start in range(0, vocab_size, BLOCK):
+        tokens = start + lanes
+        exists = tokens < vocab_size
+        values = tl.load(logits + tokens, exists, float("-inf"))
+        is_allowed = (tl.load(masks + tokens // 32, exists & (mask_row >= 0), -1) >> (tokens % 32)) & 1 != 0
+        own = tl.load(scores + tokens, exists, float("-inf")) / divisor + tl.where(is_greedy, 0.0, _gumbel(tokens, key))
+        wins = is_allowed & (own > best_scores)
+        best_scores = tl.where(wins, own, best_scores)
+        best_logits = tl.where(wins, values, best_logits)
+        best_tokens = tl.where(wins, tokens, best_tokens)
+        largest = tl.maximum(largest, values)
+    token = tl.min(tl.where(best_scores == tl.max(best_scores), best_tokens, vocab_size))
+    peak = tl.max(largest)
+    below_peak = peak - tl.max(tl.where(best_tokens == token, best_logits, float("-inf")))
+
+    sums, tempered_sums = tl.zeros([BLOCK], tl.float32), tl.zeros([BLOCK], tl.float32)
+    for start in range(0, vocab_size, BLOCK):
+        tokens = start + lanes
+        exists = tokens < vocab_size
+        values = tl.load(logits + tokens, exists, float("-inf")) - peak
+        sums += tl.exp(values)
+        tempered_sums += tl.exp(values / temperature)
+        tl.store(logits + tokens, float("-inf"), exists)
+    plain, tempered = below_peak + tl.log(tl.sum(sums)), below_peak / temperature + tl.log(tl.sum(tempered_sums))
+    tl.debug_barrier()
+    # Unlike `minimum`, the comparisons keep a NaN, of which the node must hear.
+    tl.store(logits + token, 0.0)
+    tl.store(logits + (token + 1) % vocab_size, -OFFSET - tl.where(plain > NUMBER_MAX, NUMBER_MAX, plain))
+    tl.store(logits + (token + 2) % vocab_size, -OFFSET - tl.where(tempered > NUMBER_MAX, NUMBER_MAX, tempered))
+
+
+def draw(logits: Tensor, scores: Tensor, masks: Tensor, table: Tensor, offset: float, number_max: float) -> None:
+    """`table` has the fields of `starling_draw.Row` in f64, which holds a key exactly."""
+    _draw[(len(table),)](logits, scores, masks, table, logits.shape[1], OFFSET=offset, NUMBER_MAX=number_max, BLOCK=BLOCK, num_warps=WARPS)

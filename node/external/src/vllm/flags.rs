@@ -1,0 +1,59 @@
+//! The operator's own flags for `vllm serve`.
+
+use super::SamplerError;
+
+/// The node's checks, its plan or the isolation of vLLM depend on these.
+const RESERVED: [&str; 16] = [
+    "config",
+    "dtype",
+    "generation-config",
+    "host",
+    "load-format",
+    "logits-processors",
+    "logprobs-mode",
+    "max-logprobs",
+    "model",
+    "port",
+    "scheduling-policy",
+    "served-model-name",
+    "speculative-config",
+    "tensor-parallel-size",
+    "trust-remote-code",
+    "uds",
+];
+
+/// `--vllm-flag`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VllmFlags(pub(super) Vec<String>);
+
+impl VllmFlags {
+    /// # Errors
+    /// `Refused` for anything but a long flag, and for one that the node must set itself.
+    pub fn new(flags: &[String]) -> Result<Self, SamplerError> {
+        for flag in flags {
+            // vLLM takes underscores for hyphens, and a dot before a key of a flag's JSON.
+            let name = flag.strip_prefix("--").and_then(|rest| rest.split(['=', '.']).next()).unwrap_or_default();
+            let expected = match name.replace('_', "-") {
+                name if name.is_empty() || name.contains(' ') => "a flag in the form --name or --name=value",
+                name if RESERVED.contains(&name.as_str()) => "a flag that the node does not depend on",
+                _ => continue,
+            };
+            return Err(SamplerError::refused("--vllm-flag", expected, format_args!("{flag:?}")));
+        }
+        Ok(Self(flags.to_vec()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_long_flags_are_taken_and_none_that_the_node_depends_on() {
+        let takes = |flag: &str| VllmFlags::new(&[flag.into()]).is_ok();
+        assert!(["--enforce-eager", "--kv-cache-dtype=fp8", "--compilation-config.mode=0"].into_iter().all(takes));
+        let bad =
+            ["fp8", "-tp", "--", "--kv-cache-dtype fp8", "--trust_remote_code", "--speculative-config.method=ngram"];
+        assert!(!bad.into_iter().any(takes));
+    }
+}

@@ -1,0 +1,121 @@
+"""Draws a token from each row of logits, and replaces the row with the result:
+
+    column of the token      0
+    the columns after it     -(OFFSET + number), for each number to report
+    all other columns        -inf
+
+The softmax leaves such a row as it is, so the numbers reach the node as top log-probabilities. `draw.rs` reads them.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+import starling_noise
+
+# e^-32 vanishes beside 1 in float32, and sums of this size keep five decimals.
+OFFSET = 32.0
+# vLLM reports nothing below -9999, so larger numbers are cut and token ids are divided.
+NUMBER_MAX = 9000.0
+ID_DIVISOR = 128.0
+# Logits that are copied at a time, which bounds the memory whatever the batch is.
+CHUNK_LOGITS = 1 << 22
+
+
+class Row(NamedTuple):
+    """The draw takes `scores[score_row] / divisor` within `masks[mask_row]`, and the log-probabilities `logits[row]`."""
+
+    row: int
+    score_row: int
+    # -1 allows all tokens.
+    mask_row: int
+    key: int
+    is_greedy: bool
+    temperature: float
+    divisor: float
+
+
+Draw = Callable[[Tensor, Tensor, Tensor, Sequence[Row]], None]
+
+
+def upload(values: Any, device: torch.device, dtype: torch.dtype = torch.float32) -> Tensor:
+    """Copies from pinned memory, which does not wait for the forward pass."""
+    host = torch.as_tensor(values, dtype=dtype, device="cpu")
+    return host.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else host
+
+
+def chunks(count: int, vocab_size: int) -> list[slice]:
+    rows = max(1, CHUNK_LOGITS // vocab_size)
+    return [slice(start, start + rows) for start in range(0, count, rows)]
+
+
+def forbid(scores: Tensor, masks: Tensor, mask_rows: Sequence[int]) -> None:
+    if max(mask_rows) >= 0:
+        index = upload(mask_rows, scores.device, torch.int64)
+        words = masks[index].masked_fill_(index[:, None] < 0, -1)
+        bits = (words[:, :, None] >> torch.arange(32, dtype=torch.int32, device=scores.device)).bitwise_and_(1)
+        scores.masked_fill_(bits.flatten(1)[:, : scores.shape[1]] == 0, -math.inf)
+
+
+def draw_unfused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[Row], top_logprobs: Sequence[int] = ()) -> None:
+    """The numbers are the token's two log-probabilities, and then as many pairs of id and log-probability as `top_logprobs` has."""
+    device, vocab_size = logits.device, logits.shape[1]
+    for chunk in chunks(len(rows), vocab_size):
+        index, score_rows, _, keys, is_greedy = upload([row[:5] for row in rows[chunk]], device, torch.int64).unbind(1)
+        temperatures, divisors = upload([row[5:] for row in rows[chunk]], device).split(1, dim=1)
+        own = scores[score_rows].div_(divisors).nan_to_num_(nan=0.0, posinf=1e30, neginf=-math.inf)
+        forbid(own, masks, [row.mask_row for row in rows[chunk]])
+        tokens = torch.where(is_greedy != 0, own.argmax(dim=1), starling_noise.draw(own, keys))[:, None]
+        del own
+        raw = logits[index]
+        tempered, logprobs = torch.log_softmax(raw / temperatures, dim=1).gather(1, tokens), torch.log_softmax(raw, dim=1)
+        numbers = [-logprobs.gather(1, tokens), -tempered]
+        if most := max(top_logprobs[chunk], default=0):
+            top = logprobs.topk(most, dim=1)
+            numbers.append(torch.stack((top.indices / ID_DIVISOR, -top.values), dim=2).flatten(1))
+        report = torch.cat([torch.zeros_like(tempered), -OFFSET - torch.cat(numbers, dim=1).clamp_(max=NUMBER_MAX)], dim=1)
+        places = torch.arange(report.shape[1], device=device)
+        if most:
+            report.masked_fill_(places >= 3 + 2 * upload(top_logprobs[chunk], device, torch.int64)[:, None], -math.inf)
+        logits.index_copy_(0, index, raw.fill_(-math.inf).scatter_(1, (tokens + places) % vocab_size, report))
+
+
+def draw_fused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[Row]) -> None:
+    # The API server imports this module too, and must not import Triton's kernels.
+    import starling_kernels
+
+    starling_kernels.draw(logits, scores, masks, upload(rows, logits.device, torch.float64), OFFSET, NUMBER_MAX)
+
+
+def draws_rightly(draw: Draw, device: torch.device) -> bool:
+    """For each test vector, its token just wins against token 0, just loses, and would win if its mask allowed it."""
+    vectors = starling_noise.TEST_VECTORS
+    vocab_size = 1 + max(token for _, _, token, _ in vectors)
+    logits, winners = torch.arange(3 * len(vectors) * vocab_size).view(-1, vocab_size) % 7 - 24.0, []
+    rows: list[Row] = []
+    masks = torch.full((len(vectors), -(-vocab_size // 32)), -1, dtype=torch.int32)
+    for index, (seed, position, token, noise) in enumerate(vectors):
+        key = starling_noise.key_of(seed, position)
+        of_rival = starling_noise.with_noise(torch.zeros(1, 1), torch.tensor([key])).item()
+        masks[index, token // 32] = 0
+        for lead, mask_row in [(2e-3, -1), (-2e-3, -1), (2e-3, index)]:
+            row = len(rows)
+            logits[row, token], logits[row, 0] = 0, 0.5 * (noise - of_rival - lead)
+            rows.append(Row(row, row, mask_row, key, False, 0.5, 0.5))
+            winners.append(token if lead > 0 and mask_row < 0 else 0)
+    found, tokens = logits.to(device, copy=True), torch.tensor(winners)[:, None]
+    draw(found, found, masks.to(device), rows)
+    numbers = [(logits.double() / temperature).log_softmax(1).gather(1, tokens).float() - OFFSET for temperature in (1, 0.5)]
+    columns = (tokens + torch.arange(3)) % vocab_size
+    expected = torch.full_like(logits, -math.inf).scatter_(1, columns, torch.cat([torch.zeros_like(numbers[0]), *numbers], dim=1))
+    return torch.allclose(found.cpu(), expected, rtol=0, atol=1e-3)
+
+
+def choose(device: torch.device) -> Draw:
+    """A device that draws wrongly fails now, and not in a trainer's check."""
+    with torch.device("cpu"):
+        starling_noise.kernel_for(device)
+        return draw_fused if starling_noise.works(lambda: draws_rightly(draw_fused, device), device, "draw") else draw_unfused
