@@ -19,7 +19,7 @@ mapfile -t libraries < <(
   find "$site/torch/lib" "$site/vllm" "$site/torchvision" -name '*.so' -exec nm -D -u {} + | awk '{ sub(/@.*/, "", $2); print $2 }' |
     grep -E '^(__cuda|cu|nv|nccl)'
   grep -ohE '\bcu(da)?[A-Z][A-Za-z0-9_]+' "$headers/cuda.h" "$headers/cuda_runtime_api.h"
-  grep -ohE '\bnvml[A-Z][A-Za-z0-9_]+' "$site/vllm/third_party/pynvml.py"
+  grep -aohE '\bnvml[A-Z][A-Za-z0-9_]+' "$site/vllm/third_party/pynvml.py" "$site/torch/lib/libc10_cuda.so"
 } | sort -u | awk '{ print ".weak " $1 "\n.type " $1 ", @function\n" $1 ":" }
   END { print "xor %eax, %eax\nret\n.section .note.GNU-stack, \"\", @progbits" }' >succeed.s
 printf '%s {};\n' NVSHMEM "${libraries[@]}" | grep -v nvidia-ml | sort -u >versions

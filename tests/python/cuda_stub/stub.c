@@ -274,6 +274,7 @@ int cuDeviceGetAttribute(int *value, int attribute) { return cudaDeviceGetAttrib
 
 int nvmlDeviceGetHandleByIndex_v2(int index, void **device) { return *device = ONLY_HANDLE, 0; }
 int nvmlDeviceGetHandleByUUID(const char *uuid, void **device) { return *device = ONLY_HANDLE, 0; }
+int nvmlDeviceGetComputeRunningProcesses(void *device, unsigned *count) { return *count = 0, 0; }
 int nvmlDeviceGetIndex(void *device, int *index) { return *index = 0, 0; }
 int nvmlDeviceGetName(void *device, char *name) { return cuDeviceGetName(name); }
 int nvmlDeviceGetUUID(void *device, char *uuid) { return strcpy(uuid, "GPU-5a5a5a5a-5a5a-5a5a-5a5a-5a5a5a5a5a5a"), 0; }

@@ -42,5 +42,5 @@ def install() -> None:
     gumbel.gumbel_sample = sampler.gumbel_sample = gumbel_sample
     logprob.compute_token_logprobs = token_logprobs
     logprob._ranks_kernel = Ranks()
-    # This kernel fails in the interpreter.
-    topk_topp_sampler.apply_top_k_top_p_triton = lambda logits, k, p, **_: topk_topp_sampler.apply_top_k_top_p_pytorch(logits, k, p)
+    # The wheel lacks this operator.
+    topk_topp_sampler.apply_top_k_top_p_cpu = topk_topp_sampler.apply_top_k_top_p_pytorch

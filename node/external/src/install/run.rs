@@ -8,8 +8,8 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 const LINES_KEPT: usize = 6;
-/// A longer line counts as several.
-const LINE_LEN_BYTES_MAX: u64 = 1024;
+/// A longer line counts as several. That of `describe.py` has about 10 KiB.
+const LINE_LEN_BYTES_MAX: u64 = 64 << 10;
 
 /// Runs `command`, and gives `on_line` each line of its output. The program and its children end with this process,
 /// or when they are silent for `silence_max`. The error says how it ended, with its last lines.

@@ -14,8 +14,9 @@ use starling_protocol::job::{TrainerSpec, WeightDtype};
 pub(super) const PROCESS_BYTES: u64 = 1 << 30;
 /// The main memory of both engines' processes when they compute on a GPU.
 const HOST_PROCESSES_BYTES: u64 = 6 << 30;
-/// What vLLM takes of a GPU beside its tensors. The context of the node's measurement has made room for its own.
-const SAMPLER_GPU_BYTES: u64 = 1 << 30;
+/// vLLM's graphs and workspaces on a GPU, and the GiB that it keeps free. The context of the node's measurement has made
+/// room for its own.
+const SAMPLER_GPU_BYTES: u64 = 3 << 29;
 /// Rows of logits that vLLM has at a time when it scores a prompt.
 const SCORED_ROWS: usize = 1024;
 /// The bytes of each logit of a sequence with its copies in f32.
@@ -204,6 +205,8 @@ impl<'a> Sizes<'a> {
         let [layers, hidden, mlp, query] = [layers, hidden_size, mlp_size, query_size].map(|n| n as u64);
         let (held, layer) =
             (product([layers + 8, hidden]), sum([6 * hidden, mlp.saturating_mul(7), query.saturating_mul(3)]));
+        // A recurrent state has a row of the values of all heads for each of a key's 128 dimensions.
+        let layer = sum([layer, 4 * (self.shape.state_size as u64 / 128)]);
         let peak = sum([held, product([layer, if self.is_on_cpu { 2 } else { 1 }])]);
         [if self.is_on_cpu { peak } else { held }, peak].map(|values| product([values, self.value_bytes]).max(1))
     }

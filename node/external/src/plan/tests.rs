@@ -74,15 +74,17 @@ fn usual_models_get_the_first_plan_that_fits() {
     let (lora, full) = (lora(), TrainerSpec::default());
     for (model, trainer, sizes, host_gib, sharing, places) in [
         (qwen3_4b(), &lora, &[24][..], 14, Sharing::SideBySide, (0, Some(0))),
-        // Side by side, only samples of under 2,000 tokens would fit.
         (qwen3_4b(), &lora, &[24], 28, Sharing::InTurns, (0, Some(0))),
-        (qwen3_4b(), &lora, &[32], 28, Sharing::SideBySide, (0, Some(0))),
+        // Side by side, the KV cache would not hold the episodes of a step.
+        (qwen3_4b(), &lora, &[32], 28, Sharing::InTurns, (0, Some(0))),
+        (qwen3_4b(), &lora, &[48], 28, Sharing::SideBySide, (0, Some(0))),
         (qwen3_8b(), &lora, &[24], 44, Sharing::InTurns, (0, Some(0))),
         (qwen3_8b(), &lora, &[24], 28, Sharing::ServeOnly, (0, None)),
         (qwen3_8b(), &lora, &[24, 24], 28, Sharing::SeparateGpus, (0, Some(1))),
         (qwen3_8b(), &lora, &[8, 80], 28, Sharing::SideBySide, (1, Some(1))),
         (qwen3(5120, 64, 32_762), &lora, &[80, 80], 64, Sharing::SeparateGpus, (0, Some(1))),
-        (qwen3(1024, 28, 596), &full, &[24], 28, Sharing::SideBySide, (0, Some(0))),
+        (qwen3(1024, 28, 596), &full, &[24], 28, Sharing::InTurns, (0, Some(0))),
+        (qwen3(1024, 28, 596), &full, &[48], 28, Sharing::SideBySide, (0, Some(0))),
         (qwen3_4b(), &full, &[80], 128, Sharing::InTurns, (0, Some(0))),
         (qwen3_8b(), &full, &[80], 512, Sharing::ServeOnly, (0, None)),
     ] {
@@ -139,7 +141,8 @@ fn a_shortage_has_both_numbers_and_only_remedies_that_suffice() {
     let (model, lora, full, small, large) = (qwen3_8b(), lora(), TrainerSpec::default(), gpus(&[12]), gpus(&[24]));
     assert_eq!(
         Plan::new(input(&model, &lora, &small, 64)).unwrap_err().to_string(),
-        "takes 18.6 GiB of GPU 0, and 11.2 GiB are free; it needs more free memory or a smaller model"
+        "takes 17.5 GiB of GPU 0, and 11.2 GiB are free; it fits with a model of up to about 4.6B parameters and 4096 \
+         tokens of context"
     );
     let usual = input(&model, &lora, &large, 64);
     let refused = |input| Plan::new(input).unwrap_err().remedies;
@@ -215,8 +218,8 @@ fn an_absurd_shape_is_refused_without_overflow() {
 fn a_gpu_serves_larger_models_than_it_trains() {
     let capacity = |gib, host_gib| Capacity::of(&gpus(&[gib])[0], host_gib * GIB, WeightDtype::Bf16);
     let Capacity { served, lora, full } = capacity(24, 60);
-    assert_eq!([served, lora, full].map(|parameters| parameters / 1_000_000_000), [9, 7, 1]);
-    assert_eq!(capacity(24, 12).lora / 1_000_000_000, 3, "without main memory for turns");
+    assert_eq!([served, lora, full].map(|parameters| parameters / 1_000_000_000), [11, 9, 1]);
+    assert_eq!(capacity(24, 12).lora / 1_000_000_000, 4, "without main memory for turns");
     assert!(capacity(1, 60).to_string().starts_with("can serve no model"));
 }
 
@@ -229,4 +232,19 @@ fn former_versions_of_all_weights_need_main_memory_beside_gpus() {
     assert_eq!((short.gpu, short.needed_bytes), (None, 6 * GIB + 2 * 4 * 8_191_000_000));
     assert_eq!(short.remedies, [Remedy::Lora]);
     assert_eq!((shortage(&checked, 128), shortage(&unchecked, 64)), (None, None));
+}
+
+#[test]
+fn a_volunteer_gets_the_whole_gpu_and_a_large_one_larger_batches() {
+    let (model, lora) = (qwen3_4b(), lora());
+    let plan = |gpus: &[Gpu], may_train| {
+        Plan::new(PlanInput { trainer: None, may_train, ..input(&model, &lora, gpus, 64) }).unwrap()
+    };
+    let large = gpus(&[80]);
+    let (volunteer, member) = (plan(&large, false), plan(&large, true));
+    assert_eq!((volunteer.sampler_bytes, member.gpu_share), (large[0].free_bytes, None));
+    assert!(volunteer.gpu_share > Some(0.98) && member.sampler_bytes < 50 * GIB, "{volunteer}; {member}");
+    assert_eq!(volunteer.batch, Batch { sequences: 1024, pass_tokens: 8192 });
+    assert_eq!(plan(&[Gpu { name: "NVIDIA A100".into(), ..large[0].clone() }], false).batch.pass_tokens, 2048);
+    assert_eq!(plan(&gpus(&[12]), false).batch, Batch { sequences: 32, pass_tokens: 2048 });
 }

@@ -2,7 +2,7 @@
 //!
 //! vLLM reports one log-probability of a token, after all that the request does to the logits. That is the right one
 //! for a plain request, which is greedy and does nothing to them. All others are drawn by `starling_sampling.py`,
-//! whose head says how it reports both log-probabilities.
+//! and the head of `starling_draw.py` says how it reports both log-probabilities.
 
 use super::client::Logprob;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use starling_compute::{EngineError, SamplingParams};
 use starling_protocol::penalties::Penalties;
 use std::path::Path;
 
-/// These two are those of `starling_sampling.py`.
+/// These two are those of `starling_draw.py`.
 const OFFSET: f32 = 32.0;
 const ID_DIVISOR: f32 = 128.0;
 /// What vLLM reports in place of NaN.
@@ -154,7 +154,7 @@ impl Draws {
             return Draw::Token { logprob: token.logprob, sampling_logprob: token.logprob, top };
         }
         let number = |index: usize| {
-            let column = (token.token_id as usize + 1 + index) % self.vocab_size;
+            let column = index + usize::from(index >= token.token_id as usize);
             let found = token.top_logprobs.iter().find(|t| t.token_id as usize == column)?;
             Some(found.logprob + OFFSET).filter(|number| *number <= 0.0)
         };

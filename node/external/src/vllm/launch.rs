@@ -122,7 +122,8 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
         "--tokens-only".into(),
         "--logits-processors=starling_sampling:Sampling".into(),
         "--logprobs-mode=processed_logprobs".into(),
-        "--max-logprobs=-1".into(),
+        // The longest report of a draw. vLLM reserves memory for so many at each token of a pass.
+        format!("--max-logprobs={}", model.shape().vocab_size.min(3 + 2 * usize::from(u8::MAX))),
         "--enable-prompt-tokens-details".into(),
         "--disable-uvicorn-access-log".into(),
     ];

@@ -1,10 +1,10 @@
 """Draws a token from each row of logits, and replaces the row with the result:
 
-    column of the token      0
-    the columns after it     -(OFFSET + number), for each number to report
-    all other columns        -inf
+    column of the token        0
+    the first other columns    -(OFFSET + number), for each number to report
+    the remaining columns      -inf
 
-The softmax leaves such a row as it is, so the numbers reach the node as top log-probabilities. `draw.rs` reads them.
+The softmax leaves such a row as it is, so the numbers reach the node as log-probabilities. `draw.rs` reads them.
 """
 
 import math
@@ -60,6 +60,12 @@ def forbid(scores: Tensor, masks: Tensor, mask_rows: Sequence[int]) -> None:
         scores.masked_fill_(bits.flatten(1)[:, : scores.shape[1]] == 0, -math.inf)
 
 
+def columns(tokens: Tensor, count: int) -> Tensor:
+    """Each token's own column, and then the first others."""
+    others = torch.arange(count - 1, device=tokens.device)
+    return torch.cat([tokens, others + (others >= tokens)], dim=1)
+
+
 def draw_unfused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[Row], top_logprobs: Sequence[int] = ()) -> None:
     """The numbers are the token's two log-probabilities, and then as many pairs of id and log-probability as `top_logprobs` has."""
     device, vocab_size = logits.device, logits.shape[1]
@@ -77,10 +83,10 @@ def draw_unfused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[R
             top = logprobs.topk(most, dim=1)
             numbers.append(torch.stack((top.indices / ID_DIVISOR, -top.values), dim=2).flatten(1))
         report = torch.cat([torch.zeros_like(tempered), -OFFSET - torch.cat(numbers, dim=1).clamp_(max=NUMBER_MAX)], dim=1)
-        places = torch.arange(report.shape[1], device=device)
         if most:
-            report.masked_fill_(places >= 3 + 2 * upload(top_logprobs[chunk], device, torch.int64)[:, None], -math.inf)
-        logits.index_copy_(0, index, raw.fill_(-math.inf).scatter_(1, (tokens + places) % vocab_size, report))
+            widths = 3 + 2 * upload(top_logprobs[chunk], device, torch.int64)[:, None]
+            report.masked_fill_(torch.arange(report.shape[1], device=device) >= widths, -math.inf)
+        logits.index_copy_(0, index, raw.fill_(-math.inf).scatter_(1, columns(tokens, report.shape[1]), report))
 
 
 def draw_fused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[Row]) -> None:
@@ -109,8 +115,8 @@ def draws_rightly(draw: Draw, device: torch.device) -> bool:
     found, tokens = logits.to(device, copy=True), torch.tensor(winners)[:, None]
     draw(found, found, masks.to(device), rows)
     numbers = [(logits.double() / temperature).log_softmax(1).gather(1, tokens).float() - OFFSET for temperature in (1, 0.5)]
-    columns = (tokens + torch.arange(3)) % vocab_size
-    expected = torch.full_like(logits, -math.inf).scatter_(1, columns, torch.cat([torch.zeros_like(numbers[0]), *numbers], dim=1))
+    report = torch.cat([torch.zeros_like(numbers[0]), *numbers], dim=1)
+    expected = torch.full_like(logits, -math.inf).scatter_(1, columns(tokens, 3), report)
     return torch.allclose(found.cpu(), expected, rtol=0, atol=1e-3)
 
 

@@ -72,6 +72,15 @@ class Sampling(LogitsProcessor):
         self.no_masks = self.tensor([[0]], torch.int32)
         self.draw = starling_draw.choose(self.no_masks.device)
 
+    @classmethod
+    def validate_params(cls, sampling_params: Any) -> None:
+        """Names the columns of the report, which spares vLLM a top-k search of 20 kernels.
+
+        A request cannot do that itself: vLLM's route streams log-probabilities only if `logprobs` is set, and has read it by now.
+        """
+        if sampling_params.extra_args and not sampling_params.extra_args["top_logprobs"]:
+            sampling_params.logprobs, sampling_params.logprob_token_ids = None, [0, 1, 2]
+
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         self.requests.pop(req_idx, None)
         if sampling_params.extra_args:

@@ -67,7 +67,11 @@ fn serves_on_its_smallest_card(model: &str) {
     let card = Card::new(model, card_gb, 89);
     let engine = card.serve(card_gb, &[]);
     complete(&*engine, 8, &drawn(), false);
-    let Event::Started(cache) = card.events().remove(0) else { panic!("vLLM starts first") };
+    let cache = card
+        .events()
+        .into_iter()
+        .find_map(|event| if let Event::Started(it) = event { Some(it) } else { None })
+        .unwrap();
     eprintln!(
         "{model} on {card_gb} GB: {plan}; vLLM has measured {} MiB of KV cache",
         (cache.blocks * cache.block_bytes) >> 20
@@ -114,6 +118,7 @@ fn a_decode_step_costs_little_more_than_in_plain_vllm_and_a_second_start_compile
     let plan = plan(model, card.weights_len_bytes, gb, None, true).unwrap();
     assert!(plan.gpu_share.is_none(), "a trainer runs beside it: {plan}");
     let engine = card.serve(gb, &[]);
+    let _of_warm_up = card.events();
     // The launches, syncs and memory of a usual step in which all of them decode.
     let measure = |count: u32, sampling: &SamplingParams, has_grammar| {
         complete(&*engine, count, sampling, has_grammar);

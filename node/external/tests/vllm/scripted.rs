@@ -348,3 +348,38 @@ fn throughput() {
         eprintln!("temperature {temperature}: {rate:.0} tokens/s to 256 streams, {cost:.1} µs of CPU a token");
     }
 }
+
+#[test]
+fn on_a_gpu_of_its_own_vllm_measures_its_cache_and_context_and_the_operator_has_the_last_word() {
+    let script = Script::new("");
+    let options = SamplerOptions {
+        placement: Placement { devices: Devices::Gpus(vec![0]), dtype: WeightDtype::Bf16, threads: 8 },
+        memory: SamplerMemory::Share(0.93),
+        context_len: 400,
+        batch: Batch { sequences: 1024, pass_tokens: 8192 },
+        flags: VllmFlags::new(&["--stream-interval=1".into()]).unwrap(),
+        ..options(&script.python)
+    };
+    let sampler = VllmSampler::start(options, &script.first, 1).unwrap();
+    let command = script.log().remove(0);
+    let own = [
+        "gpu-memory-utilization=0.9300",
+        "max-model-len=auto",
+        "max-num-seqs=1025",
+        "max-num-batched-tokens=8192",
+        "max-lora-rank=8",
+    ];
+    assert!(own.iter().all(|flag| command.contains(&format!(" --{flag} "))), "{command}");
+    assert!(command.ends_with(" --stream-interval=1") && !command.contains("kv-cache-memory"), "{command}");
+    assert_eq!(sampler.context_len(), 450);
+    let variables = std::fs::read(format!("/proc/{}/environ", script.argument("start"))).unwrap();
+    assert!(!String::from_utf8_lossy(&variables).contains("OMP_NUM_THREADS"));
+}
+
+#[test]
+fn the_first_directory_for_a_configuration_always_has_the_same_path() {
+    let script = Script::new("");
+    let (first, second) = (script.first.base.path().to_owned(), script.other_base().base);
+    drop(script.first);
+    assert!(second.path() != first && model_dir(&script.python, &weights(|_| Some(2.0))).path() == first);
+}

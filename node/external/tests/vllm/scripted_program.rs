@@ -109,12 +109,13 @@ impl Drop for HangUp {
     }
 }
 
-/// The token with the columns after it, which hold its log-probabilities if the logits processor has drawn it.
+/// The token with other columns, which hold its log-probabilities if the logits processor has drawn it.
 fn choice(token: u64, logprob: f32, params: &Params, version: Option<&str>) -> String {
     // One NaN spreads over the whole row in the softmax.
     let is_report = params.extra_args.is_some() && logprob > NAN;
     let (own, others) = if is_report { (0.0, logprob - 32.0) } else { (logprob, logprob - 1.0) };
-    let entry = |i| format!(r#"{{"token_id":{},"logprob":{},"rank":1}}"#, token + i, if i == 0 { own } else { others });
+    let column = |i| if is_report && i > 0 { i - 1 } else { token + i };
+    let entry = |i| format!(r#"{{"token_id":{},"logprob":{},"rank":1}}"#, column(i), if i == 0 { own } else { others });
     let top = (0..params.logprobs.max(1)).map(entry).collect::<Vec<_>>().join(",");
     let versions = json!(version.map(|version| [json!({ "version": version })]));
     let content = format!(r#"[{{"token_id":{token},"logprob":{own},"rank":1,"top_logprobs":[{top}]}}]"#);
@@ -190,6 +191,7 @@ async fn control(State(engine): State<Arc<Mutex<Engine>>>, uri: Uri, body: Bytes
     let (text, now) = (|key: &str| body[key].as_str().unwrap().to_owned(), faults());
     match uri.path() {
         "/version" => return Json(json!({ "version": "0.35.0" })).into_response(),
+        "/v1/models" => return Json(json!({ "data": [{ "max_model_len": 451 }] })).into_response(),
         "/metrics" => return "vllm:kv_cache_usage_perc{engine=\"0\"} 0.0\n".into_response(),
         path => log(path),
     }

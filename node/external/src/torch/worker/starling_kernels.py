@@ -83,8 +83,8 @@ def _draw(
     tl.debug_barrier()
     # Unlike `minimum`, the comparisons keep a NaN, of which the node must hear.
     tl.store(logits + token, 0.0)
-    tl.store(logits + (token + 1) % vocab_size, -OFFSET - tl.where(plain > NUMBER_MAX, NUMBER_MAX, plain))
-    tl.store(logits + (token + 2) % vocab_size, -OFFSET - tl.where(tempered > NUMBER_MAX, NUMBER_MAX, tempered))
+    tl.store(logits + tl.where(token > 0, 0, 1), -OFFSET - tl.where(plain > NUMBER_MAX, NUMBER_MAX, plain))
+    tl.store(logits + tl.where(token > 1, 1, 2), -OFFSET - tl.where(tempered > NUMBER_MAX, NUMBER_MAX, tempered))
 
 
 def draw(logits: Tensor, scores: Tensor, masks: Tensor, table: Tensor, offset: float, number_max: float) -> None:
