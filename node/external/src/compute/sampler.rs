@@ -55,7 +55,7 @@ fn start_fitting(
             Err(why) => why,
         };
         if why.is_lack_of_memory() {
-            let smaller = replicas.iter().map(SamplerOptions::smaller).collect::<Option<_>>();
+            let smaller = replicas.iter().map(|options| options.smaller(&why)).collect::<Option<_>>();
             let Some(smaller) = reductions.next().and(smaller) else { return Err(why) };
             replicas = smaller;
             let (sequences, context_len) = (replicas[0].batch.sequences, replicas[0].context_len);

@@ -4,8 +4,8 @@ use starling_checkpoint::ModelShape;
 
 /// Tokens of a block, unless a recurrent state needs a larger one.
 const BLOCK_TOKENS: u64 = 64;
-/// A sequence holds each recurrent state twice, so that the prefix cache can keep one.
-const STATE_COPIES: u64 = 2;
+/// vLLM's check of a context counts each recurrent state so often, as the prefix cache keeps earlier ones.
+const STATE_COPIES: u64 = 3;
 
 /// The sizes of one process. A peer chooses the shape, so all arithmetic saturates.
 #[derive(Clone, Copy)]

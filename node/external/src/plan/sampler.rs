@@ -1,7 +1,7 @@
 //! How much memory vLLM gets, and how many sequences and tokens it computes at once.
 
 use super::serving::Serving;
-use super::sizes::{PROCESS_BYTES, Sizes};
+use super::sizes::{MARGIN_BYTES, PROCESS_BYTES, Sizes};
 use super::{Arrangement, LEAST_TOKENS, LONG_TOKENS, Plan, PlanInput, Sharing, USEFUL_TOKENS, shortage, usual_trainer};
 use crate::Gpu;
 use starling_compute::memory::Shortage;
@@ -77,8 +77,9 @@ fn with_batch(input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>) -
                 let reserved = if left.saturating_sub(reserved) >= least_cache { reserved } else { 0 };
                 let own = serving.replicas.iter().flat_map(crate::Devices::gpus);
                 let gpus = own.filter_map(|index| input.gpus.iter().find(|gpu| gpu.index == *index));
-                let share =
-                    |gpu: &Gpu| (gpu.free_bytes - input.others_bytes - reserved) as f64 / gpu.total_bytes as f64;
+                let share = |gpu: &Gpu| {
+                    (gpu.free_bytes - input.others_bytes - reserved - MARGIN_BYTES) as f64 / gpu.total_bytes as f64
+                };
                 (left - reserved, gpus.map(share).reduce(f64::min))
             }
         };

@@ -14,9 +14,10 @@ use starling_protocol::job::{TrainerSpec, WeightDtype};
 pub(super) const PROCESS_BYTES: u64 = 1 << 30;
 /// The main memory of both engines' processes when they compute on a GPU.
 const HOST_PROCESSES_BYTES: u64 = 6 << 30;
-/// vLLM's graphs and workspaces on a GPU, and the GiB that it keeps free. The context of the node's measurement has made
-/// room for its own.
-const SAMPLER_GPU_BYTES: u64 = 3 << 29;
+/// What stays free on vLLM's GPU, for what no warm-up shows. vLLM would keep as much of a share that is the whole GPU.
+pub(super) const MARGIN_BYTES: u64 = 1 << 30;
+/// With vLLM's graphs and workspaces. The context of the node's measurement has made room for its own.
+const SAMPLER_GPU_BYTES: u64 = MARGIN_BYTES + (1 << 29);
 /// Rows of logits that vLLM has at a time when it scores a prompt.
 const SCORED_ROWS: usize = 1024;
 /// The bytes of each logit of a sequence with its copies in f32.

@@ -243,7 +243,7 @@ fn a_volunteer_gets_the_whole_gpu_and_a_large_one_larger_batches() {
     let large = gpus(&[80]);
     let (volunteer, member) = (plan(&large, false), plan(&large, true));
     assert_eq!((volunteer.sampler_bytes, member.gpu_share), (large[0].free_bytes, None));
-    assert!(volunteer.gpu_share > Some(0.98) && member.sampler_bytes < 50 * GIB, "{volunteer}; {member}");
+    assert!(volunteer.gpu_share > Some(0.97) && member.sampler_bytes < 50 * GIB, "{volunteer}; {member}");
     assert_eq!(volunteer.batch, Batch { sequences: 1024, pass_tokens: 8192 });
     assert_eq!(plan(&[Gpu { name: "NVIDIA A100".into(), ..large[0].clone() }], false).batch.pass_tokens, 2048);
     assert_eq!(plan(&gpus(&[12]), false).batch, Batch { sequences: 32, pass_tokens: 2048 });

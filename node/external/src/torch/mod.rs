@@ -80,6 +80,8 @@ pub struct TorchTrainer {
     limits: PassLimits,
     /// The limits to try if the last samples have lacked memory.
     smaller: SmallerPasses,
+    /// If even a quarter of the first budget is too much, no sample is to blame, and another server should train.
+    least_bytes: Option<u64>,
     /// Whether a step has failed for lack of memory, and may succeed with the limits that it has left.
     has_new_limits: bool,
     /// Within a step the weights are kept only before they change, so that it can begin anew until then.
@@ -138,18 +140,20 @@ impl TorchTrainer {
         let loaded: Loaded = link.call(&load, &[], patience).map_err(|e| link.give_up(e))?;
         let (layout, tensors) = files::trained(config.lora.as_ref(), loaded.trained);
         let dtype = if placement.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
+        let bytes = config.activation_bytes.into_iter().chain(loaded.free_bytes).min();
         let mut trainer = Self {
             numeric_class: format!("torch-{}-{}-{dtype}", loaded.version, loaded.device),
             parameters: loaded.parameters,
             limits: PassLimits {
                 tokens: config.micro_batch_tokens,
-                bytes: config.activation_bytes.into_iter().chain(loaded.free_bytes).min(),
+                bytes,
                 ranks: placement.devices.processes() + remote.map_or(0, |remote| remote.count),
                 always_checkpoints: config.gradient_checkpointing,
                 activations: loaded.activations,
                 packing: None,
             },
             smaller: SmallerPasses { tokens: config.micro_batch_tokens, bytes: None },
+            least_bytes: bytes.map(|bytes| bytes / 4),
             has_new_limits: false,
             is_keeping_due: None,
             adapters: layout,

@@ -59,6 +59,10 @@ impl TorchTrainer {
             };
             let SmallerPasses { tokens, bytes } = self.smaller;
             let leaves_out = bytes != self.limits.bytes;
+            let is_hopeless = self.limits.always_checkpoints && tokens == self.limits.tokens && !leaves_out;
+            if is_hopeless || leaves_out && bytes < self.least_bytes {
+                return Err(self.link.give_up(CallError::OutOfMemory(text)));
+            }
             let what = if leaves_out { "samples as long as this one are left out" } else { "passes are halved" };
             tracing::warn!(tokens, "PyTorch ran out of memory, so {what}: {text}");
             (self.limits.tokens, self.limits.bytes, self.limits.always_checkpoints) = (tokens, bytes, true);

@@ -4,6 +4,9 @@ use starling_checkpoint::CheckpointError;
 use starling_compute::TrainError;
 use std::io;
 
+/// How vLLM begins its refusal of a share that is more than is free.
+pub(super) const GPU_TAKEN: &str = "Free memory on device";
+
 /// After an error of a running sampler, [`super::VllmSampler::failure`] tells whether it still serves.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -33,6 +36,7 @@ impl SamplerError {
     /// Whether vLLM has refused a plan, or run out of memory with it. It tells that only in its last lines.
     pub(crate) fn is_lack_of_memory(&self) -> bool {
         let signs = [
+            GPU_TAKEN,
             "out of memory",
             "KV cache is needed",
             "memory for the cache blocks",

@@ -66,11 +66,13 @@ pub enum SamplerMemory {
 
 impl SamplerOptions {
     /// The options to try after vLLM has refused these for lack of memory; `None` if nothing useful is left.
-    pub(crate) fn smaller(&self) -> Option<Self> {
+    pub(crate) fn smaller(&self, why: &SamplerError) -> Option<Self> {
+        let is_taken = why.to_string().contains(error::GPU_TAKEN);
         let Batch { sequences, pass_tokens } = self.batch;
         let memory = match self.memory {
             SamplerMemory::KvCache(bytes) => SamplerMemory::KvCache(bytes / 4 * 3),
-            share @ SamplerMemory::Share(_) => share,
+            // Another program may have taken some of the GPU since the node measured it.
+            SamplerMemory::Share(share) => SamplerMemory::Share(if is_taken { 0.85 * share } else { share }),
         };
         let (batch, context_len) =
             (Batch { sequences: sequences.div_ceil(4), pass_tokens: (pass_tokens / 2).max(256) }, self.context_len / 2);

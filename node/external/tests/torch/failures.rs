@@ -90,6 +90,10 @@ fn passes_are_halved_and_a_sample_beyond_the_budget_or_the_memory_is_left_out() 
     let left_out = report.left_out.unwrap();
     assert_eq!((left_out.samples, left_out.longest_tokens, report.changed), (1, 160, true));
     assert!(!trainer.step(&[sample(160, 0)]).unwrap().changed);
+
+    let roomy = TrainerConfig { activation_bytes: Some(1 << 30), ..start.config.clone() };
+    let why = why_lost(TorchTrainer::start(TorchStart { config: roomy, ..start }).unwrap().step(&[sample(160, 0)]));
+    assert!(why.contains("out of memory (no room for 159 tokens)"), "{why}");
 }
 
 #[test]
@@ -134,4 +138,35 @@ fn loading_can_be_stopped_and_refuses_a_checkpoint_that_lacks_a_layer() {
     std::thread::sleep(std::time::Duration::from_millis(100));
     stop.store(true, Ordering::Relaxed);
     assert!(matches!(loading.join().unwrap(), Err(TrainError::Stopped)));
+}
+
+/// A GPU checks its fused kernels at the start. The first of these is wrong, and the second breaks in a step.
+#[test]
+fn fused_kernels_that_differ_or_fail_leave_their_work_to_plain_pytorch() {
+    for (ranks, fault) in [(1, "return 1.5 * layer(*args, **kwargs)"), (2, "assert args[0].shape[1] == 192")] {
+        let patch = format!(
+            "
+def compiled(layer, **_):
+    def fused(*args, **kwargs):
+        {fault}
+        return layer(*args, **kwargs)
+    return fused
+torch.compile = compiled
+plain_start = Rank.start
+def start(self, **arguments):
+    reply = plain_start(self, **arguments)
+    start_checks.choose_fusion(self.models[0], arguments['probe'])
+    assert start_checks.fusion._is_on == {ranks} - 1
+    return reply
+Rank.start = start
+"
+        );
+        let (directory, (config_json, weights)) = (tempfile::tempdir().unwrap(), llama());
+        let Some(python) = patched_python(directory.path(), "rank.py", &patch) else { return };
+        let config = TrainerConfig { gradient_checkpointing: true, share_prefixes: false, ..TrainerConfig::default() };
+        let start = on_ranks(ranks, start(&python, &model_dir(&python, &config_json, &weights), &config));
+        let ours = builtin(&weights, &config).step(&batch(0)).unwrap();
+        let theirs = TorchTrainer::start(start).unwrap().step(&batch(0)).unwrap();
+        assert!((theirs.grad_norm / ours.grad_norm - 1.0).abs() < 1e-3, "{ours:?} {theirs:?}");
+    }
 }
