@@ -22,7 +22,7 @@ path, dtype, max_tokens = sys.argv[1:]
 # These let the tests' vLLM run on a CPU.
 small = dict(kv_cache_memory_bytes=1 << 28, gpu_memory_utilization=0.05, max_num_batched_tokens=256)
 options = {} if torch.cuda.device_count() else dict(small, enforce_eager=True, compilation_config={"custom_ops": ["none"]})
-engine = vllm.LLM(path, dtype={"bf16": "bfloat16", "f32": "float32"}[dtype], max_model_len=1024, generation_config="vllm", **options)
+engine = vllm.LLM(path, dtype={"bf16": "bfloat16", "f32": "float32"}[dtype], max_model_len=512, generation_config="vllm", **options)
 print("ready", file=answers)
 while (line := sys.stdin.readline()).startswith("["):
     begin = time.perf_counter()

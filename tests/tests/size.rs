@@ -209,3 +209,36 @@ async fn the_step_benchmark_trains_on_every_token_that_it_samples() -> anyhow::R
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn the_gpu_benchmark_goes_on_after_a_failed_stage_and_reports_no_directories() -> anyhow::Result<()> {
+    let Some(python) = starling_fixtures::engine_python() else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let mut command = tokio::process::Command::new(starling_binary()?);
+    command
+        .args(["--data", "data", "bench", "gpu", "--runs", "1", "--engine-dtype", "f32", "--engine-python"])
+        .arg(python);
+    command.arg("--model").arg(repository().join("node/embedded")).arg("--trl").arg(dir.path().join("missing"));
+    let running = command.current_dir(dir.path()).kill_on_drop(true).output();
+    let done = tokio::time::timeout(patience(3 * LIMIT), running).await.context("the benchmark did not end")??;
+    let errors = String::from_utf8_lossy(&done.stderr);
+    ensure!(
+        done.status.code() == Some(1) && errors.contains("the stage `TRL` has failed"),
+        "{}: {errors}",
+        done.status
+    );
+    let text = std::fs::read_to_string(dir.path().join("starling-gpu.json"))?;
+    let report: Value = serde_json::from_str(&text)?;
+    let [plain, trl, ours] = [0, 1, 2].map(|stage| &report["stages"][stage]["outcome"]);
+    ensure!(
+        plain == "passed" && ours == "passed" && trl["failed"].as_str().is_some_and(|why| why.contains("…/missing")),
+        "{text}"
+    );
+    let generation = &report["rows"][2];
+    ensure!(generation["peer_name"] == "plain vLLM" && generation["ratio"].as_f64() > Some(0.0), "{text}");
+    ensure!(
+        !text.contains(&*dir.path().to_string_lossy()) && !text.contains(&*repository().to_string_lossy()),
+        "{text}"
+    );
+    Ok(())
+}

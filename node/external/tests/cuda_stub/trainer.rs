@@ -7,7 +7,12 @@ use starling_external::{Devices, ModelDir, Placement, Sharing, TorchStart, Torch
 use starling_protocol::algorithm::Preset;
 
 fn sample(tokens: usize, token: u32) -> Sample {
-    Sample { tokens: vec![token; tokens + 1], loss_mask: (0..=tokens).map(|t| t > 0).collect(), ..Sample::default() }
+    Sample {
+        tokens: vec![token; tokens + 1],
+        loss_mask: (0..=tokens).map(|t| t > 0).collect(),
+        behaviour_logprobs: vec![-1.0; tokens + 1],
+        ..Sample::default()
+    }
 }
 
 /// Trains on samples of up to the trainer's limit, and returns the launches of a pass over 4,096 tokens.

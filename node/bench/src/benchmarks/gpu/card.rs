@@ -38,10 +38,7 @@ impl Card {
             return Ok((Self { device, gpus: gpus.collect(), engine, notes }, Some(environment.program)));
         }
         let opened = choice.open().context("--device")?;
-        ensure!(
-            !opened.is_cpu(),
-            "expected a GPU, got none that either engine can use; `starling doctor` tells why, and NVIDIA's need `starling engine install`"
-        );
+        ensure!(!opened.is_cpu(), "expected a GPU, got none that either engine can use; `starling doctor` tells why");
         let gpus = vec![starling_engine::device::probe(&opened)?.record.name];
         let notes =
             pinned_gpus(&driver).map(|_| "`starling engine install` would let vLLM and PyTorch use this GPU".into());

@@ -85,7 +85,13 @@ impl Steps {
                 of_trl(|s| s.tokens / s.rest_s),
             ),
             row("whole step", "s", Better::Less, |s| s.served_s, of_trl(|s| s.completions_s + s.rest_s)),
-            row("KL between sampler and trainer", "nats", Better::Less, |s| s.metrics.mismatch_kl, None),
+            row(
+                "KL between sampler and trainer",
+                "nats",
+                Better::Less,
+                |s| (s.metrics.mismatch_kl * 1e7).round() / 1e7,
+                None,
+            ),
         ]
     }
 }

@@ -25,6 +25,8 @@ FILLER = {"rows": [[0, 0]], "places": [1], "targets": [0], "temperatures": [1.0]
 def free_cache() -> None:
     if torch.cuda.is_initialized():
         gc.collect()
+        # A workspace may lie within a block as large as the model, which would stay reserved for its sake.
+        torch._C._cuda_clearCublasWorkspaces()
         torch.cuda.empty_cache()
 
 
