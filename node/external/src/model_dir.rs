@@ -55,7 +55,8 @@ pub struct ModelDir {
 /// `Refused` with the key; `Checkpoint` if the file does not describe a language model.
 pub fn check_config(json: &[u8]) -> Result<ModelShape, ModelDirError> {
     keys::checked(CONFIG, json)?;
-    Ok(ModelShape::from_json(json)?)
+    // Remote code explains best why the usual keys are missing.
+    ModelShape::from_json(json).or_else(|error| check_architecture(json, &[]).and(Err(error.into())))
 }
 
 impl ModelDir {
