@@ -86,7 +86,9 @@ def _(module):
                 sampled += [0] * (computed[name] >= request.num_prompt_tokens)
                 if name in output.prompt_logprobs_dict:
                     ids = torch.tensor(request.prompt_token_ids[1:])[:, None].repeat(1, 2)
-                    output.prompt_logprobs_dict[name] = LogprobsTensors(ids, torch.full(ids.shape, -1.0), torch.ones_like(ids[:, 0]))
+                    # Each adapter moves the scores.
+                    scores = torch.full(ids.shape, -1 - 0.001 * (request.lora_request.lora_int_id if request.lora_request else 0))
+                    output.prompt_logprobs_dict[name] = LogprobsTensors(ids, scores, torch.ones_like(ids[:, 0]))
         if output.logprobs is not None:
             rows, columns = output.logprobs.logprobs.shape
             ids = numpy.tile(numpy.arange(-1, columns - 1).clip(0), (rows, 1))
@@ -109,6 +111,15 @@ def _(module):
         if step["requests"] == step["tokens"]:
             log("decoded", requests=step["requests"], peak_bytes=counter("peak_bytes").value, **counts(step["before"]))
         return output
+
+
+@after_import("vllm.v1.worker.gpu_worker")
+def _(module):
+    @around(module.Worker, "sleep")
+    def _(sleep, *args, **kwargs):
+        before = counts()
+        sleep(*args, **kwargs)
+        log("offloaded", used_bytes=counter("used_bytes").value, **counts(before))
 
 
 @after_import("vllm.v1.engine.core")

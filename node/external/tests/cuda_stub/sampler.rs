@@ -2,11 +2,14 @@
 
 use super::limits::{CARDS_GB, Limit, record};
 use super::*;
-use crate::vllm::{Stream, embedded, request};
+use crate::vllm::{Stream, adapters_on, embedded, request};
 use starling_compute::{
     Compute, Engine, GenerateRequest, Grammars, Outlook, SamplingParams, TrainerOptions, WeightFiles,
 };
-use starling_external::{ExternalCompute, ExternalOptions, Installation, Versions, VllmFlags};
+use starling_external::{
+    Devices, ExternalCompute, ExternalOptions, Installation, ModelDir, Placement, SamplerMemory, SamplerOptions,
+    SamplerWeights, Versions, VllmFlags, VllmSampler,
+};
 use starling_protocol::PolicyVersion;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::DeviceRecord;
@@ -169,4 +172,35 @@ fn a_plan_that_vllm_refuses_gives_way_to_a_smaller_one() {
     complete(&*engine, 2, &drawn(), false);
     let refused = engine.generate(request(&vec![1; 21_000], 1, drawn()), Stream::new(Duration::ZERO).0);
     assert!(matches!(refused, Err(starling_compute::EngineError::NoRoom { limit: 20_480 })), "{refused:?}");
+}
+
+#[test]
+#[ignore = "needs the CUDA stub: `make acceptance` runs it"]
+fn a_sampler_that_takes_turns_frees_its_gpu_and_wakes_with_a_new_adapter() {
+    let (model, gb) = ("qwen3-1.7b", 8);
+    let card = Card::new(model, gb, 89);
+    let plan = plan(model, card.weights_len_bytes, gb, None, true).unwrap();
+    let options = SamplerOptions {
+        python: card.python.clone(),
+        placement: Placement { devices: Devices::Gpus(vec![0]), dtype: WeightDtype::Bf16, threads: 1 },
+        memory: SamplerMemory::Share(plan.gpu_share.unwrap()),
+        context_len: plan.context_len,
+        batch: plan.batch,
+        max_lora_rank: 16,
+        sleeps: true,
+        flags: VllmFlags::default(),
+    };
+    let base =
+        ModelDir::create(&card.python, &[("config.json".into(), card.config.clone())].into(), &card.weights).unwrap();
+    let sampler = VllmSampler::start(options, &SamplerWeights { base: base.clone(), adapters: None }, 1).unwrap();
+    sampler.sleep().unwrap();
+    let Some(Event::Offloaded { used_bytes, .. }) = card.events().pop() else { panic!("it has slept") };
+    eprintln!("vLLM keeps {} MiB while it sleeps", used_bytes >> 20);
+    assert!(used_bytes < 512 << 20, "the plan counts 1 GiB, with the CUDA context");
+    let adapters = Some(adapters_on(&[("model.layers.0.self_attn.v_proj".into(), [1024, 2048])], 16, 0.1, None));
+    sampler.swap_weights(&SamplerWeights { base, adapters }, 2).unwrap();
+    sampler.wake().unwrap();
+    let (sink, stream) = Stream::new(Duration::ZERO);
+    sampler.generate(request(&[7, 8, 9], 20, drawn()), sink).unwrap();
+    assert_eq!(stream.tokens().iter().map(|token| token.policy_version).collect::<Vec<_>>(), [2; 20]);
 }

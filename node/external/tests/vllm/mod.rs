@@ -56,7 +56,7 @@ fn model_dir(python: &Python, weights: &NamedFiles) -> Arc<ModelDir> {
 }
 
 /// Published adapters on layers with their outputs and inputs. No value is larger than `size`.
-fn adapters_on(layers: &[(String, [usize; 2])], rank: u32, size: f32, probe: Option<Probe>) -> Arc<[u8]> {
+pub(crate) fn adapters_on(layers: &[(String, [usize; 2])], rank: u32, size: f32, probe: Option<Probe>) -> Arc<[u8]> {
     let mut tensors = Vec::new();
     for (layer, [outputs, inputs]) in layers {
         for (factor, shape) in [("A", vec![rank as usize, *inputs]), ("B", vec![*outputs, rank as usize])] {
