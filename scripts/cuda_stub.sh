@@ -10,10 +10,11 @@ rm -rf "$directory/lib"
 mkdir -p "$directory/lib"
 cd "$directory"
 
-# The libraries that PyTorch, vLLM and torchvision's own copy of the runtime are linked against or open.
+# The libraries that PyTorch and vLLM are linked against or open. vLLM takes any loaded runtime, also torchvision's copy.
 mapfile -t libraries < <(
   printf '%s\n' libcuda.so.1 libcuda.so libnvidia-ml.so.1
-  readelf -d "$site"/torch/lib/*.so "$site"/torchvision/_C*.so | grep -oE '\[lib(cu|nv|nccl)[^]]*\]' | tr -d '[]' | sort -u
+  basename "$site"/torchvision.libs/libcudart*
+  readelf -d "$site"/torch/lib/*.so | grep -oE '\[lib(cu|nv|nccl)[^]]*\]' | tr -d '[]' | sort -u
 )
 {
   find "$site/torch/lib" "$site/vllm" "$site/torchvision" -name '*.so' -exec nm -D -u {} + | awk '{ sub(/@.*/, "", $2); print $2 }' |
