@@ -8,7 +8,7 @@ use starling_api::types::nodes::describe_device;
 use starling_compute::{Compute, TrainerOptions, WeightFormat};
 use starling_engine::device::{self, Probe};
 use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, LocalCompute, SharedBases};
-use starling_external::{EngineChoice, ExternalCompute, ExternalOptions};
+use starling_external::{EngineChoice, ExternalCompute, ExternalOptions, VllmFlags};
 use starling_protocol::record::Role;
 use std::path::Path;
 use std::sync::Arc;
@@ -30,6 +30,9 @@ pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<
     let choice = if settings.roles.contains(&Role::Server) { settings.engine_choice() } else { EngineChoice::Builtin };
     let selected = starling_external::select(choice, settings.engine_python.as_deref(), directory);
     let Some(mut installation) = selected.context("--engine").map_err(BadInput::wrap)? else {
+        if settings.vllm_flags != VllmFlags::default() {
+            tracing::warn!("--vllm-flag has no effect, as this node does not use vLLM");
+        }
         let opened = open(settings)?;
         let compute = Arc::new(compute(settings, &opened));
         return Ok((opened, compute));

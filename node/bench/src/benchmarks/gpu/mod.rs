@@ -22,6 +22,8 @@ use std::time::Instant;
 
 /// It fits every card beside TRL's own vLLM.
 const MODEL: &str = "HuggingFaceTB/SmolLM2-360M-Instruct";
+/// Of an operator's largest value. Rounding to bf16 explains less.
+const DIFFERENCE_MAX: f64 = 0.02;
 
 #[derive(Debug, Serialize)]
 struct GpuReport {
@@ -103,9 +105,16 @@ impl GpuReport {
                 }
             }
         } else {
-            let measured = async { tokio::task::block_in_place(|| operators::measure(1)) };
-            let rows: Option<Vec<Row>> = self.stage(file, "operators", measured).await?;
-            self.measured.rows.extend(rows.into_iter().flatten());
+            let mut rows = Vec::new();
+            let compared = async {
+                rows = tokio::task::block_in_place(|| operators::measure(1))?;
+                let is_wrong = |row: &&Row| row.difference.is_some_and(|it| it.is_nan() || it > DIFFERENCE_MAX);
+                rows.iter()
+                    .find(is_wrong)
+                    .map_or(Ok(()), |row| bail!("expected the CPU's results, got others from {}", row.what))
+            };
+            self.stage(file, "operators", compared).await?;
+            self.measured.rows.append(&mut rows);
         }
         let ours = self.stage(file, "training steps", steps::run(args, model, dir, shape)).await?;
         self.measured.rows.extend(ours.iter().flat_map(|ours| ours.rows(plain.as_deref(), trl.as_deref())));
