@@ -51,9 +51,9 @@ impl Qwen3 {
         Ok(plans(args, directory.path(), &gpus, None)?.remove(0))
     }
 
-    /// The parameters of adapters on all linear layers, whose sides add up to about 24 hidden sizes.
+    /// The parameters of adapters on all linear layers: the rank times both sides of each matrix.
     fn adapters(self, rank: u64) -> u64 {
-        rank * 24 * self.hidden * self.layers
+        rank * (7 * self.hidden + 2 * 128 * (self.heads + 8) + 3 * self.intermediate) * self.layers
     }
 
     /// A rank without activations.

@@ -27,8 +27,8 @@ const LOGITS_CHUNK: u64 = 1 << 26;
 const LOGIT_BYTES: u64 = 24;
 /// vLLM has slots for two adapters, usually of rank 16.
 const SAMPLER_RANKS: u32 = 2 * 16;
-/// The sides of all matrices of a layer, in units of the hidden size.
-const ALL_LINEAR_WIDTHS: u64 = 24;
+/// About the most that the two sides of one matrix sum to, in units of the hidden size.
+const MATRIX_WIDTHS: u64 = 5;
 
 /// NCCL's buffers in a process that computes together with others.
 const COLLECTIVES_BYTES: u64 = 1 << 29;
@@ -100,7 +100,7 @@ impl<'a> Sizes<'a> {
         let layer = product([pass_tokens as u64, sum([4 * hidden, mlp.saturating_mul(3)]), self.value_bytes]);
         let scored = product([self.within(SCORED_ROWS.min(pass_tokens)), vocab, self.value_bytes]);
         let pass = layer.max(scored).max(product([sequences as u64, vocab, SAMPLED_LOGIT_BYTES]));
-        let adapters = product([self.adapted(SAMPLER_RANKS, ALL_LINEAR_WIDTHS), self.value_bytes]);
+        let adapters = product([self.adapted(SAMPLER_RANKS, u64::MAX), self.value_bytes]);
         let own = if self.is_on_cpu {
             process(self.shards)
         } else {
@@ -129,8 +129,8 @@ impl<'a> Sizes<'a> {
 
     fn tensors(&self, spec: &TrainerSpec) -> TrainerTensors {
         let adapters = spec.lora.as_ref().map(|lora| match lora.is_all_linear() {
-            true => self.adapted(lora.rank, ALL_LINEAR_WIDTHS),
-            false => self.adapted(lora.rank, (5 * lora.targets.len() as u64).min(ALL_LINEAR_WIDTHS)),
+            true => self.adapted(lora.rank, u64::MAX),
+            false => self.adapted(lora.rank, lora.targets.len() as u64),
         });
         TrainerTensors::new(self.parameters, adapters, &spec.algorithm, spec.former_versions.into())
     }
@@ -166,9 +166,13 @@ impl<'a> Sizes<'a> {
         product([sum([embeddings, layer, layer]), bytes])
     }
 
-    /// The parameters of adapters. Each matrix adds the rank times its two sides, which in a layer sum to `widths`.
-    fn adapted(&self, rank: u32, widths: u64) -> u64 {
-        product([rank.into(), widths, self.shape.hidden_size as u64, self.shape.layers as u64])
+    /// The parameters of adapters on at most so many `matrices` of each layer. Each adds the rank times its two sides.
+    fn adapted(&self, rank: u32, matrices: u64) -> u64 {
+        let ModelShape { hidden_size, query_size, mlp_size, attention_heads, kv_heads, .. } = *self.shape;
+        let [hidden, query, mlp] = [hidden_size, query_size, mlp_size].map(|n| n as u64);
+        let keys = product([query / attention_heads.max(1) as u64, kv_heads as u64]);
+        let all = sum([7 * hidden, product([2, query]), product([2, keys]), product([3, mlp])]);
+        product([rank.into(), all.min(product([matrices, MATRIX_WIDTHS, hidden])), self.shape.layers as u64])
     }
 
     /// Main memory for engines that take turns. vLLM keeps the memory of its sleep when it wakes.
