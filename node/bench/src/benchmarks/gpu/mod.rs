@@ -9,7 +9,7 @@ use super::machine::Machine;
 use super::report::{Report, Row};
 use super::size::in_temporary_dir;
 use super::{BenchArgs, operators};
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use card::Card;
 use privacy::anonymous;
 use serde::Serialize;
@@ -18,12 +18,14 @@ use starling_api::{BadInput, print};
 use starling_external::EngineChoice;
 use std::fmt::Write;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// It fits every card beside TRL's own vLLM.
 const MODEL: &str = "HuggingFaceTB/SmolLM2-360M-Instruct";
 /// Of an operator's largest value. Rounding to bf16 explains less.
 const DIFFERENCE_MAX: f64 = 0.02;
+/// A node restarts an engine that fails for ever, and the report of such a card is the one most wanted.
+const STAGE_LIMIT: Duration = Duration::from_mins(45);
 
 #[derive(Debug, Serialize)]
 struct GpuReport {
@@ -55,7 +57,9 @@ enum Outcome {
 
 impl GpuReport {
     fn save(&self, file: &Path) -> anyhow::Result<()> {
-        let written = std::fs::write(file, serde_json::to_string_pretty(self)? + "\n");
+        // A crash or a full disk leaves the report of the stages before.
+        let (text, partial) = (serde_json::to_string_pretty(self)? + "\n", file.with_extension("partial"));
+        let written = std::fs::write(&partial, text).and_then(|()| std::fs::rename(&partial, file));
         written.with_context(|| format!("--report: cannot write {}", file.display())).map_err(BadInput::wrap)
     }
 
@@ -70,7 +74,8 @@ impl GpuReport {
         self.stages.push(Stage { name, seconds: 0, outcome: Outcome::Unfinished });
         self.save(file)?;
         let begin = Instant::now();
-        let result = Box::pin(work).await;
+        let result = tokio::time::timeout(STAGE_LIMIT, Box::pin(work)).await;
+        let result = result.unwrap_or_else(|_elapsed| Err(anyhow!("expected its end within {STAGE_LIMIT:?}")));
         let outcome =
             result.as_ref().map_or_else(|why| Outcome::Failed(anonymous(&format!("{why:#}"))), |_| Outcome::Passed);
         self.stages.pop();
@@ -105,6 +110,8 @@ impl GpuReport {
                 }
             }
         } else {
+            let outcome = Outcome::Skipped("only vLLM and PyTorch are compared with it");
+            self.stages.extend(args.size.trl.as_ref().map(|_| Stage { name: "TRL", seconds: 0, outcome }));
             let mut rows = Vec::new();
             let compared = async {
                 rows = tokio::task::block_in_place(|| operators::measure(1))?;

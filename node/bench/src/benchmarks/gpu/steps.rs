@@ -60,7 +60,10 @@ pub(super) async fn run(args: &BenchArgs, model: &Path, dir: &Path, shape: Shape
 /// Those in the log of the node that has run in `dir`.
 pub(super) fn warnings(dir: &Path) -> Vec<String> {
     let log = std::fs::read_to_string(dir.join("node.log")).unwrap_or_default();
-    log.lines().filter_map(|line| Some(line.split_once(" WARN ")?.1.trim().to_owned())).take(WARNINGS_MAX).collect()
+    let mut all = log.lines().filter_map(|line| Some(line.split_once(" WARN ")?.1.trim().to_owned()));
+    let mut kept: Vec<_> = all.by_ref().take(WARNINGS_MAX).collect();
+    kept.extend(Some(all.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
+    kept
 }
 
 impl Steps {
