@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -86,7 +86,7 @@ engine_install() {
   STARLING_TEST_PYTHON_ENGINE="$python" cargo test --release --locked -p starling-external --test integration -- \
     --test-threads=1 torch::parity:: vllm::contract:: && rm -r "$target/installed"
 }
-# Both parts share an installation and the engines' compile caches, which stay in the target directory: 12 GiB.
+# These parts share an installation and the engines' compile caches, which stay in the target directory: 12 GiB.
 on_cuda_stub() {
   export STARLING_TEST_CUDA_STUB="$target/cuda-stub"
   "$target/release/starling" --data "$STARLING_TEST_CUDA_STUB/data" engine install &&
@@ -95,6 +95,7 @@ on_cuda_stub() {
 }
 cuda_stub() { on_cuda_stub sampler; }
 cuda_stub_trainer() { on_cuda_stub trainer; }
+cuda_stub_node() { on_cuda_stub node; }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }
@@ -131,7 +132,7 @@ subject() {
     audit) echo deny.toml ;;
     cuda) echo node/engine node/compute node/checkpoint scripts/cuda.sh ;;
     engine_install) echo node/external node/compute node/checkpoint tests/python/vllm_cpu_plugin ;;
-    cuda_stub*) echo node/external node/compute node/checkpoint tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
+    cuda_stub | cuda_stub_trainer) echo node/external node/compute node/checkpoint tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
     long_jobs) echo "${mesh[@]}" ;;
     simulation | seeds | pools | planted) echo "${mesh[@]}" simulations ;;
     tutorials) echo . ;;

@@ -78,6 +78,8 @@ pub enum Remedy {
     Format(WeightFormat),
     /// A KV cache of so many MiB.
     CacheMemory(u64),
+    /// A KV cache that holds contexts of only so many tokens.
+    ShorterContext { cache_mib: u64, tokens: usize },
     /// So many bytes of free main memory, with which the engines take turns.
     HostMemory(u64),
     /// No other model on the device.
@@ -145,6 +147,9 @@ impl fmt::Display for Remedy {
             }
             Self::OneMinibatch => f.write_str("`trainer.minibatches = 1`"),
             Self::Format(format) => write!(f, "--weight-format {format}"),
+            Self::ShorterContext { cache_mib, tokens } => {
+                write!(f, "--cache-memory {cache_mib}MiB, for contexts of up to {tokens} tokens")
+            }
             Self::CacheMemory(mib) => write!(f, "--cache-memory {mib}MiB"),
         }
     }

@@ -6,7 +6,7 @@ use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_compute::memory::Shortage;
 use starling_external::{
-    Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, SetupError, Survey,
+    Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, SampleLimit, SetupError, Survey,
     check_architecture, check_config, is_installed, pinned_gpus,
 };
 use starling_protocol::job::TrainerSpec;
@@ -140,13 +140,26 @@ fn short(doing: &str, shortage: &Shortage, effect: &str) -> Finding {
 fn of_model(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) -> Outcome {
     let name = &model.name;
     let how = if target.trainer(model).is_some() { "as the job does" } else { "in full" };
+    let with_limit = |mut plan: Plan| {
+        let spec = target.trainer(model).cloned().unwrap_or_default();
+        match SampleLimit::of(&target.data.engine(), &model.config_json, &spec, &plan, gpus).map(|it| it.read()) {
+            Some(Some(tokens)) => {
+                plan.longest_sample = tokens;
+                format!("{plan}, as the trainer has measured here")
+            }
+            Some(None) => format!("{plan}; that is an estimate, until a job or `starling bench gpu` has measured it"),
+            None => plan.to_string(),
+        }
+    };
     match plan(target, model, gpus, host_free_bytes) {
         Ok(Plan { cannot_train: Some(shortage), .. }) => {
             Outcome::Fault(short(&format!("training {name} {how}"), &shortage, NEVER_TRAINS))
         }
         // Whoever divides GPUs wants to see the result.
-        Ok(plan) if target.settings.gpus.is_given() => Outcome::Advice(format!("To train {name} {how}: {plan}.")),
-        Ok(plan) => Outcome::Fine(format!("serving {name}, and training it {how}: {plan}")),
+        Ok(plan) if target.settings.gpus.is_given() => {
+            Outcome::Advice(format!("To train {name} {how}: {}.", with_limit(plan)))
+        }
+        Ok(plan) => Outcome::Fine(format!("serving {name}, and training it {how}: {}", with_limit(plan))),
         Err(finding) => Outcome::Fault(finding),
     }
 }

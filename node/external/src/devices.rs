@@ -58,6 +58,14 @@ impl fmt::Display for Devices {
     }
 }
 
+impl Gpu {
+    /// This GPU while no other program uses it.
+    #[must_use]
+    pub fn idle(self) -> Self {
+        Self { free_bytes: self.total_bytes.saturating_sub(DRIVER_BYTES), ..self }
+    }
+}
+
 /// `--gpus`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GpuChoice {
@@ -88,13 +96,9 @@ impl FromStr for GpuChoice {
                 }
                 gpus.extend(std::iter::repeat_n(total_bytes, count as usize));
             }
-            let gpu = |(index, total_bytes): (u32, u64)| Gpu {
-                index,
-                name: "NVIDIA".into(),
-                uuid: None,
-                compute_capability: (8, 0),
-                total_bytes,
-                free_bytes: total_bytes - DRIVER_BYTES,
+            let gpu = |(index, total_bytes): (u32, u64)| {
+                Gpu { index, name: "NVIDIA".into(), uuid: None, compute_capability: (8, 0), total_bytes, free_bytes: 0 }
+                    .idle()
             };
             return Ok(Self::Described((0..).zip(gpus).map(gpu).collect()));
         }

@@ -10,6 +10,7 @@ mod plan;
 mod probe;
 mod process;
 mod python;
+mod sample_limit;
 mod torch;
 mod vllm;
 
@@ -25,6 +26,7 @@ pub use parallelism::{Parallelism, ParallelismError, RemoteRanks, check_private}
 pub use plan::{Batch, Capacity, Plan, PlanInput, Sharing, usual_trainer};
 pub use probe::Probe;
 pub use process::Process;
-pub use python::{Placement, Python};
+pub use python::{Placement, Python, caches};
+pub use sample_limit::SampleLimit;
 pub use torch::{SmallerPasses, TorchStart, TorchTrainer, run_remote_rank};
 pub use vllm::{SamplerError, SamplerMemory, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmFlags, VllmSampler};

@@ -76,6 +76,10 @@ impl Python {
         &self.program
     }
 
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     /// A directory for temporary files that only this user can enter. It is on the store's disk.
     #[must_use]
     pub fn scratch(&self) -> PathBuf {
@@ -84,7 +88,7 @@ impl Python {
 
     /// Compiled kernels are cached here. The user's own home has the token of the Hugging Face Hub.
     fn home(&self) -> PathBuf {
-        self.directory.join("home")
+        caches(&self.directory)
     }
 
     /// The interpreter, offline, without the node's secrets, and with the GPUs of `placement` as its only ones.
@@ -113,6 +117,12 @@ impl Python {
         command.current_dir(self.home());
         command
     }
+}
+
+/// The directory of what engines have compiled and measured.
+#[must_use]
+pub fn caches(engine_directory: &Path) -> PathBuf {
+    engine_directory.join("home")
 }
 
 /// The driver's name for the node's GPU number `gpu`, where the node itself sees only those in `visible`.

@@ -7,3 +7,8 @@ use std::path::Path;
 pub(crate) fn python(directory: &Path) -> Option<Python> {
     Some(Python::new(starling_fixtures::engine_python()?, directory).unwrap())
 }
+
+/// The program that `make build` has built.
+pub(crate) fn starling() -> std::path::PathBuf {
+    Path::new(env!("CARGO_BIN_EXE_scripted-vllm")).with_file_name("starling")
+}

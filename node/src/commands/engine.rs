@@ -104,8 +104,7 @@ fn variable(name: &str) -> anyhow::Result<Option<usize>> {
 fn show(survey: &Survey, json: bool) -> anyhow::Result<()> {
     let Survey { environment: Environment { program, versions, .. }, gpus, warnings } = survey;
     let host_bytes = starling_machine::memory().total_bytes;
-    let capacity =
-        |gpu: &Gpu| Capacity::of(&Gpu { free_bytes: gpu.total_bytes, ..gpu.clone() }, host_bytes, WeightDtype::Bf16);
+    let capacity = |gpu: &Gpu| Capacity::of(&gpu.clone().idle(), host_bytes, WeightDtype::Bf16);
     let described = |gpu: &Gpu| {
         let Capacity { served, lora, full } = capacity(gpu);
         json!({

@@ -193,6 +193,15 @@ def _(module):
     def _(logprobs, *args, **kwargs):
         return None, torch.full(logprobs(*args, **kwargs)[1].shape, -1.0)
 
+    @around(module.Rank, "norm")
+    def _(norm, rank):
+        norm(rank)
+        return 1.0, None
+
+    @around(module.Rank, "read")
+    def _(read, *args, **kwargs):
+        return None, read(*args, **kwargs)[1].cpu().zero_()
+
     @around(module.Rank, "offload")
     def _(offload, rank):
         before = counts()

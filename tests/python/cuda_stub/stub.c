@@ -1,20 +1,24 @@
 /* NVIDIA's runtime, driver, NVML and math libraries for tests: a GPU that counts, and computes nothing.
  *
- * Memory is mapped but never touched, and counts against CUDA_STUB_MIB. A read of one byte gives true, and other small reads
- * give zeros. `scripts/cuda_stub.sh` makes every function that is missing here return success.
+ * Memory is mapped but never touched, and counts against CUDA_STUB_MIB, together with that of all processes with the same file
+ * CUDA_STUB_USERS. A read of one byte gives true, and other small reads give zeros.
+ * `scripts/cuda_stub.sh` makes every function that is missing here return success.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <driver_types.h>
+#include <fcntl.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #define PAGE_BYTES ((size_t)2 << 20)
 #define SMALL_READ_BYTES 65536
 #define MAPPINGS_MAX 65536
+#define USERS_MAX 16
 /* What the driver and one context take, as `devices.rs` assumes. */
 #define DRIVER_BYTES ((4LL << 30) / 5)
 #define CUDA_VERSION 13000
@@ -29,10 +33,24 @@ static int setting(const char *name, int otherwise) {
 }
 static int capability(void) { return setting("CUDA_STUB_CAPABILITY", 89); }
 static long long total_bytes(void) { return (long long)setting("CUDA_STUB_MIB", 24 << 10) << 20; }
-static long long free_bytes(void) { return total_bytes() - DRIVER_BYTES - stub_used_bytes; }
 static int shared_bytes(void) { return capability() == 90 ? 232448 : 101376; }
 
 /* Memory */
+
+/* Publishes this process's memory, and returns that of the others. Each locks its entry, which so ends with its process. */
+static long long others_bytes(void) {
+  static int file = -1, own = -1;
+  long long sum = 0, bytes;
+  if (file < 0 && getenv("CUDA_STUB_USERS")) file = open(getenv("CUDA_STUB_USERS"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+  for (int i = 0; i < USERS_MAX && file >= 0; i++) {
+    struct flock entry = {.l_type = F_WRLCK, .l_start = i * sizeof bytes, .l_len = sizeof bytes};
+    if (own < 0 && stub_used_bytes && !fcntl(file, F_SETLK, &entry)) own = i;
+    if (i == own && pwrite(file, &stub_used_bytes, sizeof bytes, entry.l_start) < 0) abort();
+    if (!fcntl(file, F_GETLK, &entry) && entry.l_type != F_UNLCK && pread(file, &bytes, sizeof bytes, entry.l_start) > 0) sum += bytes;
+  }
+  return sum;
+}
+static long long free_bytes(void) { return total_bytes() - DRIVER_BYTES - stub_used_bytes - others_bytes(); }
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static struct mapping {
@@ -78,9 +96,9 @@ static enum cudaMemoryType type_of(const char *pointer) {
 static int take(size_t len) {
   if ((long long)len > free_bytes()) return cudaErrorMemoryAllocation;
   if (__sync_add_and_fetch(&stub_used_bytes, len) > stub_peak_bytes) stub_peak_bytes = stub_used_bytes;
-  return cudaSuccess;
+  return others_bytes(), cudaSuccess;
 }
-static int give_back(size_t len) { return __sync_sub_and_fetch(&stub_used_bytes, len), cudaSuccess; }
+static int give_back(size_t len) { return __sync_sub_and_fetch(&stub_used_bytes, len), others_bytes(), cudaSuccess; }
 
 int cudaMalloc(void **pointer, size_t len) { return take(len) ?: map(pointer, len, cudaMemoryTypeDevice); }
 int cudaFree(void *pointer) { return give_back(unmap(pointer)); }

@@ -8,8 +8,8 @@ mod turns;
 
 use crate::torch::SmallerPasses;
 use crate::{
-    Devices, Installation, Parallelism, Placement, Plan, PlanInput, SamplerMemory, SamplerOptions, Sharing, VllmFlags,
-    check_architecture, check_config, usual_trainer,
+    Devices, Installation, Parallelism, Placement, Plan, PlanInput, SampleLimit, SamplerMemory, SamplerOptions,
+    Sharing, VllmFlags, check_architecture, check_config, usual_trainer,
 };
 use bad_batch::BadBatch;
 use parking_lot::Mutex;
@@ -167,10 +167,12 @@ impl Compute for ExternalCompute {
         let plan =
             self.fitting_plan(ModelSize { config, weights_len_bytes, others_bytes: start.others_bytes }, Some(spec))?;
         tracing::info!("starting PyTorch: {plan}");
+        let limit = SampleLimit::of(self.installation.python.directory(), config, spec, &plan, &self.installation.gpus);
         let (devices, remote) = (plan.trainer.unwrap_or(Devices::Cpu(1)), self.options.parallelism.remote);
         let needs = remote.map(|it| format!(", with {} at {}", count(it.count, "remote rank"), it.listen));
         let starting = TrainerHealth::Starting(format!("PyTorch is starting{}", needs.unwrap_or_default()));
         let setup = trainer::Setup {
+            limit,
             python: self.installation.python.clone(),
             placement: self.placement(devices.clone(), devices.processes()),
             remote,

@@ -5,7 +5,7 @@ use super::external;
 use super::sampler::Sampler;
 use super::turns::Samplers;
 use crate::torch::SmallerPasses;
-use crate::{ModelDir, Placement, Python, RemoteRanks, TorchStart, TorchTrainer};
+use crate::{ModelDir, Placement, Python, RemoteRanks, SampleLimit, TorchStart, TorchTrainer};
 use parking_lot::Mutex;
 use starling_compute::train::driver::TrainableModel as _;
 use starling_compute::{
@@ -25,6 +25,7 @@ pub(super) struct Setup {
     pub(super) memory_bytes: Option<u64>,
     pub(super) config: TrainerConfig,
     pub(super) files: SmallFiles,
+    pub(super) limit: Option<SampleLimit>,
     pub(super) bad_batch: Arc<BadBatch>,
     /// What [`TorchTrainer::smaller_passes`] of an earlier trainer said.
     pub(super) smaller_passes: Arc<Mutex<Option<SmallerPasses>>>,
@@ -48,8 +49,18 @@ fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
 impl Setup {
     /// Whatever keeps a trainer from starting is no fault of a batch.
     pub(super) fn start(self, start: &TrainerStart, stop: Arc<AtomicBool>) -> Result<Trainer, ComputeError> {
-        let Self { python, placement, remote, memory_bytes, mut config, files, bad_batch, smaller_passes, turns } =
-            self;
+        let Self {
+            python,
+            placement,
+            remote,
+            memory_bytes,
+            mut config,
+            files,
+            limit,
+            bad_batch,
+            smaller_passes,
+            turns,
+        } = self;
         if let Some(SmallerPasses { tokens, bytes }) = *smaller_passes.lock() {
             tracing::warn!(tokens, "a rank has run out of memory before, so passes are smaller and checkpointed");
             (config.micro_batch_tokens, config.gradient_checkpointing) = (tokens, true);
@@ -79,6 +90,9 @@ impl Setup {
             None => TorchTrainer::start(start),
         };
         let torch = torch.map_err(lost)?;
+        let tokens = torch.longest_sample();
+        tracing::info!("PyTorch trains on samples of up to {tokens} tokens");
+        limit.inspect(|limit| limit.write(tokens));
         Ok(Trainer { name: torch.numeric_class().to_owned(), torch: Ok(torch), bad_batch, smaller_passes, turns })
     }
 }

@@ -22,7 +22,9 @@ pub(super) fn with_remedies(mut shortage: Shortage, input: PlanInput<'_>) -> Sho
         let changed = match *remedy {
             Remedy::Lora => PlanInput { trainer: lora.as_ref(), ..input },
             Remedy::Bf16Engine => PlanInput { dtype: WeightDtype::Bf16, ..input },
-            Remedy::CacheMemory(mib) => PlanInput { cache_bytes: Some(mib << 20), ..input },
+            Remedy::CacheMemory(mib) | Remedy::ShorterContext { cache_mib: mib, .. } => {
+                PlanInput { cache_bytes: Some(mib << 20), ..input }
+            }
             Remedy::HostMemory(host_free_bytes) => PlanInput { host_free_bytes, ..input },
             Remedy::Bf16Training | Remedy::OneMinibatch | Remedy::Format(_) | Remedy::SmallerModel { .. } => {
                 return false;
@@ -35,11 +37,19 @@ pub(super) fn with_remedies(mut shortage: Shortage, input: PlanInput<'_>) -> Sho
         changed.parallelism.check_count(changed.gpus.len()).is_ok()
             && Plan::without_remedies(changed).is_ok_and(|plan| plan.cannot_train.is_none())
     };
-    let cache = (8..18).rev().map(|power| Remedy::CacheMemory(1 << power)).find(helps);
+    let shorter = |cache_mib: u64| {
+        let plan = Plan::without_remedies(PlanInput { cache_bytes: Some(cache_mib << 20), ..input }).ok()?;
+        Some(Remedy::ShorterContext { cache_mib, tokens: plan.context_len })
+    };
+    let cache = match serving.is_err() && input.cache_bytes.is_none() {
+        true => (1..=256).rev().find_map(|steps| shorter(16 * steps)),
+        false => (8..18).rev().map(|power| Remedy::CacheMemory(1 << power)).find(helps),
+    };
     let split = (1..input.gpus.len()).map(Remedy::TrainGpus).find(helps);
     let usual = split.into_iter().chain([Remedy::Lora, Remedy::Bf16Engine, Remedy::ServeAlone]).chain(cache);
     shortage.remedies = usual.chain(shortage.remedies).filter(helps).collect();
-    if let ([gpu], true) = (input.gpus, shortage.remedies.is_empty()) {
+    let is_too_large = shortage.remedies.iter().all(|remedy| matches!(remedy, Remedy::ShorterContext { .. }));
+    if let ([gpu], true) = (input.gpus, is_too_large) {
         let Capacity { served, lora, full } = Capacity::of(gpu, input.host_free_bytes, input.dtype);
         let parameters = input.trainer.map_or(served, |trainer| if trainer.lora.is_some() { lora } else { full });
         let is_smaller = (1..input.shape.parameters).contains(&parameters);

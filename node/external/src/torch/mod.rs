@@ -198,6 +198,19 @@ impl TorchTrainer {
         })
     }
 
+    /// The tokens of the longest sample that is not left out.
+    #[must_use]
+    pub fn longest_sample(&self) -> usize {
+        let (mut fits, mut exceeds) = (0, self.base.shape().context_len + 1);
+        while fits + 1 < exceeds {
+            match fits.midpoint(exceeds) {
+                tokens if self.limits.bytes.is_none_or(|bytes| self.pass_bytes(tokens) <= bytes) => fits = tokens,
+                tokens => exceeds = tokens,
+            }
+        }
+        fits
+    }
+
     /// Learning rate of later updates. A value that is not finite and above 0 is ignored with a warning.
     pub fn set_learning_rate(&mut self, lr: f64) {
         self.config.set_learning_rate(lr);

@@ -26,7 +26,7 @@ CHUNK_LOGITS = 1 << 22
 
 
 class Row(NamedTuple):
-    """The draw takes `scores[score_row] / divisor` within `masks[mask_row]`, and the log-probabilities `logits[row]`."""
+    """The draw takes `scores[score_row] / temperature` within `masks[mask_row]`, and the log-probabilities `logits[row]`."""
 
     row: int
     score_row: int
@@ -35,7 +35,9 @@ class Row(NamedTuple):
     key: int
     is_greedy: bool
     temperature: float
-    divisor: float
+    top_k: int = 0
+    top_p: float = 1.0
+    min_p: float = 0.0
 
 
 Draw = Callable[[Tensor, Tensor, Tensor, Sequence[Row]], None]
@@ -60,6 +62,18 @@ def forbid(scores: Tensor, masks: Tensor, mask_rows: Sequence[int]) -> None:
         scores.masked_fill_(bits.flatten(1)[:, : scores.shape[1]] == 0, -math.inf)
 
 
+def truncate(scores: Tensor, rows: Sequence[Row]) -> None:
+    """Applies min-p, top-k and top-p in this order. Tokens that tie with the last one that is kept are kept too."""
+    if any(row.top_k or row.top_p < 1 or row.min_p > 0 for row in rows):
+        settings = [(min(row.top_k or math.inf, scores.shape[1]), row.top_p, row.min_p) for row in rows]
+        top_k, top_p, min_p = upload(settings, scores.device).split(1, dim=1)
+        ranked = scores.sort(dim=1, descending=True).values
+        least = torch.maximum(ranked[:, :1] + min_p.log(), ranked.gather(1, top_k.long() - 1))
+        mass = (ranked - ranked[:, :1]).exp_().masked_fill_(ranked < least, 0).cumsum_(1)
+        of_mass = ranked.gather(1, (mass < top_p * mass[:, -1:]).sum(1, keepdim=True))
+        scores.masked_fill_(scores < torch.where(top_p < 1, of_mass, least), -math.inf)
+
+
 def columns(tokens: Tensor, count: int) -> Tensor:
     """Each token's own column, and then the first others."""
     others = torch.arange(count - 1, device=tokens.device)
@@ -71,9 +85,10 @@ def draw_unfused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[R
     device, vocab_size = logits.device, logits.shape[1]
     for chunk in chunks(len(rows), vocab_size):
         index, score_rows, _, keys, is_greedy = upload([row[:5] for row in rows[chunk]], device, torch.int64).unbind(1)
-        temperatures, divisors = upload([row[5:] for row in rows[chunk]], device).split(1, dim=1)
-        own = scores[score_rows].div_(divisors).nan_to_num_(nan=0.0, posinf=1e30, neginf=-math.inf)
+        temperatures = upload([row.temperature for row in rows[chunk]], device)[:, None]
+        own = scores[score_rows].div_(temperatures).nan_to_num_(nan=0.0, posinf=1e30, neginf=-math.inf)
         forbid(own, masks, [row.mask_row for row in rows[chunk]])
+        truncate(own, rows[chunk])
         tokens = torch.where(is_greedy != 0, own.argmax(dim=1), starling_noise.draw(own, keys))[:, None]
         del own
         raw = logits[index]
@@ -97,21 +112,26 @@ def draw_fused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[Row
 
 
 def draws_rightly(draw: Draw, device: torch.device) -> bool:
-    """For each test vector, its token just wins against token 0, just loses, and would win if its mask allowed it."""
+    """For each test vector, its token just wins against token 0, just loses, and would win without a mask or a truncation."""
     vectors = starling_noise.TEST_VECTORS
     vocab_size = 1 + max(token for _, _, token, _ in vectors)
-    logits, winners = torch.arange(3 * len(vectors) * vocab_size).view(-1, vocab_size) % 7 - 24.0, []
     rows: list[Row] = []
+    rivals, winners = [], []
     masks = torch.full((len(vectors), -(-vocab_size // 32)), -1, dtype=torch.int32)
     for index, (seed, position, token, noise) in enumerate(vectors):
         key = starling_noise.key_of(seed, position)
         of_rival = starling_noise.with_noise(torch.zeros(1, 1), torch.tensor([key])).item()
         masks[index, token // 32] = 0
-        for lead, mask_row in [(2e-3, -1), (-2e-3, -1), (2e-3, index)]:
-            row = len(rows)
-            logits[row, token], logits[row, 0] = 0, 0.5 * (noise - of_rival - lead)
-            rows.append(Row(row, row, mask_row, key, False, 0.5, 0.5))
-            winners.append(token if lead > 0 and mask_row < 0 else 0)
+        cases: list[tuple[float, dict[str, Any], int]] = [(2e-3, {}, token), (-2e-3, {}, 0), (2e-3, {"mask_row": index}, 0)]
+        if noise > of_rival + 1:
+            cases += [(2e-3, {"top_k": 2}, token), (2e-3, {"top_k": 1}, 0), (2e-3, {"top_p": 0.5}, 0), (2e-3, {"min_p": 0.5}, 0)]
+        for lead, settings, winner in cases:
+            rows.append(Row(len(rows), len(rows), -1, key, False, 0.5)._replace(**settings))
+            rivals.append((token, 0.5 * (noise - of_rival - lead)))
+            winners.append(winner)
+    logits = torch.arange(len(rows) * vocab_size).view(-1, vocab_size) % 7 - 24.0
+    for own, (token, rival) in zip(logits, rivals):
+        own[token], own[0] = 0, rival
     found, tokens = logits.to(device, copy=True), torch.tensor(winners)[:, None]
     draw(found, found, masks.to(device), rows)
     numbers = [(logits.double() / temperature).log_softmax(1).gather(1, tokens).float() - OFFSET for temperature in (1, 0.5)]

@@ -9,7 +9,6 @@ An exception here would end the engine, so the node checks every setting.
 """
 
 import itertools
-import math
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -49,7 +48,7 @@ class Request:
     def __post_init__(self) -> None:
         self.place = Grammar(self.completion_start, **self.grammar) if self.grammar else None
         self.has_penalties = (self.presence_penalty, self.frequency_penalty, self.repetition_penalty) != (0, 0, 1)
-        self.is_shaped = bool(self.has_penalties or self.logit_bias or self.top_k or self.top_p < 1 or self.min_p > 0)
+        self.is_shaped = bool(self.has_penalties or self.logit_bias)
 
     def key(self, length: int) -> int:
         """The key of the noise behind a sequence of `length` tokens."""
@@ -92,14 +91,14 @@ class Sampling(LogitsProcessor):
         # Without speculative decoding each request has one row.
         for row, (slot, length) in enumerate(zip(ctx.idx_mapping_np.tolist(), ctx.seq_lens_upper_bound_np.tolist())):
             if r := self.requests.get(slot):
-                mask_row, divisor = next(mask_rows) if r.place else -1, r.temperature or 1.0
-                entries.append(Entry(r, slot, length, Row(row, row, mask_row, r.key(length), r.temperature == 0, divisor, divisor)))
+                settings = r.temperature == 0, r.temperature or 1.0, r.top_k, r.top_p, r.min_p
+                entries.append(Entry(r, slot, length, Row(row, row, next(mask_rows) if r.place else -1, r.key(length), *settings)))
         masks = self.masks(entries, logits.shape[1])
         self.report(logits, logits, masks, [entry for entry in entries if not entry.request.is_shaped])
         shaped = [entry for entry in entries if entry.request.is_shaped]
         for chunk in starling_draw.chunks(len(shaped), logits.shape[1]):
-            own = [e._replace(row=e.row._replace(score_row=i, mask_row=-1, divisor=1.0)) for i, e in enumerate(shaped[chunk])]
-            self.report(logits, self.scores(logits, masks, shaped[chunk]), masks, own)
+            own = [e._replace(row=e.row._replace(score_row=i)) for i, e in enumerate(shaped[chunk])]
+            self.report(logits, self.scores(logits, shaped[chunk]), masks, own)
         return logits
 
     def report(self, logits: Tensor, scores: Tensor, masks: Tensor, entries: list[Entry]) -> None:
@@ -119,14 +118,13 @@ class Sampling(LogitsProcessor):
                 grammar.advance([*itertools.islice(tokens, len(positions))])
         return self.tensor(starling_grammar.allowed([grammar for grammar, _, _ in places], vocab_size), torch.int32)
 
-    def scores(self, logits: Tensor, masks: Tensor, entries: list[Entry]) -> Tensor:
-        """A copy of the entries' logits with all their settings applied."""
+    def scores(self, logits: Tensor, entries: list[Entry]) -> Tensor:
+        """A copy of the entries' logits with their biases and penalties."""
         requests = [entry.request for entry in entries]
         scores = logits[self.tensor([entry.row.row for entry in entries], torch.int64)]
         self.add_bias(scores, requests)
         self.penalize(scores, requests, [entry.slot for entry in entries], [entry.length for entry in entries])
-        starling_draw.forbid(scores, masks, [entry.row.mask_row for entry in entries])
-        return self.truncate(scores.div_(self.column([entry.row.divisor for entry in entries])), requests)
+        return scores
 
     def tensor(self, values: Any, dtype: torch.dtype = torch.float32) -> Tensor:
         return starling_draw.upload(values, self.states.device, dtype)
@@ -153,17 +151,3 @@ class Sampling(LogitsProcessor):
         counts.zero_().scatter_add_(1, tokens, in_completion.float())
         logits.addcmul_(counts, self.column([r.frequency_penalty for r in requests]), value=-1)
         logits.addcmul_(counts.clamp_(max=1), self.column([r.presence_penalty for r in requests]), value=-1)
-
-    def truncate(self, logits: Tensor, requests: list[Request]) -> Tensor:
-        # The API server imports this module too, and must not import the kernels.
-        from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p
-
-        vocab_size = logits.shape[1]
-        logits.nan_to_num_(nan=0.0, posinf=1e30, neginf=-math.inf)
-        if any(r.min_p > 0 for r in requests):
-            least = logits.amax(dim=1, keepdim=True) + self.column([r.min_p for r in requests]).log()
-            logits.masked_fill_(logits < least, -math.inf)
-        top_k, top_p = [min(r.top_k or vocab_size, vocab_size) for r in requests], [r.top_p for r in requests]
-        return apply_top_k_top_p(
-            logits, self.tensor(top_k, torch.int32) if min(top_k) < vocab_size else None, self.tensor(top_p) if min(top_p) < 1 else None
-        )

@@ -2,6 +2,7 @@
 //! `make acceptance ONLY=cuda_stub` runs them. CI only checks the plans against the limits that they record.
 
 mod limits;
+mod node;
 mod sampler;
 mod trainer;
 
@@ -21,6 +22,10 @@ const HOST_BYTES: u64 = 128 << 30;
 
 fn equipment() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/python/cuda_stub")
+}
+
+fn stub() -> PathBuf {
+    std::env::var_os("STARLING_TEST_CUDA_STUB").expect("the directory of scripts/cuda_stub.sh").into()
 }
 
 fn config_of(model: &str) -> PathBuf {
@@ -89,11 +94,11 @@ struct Card {
 
 impl Card {
     fn new(model: &str, gb: u64, capability: u32) -> Self {
-        let stub =
-            PathBuf::from(std::env::var_os("STARLING_TEST_CUDA_STUB").expect("the directory of scripts/cuda_stub.sh"));
+        let stub = stub();
         let directory = tempfile::tempdir_in(&stub).unwrap();
         let [program, log, file] = ["python", "log", "model.safetensors"].map(|name| directory.path().join(name));
-        let settings = format!("CUDA_STUB_MIB={} CUDA_STUB_CAPABILITY={capability} CUDA_STUB_LOG={log:?}", gb << 10);
+        let files = format!("CUDA_STUB_LOG={log:?} CUDA_STUB_USERS={:?}", directory.path().join("users"));
+        let settings = format!("CUDA_STUB_MIB={} CUDA_STUB_CAPABILITY={capability} {files}", gb << 10);
         std::fs::write(&program, format!("#!/bin/sh\n{settings} exec {:?} \"$@\"\n", stub.join("python"))).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700)).unwrap();
         let mut write = Command::new(&program);

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 impl Card {
-    fn serve(&self, gb: u64, flags: &[&str]) -> Arc<dyn Engine> {
+    fn serve(&self, gpu: Gpu, flags: &[&str]) -> Arc<dyn Engine> {
         let options = ExternalOptions {
             parallelism: Parallelism::default(),
             dtype: WeightDtype::Bf16,
@@ -29,7 +29,7 @@ impl Card {
         let [python, vllm, torch, transformers, peft] = <[String; 5]>::default();
         let installation = Installation {
             python: self.python.clone(),
-            gpus: vec![gpu(gb)],
+            gpus: vec![gpu],
             warnings: Vec::new(),
             versions: Versions { python, vllm, torch, transformers, peft },
             architectures: Vec::new(),
@@ -63,12 +63,12 @@ fn drawn() -> SamplingParams {
     SamplingParams { temperature: 0.7, ..SamplingParams::default() }
 }
 
-fn serves_on_its_smallest_card(model: &str) {
+fn serves_on_its_smallest_card(model: &str) -> Card {
     let weights_len_bytes = Card::new(model, 8, 89).weights_len_bytes;
     let (card_gb, plan) =
         CARDS_GB.into_iter().find_map(|gb| Some((gb, plan(model, weights_len_bytes, gb, None, true).ok()?))).unwrap();
     let card = Card::new(model, card_gb, 89);
-    let engine = card.serve(card_gb, &[]);
+    let engine = card.serve(gpu(card_gb), &[]);
     complete(&*engine, 8, &drawn(), false);
     let cache = card
         .events()
@@ -80,12 +80,17 @@ fn serves_on_its_smallest_card(model: &str) {
         (cache.blocks * cache.block_bytes) >> 20
     );
     record(model, Limit { weights_len_bytes, card_gb, cache });
+    card
 }
 
 #[test]
 #[ignore = "needs the CUDA stub: `make acceptance` runs it"]
-fn qwen3_1_7b_serves_on_its_smallest_card() {
-    serves_on_its_smallest_card("qwen3-1.7b");
+fn qwen3_1_7b_serves_on_its_smallest_card_and_starts_again_with_less_memory() {
+    // vLLM measures the context here, and finds a shorter one the second time.
+    compiles_nothing(
+        &serves_on_its_smallest_card("qwen3-1.7b"),
+        Gpu { free_bytes: gpu(8).free_bytes - (300 << 20), ..gpu(8) },
+    );
 }
 
 #[test]
@@ -120,7 +125,7 @@ fn a_decode_step_costs_little_more_than_in_plain_vllm_and_a_second_start_compile
     let card = Card::new(model, gb, 89);
     let plan = plan(model, card.weights_len_bytes, gb, None, true).unwrap();
     assert!(plan.gpu_share.is_none(), "a trainer runs beside it: {plan}");
-    let engine = card.serve(gb, &[]);
+    let engine = card.serve(gpu(gb), &[]);
     let _of_warm_up = card.events();
     // The launches, syncs and memory of a usual step in which all of them decode.
     let measure = |count: u32, sampling: &SamplingParams, has_grammar| {
@@ -145,20 +150,23 @@ fn a_decode_step_costs_little_more_than_in_plain_vllm_and_a_second_start_compile
         eprintln!(
             "{count} requests, (launches, syncs, MiB) for plain, drawn, with a grammar, and truncated too: {found:?}"
         );
-        assert!(2 * found[1].0.max(found[2].0) <= 3 * found[0].0);
+        assert!(found.iter().all(|(launches, ..)| 2 * launches <= 3 * found[0].0));
         found.map(|(_, syncs, _)| syncs)
     });
     eprintln!("{plan}");
     assert_eq!(one, many);
     drop(engine);
+    compiles_nothing(&card, gpu(gb));
+}
 
+fn compiles_nothing(card: &Card, gpu: Gpu) {
     let cached = || {
         let mut found = BTreeSet::new();
         compiled(&card.python.scratch().with_file_name("home"), &mut found);
         found
     };
     let before = cached();
-    complete(&*card.serve(gb, &[]), 3, &drawn(), true);
+    complete(&*card.serve(gpu, &[]), 3, &drawn(), true);
     assert_eq!(cached().difference(&before).collect::<Vec<_>>(), [""; 0].map(Path::new));
     assert!(before.len() > 100, "{before:?}");
 }
@@ -168,7 +176,7 @@ fn a_decode_step_costs_little_more_than_in_plain_vllm_and_a_second_start_compile
 fn a_plan_that_vllm_refuses_gives_way_to_a_smaller_one() {
     let card = Card::new("qwen3-0.6b", 32, 89);
     // That holds 28,000 tokens of a context of 40,960.
-    let engine = card.serve(32, &["--enforce-eager", "--kv-cache-memory-bytes=3221225472"]);
+    let engine = card.serve(gpu(32), &["--enforce-eager", "--kv-cache-memory-bytes=3221225472"]);
     complete(&*engine, 2, &drawn(), false);
     let refused = engine.generate(request(&vec![1; 21_000], 1, drawn()), Stream::new(Duration::ZERO).0);
     assert!(matches!(refused, Err(starling_compute::EngineError::NoRoom { limit: 20_480 })), "{refused:?}");

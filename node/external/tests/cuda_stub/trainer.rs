@@ -48,6 +48,10 @@ fn estimates_hold(model: &str, gb: u64, capability: u32, spec: &TrainerSpec) -> 
         (trainer.limits().activation_bytes.unwrap() - asleep / 10 * 9, trainer.limits().context_len);
     let limit = (1..context_len).rfind(|tokens| trainer.pass_bytes(*tokens) <= budget).unwrap();
     eprintln!("{model} on {gb} GB: the trainer takes {limit} tokens; {plan}");
+    let own = trainer.longest_sample();
+    if own < context_len - 1 {
+        assert!(trainer.step(&[sample(64, 5), sample(own + 1, 6)]).unwrap().left_out.is_some());
+    }
     let mut launches_of_short = 0;
     for length in [4096, limit] {
         // The second pass finds the gradients allocated, which are no part of the estimate.

@@ -15,7 +15,7 @@ use privacy::anonymous;
 use serde::Serialize;
 use starling_api::data_dir::DataDir;
 use starling_api::{BadInput, print};
-use starling_external::EngineChoice;
+use starling_external::{EngineChoice, caches};
 use std::fmt::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -130,6 +130,13 @@ impl GpuReport {
     }
 }
 
+/// The user's node and doctor then find what the benchmark's node has compiled and measured.
+fn share_caches(user: &DataDir, benchmark: &DataDir) -> std::io::Result<()> {
+    let shared = std::path::absolute(caches(&user.engine()))?;
+    [&shared, &benchmark.engine()].into_iter().try_for_each(std::fs::create_dir_all)?;
+    std::os::unix::fs::symlink(shared, caches(&benchmark.engine()))
+}
+
 /// # Errors
 /// When there is no GPU or no model, or after the report if a stage has failed.
 pub(super) async fn run(args: &BenchArgs, data: &DataDir, json: bool) -> anyhow::Result<()> {
@@ -149,7 +156,11 @@ pub(super) async fn run(args: &BenchArgs, data: &DataDir, json: bool) -> anyhow:
         stages: Vec::new(),
         warnings: Vec::new(),
     };
-    in_temporary_dir(async |dir: &Path| report.run(&args, &model, dir).await.map(|()| Vec::new())).await?;
+    let stages = async |dir: &Path| {
+        share_caches(data, &DataDir::open(Some(&dir.join("node")))?)?;
+        report.run(&args, &model, dir).await.map(|()| Vec::new())
+    };
+    in_temporary_dir(stages).await?;
     print(json, &report, || report.text())?;
     eprintln!("The report is in {}. Please attach it to an issue, also if a stage has failed.", args.report.display());
     if let Some(stage) = report.stages.iter().find(|stage| matches!(stage.outcome, Outcome::Failed(_))) {

@@ -11,6 +11,13 @@ pub(super) fn anonymous(text: &str) -> String {
 }
 
 fn without(text: &str, names: &[String]) -> String {
+    // The names of directories may have spaces, as that of a Windows user under WSL2 does.
+    let pieces: Vec<_> = text.split('/').collect();
+    let is_directory = |at: usize, piece: &str| {
+        (1..pieces.len() - 1).contains(&at) && !piece.ends_with(' ') && !piece.contains(['"', ':', '=', '\n'])
+    };
+    let joined = |(at, piece): (usize, &&str)| piece.replace(' ', if is_directory(at, piece) { "_" } else { " " });
+    let text = pieces.iter().enumerate().map(joined).collect::<Vec<_>>().join("/");
     let is_boundary = |c: char| c.is_whitespace() || "\"'`()<>,;=".contains(c);
     let replace = |piece: &str| {
         let word = piece.trim_end_matches(is_boundary).trim_end_matches(['.', ':']);
@@ -38,5 +45,6 @@ mod tests {
                     ann@desk (GPU-8932f937) at 192.168.1.4:80, [2001:db8::1]:4 or addr=/ip4/8.8.4.4/tcp/1 is planning";
         let expected = "File \"vllm/core.py\", line 3: no …/config.json in …. … (…) at …, … or addr=… is planning";
         assert_eq!(without(text, &["ann".into(), "desk".into()]), expected);
+        assert_eq!(without("no /mnt/c/Users/Ann B. Lee/m/config.json in it", &[]), "no …/config.json in it");
     }
 }

@@ -34,6 +34,40 @@ def with_noise(logits: Tensor, keys: Tensor) -> Tensor:
     return output
 
 
+@triton.jit
+def _allowed(row: tl.tuple, tokens: tl.tensor) -> tl.tensor:
+    """The tempered scores of `tokens`, and -inf where they are masked or NaN."""
+    scores, masks, has_mask, temperature, vocab_size = row
+    exists = tokens < vocab_size
+    is_allowed = (tl.load(masks + tokens // 32, exists & has_mask, -1) >> (tokens % 32)) & 1 != 0
+    values = tl.load(scores + tokens, exists, float("-inf")) / temperature
+    return tl.where(is_allowed & (values > float("-inf")), tl.minimum(values, 1e30), float("-inf"))
+
+
+@triton.jit
+def _split(row: tl.tuple, pivot: tl.tensor, top: tl.tensor, BY_MASS: tl.constexpr, BLOCK: tl.constexpr) -> tl.tuple:
+    """The number or the mass of the scores from `pivot` up, the least of them, and the largest of the others."""
+    sums = tl.zeros([BLOCK], tl.float32)
+    above, below = sums + float("inf"), sums - float("inf")
+    for start in range(0, row[4], BLOCK):
+        values = _allowed(row, start + tl.arange(0, BLOCK))
+        counts = values >= pivot
+        sums += tl.where(counts, tl.exp(values - top) if BY_MASS else 1.0, 0.0)
+        above, below = tl.where(counts, tl.minimum(above, values), above), tl.where(counts, below, tl.maximum(below, values))
+    return tl.sum(sums), tl.min(above), tl.max(below)
+
+
+@triton.jit
+def _threshold(row: tl.tuple, low: tl.tensor, top: tl.tensor, wanted: tl.tensor, BY_MASS: tl.constexpr, BLOCK: tl.constexpr) -> tl.tensor:
+    """The least score that is kept. A bisection needs no copy of the row, unlike a sort."""
+    high = top
+    while low < high:
+        middle = (low + high) / 2
+        found, above, below = _split(row, tl.where(middle > low, middle, high), top, BY_MASS, BLOCK)
+        low, high = tl.where(found >= wanted, above, low), tl.where(found >= wanted, high, below)
+    return low
+
+
 @triton.jit(do_not_specialize=["vocab_size"], do_not_specialize_on_alignment=["logits", "scores", "masks", "table"])
 def _draw(
     logits: tl.tensor,
@@ -45,12 +79,23 @@ def _draw(
     NUMBER_MAX: tl.constexpr,
     BLOCK: tl.constexpr,
 ) -> None:
-    table += tl.program_id(0) * 7
+    table += tl.program_id(0) * 9
     logits += tl.load(table).to(tl.int64) * vocab_size
     scores += tl.load(table + 1).to(tl.int64) * vocab_size
     mask_row, key, is_greedy = tl.load(table + 2).to(tl.int64), tl.load(table + 3).to(tl.int64), tl.load(table + 4) != 0
-    temperature, divisor = tl.load(table + 5).to(tl.float32), tl.load(table + 6).to(tl.float32)
+    temperature = tl.load(table + 5).to(tl.float32)
     masks += mask_row * tl.cdiv(vocab_size, 32)
+    top_k, top_p, min_p = tl.load(table + 6).to(tl.float32), tl.load(table + 7).to(tl.float32), tl.load(table + 8).to(tl.float32)
+    row, least = (scores, masks, mask_row >= 0, temperature, vocab_size), tl.full([], float("-inf"), tl.float32)
+    if (top_k > 0) | (top_p < 1) | (min_p > 0):
+        _, _, top = _split(row, -least, least, False, BLOCK)
+        # No noise makes up for 46 nats, and the bisection needs a finite start.
+        least = top + tl.minimum(tl.log(tl.maximum(min_p, 1e-20)), 0.0)
+        if top_k > 0:
+            least = _threshold(row, least, top, top_k, False, BLOCK)
+        if top_p < 1:
+            mass, _, _ = _split(row, least, top, True, BLOCK)
+            least = _threshold(row, least, top, top_p * mass, True, BLOCK)
 
     # Each lane keeps its own results, so that the loops have no reductions.
     lanes = tl.arange(0, BLOCK)
@@ -60,9 +105,9 @@ def _draw(
         tokens = start + lanes
         exists = tokens < vocab_size
         values = tl.load(logits + tokens, exists, float("-inf"))
-        is_allowed = (tl.load(masks + tokens // 32, exists & (mask_row >= 0), -1) >> (tokens % 32)) & 1 != 0
-        own = tl.load(scores + tokens, exists, float("-inf")) / divisor + tl.where(is_greedy, 0.0, _gumbel(tokens, key))
-        wins = is_allowed & (own > best_scores)
+        allowed = _allowed(row, tokens)
+        own = allowed + tl.where(is_greedy, 0.0, _gumbel(tokens, key))
+        wins = (allowed >= least) & (own > best_scores)
         best_scores = tl.where(wins, own, best_scores)
         best_logits = tl.where(wins, values, best_logits)
         best_tokens = tl.where(wins, tokens, best_tokens)
