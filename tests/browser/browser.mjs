@@ -30,6 +30,19 @@ export function ensure(holds, ...seen) {
   if (!holds) throw new Error(`seen: ${inspect(seen, { depth: 6 })}`);
 }
 
+/** Repeats `check` until it holds. Pages follow a mesh whose leadership moves to the server that has measured itself faster. */
+export async function eventually(check) {
+  const end = Date.now() + 5000 * PATIENCE;
+  for (;;) {
+    try {
+      return await check();
+    } catch (error) {
+      if (Date.now() > end) throw error;
+      await new Promise((done) => setTimeout(done, 100));
+    }
+  }
+}
+
 /** `PAGE_FILES`, the folder `web` of the sources, stands in for the binary's files: no build after each change. */
 async function fresh(route) {
   const name = new URL(route.request().url()).pathname.replace(/^\/dashboard\/?/, "") || "index.html";

@@ -1,6 +1,6 @@
 // Each page of a mesh that trains: whole, without errors, readable for everybody, and as true as the status.
 
-import { FACTS, PAGES, PATIENCE, barriers, browser, ensure, picture, run, show } from "./browser.mjs";
+import { FACTS, PAGES, PATIENCE, barriers, browser, ensure, eventually, picture, run, show } from "./browser.mjs";
 
 const { link, client, http, token, job, model, rollout } = FACTS;
 
@@ -37,7 +37,9 @@ await run({
       await page.waitForTimeout(300);
       await picture(page, name);
       await barriers(page, name, found);
-      ensure((await page.locator("main .bad").count()) === 0, name, await page.locator("main").innerText());
+      await eventually(async () =>
+        ensure((await page.locator("main .bad").count()) === 0, name, await page.locator("main").innerText()),
+      );
     }
     ensure(!Object.keys(found).length, found);
     ensure(!faults.length, faults);
@@ -54,8 +56,10 @@ await run({
         await show(page, name);
         await page.waitForTimeout(200);
         await picture(page, `${name}-${dark ? "dark" : width}`);
-        const wide = await page.evaluate(() => document.documentElement.scrollWidth);
-        ensure(wide <= width, name, `${wide} pixels on a screen of ${width}`);
+        await eventually(async () => {
+          const wide = await page.evaluate(() => document.documentElement.scrollWidth);
+          ensure(wide <= width, name, `${wide} pixels on a screen of ${width}`);
+        });
         if (dark) await barriers(page, name, found);
       }
     }
@@ -69,15 +73,19 @@ await run({
     const now = await page.locator("main").innerText();
     ensure(now.includes(`${status.members.length} nodes, ${status.connected.length} connected`), now, status.members);
     await show(page, `job/${model}/${job}`);
-    const steps = Number((await page.locator("h1").innerText()).match(/step (\d+) of/)?.[1]);
-    const later = (await admin("jobs")).jobs;
-    ensure(jobs[0].steps <= steps && steps <= later[0].steps + 1, jobs[0].steps, steps, later[0].steps);
+    await eventually(async () => {
+      const steps = Number((await page.locator("h1").innerText()).match(/step (\d+) of/)?.[1]);
+      const later = (await admin("jobs")).jobs;
+      ensure(jobs[0].steps <= steps && steps <= later[0].steps + 1, jobs[0].steps, steps, later[0].steps);
+    });
     await show(page, "mesh");
     const rows = await page.locator("tbody tr").count();
     ensure(rows === status.members.length, rows, status.members);
     await show(page, `model/${model}`);
-    const leads = await page.locator("h1").innerText();
-    ensure(leads.includes(status.models[0].leader.slice(0, 8)), leads, status.models[0].leader);
+    await eventually(async () => {
+      const [leads, { leader }] = [await page.locator("h1").innerText(), (await admin("status")).models[0]];
+      ensure(leads.includes(leader.slice(0, 8)), leads, leader);
+    });
   },
   async "a client's page shows the same"() {
     const other = await chromium.open({ link: client });
@@ -89,7 +97,7 @@ await run({
       return Number(said.match(/(\d+) points/)[1]);
     };
     const here = await curves(page);
-    ensure((await curves(other.page)) >= here, here);
+    await eventually(async () => ensure((await curves(other.page)) >= here, here));
     await picture(other.page, "client-job");
     await show(other.page, `model/${model}`);
     await other.page.getByText("Length").waitFor();
