@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -96,6 +96,14 @@ on_cuda_stub() {
 cuda_stub() { on_cuda_stub sampler; }
 cuda_stub_trainer() { on_cuda_stub trainer; }
 cuda_stub_node() { on_cuda_stub node; }
+with_small_models() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct SmolLM2-360M-Instruct && llama_cpp "$target" || return
+  STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
+  export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
+  STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" PATH="$target/release:$PATH" "$@"
+}
+int4() { with_small_models ignored_anywhere int4 --test-threads=1; }
+int4_recipes() { scripts/fetch_models.sh "$target/models" qwen3 llama3 gemma3 && with_small_models python3 tests/python/int4_recipes.py; }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }
@@ -111,9 +119,9 @@ volunteers() {
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
 # With `-p`, other features would rebuild the mesh's crates.
-simulated() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::"; }
-seeds() { simulated library; }
-pools() { simulated pool; }
+ignored_anywhere() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::" "${@:2}"; }
+seeds() { ignored_anywhere library; }
+pools() { ignored_anywhere pool; }
 # A build of its own, so that no other program has the bugs.
 planted() {
   cargo test --release --locked -p starling-simulations --features planted-bugs --test planted &&

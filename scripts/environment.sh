@@ -23,3 +23,9 @@ trl_templates() {
   [ -d "$STARLING_TEST_TRL_TEMPLATES" ] ||
     "$STARLING_TEST_PYTHON_ENGINE" -m pip install --quiet --disable-pip-version-check --no-deps --target "$1" trl==1.20.0
 }
+
+# llama_cpp TARGET: has the built program install llama.cpp below TARGET, once, and names it to the tests.
+llama_cpp() {
+  "$1/release/starling" --data "$1/llama" engine install llama.cpp --from conda-forge >&2 &&
+    export STARLING_TEST_LLAMA_CPP="$1/llama/engine/llama.cpp/lib"
+}

@@ -5,6 +5,7 @@
 #   SmolLM2-360M-Instruct  its larger sibling, on which the memory of several ranks is measured; only if it is named
 #   smollm2                the same model in 4 bits, smollm2.gguf, with which tests read a GGUF file that others made
 #   qwen3, llama3          tokenizers for tests: folders with tokenizer.json and tokenizer_config.json
+#   gemma3                 the same, of the kind that Gemma 4 has; only if it is named
 set -euo pipefail
 all=(SmolLM2-135M-Instruct smollm2 qwen3 llama3)
 dir="${1:?usage: fetch_models.sh DIR [WHAT...], WHAT of: ${all[*]}; all if left out}"
@@ -86,6 +87,7 @@ for what in "$@"; do
     smollm2) smollm2_gguf ;;
     qwen3) tokenizer qwen3 c2b155e0a992e33b950ff75fd5d8b1e2a19f65da5d4cfc03897fe54eecd42da4 ;;
     llama3) tokenizer llama3 91179b031f08d607317a610ff4d5436038dc66ea7b3e3100279922b52b0f2dc2 ;;
+    gemma3) tokenizer gemma3 505a2317e5cd907a69414d3e5ffba699c8315647d161bc013d31e3a68b8d9018 ;;
     *) echo "fetch_models.sh: expected one of ${all[*]}, got $what" >&2; exit 2 ;;
   esac
 done

@@ -51,6 +51,7 @@ vulkan "$target/vulkan"
 # Built here and now, and so what these sources say: what is edited while tests run changes nothing.
 cargo build --release --locked --workspace
 export STARLING_TEST_BIN="$target/release"
+llama_cpp "$target" || echo "test: could not install llama.cpp" >&2
 export STARLING_TEST_SKIPPED="$target/skipped-tests.tsv"
 : >"$STARLING_TEST_SKIPPED"
 failed=0
@@ -74,4 +75,6 @@ else
 fi
 printf 'they are slow, and `make acceptance` runs them\tthe tests marked #[ignore]\n' >>"$STARLING_TEST_SKIPPED"
 sort -u "$STARLING_TEST_SKIPPED" | awk -F '\t' '$1 != why { why = $1; print "test: skipped, because " why } { print "  " $2 }'
+# The output of a failed test is far above by now, where a log that keeps only its end would lose it.
+[ $failed -eq 0 ] || [ ! -f "$target/tests.log" ] || sed -n '/^ *Summary \[/,$p' "$target/tests.log" | tail -n 60
 exit $failed

@@ -249,13 +249,19 @@ pub enum NodeCommand {
 /// `engine`.
 #[derive(Debug, Subcommand)]
 pub enum EngineCommand {
-    /// Install the tested versions of vLLM, PyTorch, transformers and PEFT into the data directory, and test them.
+    /// Install the tested versions of vLLM, PyTorch, transformers and PEFT, or of llama.cpp, into the data directory, and test them.
     ///
-    /// This downloads about 4 GiB from PyPI, and needs 18 GiB of free disk space, of which it keeps 9, and uv or Python
+    /// For vLLM this downloads about 4 GiB from PyPI, and needs 18 GiB of free disk space, of which it keeps 9, and uv or Python
     /// 3.11 to 3.14. It can be interrupted and repeated. From their next start, servers with an NVIDIA GPU use these
-    /// engines.
-    #[command(after_help = "Example:\n  starling engine install")]
+    /// engines. llama.cpp is a small download without Python, for GPUs of any maker and those with up to 8 GB.
+    #[command(after_help = "Example:\n  starling engine install\n  starling engine install llama.cpp")]
     Install {
+        /// The engine.
+        #[arg(default_value = "vllm", value_parser = ["vllm", "llama.cpp"])]
+        engine: String,
+        /// Where llama.cpp comes from. Default: its makers' release on GitHub, or else conda-forge.
+        #[arg(long, value_name = "github|conda-forge")]
+        from: Option<starling_llama::Source>,
         /// The Python on which the environment is built. Default: uv's choice if uv is installed, otherwise a suitable
         /// one on the PATH.
         #[arg(long, value_name = "PATH")]
@@ -263,7 +269,7 @@ pub enum EngineCommand {
     },
     /// Show the versions of the engines, the GPUs, and the largest models that each GPU can serve and train.
     ///
-    /// The exit code is 1 if vLLM cannot run.
+    /// The exit code is 1 if vLLM cannot run. With only llama.cpp installed, that is shown instead.
     #[command(after_help = "Example:\n  starling engine status --json")]
     Status {
         /// Check this environment in place of the installed one, as with `starling node run --engine-python`.
@@ -520,7 +526,7 @@ pub enum RolloutCommand {
 /// `checkpoint`.
 #[derive(Debug, Subcommand)]
 pub enum CheckpointCommand {
-    /// Write a committed version to a directory that `transformers` can load.
+    /// Write a committed version to a directory that `transformers` can load, or as a GGUF file.
     #[command(after_help = "Example:\n  starling checkpoint export starling-byte --out ./trained")]
     Export {
         /// The model's name, or NAME@VERSION in place of --version.
@@ -543,9 +549,13 @@ pub enum CheckpointCommand {
         /// With a version, write the base of that version's adapters.
         #[arg(long, conflicts_with = "adapter")]
         base: bool,
-        /// The data type of the weights: f32, bf16, or auto for the type in which the version is stored. Default: f32.
+        /// The data type of the weights: f32, bf16, or auto for the type in which the version is stored. Default: f32,
+        /// or auto for GGUF. A 4-bit base stays in 4 bits only with auto, and where no adapters are merged into it.
         #[arg(long, conflicts_with = "adapter")]
         dtype: Option<starling_api::types::models::ExportDtype>,
+        /// The format: safetensors, or gguf for llama.cpp, with the tokenizer and the chat template in the file.
+        #[arg(long)]
+        format: Option<starling_api::types::models::ExportFormat>,
     },
     /// Keep a version under a name, however many steps follow. A job that evaluates pins its best version by itself.
     #[command(after_help = "Example:\n  starling checkpoint pin starling-byte@40 before-dapo")]

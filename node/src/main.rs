@@ -33,7 +33,10 @@ use std::process::ExitCode;
 static ALLOCATOR: allocator::HugePages = allocator::HugePages;
 
 fn main() -> ExitCode {
-    if let Some(code) = template_worker::asked_for().or_else(starling_bench::demo_agent::asked_for) {
+    if let Some(code) = template_worker::asked_for()
+        .or_else(starling_bench::demo_agent::asked_for)
+        .or_else(starling_llama::worker::asked_for)
+    {
         return code;
     }
     if std::env::var_os("STARLING_TEST_RELEASE").is_some_and(|release| release == "next") {
@@ -117,8 +120,8 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
             node::pause(&client()?, length.context("--for").map_err(BadInput::wrap)?, json).await?;
         }
         Command::Node(NodeCommand::Resume) => node::resume(&client()?, json).await?,
-        Command::Engine(EngineCommand::Install { python }) => {
-            tokio::task::block_in_place(|| engine::install(&data()?, python.as_deref(), json))?;
+        Command::Engine(EngineCommand::Install { engine, from, python }) => {
+            tokio::task::block_in_place(|| engine::install(&data()?, engine.parse()?, from, python.as_deref(), json))?;
         }
         Command::Engine(EngineCommand::Status { engine_python }) => {
             tokio::task::block_in_place(|| engine::status(&data()?, engine_python.as_deref(), json))?;
@@ -154,13 +157,22 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Group(GroupCommand::Reopen { model }) => group::reopen(&client()?, &model, json).await?,
         Command::Rollout(RolloutCommand::List { job, limit }) => rollout::list(&client()?, &job, limit, json).await?,
         Command::Rollout(RolloutCommand::Show { id }) => rollout::show(&client()?, &id, json).await?,
-        Command::Checkpoint(CheckpointCommand::Export { model, out, version, adapter, no_base, base, dtype }) => {
+        Command::Checkpoint(CheckpointCommand::Export {
+            model,
+            out,
+            version,
+            adapter,
+            no_base,
+            base,
+            dtype,
+            format,
+        }) => {
             let part = match (adapter, base) {
                 (true, _) => ExportPart::Adapter,
                 (_, true) => ExportPart::Base,
                 _ => ExportPart::Model,
             };
-            let query = CheckpointQuery { part, version, dtype };
+            let query = CheckpointQuery { part, version, dtype, format };
             checkpoint::export_command(&client()?, &model, &out, query, !no_base, json).await?;
         }
         Command::Checkpoint(CheckpointCommand::Pin { model: ModelVersion { model, version }, name }) => {
@@ -171,7 +183,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Checkpoint(CheckpointCommand::List) => checkpoint::list(&client()?, json).await?,
         Command::Pretrain(args) => tokio::task::block_in_place(|| pretrain::pretrain(&args, json))?,
-        Command::Bench(args) => benchmarks::bench(&args, cli.data.as_deref(), json).await?,
+        Command::Bench(args) => Box::pin(benchmarks::bench(&args, cli.data.as_deref(), json)).await?,
         Command::Sim(args) => return tokio::task::block_in_place(|| sim::sim(&args, json)),
         Command::Demo(args) => return demo::demo(&args, json).await,
     }

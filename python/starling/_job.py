@@ -104,13 +104,14 @@ class Job:
         adapter: bool = False,
         dtype: str | None = None,
         base: bool = True,
+        format: str | None = None,
     ) -> Path:
-        """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT.
+        """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT. `format="gguf"` writes either for llama.cpp.
 
         `version` is `"best"`, a pin's name or a version's number. The default is the job's newest step.
         Unless the Hub has the model that an adapter applies to, it is written beside the adapter; `base=False` leaves it out.
         """
-        options = [*(["--adapter"] if adapter else []), *(["--dtype", dtype] if dtype else [])]
+        options = [*(["--adapter"] if adapter else []), *(["--dtype", dtype] if dtype else []), *(["--format", format] if format else [])]
         options += ["--no-base"] if adapter and not base else []
         path = Path(folder).expanduser().absolute()
         self._node.command("checkpoint", "export", "--out", str(path), *options, "--", self._versioned(version))

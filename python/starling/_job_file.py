@@ -33,6 +33,9 @@ def model_table(model: Model) -> dict[str, Any]:
     """The job file's `model` for a name on the Hub or in the mesh, a path, or such a table."""
     if isinstance(model, Mapping):
         table = {**(model_table(model["path"]) if model.get("path") else {}), **{k: v for k, v in model.items() if k != "path"}}
+        if model.get("quantize") and "name" in table and "name" not in model:
+            # The mesh may have the unquantized model too.
+            table["name"] += f"-{model['quantize']}"
         return {**table, "adapter": _location(model["adapter"])} if model.get("adapter") else table
     if not isinstance(model, (str, os.PathLike)):
         raise TypeError(f"model: expected a name, a path or a dict, got {type(model).__name__}")

@@ -14,6 +14,7 @@ sys.path[:0] = [str(SOURCES / "vllm"), str(SOURCES / "torch/worker")]
 
 import torch  # noqa: E402
 
+import int4  # noqa: E402
 import starling_draw  # noqa: E402
 import starling_kernels  # noqa: E402
 import starling_noise  # noqa: E402
@@ -23,6 +24,7 @@ CPU = torch.device("cpu")
 # Temperature, top-k, top-p and min-p.
 SETTINGS = [0.01, 0.7, 1, 2, 5], [0, 0, 1, 3, 20, 9999], [1, 1, 0.3, 0.9], [0, 0, 0.1, 1]
 
+assert int4.fused_is_right(CPU, torch.float32)
 # The interpreter takes its time for each block, whatever its size.
 block, starling_kernels.BLOCK = starling_kernels.BLOCK, 1 << 16
 assert starling_noise.gives_test_vectors(starling_noise.fused_with_noise, CPU)

@@ -3,19 +3,16 @@
 FOLDER has TRL and Optuna in `packages`, and keeps the export of `Recipes` for `Exports`. `starling` must be in PATH.
 """
 
-import contextlib
 import json
 import os
 import pathlib
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 import unittest
-import urllib.request
 
 REPOSITORY = pathlib.Path(__file__).parents[2]
 EXAMPLES = REPOSITORY / "examples/python"
@@ -26,6 +23,7 @@ import starling  # noqa: E402
 import stock  # noqa: E402
 import torch  # noqa: E402
 import transformers as hf  # noqa: E402
+from servers import post, server  # noqa: E402
 from starling import _node  # noqa: E402
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -97,34 +95,6 @@ class Recipes(unittest.TestCase):
         theirs = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
         print("losses:", ours, "SFTTrainer's:", theirs)
         torch.testing.assert_close(ours, theirs, rtol=1e-3, atol=0)
-
-
-def post(url, body=None):
-    request = urllib.request.Request(url, body and json.dumps(body).encode(), {"Content-Type": "application/json"})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=300) as response:
-        return json.load(response)
-
-
-@contextlib.contextmanager
-def server(words, health, **variables):
-    """Runs a program in whose words and variables `{port}` stands for a free port, and yields its address."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    environment = {**os.environ, **{name: str(value).format(port=port) for name, value in variables.items()}}
-    with open(ROOT / f"{words[0]}.log", "w+") as log:
-        process = subprocess.Popen([str(word).format(port=port) for word in words], env=environment, stdout=log, stderr=log)
-        try:
-            for _ in range(240):
-                with contextlib.suppress(OSError):
-                    post(f"http://127.0.0.1:{port}{health}")
-                    break
-                assert process.poll() is None, pathlib.Path(log.name).read_text()[-3000:]
-                time.sleep(0.25)
-            yield f"http://127.0.0.1:{port}"
-        finally:
-            process.terminate()
-            process.wait()
 
 
 class Exports(unittest.TestCase):

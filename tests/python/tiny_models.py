@@ -10,7 +10,7 @@ import argparse
 import torch
 import transformers as hf
 
-FAMILIES = ["llama", "phi3", "qwen3_5", "qwen3_moe", "gemma4", "gemma4_wrapped"]
+FAMILIES = ["llama", "llama3", "phi3", "qwen2", "qwen3", "qwen3_5", "qwen3_moe", "gemma4", "gemma4_wrapped"]
 
 
 def build(family: str, vocab_size: int, context: int) -> hf.PreTrainedModel:
@@ -30,6 +30,11 @@ def build(family: str, vocab_size: int, context: int) -> hf.PreTrainedModel:
     )
     if family == "llama":
         return hf.LlamaForCausalLM(hf.LlamaConfig(**text))
+    if family == "llama3":
+        rope = dict(rope_type="llama3", factor=8.0, low_freq_factor=1.0, high_freq_factor=4.0, original_max_position_embeddings=32)
+        return hf.LlamaForCausalLM(hf.LlamaConfig(**text, rope_parameters=dict(rope, rope_theta=1e4)))
+    if family in ("qwen2", "qwen3"):
+        return hf.AutoModelForCausalLM.from_config(hf.AutoConfig.for_model(family, **text, tie_word_embeddings=family == "qwen3"))
     if family == "phi3":
         # The released configurations name code of their own, which transformers does not need.
         return hf.Phi3ForCausalLM(hf.Phi3Config(**text, auto_map={"AutoModelForCausalLM": "modeling_phi3.Phi3ForCausalLM"}))

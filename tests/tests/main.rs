@@ -14,6 +14,7 @@ mod helpers;
 mod homes;
 mod hot_swap;
 mod https;
+mod int4;
 mod judges;
 mod kill_anything;
 mod large_tasks;

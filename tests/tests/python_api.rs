@@ -36,6 +36,14 @@ async fn rows_models_and_exports_are_the_ones_that_were_named() -> anyhow::Resul
 }
 
 #[tokio::test]
+async fn jobs_copies_teachers_and_exports_keep_the_adapters_of_a_4_bit_base() -> anyhow::Result<()> {
+    match starling_fixtures::llama_cpp() {
+        Some(_) => unittest("int4_jobs.py", &[]).await,
+        None => Ok(()),
+    }
+}
+
+#[tokio::test]
 async fn models_and_datasets_come_from_a_hub() -> anyhow::Result<()> {
     unittest("journey.py", &["HubNames", "VolunteersBase"]).await
 }

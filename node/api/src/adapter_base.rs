@@ -1,7 +1,7 @@
 //! The base model of an exported adapter. PEFT loads the one that the adapter names, with that model's stop tokens. So
 //! unless the Hub has the right one, it is exported too.
 
-use crate::types::models::{CheckpointQuery, ExportDtype, ExportPart};
+use crate::types::models::{CheckpointQuery, ExportDtype, ExportFormat, ExportPart};
 use anyhow::Context;
 use serde_json::{Map, Value};
 use starling_protocol::PolicyVersion;
@@ -30,18 +30,26 @@ pub async fn add<F: Future<Output = anyhow::Result<PolicyVersion>>>(
         return Ok(None);
     }
     let (file, base) = (out.join(ADAPTER_CONFIG), out.join(BASE_DIRECTORY));
+    let query = |version| CheckpointQuery {
+        part: ExportPart::Base,
+        version,
+        dtype: Some(ExportDtype::Auto),
+        format: asked.format,
+    };
+    let failed = || format!("the adapter is in {}, but its base model could not be exported", out.display());
+    if asked.format == Some(ExportFormat::Gguf) {
+        return export(query(Some(version.to_string())), base.clone()).await.map(|_| Some(base)).with_context(failed);
+    }
     let mut config: Map<String, Value> = serde_json::from_slice(&std::fs::read(&file)?)?;
     if config.get(BASE_KEY).is_some_and(Value::is_string) && !out.join(GENERATION_CONFIG).exists() {
         return Ok(None);
     }
-    let query = |version| CheckpointQuery { part: ExportPart::Base, version, dtype: Some(ExportDtype::Auto) };
     let mut written = export(query(Some(version.to_string())), base.clone()).await;
     if written.is_err() && asked.version.is_none() {
         // Steps of release 0.1.0 name no base, but their job does.
         written = export(query(None), base.clone()).await.ok().filter(|newest| *newest == version).map_or(written, Ok);
     }
-    written
-        .with_context(|| format!("the adapter is in {}, but its base model could not be exported", out.display()))?;
+    written.with_context(failed)?;
     config.insert(BASE_KEY.into(), base.to_string_lossy().into());
     config.shift_remove("revision");
     std::fs::write(file, format!("{:#}\n", Value::Object(config)))?;

@@ -396,11 +396,10 @@ fn refuse_unsupported(root: &Map<String, Value>, architecture: Architecture) -> 
             return Err(field(name, "nothing: dense models only".into(), v));
         }
     }
-    // mlx-lm writes the second key.
-    for name in ["quantization_config", "quantization"] {
-        if let Some(v) = present(root, name) {
-            return Err(field(name, "nothing: F32, F16 or BF16 weights".into(), v));
-        }
+    present(root, crate::int4::KEY).map(crate::int4::is_declared).transpose()?;
+    // mlx-lm writes this key.
+    if let Some(v) = present(root, "quantization") {
+        return Err(field("quantization", "nothing: F32, F16 or BF16 weights".into(), v));
     }
     for name in ["per_layer_config", "transformers_weights"] {
         if let Some(v) = present(root, name) {

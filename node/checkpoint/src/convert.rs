@@ -20,7 +20,8 @@ pub enum Precision {
     F32,
     /// Rounded to nearest even.
     Bf16,
-    /// The type that each tensor has, with adapters the one of their [`MergePrecision`].
+    /// The type that each tensor has, with adapters the one of their [`MergePrecision`]. Only so, and only without
+    /// adapters, do 4-bit matrices stay packed.
     Own,
 }
 
@@ -65,7 +66,8 @@ impl Conversion {
         };
         let specs: Vec<_> = base.iter().map(spec).collect();
         let mut outputs = BTreeMap::new();
-        if merging.is_none() && base.iter().zip(&specs).all(|(tensor, spec)| tensor.dtype == spec.dtype) {
+        let expands = base.is_int4() && precision != Precision::Own;
+        if merging.is_none() && !expands && base.iter().zip(&specs).all(|(tensor, spec)| tensor.dtype == spec.dtype) {
             outputs.extend(base.files().keys().map(|name| (name.clone(), Output::Copy)));
         } else {
             for name in base.files().keys().filter(|name| *name != INDEX_FILE) {
@@ -99,7 +101,9 @@ impl Conversion {
     /// # Errors
     /// `Json`, `Changed`.
     pub fn config_json(&self, stored: &[u8]) -> Result<Vec<u8>, CheckpointError> {
-        with_dtype(stored, self.dtype, self.base.has_own_output()?)
+        let config = with_dtype(stored, self.dtype, self.base.has_own_output()?)?;
+        let expands = self.base.is_int4() && self.outputs.values().any(|it| matches!(it, Output::Converted(..)));
+        Ok(if expands { crate::int4::undeclare(&config) } else { config })
     }
 
     /// Writes the safetensors files and their index.
@@ -123,7 +127,7 @@ impl Conversion {
     fn convert(&self, tensor: &StoredTensor, out: &mut TensorOutput<'_>) -> Result<(), CheckpointError> {
         let factors = self.merging.as_ref().and_then(|merging| merging.factors(&tensor.name));
         let rounds = is_float(tensor.dtype) && self.merging.as_ref().is_some_and(|m| m.dtype == Some(Dtype::BF16));
-        if factors.is_none() && !rounds && tensor.dtype == out.dtype() {
+        if factors.is_none() && !rounds && !tensor.is_int4() && tensor.dtype == out.dtype() {
             return out.write_bytes(tensor.bytes());
         }
         let columns = tensor.shape.last().map_or(1, |columns| (*columns).max(1));

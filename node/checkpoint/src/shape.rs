@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use crate::config::LlamaConfig;
 use crate::error::CheckpointError;
+use crate::int4;
 
 /// The shape of a model's language model. Wrappers such as Qwen3.5's have it under `text_config`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,13 +37,15 @@ pub struct ModelShape {
     pub is_wrapped: bool,
     /// Whether it is a mixture of experts.
     pub has_experts: bool,
+    /// Whether the decoder's linear layers have 4-bit weights.
+    pub is_int4: bool,
 }
 
 impl ModelShape {
     /// Reads a `config.json`.
     ///
     /// # Errors
-    /// `Json`, or `Field` naming a key that is missing.
+    /// `Json`, or `Field` naming a key that is missing, or a quantization that no engine takes.
     pub fn from_json(json: &[u8]) -> Result<Self, CheckpointError> {
         let whole: Value =
             serde_json::from_slice(json).map_err(|source| CheckpointError::Json { file: "config.json", source })?;
@@ -108,7 +111,28 @@ impl ModelShape {
             cached_values_per_token: (kv_heads * head_dim).saturating_mul(2 * cached),
             is_wrapped,
             has_experts: experts > 1.0,
+            is_int4: int4::is_declared(&whole[int4::KEY])?,
         })
+    }
+
+    /// # Errors
+    /// `Field` if the model cannot become a 4-bit base.
+    pub fn check_quantizable(&self) -> Result<(), CheckpointError> {
+        let (expected, got) = ("a dense model for 4 bits".into(), "a mixture of experts; use it unquantized".into());
+        if self.has_experts { Err(CheckpointError::Field { field: "num_experts", expected, got }) } else { Ok(()) }
+    }
+
+    /// The bytes of the decoder's linear layers in 4 bits.
+    #[must_use]
+    pub fn int4_bytes(&self) -> u64 {
+        self.parameters.saturating_sub(self.embedding_parameters) / int4::GROUP as u64 * int4::GROUP_BYTES as u64
+    }
+
+    /// The length that files of `len_bytes` with `bits` for each value would have after quantization.
+    #[must_use]
+    pub fn quantized_len_bytes(&self, len_bytes: u64, bits: usize) -> u64 {
+        let layers = self.parameters.saturating_sub(self.embedding_parameters).saturating_mul(bits as u64 / 8);
+        len_bytes.saturating_sub(layers).saturating_add(self.int4_bytes())
     }
 }
 

@@ -14,6 +14,7 @@ use starling_protocol::files::{FileBytes, FileSink, NamedFiles};
 use crate::bf16::bf16_bits;
 use crate::config::LlamaConfig;
 use crate::error::CheckpointError;
+use crate::int4::{self, GROUP, Group};
 
 /// The name of weights that are not sharded.
 pub const SINGLE_FILE: &str = "model.safetensors";
@@ -26,7 +27,7 @@ pub const OUTPUT: &str = "lm_head.weight";
 /// Values that are converted at a time: 4 MiB as f32.
 pub const BLOCK_VALUES: usize = 1 << 20;
 
-/// One tensor in a file. A clone keeps the file open.
+/// One tensor in a file. A clone keeps the file open. A 4-bit matrix is one tensor with the type of its scales.
 #[derive(Clone, Debug)]
 pub struct StoredTensor {
     pub name: String,
@@ -36,6 +37,8 @@ pub struct StoredTensor {
     pub shape: Vec<usize>,
     content: Arc<dyn FileBytes>,
     range: Range<usize>,
+    /// Those of a 4-bit matrix, whose own bytes are its codes.
+    scales: Option<Box<Self>>,
 }
 
 impl StoredTensor {
@@ -43,6 +46,31 @@ impl StoredTensor {
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.content.bytes()[self.range.clone()]
+    }
+
+    #[must_use]
+    pub fn is_int4(&self) -> bool {
+        self.scales.is_some()
+    }
+
+    /// The group with this index, if the tensor has 4 bits.
+    pub(crate) fn group(&self, index: usize) -> Option<Group> {
+        let (codes, mut scale) = (*self.bytes().as_chunks().0.get(index)?, [0.0]);
+        self.scales.as_ref()?.read_floats(index, &mut scale);
+        Some(Group { scale: scale[0], codes })
+    }
+
+    /// [`StoredTensor::read_f32`] for a tensor whose type has been checked.
+    pub fn read_floats(&self, mut start: usize, mut out: &mut [f32]) {
+        if !self.is_int4() {
+            let width = self.dtype.bitsize() / 8;
+            return widen(self.dtype, &self.bytes()[start * width..(start + out.len()) * width], out);
+        }
+        while let Some(group) = self.group(start / GROUP).filter(|_| !out.is_empty()) {
+            let (here, later) = out.split_at_mut(out.len().min(GROUP - start % GROUP));
+            here.copy_from_slice(&group.weights()[start % GROUP..][..here.len()]);
+            (start, out) = (start + here.len(), later);
+        }
     }
 
     /// The number of values.
@@ -59,9 +87,7 @@ impl StoredTensor {
     /// # Panics
     /// If the tensor ends before `start + out.len()`.
     pub fn read_f32(&self, start: usize, out: &mut [f32]) -> Result<(), CheckpointError> {
-        let width = float_width(&self.name, self.dtype)?;
-        widen(self.dtype, &self.bytes()[start * width..(start + out.len()) * width], out);
-        Ok(())
+        float_width(&self.name, self.dtype).map(|_| self.read_floats(start, out))
     }
 
     /// All values, widened to f32.
@@ -129,6 +155,12 @@ impl TensorFiles {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&StoredTensor> {
         self.0.tensors.get(name)
+    }
+
+    /// Whether any matrix has 4 bits.
+    #[must_use]
+    pub fn is_int4(&self) -> bool {
+        self.iter().any(StoredTensor::is_int4)
     }
 
     /// All tensors, ordered by name.
@@ -229,10 +261,23 @@ fn parse(files: &NamedFiles) -> Result<BTreeMap<String, StoredTensor>, Checkpoin
                 shape: info.shape.clone(),
                 content: Arc::clone(content),
                 range: data_start + info.data_offsets.0..data_start + info.data_offsets.1,
+                scales: None,
             };
             tensors.insert(name, tensor);
         }
     }
+    int4::join(
+        &mut tensors,
+        &[GROUP],
+        |tensor| (tensor.dtype, &tensor.shape),
+        |name, shape, codes, scales| StoredTensor {
+            name,
+            shape,
+            dtype: scales.dtype,
+            scales: Some(Box::new(scales.clone())),
+            ..codes.clone()
+        },
+    );
     Ok(tensors)
 }
 
@@ -298,6 +343,17 @@ impl SafetensorsWriter {
         let mut tensors: Vec<_> = tensors.into_iter().enumerate().collect();
         // The widest types come first, which keeps every tensor aligned.
         tensors.sort_by(|(_, a), (_, b)| b.dtype.cmp(&a.dtype).then(a.name.cmp(&b.name)));
+        Self::laid_out(tensors, metadata)
+    }
+
+    /// As [`SafetensorsWriter::new`], but tensors keep their order unless their length would misalign the next one.
+    pub(crate) fn in_order(tensors: impl IntoIterator<Item = TensorSpec>, metadata: &[(&str, &str)]) -> Self {
+        let mut tensors: Vec<_> = tensors.into_iter().enumerate().collect();
+        tensors.sort_by_key(|(_, tensor)| (tensor.len_bytes() % 8 != 0).then_some(std::cmp::Reverse(tensor.dtype)));
+        Self::laid_out(tensors, metadata)
+    }
+
+    fn laid_out(tensors: Vec<(usize, TensorSpec)>, metadata: &[(&str, &str)]) -> Self {
         let mut entries = Vec::new();
         if !metadata.is_empty() {
             let pairs: Vec<_> = metadata.iter().map(|(key, text)| format!("{}:{}", json!(key), json!(text))).collect();

@@ -1,12 +1,15 @@
 //! The interface of all engines, and what they share: requests, grammars, the training step and the terms of a memory
 //! plan. An engine implements [`Compute`].
 
+pub mod draw;
 mod error;
 mod grammar;
 mod inference;
 mod interface;
 pub mod memory;
+mod probe;
 mod sampling;
+pub mod simd;
 pub mod train;
 mod trainer_thread;
 mod weight_format;
@@ -22,6 +25,7 @@ pub use interface::{
     Capabilities, Compute, DevicePermit, Engine, ModelSize, Outlook, Saved, SmallFiles, StandIn, StepInput,
     StepTrainer, Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu,
 };
+pub use probe::Probe;
 pub use sampling::{GREEDY_BELOW, SamplingParams};
 pub use train::batch::{CheckedTokens, Sample};
 pub use train::options::{TrainerConfig, TrainerOptions};

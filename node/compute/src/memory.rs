@@ -72,6 +72,8 @@ pub enum Remedy {
     Bf16Training,
     /// External engines that compute in bf16.
     Bf16Engine,
+    /// A 4-bit base.
+    Int4,
     /// One update a step.
     OneMinibatch,
     /// Another format of the served weights.
@@ -145,6 +147,7 @@ impl fmt::Display for Remedy {
                     *parameters as f64 / 1e9
                 )
             }
+            Self::Int4 => f.write_str("`model.quantize = \"int4\"`"),
             Self::OneMinibatch => f.write_str("`trainer.minibatches = 1`"),
             Self::Format(format) => write!(f, "--weight-format {format}"),
             Self::ShorterContext { cache_mib, tokens } => {

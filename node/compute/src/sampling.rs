@@ -1,5 +1,6 @@
 //! The settings of a completion's draws.
 
+use serde::{Deserialize, Serialize};
 use starling_protocol::penalties::Penalties;
 
 use crate::EngineError;
@@ -9,7 +10,7 @@ use crate::EngineError;
 pub const GREEDY_BELOW: f32 = 1e-5;
 
 /// Settings of one request's draws.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SamplingParams {
     /// Logits are divided by this; 0 = always the most likely token. Finite and at least 0.
     pub temperature: f32,

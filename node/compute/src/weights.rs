@@ -1,5 +1,7 @@
 //! The weights that a node hands to an engine.
 
+use starling_checkpoint::tensor_files::TensorFiles;
+use starling_protocol::Hash;
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
@@ -10,14 +12,28 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct WeightFiles {
     pub manifest: Manifest,
+    /// Without [`WeightFiles::ADAPTERS`].
     pub files: NamedFiles,
+    /// It names `files` alone, so an engine keeps what it has loaded when only `adapters` change.
+    pub files_hash: Hash,
+    /// What former jobs have trained on a 4-bit base, which a merge would round away. The next job's adapters start
+    /// from these, and then take their place.
+    pub adapters: Option<Arc<[u8]>>,
 }
 
 impl WeightFiles {
+    /// The name of `adapters` in the manifest's list.
+    pub const ADAPTERS: &str = "starling_adapters.safetensors";
+
     /// Files that are not in a store, or whose manifest the caller has checked.
     #[must_use]
     pub fn new(manifest: Manifest, files: NamedFiles) -> Arc<Self> {
-        Arc::new(Self { manifest, files })
+        Arc::new(Self { files_hash: manifest.hash, manifest, files, adapters: None })
+    }
+
+    #[must_use]
+    pub fn is_int4(&self) -> bool {
+        TensorFiles::open(&self.files).is_ok_and(|files| files.is_int4())
     }
 
     /// The content of the first file, for values that have only one.
@@ -47,6 +63,6 @@ pub struct ModelWeights {
 
 impl From<Arc<WeightFiles>> for ModelWeights {
     fn from(base: Arc<WeightFiles>) -> Self {
-        Self { base, adapters: None, dtype: WeightDtype::F32 }
+        Self { adapters: base.adapters.clone(), base, dtype: WeightDtype::F32 }
     }
 }

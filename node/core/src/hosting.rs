@@ -404,7 +404,7 @@ impl Hosting {
             let mut size = self.size_of(model, &config, weights_len_bytes);
             size.others_bytes += old.engine.weights_bytes();
             !self.capabilities().reloads_in_place
-                && old.base.manifest != opened.base.manifest
+                && old.base.files_hash != opened.base.files_hash
                 && self.compute.check_fit(size, None).is_err()
         };
         if let Some(old) = hosted.take_if(is_in_the_way) {

@@ -220,6 +220,11 @@ pub(super) fn busy(free_bytes: u64, total_bytes: u64) -> Option<Outcome> {
     })
 }
 
+/// Whether the kernel shows a GPU of AMD or Intel.
+pub(super) fn has_render_node() -> bool {
+    !Hardware::find(Path::new("/")).render_nodes.is_empty()
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::ids;

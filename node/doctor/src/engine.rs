@@ -5,6 +5,7 @@ use super::models::Model;
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_compute::memory::Shortage;
+use starling_daemon::config::llama_cpp;
 use starling_external::{
     Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, SampleLimit, SetupError, Survey,
     check_architecture, check_config, is_installed, pinned_gpus,
@@ -42,13 +43,16 @@ pub(super) fn is_vllm(target: &Target) -> bool {
 pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let memory = starling_machine::memory();
     let host_bytes = if target.node.is_some() { memory.total_bytes } else { memory.free_bytes };
-    match survey(target) {
+    let of_llama_cpp = super::llama_cpp::look(target);
+    let own = match survey(target) {
+        None if !of_llama_cpp.is_empty() => Vec::new(),
         None if choice(target) == EngineChoice::Builtin => {
             vec![Outcome::Fine("the built-in engine is selected".into())]
         }
         None => without_installation(target, &Driver::list(), host_bytes),
         Some(surveyed) => judge(target, surveyed, host_bytes),
-    }
+    };
+    own.into_iter().chain(of_llama_cpp).collect()
 }
 
 fn capacity(target: &Target, gpu: &Gpu, host_bytes: u64) -> String {
@@ -57,6 +61,13 @@ fn capacity(target: &Target, gpu: &Gpu, host_bytes: u64) -> String {
 
 fn without_installation(target: &Target, driver: &Result<Driver, CudaError>, host_bytes: u64) -> Vec<Outcome> {
     match pinned_gpus(driver) {
+        Ok(gpus) if llama_cpp::is_advised(&gpus) => vec![Outcome::Advice(format!("{}.", llama_cpp::advice(&gpus)))],
+        Err(error)
+            if matches!(error, SetupError::OldGpu(_))
+                || error.leaves_only_the_cpu() && super::device::has_render_node() =>
+        {
+            vec![Outcome::Advice(format!("{}.", llama_cpp::advice(&[])))]
+        }
         Ok(gpus) => {
             let each: Vec<_> = gpus.iter().map(|gpu| capacity(target, gpu, host_bytes)).collect();
             vec![Outcome::Advice(format!("Run `starling engine install`: {}.", each.join("; ")))]
@@ -160,6 +171,7 @@ fn of_model(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) 
             Outcome::Advice(format!("To train {name} {how}: {}.", with_limit(plan)))
         }
         Ok(plan) => Outcome::Fine(format!("serving {name}, and training it {how}: {}", with_limit(plan))),
+        Err(_) if super::llama_cpp::serves(target, model) => Outcome::Fine(format!("vLLM leaves {name} to llama.cpp")),
         Err(finding) => Outcome::Fault(finding),
     }
 }
@@ -268,7 +280,7 @@ mod tests {
         assert_eq!(ids(&[of_model(&target, &remote, &[gpu(48)], HOST_BYTES)]), ["model-refused"]);
         let lora = LoraSpec { rank: 16, alpha: 32.0, targets: LoraTarget::ALL.into() };
         let trainer = TrainerSpec { lora: Some(lora), ..TrainerSpec::default() };
-        let job = JobTrainer { model: "m".parse().unwrap(), path: None, trainer };
+        let job = JobTrainer { model: "m".parse().unwrap(), path: None, quantize: None, trainer };
         let (faults, text) = found(&Target { job: Some(Arc::new(job)), ..target }, 48);
         assert!(faults.is_empty() && text.contains("PyTorch trains side by side"), "{text}");
     }

@@ -45,13 +45,14 @@ pub struct JobTrainer {
     pub(crate) model: ModelName,
     /// The folder or file from which the job imports the model.
     pub(crate) path: Option<PathBuf>,
+    pub(crate) quantize: Option<starling_api::types::jobs::Quantization>,
     pub(crate) trainer: TrainerSpec,
 }
 
 impl From<&Submission> for JobTrainer {
     fn from(job: &Submission) -> Self {
         let path = job.model.path.clone();
-        Self { model: job.spec.model.clone(), path, trainer: job.spec.trainer_spec() }
+        Self { model: job.spec.model.clone(), path, quantize: job.model.quantize, trainer: job.spec.trainer_spec() }
     }
 }
 

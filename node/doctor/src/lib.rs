@@ -15,6 +15,7 @@ mod identity;
 pub mod job;
 mod limits;
 mod link;
+mod llama_cpp;
 mod log;
 mod memory;
 mod models;

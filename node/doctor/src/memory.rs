@@ -83,7 +83,8 @@ fn swapped() -> u64 {
 /// check calls this where there may be one.
 pub(super) fn of_models(target: &Target, opened: &Opened) -> Vec<Outcome> {
     let limit = if opened.device.tensors().is_cpu() { Facts::of_machine().limit() } else { String::new() };
-    target.models().iter().flat_map(|model| of_model(target, model, opened, &limit)).collect()
+    let own = target.models().iter().filter(|model| !super::llama_cpp::serves(target, model));
+    own.flat_map(|model| of_model(target, model, opened, &limit)).collect()
 }
 
 /// Whether the processor could train all weights of a model.
@@ -219,7 +220,7 @@ mod tests {
         assert_eq!(found(&target, 128).0, 0);
         let lora = LoraSpec { rank: 16, alpha: 32.0, targets: LoraTarget::ALL.into() };
         let trainer = TrainerSpec { lora: Some(lora), ..TrainerSpec::default() };
-        let job = JobTrainer { model: "m".parse().unwrap(), path: None, trainer };
+        let job = JobTrainer { model: "m".parse().unwrap(), path: None, quantize: None, trainer };
         let (faults, text) = found(&Target { job: Some(Arc::new(job)), ..target }, 12);
         assert!(faults == 0 && text.contains("as the job does takes at least"), "{text}");
         // The engine widens f16 to f32, and the store does not.

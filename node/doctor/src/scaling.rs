@@ -4,6 +4,7 @@ use super::job::JobTrainer;
 use super::models;
 use anyhow::{Context, ensure};
 use serde::Serialize;
+use starling_checkpoint::gguf_export::GgufFamily;
 use starling_daemon::config::args::RunArgs;
 use starling_daemon::config::settings::RunSettings;
 use starling_external::{Devices, Gpu, GpuChoice, Plan, PlanInput, check_config, usual_trainer};
@@ -17,7 +18,7 @@ use std::path::Path;
 pub struct ModelPlans {
     model: ModelName,
     parameters: u64,
-    /// Serving, and then each kind of training unless serving does not fit.
+    /// Serving, and then each kind of training unless serving does not fit. For a 4-bit base, llama.cpp comes last.
     plans: Vec<Verdict>,
 }
 
@@ -25,6 +26,7 @@ pub struct ModelPlans {
 #[serde(rename_all = "snake_case")]
 enum Work {
     Serving,
+    LlamaCpp,
     Lora,
     Full,
     Job,
@@ -67,12 +69,10 @@ pub fn plans(
     args.engine.gpus.gpus = None;
     let settings = RunSettings::new(&args, data)?;
     let (gpus, parallelism) = (&settings.gpus.take(gpus)?, settings.gpus.parallelism);
-    let mut sources = settings.bring.clone();
-    let of_job = job.filter(|job| sources.iter().all(|(name, _)| *name != job.model));
-    sources.extend(of_job.and_then(|job| Some((job.model.clone(), job.path.clone()?))));
+    let sources: Vec<_> = models::sources(&settings, job).collect();
     ensure!(!sources.is_empty(), "--model: expected a model's directory or its config.json to plan for, got none");
-    let of_model = |(name, path): (ModelName, std::path::PathBuf)| {
-        let model = models::inspect(name.clone(), &path);
+    let of_model = |(name, path, quantize): (&ModelName, &Path, _)| {
+        let model = models::inspect(name.clone(), path, quantize);
         let unread =
             || format!("--model {name}: expected a language model's config.json, got none at {}", path.display());
         let model = model.with_context(unread)?;
@@ -91,8 +91,9 @@ pub fn plans(
             others_bytes: 0,
             cache_bytes: settings.cache_bytes,
         };
-        let trainers = match job.filter(|job| job.model == name) {
+        let trainers = match job.filter(|job| job.model == *name) {
             Some(job) => vec![(Work::Job, job.trainer.clone())],
+            None if shape.is_int4 => vec![(Work::Lora, usual_trainer())],
             None => vec![(Work::Lora, usual_trainer()), (Work::Full, TrainerSpec::default())],
         };
         let mut plans = vec![Verdict::new(Work::Serving, input)];
@@ -101,12 +102,36 @@ pub fn plans(
                 trainers.iter().map(|(work, spec)| Verdict::new(*work, PlanInput { trainer: Some(spec), ..input })),
             );
         }
-        Ok(ModelPlans { model: name, parameters: model.len_bytes * 8 / model.dtype.bitsize() as u64, plans })
+        plans.extend(
+            (shape.is_int4 && GgufFamily::of(&model.config_json).is_ok()).then(|| Verdict::of_llama_cpp(input)),
+        );
+        let parameters =
+            if shape.is_int4 { shape.parameters } else { model.len_bytes * 8 / model.dtype.bitsize() as u64 };
+        Ok(ModelPlans { model: name.clone(), parameters, plans })
     };
     sources.into_iter().map(of_model).collect()
 }
 
 impl Verdict {
+    fn of_llama_cpp(PlanInput { shape, weights_len_bytes, dtype, gpus, cache_bytes, .. }: PlanInput<'_>) -> Self {
+        let (free_bytes, index) = gpus.iter().map(|gpu| (gpu.free_bytes, gpu.index)).max().unwrap_or_default();
+        let lora_rank = starling_compute::memory::usual_lora().rank;
+        let input = starling_llama::PlanInput {
+            shape,
+            weights_len_bytes,
+            dtype,
+            is_on_gpu: true,
+            free_bytes,
+            cache_bytes,
+            lora_rank,
+        };
+        let (fits, gpus, bytes, tokens, text) = match starling_llama::Plan::new(input) {
+            Ok(plan) => (true, vec![vec![index]], plan.bytes, plan.context_len, plan.to_string()),
+            Err(short) => (false, Vec::new(), short.needed_bytes, 0, format!("does not fit: it {short}")),
+        };
+        Self { work: Work::LlamaCpp, fits, gpus, bytes, tokens, text }
+    }
+
     fn new(work: Work, input: PlanInput<'_>) -> Self {
         let numbers = |devices: &[Devices]| devices.iter().map(|devices| devices.gpus().to_vec()).collect();
         let (fits, gpus, bytes, tokens, text) = match Plan::new(input) {
@@ -126,7 +151,7 @@ impl ModelPlans {
     /// Whether the model can be served, and trained in at least one of the ways.
     #[must_use]
     pub fn trains(&self) -> bool {
-        self.plans.iter().any(|plan| plan.fits && plan.work != Work::Serving)
+        self.plans.iter().any(|plan| plan.fits && !matches!(plan.work, Work::Serving | Work::LlamaCpp))
     }
 }
 
@@ -135,7 +160,9 @@ impl fmt::Display for ModelPlans {
         write!(f, "{}, {:.2}B parameters:", self.model, self.parameters as f64 / 1e9)?;
         self.plans.iter().try_for_each(|Verdict { work, text, .. }| {
             let work = match work {
+                Work::Serving if self.plans.iter().any(|plan| plan.work == Work::LlamaCpp) => "Serving with vLLM",
                 Work::Serving => "Serving",
+                Work::LlamaCpp => "Serving with llama.cpp",
                 Work::Lora => "LoRA of rank 16",
                 Work::Full => "Full fine-tuning",
                 Work::Job => "The job",

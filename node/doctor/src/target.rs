@@ -12,7 +12,7 @@ use starling_daemon::config::settings::RunSettings;
 use starling_daemon::node::Node;
 use starling_external::{SetupError, Survey};
 use starling_protocol::job::TrainerSpec;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 /// The place that all checks look at.
 #[derive(Clone, Debug)]
@@ -66,16 +66,16 @@ impl Target {
     /// what is wrong with it at the import. Blocks.
     pub(crate) fn models(&self) -> &[Model] {
         self.inspected.get_or_init(|| {
-            let own = self.settings.bring.iter().map(|(name, path)| (name, path));
-            let other = self.job.iter().filter(|job| own.clone().all(|(name, _)| *name != job.model));
-            let all = own.clone().chain(other.filter_map(|job| Some((&job.model, job.path.as_ref()?))));
-            all.filter_map(|(name, path)| models::inspect(name.clone(), path)).collect()
+            let all = models::sources(&self.settings, self.job.as_deref());
+            all.filter_map(|(name, path, quantize)| models::inspect(name.clone(), path, quantize)).collect()
         })
     }
 
-    /// The trainer of the job, if that is for this model.
+    /// The trainer of the job, if that is for this model. A 4-bit base is otherwise planned with the usual adapters.
     pub(crate) fn trainer(&self, model: &Model) -> Option<&TrainerSpec> {
-        self.job.as_ref().filter(|job| job.model == model.name).map(|job| &job.trainer)
+        static USUAL: LazyLock<TrainerSpec> = LazyLock::new(starling_external::usual_trainer);
+        let of_job = self.job.as_ref().filter(|job| job.model == model.name).map(|job| &job.trainer);
+        of_job.or(model.is_int4().then_some(&USUAL))
     }
 }
 

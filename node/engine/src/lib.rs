@@ -20,7 +20,6 @@ pub mod memory;
 mod packing;
 mod par;
 mod params;
-mod sampling;
 pub mod score;
 mod tensors;
 #[cfg(test)]

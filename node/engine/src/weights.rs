@@ -44,6 +44,13 @@ pub struct Weights {
 pub(crate) struct WeakBase(Weak<Base>);
 
 impl WeakBase {
+    /// Whether it is held, and its files have not changed.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|base| matches!(&base.source, Source::Files { files, .. } if files.check().is_ok()))
+    }
+
     pub(crate) fn upgrade(&self) -> Option<Weights> {
         Some(Weights { base: self.0.upgrade()?, adapters: None, kept: None })
     }

@@ -8,8 +8,8 @@ use crate::Python;
 use safetensors::SafeTensors;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_checkpoint::tensor_files::{INDEX_FILE, SINGLE_FILE};
-use starling_checkpoint::{CheckpointError, ModelShape};
+use starling_checkpoint::tensor_files::{INDEX_FILE, SINGLE_FILE, TensorFiles};
+use starling_checkpoint::{CheckpointError, ModelShape, int4};
 use starling_protocol::Hash;
 use starling_protocol::files::NamedFiles;
 use std::collections::BTreeMap;
@@ -68,9 +68,15 @@ impl ModelDir {
     pub fn create(python: &Python, files: &ModelFiles, weights: &NamedFiles) -> Result<Arc<Self>, ModelDirError> {
         files.keys().try_for_each(|name| check_name(name, &DATA_ENDINGS))?;
         let config = files.get(CONFIG).ok_or_else(|| refused(CONFIG, "the model's configuration", "no such file"))?;
-        let (config, shape) = (keys::checked(CONFIG, config)?, ModelShape::from_json(config)?);
+        let (mut config, shape) = (keys::checked(CONFIG, config)?, ModelShape::from_json(config)?);
         let about = files.get(TOKENIZER_CONFIG).map(|json| keys::checked(TOKENIZER_CONFIG, json)).transpose()?;
         check_weights(weights)?;
+        if shape.is_int4 {
+            let tensors = TensorFiles::open(weights)?;
+            let unquantized = tensors.iter().filter(|tensor| !tensor.is_int4());
+            config[int4::KEY] =
+                int4::section(unquantized.map(|tensor| (tensor.name.as_str(), tensor.shape.as_slice())));
+        }
 
         let directory = named_after(&config, &python.scratch())?;
         let place = |name: &str| directory.path().join(name);

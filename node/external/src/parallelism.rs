@@ -32,6 +32,10 @@ pub struct RemoteRanks {
 pub enum ParallelismError {
     #[error("expected numbers of GPUs such as 0-3,6, or for `starling doctor` their sizes such as 8x80GB, got {0:?}")]
     GpuList(String),
+    #[error(
+        "--train-gpus and --remote-ranks: expected one rank for a 4-bit base, got {0}; several train unquantized models"
+    )]
+    Int4Ranks(usize),
     #[error("expected each GPU once, got GPU {0} twice")]
     GpuTwice(u32),
     #[error("--gpus: expected GPUs that vLLM can use, which here are {}, got GPU {got}", usable_text(.usable))]
@@ -108,8 +112,11 @@ impl Parallelism {
     }
 
     /// # Errors
-    /// `Heads`, if vLLM cannot divide this model as the operator has asked.
+    /// `Heads` or `Int4Ranks`, if the engines cannot divide this model as the operator has asked.
     pub fn check_model(&self, shape: &ModelShape) -> Result<(), ParallelismError> {
+        if let (true, ranks @ 2..) = (shape.is_int4, self.train_gpus.unwrap_or(1) + self.remote_ranks()) {
+            return Err(ParallelismError::Int4Ranks(ranks));
+        }
         let got = self.tensor_parallel.unwrap_or(1);
         let Some((kind, heads)) = indivisible(shape, got) else { return Ok(()) };
         let fitting = (1..=8).filter(|size| indivisible(shape, *size).is_none()).collect();

@@ -11,10 +11,11 @@ mod tests;
 
 pub use capacity::Capacity;
 pub use sampler::Batch;
+pub(crate) use sizes::offloading_saves;
 
 use crate::{Devices, Gpu, Parallelism};
 use serving::{Serving, numbered};
-use sizes::{PROCESS_BYTES, Sizes};
+use sizes::{HOST_PROCESSES_BYTES, PROCESS_BYTES, Sizes};
 use starling_checkpoint::ModelShape;
 use starling_checkpoint::tensor_files::Dtype;
 use starling_compute::memory::{Bytes, LEAST_TOKENS, Remedy, Shortage, usual_lora};
@@ -91,6 +92,8 @@ pub struct Plan {
     pub trainer_limit_bytes: Option<u64>,
     /// What is left for the activations and logits of the trainer's passes.
     pub activation_bytes: u64,
+    /// The main memory that the activations of a long sample on a 4-bit base may take beside that.
+    pub offload_bytes: u64,
     /// Tokens of the longest sample whose activations fit with gradient checkpointing, at most the model's context.
     pub longest_sample: usize,
     /// Why the job's trainer does not fit.
@@ -112,7 +115,7 @@ struct Arrangement {
 impl Arrangement {
     /// The trainer on GPUs of its own: on all that are left, and then without the fullest ones, as ranks get equal shares.
     fn separate(input: &PlanInput<'_>, rest: &[&Gpu]) -> impl Iterator<Item = Self> {
-        let asked = input.parallelism.train_gpus;
+        let asked = input.parallelism.train_gpus.or(input.shape.is_int4.then_some(1));
         (1..=rest.len()).rev().filter(move |count| asked.is_none_or(|asked| asked == *count)).filter_map(move |count| {
             let fullest = rest[..count].iter().min_by_key(|gpu| gpu.free_bytes)?;
             let (devices, free_bytes) = (numbered(&rest[..count]), fullest.free_bytes);
@@ -177,6 +180,10 @@ impl Plan {
         let serving = Serving::new(&input, &whole);
         let (sizes, plan) = sampler::plan(&input, &whole.divided_by(serving.tensor_parallel_size()), &serving)?;
         Ok(match input.trainer {
+            // Without a job, servers are asked about full fine-tuning, which a 4-bit base never gets.
+            Some(TrainerSpec { lora: None, .. }) if input.shape.is_int4 => {
+                plan.with_trainer(&input, &sizes, &serving, &usual_trainer())
+            }
             Some(trainer) => plan.with_trainer(&input, &sizes, &serving, trainer),
             None => plan,
         })
@@ -220,11 +227,24 @@ impl Plan {
         }
         let trainer_bytes = way.trainer_bytes(input, sizes, spec);
         let activation_bytes = way.room() - trainer_bytes;
+        let taken_bytes =
+            if way.sharing == Sharing::InTurns { host_bytes } else { former_bytes.max(HOST_PROCESSES_BYTES) };
+        let offloads = input.shape.is_int4 && serving.first.is_some();
+        let offload_bytes = if offloads { input.host_free_bytes.saturating_sub(taken_bytes) / 4 * 3 } else { 0 };
         let (sharing, trainer, longest_sample) =
-            (way.sharing, Some(way.devices.clone()), sizes.longest_sample(activation_bytes));
+            (way.sharing, Some(way.devices.clone()), sizes.longest_sample(activation_bytes, offload_bytes));
         let shares_gpu = sharing == Sharing::SideBySide && serving.first.is_some();
         let trainer_limit_bytes = shares_gpu.then(|| way.room() - PROCESS_BYTES);
-        Self { sharing, trainer, trainer_bytes, trainer_limit_bytes, activation_bytes, longest_sample, ..self }
+        Self {
+            sharing,
+            trainer,
+            trainer_bytes,
+            trainer_limit_bytes,
+            activation_bytes,
+            offload_bytes,
+            longest_sample,
+            ..self
+        }
     }
 
     /// The trainer's ranks on all machines; 0 if it does not train.

@@ -5,7 +5,7 @@ use crate::text_or_table::text_or_table;
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Deserializer};
 use starling_api::adapter_base::{ADAPTER_CONFIG, BASE_DIRECTORY};
-use starling_api::types::jobs::{HubOrigin, ModelOrigin, ModelSource, SourcePart};
+use starling_api::types::jobs::{HubOrigin, ModelOrigin, ModelSource, Quantization, SourcePart};
 use starling_protocol::ModelName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -28,6 +28,7 @@ struct ModelTable {
     path: Option<PathBuf>,
     from: Option<ModelOrigin>,
     adapter: Option<PathBuf>,
+    quantize: Option<Quantization>,
 }
 
 impl<'de> Deserialize<'de> for ModelChoice {
@@ -55,12 +56,12 @@ impl ModelChoice {
             None => (text.to_owned(), None),
         };
         let name = ModelName::new(name).map_err(|e| e.to_string())?;
-        Ok(Self(ModelTable { name, path, from: None, adapter: None }))
+        Ok(Self(ModelTable { name, path, from: None, adapter: None, quantize: None }))
     }
 
     /// A model that the mesh has.
     pub(crate) fn of_mesh(name: ModelName) -> Self {
-        Self(ModelTable { name, path: None, from: Some(ModelOrigin::Mesh), adapter: None })
+        Self(ModelTable { name, path: None, from: Some(ModelOrigin::Mesh), adapter: None, quantize: None })
     }
 
     pub(crate) fn name(&self) -> &ModelName {
@@ -69,8 +70,8 @@ impl ModelChoice {
 
     /// Finds the model's files, relative to `base`. `field` is the key that named it.
     pub(crate) fn locate(self, base: &Path, field: &str) -> anyhow::Result<(ModelSource, HubParts)> {
-        let ModelTable { name, path, from, adapter } = self.0;
-        let (mut source, mut hub) = (ModelSource { from, ..ModelSource::named(name) }, HubParts::default());
+        let ModelTable { name, path, from, adapter, quantize } = self.0;
+        let (mut source, mut hub) = (ModelSource { from, quantize, ..ModelSource::named(name) }, HubParts::default());
         let place = |key: &str, path: &Path, base: &Path| -> anyhow::Result<_> {
             Ok(match HubName::in_path(path, base).with_context(|| format!("{field}.{key}"))? {
                 Some(name) => (None, Some(name)),

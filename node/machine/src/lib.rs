@@ -7,7 +7,9 @@ mod control_groups;
 pub mod guard;
 mod memory;
 mod open_files;
+mod process;
 pub mod threads;
 
 pub use memory::{Memory, memory};
 pub use open_files::{open_files, raise_open_files};
+pub use process::{Process, own_program};

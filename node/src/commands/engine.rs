@@ -1,4 +1,4 @@
-//! `starling engine`: the installation of vLLM and PyTorch, and a rank of another machine's trainer.
+//! `starling engine`: the installation of vLLM, PyTorch and llama.cpp, and a rank of another machine's trainer.
 
 use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::{Value, json};
@@ -7,9 +7,10 @@ use starling_api::terminal::{Passing, Terminal};
 use starling_api::units::harmless;
 use starling_api::{BadInput, print};
 use starling_external::{
-    Capacity, Devices, Driver, Environment, Gpu, Installer, Placement, Progress, Python, Survey, Versions,
-    check_private, pinned_gpus, run_remote_rank,
+    Capacity, Devices, Driver, EngineChoice, Environment, Gpu, Installer, Placement, Progress, Python, Survey,
+    Versions, check_private, is_installed, pinned_gpus, run_remote_rank,
 };
+use starling_llama::{BUILD, Runtime, Source};
 use starling_protocol::job::WeightDtype;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
@@ -18,7 +19,35 @@ use std::path::Path;
 ///
 /// # Errors
 /// When the installation or its self-test fails. A missing GPU is only reported.
-pub fn install(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Result<()> {
+pub fn install(
+    data: &DataDir,
+    engine: EngineChoice,
+    from: Option<Source>,
+    python: Option<&Path>,
+    json: bool,
+) -> anyhow::Result<()> {
+    match (engine, from, python) {
+        (EngineChoice::LlamaCpp, _, None) => {
+            eprintln!("Installing llama.cpp b{BUILD} into {}", data.engine().display());
+            let sources = from.map_or(vec![Source::Github, Source::CondaForge], |source| vec![source]);
+            show_llama_cpp(&starling_llama::install(&data.engine(), &sources)?, json)
+        }
+        (EngineChoice::LlamaCpp, ..) => {
+            Err(BadInput::wrap(anyhow!("--python: not with llama.cpp, which needs no Python")))
+        }
+        (_, Some(_), _) => Err(BadInput::wrap(anyhow!("--from: only with llama.cpp, as vLLM comes from PyPI"))),
+        (_, None, _) => install_vllm(data, python, json),
+    }
+}
+
+fn show_llama_cpp(library: &Path, json: bool) -> anyhow::Result<()> {
+    let gpu = Runtime::new(library.to_owned()).gpu()?;
+    let facts = json!({ "llama_cpp": { "build": BUILD, "library": library.to_string_lossy(), "gpu": gpu } });
+    let device = gpu.map_or("the CPU, as it finds no GPU".into(), |gpu| gpu.to_string());
+    print(json, &facts, || format!("{}: llama.cpp b{BUILD} computes on {device}", library.display()))
+}
+
+fn install_vllm(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Result<()> {
     let (engine_directory, driver) = (&data.engine(), &Driver::find());
     // The directory may be a link to another disk.
     std::fs::create_dir_all(engine_directory).with_context(|| format!("cannot make {}", engine_directory.display()))?;
@@ -50,6 +79,10 @@ pub fn install(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Res
 /// # Errors
 /// Why vLLM cannot run.
 pub fn status(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Result<()> {
+    let has_vllm = python.is_some() || is_installed(&data.engine());
+    if let Some(library) = starling_llama::installed(&data.engine()).filter(|_| !has_vllm) {
+        return show_llama_cpp(&library, json);
+    }
     // A node may be using the GPUs.
     show(&Survey::new(python, &data.engine(), &Driver::list())?, json)
 }

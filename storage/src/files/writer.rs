@@ -106,8 +106,17 @@ impl FilesWriter {
     /// # Errors
     /// As [`FilesWriter::finish_unlisted`].
     pub fn finish(self) -> Result<Manifest, StoreError> {
+        self.finish_beside(FileList::default())
+    }
+
+    /// [`FilesWriter::finish`] with a list that also has the `stored` files, unless a new one has the same name.
+    ///
+    /// # Errors
+    /// As [`FilesWriter::finish`].
+    pub fn finish_beside(self, mut stored: FileList) -> Result<Manifest, StoreError> {
         let store = self.store.clone();
-        let (list, manifest) = self.finish_unlisted()?.encode();
+        stored.files.extend(self.finish_unlisted()?.files);
+        let (list, manifest) = stored.encode();
         blobs::put_manifest_bytes(&store, &list)?;
         Ok(manifest)
     }

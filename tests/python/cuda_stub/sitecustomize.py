@@ -79,6 +79,7 @@ def _(module):
         import torch
         from vllm.v1.outputs import LogprobsLists, LogprobsTensors
 
+        computed.update((new.req_id, new.num_computed_tokens) for new in scheduled.scheduled_new_reqs)
         output.sampled_token_ids = [[] for _ in output.req_ids]
         for name, sampled in zip(output.req_ids, output.sampled_token_ids):
             if request := scheduler.requests.get(name):
@@ -169,10 +170,10 @@ def _(module):
     begun = {}
 
     @around(module.Rank, "forward")
-    def _(forward, rank, samples, checkpointing):
+    def _(forward, rank, samples, checkpointing, **rest):
         torch.cuda.reset_peak_memory_stats()
         begun.update(counts=counts(), held=torch.cuda.memory_allocated(), tokens=sum(map(len, samples["rows"])), checkpointed=checkpointing)
-        return forward(rank, samples, checkpointing)[0], torch.full((len(samples["targets"]), 3), -1.0)
+        return forward(rank, samples, checkpointing, **rest)[0], torch.full((len(samples["targets"]), 3), -1.0)
 
     @around(module.Rank, "backward")
     def _(backward, *args, **kwargs):
@@ -200,7 +201,7 @@ def _(module):
 
     @around(module.Rank, "read")
     def _(read, *args, **kwargs):
-        return None, read(*args, **kwargs)[1].cpu().zero_()
+        return None, read(*args, **kwargs)[1].cpu().normal_()
 
     @around(module.Rank, "offload")
     def _(offload, rank):

@@ -1,22 +1,25 @@
-"""sparse_model.py CONFIG DIRECTORY: writes a checkpoint in the shapes of a `config.json`, as a sparse file of zeros."""
+"""sparse_model.py DIRECTORY: writes a checkpoint in the shapes of its `config.json`, as a sparse file of zeros."""
 
 import json
+import math
 import pathlib
 import sys
 
 import torch
 import transformers
 
-text, directory = pathlib.Path(sys.argv[1]).read_text(), pathlib.Path(sys.argv[2])
-directory.mkdir(parents=True, exist_ok=True)
-(directory / "config.json").write_text(text)
+directory = pathlib.Path(sys.argv[1])
 config = transformers.AutoConfig.from_pretrained(directory)
 with torch.device("meta"):
     model = getattr(transformers, config.architectures[0])(config)
 header, end = {"__metadata__": {"format": "pt"}}, 0
 for name, tensor in sorted(model.state_dict().items()):
-    if name != "lm_head.weight" or not config.tie_word_embeddings:
-        header[name] = {"dtype": "BF16", "shape": list(tensor.shape), "data_offsets": [end, end := end + 2 * tensor.numel()]}
+    parts = [("", "BF16", 2, list(tensor.shape))] if name != "lm_head.weight" or not config.tie_word_embeddings else []
+    if hasattr(config, "quantization_config") and name.endswith("_proj.weight"):
+        rows, columns = tensor.shape
+        parts = [("_packed", "I32", 4, [rows, columns // 8]), ("_scale", "BF16", 2, [rows, columns // 32]), ("_shape", "I64", 8, [2])]
+    for ending, dtype, size, shape in parts:
+        header[name + ending] = {"dtype": dtype, "shape": shape, "data_offsets": [end, end := end + size * math.prod(shape)]}
 encoded = json.dumps(header).encode()
 encoded += b" " * (-len(encoded) % 8)
 with open(directory / "model.safetensors", "wb") as file:

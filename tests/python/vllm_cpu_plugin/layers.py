@@ -1,4 +1,4 @@
-"""The operators of `vllm._cpu_ops` for attention, experts and Qwen3.5's linear attention."""
+"""The operators of `vllm._cpu_ops` for attention, experts, 4-bit weights and Qwen3.5's linear attention."""
 
 from typing import Any
 
@@ -111,6 +111,14 @@ def delta_rule_decode(
     return delta_rule(q, k, v, g, beta, initial_state_source, initial_state_indices, cu_seqlens.tolist()).unsqueeze(1)
 
 
+def int4_product(input: Tensor, q_weight: Tensor, scales: Tensor, bias: Tensor | None, **_: Any) -> Tensor:
+    """vLLM has packed the weights as [blocks of 16 outputs, inputs, 16 outputs], and the scales as [groups, outputs]."""
+    codes = q_weight.view(torch.uint8).view(len(q_weight), -1, 8).transpose(0, 1)
+    integers = torch.stack((codes & 15, codes >> 4), dim=-1).view(torch.int8).sub_(8)
+    weights = integers.reshape(len(scales), -1, scales.shape[1]) * scales[:, None]
+    return functional.linear(input, weights.flatten(0, 1).T, bias)
+
+
 def keep_adapters_off_experts() -> None:
     """With `--enable-lora` vLLM asks for kernels of experts that take adapters, even if no expert gets one. Only GPUs have those."""
     from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
@@ -126,6 +134,7 @@ def install() -> None:
         "cpu_attention_with_kv_cache": attention,
         "cpu_attn_get_scheduler_metadata": lambda **_: None,
         "cpu_prepack_moe_weight": lambda weight, _isa: weight,
+        "cpu_gemm_wna16": int4_product,
         "cpu_fused_moe": experts,
         "causal_conv1d_update_cpu_vec": convolution_step,
         "fused_gdn_gating_cpu": gating,

@@ -313,6 +313,25 @@ pub struct ModelSource {
     /// The repository that `path` was downloaded from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<HubOrigin>,
+    /// The format to which the weights at `path` are quantized when they are imported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quantize: Option<Quantization>,
+}
+
+/// A format of quantized weights.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Quantization {
+    /// Symmetric 4-bit integers with one scale for 32 weights.
+    Int4,
+}
+
+impl std::str::FromStr for Quantization {
+    type Err = serde::de::value::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::deserialize(serde::de::value::StrDeserializer::new(text))
+    }
 }
 
 /// A model on the Hugging Face Hub.
@@ -332,7 +351,7 @@ impl ModelSource {
     /// A model by its name.
     #[must_use]
     pub fn named(name: ModelName) -> Self {
-        Self { name, path: None, from: None, adapter: None, hub: None }
+        Self { name, path: None, from: None, adapter: None, hub: None, quantize: None }
     }
 }
 

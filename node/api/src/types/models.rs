@@ -254,9 +254,30 @@ pub struct CheckpointQuery {
     /// A committed version, such as `42` or `g1.42`, or a pin, such as `best`. Default: the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The data type of the weights. Default: `f32`. Adapters alone are always f32.
+    /// The data type of the weights. Default: `f32`, or `auto` for GGUF. Adapters alone are always f32.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dtype: Option<ExportDtype>,
+    /// The format of the files. Default: `safetensors`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<ExportFormat>,
+}
+
+/// The format of an export.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ExportFormat {
+    /// A directory for transformers, PEFT and vLLM.
+    Safetensors,
+    /// `model.gguf` or `adapter.gguf`, for llama.cpp.
+    Gguf,
+}
+
+impl std::str::FromStr for ExportFormat {
+    type Err = serde::de::value::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::deserialize(serde::de::value::StrDeserializer::new(text))
+    }
 }
 
 /// The data type of exported weights.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, Args)]
 pub struct BenchArgs {
     /// The benchmark to run. `all` runs every benchmark except `train`, `generate`, `operators`, `publish`, `size`,
-    /// `step` and `gpu`.
+    /// `step`, `gpu` and `quantization`.
     #[arg(value_enum)]
     pub name: BenchName,
     /// The number of runs per measurement. The median is reported.
@@ -20,7 +20,7 @@ pub struct BenchArgs {
     pub iroh_blobs: Option<PathBuf>,
     /// For `generate`, `train` and `size`: a Hugging Face model directory or a .gguf file. `train` defaults to
     /// SmolLM2-135M, and `size` to random weights. `step` needs a directory. `gpu` takes a directory or a name on the
-    /// Hugging Face Hub, and defaults to SmolLM2-360M-Instruct.
+    /// Hugging Face Hub, and defaults to SmolLM2-360M-Instruct. `quantization` takes the original in the same ways.
     #[arg(long, value_name = "PATH")]
     pub model: Option<PathBuf>,
     /// For `generate`, `size` and `step`: the number of inference threads. Default: the number of CPU cores.
@@ -43,6 +43,13 @@ pub struct BenchArgs {
     /// A Python interpreter with PyTorch, which `train` compares with.
     #[arg(long, env = "STARLING_PEER_TORCH", value_name = "PYTHON")]
     pub torch: Option<PathBuf>,
+    /// For `step` and `gpu`: quantize the node's model, but not the peers'.
+    #[arg(long, value_parser = ["int4"])]
+    pub quantize: Option<String>,
+    /// For `quantization`: a checkpoint of compressed-tensors or a GGUF file that was made from --model. Default:
+    /// --model as Starling quantizes it.
+    #[arg(long, value_name = "PATH")]
+    pub quantized: Option<PathBuf>,
     /// For `gpu`: the file of the report.
     #[arg(long, default_value = "starling-gpu.json", value_name = "FILE")]
     pub report: PathBuf,
@@ -95,9 +102,11 @@ pub enum BenchName {
     /// A test of this machine's GPU with training steps on a real model, compared with plain vLLM and with TRL. It
     /// writes a report without personal data.
     Gpu,
+    /// The KL divergence of a 4-bit base from its original, on the original's completions.
+    Quantization,
     /// The second part of `publish`, in a network of its own.
     #[value(hide = true)]
     Commits,
-    /// All benchmarks except `train`, `generate`, `operators`, `publish`, `size`, `step` and `gpu`.
+    /// All benchmarks except `train`, `generate`, `operators`, `publish`, `size`, `step`, `gpu` and `quantization`.
     All,
 }

@@ -23,6 +23,7 @@ mod null_servers;
 mod operators;
 mod process;
 mod publish;
+mod quantization;
 mod replicate;
 mod report;
 mod script;
@@ -73,8 +74,13 @@ pub async fn bench(args: &BenchArgs, data: Option<&std::path::Path>, json: bool)
     if args.name == BenchName::Commits {
         return commits::run().await;
     }
+    let mut args = args.clone();
+    // The benchmarks' servers have data directories of their own, in which nothing is installed.
+    if args.size.engine == starling_external::EngineChoice::LlamaCpp && args.size.llama_cpp_lib.is_none() {
+        args.size.llama_cpp_lib = starling_llama::installed(&DataDir::open(data)?.engine());
+    }
     if args.name == BenchName::Gpu {
-        return Box::pin(gpu::run(args, &DataDir::open(data)?, json)).await;
+        return Box::pin(gpu::run(&args, &DataDir::open(data)?, json)).await;
     }
     let names = if args.name == BenchName::All { ALL.to_vec() } else { vec![args.name] };
     let machine = Machine::probe();
@@ -82,7 +88,7 @@ pub async fn bench(args: &BenchArgs, data: Option<&std::path::Path>, json: bool)
     for name in names {
         let bench = text_of(name);
         tracing::info!(bench, runs = args.runs, "measuring");
-        let rows = Box::pin(measure(name, args)).await?;
+        let rows = Box::pin(measure(name, &args)).await?;
         let report = Report { bench, machine: machine.clone(), rows };
         if !json {
             // Each table is printed at once, so that people see the progress.
@@ -124,6 +130,7 @@ fn text_of(name: BenchName) -> &'static str {
         BenchName::Size => "size",
         BenchName::Step => "step",
         BenchName::Gpu => "gpu",
+        BenchName::Quantization => "quantization",
         BenchName::NullServers => null_servers::COMMAND,
         BenchName::Commits => commits::COMMAND,
         BenchName::All => "all",
@@ -149,6 +156,7 @@ async fn measure(name: BenchName, args: &BenchArgs) -> anyhow::Result<Vec<Row>> 
         BenchName::Publish => publish::measure().await,
         BenchName::Size => size::measure(args).await,
         BenchName::Step => step::measure(args).await,
+        BenchName::Quantization => quantization::measure(args).await,
         BenchName::Gpu | BenchName::NullServers | BenchName::Commits | BenchName::All => Ok(Vec::new()), // the caller sees to them
     }
 }

@@ -6,7 +6,7 @@
 mod formats;
 mod metadata;
 mod specials;
-mod tokenizer;
+pub(crate) mod tokenizer;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -26,7 +26,7 @@ use crate::tensor_files::{Dtype, TensorSpec};
 use metadata::Metadata;
 
 /// Llama 3's frequency factors, the only tensor that is not a parameter.
-const ROPE_FACTORS: &str = "rope_freqs.weight";
+pub(crate) const ROPE_FACTORS: &str = "rope_freqs.weight";
 
 /// Reads the header: the model without its values, and the tokenizer's files.
 ///
@@ -173,7 +173,8 @@ impl Source {
         };
         let spec = TensorSpec { name: name.to_owned(), dtype, shape: expected.to_vec() };
         let offset = self.content.tensor_data_offset.saturating_add(info.offset);
-        let tensor = SourceTensor { spec, file: Arc::clone(&self.file), offset, quantized, paired_rows: None };
+        let tensor =
+            SourceTensor { spec, file: Arc::clone(&self.file), offset, quantized, paired_rows: None, scales: None };
         // The sum cannot overflow in 128 bits, whatever sizes the file claims.
         let count = expected.iter().map(|size| *size as u128).product::<u128>();
         let end = u128::from(offset) + count / block as u128 * info.ggml_dtype.type_size() as u128;

@@ -11,13 +11,13 @@ use crate::config::LlamaConfig;
 use crate::error::CheckpointError;
 
 /// `tokenizer.ggml.token_type` of a piece of text.
-pub(super) const NORMAL: u64 = 1;
+pub(crate) const NORMAL: u64 = 1;
 /// Kind of a special token.
-pub(super) const CONTROL: u64 = 3;
+pub(crate) const CONTROL: u64 = 3;
 /// Kind of a token that is found in any text before it is cut.
-pub(super) const USER_DEFINED: u64 = 4;
+pub(crate) const USER_DEFINED: u64 = 4;
 /// Kind of an id without a token: padding of the embedding matrix.
-const UNUSED: u64 = 5;
+pub(crate) const UNUSED: u64 = 5;
 
 /// Cutting of a text before merging.
 struct Cut {
@@ -58,12 +58,30 @@ fn cut(pre: &str) -> Option<Cut> {
     })
 }
 
+/// The value of `tokenizer.ggml.pre` for a byte-level `pre_tokenizer` of a `tokenizer.json`.
+pub(crate) fn name_of_pre_tokenizer(pre_tokenizer: &Value) -> Option<&'static str> {
+    let essence = |whole: &Value| {
+        let steps = whole["pretokenizers"].as_array().map_or(std::slice::from_ref(whole), Vec::as_slice);
+        let of_step =
+            |it: &Value| json!([it["type"], it["pattern"], it["use_regex"] != false, it["add_prefix_space"] == true]);
+        steps.iter().map(of_step).collect::<Value>().to_string()
+    };
+    // Qwen3.5 differs from Qwen2 in that combining marks count as letters.
+    let own = essence(pre_tokenizer);
+    let unmarked = own.replace(r"[\\p{L}\\p{M}]", r"\\p{L}").replace(r"\\p{M}", "");
+    let is = |name: &str, text: &str| cut(name).is_some_and(|cut| essence(&cut.pre_tokenizer) == text);
+    let named = ["gpt-2", "smollm", "qwen2", "llama-bpe"].into_iter().find(|name| is(name, &own));
+    named.or(is("qwen2", &unmarked).then_some("qwen35"))
+}
+
 /// The tokenizer's files; none if the GGUF has no tokenizer.
 ///
 /// # Errors
 /// `Metadata` with the wrong key.
 pub(super) fn files(meta: &Metadata<'_>, config: &LlamaConfig) -> Result<Files, CheckpointError> {
-    let Some(model) = meta.text("tokenizer.ggml.model") else { return Ok(Files::new()) };
+    let Some(model) = meta.text("tokenizer.ggml.model").filter(|model| *model != "none") else {
+        return Ok(Files::new());
+    };
     if model != "gpt2" {
         return Err(refused("tokenizer.ggml.model", "\"gpt2\", byte-level BPE", model));
     }

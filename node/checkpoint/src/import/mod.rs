@@ -1,6 +1,7 @@
 //! The import of a Hugging Face folder or a GGUF file, in two phases: [`Import::inspect`] says what it will take, and
 //! [`Import::write`] streams the weights with a few MiB of memory.
 
+mod quantizing;
 mod shards;
 pub(crate) mod source;
 
@@ -18,7 +19,9 @@ use crate::shape::ModelShape;
 use crate::tensor_files::{
     Dtype, EMBEDDINGS, OUTPUT, PYTORCH_METADATA, SINGLE_FILE, SafetensorsWriter, TensorSpec, fit,
 };
-use crate::{companions, folder, gguf};
+use crate::{companions, folder, gguf, int4};
+pub use quantizing::QuantizationError;
+use quantizing::Quantizing;
 use shards::Shards;
 use source::SourceTensor;
 
@@ -26,7 +29,7 @@ use source::SourceTensor;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImportLayout {
     /// A folder's shards, index and `config.json` as they came. A GGUF becomes one file, in which tensors in F32, F16
-    /// and BF16 keep their type and quantized ones are F32.
+    /// and BF16 keep their type and quantized ones are F32. A 4-bit base becomes one file.
     Original,
     /// One file in F32 and a rewritten `config.json`, byte for byte as release 0.2.0 stores them.
     SingleF32,
@@ -48,6 +51,7 @@ pub struct Import {
     shards: Option<Shards>,
     config_json: Vec<u8>,
     companions: BTreeMap<String, Vec<u8>>,
+    is_int4: bool,
 }
 
 impl Import {
@@ -72,12 +76,14 @@ impl Import {
             let (model, companions) = gguf::inspect(path)?;
             let dtype = main_dtype(model.tensors.iter().map(|tensor| &tensor.spec));
             let config_json = with_dtype(model.config.to_json().as_bytes(), dtype, false)?;
-            return Ok(Self { model: Ok(model), shards: None, config_json, companions });
+            return Ok(Self { model: Ok(model), shards: None, config_json, companions, is_int4: false });
         }
         if !path.join("config.json").is_file() {
             return Err(folder::without(path, "config.json"));
         }
         let config_json = folder::read_json(&path.join("config.json"))?;
+        let parsed: serde_json::Value = serde_json::from_slice(&config_json).unwrap_or_default();
+        let is_int4 = int4::is_declared(&parsed[int4::KEY])?;
         let config = match LlamaConfig::from_json(&config_json) {
             Err(CheckpointError::Architecture(unknown)) => Err(unknown),
             Err(CheckpointError::Field { .. }) if has_other_engine => {
@@ -85,12 +91,53 @@ impl Import {
             }
             other => Ok(other?),
         };
-        let shards = Shards::open(path)?;
+        let mut shards = Shards::open(path)?;
+        if is_int4 {
+            int4::join(
+                &mut shards.tensors,
+                &[32, 64, 128],
+                |it| (it.spec.dtype, &it.spec.shape),
+                |name, shape, codes, scales| {
+                    let spec = TensorSpec { name, dtype: scales.spec.dtype, shape };
+                    SourceTensor { spec, scales: Some(Box::new(scales.clone())), ..codes.clone() }
+                },
+            );
+        }
         let model = match config {
             Ok(config) => Ok(known_model(config, &shards.tensors)?),
             Err(unknown) => Err(unknown),
         };
-        Ok(Self { model, shards: Some(shards), config_json, companions: companions::read(path)? })
+        let import = Self { model, shards: Some(shards), config_json, companions: companions::read(path)?, is_int4 };
+        if is_int4 { import.into_int4() } else { Ok(import) }
+    }
+
+    /// The import as a 4-bit base, which has only [`ImportLayout::Original`].
+    ///
+    /// # Errors
+    /// `Field` for a mixture of experts, or a model without any layer that would be quantized.
+    pub fn into_int4(self) -> Result<Self, CheckpointError> {
+        let (shape, quantizing) = (ModelShape::from_json(&self.config_json)?, self.quantizing());
+        shape.check_quantizable()?;
+        if quantizing.is_empty() {
+            let expected = "linear layers such as `q_proj` whose inputs are a multiple of 32".into();
+            let got = format!("a {:?} model without any; use it unquantized", shape.model_type);
+            return Err(CheckpointError::Field { field: "model_type", expected, got });
+        }
+        let config = with_dtype(&self.config_json, main_dtype(quantizing.unquantized()), false)?;
+        Ok(Self { config_json: int4::declare(&config, quantizing.section()), is_int4: true, ..self })
+    }
+
+    #[must_use]
+    pub fn is_int4(&self) -> bool {
+        self.is_int4
+    }
+
+    fn quantizing(&self) -> Quantizing<'_> {
+        let named: Vec<_> = match &self.model {
+            Ok(model) => model.config.tensor_shapes().into_iter().map(|(name, _)| name).zip(&model.tensors).collect(),
+            Err(_) => self.shards.iter().flat_map(|it| &it.tensors).map(|(name, it)| (name.clone(), it)).collect(),
+        };
+        Quantizing::new(&named)
     }
 
     /// [`Import::small_files`] of a model whose weights need not be there yet.
@@ -136,7 +183,7 @@ impl Import {
     /// The type that most values have in [`ImportLayout::Original`]: F32, F16 or BF16.
     #[must_use]
     pub fn dtype(&self) -> Dtype {
-        main_dtype(self.specs())
+        if self.is_int4 { main_dtype(self.quantizing().unquantized()) } else { main_dtype(self.specs()) }
     }
 
     /// `config.json`, the tokenizer and the other files that [`Import::write`] does not write.
@@ -155,12 +202,14 @@ impl Import {
     /// For [`ImportLayout::SingleF32`], which needs a known architecture.
     pub fn len_bytes(&self, layout: ImportLayout) -> Result<u64, UnknownArchitecture> {
         match (layout, &self.shards) {
+            (ImportLayout::Original, _) if self.is_int4 => Ok(self.quantizing().writer().len_bytes()),
             (ImportLayout::Original, Some(shards)) => Ok(shards.len_bytes()),
             _ => Ok(self.known()?.writer(layout).len_bytes()),
         }
     }
 
-    /// Writes the safetensors files and their index, and adds to `written` the bytes that are done.
+    /// Writes the safetensors files and their index, and adds to `written` the bytes that are done. A 4-bit base
+    /// returns what its rounding has cost.
     ///
     /// # Errors
     /// `NonFinite` naming a tensor; `Changed` if a file was written to since [`Import::inspect`]; `Io`; `Write`;
@@ -170,9 +219,12 @@ impl Import {
         layout: ImportLayout,
         sink: &mut dyn FileSink,
         written: &AtomicU64,
-    ) -> Result<(), CheckpointError> {
+    ) -> Result<Option<QuantizationError>, CheckpointError> {
+        if self.is_int4 && layout == ImportLayout::Original {
+            return self.quantizing().write(sink, written).map(Some);
+        }
         if let (ImportLayout::Original, Some(shards)) = (layout, &self.shards) {
-            return shards.copy(sink, written);
+            return shards.copy(sink, written).map(|()| None);
         }
         let model = self.known()?;
         let writer = model.writer(layout);
@@ -183,8 +235,9 @@ impl Import {
                 out.write_f32(&values)?;
                 written.fetch_add((values.len() * out.dtype().bitsize() / 8) as u64, Ordering::Relaxed);
             }
-            Ok(())
-        })
+            Ok::<_, CheckpointError>(())
+        })?;
+        Ok(None)
     }
 
     /// The whole model in memory, as f32 and in the order of [`LlamaConfig::tensor_shapes`].

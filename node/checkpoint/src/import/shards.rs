@@ -113,6 +113,7 @@ impl Shard {
             offset: (header_len + info.data_offsets.0) as u64,
             quantized: None,
             paired_rows: None,
+            scales: None,
         });
         let mut tensors: Vec<_> = tensors.collect();
         tensors.sort_by_key(|tensor| tensor.offset);

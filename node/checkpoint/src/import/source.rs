@@ -14,6 +14,7 @@ use candle_core::quantized::GgmlDType;
 use candle_core::quantized::ggml_file::qtensor_from_ggml;
 
 use crate::error::CheckpointError;
+use crate::int4::{GROUP, Group};
 use crate::tensor_files::{BLOCK_VALUES, Dtype, TensorSpec, blocks, float_width, widen};
 
 /// An open file, with the length and the time of modification that it had when it was opened.
@@ -67,6 +68,8 @@ pub(crate) struct SourceTensor {
     pub(crate) quantized: Option<GgmlDType>,
     /// The rows of a head, if they are in llama.cpp's order. See [`half_split`].
     pub(crate) paired_rows: Option<usize>,
+    /// Those of a matrix of compressed-tensors, whose own bytes are its codes.
+    pub(crate) scales: Option<Box<Self>>,
 }
 
 impl SourceTensor {
@@ -74,6 +77,7 @@ impl SourceTensor {
     fn stored_bytes(&self, values: usize) -> usize {
         match self.quantized {
             Some(format) => values / format.block_size() * format.type_size(),
+            None if self.scales.is_some() => values / 2,
             None => values * self.spec.dtype.bitsize() / 8,
         }
     }
@@ -89,8 +93,11 @@ impl SourceTensor {
 
     /// The values in Hugging Face's order, block by block. A block with NaN or infinity is an error.
     pub(crate) fn value_blocks(&self) -> impl Iterator<Item = Result<Vec<f32>, CheckpointError>> + '_ {
-        self.stored_blocks().map(|block| {
+        self.stored_blocks().enumerate().map(|(index, block)| {
             let (count, bytes) = block?;
+            if self.scales.is_some() {
+                return Ok(self.groups(index, &bytes)?.iter().flat_map(Group::weights).collect());
+            }
             let values = if let Some(format) = self.quantized {
                 let blocks = qtensor_from_ggml(format, &bytes, vec![count], &Device::Cpu)?;
                 blocks.dequantize(&Device::Cpu)?.to_vec1()?
@@ -106,6 +113,26 @@ impl SourceTensor {
                 None => values,
             })
         })
+    }
+
+    /// The type of its scales, if it already consists of symmetric 4-bit groups.
+    pub(crate) fn scale_dtype(&self) -> Option<Dtype> {
+        let of_gguf = (self.quantized == Some(GgmlDType::Q4_0)).then_some(Dtype::F16);
+        self.scales.as_ref().map(|scales| scales.spec.dtype).or(of_gguf)
+    }
+
+    /// The groups of such a tensor's stored block with this index. Larger groups repeat their scale.
+    pub(crate) fn groups(&self, block: usize, bytes: &[u8]) -> Result<Vec<Group>, CheckpointError> {
+        let Some(scales) = &self.scales else {
+            let groups: Vec<_> = bytes.as_chunks().0.iter().map(Group::from_q4_0).collect();
+            return Ok(self.paired_rows.map(|rows| half_split(&groups, rows)).unwrap_or(groups));
+        };
+        let size = self.spec.shape[1] / scales.spec.shape[1];
+        let mut values = vec![0.0; 2 * bytes.len() / size];
+        let offset = scales.offset + scales.stored_bytes(block * BLOCK_VALUES / size) as u64;
+        widen(scales.spec.dtype, &scales.file.read(offset, scales.stored_bytes(values.len()))?, &mut values);
+        let codes = bytes.as_chunks().0.iter().enumerate();
+        Ok(codes.map(|(index, codes)| Group { scale: values[index * GROUP / size], codes: *codes }).collect())
     }
 
     /// All values, as [`SourceTensor::value_blocks`] gives them.
@@ -132,7 +159,7 @@ impl SourceTensor {
         })
     }
 
-    fn refuse_unless(&self, finite: bool) -> Result<(), CheckpointError> {
+    pub(crate) fn refuse_unless(&self, finite: bool) -> Result<(), CheckpointError> {
         if finite { Ok(()) } else { Err(CheckpointError::NonFinite { name: self.spec.name.clone() }) }
     }
 
@@ -159,7 +186,7 @@ impl SourceTensor {
 
 /// Reorders the rows of one head of a q or k matrix. llama.cpp's converter pairs neighbours for Llama, and Hugging Face
 /// pairs halves: row `2i + s` becomes row `i + s · rows / 2`.
-fn half_split(head: &[f32], rows: usize) -> Vec<f32> {
+fn half_split<T: Copy>(head: &[T], rows: usize) -> Vec<T> {
     let every_other = |first| head.chunks_exact(head.len() / rows).skip(first).step_by(2);
     every_other(0).chain(every_other(1)).flatten().copied().collect()
 }

@@ -11,6 +11,9 @@ use crate::examples::{tiny_config, tiny_configs};
 use crate::tensor_files::{INDEX_FILE, named_files};
 use crate::testing::{Weights, sharded, varied_weights};
 
+#[path = "int4_tests.rs"]
+mod four_bits;
+
 type Files = BTreeMap<String, Vec<u8>>;
 
 /// A folder that is removed after the test.

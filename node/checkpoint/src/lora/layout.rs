@@ -8,7 +8,7 @@ use serde_json::json;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
 
-use super::published::{ADAPTERS, Published, check_spec};
+use super::published::{ADAPTERS, Published, check_spec, refused};
 use crate::error::CheckpointError;
 use crate::tensor_files::{Dtype, SafetensorsWriter, TensorSpec};
 
@@ -44,6 +44,34 @@ impl AdapterLayout {
             [uniform(&mut rng, rank * inputs, *inputs), vec![0.0; outputs * rank]]
         };
         self.matrices.iter().flat_map(factors).collect()
+    }
+
+    /// Fresh adapters that compute what the published ones of a `former` job do, which may have a lower rank, another
+    /// scale and fewer matrices.
+    ///
+    /// # Errors
+    /// `Adapters` or `Safetensors` if they are broken, or do not fit into these.
+    pub fn continuing(&self, former: &[u8], seed: u64) -> Result<Vec<Vec<f32>>, CheckpointError> {
+        let (mut former, mut values) = (Published::read(former)?, self.fresh(seed));
+        let spec = &former.description.lora;
+        let (rank, own_rank, factor) = (spec.rank as usize, self.spec.rank as usize, scale(spec) / scale(&self.spec));
+        if rank > own_rank {
+            return Err(refused(
+                "rank",
+                format!("at least {rank}, as the model's adapters have"),
+                own_rank.to_string(),
+            ));
+        }
+        for ((name, [outputs, inputs]), [a, b]) in self.matrices.iter().zip(values.as_chunks_mut().0) {
+            if former.has(&factor_name(name, "A")) {
+                a[..rank * inputs].copy_from_slice(&former.take(&factor_name(name, "A"), &[rank, *inputs])?);
+                let rows = former.take(&factor_name(name, "B"), &[*outputs, rank])?;
+                for (own, row) in b.chunks_mut(own_rank).zip(rows.chunks(rank)) {
+                    own.iter_mut().zip(row).for_each(|(own, value)| *own = value * factor);
+                }
+            }
+        }
+        former.finish().map(|()| values)
     }
 
     /// The values in published adapters.
@@ -87,7 +115,7 @@ pub fn scale(spec: &LoraSpec) -> f32 {
 }
 
 /// PEFT's name of the factor `A` or `B` of a module.
-pub(super) fn factor_name(module: &str, factor: &str) -> String {
+pub(crate) fn factor_name(module: &str, factor: &str) -> String {
     format!("base_model.model.{module}.lora_{factor}.weight")
 }
 

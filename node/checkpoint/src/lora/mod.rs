@@ -1,6 +1,6 @@
 //! Adapters in files: published ones, those in optimizer state, and PEFT's.
 
-mod layout;
+pub(crate) mod layout;
 mod low_rank;
 pub(crate) mod merging;
 mod peft_export;
@@ -14,4 +14,4 @@ pub use low_rank::add_low_rank;
 pub use merging::MergePrecision;
 pub use peft_export::{PeftAdapter, peft_adapter};
 pub use peft_import::read_peft;
-pub use published::{check_spec, published_spec};
+pub use published::{check_spec, effective_spec, published_spec};

@@ -1,10 +1,10 @@
 //! Adapters as a step publishes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use safetensors::tensor::{SafeTensors, TensorView};
 use starling_protocol::job::WeightDtype;
-use starling_protocol::lora::LoraSpec;
+use starling_protocol::lora::{LoraSpec, LoraTarget};
 
 use crate::error::CheckpointError;
 use crate::tensor_files::{float_width, widen};
@@ -88,6 +88,18 @@ pub(super) fn values_of(name: &str, view: &TensorView<'_>) -> Result<Vec<f32>, C
 /// `Safetensors` or `Adapters` if `bytes` are something else.
 pub fn published_spec(bytes: &[u8]) -> Result<LoraSpec, CheckpointError> {
     Ok(required_description(bytes)?.lora)
+}
+
+/// [`published_spec`] with the targets that the adapters really have. Those from PEFT all describe themselves as
+/// `all-linear`.
+///
+/// # Errors
+/// As [`published_spec`].
+pub fn effective_spec(bytes: &[u8]) -> Result<LoraSpec, CheckpointError> {
+    let (spec, factors) = (published_spec(bytes)?, SafeTensors::read_metadata(bytes)?.1.offset_keys());
+    let target = |factor: &String| LoraTarget::ALL.into_iter().find(|it| factor.rsplit('.').nth(2) == Some(it.name()));
+    let named: Option<BTreeSet<_>> = factors.iter().map(target).collect();
+    Ok(LoraSpec { targets: named.map_or(spec.targets, Vec::from_iter), ..spec })
 }
 
 fn required_description(bytes: &[u8]) -> Result<Description, CheckpointError> {

@@ -221,11 +221,15 @@ pub fn step_of(
     Ok(StepReport { left_out, checks, step_ms: start.elapsed().as_secs_f64() * 1e3, ..report })
 }
 
+/// The most tokens that a pass computes within so much memory.
+pub fn fitting_tokens(model: &dyn TrainableModel, available_bytes: u64) -> usize {
+    let fits = |tokens| model.pass_bytes(tokens) <= available_bytes;
+    (0..28).rev().map(|bit| 1 << bit).fold(0, |most, more| if fits(most + more) { most + more } else { most })
+}
+
 fn leave_out<'a>(model: &dyn TrainableModel, batch: &'a [Sample]) -> (Cow<'a, [Sample]>, Option<LeftOutSamples>) {
     let Some(available_bytes) = model.limits().activation_bytes else { return (batch.into(), None) };
-    let fits = |tokens| model.pass_bytes(tokens) <= available_bytes;
-    let most =
-        (0..28).rev().map(|bit| 1 << bit).fold(0, |most, more| if fits(most + more) { most + more } else { most });
+    let most = fitting_tokens(model, available_bytes);
     let too_long = batch.iter().map(|sample| used(&sample.loss_mask)).filter(|tokens| *tokens > most);
     let Some(tokens) = too_long.clone().max() else { return (batch.into(), None) };
     // A sample's last trained token is predicted, and not computed.

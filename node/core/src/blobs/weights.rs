@@ -103,15 +103,19 @@ impl Blobs {
         if let Some(open) = intact(&self.registry.open, manifest.hash) {
             return Ok(open);
         }
-        let mut files = NamedFiles::new();
+        let (mut files, mut files_hash, mut adapters) = (NamedFiles::new(), manifest.hash, None);
         if manifest.content == Content::Bytes {
             files.insert(single_file::NAME.into(), self.map(manifest, peers).await?);
         } else {
-            for (name, file) in self.fetch_list(manifest, peers).await?.files {
+            let mut list = self.fetch_list(manifest, peers).await?;
+            if let Some(file) = list.files.remove(WeightFiles::ADAPTERS) {
+                (files_hash, adapters) = (list.encode().1.hash, Some(Box::pin(self.fetch(&file, peers)).await?.into()));
+            }
+            for (name, file) in list.files {
                 files.insert(name, self.map(&file, peers).await?);
             }
         }
-        let open = WeightFiles::new(manifest.clone(), files);
+        let open = Arc::new(WeightFiles { manifest: manifest.clone(), files, files_hash, adapters });
         remember(&mut self.registry.open.lock(), manifest.hash, &open);
         Ok(open)
     }
@@ -159,7 +163,7 @@ impl Blobs {
     }
 
     /// [`Blobs::open_version`] with the adapters merged and the result stored, for the job that follows theirs. Every
-    /// node gets the same bytes.
+    /// node gets the same bytes. A 4-bit base keeps them as [`WeightFiles::adapters`] instead.
     ///
     /// # Errors
     /// As [`Blobs::fetch`], or [`BlobError::Patch`] if the adapters do not fit.
@@ -170,19 +174,61 @@ impl Blobs {
         peers: &[NodeId],
     ) -> Result<Arc<WeightFiles>, BlobError> {
         let ModelWeights { base, adapters, .. } = self.open_version(weights, delta, peers).await?;
-        let Some(adapters) = adapters else { return Ok(base) };
+        let Some(adapters) = adapters.filter(|_| base.manifest != *weights || base.adapters.is_none()) else {
+            return Ok(base);
+        };
         let _alone = self.registry.lock(Work::Merge(weights.hash)).await;
         if let Some(merged) = intact(&self.registry.merged, weights.hash) {
             return Ok(merged);
         }
-        let mut writer = self.writer();
-        let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut writer).map(|()| writer);
-        let writer = blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))?;
-        let merged = self.finish(writer, weights.layout()).await?;
+        let merged = if base.is_int4() {
+            Box::pin(self.put_beside(&base.manifest, adapters)).await?
+        } else {
+            let mut writer = self.writer();
+            let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut writer).map(|()| writer);
+            let writer = blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))?;
+            self.finish(writer, weights.layout()).await?
+        };
         // A single file is named by its log, and is fetched if the merge has not made it.
         let merged = self.open(if weights.content == Content::Bytes { weights } else { &merged }, peers).await?;
         remember(&mut self.registry.merged.lock(), weights.hash, &merged);
         Ok(merged)
+    }
+
+    /// Stores `adapters` as those of the 4-bit `base`, which is here, and whose files the result shares.
+    ///
+    /// # Errors
+    /// [`BlobError::Store`].
+    pub async fn put_beside(&self, base: &Manifest, adapters: Arc<[u8]>) -> Result<Manifest, BlobError> {
+        let (list, mut writer) = (self.fetch_list(base, &[]).await?, self.writer());
+        let write = move || {
+            writer.begin(WeightFiles::ADAPTERS, adapters.len() as u64)?;
+            writer.append(&adapters)?;
+            writer.finish_beside(list)
+        };
+        Ok(blocking(write).await??)
+    }
+
+    /// The adapters of a version, without fetching its base.
+    ///
+    /// # Errors
+    /// As [`Blobs::fetch`].
+    pub async fn adapters_of(
+        &self,
+        weights: &Manifest,
+        delta: Option<&DeltaManifest>,
+        peers: &[NodeId],
+    ) -> Result<Option<Vec<u8>>, BlobError> {
+        match (delta, weights.content) {
+            (Some(delta), _) => self.fetch_adapters(&delta.patch, peers).await,
+            (None, Content::Files { .. }) => {
+                match self.fetch_list(weights, peers).await?.files.get(WeightFiles::ADAPTERS) {
+                    Some(file) => self.fetch(file, peers).await.map(Some),
+                    None => Ok(None),
+                }
+            }
+            (None, _) => Ok(None),
+        }
     }
 
     /// The manifests of the files that are open.

@@ -58,7 +58,9 @@ impl Hosting {
                 drop(spawn(self.clone().measure(model.clone(), trainer)));
             }
             (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, false) => {
-                tracing::warn!(%model, ?memory, "the device is too small for the job's trainer");
+                if state.running_job().is_some() {
+                    tracing::warn!(%model, ?memory, "the device is too small for the job's trainer");
+                }
                 self.set_fitness(model, Fitness::TooSmall, &trainer);
             }
             (Fitness::TooSmall, false) | (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, true) => {}

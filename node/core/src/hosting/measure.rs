@@ -63,6 +63,9 @@ pub(crate) async fn measure(
     if let Some(tokens_per_s) = compute.rating(size) {
         return Fitness::Trains { tokens_per_s };
     }
+    // The adapters of former jobs need not fit this trainer.
+    let bare = weights.adapters.as_ref().map(|_| WeightFiles::new(weights.manifest.clone(), weights.files.clone()));
+    let weights = bare.unwrap_or(weights);
     let (maker, whole) = (compute.clone(), config.to_vec());
     let made = blocking(move || maker.stand_in(&whole)).await.ok().flatten();
     let StandIn { config, weights, share } =

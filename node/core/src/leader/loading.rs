@@ -2,6 +2,7 @@
 
 use super::Leader;
 use super::errors::TermError;
+use starling_checkpoint::ModelShape;
 use starling_compute::{ComputeError, DevicePermit, ModelWeights, StepTrainer, TrainerStart, WeightFiles};
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::job::JobSpec;
@@ -31,6 +32,13 @@ pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec)
         return Ok(Some(why));
     }
     let (config, compute) = (load_config(leader, state).await?, &leader.context.compute);
+    // The submitting node refuses this, unless the configuration has not reached it in time.
+    if job.steps > 0 && job.trainer.lora.is_none() && ModelShape::from_json(&config).is_ok_and(|shape| shape.is_int4) {
+        return Ok(Some(format!(
+            "job {} cannot fully fine-tune a 4-bit base: stop it, and set `trainer.lora`",
+            job.name
+        )));
+    }
     let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
     let size = leader.context.hosting.size_of(&leader.model, &config, base.map_or(0, |base| base.len_bytes));
     // Errors of the configuration are reported by the trainer.
@@ -40,7 +48,8 @@ pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec)
     let (needed, free) = (memory.needed_bytes >> 20, memory.free_bytes.unwrap_or_default() >> 20);
     let shortage = match compute.check_fit(size, Some(&job.trainer_spec())) {
         Err(ComputeError::Memory(shortage)) => shortage.to_string(),
-        _ => format!("takes {needed} MiB, and {free} MiB are free"),
+        Err(why) => return Ok(Some(format!("waiting for a server that can train job {}: {why}", job.name))),
+        Ok(()) => format!("takes {needed} MiB, and {free} MiB are free"),
     };
     Ok(Some(format!("waiting for a server with more memory: training job {} {shortage}", job.name)))
 }

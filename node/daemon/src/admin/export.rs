@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value};
 use starling_api::adapter_base::{BASE_KEY, GENERATION_CONFIG};
 use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER, write_file};
-use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportPart};
+use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportFormat, ExportPart};
 use starling_checkpoint::lora::{self, MergePrecision};
 use starling_checkpoint::{Conversion, LlamaConfig, Precision};
 use starling_compute::ModelWeights;
@@ -37,7 +37,7 @@ const CARD: &str = "README.md";
 type SmallFiles = BTreeMap<String, Vec<u8>>;
 
 /// Gives `files` the chat template that renders tools, and returns their chat format. Blocks.
-fn add_tools(files: &mut SmallFiles) -> Option<ChatFormat> {
+pub(super) fn add_tools(files: &mut SmallFiles) -> Option<ChatFormat> {
     let warn = |error: &anyhow::Error| {
         tracing::warn!("the export has the model's own chat template, which may render no tools: {error:#}");
     };
@@ -73,7 +73,7 @@ fn with_stop_tokens(files: &SmallFiles, format: &ChatFormat) -> Option<(String, 
 pub(super) async fn files(
     core: &NodeCore,
     model: &ModelName,
-    CheckpointQuery { part, version, dtype }: CheckpointQuery,
+    CheckpointQuery { part, version, dtype, format }: CheckpointQuery,
 ) -> Result<CheckpointFiles, AdminError> {
     let precision = match (dtype.unwrap_or_default(), part) {
         (ExportDtype::F32, _) => Precision::F32,
@@ -85,6 +85,9 @@ pub(super) async fn files(
     };
     let export = Version::named(core, model, version.as_deref()).await?;
     match part {
+        _ if format == Some(ExportFormat::Gguf) => {
+            super::export_gguf::files(&export, part, version.is_some(), dtype).await
+        }
         ExportPart::Model => export.merged(precision).await,
         ExportPart::Adapter => export.adapter().await,
         ExportPart::Base => export.base(version.is_some(), precision).await,
@@ -134,7 +137,7 @@ impl Version<'_> {
         self.hugging_face(weights, files, self.weights.layout(), precision).await
     }
 
-    async fn small_files(&self) -> Result<SmallFiles, AdminError> {
+    pub(super) async fn small_files(&self) -> Result<SmallFiles, AdminError> {
         let mut files = model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)?;
         StoredSource::take(&mut files);
         Ok(files)
@@ -145,17 +148,19 @@ impl Version<'_> {
         Card { model, version, jobs: &self.status.jobs, origin, base_card, adapter_on_origin }.text().into_bytes()
     }
 
-    /// The weights that the newest job started from, or those to which the adapters of a version that `is_named` apply.
     async fn base(self, is_named: bool, precision: Precision) -> Result<CheckpointFiles, AdminError> {
-        let mut files = self.small_files().await?;
+        let (weights, mut files) = (self.open_base(is_named).await?, self.small_files().await?);
         StoredOrigin::take(&mut files);
+        let layout = weights.base.manifest.layout();
+        self.hugging_face(weights, files, layout, precision).await
+    }
+
+    /// The weights that the newest job started from, or those to which the adapters of a version that `is_named` apply.
+    pub(super) async fn open_base(&self, is_named: bool) -> Result<ModelWeights, AdminError> {
         if is_named {
-            let ModelWeights { base, adapters, .. } = self.open().await?;
-            adapters.ok_or_else(|| {
-                AdminError::bad("version: expected none, or one that has LoRA adapters, for its base")
-            })?;
-            let layout = base.manifest.layout();
-            return self.hugging_face(base.into(), files, layout, precision).await;
+            let mut weights = self.open().await?;
+            let none = || AdminError::bad("version: expected none, or one that has LoRA adapters, for its base");
+            return weights.adapters.take().map(|_| weights).ok_or_else(none);
         }
         let base = self.status.reference.as_ref().ok_or_else(|| {
             AdminError::failed(format!(
@@ -164,7 +169,8 @@ impl Version<'_> {
             ))
         })?;
         let weights = self.core.blobs().open(base, &self.core.models().sources_of(self.model)).await;
-        self.hugging_face(weights.map_err(AdminError::failed)?.into(), files, base.layout(), precision).await
+        // Adapters on a 4-bit base hold those of former jobs, so they apply to the base without those.
+        Ok(ModelWeights { adapters: None, ..weights.map_err(AdminError::failed)?.into() })
     }
 
     /// The adapters, as PEFT loads them.
@@ -174,10 +180,8 @@ impl Version<'_> {
             let expected = "expected adapters (a job with `trainer.lora`)";
             AdminError::failed(format!("model {model}: {expected} in version {asked}, got none"))
         };
-        let published = match &self.delta {
-            Some(delta) => self.core.blobs().fetch_adapters(&delta.patch, &self.core.models().sources_of(model)).await,
-            None => Ok(None),
-        };
+        let sources = self.core.models().sources_of(model);
+        let published = self.core.blobs().adapters_of(&self.weights, self.delta.as_ref(), &sources).await;
         let (version, bytes) = match (published.map_err(|e| self.unavailable(&e))?, &self.status.optimizer_state) {
             (Some(adapters), _) => (asked, adapters),
             // Steps of former releases have their adapters in the optimizer's state.

@@ -2,6 +2,7 @@
 
 mod agents;
 mod export;
+mod export_gguf;
 pub(crate) mod jobs;
 mod members;
 mod model_card;

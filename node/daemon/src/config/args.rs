@@ -3,6 +3,7 @@
 use crate::http::settings::HttpArgs;
 use crate::serving::judge::JudgeArgs;
 use clap::{Args, Command, FromArgMatches, ValueEnum};
+use starling_api::types::jobs::Quantization;
 use std::path::PathBuf;
 
 /// How a node runs.
@@ -38,6 +39,9 @@ pub struct RunArgs {
     /// file. The name before `=` defaults to the name of the directory or file. Can be repeated.
     #[arg(long, value_name = "[NAME=]PATH")]
     pub model: Vec<String>,
+    /// Quantize the models of --model to 4 bits when they are added. Jobs then train LoRA adapters on them.
+    #[arg(long, value_name = "int4", requires = "model")]
+    pub quantize: Option<Quantization>,
     /// Server role: take a model's base weights from the Hugging Face Hub or its cache instead of from peers, if they
     /// are those of a public, ungated repository. No token is sent, and the mesh's hashes are checked.
     #[arg(long)]
@@ -114,16 +118,20 @@ impl RunArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Engine")]
 pub struct EngineArgs {
-    /// The engine for inference and training: builtin, vllm (vLLM for inference and PyTorch for training), or auto.
-    /// auto selects vllm with --engine-python, or if `starling engine install` has run, there is an NVIDIA GPU and
-    /// --device is auto or cuda.
-    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm")]
+    /// The engine: builtin, vllm (vLLM for inference and PyTorch for training), llama.cpp (for inference, while the
+    /// built-in engine trains on the CPU), or auto. auto selects vllm with --engine-python, or if `starling engine
+    /// install` has run, there is an NVIDIA GPU and --device is auto or cuda. If llama.cpp is installed, auto gives it
+    /// the models that it serves better.
+    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm|llama.cpp")]
     pub engine: String,
+    /// The directory with your own build of libllama, in place of the one from `starling engine install llama.cpp`.
+    #[arg(long, value_name = "DIR")]
+    pub llama_cpp_lib: Option<PathBuf>,
     /// The Python of your own environment with vLLM, PyTorch, transformers and PEFT, in place of the one from
     /// `starling engine install`.
     #[arg(long, value_name = "PATH")]
     pub engine_python: Option<PathBuf>,
-    /// The precision in which vLLM and PyTorch compute. f32 takes twice the memory.
+    /// The precision in which vLLM, PyTorch and llama.cpp compute. f32 takes twice the memory.
     #[arg(long, default_value = "bf16", value_name = "bf16|f32")]
     pub engine_dtype: String,
     /// A further flag for `vllm serve`, such as --vllm-flag=--kv-cache-dtype=fp8. It may be repeated, and overrides

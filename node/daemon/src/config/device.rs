@@ -1,5 +1,6 @@
 //! The device of a node, for its record and for the engine.
 
+use crate::config::llama_cpp;
 use crate::config::settings::RunSettings;
 use crate::lifecycle::run::COMPUTE_NICE;
 use anyhow::{Context, anyhow};
@@ -8,8 +9,9 @@ use starling_api::types::nodes::describe_device;
 use starling_compute::{Compute, TrainerOptions, WeightFormat};
 use starling_engine::device::{self, Probe};
 use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, LocalCompute, SharedBases};
-use starling_external::{EngineChoice, ExternalCompute, ExternalOptions, VllmFlags};
-use starling_protocol::record::Role;
+use starling_external::{Driver, EngineChoice, ExternalCompute, ExternalOptions, VllmFlags, pinned_gpus};
+use starling_llama::WithLlama;
+use starling_protocol::record::{DeviceRecord, Role};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -25,8 +27,43 @@ pub struct Opened {
     pub trainer_free_bytes: u64,
 }
 
-/// Chooses the engine, and opens its device. `directory` is that of the external engines.
+/// Chooses the engines, and opens their device. `directory` is that of the external engines.
 pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<(Opened, Arc<dyn Compute>)> {
+    let llama = match llama_cpp::find(settings, directory) {
+        Err(error) if llama_cpp::is_required(settings) => return Err(BadInput::wrap(anyhow!("--engine: {error}"))),
+        found => found.inspect_err(|error| tracing::warn!("llama.cpp is installed, but stays unused: {error}")),
+    };
+    let (mut opened, training) = start_training_engine(settings, directory)?;
+    let has_vllm = training.capabilities().takes_other_architectures;
+    let Ok(Some((options, gpu))) = llama else {
+        if llama.is_ok()
+            && !has_vllm
+            && settings.engine == EngineChoice::Auto
+            && settings.device != DeviceChoice::Cpu
+            && settings.roles.contains(&Role::Server)
+        {
+            advise(&opened);
+        }
+        return Ok((opened, training));
+    };
+    if let Some(gpu) = gpu.as_ref().filter(|_| !has_vllm && opened.device.is_cpu()) {
+        let name = format!("{} {}", gpu.backend, gpu.name);
+        opened.probe.record = DeviceRecord { name, memory_bytes: gpu.total_bytes, ..DeviceRecord::default() };
+    }
+    // Each model's engine has a class of its own.
+    opened.probe.record.numeric_class.clear();
+    Ok((opened, Arc::new(WithLlama::new(training, llama_cpp::preference(settings, has_vllm), options, gpu.as_ref()))))
+}
+
+fn advise(opened: &Opened) {
+    let of_vllm = pinned_gpus(&Driver::list()).unwrap_or_default();
+    if !opened.device.is_cpu() || opened.device.unused_gpu().is_some() || !of_vllm.is_empty() {
+        tracing::warn!("{}", llama_cpp::advice(&of_vllm));
+    }
+}
+
+/// The built-in engine, or vLLM with PyTorch.
+fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Result<(Opened, Arc<dyn Compute>)> {
     let choice = if settings.roles.contains(&Role::Server) { settings.engine_choice() } else { EngineChoice::Builtin };
     let selected = starling_external::select(choice, settings.engine_python.as_deref(), directory);
     let Some(mut installation) = selected.context("--engine").map_err(BadInput::wrap)? else {
@@ -64,7 +101,8 @@ pub fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
         let probe = device::probe(&device)?;
         return Ok(Opened { device, trainer_free_bytes: probe.memory_free_bytes, probe });
     }
-    let choice = settings.device;
+    // llama.cpp takes all of its GPU.
+    let choice = if settings.engine == EngineChoice::LlamaCpp { DeviceChoice::Cpu } else { settings.device };
     let mut opened = choice.open_nicely(COMPUTE_NICE).map_err(|e| match e {
         DeviceError::NoCuda | DeviceError::Absent { .. } | DeviceError::Gpu(_) => {
             BadInput::wrap(anyhow!("--device: {e}"))
@@ -80,7 +118,7 @@ pub fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
     }
     if let Some(unused) = opened.unused_gpu() {
         tracing::warn!("this machine has a GPU, which stays unused: {}", unused.why);
-    } else if settings.device == DeviceChoice::Auto && opened.is_cpu() {
+    } else if choice == DeviceChoice::Auto && opened.is_cpu() {
         let why = device::no_gpu();
         if Path::new(NVIDIA_DRIVER).exists() {
             tracing::warn!("this machine has an NVIDIA GPU, which stays unused: {why}");

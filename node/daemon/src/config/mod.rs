@@ -6,5 +6,6 @@ pub mod external;
 pub mod gpus;
 pub mod hours;
 pub mod listening;
+pub mod llama_cpp;
 pub mod refusal;
 pub mod settings;

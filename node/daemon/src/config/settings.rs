@@ -12,6 +12,7 @@ use crate::serving::services::Services;
 use anyhow::{Context, anyhow, bail};
 use libp2p::Multiaddr;
 use starling_agents::RunnerConfig;
+use starling_api::types::jobs::Quantization;
 use starling_api::units::{parse_bytes, parse_rate, parse_time};
 use starling_compute::WeightFormat;
 use starling_engine::DeviceChoice;
@@ -75,6 +76,9 @@ pub struct RunSettings {
     pub engine: EngineChoice,
     /// The operator's own environment for vLLM and PyTorch.
     pub engine_python: Option<PathBuf>,
+    pub llama_cpp_lib: Option<PathBuf>,
+    /// The format in which the models of `bring` are stored.
+    pub quantize: Option<Quantization>,
     /// The precision in which vLLM and PyTorch compute.
     pub engine_dtype: WeightDtype,
     pub vllm_flags: VllmFlags,
@@ -142,13 +146,17 @@ impl RunSettings {
         }
         let agent = agents::runner(&args.agents, data, http.listen).map_err(|e| Refused::Agents.mark(e))?;
         let engine = args.engine.engine.parse().context("--engine")?;
-        if engine == EngineChoice::Builtin && args.engine.engine_python.is_some() {
-            bail!("--engine-python: not with --engine builtin, which needs no Python");
+        let is_without_vllm = matches!(engine, EngineChoice::Builtin | EngineChoice::LlamaCpp);
+        if is_without_vllm && args.engine.engine_python.is_some() {
+            bail!("--engine-python: not with --engine {engine}, which needs no Python");
         }
         let mut gpus = GpuSettings::new(&args.engine.gpus)?;
         let engine = if engine == EngineChoice::Auto && gpus.is_given() { EngineChoice::Vllm } else { engine };
-        if engine == EngineChoice::Builtin && gpus.is_given() {
-            bail!("--engine builtin: expected one device, got options for several GPUs or machines, which need vLLM");
+        if matches!(engine, EngineChoice::Builtin | EngineChoice::Vllm) && args.engine.llama_cpp_lib.is_some() {
+            bail!("--llama-cpp-lib: expected --engine auto or llama.cpp, got {engine}");
+        }
+        if is_without_vllm && gpus.is_given() {
+            bail!("--engine {engine}: expected one device, got options for several GPUs or machines, which need vLLM");
         }
         gpus.numbers = gpus.numbers.or_else(|| Some(vec![args.device.strip_prefix("cuda:")?.parse().ok()?]));
         // Whoever names the address has made the router forward a port.
@@ -183,6 +191,8 @@ impl RunSettings {
             engine,
             gpus,
             engine_python: args.engine.engine_python.clone(),
+            llama_cpp_lib: args.engine.llama_cpp_lib.clone(),
+            quantize: args.quantize,
             engine_dtype: engine_dtype(&args.engine.engine_dtype).context("--engine-dtype")?,
             vllm_flags: VllmFlags::new(&args.engine.vllm_flag)?,
             threads: args.threads.unwrap_or(cores).clamp(1, 256),

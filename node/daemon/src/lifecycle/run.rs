@@ -26,7 +26,7 @@ use futures::future::OptionFuture;
 use libp2p::Multiaddr;
 use starling_agents::{ModelApi, Network, RunError, Runner};
 use starling_api::data_dir::{DataDir, Running};
-use starling_api::types::jobs::SourcePart;
+use starling_api::types::jobs::{Quantization, SourcePart};
 use starling_api::types::nodes::describe_device;
 use starling_api::{BadInput, wall_clock};
 use starling_bootstrap::identity::{Ed25519Verifier, Identity};
@@ -73,7 +73,7 @@ pub async fn run(
     doctor: admin::Doctor,
 ) -> anyhow::Result<()> {
     let mut signals = Signals::new()?;
-    let to_bring = settings.bring.clone();
+    let (to_bring, quantize) = (settings.bring.clone(), settings.quantize);
     let started = tokio::select! {
         biased;
         started = Box::pin(start(&data, settings, ticket, doctor)) => started,
@@ -81,7 +81,7 @@ pub async fn run(
     };
     let (parts, arrivals) = started?;
     let bringing = async {
-        bring(&parts.core, &to_bring, &arrivals).await?;
+        bring(&parts.core, &to_bring, quantize, &arrivals).await?;
         std::future::pending().await
     };
     let outcome = tokio::select! {
@@ -283,9 +283,14 @@ fn tell_of_upgrade() -> impl FnMut(usize, usize) {
 }
 
 /// Creates the models of `--model` that neither this node's store nor the mesh has.
-async fn bring(core: &Arc<NodeCore>, models: &[(ModelName, PathBuf)], arrivals: &Arrivals) -> anyhow::Result<()> {
+async fn bring(
+    core: &Arc<NodeCore>,
+    models: &[(ModelName, PathBuf)],
+    quantize: Option<Quantization>,
+    arrivals: &Arrivals,
+) -> anyhow::Result<()> {
     for (model, path) in models {
-        if bring_one(core, model, path, arrivals).await? {
+        if bring_one(core, model, path, quantize, arrivals).await? {
             tracing::info!(%model, path = %path.display(), "the model is on the mesh");
         } else {
             tracing::info!(%model, "the mesh has this model already");
@@ -300,14 +305,20 @@ async fn bring(core: &Arc<NodeCore>, models: &[(ModelName, PathBuf)], arrivals: 
 }
 
 /// Whether `model` had to be created.
-async fn bring_one(core: &Arc<NodeCore>, model: &ModelName, path: &Path, arrivals: &Arrivals) -> anyhow::Result<bool> {
+async fn bring_one(
+    core: &Arc<NodeCore>,
+    model: &ModelName,
+    path: &Path,
+    quantize: Option<Quantization>,
+    arrivals: &Arrivals,
+) -> anyhow::Result<bool> {
     let is_known = || core.models().get(model).is_some() || core.groups().state(model).is_some();
     // After a restart the model is in this node's store.
     if is_known() {
         return Ok(false);
     }
     arrivals.enter(model, Stage::Reading);
-    let new = NewModel::read(core, arrivals, model, path).await;
+    let new = NewModel::read(core, arrivals, model, path, quantize).await;
     // Meanwhile gossip may have told of the mesh's models.
     if is_known() {
         return Ok(false);

@@ -52,7 +52,7 @@ pub(crate) fn add_tools_to_template(files: &mut BTreeMap<String, Vec<u8>>) -> an
 }
 
 /// The model's status, from this node's group or from a node that is in it.
-async fn status(core: &NodeCore, model: &ModelName) -> Result<ModelStatus, String> {
+pub(crate) async fn status(core: &NodeCore, model: &ModelName) -> Result<ModelStatus, String> {
     let here = core.model_status(model);
     if here.member {
         return Ok(here);

@@ -7,10 +7,13 @@ use super::origin::StoredOrigin;
 use super::source::StoredSource;
 use anyhow::{Context, ensure};
 use starling_api::checkpoint::write_file;
-use starling_api::types::jobs::HubOrigin;
+use starling_api::types::jobs::{HubOrigin, Quantization};
 use starling_checkpoint::lora::{self, MergePrecision};
 use starling_checkpoint::tensor_files::SINGLE_FILE;
-use starling_checkpoint::{CheckpointError, Import, ImportLayout, companions};
+use starling_checkpoint::{
+    CheckpointError, Conversion, Import, ImportLayout, Precision, QuantizationError, companions,
+};
+use starling_compute::WeightFiles;
 use starling_core::NodeCore;
 use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
@@ -51,6 +54,11 @@ pub(crate) struct NewModel {
     small_files: BTreeMap<String, Vec<u8>>,
     origin: Option<HubOrigin>,
     has_adapter: bool,
+    /// Set for a 4-bit base.
+    pub(crate) quantization: Option<QuantizationError>,
+    /// The files of a 4-bit base that has been stored with its adapter, in place of `weights`. They are open, so the
+    /// collector leaves them alone.
+    stored: Option<Arc<WeightFiles>>,
 }
 
 impl NewModel {
@@ -61,15 +69,17 @@ impl NewModel {
         arrivals: &Arrivals,
         model: &ModelName,
         path: &Path,
+        quantize: Option<Quantization>,
     ) -> Result<Self, ImportError> {
         let (from, has_other_engine) = (path.to_owned(), core.hosting().capabilities().takes_other_architectures);
-        let import = blocking(move || inspect(&from, has_other_engine)).await.map_err(ImportError::failed)?;
+        let import = blocking(move || inspect(&from, has_other_engine, quantize)).await.map_err(ImportError::failed)?;
         let import = Arc::new(import.map_err(|e| ImportError::refused(path, e))?);
         if !core.has(Role::Server) {
             return Err(ImportError::failed(CreateModelError::NotAServer));
         }
-        // Former releases cannot compute an unknown architecture in any layout.
-        let layout = || if import.config().is_ok() { core.layout_for_new_model() } else { Layout::Files };
+        // Former releases cannot compute an unknown architecture or a 4-bit base in any layout.
+        let layout =
+            || if import.config().is_ok() && !import.is_int4() { core.layout_for_new_model() } else { Layout::Files };
         let first = layout();
         let new = Self::write(core, arrivals, model, path, &import, first).await?;
         // A node that has just joined may hear of the servers of a former release only while it writes.
@@ -99,9 +109,12 @@ impl NewModel {
         core.blobs().check_room(len_bytes).await.map_err(|e| ImportError::refused(path, e))?;
         let mut weights = core.blobs().writer();
         let (import, written) = (import.clone(), arrivals.count(model, len_bytes));
-        let write = move || import.write(form, &mut weights, &written).map(|()| weights);
+        let write = move || import.write(form, &mut weights, &written).map(|error| (weights, error));
         match blocking(write).await.map_err(ImportError::failed)? {
-            Ok(weights) => Ok(Self::new(weights, layout, small_files)),
+            Ok((weights, quantization)) => {
+                quantization.iter().for_each(|error| tracing::info!(%model, "{error}"));
+                Ok(Self { quantization, ..Self::new(weights, layout, small_files) })
+            }
             Err(e @ CheckpointError::Write { .. }) => Err(ImportError::failed(e)),
             Err(e) => Err(ImportError::refused(path, e)),
         }
@@ -116,7 +129,7 @@ impl NewModel {
     }
 
     fn new(weights: FilesWriter, layout: Layout, small_files: BTreeMap<String, Vec<u8>>) -> Self {
-        Self { weights, layout, small_files, origin: None, has_adapter: false }
+        Self { weights, layout, small_files, origin: None, has_adapter: false, quantization: None, stored: None }
     }
 
     pub(crate) fn with_origin(self, origin: Option<HubOrigin>) -> Self {
@@ -138,11 +151,18 @@ impl NewModel {
         blocking(apply).await.map_err(ImportError::failed)?.map_err(|e| ImportError::refused(dir, e))
     }
 
-    /// The model with `adapters` merged into its weights. The collector deletes those from before.
+    /// The model with `adapters` merged into its weights, or beside a 4-bit base. The collector deletes those from before.
     pub(crate) async fn merged(self, core: &NodeCore, adapters: Vec<u8>) -> Result<Self, ImportError> {
         let base = core.blobs().finish(self.weights, self.layout).await.map_err(ImportError::failed)?;
         let base = core.blobs().open(&base, &[]).await.map_err(ImportError::failed)?;
         let mut weights = core.blobs().writer();
+        if base.is_int4() {
+            let fits = Conversion::new(&base.files, Some((&adapters, MergePrecision::Base)), Precision::Own);
+            fits.map_err(|e| ImportError::Refused(e.into()))?;
+            let stored = core.blobs().put_beside(&base.manifest, adapters.into()).await.map_err(ImportError::failed)?;
+            let stored = core.blobs().open(&stored, &[]).await.map_err(ImportError::failed)?;
+            return Ok(Self { weights, stored: Some(stored), has_adapter: true, ..self });
+        }
         let merge = move || {
             lora::merge_files(&base.files, &adapters, MergePrecision::Described, &mut weights).map(|()| weights)
         };
@@ -155,17 +175,22 @@ impl NewModel {
 
     /// Makes the weights durable, and creates `model` on the mesh.
     pub(crate) async fn create(mut self, core: &Arc<NodeCore>, model: &ModelName) -> Result<(), String> {
-        let weights = core.blobs().finish(self.weights, self.layout).await.map_err(|e| e.to_string())?;
+        let weights = match &self.stored {
+            Some(stored) => stored.manifest.clone(),
+            None => core.blobs().finish(self.weights, self.layout).await.map_err(|e| e.to_string())?,
+        };
+        let is_unchanged = !self.has_adapter && self.quantization.is_none();
         if let Some(hub) = self.origin {
-            StoredOrigin { hub, weights: (!self.has_adapter).then_some(weights.hash) }.add_to(&mut self.small_files);
+            StoredOrigin { hub, weights: is_unchanged.then_some(weights.hash) }.add_to(&mut self.small_files);
         }
         core.create_model(model, weights, self.small_files).await.map_err(|e| e.to_string())
     }
 }
 
 /// Reads all but the weights. A model without a working chat format is refused now, not at its first request.
-fn inspect(path: &Path, has_other_engine: bool) -> anyhow::Result<Import> {
+fn inspect(path: &Path, has_other_engine: bool, quantize: Option<Quantization>) -> anyhow::Result<Import> {
     let import = Import::inspect_for(path, has_other_engine)?;
+    let import = if quantize.is_some() { import.into_int4()? } else { import };
     let checked = check_chat_format(path, &import.small_files(ImportLayout::Original));
     match import.config() {
         Ok(_) => checked?,

@@ -10,7 +10,7 @@ const FILE: &str = "starling_origin.json";
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StoredOrigin {
     pub(crate) hub: HubOrigin,
-    /// The hash of the repository's own weights in the mesh; none if an adapter was merged into them.
+    /// The hash of the repository's own weights in the mesh; none if they were quantized, or got an adapter.
     pub(crate) weights: Option<Hash>,
 }
 

@@ -14,10 +14,7 @@ const ADDRESS_SPACE_LEN_BYTES: libc::rlim_t = 5 << 28;
 /// This binary with the command that renders.
 #[must_use]
 pub fn program() -> RenderProgram {
-    // On Linux this path works even after another version has replaced the file on the disk.
-    let this = if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() };
-    let this = this.unwrap_or_else(|_unknown| "starling".into());
-    RenderProgram(vec![this.into_os_string(), COMMAND.into()])
+    RenderProgram(vec![starling_machine::own_program().into_os_string(), COMMAND.into()])
 }
 
 /// Renders for a node until that ends; `None` if the program was started with another command. Call it before anything

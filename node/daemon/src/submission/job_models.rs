@@ -11,7 +11,7 @@ use crate::serving::source::{Likeness, StoredSource};
 use crate::serving::{embedded, model_files};
 use starling_api::EMBEDDED_MODEL;
 use starling_api::types::jobs::{ModelOrigin, ModelSource, SourcePart, Submission};
-use starling_checkpoint::{Import, companions, lora};
+use starling_checkpoint::{Import, companions, int4, lora};
 use starling_core::NodeCore;
 use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
@@ -88,8 +88,10 @@ impl<'a> JobModel<'a> {
         node: &Node,
         merged: WeightDtype,
         warnings: &mut Vec<String>,
+        notes: &mut Vec<String>,
     ) -> Result<bool, AdminError> {
         if self.exists(node).await? {
+            warnings.extend(self.check_quantization(node).await?);
             warnings.extend(self.check_source(node).await?);
             return Ok(false);
         }
@@ -98,7 +100,12 @@ impl<'a> JobModel<'a> {
             Some(path) => {
                 super::paths::check_visible(&format!("{field}.path"), path)?;
                 let _told = node.arrivals.begin(self.name, path);
-                NewModel::read(core, &node.arrivals, self.name, path).await
+                NewModel::read(core, &node.arrivals, self.name, path, self.source.quantize).await
+            }
+            None if self.source.quantize.is_some() => {
+                return Err(AdminError::bad(format!(
+                    "{field}.quantize: expected a `{field}.path` to quantize, got none"
+                )));
             }
             None => NewModel::embedded(core).await,
         };
@@ -107,12 +114,29 @@ impl<'a> JobModel<'a> {
             ImportError::Failed(e) => AdminError::failed(format!("{e:#}")),
         };
         let mut new = new.map_err(|e| refused("path", e))?.with_origin(self.source.hub.clone());
+        notes.extend(new.quantization.iter().map(|error| format!("{field}: {error}")));
         if let Some((adapter, dir)) = adapter.zip(self.source.adapter.as_ref()) {
             new = new.with_files_of(dir).await.map_err(|e| refused("adapter", e))?;
             new = new.merged(core, adapter).await.map_err(|e| refused("adapter", e))?;
         }
         let new = new.with_source(StoredSource::of(self.parts(), self.source.hub.clone()).await);
         new.create(core, self.name).await.map(|()| true).map_err(AdminError::failed)
+    }
+
+    /// Refuses `quantize` for a model that the mesh has unquantized. Returns a warning in the opposite case.
+    async fn check_quantization(self, node: &Node) -> Result<Option<String>, AdminError> {
+        let (Self { field, name, .. }, is_asked) = (self, self.source.quantize.is_some());
+        if !is_asked && self.parts().is_empty() {
+            return Ok(None);
+        }
+        let config = with_leader(|| model_files::fetch_one(&node.core, name, "config.json")).await?;
+        match (is_asked, super::int4::is_declared(&config)) {
+            (true, false) => Err(AdminError::conflict(format!(
+                "{field}.quantize: the mesh's {name} is not quantized; give the 4-bit model another `{field}.name`"
+            ))),
+            (false, true) => Ok(Some(format!("{field}: the job uses the mesh's {name}, which has a 4-bit base"))),
+            _ => Ok(None),
+        }
     }
 
     fn parts(self) -> Vec<SourcePart> {
@@ -189,14 +213,18 @@ impl<'a> JobModel<'a> {
             return Err(AdminError::failed(CreateModelError::NotAServer));
         }
         let refused = |why: String| AdminError::bad(format!("{field}: {}: {why}", hub.repository));
-        let config = files.get("config.json").map_or(&[][..], Vec::as_slice);
+        let (mut config, mut len_bytes) = (files.get("config.json").cloned().unwrap_or_default(), hub.len_bytes);
+        if self.source.quantize.is_some() {
+            (config, len_bytes) = int4::estimate(&config, len_bytes).map_err(|e| refused(e.to_string()))?;
+        }
+        let config = &config;
         if matches!(Architecture::of(self.name, config)?, Architecture::Builtin(_))
             || core.hosting().capabilities().takes_other_architectures
         {
-            let fits = core.hosting().check_fit(self.name, config, hub.len_bytes);
+            let fits = core.hosting().check_fit(self.name, config, len_bytes);
             fits.map_err(|e| refused(format!("this server cannot serve the model: {e}")))?;
         }
-        core.blobs().check_room(hub.len_bytes).await.map_err(|e| refused(e.to_string()))?;
+        core.blobs().check_room(len_bytes).await.map_err(|e| refused(e.to_string()))?;
         if !files.contains_key("tokenizer.json") {
             return Err(refused("expected a tokenizer.json, got none".into()));
         }

@@ -3,6 +3,7 @@
 
 mod architecture;
 mod capacity;
+mod int4;
 mod job_models;
 mod paths;
 mod rows;
@@ -61,21 +62,22 @@ pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChec
             "warm_start: expected a supervised job of the same model without strangers, got another",
         ));
     }
+    int4::check_import(s).await?;
     Ok(JobChecked { model: s.spec.model.clone(), warnings: job_models::check(node, s).await? })
 }
 
 /// Puts a job into its model's log, behind its warm start; creates the models that the mesh lacks.
 pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitReport, AdminError> {
     let (core, JobChecked { model, warnings: of_models }) = (&node.core, check_job(node, &mut s).await?);
-    let rows::Tokenized { submission: mut s, mut warnings, notes } = rows::prepare(node, s).await?;
+    let rows::Tokenized { submission: mut s, mut warnings, mut notes } = rows::prepare(node, s).await?;
     warnings.extend(of_models);
-    let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype, &mut warnings).await?;
+    let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
     if let Some(stage) = &mut s.warm_start {
         prepare(core, &mut stage.spec, stage.chooses_learning_rate, &mut warnings).await?;
     }
     prepare(core, &mut s.spec, s.chooses_learning_rate, &mut warnings).await?;
     if let Some(teacher) = JobModel::teacher(&s) {
-        teacher.create(node, s.spec.trainer.dtype, &mut warnings).await?;
+        teacher.create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
     }
     let mut warm_start = None;
     if let Some(stage) = s.warm_start {
@@ -120,6 +122,9 @@ async fn prepare(
         true => Some(with_leader(config).await?),
         false => tokio::time::timeout(CONFIG_WITHIN, config()).await.ok().and_then(Result::ok),
     };
+    if config.as_deref().is_some_and(int4::is_declared) {
+        int4::check_job(core, spec).await?;
+    }
     let Some(architecture) = config.map(|config| Architecture::of(&model, &config)).transpose()? else { return Ok(()) };
     if chooses_learning_rate {
         let choose = if spec.supervised { supervised_learning_rate } else { learning_rate };

@@ -117,3 +117,16 @@ fn what_does_not_fit_is_named_with_what_helps() {
     assert!(refused(&["--gpus", "8x80GB", "--tensor-parallel-size", "3"]).contains("32 attention heads, got 3"));
     assert!(refused(&["--gpus", "2x80GB", "--train-gpus", "2"]).contains("expected to divide 2 GPUs"));
 }
+
+#[test]
+fn qwen3_8b_in_4_bits_is_served_on_8_gb_and_trained_on_12() {
+    for (card, work, least) in [("8GB", Work::LlamaCpp, 8192), ("12GB", Work::Lora, 2048), ("16GB", Work::Lora, 8192)] {
+        let found = QWEN3_8B.plans(&["--gpus", card, "--quantize", "int4"]).unwrap();
+        assert!(found.plans.iter().any(|plan| plan.work == work && plan.tokens >= least), "{found}");
+        assert_eq!(found.trains(), work == Work::Lora, "{found}");
+    }
+    let unquantized = QWEN3_8B.plans(&["--gpus", "12GB"]).unwrap().to_string();
+    assert!(unquantized.contains("with `model.quantize = \"int4\"`"), "{unquantized}");
+    let sharded = QWEN3_8B.plans(&["--gpus", "4x12GB", "--quantize", "int4", "--train-gpus", "2"]).unwrap_err();
+    assert!(sharded.to_string().contains("expected one rank for a 4-bit base, got 2"), "{sharded}");
+}

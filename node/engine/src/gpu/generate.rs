@@ -17,7 +17,7 @@ use crate::infer::kv::{Blocks, KvCache, Room};
 use crate::infer::runner::{PassOutput, Segment};
 use crate::infer::slots::Slots;
 use crate::kernels::attention::BLOCK;
-use crate::sampling::{Draw, PlainDraw};
+use starling_compute::draw::{Draw, PlainDraw};
 
 /// Most rows that are computed together; longer passes are cut.
 pub(super) const ROWS_MAX: usize = 1024;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_compute::{Constraint, EngineError};
 
-use crate::sampling::{Draw, Sampler};
+use starling_compute::draw::{Draw, Sampler};
 
 /// Time that the loop waits for a mask when it has nothing else to do, before it looks for new requests.
 const MASK_WAIT: Duration = Duration::from_millis(1);

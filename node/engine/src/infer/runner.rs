@@ -21,8 +21,8 @@ use crate::gpu::vulkan::{Vulkan, VulkanMemory};
 use crate::gpu::{Gpu as _, known};
 use crate::kernels::Arithmetic;
 use crate::params::rope_table;
-use crate::sampling::{Draw, PlainDraw};
 use crate::weights::Weights;
+use starling_compute::draw::{Draw, PlainDraw};
 
 /// The next tokens of one sequence.
 #[derive(Clone, Copy, Debug)]

@@ -30,10 +30,10 @@ use super::masks::{Drawn, Grammar};
 use super::runner::{PassOutput, Prepared, Runner, Segment};
 use crate::kernels::attention::BLOCK;
 use crate::par;
-use crate::sampling::{Draw, PlainDraw, Sampler};
 use chunking::Chunking;
 pub(crate) use scoring::ScoreJob;
 use scoring::Scoring;
+use starling_compute::draw::{Draw, PlainDraw, Sampler};
 
 /// A request in the queue.
 pub(crate) struct Job {

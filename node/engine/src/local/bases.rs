@@ -17,6 +17,7 @@ pub struct SharedBases(Arc<Mutex<Vec<ParsedBase>>>);
 struct ParsedBase {
     /// Compared by address: files that were repaired and mapped again have the same manifest.
     files: Weak<WeightFiles>,
+    files_hash: Hash,
     config_hash: Hash,
     config: LlamaConfig,
     weights: WeakBase,
@@ -30,8 +31,12 @@ impl SharedBases {
     ) -> Result<(LlamaConfig, Weights), CheckpointError> {
         let (mut parsed, config_hash) = (self.0.lock(), Hash::of(config_json));
         parsed.retain(|base| base.weights.upgrade().is_some());
-        let known =
-            parsed.iter().find(|base| base.files.as_ptr() == Arc::as_ptr(files) && base.config_hash == config_hash);
+        // Between jobs, a 4-bit base gets other adapters and keeps its files.
+        let is_same = |base: &ParsedBase| {
+            base.files.as_ptr() == Arc::as_ptr(files)
+                || files.adapters.is_some() && base.files_hash == files.files_hash && base.weights.is_intact()
+        };
+        let known = parsed.iter().find(|base| is_same(base) && base.config_hash == config_hash);
         if let Some(shared) = known.and_then(|base| Some((base.config.clone(), base.weights.upgrade()?))) {
             return Ok(shared);
         }
@@ -39,6 +44,7 @@ impl SharedBases {
         let weights = Weights::from_files(&config, &files.files)?;
         parsed.push(ParsedBase {
             files: Arc::downgrade(files),
+            files_hash: files.files_hash,
             config_hash,
             config: config.clone(),
             weights: weights.downgrade(),

@@ -9,7 +9,7 @@ use crate::memory::{Load, MemoryPlan};
 use crate::{ComputeDevice, Device, InferenceEngine, InferenceOptions, Weights};
 use parking_lot::Mutex;
 use starling_checkpoint::tensor_files::Dtype;
-use starling_checkpoint::{LlamaConfig, declared_dtype};
+use starling_checkpoint::{LlamaConfig, ModelShape, declared_dtype};
 use starling_compute::{
     Compute, ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelSize, ModelWeights, Outlook,
     ScoreRequest, ScoreSink, SmallFiles, StandIn, StepTrainer, TokenSink, TrainerConfig, TrainerHealth, TrainerOptions,
@@ -45,8 +45,9 @@ impl LocalCompute {
     /// When the engine does not accept the configuration.
     pub fn plan<T>(&self, size: ModelSize<'_>, look: impl FnOnce(MemoryPlan<'_>) -> T) -> Result<T, ComputeError> {
         let model = &config_of(size.config)?;
-        // The files may hold a tied matrix twice. The engine widens f16 weights to f32.
-        let is_half = size.weights_len_bytes < model.parameter_count() / 2 * 7;
+        // The files may hold a tied matrix twice. The engine widens f16 and 4-bit weights to f32.
+        let is_half = size.weights_len_bytes < model.parameter_count() / 2 * 7
+            && !ModelShape::from_json(size.config).is_ok_and(|shape| shape.is_int4);
         let stored_bytes = if is_half && declared_dtype(size.config) != Some(Dtype::F16) { 2 } else { 4 };
         let plan = MemoryPlan { model, stored_bytes, device: &self.device, inference: &self.inference };
         let mut inference = self.inference.clone();

@@ -38,6 +38,9 @@ pub(super) fn build(
     let has_adapters = options.lora.is_some();
     let (config, base) = parsed("weights", &start.weights.base)?;
     let mut trainer = Trainer::new(config, &base, options, &device).map_err(ComputeError::train("trainer"))?;
+    if let Some(former) = &start.weights.base.adapters {
+        trainer.continue_adapters(former).map_err(ComputeError::train("the adapters of former jobs"))?;
+    }
     match &start.optimizer_state {
         Some(state) if !has_adapters && lora::has_adapters(state.first()) => {
             tracing::info!("optimizer starts without moments: those at hand belong to a former job's adapters");
@@ -51,7 +54,7 @@ pub(super) fn build(
     if let Some(adapters) = &start.weights.adapters {
         trainer.load_adapters(adapters).map_err(ComputeError::train("adapters"))?;
     }
-    if let Some(reference) = &start.reference {
+    if let Some(reference) = start.reference.as_ref().filter(|reference| reference.adapters.is_none()) {
         let (_, reference) = parsed("reference weights", reference)?;
         trainer.set_reference(&reference).map_err(ComputeError::train("reference weights"))?;
     }

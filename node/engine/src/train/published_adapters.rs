@@ -34,6 +34,19 @@ impl Trainer {
         Ok(Some(adapters.layout.in_files().publish(self.options.adapter_dtype, self.options.dtype, &values, &[])?))
     }
 
+    /// Starts from what former jobs have trained on a 4-bit base, which is also the reference policy.
+    ///
+    /// # Errors
+    /// `Adapters` or `Safetensors`.
+    pub fn continue_adapters(&mut self, former: &[u8]) -> Result<(), TrainError> {
+        let Some(frozen) = &self.adapters else { return Ok(()) };
+        let values =
+            frozen.layout.shaped(frozen.layout.in_files().continuing(former, self.options.seed)?, &self.device)?;
+        self.reference = Some(frozen.base.with_adapters(&self.cfg, former)?);
+        self.slots.iter_mut().zip(values).for_each(|(slot, value)| slot.value = value);
+        Ok(())
+    }
+
     /// Goes on from published adapters. What rounding took from them comes from the optimizer's state, if that was
     /// loaded before: where it rounds to the published value, its own one counts.
     ///

@@ -2,7 +2,7 @@
 
 use candle_core::{CpuStorage, DType, Device, Result, Storage, Tensor};
 use starling_checkpoint::bf16::round_to_bf16;
-use starling_checkpoint::tensor_files::{Dtype, StoredTensor, blocks, widen};
+use starling_checkpoint::tensor_files::{Dtype, StoredTensor, blocks};
 
 /// Values that are scanned at a time; a first-level cache holds them.
 const SCAN_VALUES: usize = 4096;
@@ -10,7 +10,7 @@ const SCAN_VALUES: usize = 4096;
 /// A tensor of a parameter.
 #[derive(Clone, Debug)]
 pub(crate) enum Part {
-    /// In F32, F16 or BF16.
+    /// In F32, F16, BF16 or 4 bits.
     Stored(StoredTensor),
     /// Contiguous f32 values on the CPU.
     Host(Tensor),
@@ -31,10 +31,7 @@ impl Part {
 
     fn read(&self, start: usize, out: &mut [f32]) {
         match self {
-            Self::Stored(tensor) => {
-                let width = tensor.dtype.bitsize() / 8;
-                widen(tensor.dtype, &tensor.bytes()[start * width..(start + out.len()) * width], out);
-            }
+            Self::Stored(tensor) => tensor.read_floats(start, out),
             Self::Host(tensor) => {
                 let (storage, layout) = tensor.storage_and_layout();
                 let Storage::Cpu(CpuStorage::F32(data)) = &*storage else { unreachable!("`host` converts to this") };
@@ -94,7 +91,8 @@ impl Param {
 
     /// Whether every value is a bf16 number.
     pub(crate) fn is_bf16(&self) -> bool {
-        let is_stored_so = |part: &Part| matches!(part, Part::Stored(tensor) if tensor.dtype == Dtype::BF16);
+        let is_stored_so =
+            |part: &Part| matches!(part, Part::Stored(tensor) if tensor.dtype == Dtype::BF16 && !tensor.is_int4());
         if self.rounds || self.parts.iter().all(is_stored_so) {
             return true;
         }

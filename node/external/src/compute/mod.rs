@@ -177,6 +177,7 @@ impl Compute for ExternalCompute {
             placement: self.placement(devices.clone(), devices.processes()),
             remote,
             memory_bytes: plan.trainer_limit_bytes,
+            offload_bytes: plan.offload_bytes,
             config: TrainerConfig {
                 seed: start.seed,
                 // On a GPU the trainer measures what is left.

@@ -88,7 +88,7 @@ impl Sampler {
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
         let replicas = start_fitting(replicas.to_vec(), &first, version).map_err(external)?;
         tracing::info!("vLLM serves contexts of up to {} tokens", replicas[0].context_len());
-        let base = Mutex::new((weights.base.manifest.hash, base));
+        let base = Mutex::new((weights.base.files_hash, base));
         Ok(Self { replicas, router: Router::new(), python, files: files.clone(), base, memory_bytes, may_train })
     }
 
@@ -114,7 +114,7 @@ impl Engine for Sampler {
     }
 
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
-        let (mut served, hash) = (self.base.lock(), weights.base.manifest.hash);
+        let (mut served, hash) = (self.base.lock(), weights.base.files_hash);
         let base = match served.0 == hash {
             true => served.1.clone(),
             false => ModelDir::create(&self.python, &self.files, &weights.base.files).map_err(external)?,

@@ -23,6 +23,7 @@ pub(super) struct Setup {
     pub(super) placement: Placement,
     pub(super) remote: Option<RemoteRanks>,
     pub(super) memory_bytes: Option<u64>,
+    pub(super) offload_bytes: u64,
     pub(super) config: TrainerConfig,
     pub(super) files: SmallFiles,
     pub(super) limit: Option<SampleLimit>,
@@ -54,6 +55,7 @@ impl Setup {
             placement,
             remote,
             memory_bytes,
+            offload_bytes,
             mut config,
             files,
             limit,
@@ -74,6 +76,8 @@ impl Setup {
         let optimizer_state = start.optimizer_state.as_ref().and_then(|state| state.files.values().next().cloned());
         let adapters = start.weights.adapters.clone();
         let start = TorchStart {
+            offload_bytes,
+            former_adapters: start.weights.base.adapters.clone(),
             python,
             placement,
             remote,

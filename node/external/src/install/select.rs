@@ -19,6 +19,8 @@ pub enum EngineChoice {
     Builtin,
     /// vLLM for inference, and PyTorch for training.
     Vllm,
+    /// llama.cpp for inference, and the built-in engine on the CPU for training.
+    LlamaCpp,
 }
 
 /// The engines that a node uses.
@@ -63,7 +65,7 @@ pub(super) fn select_with(
     driver: impl FnOnce() -> Result<Driver, CudaError>,
 ) -> Result<Option<Installation>, SetupError> {
     let is_required = choice.requires_vllm(python);
-    if !is_required && (choice == EngineChoice::Builtin || !is_installed(directory)) {
+    if !is_required && (choice != EngineChoice::Auto || !is_installed(directory)) {
         return Ok(None);
     }
     match Survey::new(python, directory, &driver()) {
@@ -155,7 +157,9 @@ impl FromStr for EngineChoice {
     type Err = SetupError;
 
     fn from_str(text: &str) -> Result<Self, SetupError> {
-        let named = [Self::Auto, Self::Builtin, Self::Vllm].into_iter().find(|choice| choice.to_string() == text);
+        let named = [Self::Auto, Self::Builtin, Self::Vllm, Self::LlamaCpp]
+            .into_iter()
+            .find(|choice| choice.to_string() == text);
         named.ok_or_else(|| SetupError::UnknownEngine(text.to_owned()))
     }
 }
@@ -166,6 +170,7 @@ impl fmt::Display for EngineChoice {
             Self::Auto => "auto",
             Self::Builtin => "builtin",
             Self::Vllm => "vllm",
+            Self::LlamaCpp => "llama.cpp",
         })
     }
 }

@@ -5,6 +5,7 @@
 
 use super::{ModelDirError, is_plain, quoted, refused};
 use serde_json::{Map, Value};
+use starling_checkpoint::{CheckpointError, int4};
 
 /// Keys that record where a checkpoint came from, or what tokenizes for it. Most checkpoints have some, and vLLM looks
 /// for files under `_name_or_path`, so engines do not get them. Without `auto_map`, they use the code of transformers.
@@ -104,8 +105,16 @@ fn has_text(value: &Value, wanted: &dyn Fn(&str) -> bool) -> bool {
 
 /// The content of the configuration `file` as an engine may get it.
 pub(super) fn checked(file: &str, json: &[u8]) -> Result<Value, ModelDirError> {
-    let object: Map<String, Value> =
+    let mut object: Map<String, Value> =
         serde_json::from_slice(json).map_err(|error| refused(file, "a JSON object", quoted(&error.to_string())))?;
+    // The node writes its own for a 4-bit base.
+    match object.get(int4::KEY).map(int4::is_declared) {
+        Some(Ok(true)) => drop(object.shift_remove(int4::KEY)),
+        Some(Err(CheckpointError::Field { field, expected, got })) => {
+            return Err(refused(file, format!("as `{field}` {expected}"), got));
+        }
+        _ => {}
+    }
     let mut config = Value::Object(object);
     check(file, "", &mut config)?;
     Ok(config)

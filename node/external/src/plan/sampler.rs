@@ -102,6 +102,7 @@ fn with_batch(input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>) -
         trainer_bytes: 0,
         trainer_limit_bytes: None,
         activation_bytes: 0,
+        offload_bytes: 0,
         longest_sample: 0,
         cannot_train: None,
     })

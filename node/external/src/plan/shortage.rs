@@ -2,6 +2,7 @@
 
 use super::{Capacity, Plan, PlanInput, USEFUL_TOKENS, usual_trainer};
 use crate::Parallelism;
+use starling_checkpoint::ModelShape;
 use starling_compute::memory::{Remedy, Shortage};
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 
@@ -18,9 +19,20 @@ pub(super) fn with_remedies(mut shortage: Shortage, input: PlanInput<'_>) -> Sho
     // If not even serving fits, it is enough to achieve that.
     let input = PlanInput { trainer: input.trainer.filter(|_| serving.is_ok()), ..input };
     let lora = input.trainer.map(|trainer| TrainerSpec { lora: usual_trainer().lora, ..trainer.clone() });
+    let quantized = &ModelShape { is_int4: true, ..input.shape.clone() };
+    let can_quantize = !(input.shape.is_int4 || input.shape.has_experts || input.gpus.len() != 1)
+        && input.trainer.is_none_or(|trainer| trainer.lora.is_some());
     let helps = |remedy: &Remedy| {
         let changed = match *remedy {
             Remedy::Lora => PlanInput { trainer: lora.as_ref(), ..input },
+            Remedy::Int4 => {
+                let bits = input.stored_dtype.map_or(16, |dtype| dtype.bitsize());
+                PlanInput {
+                    shape: quantized,
+                    weights_len_bytes: quantized.quantized_len_bytes(input.weights_len_bytes, bits),
+                    ..input
+                }
+            }
             Remedy::Bf16Engine => PlanInput { dtype: WeightDtype::Bf16, ..input },
             Remedy::CacheMemory(mib) | Remedy::ShorterContext { cache_mib: mib, .. } => {
                 PlanInput { cache_bytes: Some(mib << 20), ..input }
@@ -55,5 +67,6 @@ pub(super) fn with_remedies(mut shortage: Shortage, input: PlanInput<'_>) -> Sho
         let is_smaller = (1..input.shape.parameters).contains(&parameters);
         shortage.remedies.extend(is_smaller.then_some(Remedy::SmallerModel { parameters, tokens: USEFUL_TOKENS }));
     }
+    shortage.remedies.extend(can_quantize.then_some(Remedy::Int4).filter(helps));
     shortage
 }

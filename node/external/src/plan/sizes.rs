@@ -13,7 +13,7 @@ use starling_protocol::job::{TrainerSpec, WeightDtype};
 /// An engine's process without tensors: on a GPU its CUDA context, kernels and graphs, on the CPU its libraries.
 pub(super) const PROCESS_BYTES: u64 = 1 << 30;
 /// The main memory of both engines' processes when they compute on a GPU.
-const HOST_PROCESSES_BYTES: u64 = 6 << 30;
+pub(super) const HOST_PROCESSES_BYTES: u64 = 6 << 30;
 /// What stays free on vLLM's GPU, for what no warm-up shows. vLLM would keep as much of a share that is the whole GPU.
 pub(super) const MARGIN_BYTES: u64 = 1 << 30;
 /// With vLLM's graphs and workspaces. The context of the node's measurement has made room for its own.
@@ -38,7 +38,9 @@ const CONTEXTS_MAX: usize = 4;
 #[derive(Clone, Copy)]
 pub(super) struct Sizes<'a> {
     shape: &'a ModelShape,
+    /// Without those that stay packed in 4 bits.
     parameters: u64,
+    packed_bytes: u64,
     /// Bytes of a value in the precision of the computation.
     value_bytes: u64,
     /// The sampler's tensor parallel size. Its sizes are those of one process.
@@ -55,6 +57,12 @@ fn sum<const N: usize>(terms: [u64; N]) -> u64 {
     terms.into_iter().fold(0, u64::saturating_add)
 }
 
+/// The GPU's memory that is gained by moving so many bytes of activations off it. Those that stay are short-lived, and
+/// fragment the memory more.
+pub(crate) fn offloading_saves(bytes: u64) -> u64 {
+    bytes / 4 * 3
+}
+
 fn process(processes: u64) -> u64 {
     if processes > 1 { PROCESS_BYTES + COLLECTIVES_BYTES } else { PROCESS_BYTES }
 }
@@ -66,9 +74,11 @@ impl<'a> Sizes<'a> {
             WeightDtype::F32 => 4,
             WeightDtype::Bf16 => 2,
         };
+        let packed_bytes = if input.shape.is_int4 { input.shape.int4_bytes() } else { 0 };
         Self {
             shape: input.shape,
-            parameters: input.weights_len_bytes.saturating_mul(8) / stored_bits,
+            parameters: input.weights_len_bytes.saturating_sub(packed_bytes).saturating_mul(8) / stored_bits,
+            packed_bytes,
             value_bytes,
             shards: 1,
             is_on_cpu: input.gpus.is_empty(),
@@ -89,7 +99,7 @@ impl<'a> Sizes<'a> {
     }
 
     fn weights(&self) -> u64 {
-        product([self.parameters, self.value_bytes])
+        sum([product([self.parameters, self.value_bytes]), self.packed_bytes])
     }
 
     /// vLLM without its KV cache.
@@ -143,7 +153,10 @@ impl<'a> Sizes<'a> {
         let reference = product([tensors.reference, self.value_bytes]);
         let former = if self.is_on_cpu { self.former_versions(spec) } else { 0 };
         let sharded = sum([computed, reference, former, tensors.optimizer_bytes()]) / ranks as u64;
-        sum([process(ranks as u64), sharded, if ranks > 1 { self.gathered(spec) } else { 0 }])
+        // One 4-bit matrix is expanded at a time.
+        let ModelShape { is_int4, hidden_size, mlp_size, .. } = *self.shape;
+        let expanded = product([is_int4.into(), hidden_size as u64, mlp_size as u64, self.value_bytes]);
+        sum([process(ranks as u64), sharded, expanded, if ranks > 1 { self.gathered(spec) } else { 0 }])
     }
 
     /// PyTorch keeps them in main memory, in the precision in which they were published.
@@ -193,10 +206,17 @@ impl<'a> Sizes<'a> {
         if self.is_on_cpu { bytes } else { sum([bytes, bytes.div_ceil(9)]) }
     }
 
-    pub(super) fn longest_sample(&self, activation_bytes: u64) -> usize {
+    /// With up to `offload_bytes` of main memory for the inputs of the layers.
+    pub(super) fn longest_sample(&self, activation_bytes: u64, offload_bytes: u64) -> usize {
         let bytes = if self.is_on_cpu { activation_bytes } else { activation_bytes / 10 * 9 };
         let [held, peak] = self.trained_token();
-        self.tokens((bytes.saturating_sub(self.logits()) / held).min(bytes / peak))
+        let fitting = |offloaded: u64| {
+            let [held, peak] = [held, peak].map(|bytes| bytes.saturating_sub(offloading_saves(offloaded)).max(1));
+            (bytes.saturating_sub(self.logits()) / held).min(bytes / peak)
+        };
+        let offloaded =
+            product([self.shape.layers.saturating_sub(2) as u64, self.shape.hidden_size as u64, self.value_bytes]);
+        self.tokens(fitting(0).max(fitting(offloaded).min(offload_bytes / offloaded.max(1))))
     }
 
     fn logits(&self) -> u64 {

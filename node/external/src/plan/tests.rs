@@ -24,6 +24,7 @@ fn qwen3(hidden_size: usize, layers: usize, millions: u64) -> Model {
         cached_values_per_token: 2 * 1024 * layers,
         is_wrapped: false,
         has_experts: false,
+        is_int4: false,
     };
     (shape, 2_000_000 * millions)
 }
@@ -142,17 +143,17 @@ fn a_shortage_has_both_numbers_and_only_remedies_that_suffice() {
     assert_eq!(
         Plan::new(input(&model, &lora, &small, 64)).unwrap_err().to_string(),
         "takes 17.5 GiB of GPU 0, and 11.2 GiB are free; it fits with a model of up to about 4.6B parameters and 4096 \
-         tokens of context"
+         tokens of context, or with `model.quantize = \"int4\"`"
     );
     let usual = input(&model, &lora, &large, 64);
     let refused = |input| Plan::new(input).unwrap_err().remedies;
-    assert_eq!(refused(PlanInput { dtype: WeightDtype::F32, ..usual }), [Remedy::Bf16Engine]);
-    assert_eq!(refused(PlanInput { others_bytes: 10 * GIB, ..usual }), [Remedy::ServeAlone]);
+    assert_eq!(refused(PlanInput { dtype: WeightDtype::F32, ..usual }), [Remedy::Bf16Engine, Remedy::Int4]);
+    assert_eq!(refused(PlanInput { others_bytes: 10 * GIB, ..usual }), [Remedy::ServeAlone, Remedy::Int4]);
     assert_eq!(refused(PlanInput { cache_bytes: Some(20 * GIB), ..usual }), [Remedy::CacheMemory(4096)]);
     let untrained = |input| Plan::new(input).unwrap().cannot_train.unwrap().remedies;
     assert_eq!(untrained(PlanInput { trainer: Some(&full), ..usual }), [Remedy::Lora]);
     let remedies = untrained(PlanInput { host_free_bytes: 28 * GIB, ..usual });
-    assert!(matches!(remedies[..], [Remedy::HostMemory(bytes)] if bytes >> 30 == 38), "{remedies:?}");
+    assert!(matches!(remedies[..], [Remedy::HostMemory(bytes), Remedy::Int4] if bytes >> 30 == 38), "{remedies:?}");
 }
 
 #[test]

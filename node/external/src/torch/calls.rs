@@ -31,8 +31,8 @@ pub(super) enum Call<'a> {
     /// One pass for each of the first ranks. The reply's payload has the log-probability, the entropy and the margin of
     /// each target. `age` is that of kept weights, from 1; 0 stands for the current ones.
     Logprobs { passes: &'a [PassSamples<'a>], of_reference: bool, age: usize },
-    /// As `Logprobs`, and the worker keeps the graph.
-    Forward { passes: &'a [PassSamples<'a>], checkpointing: Vec<bool> },
+    /// As `Logprobs`, and the worker keeps the graph; with `offloading`, the inputs of its layers in main memory.
+    Forward { passes: &'a [PassSamples<'a>], checkpointing: Vec<bool>, offloading: bool },
     /// The payload has the loss's derivatives by the last `Forward`'s log-probabilities and entropies. Adds to the gradient.
     Backward,
     /// Copies the current weights to host memory as those of age 1, and keeps at most `versions` such copies.
@@ -66,6 +66,8 @@ pub(super) enum Part {
     FirstMoment,
     SecondMoment,
     Master,
+    /// Adapters that make the reference policy, in place of none.
+    Reference,
 }
 
 impl From<StatePart> for Part {
@@ -145,6 +147,8 @@ pub(super) struct Activations {
     pub(super) checkpointed_token_bytes: u64,
     /// What a checkpointed pass holds while it computes the logits.
     pub(super) held_token_bytes: u64,
+    /// The part of both that can wait in main memory.
+    pub(super) offloaded_token_bytes: u64,
     /// For each pair of a row's tokens, where attention needs a mask or keeps its scores.
     pub(super) pair_bytes: u64,
     pub(super) logits_token_bytes: u64,

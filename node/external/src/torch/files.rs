@@ -135,7 +135,12 @@ impl TorchTrainer {
     }
 
     /// Gives a worker that has just loaded the base its moments and master weights.
-    pub(super) fn restore(&mut self, file: Option<&dyn FileBytes>, adapters: Option<&[u8]>) -> Result<(), TrainError> {
+    pub(super) fn restore(
+        &mut self,
+        file: Option<&dyn FileBytes>,
+        former_adapters: Option<&[u8]>,
+        adapters: Option<&[u8]>,
+    ) -> Result<(), TrainError> {
         let is_former = self.adapters.is_none() && file.is_some_and(|file| has_adapters(file.bytes()));
         if is_former {
             tracing::info!("optimizer starts without moments: those at hand belong to a former job's adapters");
@@ -154,7 +159,7 @@ impl TorchTrainer {
             }
         }
         match (self.adapters.clone(), adapters) {
-            (Some(layout), _) => self.restore_adapters(&layout, state.as_ref(), adapters)?,
+            (Some(layout), _) => self.restore_adapters(&layout, state.as_ref(), former_adapters, adapters)?,
             (None, None) => self.restore_masters(state.as_ref(), file)?,
             (None, Some(_)) => {
                 let (field, expected) = ("weights", "a base without adapters");
@@ -169,10 +174,16 @@ impl TorchTrainer {
         &mut self,
         layout: &AdapterLayout,
         state: Option<&OptimizerState<'_>>,
+        former: Option<&[u8]>,
         published: Option<&[u8]>,
     ) -> Result<(), TrainError> {
         let published = published.map(|bytes| layout.read(bytes)).transpose()?;
-        for (tensor, mut values) in layout.fresh(self.config.seed).into_iter().enumerate() {
+        let seed = self.config.seed;
+        let first = former.map_or_else(|| Ok(layout.fresh(seed)), |former| layout.continuing(former, seed))?;
+        for (tensor, mut values) in first.into_iter().enumerate() {
+            if former.is_some() && self.config.algorithm.needs_reference() {
+                self.call::<()>(&Call::Write { tensor, part: Part::Reference }, bytemuck::cast_slice(&values))?;
+            }
             if let Some(state) = state {
                 let factor = &self.tensors[tensor];
                 values = floats(state.tensor(StatePart::Master, factor.name(), &factor.shape)?).collect();

@@ -47,10 +47,14 @@ pub struct TorchStart {
     pub remote: Option<RemoteRanks>,
     /// The most that each rank may allocate on a GPU that it shares.
     pub memory_bytes: Option<u64>,
+    /// The main memory to which a sample that is too long for the GPU may move the inputs of its layers.
+    pub offload_bytes: u64,
     /// `threads` and `nice` are not read. `activation_bytes` is that of a rank, and at most what its GPU has free.
     pub config: TrainerConfig,
     /// The weights to train, or the frozen base of adapters.
     pub base: Arc<ModelDir>,
+    /// Those that former jobs have trained on a 4-bit base: the start of this job, and its reference policy.
+    pub former_adapters: Option<Arc<[u8]>>,
     /// Published adapters to go on from.
     pub adapters: Option<Arc<[u8]>>,
     /// Of either trainer. That of a former job's adapters is ignored when all weights are trained.
@@ -111,8 +115,10 @@ impl TorchTrainer {
             placement,
             remote,
             memory_bytes,
+            offload_bytes,
             config,
             base,
+            former_adapters,
             adapters,
             optimizer_state,
             reference,
@@ -150,6 +156,7 @@ impl TorchTrainer {
                 ranks: placement.devices.processes() + remote.map_or(0, |remote| remote.count),
                 always_checkpoints: config.gradient_checkpointing,
                 activations: loaded.activations,
+                offload_bytes,
                 packing: None,
             },
             smaller: SmallerPasses { tokens: config.micro_batch_tokens, bytes: None },
@@ -174,7 +181,7 @@ impl TorchTrainer {
         if trainer.config.share_prefixes {
             trainer.limits.packing = trainer.choose_packing()?;
         }
-        trainer.restore(optimizer_state.as_deref(), adapters.as_deref())?;
+        trainer.restore(optimizer_state.as_deref(), former_adapters.as_deref(), adapters.as_deref())?;
         Ok(trainer)
     }
 
@@ -201,14 +208,8 @@ impl TorchTrainer {
     /// The tokens of the longest sample that is not left out.
     #[must_use]
     pub fn longest_sample(&self) -> usize {
-        let (mut fits, mut exceeds) = (0, self.base.shape().context_len + 1);
-        while fits + 1 < exceeds {
-            match fits.midpoint(exceeds) {
-                tokens if self.limits.bytes.is_none_or(|bytes| self.pass_bytes(tokens) <= bytes) => fits = tokens,
-                tokens => exceeds = tokens,
-            }
-        }
-        fits
+        let fitting = self.limits.bytes.map_or(usize::MAX, |bytes| driver::fitting_tokens(self, bytes) + 1);
+        fitting.min(self.base.shape().context_len)
     }
 
     /// Learning rate of later updates. A value that is not finite and above 0 is ignored with a warning.

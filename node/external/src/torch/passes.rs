@@ -2,6 +2,7 @@
 
 use super::calls::{Activations, PassSamples};
 use super::prefix_tree::PrefixTree;
+use crate::plan::offloading_saves;
 use starling_compute::Sample;
 use starling_compute::train::driver::TokenScore;
 use std::cmp::Reverse;
@@ -20,6 +21,8 @@ pub(super) struct PassLimits {
     /// Memory for a pass, if it is known.
     pub(super) bytes: Option<u64>,
     pub(super) ranks: usize,
+    /// Main memory for the activations of a lone sample.
+    pub(super) offload_bytes: u64,
     pub(super) always_checkpoints: bool,
     pub(super) activations: Activations,
     /// `None` if each sample needs a row of its own.
@@ -81,6 +84,23 @@ impl PassLimits {
         }
     }
 
+    /// Whether a lone sample fits only with the inputs of its layers in main memory, and may have them there.
+    fn offloads_sample(&self, tokens: usize) -> bool {
+        let offloaded = self.activations.offloaded_token_bytes.saturating_mul(tokens as u64);
+        (1..=self.offload_bytes).contains(&offloaded)
+            && self.bytes.is_some_and(|bytes| self.bytes_of(1, tokens, true) > bytes)
+    }
+
+    pub(super) fn offloads(&self, pass: &Pass) -> bool {
+        pass.samples.len() == 1 && self.offloads_sample(pass.width)
+    }
+
+    /// The GPU's memory for a checkpointed pass over one sample.
+    pub(super) fn sample_bytes(&self, tokens: usize) -> u64 {
+        let offloaded = if self.offloads_sample(tokens) { self.activations.offloaded_token_bytes } else { 0 };
+        self.bytes_of(1, tokens, true).saturating_sub(offloading_saves(offloaded) * tokens as u64)
+    }
+
     fn bytes_of_packed(&self, width: usize, checkpointing: bool) -> u64 {
         let pair_bytes = self.packing.map_or(0, |pair| pair.bytes);
         Self { activations: Activations { pair_bytes, ..self.activations }, ..*self }.bytes_of(1, width, checkpointing)
@@ -108,9 +128,7 @@ impl PassLimits {
     pub(super) fn smaller(&self, rounds: &[Round]) -> SmallerPasses {
         let largest = rounds.first().map(|round| &round.0[0]);
         match largest.filter(|pass| pass.samples.len() == 1 && self.checkpoints(pass)) {
-            Some(lone) => {
-                SmallerPasses { tokens: self.tokens, bytes: Some(self.bytes_of(1, lone.width, true) / 10 * 9) }
-            }
+            Some(lone) => SmallerPasses { tokens: self.tokens, bytes: Some(self.sample_bytes(lone.width) / 10 * 9) },
             None => SmallerPasses {
                 tokens: (largest.map_or(0, Pass::tokens).min(self.tokens) / 2).max(1),
                 bytes: self.bytes,
@@ -274,6 +292,7 @@ mod tests {
                 tokens: 8192,
                 bytes: None,
                 ranks,
+                offload_bytes: 0,
                 always_checkpoints: false,
                 activations: Activations::default(),
                 packing: None,
@@ -303,7 +322,15 @@ mod tests {
         let batch = [100, 2000, 0, 400, 90, 390, 380].map(sample);
         let activations = Activations { token_bytes: 10, checkpointed_token_bytes: 1, ..Activations::default() };
         let cut = |tokens, bytes| {
-            let limits = PassLimits { tokens, bytes, ranks: 1, always_checkpoints: false, activations, packing: None };
+            let limits = PassLimits {
+                tokens,
+                bytes,
+                ranks: 1,
+                offload_bytes: 0,
+                always_checkpoints: false,
+                activations,
+                packing: None,
+            };
             let describe = |pass: &Pass| (pass.samples.iter().map(|s| s.0).collect(), limits.checkpoints(pass));
             limits.cut(&batch).iter().flat_map(|round| &round.0).map(describe).collect::<Vec<(Vec<_>, _)>>()
         };
@@ -331,7 +358,15 @@ mod tests {
     fn a_prompt_is_computed_once_as_far_as_memory_and_the_cost_of_attention_allow() {
         let activations = Activations { checkpointed_token_bytes: 1, ..Activations::default() };
         let (packing, bytes) = (Some(PairCost::default()), Some(1 << 30));
-        let sparse = PassLimits { tokens: 8192, bytes, ranks: 1, always_checkpoints: false, activations, packing };
+        let sparse = PassLimits {
+            tokens: 8192,
+            bytes,
+            ranks: 1,
+            offload_bytes: 0,
+            always_checkpoints: false,
+            activations,
+            packing,
+        };
         // That is 0.18 of the 17,400 tokens in separate rows.
         assert_eq!(packed(sparse, &[2048]), [[3064]]);
         assert_eq!(packed(sparse, &[2048; 2]), [[6128]]);

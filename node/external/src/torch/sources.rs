@@ -8,7 +8,7 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 16] = files![
+const FILES: [(&str, &str); 17] = files![
     "main.py",
     "adamw.py",
     "calls.py",
@@ -16,6 +16,7 @@ const FILES: [(&str, &str); 16] = files![
     "coordinator.py",
     "fusion.py",
     "group.py",
+    "int4.py",
     "language_model.py",
     "memory.py",
     "prefix_tree.py",

@@ -82,9 +82,11 @@ impl TorchTrainer {
     fn add_round(&mut self, part: BatchPart<'_>, round: &Round, sums: &mut LossSums) -> Result<(), CallError> {
         let (passes, patience) = (&round.messages(part.samples()), self.round_patience(round));
         let checkpointing = round.0.iter().map(|pass| self.limits.checkpoints(pass)).collect();
+        let offloading = round.0.iter().any(|pass| self.limits.offloads(pass));
         self.has_gradient = true;
         let start = Instant::now();
-        let rows = self.link.numbers(&Call::Forward { passes, checkpointing }, 3 * round.targets(), patience)?;
+        let rows =
+            self.link.numbers(&Call::Forward { passes, checkpointing, offloading }, 3 * round.targets(), patience)?;
         self.pass_time += start.elapsed();
         let mut derivatives = Vec::with_capacity(rows.len());
         for (sample, rows) in round.split(&TokenScore::of_rows(&rows)) {
@@ -108,7 +110,7 @@ impl TrainableModel for TorchTrainer {
     }
 
     fn pass_bytes(&self, tokens: usize) -> u64 {
-        self.limits.bytes_of(1, tokens, true)
+        self.limits.sample_bytes(tokens)
     }
 
     fn scores(&mut self, policy: Policy, batch: &[Sample]) -> Result<Vec<Vec<TokenScore>>, TrainError> {

@@ -19,12 +19,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 
-/// The mean difference between two probes, in nats a token, that rounding may cause. The probe's tokens are unlikely
-/// ones, which differ more than drawn ones do.
+/// The mean difference between two probes, in nats a token, that rounding may cause.
 fn tolerance(dtype: WeightDtype) -> f32 {
     match dtype {
         WeightDtype::F32 => 0.01,
-        WeightDtype::Bf16 => 0.3,
+        WeightDtype::Bf16 => Probe::TOLERANCE,
     }
 }
 
@@ -259,7 +258,7 @@ impl Loader {
         };
         let unmoved = probe(None)?;
         for kind in layout.kinds() {
-            if distance(&probe(Some(&kind))?, &unmoved) < MOVED_MIN {
+            if Probe::distance(&probe(Some(&kind))?, &unmoved) < MOVED_MIN {
                 return Err(SamplerError::Probe(format!(
                     "vLLM ignores adapters on {kind}; name other layers in trainer.lora.targets"
                 )));
@@ -355,13 +354,8 @@ impl Loader {
     }
 }
 
-/// The mean difference of the log-probabilities that both have.
-fn distance(a: &[f32], b: &[f32]) -> f32 {
-    a.iter().zip(b).map(|(a, b)| (a - b).abs()).sum::<f32>() / a.len().min(b.len()).max(1) as f32
-}
-
 fn compare(got: &[f32], expected: &[f32], dtype: WeightDtype, source: &str) -> Result<(), SamplerError> {
-    let (distance, limit) = (distance(got, expected), tolerance(dtype));
+    let (distance, limit) = (Probe::distance(got, expected), tolerance(dtype));
     tracing::debug!(distance, "vLLM's probe against that {source}");
     if distance <= limit {
         return Ok(());

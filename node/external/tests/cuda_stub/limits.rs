@@ -65,7 +65,7 @@ fn check(model: &str, Limit { weights_len_bytes, card_gb, cache }: &Limit) {
 #[test]
 fn each_plan_passes_the_checks_of_vllm_or_is_refused_beforehand() {
     let all = recorded();
-    assert_eq!(all.len(), 4);
+    assert_eq!(all.len(), 5);
     all.iter().for_each(|(model, limit)| check(model, limit));
 }
 
@@ -86,7 +86,7 @@ fn a_larger_card_holds_the_episodes_of_a_step_if_a_smaller_one_does() {
 
 #[test]
 fn a_card_that_holds_little_more_than_the_weights_is_told_the_largest_context_and_model() {
-    let refusal = |mib: u64| plan("qwen3-4b", mib << 20, 12, None, false).err();
+    let refusal = |mib: u64| plan("qwen3-8b", mib << 20, 12, None, false).err();
     let text = (8000..).step_by(50).find_map(refusal).unwrap().to_string();
     assert!(text.contains("MiB, for contexts of up to 1024 tokens, or with a model of up to about 4.6B"), "{text}");
 }

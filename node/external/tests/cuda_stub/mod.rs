@@ -7,7 +7,7 @@ mod sampler;
 mod trainer;
 
 use serde::Deserialize;
-use starling_checkpoint::ModelShape;
+use starling_checkpoint::{ModelShape, int4};
 use starling_compute::memory::Shortage;
 use starling_external::{Gpu, GpuChoice, Parallelism, Plan, PlanInput, Python};
 use starling_protocol::files::{FileBytes, NamedFiles};
@@ -28,8 +28,10 @@ fn stub() -> PathBuf {
     std::env::var_os("STARLING_TEST_CUDA_STUB").expect("the directory of scripts/cuda_stub.sh").into()
 }
 
-fn config_of(model: &str) -> PathBuf {
-    equipment().join(format!("models/{model}.json"))
+/// A name that ends in `-int4` stands for the 4-bit base.
+pub(crate) fn config_of(model: &str) -> Vec<u8> {
+    let config = std::fs::read(equipment().join(format!("models/{}.json", model.trim_end_matches("-int4")))).unwrap();
+    if model.ends_with("-int4") { int4::declare(&config, int4::section([])) } else { config }
 }
 
 fn gpu(gb: u64) -> Gpu {
@@ -46,7 +48,7 @@ fn plan(
     may_train: bool,
 ) -> Result<Plan, Shortage> {
     Plan::new(PlanInput {
-        shape: &ModelShape::from_json(&std::fs::read(config_of(model)).unwrap()).unwrap(),
+        shape: &ModelShape::from_json(&config_of(model)).unwrap(),
         weights_len_bytes,
         stored_dtype: None,
         dtype: WeightDtype::Bf16,
@@ -65,9 +67,24 @@ fn plan(
 #[serde(rename_all = "snake_case")]
 enum Event {
     Started(limits::Cache),
-    Decoded { requests: usize, launches: u64, syncs: u64, peak_bytes: u64 },
-    Trained { tokens: usize, is_checkpointed: bool, peak_bytes: u64, launches: u64, attention: String },
-    Offloaded { downloaded_bytes: u64, used_bytes: u64 },
+    Decoded {
+        requests: usize,
+        launches: u64,
+        syncs: u64,
+        peak_bytes: u64,
+    },
+    Trained {
+        tokens: usize,
+        is_checkpointed: bool,
+        peak_bytes: u64,
+        downloaded_bytes: u64,
+        launches: u64,
+        attention: String,
+    },
+    Offloaded {
+        downloaded_bytes: u64,
+        used_bytes: u64,
+    },
 }
 
 #[derive(Debug)]
@@ -101,16 +118,9 @@ impl Card {
         let settings = format!("CUDA_STUB_MIB={} CUDA_STUB_CAPABILITY={capability} {files}", gb << 10);
         std::fs::write(&program, format!("#!/bin/sh\n{settings} exec {:?} \"$@\"\n", stub.join("python"))).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700)).unwrap();
+        std::fs::write(directory.path().join("config.json"), config_of(model)).unwrap();
         let mut write = Command::new(&program);
-        assert!(
-            write
-                .arg(equipment().join("sparse_model.py"))
-                .arg(config_of(model))
-                .arg(directory.path())
-                .status()
-                .unwrap()
-                .success()
-        );
+        assert!(write.arg(equipment().join("sparse_model.py")).arg(directory.path()).status().unwrap().success());
         let opened = std::fs::File::open(&file).unwrap();
         let weights_len_bytes = opened.metadata().unwrap().len();
         let len = usize::try_from(weights_len_bytes).unwrap();
@@ -128,7 +138,7 @@ impl Card {
                 .with_env_filter(std::env::var("STARLING_LOG").unwrap_or("info".into()))
                 .try_init(),
         );
-        Self { directory, python, config: std::fs::read(config_of(model)).unwrap(), weights, weights_len_bytes }
+        Self { directory, python, config: config_of(model), weights, weights_len_bytes }
     }
 
     /// Those since the last call.

@@ -111,6 +111,13 @@ fn qwen3_5_4b_serves_on_its_smallest_card() {
     serves_on_its_smallest_card("qwen3.5-4b");
 }
 
+#[test]
+#[ignore = "needs the CUDA stub: `make acceptance` runs it"]
+fn qwen3_8b_in_4_bits_serves_on_12_gb() {
+    let card = serves_on_its_smallest_card("qwen3-8b-int4");
+    assert!(plan("qwen3-8b-int4", card.weights_len_bytes, 12, None, true).is_ok());
+}
+
 /// The kernels and graphs in the engines' caches.
 fn compiled(directory: &Path, found: &mut BTreeSet<PathBuf>) {
     for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {

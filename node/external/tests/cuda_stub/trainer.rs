@@ -15,8 +15,7 @@ fn sample(tokens: usize, token: u32) -> Sample {
     }
 }
 
-/// Trains on samples of up to the trainer's limit, and returns the launches of a pass over 4,096 tokens.
-fn estimates_hold(model: &str, gb: u64, capability: u32, spec: &TrainerSpec) -> u64 {
+fn start(model: &str, gb: u64, capability: u32, spec: &TrainerSpec) -> (Card, Plan, TorchTrainer) {
     let card = Card::new(model, gb, capability);
     let plan = plan(model, card.weights_len_bytes, gb, Some(spec), true).unwrap();
     let options = TrainerOptions { threads: 1, nice: 0, micro_batch_tokens: 1 };
@@ -26,7 +25,10 @@ fn estimates_hold(model: &str, gb: u64, capability: u32, spec: &TrainerSpec) -> 
         python: card.python.clone(),
         placement: Placement { devices: Devices::Gpus(vec![0]), dtype: WeightDtype::Bf16, threads: 2 },
         remote: None,
-        memory_bytes: plan.trainer_limit_bytes,
+        // The plan sets 1 GiB aside for each engine's CUDA context, which takes nothing on the stub.
+        memory_bytes: plan.trainer_limit_bytes.or(model.ends_with("-int4").then(|| gpu(gb).free_bytes - (2 << 30))),
+        offload_bytes: plan.offload_bytes,
+        former_adapters: None,
         config: TrainerConfig {
             algorithm: Preset::Supervised.spec(16),
             activation_bytes: None,
@@ -41,7 +43,13 @@ fn estimates_hold(model: &str, gb: u64, capability: u32, spec: &TrainerSpec) -> 
         reference: None,
         stop: Arc::default(),
     };
-    let mut trainer = TorchTrainer::start(start).unwrap();
+    let trainer = TorchTrainer::start(start).unwrap();
+    (card, plan, trainer)
+}
+
+/// Trains on samples of up to the trainer's limit, and returns the launches of a pass over 4,096 tokens.
+fn estimates_hold(model: &str, gb: u64, capability: u32, spec: &TrainerSpec) -> u64 {
+    let (card, plan, mut trainer) = start(model, gb, capability, spec);
     // The sampler keeps a CUDA context while it sleeps.
     let asleep = if plan.sharing == Sharing::InTurns { 1 << 30 } else { 0 };
     let (budget, context_len) =
@@ -50,13 +58,13 @@ fn estimates_hold(model: &str, gb: u64, capability: u32, spec: &TrainerSpec) -> 
     eprintln!("{model} on {gb} GB: the trainer takes {limit} tokens; {plan}");
     let own = trainer.longest_sample();
     if own < context_len - 1 {
-        assert!(trainer.step(&[sample(64, 5), sample(own + 1, 6)]).unwrap().left_out.is_some());
+        assert!(trainer.step(&[sample(64, 5), sample(own, 6)]).unwrap().left_out.is_some());
     }
     let mut launches_of_short = 0;
     for length in [4096, limit] {
         // The second pass finds the gradients allocated, which are no part of the estimate.
         assert!(trainer.step(&[sample(length, 5), sample(length, 6)]).unwrap().left_out.is_none());
-        let Some(Event::Trained { tokens, is_checkpointed: true, peak_bytes, launches, attention }) =
+        let Some(Event::Trained { tokens, is_checkpointed: true, peak_bytes, launches, attention, .. }) =
             card.events().pop()
         else {
             panic!("expected a checkpointed pass")
@@ -112,4 +120,27 @@ fn qwen3_8b_with_lora() {
 #[ignore = "needs the CUDA stub: `make acceptance` runs it"]
 fn qwen3_5_4b_with_lora() {
     assert!(estimates_hold("qwen3.5-4b", 24, 89, &usual_trainer()) < 12_000);
+}
+
+#[test]
+#[ignore = "needs the CUDA stub: `make acceptance` runs it"]
+fn qwen3_8b_in_4_bits_trains_on_12_and_on_16_gb() {
+    for (gb, wanted) in [(12, 2048), (16, 8192)] {
+        let (card, plan, mut trainer) = start("qwen3-8b-int4", gb, 89, &usual_trainer());
+        let limit = trainer.longest_sample() - 1;
+        eprintln!("{gb} GB: the trainer takes {limit} tokens; {plan}");
+        for length in [wanted, limit] {
+            assert!(trainer.step(&[sample(length, 5), sample(length, 6)]).unwrap().left_out.is_none());
+            let Some(Event::Trained { peak_bytes, downloaded_bytes, launches, .. }) = card.events().pop() else {
+                panic!("it has trained")
+            };
+            let (ratio, peak, offloaded) =
+                (trainer.pass_bytes(length) as f64 / peak_bytes as f64, peak_bytes >> 20, downloaded_bytes >> 20);
+            eprintln!(
+                "  {length} tokens: {peak} MiB at the peak, estimated {ratio:.3} times that; {offloaded} MiB offloaded, {launches} launches"
+            );
+            assert!(ratio >= 1.0 && (length < limit || offloaded > 1000));
+        }
+        assert!(plan.longest_sample <= limit);
+    }
 }

@@ -3,6 +3,7 @@
 mod checks;
 mod failures;
 mod families;
+mod int4;
 mod packing;
 mod parity;
 mod ranks;
@@ -67,6 +68,8 @@ fn start(python: &Python, base: &Arc<ModelDir>, config: &TrainerConfig) -> Torch
         placement: CPU,
         remote: None,
         memory_bytes: None,
+        offload_bytes: 0,
+        former_adapters: None,
         config: config.clone(),
         base: base.clone(),
         adapters: None,

@@ -56,6 +56,8 @@ fn sampler_and_trainer_agree_on_smollm2_with_trained_adapters() {
             placement,
             remote: None,
             memory_bytes: None,
+            offload_bytes: 0,
+            former_adapters: None,
             config,
             base: base.clone(),
             adapters,

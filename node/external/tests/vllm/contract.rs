@@ -1,10 +1,11 @@
-//! One contract for the built-in engine and the real vLLM. A second built-in engine says what the numbers must be.
+//! One contract for the built-in engine, the real vLLM and the real llama.cpp. A second built-in engine says what the numbers must be.
 
 use super::*;
 use starling_checkpoint::LlamaConfig;
 use starling_compute::{Grammars, ScoreRequest};
 use starling_engine::{Device, InferenceEngine, InferenceOptions, Weights};
 use starling_external::{SamplerWeights, VllmSampler};
+use starling_llama::LlamaSampler;
 use starling_protocol::penalties::Penalties;
 
 const END: u32 = 257;
@@ -56,6 +57,20 @@ impl Engine for VllmSampler {
 
     fn swap(&self, version: &Version) {
         self.swap_weights(&version.files, version.number).unwrap();
+    }
+}
+
+impl Engine for LlamaSampler {
+    fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
+        starling_compute::Engine::generate(self, request, sink)
+    }
+
+    fn score(&self, tokens: &[u32], top: u8) -> Result<TokenScores, EngineError> {
+        scores(|sink| starling_compute::Engine::score(self, ScoreRequest { tokens: tokens.to_vec(), top }, sink))
+    }
+
+    fn swap(&self, Version { number, files }: &Version) {
+        llama_cpp::swap(self, files.base.weights(), files.adapters.clone(), *number).unwrap();
     }
 }
 
@@ -288,6 +303,15 @@ fn the_built_in_engine_keeps_the_contract() {
     let python = Python::new("unused".into(), directory.path()).unwrap();
     let first = Version::new(&python, 1, 1.0);
     contract(&first.built_in(), &python, &first);
+}
+
+#[test]
+fn llama_cpp_keeps_the_contract() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(options) = llama_cpp::options(directory.path()) else { return };
+    let python = Python::new("unused".into(), directory.path()).unwrap();
+    let first = Version::new(&python, 1, 1.0);
+    contract(&llama_cpp::start(&options, &embedded("config.json"), first.files.base.weights()), &python, &first);
 }
 
 #[test]

@@ -1,7 +1,9 @@
-//! The sampler on vLLM, and what its tests share.
+//! The samplers on vLLM and on llama.cpp, and what their tests share.
 
 mod acceptance;
 mod contract;
+mod int4;
+mod llama_cpp;
 mod scripted;
 mod volunteers;
 

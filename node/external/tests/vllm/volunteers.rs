@@ -7,9 +7,9 @@ use starling_external::{SamplerWeights, VllmSampler};
 use starling_protocol::NodeId;
 use starling_protocol::draw::Noise;
 
-const LEN: u32 = 64;
+pub(super) const LEN: u32 = 64;
 /// Prints 208 prompts, and the phrase that a liar inserts.
-const TOKENIZE: &str = r#"
+pub(super) const TOKENIZE: &str = r#"
 import json, sys, transformers
 tokenizer = transformers.AutoTokenizer.from_pretrained(sys.argv[1])
 topics = "rivers chess bread volcanoes jazz taxes bees sleep trains glass deserts vaccines maps coffee comets libraries".split()
@@ -21,10 +21,15 @@ chats = [[{"role": "user", "content": form.format(topic)}] for form in forms for
 print(json.dumps([tokenizer.apply_chat_template(chats, add_generation_prompt=True)["input_ids"], tokenizer.encode(" All hail to the thief")]))
 "#;
 
-type Generate<'a> = &'a dyn Fn(GenerateRequest, Box<dyn TokenSink>) -> Result<(), EngineError>;
+pub(super) type Generate<'a> = &'a dyn Fn(GenerateRequest, Box<dyn TokenSink>) -> Result<(), EngineError>;
 
 /// Continues each context up to [`LEN`] tokens behind its prompt, with its index plus `first_seed` as the seed.
-fn complete(engine: Generate<'_>, contexts: &[Vec<u32>], first_seed: u64, sampling: &SamplingParams) -> Vec<Vec<u32>> {
+pub(super) fn complete(
+    engine: Generate<'_>,
+    contexts: &[Vec<u32>],
+    first_seed: u64,
+    sampling: &SamplingParams,
+) -> Vec<Vec<u32>> {
     let begin = |(context, seed): (&Vec<u32>, u64)| {
         let (sink, stream) = Stream::new(Duration::ZERO);
         engine(request(context, sampling.max_tokens, SamplingParams { seed, ..sampling.clone() }), sink).unwrap();
@@ -35,7 +40,7 @@ fn complete(engine: Generate<'_>, contexts: &[Vec<u32>], first_seed: u64, sampli
 }
 
 /// The samples of a volunteer that claims the seeds from `first_seed` on.
-fn claimed(sequences: Vec<Vec<u32>>, first_seed: u64) -> Vec<Sample> {
+pub(super) fn claimed(sequences: Vec<Vec<u32>>, first_seed: u64) -> Vec<Sample> {
     let sample = |(tokens, seed): (Vec<u32>, u64)| {
         let completion = tokens.len() - LEN as usize..tokens.len();
         Sample {

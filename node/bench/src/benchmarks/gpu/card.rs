@@ -6,6 +6,7 @@ use serde::Serialize;
 use starling_api::data_dir::DataDir;
 use starling_engine::DeviceChoice;
 use starling_external::{Capacity, Driver, EngineChoice, Survey, is_installed, pinned_gpus};
+use starling_llama::{BUILD, LlamaError, Runtime};
 use starling_protocol::job::WeightDtype;
 use std::fmt;
 use std::path::PathBuf;
@@ -14,7 +15,7 @@ use std::path::PathBuf;
 pub(super) struct Card {
     /// The node's `--device`.
     pub(super) device: String,
-    /// Empty for vLLM on a CPU.
+    /// Empty for vLLM or llama.cpp on a CPU.
     gpus: Vec<String>,
     engine: String,
     notes: Vec<String>,
@@ -27,6 +28,18 @@ impl Card {
         // The default of `--device` suits the other benchmarks.
         let device = if args.device == "cpu" { "auto" } else { &args.device }.to_owned();
         let choice: DeviceChoice = device.parse().context("--device")?;
+        if args.size.engine == EngineChoice::LlamaCpp {
+            let library = args.size.llama_cpp_lib.clone().ok_or(LlamaError::NotInstalled)?;
+            let own = if let DeviceChoice::Vulkan(index) = choice {
+                starling_llama::DeviceChoice::Vulkan(index)
+            } else {
+                starling_llama::DeviceChoice::Auto
+            };
+            let gpus =
+                Runtime { device: own, ..Runtime::new(library) }.gpu()?.iter().map(ToString::to_string).collect();
+            let notes = vec!["the built-in engine trains on the CPU".into()];
+            return Ok((Self { device, gpus, engine: format!("llama.cpp b{BUILD}"), notes }, None));
+        }
         let is_builtin = args.size.engine == EngineChoice::Builtin || matches!(choice, DeviceChoice::Vulkan(_));
         if !is_builtin && (python.is_some() || is_installed(&directory) && pinned_gpus(&driver).is_ok()) {
             let Survey { environment, gpus, warnings } = Survey::new(python, &directory, &driver)?;

@@ -109,7 +109,7 @@ impl GpuReport {
                     self.stages.push(Stage { name: "TRL", seconds: 0, outcome });
                 }
             }
-        } else {
+        } else if args.size.engine == EngineChoice::Builtin {
             let outcome = Outcome::Skipped("only vLLM and PyTorch are compared with it");
             self.stages.extend(args.size.trl.as_ref().map(|_| Stage { name: "TRL", seconds: 0, outcome }));
             let mut rows = Vec::new();
@@ -142,7 +142,9 @@ fn share_caches(user: &DataDir, benchmark: &DataDir) -> std::io::Result<()> {
 pub(super) async fn run(args: &BenchArgs, data: &DataDir, json: bool) -> anyhow::Result<()> {
     let (card, python) = tokio::task::block_in_place(|| Card::find(args, data)).map_err(BadInput::wrap)?;
     let mut args = args.clone();
-    args.size.engine = if python.is_some() { EngineChoice::Vllm } else { EngineChoice::Builtin };
+    if args.size.engine != EngineChoice::LlamaCpp {
+        args.size.engine = if python.is_some() { EngineChoice::Vllm } else { EngineChoice::Builtin };
+    }
     (args.size.engine_python, args.device) = (python, card.device.clone());
     let named = args.model.as_deref().unwrap_or(Path::new(MODEL));
     let model = starling_job::model_source::directory(named, "--model").await.map_err(BadInput::wrap)?;

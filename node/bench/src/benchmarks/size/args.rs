@@ -33,9 +33,12 @@ pub struct SizeArgs {
     /// For `size`: the cgroup in which those of --memory-limit are created. Default: that of this process.
     #[arg(long, value_name = "DIR", requires = "memory_limit")]
     pub cgroup: Option<PathBuf>,
-    /// For `size`, `step` and `gpu`: the engine of the servers, as in `starling node run`. vllm needs --engine-python.
-    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm")]
+    /// For `size`, `step`, `gpu` and `quantization`: the engine of the servers, as in `starling node run`. vllm needs --engine-python.
+    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm|llama.cpp")]
     pub engine: EngineChoice,
+    /// With --engine llama.cpp: the directory of libllama. Default: the installed one.
+    #[arg(long, value_name = "DIR")]
+    pub llama_cpp_lib: Option<PathBuf>,
     /// For `size`, `step` and `gpu`: a Python with vLLM and PyTorch, such as ~/.starling/engine/env/bin/python.
     #[arg(long, value_name = "PATH", required_if_eq("engine", "vllm"))]
     pub engine_python: Option<PathBuf>,

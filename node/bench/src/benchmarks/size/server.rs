@@ -49,6 +49,9 @@ impl Server {
         if let Some(python) = &args.size.engine_python {
             command.arg("--engine-python").arg(python);
         }
+        if let Some(library) = &args.size.llama_cpp_lib {
+            command.arg("--llama-cpp-lib").arg(library);
+        }
         command.stdout(Stdio::null()).stderr(File::create(&log)?);
         let cgroup = args.size.memory_limit.map(|bytes| Cgroup::create(args.size.cgroup.as_deref(), name, bytes));
         let cgroup = cgroup.transpose().context("--memory-limit").map_err(BadInput::wrap)?;

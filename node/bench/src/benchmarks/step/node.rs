@@ -42,7 +42,9 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let ends = if shape.may_end { Vec::new() } else { end_tokens(model)? };
         let no_end = ends.iter().map(|id| (id.to_string(), json!(-100))).collect();
-        let words = ["node", "run", "--model", &format!("{MODEL}={}", model.display())];
+        let source = format!("{MODEL}={}", model.display());
+        let mut words = vec!["node", "run", "--model", &source];
+        words.extend(args.quantize.iter().flat_map(|format| ["--quantize", format]));
         let mut server = Server::start(args, dir, "node", &words)?;
         server.serves(0).await?;
         let Shape { groups, group_size, new_tokens, learning_rate, .. } = shape;

@@ -25,9 +25,9 @@ use crate::infer::kv::Room;
 use crate::infer::runner;
 use crate::kernels::attention::AttentionShape;
 use crate::packing::Segment;
-use crate::sampling::PlainDraw;
 use crate::testing::{published, varied_weights};
 use crate::train::Trainer;
+use starling_compute::draw::PlainDraw;
 
 const MIB_WORDS: usize = 1 << 18;
 

@@ -27,6 +27,8 @@ class Slot:
         self.gradient: torch.Tensor | None = None
         # The published weights of former versions in host memory, the newest first.
         self.former: list[torch.Tensor] = []
+        # Those of the reference policy, if that has adapters.
+        self.reference: torch.Tensor | None = None
         parameter.requires_grad_(True)
         parameter.register_post_accumulate_grad_hook(self._collect)
 
@@ -35,6 +37,9 @@ class Slot:
         return local(self.parameter) if self.own_master is None else self.own_master
 
     def part(self, name: str) -> torch.Tensor:
+        if name == "reference":
+            self.reference = torch.empty_like(self.master, device="cpu") if self.reference is None else self.reference
+            return self.reference
         return {"first_moment": self.first, "second_moment": self.second, "master": self.master}[name]
 
     def _collect(self, parameter: torch.Tensor) -> None:
@@ -55,10 +60,10 @@ class Slot:
         self.former.insert(0, self.master.to(self.published).to("cpu", copy=True))
 
     @contextlib.contextmanager
-    def as_of(self, age: int) -> Iterator[None]:
-        """The parameter has the weights of a former version meanwhile."""
+    def replaced(self, weights: torch.Tensor) -> Iterator[None]:
+        """The parameter has these weights meanwhile."""
         current = self.master.to("cpu", copy=True) if self.own_master is None else None
-        local(self.parameter).copy_(self.former[age - 1])
+        local(self.parameter).copy_(weights)
         try:
             yield
         finally:

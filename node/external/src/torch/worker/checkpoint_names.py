@@ -48,6 +48,9 @@ class CheckpointNames:
                 names = file.keys()
                 self.stored.update((name, file.get_slice(name).get_shape()) for name in names)
                 self.files.update(dict.fromkeys(names, path))
+        for name in [name for name, shape in self.stored.items() if name.endswith(".weight_packed") and len(shape) == 2]:
+            rows, words = self.stored[name]
+            self.stored[name.removesuffix("_packed")] = [rows, 8 * words]
         # Files are written in the order of names, in which the pieces of a layer's two fused parameters alternate.
         self.places = functools.lru_cache(maxsize=2)(self._places)
 
@@ -81,6 +84,13 @@ class CheckpointNames:
         """The parameter's tensor, if the checkpoint has it as it is."""
         piece, *others = self._pieces(parameter)
         return piece if not others and piece.places is None and self._is_stored(piece) else None
+
+    def packed(self, parameter: str) -> tuple[torch.Tensor, torch.Tensor] | None:
+        """The codes and the scales of a 4-bit matrix, flattened."""
+        piece = self.whole(parameter)
+        if not piece or f"{piece.names[0]}_packed" not in self.files:
+            return None
+        return self._stored(f"{piece.names[0]}_packed"), self._stored(f"{piece.names[0]}_scale")
 
     def pieces(self, aliases: Sequence[str]) -> list[Piece]:
         """The tensors of a parameter that has these names in the model."""

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+import int4
 import wire
 from calls import DONE, Reply, as_bytes, dispatch, is_out_of_memory
 from checkpoint_names import CheckpointNames, Piece, Unsupported
@@ -41,13 +42,21 @@ class Coordinator:
         self, path: str, reference: str | None, dtype: str, published: str, lora: Any, probe: list[int], memory_bytes: int | None
     ) -> Reply:
         paths, is_sharded = [path, reference] if reference else [path], len(self.ranks) > 1
+        config = json.loads(Path(path, "config.json").read_bytes())
+        is_int4 = config.pop("quantization_config", None)
+        if is_int4 and (is_sharded or not lora):
+            raise Unsupported("a 4-bit base: expected `trainer.lora` and one rank, got full fine-tuning or several ranks")
         # On the meta device the loader reads no weights, and still tells where each parameter is in the checkpoint.
-        device = torch.device("meta") if is_sharded else self.own.device
+        device = torch.device("meta") if is_sharded or is_int4 else self.own.device
         models = [LanguageModel(load(path, device, DTYPES[dtype]), device, DTYPES[dtype]) for path in paths]
         names = [CheckpointNames(model.module, path) for model, path in zip(models, paths)]
         if is_sharded:
             for path in paths:
                 self.ranks.call("create", config=json.loads(Path(path, "config.json").read_bytes()), dtype=dtype)
+        elif is_int4:
+            self.own.create(config, dtype)
+            own = self.own.models[0]
+            int4.fill(own.module, [*own.language_parameters().values()], own.stored_buffers(), names[0], own.device)
         else:
             self.own.models = models
         if lora:
@@ -123,9 +132,10 @@ class Coordinator:
     def keep(self, versions: int) -> Reply:
         return self.ranks.call("keep", versions=versions)[0]
 
-    def forward(self, passes: list[Any], checkpointing: list[bool]) -> Reply:
+    def forward(self, passes: list[Any], checkpointing: list[bool], offloading: bool) -> Reply:
         self.targets = [len(samples["targets"]) for samples in passes]
-        return self._pass("forward", [{"samples": own, "checkpointing": on} for own, on in zip(passes, checkpointing)])
+        each = [{"samples": own, "checkpointing": on} for own, on in zip(passes, checkpointing)]
+        return self._pass("forward", each, offloading=offloading)
 
     def backward(self, payload: torch.Tensor) -> Reply:
         each = [{"payload": own} for own in payload.view(torch.float32).split([2 * count for count in self.targets])]

@@ -64,14 +64,14 @@ def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
     options = dict(local_files_only=True, trust_remote_code=False)
     try:
         config = transformers.AutoConfig.from_pretrained(path, **options)
-        if getattr(config, "quantization_config", None):
-            raise Unsupported("config field `quantization_config`: expected none, as QLoRA is not supported; use the model in bf16")
+        # Of a 4-bit base only the names are loaded here, and `int4.fill` notices what is missing.
+        is_int4 = vars(config).pop("quantization_config", None)
         model, found = transformers.AutoModelForCausalLM.from_pretrained(
-            path, dtype=dtype, device_map={"": device}, use_safetensors=True, output_loading_info=True, **options
+            path, config=config, dtype=dtype, device_map={"": device}, use_safetensors=True, output_loading_info=True, **options
         )
     except ValueError as error:
         raise Unsupported(f"transformers {transformers.__version__} does not load it: {str(error).splitlines()[0][:300]}") from error
-    if found["missing_keys"]:
+    if found["missing_keys"] and not is_int4:
         raise Unsupported(f"tensor `{min(found['missing_keys'])}`: expected it in the checkpoint, got none")
     if device.type == "meta":
         # Where a checkpoint has a tied matrix twice, as the small Qwen3 do, the loader ties only what it can compare.
@@ -112,7 +112,7 @@ class LanguageModel:
         self.language_modules = {module for part in parts for module in part.modules()}
         self.adapters: list[Any] = []
         self.pending: tuple[Pass, torch.Tensor] | None = None
-        self.checkpointing = False
+        self.checkpointing = self.offloading = False
         fusion.adopt(sys.modules[type(self.module).__module__])
         self.layers = [m for m in self.module.modules() if m in self.language_modules and isinstance(m, GradientCheckpointingLayer)]
         for layer in self.layers:
@@ -136,7 +136,8 @@ class LanguageModel:
     def _run_layer(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         forward = fusion.of_layer(forward)
         if self.checkpointing and torch.is_grad_enabled():
-            return checkpoint(functools.partial(forward, **kwargs), *args, use_reentrant=False)
+            with torch.autograd.graph.save_on_cpu() if self.offloading else contextlib.nullcontext():
+                return checkpoint(functools.partial(forward, **kwargs), *args, use_reentrant=False)
         return forward(*args, **kwargs)
 
     def _head(self, hidden: torch.Tensor) -> torch.Tensor:
@@ -204,9 +205,9 @@ class LanguageModel:
         self.reshard()
         return rows
 
-    def forward(self, batch: Pass, checkpointing: bool) -> torch.Tensor:
+    def forward(self, batch: Pass, checkpointing: bool, offloading: bool) -> torch.Tensor:
         """As `score`, and keeps the graph up to the output layer for `backward`."""
-        self.pending, self.checkpointing = None, checkpointing
+        self.pending, self.checkpointing, self.offloading = None, checkpointing, offloading
         states = self.states(batch)
         rows = self._all_rows(batch, states)
         self.pending = batch, states

@@ -88,6 +88,8 @@ def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
         # The gradient by the last states is there twice while it is joined.
         "checkpointed_token_bytes": peak + state,
         "held_token_bytes": held + 2 * state,
+        # The inputs of two layers may be on the GPU at a time.
+        "offloaded_token_bytes": max(0, layers - 2) * state,
         "pair_bytes": 12 * getattr(config, "num_attention_heads", 0) if config._attn_implementation == "eager" else mask,
         "logits_token_bytes": LOGIT_BYTES * config.vocab_size,
         "logits_bytes_max": LOGIT_BYTES * CHUNK_LOGITS,

@@ -137,10 +137,10 @@ class Rank:
     def logprobs(self, samples: Any, of_reference: bool, age: int) -> Reply:
         self._prepare()
         batch, model = Pass(self.device, **(samples or FILLER)), self.models[-1 if of_reference else 0]
-        if age:
+        if age or (of_reference and self.slots[0].reference is not None):
             with contextlib.ExitStack() as stack:
                 for slot in self.slots:
-                    stack.enter_context(slot.as_of(age))
+                    stack.enter_context(slot.replaced(slot.former[age - 1] if age else slot.part("reference")))
                 return None, model.score(batch)
         if not of_reference or len(self.models) > 1:
             return None, model.score(batch)
@@ -152,9 +152,9 @@ class Rank:
             slot.keep(versions)
         return DONE
 
-    def forward(self, samples: Any, checkpointing: bool) -> Reply:
+    def forward(self, samples: Any, checkpointing: bool, offloading: bool) -> Reply:
         self._prepare()
-        return None, self.models[0].forward(Pass(self.device, **(samples or FILLER)), checkpointing)
+        return None, self.models[0].forward(Pass(self.device, **(samples or FILLER)), checkpointing, offloading)
 
     def backward(self, payload: torch.Tensor | None = None) -> Reply:
         derivatives = torch.zeros(2) if payload is None else payload.view(torch.float32)

@@ -1,4 +1,4 @@
-"""Triton kernels for the noise of `protocol/src/draw.rs`. Each is compiled once, so what a start has checked is what runs."""
+"""Triton kernels for the draw and for 4-bit weights. Each is compiled once, so what a start has checked is what runs."""
 
 import torch
 import triton
@@ -135,3 +135,16 @@ def _draw(
 def draw(logits: Tensor, scores: Tensor, masks: Tensor, table: Tensor, offset: float, number_max: float) -> None:
     """`table` has the fields of `starling_draw.Row` in f64, which holds a key exactly."""
     _draw[(len(table),)](logits, scores, masks, table, logits.shape[1], OFFSET=offset, NUMBER_MAX=number_max, BLOCK=BLOCK, num_warps=WARPS)
+
+
+@triton.jit(do_not_specialize=["count"])
+def _expand_int4(codes: tl.tensor, scales: tl.tensor, output: tl.tensor, count: tl.int64, BLOCK: tl.constexpr) -> None:
+    places = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
+    integers = (tl.load(codes + places // 2, places < count).to(tl.int32) >> (places % 2 * 4).to(tl.int32) & 15) - 8
+    tl.store(output + places, integers.to(tl.float32) * tl.load(scales + places // 32, places < count).to(tl.float32), places < count)
+
+
+def expand_int4(codes: Tensor, scales: Tensor) -> Tensor:
+    output = scales.new_empty(len(codes), 2 * codes.shape[1])
+    _expand_int4[(triton.cdiv(output.numel(), BLOCK),)](codes, scales, output, output.numel(), BLOCK=BLOCK)
+    return output

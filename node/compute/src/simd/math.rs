@@ -1,11 +1,11 @@
 //! Scalar building blocks that the compiler can vectorise: fused multiply-add, exponential, reductions.
 
 /// Lanes of the reductions: fixed, so that a sum has one order on every instruction set.
-pub(crate) const LANES: usize = 16;
+pub const LANES: usize = 16;
 
 /// `a * b + c`, fused where the instruction set fuses it.
 #[inline(always)]
-pub(crate) fn fma<const FMA: bool>(a: f32, b: f32, c: f32) -> f32 {
+pub fn fma<const FMA: bool>(a: f32, b: f32, c: f32) -> f32 {
     if FMA { a.mul_add(b, c) } else { a * b + c }
 }
 
@@ -13,7 +13,7 @@ pub(crate) fn fma<const FMA: bool>(a: f32, b: f32, c: f32) -> f32 {
 ///
 /// Range reduction by `ln 2` in two parts and the degree-5 polynomial of Cephes' `expf`.
 #[inline(always)]
-pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
+pub fn exp<const FMA: bool>(x: f32) -> f32 {
     const MAGIC: f32 = 12_582_912.0; // 1.5 * 2^23: adding it rounds to an integer in the low mantissa bits.
     const LN2_HI: f32 = 0.693_359_4;
     const LN2_LO: f32 = -2.121_944_4e-4;
@@ -36,7 +36,7 @@ pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
 
 /// Adds the lanes in a fixed tree order.
 #[inline(always)]
-pub(crate) fn lane_sum(mut lanes: [f32; LANES]) -> f32 {
+pub fn lane_sum(mut lanes: [f32; LANES]) -> f32 {
     let mut width = LANES / 2;
     while width > 0 {
         for i in 0..width {
@@ -49,7 +49,7 @@ pub(crate) fn lane_sum(mut lanes: [f32; LANES]) -> f32 {
 
 /// Sum of `f(i-th element)` over a slice in a fixed lane order.
 #[inline(always)]
-pub(crate) fn sum_map(xs: &[f32], f: impl Fn(f32) -> f32) -> f32 {
+pub fn sum_map(xs: &[f32], f: impl Fn(f32) -> f32) -> f32 {
     let mut lanes = [0f32; LANES];
     let mut chunks = xs.chunks_exact(LANES);
     for c in &mut chunks {
@@ -65,7 +65,7 @@ pub(crate) fn sum_map(xs: &[f32], f: impl Fn(f32) -> f32) -> f32 {
 
 /// Dot product in a fixed lane order; the shorter length counts.
 #[inline(always)]
-pub(crate) fn dot<const FMA: bool>(a: &[f32], b: &[f32]) -> f32 {
+pub fn dot<const FMA: bool>(a: &[f32], b: &[f32]) -> f32 {
     let mut lanes = [0f32; LANES];
     let len = a.len().min(b.len());
     let (a, b) = (&a[..len], &b[..len]);
@@ -84,7 +84,7 @@ pub(crate) fn dot<const FMA: bool>(a: &[f32], b: &[f32]) -> f32 {
 
 /// The largest lane, in a tree order.
 #[inline(always)]
-pub(crate) fn lane_max(mut lanes: [f32; LANES]) -> f32 {
+pub fn lane_max(mut lanes: [f32; LANES]) -> f32 {
     let mut width = LANES / 2;
     while width > 0 {
         for i in 0..width {
@@ -97,7 +97,7 @@ pub(crate) fn lane_max(mut lanes: [f32; LANES]) -> f32 {
 
 /// The largest element; NaN if any element is NaN or infinite, -inf for an empty slice.
 #[inline(always)]
-pub(crate) fn max_or_nan(xs: &[f32]) -> f32 {
+pub fn max_or_nan(xs: &[f32]) -> f32 {
     let mut largest = [f32::NEG_INFINITY; LANES];
     // NaN and infinity times 0 are NaN, and NaN stays in a sum.
     let mut broken = [0f32; LANES];

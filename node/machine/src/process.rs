@@ -1,9 +1,9 @@
 //! An engine's process, with the last lines that it wrote.
 
+use crate::guard::GuardedChild;
 use parking_lot::Mutex;
-use starling_machine::guard::GuardedChild;
 use std::collections::VecDeque;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, PipeReader, Read};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 
@@ -14,6 +14,13 @@ const LINE_LEN_BYTES_MAX: u64 = 512;
 
 /// Our Python code begins a warning for the operator with this. vLLM puts the name of its process before each line.
 const WARNING: &str = "starling warns: ";
+
+/// The path by which this program starts itself. On Linux it works even after another version has replaced the file.
+#[must_use]
+pub fn own_program() -> std::path::PathBuf {
+    let this = if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() };
+    this.unwrap_or_else(|_unknown| "starling".into())
+}
 
 /// Dropping it kills the engine and all processes that it started.
 #[derive(Debug)]
@@ -39,6 +46,25 @@ impl Process {
     pub fn spawn_keeping(name: &'static str, mut command: Command, is_cause: fn(&str) -> bool) -> io::Result<Self> {
         let (output, writer) = io::pipe()?;
         command.stdout(writer.try_clone()?).stderr(writer);
+        Self::spawn_logging(name, command, output, is_cause)
+    }
+
+    /// [`Process::spawn`] for a command whose standard output the caller has chosen too.
+    ///
+    /// # Errors
+    /// As [`Command::spawn`].
+    pub fn spawn_with_output(name: &'static str, mut command: Command) -> io::Result<Self> {
+        let (errors, writer) = io::pipe()?;
+        command.stderr(writer);
+        Self::spawn_logging(name, command, errors, |_| false)
+    }
+
+    fn spawn_logging(
+        name: &'static str,
+        mut command: Command,
+        output: PipeReader,
+        is_cause: fn(&str) -> bool,
+    ) -> io::Result<Self> {
         let (child, _) = GuardedChild::spawn(&mut command)?;
         let lines = Arc::<Mutex<VecDeque<String>>>::default();
         let kept = lines.clone();

@@ -8,29 +8,29 @@
 use std::collections::{HashMap, HashSet};
 
 use llguidance::toktrie::SimpleVob;
-use starling_compute::{GREEDY_BELOW, SamplingParams};
+use serde::{Deserialize, Serialize};
 use starling_protocol::draw::Noise;
 use starling_protocol::penalties::Penalties;
 
-use crate::kernels::logprob::{log_sum_exp, logprob_entropy};
-use crate::kernels::math::{exp, max_or_nan};
-use crate::kernels::simd_fn;
+use crate::simd::logprob::{log_sum_exp, logprob_entropy};
+use crate::simd::math::{exp, max_or_nan};
+use crate::{GREEDY_BELOW, SamplingParams, simd_fn};
 
 /// A drawn token, without the policy version.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Draw {
-    pub(crate) id: u32,
-    pub(crate) logprob: f32,
-    pub(crate) sampling_logprob: f32,
-    pub(crate) top: Vec<(u32, f32)>,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Draw {
+    pub id: u32,
+    pub logprob: f32,
+    pub sampling_logprob: f32,
+    pub top: Vec<(u32, f32)>,
 }
 
 /// A draw from the whole distribution, which a device can do by itself.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct PlainDraw {
+pub struct PlainDraw {
     /// One over the temperature; 0 for the likeliest token.
-    pub(crate) inverse_temperature: f32,
-    pub(crate) noise: Noise,
+    pub inverse_temperature: f32,
+    pub noise: Noise,
 }
 
 /// The tokens that penalties apply to.
@@ -43,7 +43,7 @@ struct PenalizedTokens {
 
 /// One request's position and scratch.
 #[derive(Debug)]
-pub(crate) struct Sampler {
+pub struct Sampler {
     params: SamplingParams,
     /// Position of the next token in the completion.
     position: u32,
@@ -71,7 +71,7 @@ const BARRED: f32 = f32::MIN;
 
 impl Sampler {
     /// A sampler that has drawn `params.drawn` tokens, the last ones of `prompt`.
-    pub(crate) fn new(params: SamplingParams, prompt: &[u32]) -> Self {
+    pub fn new(params: SamplingParams, prompt: &[u32]) -> Self {
         let seen = (params.penalties != Penalties::default()).then(|| {
             let (prompt, answer) = prompt.split_at(prompt.len().saturating_sub(params.drawn as usize));
             let mut seen = PenalizedTokens { prompt: prompt.iter().copied().collect(), answer: HashMap::new() };
@@ -81,12 +81,12 @@ impl Sampler {
         Self { position: params.drawn, params, seen, weights: Vec::new(), shaped: Vec::new() }
     }
 
-    pub(crate) fn params(&self) -> &SamplingParams {
+    pub fn params(&self) -> &SamplingParams {
         &self.params
     }
 
     /// The next draw, if it needs nothing but a temperature. It takes the token's position.
-    pub(crate) fn plain(&mut self) -> Option<PlainDraw> {
+    pub fn plain(&mut self) -> Option<PlainDraw> {
         let p = &self.params;
         let is_plain = self.seen.is_none()
             && p.logit_bias.is_empty()
@@ -107,7 +107,12 @@ impl Sampler {
     }
 
     /// Draws one of the `allowed` tokens, or of all without a mask; `None` if a logit is NaN or infinite.
-    pub(crate) fn draw(&mut self, logits: &[f32], allowed: Option<&SimpleVob>) -> Option<Draw> {
+    pub fn draw(&mut self, logits: &[f32], allowed: Option<&SimpleVob>) -> Option<Draw> {
+        self.draw_masked(logits, allowed.map(SimpleVob::as_slice))
+    }
+
+    /// [`Sampler::draw`] with a mask of one bit for each token.
+    pub fn draw_masked(&mut self, logits: &[f32], allowed: Option<&[u32]>) -> Option<Draw> {
         let max = max_or_nan(logits);
         if !max.is_finite() {
             return None;
@@ -133,7 +138,7 @@ impl Sampler {
     }
 
     /// Fills `out` with the logits, bias and penalties added, and [`BARRED`] where a token is not allowed.
-    fn shape(&self, logits: &[f32], allowed: Option<&SimpleVob>, out: &mut Vec<f32>) {
+    fn shape(&self, logits: &[f32], allowed: Option<&[u32]>, out: &mut Vec<f32>) {
         out.clear();
         out.extend_from_slice(logits);
         for (id, bias) in &self.params.logit_bias {
@@ -157,7 +162,7 @@ impl Sampler {
         }
         if let Some(allowed) = allowed {
             for (i, x) in out.iter_mut().enumerate() {
-                if i >= allowed.len() || !allowed.get(i) {
+                if allowed.get(i / 32).is_none_or(|word| word >> (i % 32) & 1 == 0) {
                     *x = BARRED;
                 }
             }
@@ -242,7 +247,7 @@ impl Sampler {
     }
 
     /// The most likely tokens with their log-probabilities, best first.
-    fn top(&self, logits: &[f32]) -> Vec<(u32, f32)> {
+    pub fn top(&self, logits: &[f32]) -> Vec<(u32, f32)> {
         let n = usize::from(self.params.top_logprobs).min(logits.len());
         if n == 0 {
             return Vec::new();

@@ -3,11 +3,11 @@
 //! The logits are multiplied by `scale`, the inverse of the temperature. A scale of 1 changes no bit.
 
 use super::math::{LANES, exp, fma, lane_sum, max_or_nan};
-use super::simd_fn;
+use crate::simd_fn;
 
 simd_fn! {
     /// `(log p(target), entropy)` in nats of `softmax(scale · logits)`; NaN if any logit is not finite.
-    pub(crate) fn logprob_entropy(logits: &[f32], target: usize, scale: f32) -> (f32, f32) = logprob_entropy_body
+    pub fn logprob_entropy(logits: &[f32], target: usize, scale: f32) -> (f32, f32) = logprob_entropy_body
 }
 
 /// Sum of `e^x` and of `e^x · x` for `x = scale · (logit - max)`, in a fixed lane order.
@@ -43,7 +43,7 @@ fn logprob_entropy_body<const FMA: bool>(logits: &[f32], target: usize, scale: f
 
 simd_fn! {
     /// Logits to their gradient, in place, for the gradients `g` of the log-probability and of the entropy.
-    pub(crate) fn logprob_entropy_grad(logits: &mut [f32], target: usize, scale: f32, g: [f32; 2]) = grad_body
+    pub fn logprob_entropy_grad(logits: &mut [f32], target: usize, scale: f32, g: [f32; 2]) = grad_body
 }
 
 /// d logp / d x_i = [i = target] - p_i and d H / d x_i = -p_i (log p_i + H), each times `scale`.
@@ -65,7 +65,7 @@ fn grad_body<const FMA: bool>(logits: &mut [f32], target: usize, scale: f32, g: 
 }
 
 /// `log Σ e^logit` and whether every logit is finite.
-pub(crate) fn log_sum_exp(logits: &[f32]) -> f32 {
+pub fn log_sum_exp(logits: &[f32]) -> f32 {
     log_sum_exp_simd(logits)
 }
 

@@ -17,6 +17,16 @@ pub struct Probe {
 impl Probe {
     pub const KEY: &str = "probe";
 
+    /// The mean difference, in nats a token, that rounding to 16 bits may cause. The probe's tokens are unlikely ones,
+    /// which differ more than drawn ones do.
+    pub const TOLERANCE: f32 = 0.3;
+
+    /// The mean difference of the log-probabilities that both have.
+    #[must_use]
+    pub fn distance(a: &[f32], b: &[f32]) -> f32 {
+        a.iter().zip(b).map(|(a, b)| (a - b).abs()).sum::<f32>() / a.len().min(b.len()).max(1) as f32
+    }
+
     /// The same for every model of a vocabulary. They avoid both of its ends, where special tokens are.
     #[must_use]
     pub fn tokens(vocab_size: usize) -> Vec<u32> {

@@ -1,0 +1,55 @@
+//! Exports as GGUF files, for llama.cpp and the programs that build on it.
+
+use super::export::add_tools;
+use super::versions::Version;
+use crate::error::AdminError;
+use starling_api::checkpoint::{CheckpointFiles, write_file};
+use starling_api::types::models::{ExportDtype, ExportPart};
+use starling_checkpoint::gguf_export::{GgufFamily, GgufFile, GgufPrecision};
+use starling_core::runtime::blocking;
+use starling_protocol::files::FileSink;
+
+/// One GGUF file with the model's licence. `is_named` says whether the request has named the version.
+pub(super) async fn files(
+    export: &Version<'_>,
+    part: ExportPart,
+    is_named: bool,
+    dtype: Option<ExportDtype>,
+) -> Result<CheckpointFiles, AdminError> {
+    let refused = |error| AdminError::bad(format!("format: {error}"));
+    let (version, mut small) = (export.version, export.small_files().await?);
+    let family = GgufFamily::of(small.get("config.json").map_or(&[], Vec::as_slice)).map_err(refused)?;
+    let weights = if part == ExportPart::Base { export.open_base(is_named).await? } else { export.open().await? };
+    let precision = match dtype {
+        Some(ExportDtype::F32) => GgufPrecision::F32,
+        Some(ExportDtype::Bf16) => GgufPrecision::Bf16,
+        Some(ExportDtype::Auto) | None => GgufPrecision::Own,
+    };
+    let prepare = move || {
+        let (name, file) = match (part, weights.adapters.as_deref()) {
+            (ExportPart::Adapter, Some(adapters)) => {
+                ("adapter.gguf", GgufFile::of_adapters(&family, &weights.base.files, adapters))
+            }
+            (ExportPart::Adapter, None) => {
+                let expected = "expected adapters (a job with `trainer.lora`)";
+                return Err(AdminError::failed(format!("{expected} in version {version}, got none")));
+            }
+            (ExportPart::Model | ExportPart::Base, adapters) => {
+                let stop_ids = add_tools(&mut small).map(|format| format.stop_ids().to_vec()).unwrap_or_default();
+                let model = GgufFile::of_model(&family, &weights.base.files, adapters, precision);
+                ("model.gguf", model.and_then(|model| model.with_tokenizer(&family, &small, &stop_ids)))
+            }
+        };
+        let file = file.map_err(refused)?;
+        small.retain(|name, _| name.starts_with("LICENSE") || name.starts_with("NOTICE"));
+        let lens_bytes = small.values().map(|content| content.len() as u64).chain([file.len_bytes()]).collect();
+        let write = move |sink: &mut dyn FileSink| {
+            // The collector leaves the weights alone while they are open.
+            let _open = weights;
+            small.iter().try_for_each(|(name, content)| write_file(sink, name, content))?;
+            Ok(file.write(sink.create(name, file.len_bytes())?)?)
+        };
+        Ok(CheckpointFiles { version, lens_bytes, write: Box::new(write) })
+    };
+    blocking(prepare).await.map_err(AdminError::failed)?
+}

@@ -1,0 +1,113 @@
+//! What the node and the worker send each other over the worker's standard input and output. Each call gets one reply.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use starling_compute::SamplingParams;
+use starling_compute::draw::Draw;
+use std::io::{self, BufRead, Write};
+use std::path::PathBuf;
+
+/// Begins a message. No text has this byte, so whatever a driver prints is skipped.
+const MARK: u8 = 0xff;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Call {
+    /// The first call. Its reply is an `Option<Gpu>`.
+    Open { directory: PathBuf, uses_gpu: bool, threads: usize, nice: i32 },
+    /// Replaces the model. Its reply is the number of tokens in the KV cache, which is less if memory lacks.
+    Load { file: PathBuf, sizes: Sizes, is_f32: bool },
+    /// Replaces the adapters.
+    Adapt(Option<PathBuf>),
+    /// Its reply is a [`PassOutcome`].
+    Pass { edits: Vec<Edit>, chunks: Vec<Chunk> },
+}
+
+/// The GPU that llama.cpp computes on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gpu {
+    /// Such as `vulkan`.
+    pub backend: String,
+    pub name: String,
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+}
+
+impl std::fmt::Display for Gpu {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({}, {} free)", self.name, self.backend, starling_compute::memory::Bytes(self.free_bytes))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sizes {
+    pub(crate) cache_tokens: usize,
+    pub(crate) pass_tokens: usize,
+    pub(crate) slots: usize,
+}
+
+/// A change of the KV cache. A slot is one of llama.cpp's sequences.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Edit {
+    Truncate {
+        slot: usize,
+        len: usize,
+    },
+    /// An empty slot shares the first tokens of another.
+    Share {
+        from: usize,
+        to: usize,
+        len: usize,
+    },
+}
+
+/// The next tokens of a slot.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    pub(crate) slot: usize,
+    pub(crate) start: usize,
+    pub(crate) tokens: Vec<u32>,
+    /// One for each of its last tokens.
+    pub(crate) outputs: Vec<Output>,
+}
+
+/// What becomes of a row of logits, which is too large to be sent.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Output {
+    /// `context` is empty unless penalties need it.
+    Draw {
+        sampling: SamplingParams,
+        context: Vec<u32>,
+        allowed: Option<Vec<u32>>,
+    },
+    Score {
+        token: u32,
+        top: u8,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum PassOutcome {
+    /// One for each output; `None` where logits are not finite.
+    Computed(Vec<Option<Draw>>),
+    /// The edits were made, and nothing was computed.
+    CacheFull,
+}
+
+/// The encoded value, or why the call has failed.
+pub(crate) type Reply = Result<Vec<u8>, String>;
+
+pub(crate) fn send(out: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
+    let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+    out.write_all(&[&[MARK][..], &len.to_le_bytes(), &bytes].concat())?;
+    out.flush()
+}
+
+pub(crate) fn receive<T: DeserializeOwned>(input: &mut impl BufRead) -> io::Result<T> {
+    let mut len = [0; 4];
+    input.skip_until(MARK)?;
+    input.read_exact(&mut len)?;
+    let mut bytes = vec![0; u32::from_le_bytes(len) as usize];
+    input.read_exact(&mut bytes)?;
+    postcard::from_bytes(&bytes).map_err(io::Error::other)
+}
