@@ -97,6 +97,8 @@ impl Python {
         let mut command = Command::new(&self.program);
         // Its default is in /tmp, which a reboot empties.
         command.env_clear().env("TORCHINDUCTOR_CACHE_DIR", self.home().join(".cache/inductor"));
+        // Otherwise vLLM moves it when it compiles, and the next start, which loads the result, finds no kernels.
+        command.env("TRITON_CACHE_DIR", self.home().join(".triton/cache"));
         command.envs(inherited(std::env::vars_os())).envs(OFFLINE);
         let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
         let name = |gpu: &u32| device(*gpu, self.uuids.get(gpu), visible.as_deref());
