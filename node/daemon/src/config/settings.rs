@@ -345,7 +345,7 @@ mod tests {
         assert_eq!(settings(&[]).unwrap().engine_dtype, WeightDtype::Bf16);
         assert_eq!(settings(&["--engine-dtype", "f32"]).unwrap().engine_dtype, WeightDtype::F32);
         for (bad, message) in [
-            (&["--engine", "sglang"][..], "--engine: expected auto, builtin or vllm, got \"sglang\""),
+            (&["--engine", "sglang"][..], "--engine: expected auto, builtin, vllm or llama.cpp, got \"sglang\""),
             (&["--engine-dtype", "f16"], "--engine-dtype: expected bf16 or f32, got \"f16\""),
             (&["--engine", "builtin", "--engine-python", "python"], "--engine-python: not with --engine builtin"),
             (&["--engine", "builtin", "--gpus", "0-1"], "--engine builtin: expected one device"),
