@@ -3,7 +3,7 @@
 use crate::engines::{children, finish, kill};
 use anyhow::{Context, ensure};
 use starling_protocol::volunteers::Contribution;
-use starling_tests::{Role, TestMesh, repository, until};
+use starling_tests::{MODEL, Role, TestMesh, repository, until};
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
     mesh.add("owner", Role::Server).await?;
     let (file, train) = (mesh.root().join("job.toml"), repository().join("tasks/sums/train.jsonl"));
     let text = format!(
-        "name = 'pool'\nseed = 1\nstrangers = 'checked'\nmodel = {{ name = 'small', path = {model:?}, quantize = 'int4' }}\n\
+        "name = 'pool'\nseed = 1\nstrangers = 'checked'\nmodel = {{ name = '{MODEL}', path = {model:?}, quantize = 'int4' }}\n\
          steps = {steps}\ntasks = [{{ name = 'sums', train = {train:?} }}]\ntrainer.lora.rank = 8\n{keys}\n"
     );
     std::fs::write(&file, text)?;
@@ -55,7 +55,7 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
     serving(&mesh, 1, 1).await?;
     kill(worker)?;
     until("the job ends", limit, async || {
-        let list = mesh[0].admin("/steps/small").await.map_err(|e| format!("{e:#}"))?;
+        let list = mesh[0].admin(&format!("/steps/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
         let count = list["steps"].as_array().map_or(0, Vec::len);
         if count == steps { Ok(()) } else { Err(format!("{count} steps")) }
     })
@@ -68,7 +68,8 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
         "the volunteer: {tokens}; {consumed} episodes trained; {agents}; {:?}",
         committed[steps - 1].metrics.engines
     );
-    ensure!(tokens.trained > 0 && 50 * tokens.refused <= tokens.given && agents["failed"] == 0);
+    ensure!(tokens.trained > 0 && 50 * tokens.refused <= tokens.given);
+    ensure!(agents["aborted"] == serde_json::json!({}) && agents["last_failure"].is_null(), "{agents}");
     mesh.passed();
     Ok(())
 }
@@ -77,7 +78,7 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
 async fn a_volunteer_on_llama_cpp_loses_no_episode_with_its_worker() -> anyhow::Result<()> {
     let (model, keys) =
         (&repository().join("node/embedded"), "groups_per_step = 4\ngroup_size = 8\nsampling.max_tokens = 24");
-    trains(Run { model, leader: &[], agent: "marker_agent.py '#'", keys, steps: 80, limit: Duration::from_secs(120) })
+    trains(Run { model, leader: &[], agent: "marker_agent.py '#'", keys, steps: 160, limit: Duration::from_secs(120) })
         .await
 }
 
