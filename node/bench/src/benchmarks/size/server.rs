@@ -7,6 +7,8 @@ use crate::local_mesh::rss_kib;
 use anyhow::{Context, bail, ensure};
 use starling_api::client::AdminClient;
 use starling_api::data_dir::DataDir;
+use starling_api::types::status::Status;
+use starling_api::types::waits::Reason;
 use starling_api::{BadInput, routes};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -21,6 +23,15 @@ const POLL: Duration = Duration::from_millis(10);
 const WAIT_LIMIT: Duration = Duration::from_secs(4 * 3600);
 /// How often the log says what a slow node is doing.
 const TELL_EVERY: Duration = Duration::from_secs(30);
+
+/// A node restarts its engines without end, which a benchmark must not wait for.
+async fn engine_failure(client: &AdminClient, status: &Status) -> anyhow::Result<Option<String>> {
+    let own = client.fetch(routes::NODES).await?.nodes.into_iter().find(|it| it.record.node == status.node);
+    let of_sampler = own.and_then(|mut own| own.record.unserved.pop()).map(|unserved| unserved.reason);
+    let awaits_trainer = status.waits.iter().any(|wait| wait.reason == Reason::Trainer);
+    let of_trainer = status.serving.iter().find_map(|hosted| hosted.cannot_train.clone()).filter(|_| awaits_trainer);
+    Ok(of_sampler.or(of_trainer))
+}
 
 /// Dropping it kills the process.
 #[derive(Debug)]
@@ -107,7 +118,11 @@ impl Server {
             }
             ensure!(begin.elapsed() < WAIT_LIMIT, "expected {what} within {WAIT_LIMIT:?}");
             if let Some(client) = client.as_ref().filter(|_| told.elapsed() > TELL_EVERY) {
-                tracing::info!("waiting for {what}: {}", client.fetch(routes::STATUS).await?.doing.join("; "));
+                let status = client.fetch(routes::STATUS).await?;
+                if let Some(why) = engine_failure(client, &status).await? {
+                    bail!("expected {what}, but {why}; {}", self.end_of_log());
+                }
+                tracing::info!("waiting for {what}: {}", status.doing.join("; "));
                 told = Instant::now();
             }
             // Long waits are polled less often, which leaves the cores to the node and errs by a hundredth at most.
