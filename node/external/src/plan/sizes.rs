@@ -153,9 +153,9 @@ impl<'a> Sizes<'a> {
         let reference = product([tensors.reference, self.value_bytes]);
         let former = if self.is_on_cpu { self.former_versions(spec) } else { 0 };
         let sharded = sum([computed, reference, former, tensors.optimizer_bytes()]) / ranks as u64;
-        // One 4-bit matrix is expanded at a time.
+        // One 4-bit matrix is expanded at a time. Without the fused kernel, its integers take two bytes each beside it.
         let ModelShape { is_int4, hidden_size, mlp_size, .. } = *self.shape;
-        let expanded = product([is_int4.into(), hidden_size as u64, mlp_size as u64, self.value_bytes]);
+        let expanded = product([is_int4.into(), hidden_size as u64, mlp_size as u64, self.value_bytes + 2]);
         sum([process(ranks as u64), sharded, expanded, if ranks > 1 { self.gathered(spec) } else { 0 }])
     }
 
