@@ -11,9 +11,12 @@ use starling_protocol::PolicyVersion;
 use starling_protocol::manifest::Manifest;
 use std::process::Command;
 
-/// With `STARLING_TEST_LLAMA_VULKAN`, it computes on the first Vulkan device.
+pub(super) fn is_on_vulkan() -> bool {
+    std::env::var_os("STARLING_TEST_LLAMA_VULKAN").is_some()
+}
+
 pub(super) fn options(directory: &Path) -> Option<LlamaOptions> {
-    let device = std::env::var_os("STARLING_TEST_LLAMA_VULKAN").map_or(DeviceChoice::Cpu, |_| DeviceChoice::Vulkan(0));
+    let device = if is_on_vulkan() { DeviceChoice::Vulkan(0) } else { DeviceChoice::Cpu };
     let runtime =
         Runtime { program: crate::common::starling(), device, ..Runtime::new(starling_fixtures::llama_cpp()?) };
     Some(LlamaOptions { runtime, engine_directory: directory.into(), dtype: WeightDtype::F32, cache_bytes: None })
