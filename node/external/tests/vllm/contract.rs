@@ -14,7 +14,7 @@ const VOCAB: u32 = 264;
 /// Nats that the two engines may differ by in f32. llama.cpp's Vulkan backend multiplies in f16 even then: its
 /// `ggml_vk_mul_mat_q_f16` converts every operand that is not contiguous, such as the KV cache.
 fn tolerance() -> f32 {
-    if llama_cpp::is_on_vulkan() { 0.03 } else { 1e-3 }
+    llama_cpp::vulkan_tolerance().unwrap_or(1e-3)
 }
 
 /// One version of the model, for either engine.
@@ -129,7 +129,7 @@ fn assert_close(got: &[(u32, f32)], expected: &[(u32, f32)]) {
     assert_eq!(got.len(), expected.len());
     for (a, b) in got.iter().zip(expected) {
         // In f16, tokens that nearly tie change places.
-        let is_same = a.0 == b.0 || llama_cpp::is_on_vulkan();
+        let is_same = a.0 == b.0 || llama_cpp::vulkan_tolerance().is_some();
         assert!(is_same && (a.1 - b.1).abs() < tolerance(), "expected {b:?}, got {a:?}");
     }
 }

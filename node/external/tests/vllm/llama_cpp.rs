@@ -11,12 +11,13 @@ use starling_protocol::PolicyVersion;
 use starling_protocol::manifest::Manifest;
 use std::process::Command;
 
-pub(super) fn is_on_vulkan() -> bool {
-    std::env::var_os("STARLING_TEST_LLAMA_VULKAN").is_some()
+/// With this variable, the tests compute on the first Vulkan device and allow so many nats.
+pub(super) fn vulkan_tolerance() -> Option<f32> {
+    std::env::var("STARLING_TEST_LLAMA_VULKAN").ok().map(|nats| nats.parse().unwrap())
 }
 
 pub(super) fn options(directory: &Path) -> Option<LlamaOptions> {
-    let device = if is_on_vulkan() { DeviceChoice::Vulkan(0) } else { DeviceChoice::Cpu };
+    let device = vulkan_tolerance().map_or(DeviceChoice::Cpu, |_| DeviceChoice::Vulkan(0));
     let runtime =
         Runtime { program: crate::common::starling(), device, ..Runtime::new(starling_fixtures::llama_cpp()?) };
     Some(LlamaOptions { runtime, engine_directory: directory.into(), dtype: WeightDtype::F32, cache_bytes: None })
