@@ -117,6 +117,9 @@ pub struct Assignment {
     /// The oldest version whose tokens will be fresh enough in the episode's step.
     #[serde(default)]
     pub oldest_version: PolicyVersion,
+    /// Whether a teacher scores its tokens, which rules out images.
+    #[serde(default)]
+    pub has_teacher: bool,
 }
 
 impl Assignment {

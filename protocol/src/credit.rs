@@ -145,6 +145,7 @@ mod tests {
             signature: None,
             task_len_bytes: 0,
             oldest_version: Default::default(),
+            has_teacher: false,
         };
         let turn = |agent: &&str| Turn {
             timeline: 0,

@@ -29,6 +29,7 @@ pub mod draw;
 pub mod field;
 pub mod files;
 pub mod ids;
+pub mod image;
 pub mod job;
 pub mod judge;
 pub mod ledger;

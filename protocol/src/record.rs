@@ -74,6 +74,9 @@ pub struct HostedModel {
     /// Why the server cannot train it.
     #[serde(default)]
     pub cannot_train: Option<String>,
+    /// Whether its prompts may have images on this server.
+    #[serde(default)]
+    pub takes_images: bool,
 }
 
 /// [`HostedModel::engine`] of the built-in engine.

@@ -13,6 +13,7 @@ use crate::assignment::{Assignment, Lease, Purpose};
 use crate::codec::{DecodeError, bare, decode, encode};
 use crate::collection::{CALLERS_SET, no_task};
 use crate::ids::{BundleId, EpisodeId, GroupId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
+use crate::image::{self, EPISODE_IMAGES_LEN_BYTES_MAX, ImageId, ImageSpan};
 use crate::planted::{self, Bug};
 use crate::reward::Reward;
 use crate::signed::{Domain, Signature, Signer, Verifier};
@@ -80,17 +81,21 @@ pub struct Timeline {
     pub behaviour_logprobs: Vec<f32>,
     /// Same length; the version that sampled the token, 0 where the mask is false.
     pub policy_versions: Vec<PolicyVersion>,
+    /// The tokens that stand for images, ascending.
+    #[serde(default)]
+    pub images: Vec<ImageSpan>,
 }
 
 impl Timeline {
     /// A timeline in which no token was sampled.
-    pub(crate) fn of_context(tokens: Vec<u32>) -> Self {
+    pub(crate) fn of_context(tokens: Vec<u32>, images: Vec<ImageSpan>) -> Self {
         let len = tokens.len();
         Self {
             tokens,
             loss_mask: vec![false; len],
             behaviour_logprobs: vec![0.0; len],
             policy_versions: vec![PolicyVersion(0); len],
+            images,
         }
     }
 }
@@ -337,6 +342,23 @@ pub struct SealedRollout {
     pub id: RolloutId,
     /// The encoded envelope: magic, version, body, signature.
     pub bytes: Vec<u8>,
+    /// Those that its holders must have too.
+    pub images: BTreeSet<ImageId>,
+}
+
+impl SealedRollout {
+    /// A stored envelope.
+    #[must_use]
+    pub fn of_stored(id: RolloutId, bytes: Vec<u8>) -> Self {
+        let images = read_rollout(&bytes).map(|rollout| rollout.timelines.images()).unwrap_or_default();
+        Self { id, bytes, images }
+    }
+
+    /// What a holder receives that has none of its images.
+    #[must_use]
+    pub fn len_bytes_with_images(&self) -> usize {
+        self.bytes.len() + self.images.iter().map(|image| image.len_bytes as usize).sum::<usize>()
+    }
 }
 
 /// A rollout that passed [`verify_rollout`].
@@ -469,7 +491,7 @@ impl Rollout {
         if bytes.len() > ROLLOUT_LEN_BYTES_MAX {
             return Err(self.field("timelines", "an envelope of at most 4 MiB", bytes.len()));
         }
-        Ok(SealedRollout { id: RolloutId::of(&bytes), bytes })
+        Ok(SealedRollout { id: RolloutId::of(&bytes), bytes, images: self.timelines.images() })
     }
 
     fn field(&self, field: impl Into<String>, expected: &'static str, got: impl ToString) -> RolloutError {
@@ -541,6 +563,23 @@ impl Rollout {
                 return Err(self.field(format!("timelines[{i}].behaviour_logprobs[{j}]"), "finite, at most 0", got));
             }
             self.check_mask(i, &t)?;
+            self.check_images(i, &t)?;
+        }
+        match image::total_len_bytes(&self.timelines.images()) {
+            ..=EPISODE_IMAGES_LEN_BYTES_MAX => Ok(()),
+            got => Err(self.field("timelines", "at most 256 MiB of images", got)),
+        }
+    }
+
+    fn check_images(&self, i: usize, t: &Timeline) -> Result<(), RolloutError> {
+        let wrong = |(expected, got)| self.field(format!("timelines[{i}].images"), expected, got);
+        image::check_spans(&t.images, t.tokens.len()).map_err(wrong)?;
+        // I5: a receipt covers only the images of its prompt.
+        for (_, turn) in self.turns_of(i) {
+            let last = image::spans_before(&t.images, turn.receipted().end).last().map(ImageSpan::tokens);
+            if let Some(span) = last.filter(|span| span.end > turn.prompt_len as usize) {
+                return Err(wrong(("spans outside of completions", span.start)));
+            }
         }
         Ok(())
     }
@@ -582,6 +621,7 @@ impl Rollout {
                     let sampled = Sampled {
                         model: &self.model,
                         prompt: &t.tokens[..from],
+                        images: image::spans_before(&t.images, from),
                         tokens: &t.tokens[from..to],
                         logprobs: &t.behaviour_logprobs[from..to],
                         versions: &t.policy_versions[from..to],

@@ -47,6 +47,8 @@ pub enum Domain {
     TreeRollout,
     /// A server's receipt for one turn.
     Receipt,
+    /// The same for a prompt with images.
+    ImageReceipt,
     /// The log-probabilities at the sampling temperature that go with a receipt.
     TemperedLogprobs,
     /// A node record.
@@ -69,6 +71,7 @@ impl Domain {
             Self::Rollout => b"starling/rollout/1\0",
             Self::TreeRollout => b"starling/rollout/2\0",
             Self::Receipt => b"starling/receipt/1\0",
+            Self::ImageReceipt => b"starling/image-receipt/1\0",
             Self::TemperedLogprobs => b"starling/tempered-logprobs/1\0",
             Self::NodeRecord => b"starling/node-record/1\0",
             Self::AgentOrder => b"starling/agent-order/1\0",

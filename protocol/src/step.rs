@@ -1,11 +1,13 @@
 //! What a model's log keeps of each optimizer step and each evaluation.
 
 mod equal_rewards;
+mod images;
 mod left_out;
 mod stats;
 mod unused;
 
 pub use equal_rewards::EqualRewardsCause;
+pub use images::StepImages;
 pub use left_out::LeftOutSamples;
 pub use stats::{NAMES_MAX, RolloutFigures, RolloutStats, most_frequent};
 pub use unused::UnusedEpisodes;
@@ -131,6 +133,8 @@ pub struct StepMetrics {
     /// The episodes that did not train, since the step before; null in a job without episodes, and while a voter runs an
     /// older release.
     pub unused: Option<UnusedEpisodes>,
+    /// Null if no sample has an image.
+    pub images: Option<StepImages>,
 }
 
 impl StepMetrics {
@@ -193,7 +197,7 @@ impl StepCommitted {
     #[must_use]
     pub fn revision(&self) -> u32 {
         let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, volunteers, .. } = &self.metrics;
-        if self.metrics.bottleneck.is_some() || self.metrics.unused.is_some() {
+        if self.metrics.bottleneck.is_some() || self.metrics.unused.is_some() || self.metrics.images.is_some() {
             return POOL_REVISION;
         }
         let has_figures = rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some();
@@ -204,7 +208,7 @@ impl StepCommitted {
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
         if self.revision() == POOL_REVISION {
-            (self.metrics.bottleneck, self.metrics.unused) = (None, None);
+            (self.metrics.bottleneck, self.metrics.unused, self.metrics.images) = (None, None, None);
         } else {
             (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
             (self.metrics.engines, self.metrics.volunteers) = (None, BTreeMap::new());

@@ -19,6 +19,7 @@
 //! not on their order.
 
 mod conversation;
+mod images;
 mod message;
 mod samples;
 mod tokens;
@@ -28,8 +29,10 @@ pub use message::CanonicalMessage;
 pub(crate) use tokens::common_len;
 
 use crate::ids::{Hash, PolicyVersion};
+use crate::image::{ImageSpan, spans_before};
 use crate::rollout::{FinishReason, Rollout, TurnReceipt};
 use conversation::{Conversations, KnownPrefix};
+use images::ImageKeys;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokens::{TokenPosition, TokenTree};
@@ -45,6 +48,8 @@ pub struct CallPlan {
     /// Exact ids so far; the caller appends the ids of the remaining messages and the generation prompt.
     /// May be taken out: [`TimelineTree::end_call`] does not read it.
     pub history_tokens: Vec<u32>,
+    /// The images among these ids. The caller adds those among the ids that it appends.
+    pub images: Vec<ImageSpan>,
     /// Cause of a new timeline; `None` when an earlier one is continued, or when this is the episode's first call.
     pub fork_cause: Option<String>,
     /// End of the history in the tree of tokens.
@@ -70,6 +75,7 @@ impl CallPlan {
         if self.known_messages > 0 {
             self.known_messages = 0;
             self.history_tokens.clear();
+            self.images.clear();
             self.from = TokenPosition::START;
             self.is_complete = false;
             self.fork_cause = Some(cause.to_owned());
@@ -145,6 +151,7 @@ pub struct TimelineTree {
     rule: HistoryRule,
     conversations: Conversations,
     tokens: TokenTree,
+    images: ImageKeys,
     calls: Vec<Call>,
     leaves: usize,
     leaf_tokens: usize,
@@ -174,9 +181,11 @@ impl TimelineTree {
         } else {
             Some(self.why_new(found, messages))
         };
+        let (history_tokens, images) = self.images.resolve(self.tokens.path(from));
         CallPlan {
             known_messages,
-            history_tokens: self.tokens.path(from),
+            history_tokens,
+            images,
             fork_cause,
             from,
             is_complete: asked.is_some(),
@@ -211,7 +220,9 @@ impl TimelineTree {
         let index = self.calls.len();
         let goes_on = self.tokens.is_tip(plan.from);
         let before = self.tokens.len();
-        let (prompt, left_in_prompt) = self.tokens.extend(plan.from, new_prompt);
+        let new_images = &plan.images[spans_before(&plan.images, plan.from.len).len()..];
+        let keyed = self.images.insert(new_prompt, plan.from.len, new_images);
+        let (prompt, left_in_prompt) = self.tokens.extend(plan.from, &keyed);
         self.tree_tokens += self.tokens.len() - before + n;
         let (end, left_in_answer) = self.tokens.extend(prompt, &tokens);
         if goes_on && index > 0 {

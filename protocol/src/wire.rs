@@ -13,6 +13,7 @@ pub use scoring::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
 
 use crate::assignment::SignedLease;
 use crate::ids::{EpisodeId, Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId};
+use crate::image::{ImageId, ImageSpan};
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::next_release;
 use crate::penalties::Penalties;
@@ -108,7 +109,7 @@ pub enum Gossip {
 /// Calls to a holder of rollouts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RolloutCall {
-    /// Store these envelopes durably, then answer.
+    /// Store these envelopes durably with their images, which I have, then answer.
     Put(Vec<serde_bytes::ByteBuf>),
     /// Send me these envelopes.
     Get(Vec<RolloutId>),
@@ -123,7 +124,17 @@ pub enum RolloutCall {
     },
     /// Which of these do you hold, and which does your log say are consumed? At most [`HAVE_MAX`].
     Have(Vec<RolloutId>),
+    /// Send me the next [`IMAGE_PART_LEN_BYTES`] of an image.
+    GetImage {
+        /// One that a request or a rollout has named.
+        image: ImageId,
+        /// The bytes that have come already.
+        offset: u32,
+    },
 }
+
+/// Most bytes in a [`RolloutReply::ImagePart`].
+pub const IMAGE_PART_LEN_BYTES: usize = 1 << 20;
 
 /// Most ids in a [`RolloutCall::Have`] or hashes in a [`BlobCall::Have`]: 64 Ki × 33 bytes = 2.1 MiB, so the chunks
 /// of the longest manifest fit into one call.
@@ -148,6 +159,8 @@ pub enum RolloutReply {
     },
     /// The store cannot take it: the cause in words (disk full, quota).
     Refused(String),
+    /// Answer to [`RolloutCall::GetImage`].
+    ImagePart(serde_bytes::ByteBuf),
 }
 
 /// Most hashes in a [`BlobCall::Offer`]. A call below 4 KiB does not queue behind chunks.
@@ -258,6 +271,8 @@ pub struct Generate {
     pub oldest_version: PolicyVersion,
     /// Whether the server may answer with [`GenerateFrame::Interrupted`].
     pub can_move: bool,
+    /// The images of the prompt. The server fetches those that it lacks from the caller.
+    pub images: Vec<ImageSpan>,
 }
 
 impl Generate {
@@ -268,10 +283,10 @@ impl Generate {
     }
 
     /// Most tokens that the prompt and the answer may have together. A request that goes on at another server has both
-    /// in one frame, at five bytes a token; beside them and the grammar the other fields fit into 4 KiB.
+    /// in one frame, at five bytes a token; beside them, the grammar and the images the other fields fit into 4 KiB.
     #[must_use]
     pub fn tokens_max(&self) -> usize {
-        let others = (4 << 10) + self.grammar.as_ref().map_or(0, String::len);
+        let others = (4 << 10) + self.grammar.as_ref().map_or(0, String::len) + 64 * self.images.len();
         FRAME_LEN_BYTES_MAX.saturating_sub(others) / 5
     }
 }
@@ -350,4 +365,6 @@ pub enum GenerateFrame {
     Progress(Delay),
     /// The server pauses, and signs for all tokens of this stream so that another can go on.
     Interrupted(Receipt),
+    /// The engine cannot read one of the request's images: the cause in words. The caller's fault.
+    ImageRefused(String),
 }

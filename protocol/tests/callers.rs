@@ -44,6 +44,7 @@ fn rollout(a: &Assignment, client: &str, task: &str, reward: f32) -> VerifiedRol
         loss_mask: vec![false, true],
         behaviour_logprobs: vec![0.0, -1.0],
         policy_versions: vec![PolicyVersion(0), a.policy_version],
+        images: Vec::new(),
     });
     VerifiedRollout {
         id: Hash::of(format!("{:?}{task}{reward}", a.episode).as_bytes()),

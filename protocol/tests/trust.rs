@@ -29,6 +29,7 @@ fn timeline() -> Timeline {
         loss_mask: vec![false, false, true, true],
         behaviour_logprobs: vec![0.0, 0.0, -0.5, -0.25],
         policy_versions: vec![PolicyVersion(0), PolicyVersion(0), PolicyVersion(1), PolicyVersion(1)],
+        images: Vec::new(),
     }
 }
 
@@ -49,7 +50,14 @@ fn turn(receipt: Receipt) -> Turn {
 fn with_sampled<T>(model: &ModelName, of: impl FnOnce(&Sampled<'_>) -> T) -> T {
     let Timeline { tokens, behaviour_logprobs, policy_versions, .. } = timeline();
     let (prompt, tokens) = tokens.split_at(2);
-    of(&Sampled { model, prompt, tokens, logprobs: &behaviour_logprobs[2..], versions: &policy_versions[2..] })
+    of(&Sampled {
+        model,
+        prompt,
+        tokens,
+        logprobs: &behaviour_logprobs[2..],
+        versions: &policy_versions[2..],
+        images: &[],
+    })
 }
 
 /// The receipt of `signer` for answer `call` of `episode`.
@@ -334,6 +342,7 @@ fn long_episode(turns: u32, step: u32) -> Rollout {
             loss_mask: vec![false; len],
             behaviour_logprobs: vec![0.0; len],
             policy_versions: vec![PolicyVersion(0); len],
+            images: Vec::new(),
         };
         let at = len - 2;
         t.loss_mask[at..].fill(true);
@@ -341,7 +350,7 @@ fn long_episode(turns: u32, step: u32) -> Rollout {
         t.policy_versions[at..].fill(PolicyVersion(1));
         let (prompt, tokens) = t.tokens.split_at(at);
         let (logprobs, versions) = (&t.behaviour_logprobs[at..], &t.policy_versions[at..]);
-        let sampled = Sampled { model: &rollout.model, prompt, tokens, logprobs, versions };
+        let sampled = Sampled { model: &rollout.model, prompt, tokens, logprobs, versions, images: &[] };
         let receipt = Receipt::new(&SERVER, rollout.episode, Draw { call, ..Draw::default() }, &sampled);
         rollout.turns.push(Turn { timeline: call, prompt_len, ..turn(receipt) });
         rollout.timelines.push(t);
@@ -404,6 +413,7 @@ fn every_part_of_a_moved_completion_needs_its_own_receipt_and_a_signer_that_coun
                 tokens: &t.tokens[at..=at],
                 logprobs: &t.behaviour_logprobs[at..=at],
                 versions: &t.policy_versions[at..=at],
+                images: &[],
             };
             Receipt::new(&signer, rollout.episode, Draw { seed, temperature: 1.0, ..Draw::default() }, &sampled)
         };

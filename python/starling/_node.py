@@ -33,9 +33,9 @@ _TIED_TO_STDIN = 'exec 3<&0; (read -r _ <&3; kill $$ 2>/dev/null) & exec "$@" 3<
 class Refused(Error):
     """A request failed with this HTTP status, which is 503 too if the node did not answer."""
 
-    def __init__(self, status: int, message: str) -> None:
+    def __init__(self, status: int, message: str, code: str | None = None) -> None:
         super().__init__(message)
-        self.status = status
+        self.status, self.code = status, code
 
 
 class Node:
@@ -61,10 +61,11 @@ class Node:
             with urllib.request.urlopen(request, timeout=timeout_s) as response:
                 return json.load(response)
         except urllib.error.HTTPError as error:
-            message = error.read().decode(errors="replace")
+            message, code = error.read().decode(errors="replace"), None
             with contextlib.suppress(ValueError, LookupError, TypeError):
-                message = json.loads(message)["error"]["message"]
-            raise Refused(error.code, message) from None
+                refusal = json.loads(message)["error"]
+                message, code = refusal["message"], refusal.get("code")
+            raise Refused(error.code, message, code) from None
         except (OSError, http.client.HTTPException) as error:
             raise Refused(503, f"the node on {self.data} does not answer: {error}") from None
 

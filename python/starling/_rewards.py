@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError
 from typing import Any
 
+from . import _images
 from ._agent import Episode, Unavailable
 from ._calls import Calls
 from ._completions import BadPrompt, Completion, complete
@@ -65,7 +66,7 @@ class Rewards:
 
         def sample(episode: Episode) -> Completion:
             with self._sampling:
-                return complete(node, episode)
+                return complete(node, episode, self._notices)
 
         first = episodes[0]
         try:
@@ -80,7 +81,9 @@ class Rewards:
                 "reward functions are called with one completion at a time, because this node has no invitation, or the job's "
                 "leader runs release 0.3.0, which also counts None as 0"
             )
-        by_function = [self._scores(calls, function, first.task, completions) for function in self._functions]
+        prompt = completions[0].prompt_with_images
+        task = _images.decoded({**first.task, "prompt": prompt}) if prompt else first.task
+        by_function = [self._scores(calls, function, task, completions) for function in self._functions]
         return [self._result(first, scores) for scores in zip(*by_function)]
 
     def _result(self, episode: Episode, scores: Sequence[_Score]) -> Unscored | tuple[float, dict[str, float]]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from . import _images
 from ._errors import Notices
 
 
@@ -49,6 +50,8 @@ def _plain(value: Any, tell: Callable[[str], None]) -> Any:
         return None
     if value is None or isinstance(value, (str, int, float)):
         return value
+    if image := _images.encoded(value):
+        return image
     if isinstance(value, Mapping):
         return {str(key): _plain(item, tell) for key, item in value.items()}
     if isinstance(value, (list, tuple)):

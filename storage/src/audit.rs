@@ -4,6 +4,7 @@
 //! trusts no index, no consumed set and no node's word: it hashes every copy and reads every step.
 
 use crate::acknowledged::all_acknowledged;
+use crate::blobs::get_blob;
 use crate::error::StoreError;
 use crate::files;
 use crate::given_up::all_given_up;
@@ -46,7 +47,8 @@ pub struct ModelVersion {
 pub struct AuditReport {
     /// Rollouts that were acknowledged.
     pub acknowledged: usize,
-    /// Acknowledged rollouts of which no store has an intact copy, and which no step consumed. Must be empty (I4).
+    /// Acknowledged rollouts that no step consumed, and of which, or of one of whose images, no store has an intact copy.
+    /// Must be empty (I4).
     pub lost: Vec<RolloutId>,
     /// Acknowledged rollouts whose last copy was deleted, as it may be, after a step consumed them or their job was
     /// over.
@@ -95,7 +97,7 @@ pub fn audit(
     let mut report = AuditReport::default();
     let mut promised: BTreeSet<RolloutId> = acknowledged.into_iter().collect();
     let (mut held, mut given_up) = (BTreeSet::new(), BTreeSet::new());
-    let (mut episodes, mut together) = (BTreeSet::new(), BTreeMap::new());
+    let (mut episodes, mut together, mut images) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
     let mut steps: BTreeMap<(ModelName, PolicyVersion), Vec<StepCommitted>> = BTreeMap::new();
     for (at, store) in stores.iter().enumerate() {
         let own = tolerate(at, all_acknowledged(store), &mut report.corrupt)?.unwrap_or_default();
@@ -106,6 +108,7 @@ pub fn audit(
                 && let Ok(rollout) = read_rollout(envelope)
             {
                 episodes.insert(rollout.episode);
+                images.insert(id, rollout.timelines.images());
                 together.insert(id, rollout.ended_with);
             }
         })?;
@@ -131,7 +134,9 @@ pub fn audit(
     let consumed = audit_steps(&steps, &mut report);
     for id in promised {
         // I4: one intact copy in any store is enough, whatever the indexes say.
-        if held.contains(&id) || held_by_any(stores, id)? {
+        let is_stored = |hash| stores.iter().any(|store| matches!(get_blob(store, hash), Ok(Some(_))));
+        let has_images = images.get(&id).into_iter().flatten().all(|image| is_stored(image.hash));
+        if has_images && (held.contains(&id) || held_by_any(stores, id)?) {
             continue;
         }
         // I4: a rollout without a copy is not lost if a step consumed it, a step of a given-up branch did, or its

@@ -13,6 +13,7 @@
 //! | [`optimizer_states`] | the optimizer states that a log has named | model, version |
 //! | [`rollouts`] | sealed envelopes, indexed by job | blake3 of the envelope |
 //! | [`strangers`] | the same for strangers' episodes, each with a share | |
+//! | [`images`] | the references of rollouts to their images, which are blobs | image, job, rollout |
 //! | [`consumed`] | the step that consumed each rollout | rollout id |
 //! | [`acknowledged`] | rollouts that this gateway acknowledged | rollout id |
 //! | [`mod@store_id`] | the id of the store | |
@@ -38,6 +39,7 @@ mod file_dir;
 pub mod files;
 pub mod fsck;
 pub mod given_up;
+pub mod images;
 mod layer;
 mod mapped;
 pub mod memory;

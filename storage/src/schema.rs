@@ -27,6 +27,9 @@ pub const FSCK_BEGUN_KEY: &[u8] = b"fsck_begun";
 /// Prefix of the keys in `Meta` that have the manifest of a whole file.
 pub const FILE_PREFIX: &[u8] = b"file/";
 
+/// Prefix of the keys in `Meta` by which rollouts refer to their images.
+pub const IMAGE_PREFIX: &[u8] = b"image/";
+
 /// End of the name of a file that is still being written. Opening the store deletes such files.
 pub const NEW_FILE_SUFFIX: &str = ".new";
 
@@ -49,6 +52,12 @@ pub fn corrupt_file_key(file: Hash) -> Vec<u8> {
 #[must_use]
 pub fn file_chunk_prefix(chunk: Hash) -> Vec<u8> {
     [b"file_chunk/".as_slice(), &chunk.0].concat()
+}
+
+/// Prefix of the references to one image; a [`job_rollout_key`] follows.
+#[must_use]
+pub fn image_prefix(image: Hash) -> Vec<u8> {
+    [IMAGE_PREFIX, &image.0].concat()
 }
 
 /// Key in `Meta` of an optimizer state that a model's log named: model, version.

@@ -1,9 +1,11 @@
 //! Rollouts of strangers, of which each episode has a share of the disk and no more.
 
+use crate::blobs::has_blob;
 use crate::error::StoreError;
 use crate::rollouts::{add, has_rollout};
 use crate::schema::hex;
 use crate::store::{Batch, Durability, Family, Store};
+use starling_protocol::image::{EPISODE_IMAGES_LEN_BYTES_MAX, Images};
 use starling_protocol::{EpisodeId, JobId, RolloutId};
 use std::collections::BTreeMap;
 
@@ -29,7 +31,7 @@ pub fn put_within(
     for (bytes, job, episode) in envelopes {
         let id = RolloutId::of(bytes);
         if !has_rollout(store, id)? {
-            let before = taken.get(episode).map_or_else(|| taken_bytes(store, *episode), |before| Ok(*before))?;
+            let before = taken.get(episode).map_or_else(|| taken_bytes(store, &key(*episode)), |before| Ok(*before))?;
             let after = before.saturating_add(bytes.len() as u64);
             if after > max_bytes {
                 continue;
@@ -46,11 +48,28 @@ pub fn put_within(
     Ok(stored)
 }
 
-fn taken_bytes(store: &dyn Store, episode: EpisodeId) -> Result<u64, StoreError> {
-    let key = key(episode);
-    let Some(value) = store.get(Family::Meta, &key)? else { return Ok(0) };
+/// Counts those of `images` that are not here against the episode's share for images. Returns whether they fit.
+///
+/// # Errors
+/// As [`put_within`].
+pub fn reserve_images(store: &dyn Store, episode: EpisodeId, images: &Images) -> Result<bool, StoreError> {
+    let key = [&key(episode)[..], b"/images"].concat();
+    let mut taken = taken_bytes(store, &key)?;
+    for image in images.keys() {
+        taken += if has_blob(store, image.hash)? { 0 } else { u64::from(image.len_bytes) };
+    }
+    if taken > EPISODE_IMAGES_LEN_BYTES_MAX {
+        return Ok(false);
+    }
+    let mut batch = Batch::new();
+    batch.put(Family::Meta, key, taken.to_be_bytes());
+    store.write(batch, Durability::Buffered).map(|()| true)
+}
+
+fn taken_bytes(store: &dyn Store, key: &[u8]) -> Result<u64, StoreError> {
+    let Some(value) = store.get(Family::Meta, key)? else { return Ok(0) };
     let bytes = value.as_slice().try_into();
-    bytes.map(u64::from_be_bytes).map_err(|_length| StoreError::corrupt(Family::Meta, &key, "no number of eight bytes"))
+    bytes.map(u64::from_be_bytes).map_err(|_length| StoreError::corrupt(Family::Meta, key, "no number of eight bytes"))
 }
 
 fn key(episode: EpisodeId) -> Vec<u8> {

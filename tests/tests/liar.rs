@@ -72,6 +72,7 @@ impl Inbound for Answers {
                     RolloutCall::Have(ids) => RolloutReply::Have { held: ids.clone(), consumed: ids },
                     RolloutCall::List { .. } => RolloutReply::Ids(rollouts.iter().map(|r| r.id).collect()),
                     RolloutCall::Put(_) => RolloutReply::Stored(Vec::new()),
+                    RolloutCall::GetImage { .. } => RolloutReply::ImagePart(Default::default()),
                 };
                 Ok(encode(&reply).into())
             }
@@ -127,6 +128,7 @@ impl Liar {
             engine: String::new(),
             numeric_class: String::new(),
             cannot_train: None,
+            takes_images: false,
         };
         let record = NodeRecord {
             roles: vec![NodeRole::Server],
@@ -171,6 +173,7 @@ impl Liar {
             loss_mask: (0..len).map(|t| t >= 8).collect(),
             behaviour_logprobs: (0..len).map(|t| if t >= 8 { -0.5 } else { 0.0 }).collect(),
             policy_versions: vec![PolicyVersion(0); len as usize],
+            images: Vec::new(),
         };
         let sampled = Sampled {
             model: &self.model,
@@ -178,6 +181,7 @@ impl Liar {
             tokens: &timeline.tokens[8..],
             logprobs: &timeline.behaviour_logprobs[8..],
             versions: &timeline.policy_versions[8..],
+            images: &[],
         };
         let episode = EpisodeId([n; 16]);
         let receipt = Receipt::new(&self.key, episode, Draw::default(), &sampled);
@@ -276,6 +280,7 @@ impl Liar {
             wants_progress: false,
             oldest_version: Default::default(),
             can_move: false,
+            images: Vec::new(),
         };
         stream.send.send(encode(&request).into()).await?;
         let answer = stream.recv.recv().await?.context("an answer")?;

@@ -9,9 +9,13 @@ const LIMIT: Duration = Duration::from_secs(180);
 
 /// Runs the `classes` of tests in a file, or all of them.
 async fn unittest(file: &str, classes: &[&str]) -> anyhow::Result<()> {
+    unittest_in(python()?, file, classes).await
+}
+
+async fn unittest_in(python: impl AsRef<std::ffi::OsStr>, file: &str, classes: &[&str]) -> anyhow::Result<()> {
     let program = starling_binary()?;
     let folder = program.parent().context("a program lies in a folder")?;
-    let mut tests = tokio::process::Command::new(python()?);
+    let mut tests = tokio::process::Command::new(python);
     tests.arg(repository().join("tests/python").join(file)).args(classes).stdin(Stdio::null()).kill_on_drop(true);
     tests.env("PATH", format!("{}:{}", folder.display(), std::env::var("PATH")?));
     let output = tokio::time::timeout(patience(LIMIT), tests.output()).await.context("the tests did not end")??;
@@ -57,6 +61,14 @@ async fn transcripts_and_teachers_train_and_the_best_version_is_kept() -> anyhow
 async fn supervised_losses_and_imported_adapters_are_those_of_transformers() -> anyhow::Result<()> {
     match starling_fixtures::engine_python() {
         Some(_) => unittest("journey.py", &["References"]).await,
+        None => Ok(()),
+    }
+}
+
+#[tokio::test]
+async fn a_vision_language_model_trains_on_the_images_that_it_was_shown() -> anyhow::Result<()> {
+    match starling_fixtures::engine_python() {
+        Some(python) => unittest_in(python, "images.py", &["Tiny"]).await,
         None => Ok(()),
     }
 }

@@ -47,6 +47,7 @@ pub fn warnings(step: &StepMetrics, group_size: Option<u64>) -> Vec<String> {
         nothing(step, group_size),
         cause.map(|cause| format!("({})", cause.advice())),
         step.left_out.map(|left_out| left_out.to_string()),
+        step.images.as_ref().and_then(|images| images.warning()),
         unscored.map(|share| {
             format!(
                 "the teacher did not score {:.0} % of the sequences, which may exceed its context",

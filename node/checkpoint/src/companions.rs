@@ -1,4 +1,4 @@
-//! The small files that travel with a model: tokenizer, chat templates, licence.
+//! The small files that travel with a model: tokenizer, chat templates, processor, licence.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use crate::error::CheckpointError;
-use crate::folder;
+use crate::{folder, processor};
 
 /// Text files that are read, besides `config.json`.
 const READ: [&str; 5] = ["tokenizer.json", "generation_config.json", ABOUT, SPECIAL, TEMPLATE];
@@ -37,7 +37,7 @@ const SPECIAL: &str = "special_tokens_map.json";
 /// `Io` and `Text` with the path; `Json` for a file that does not parse.
 pub(crate) fn read(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, CheckpointError> {
     let mut files = BTreeMap::new();
-    for name in READ.into_iter().filter(|name| is_small_file(&dir.join(name))) {
+    for name in READ.into_iter().chain(processor::FILES).filter(|name| is_small_file(&dir.join(name))) {
         files.insert(name.to_owned(), folder::read_text(&dir.join(name))?.into_bytes());
     }
     for name in OTHERS.into_iter().filter(|name| is_small_file(&dir.join(name))) {

@@ -13,6 +13,7 @@ mod import;
 pub mod int4;
 pub mod lora;
 pub mod optimizer_state;
+pub mod processor;
 mod shape;
 pub mod tensor_files;
 #[cfg(test)]

@@ -156,6 +156,9 @@ pub enum EngineError {
         /// In llguidance's words.
         reason: String,
     },
+    /// An image cannot be decoded, or has other tokens than the prompt. The caller's fault.
+    #[error("{reason}")]
+    Image { reason: String },
     /// The engine has ended, or ended while this sequence ran.
     #[error("the inference engine has stopped")]
     Stopped,

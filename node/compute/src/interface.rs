@@ -7,6 +7,7 @@ use crate::{
     StepReport, TokenSink, WeightFiles,
 };
 use starling_protocol::PolicyVersion;
+use starling_protocol::image::{Image, ImageSpan, Images};
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_protocol::record::BUILTIN_ENGINE;
 use starling_storage::files::FilesWriter;
@@ -174,6 +175,8 @@ pub struct TrainerStart {
     pub optimizer_state: Option<Arc<WeightFiles>>,
     /// The weights that the job started from, where its algorithm compares with them.
     pub reference: Option<Arc<WeightFiles>>,
+    /// The model's small files if it takes images, and none otherwise.
+    pub processor_files: SmallFiles,
     /// Seed of fresh adapters.
     pub seed: u64,
     /// As [`ModelSize::others_bytes`].
@@ -191,6 +194,8 @@ pub type DevicePermit = Arc<dyn Any + Send + Sync>;
 pub struct StepInput {
     /// An empty batch leaves the weights as they are.
     pub samples: Vec<Sample>,
+    /// Those of the samples. A sample whose image is missing is left out.
+    pub images: Images,
     /// The learning rate that the schedule gives for this step.
     pub learning_rate: f64,
 }
@@ -208,6 +213,10 @@ pub trait Engine: Send + Sync {
     /// [`EngineError`]; the sink is dropped without a call then.
     fn score(&self, _request: ScoreRequest, _sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
         Err(EngineError::Internal { what: "this engine does not score".into() })
+    }
+    /// Set if prompts may have images.
+    fn vision(&self) -> Option<&dyn Vision> {
+        None
     }
     /// Replaces the weights between two steps. Computes for a while.
     ///
@@ -241,6 +250,26 @@ pub trait Engine: Send + Sync {
     fn stats(&self) -> InferenceStats {
         InferenceStats { running: self.queue(), ..InferenceStats::default() }
     }
+}
+
+/// The images of a prompt, in its order.
+pub type PromptImages = Vec<(ImageSpan, Arc<Image>)>;
+
+/// An engine's service for prompts with images.
+pub trait Vision: Send + Sync {
+    /// The tokens into which the model's processor expands the placeholder of `image`.
+    fn expand(&self, image: Arc<Image>) -> oneshot::Receiver<Result<Vec<u32>, EngineError>>;
+
+    /// As [`Engine::generate`], for a prompt that has these tokens in checked spans.
+    ///
+    /// # Errors
+    /// The same.
+    fn generate_with(
+        &self,
+        request: GenerateRequest,
+        images: PromptImages,
+        sink: Box<dyn TokenSink>,
+    ) -> Result<(), EngineError>;
 }
 
 /// Takes one optimizer step at a time. It ends when the handle drops, a step under way within a micro-batch.

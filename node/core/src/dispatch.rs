@@ -58,7 +58,9 @@ impl Inbound for Dispatch {
             Request::Blobs(call) => services.blobs.on_call(call).await,
             Request::Leader(call) => core.on_leader_call(from, call).await.map(|reply| encode(&reply).into()),
             Request::Models(call) => core.on_question(from, call).await,
-            Request::Scoring(call) => Ok(encode(&core.hosting().on_score(call, core.refuses_work()).await).into()),
+            Request::Scoring(call) => {
+                Ok(encode(&core.hosting().on_score(services, from, call, core.refuses_work()).await).into())
+            }
         }
     }
 

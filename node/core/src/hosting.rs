@@ -164,6 +164,7 @@ impl Hosting {
                 fitness: if failure.is_some() { Fitness::TooSmall } else { h.fitness },
                 engine: h.engine.name().to_owned(),
                 numeric_class: h.engine.numeric_class().to_owned(),
+                takes_images: h.engine.vision().is_some(),
                 cannot_train: failure.or_else(|| h.shortage.clone()),
             }
         };

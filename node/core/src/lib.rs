@@ -23,6 +23,7 @@ pub mod models;
 pub mod node;
 pub mod pause;
 pub mod permissions;
+mod permits;
 mod published;
 mod questions;
 pub mod rollouts;

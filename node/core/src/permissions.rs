@@ -124,13 +124,14 @@ impl Request {
             Self::Membership(_) => (Action::Membership, None),
             Self::Raft(frame) => (frame.action(), Some(frame.model())),
             Self::Rollouts(RolloutCall::Put(_)) => (Action::StoreRollouts, None),
-            Self::Rollouts(RolloutCall::Get(_)) => (Action::ReadRollouts, None),
+            Self::Rollouts(RolloutCall::Get(_) | RolloutCall::GetImage { .. }) => (Action::ReadRollouts, None),
             Self::Rollouts(RolloutCall::List { .. } | RolloutCall::Have(_)) => (Action::ListRollouts, None),
             Self::Blobs(BlobCall::Get(_) | BlobCall::Offer { .. }) => (Action::ReadChunks, None),
             Self::Blobs(BlobCall::Hold { .. }) => (Action::PlaceChunks, None),
             Self::Blobs(BlobCall::Have(_)) => (Action::ListChunks, None),
             Self::Leader(LeaderCall { model, ask }) => (action_of(ask), Some(model)),
             Self::Scoring(ScoringCall::Score { model, .. }) => (Action::Score, Some(model)),
+            Self::Scoring(ScoringCall::ExpandImage { model, .. }) => (Action::Generate, Some(model)),
             Self::Models(ModelsCall::List | ModelsCall::Roster(_)) => (Action::ListModels, None),
             Self::Models(ModelsCall::Steps { model, .. } | ModelsCall::Job { model, .. }) => {
                 (Action::ReadHistory, Some(model))

@@ -8,6 +8,7 @@ mod collector;
 mod common;
 mod consensus;
 mod holders;
+mod images;
 mod late_holders;
 mod leadership;
 mod long_rollouts;

@@ -86,6 +86,7 @@ fn leased(episode: u8, n: u32, leader: u8, bytes: usize) -> SealedRollout {
         behaviour_logprobs: vec![0.0; tokens.len()],
         policy_versions: vec![PolicyVersion(0); tokens.len()],
         tokens,
+        images: Vec::new(),
     });
     let lease = starling_protocol::assignment::Lease {
         job: rollout.job,
@@ -277,6 +278,7 @@ pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) 
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        images: Vec::new(),
     }
 }
 

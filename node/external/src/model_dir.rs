@@ -9,7 +9,7 @@ use safetensors::SafeTensors;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_checkpoint::tensor_files::{INDEX_FILE, SINGLE_FILE, TensorFiles};
-use starling_checkpoint::{CheckpointError, ModelShape, int4};
+use starling_checkpoint::{CheckpointError, ModelShape, int4, processor};
 use starling_protocol::Hash;
 use starling_protocol::files::NamedFiles;
 use std::collections::BTreeMap;
@@ -23,6 +23,8 @@ const TOKENIZER: &str = "tokenizer.json";
 const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
 /// The kinds of small files that a model may have, whether or not an engine gets them.
 const DATA_ENDINGS: [&str; 7] = [".json", ".jinja", ".txt", ".model", ".md", "LICENSE", "NOTICE"];
+const PROCESSOR_TOKENS: [&str; 9] =
+    ["image", "boi", "eoi", "audio", "boa", "eoa", "video", "fake_image", "global_image"];
 const NAME_LEN_BYTES_MAX: usize = 128;
 const CONVERT: &str = "save the weights as safetensors with `save_pretrained`";
 
@@ -46,6 +48,7 @@ pub enum ModelDirError {
 pub struct ModelDir {
     directory: tempfile::TempDir,
     shape: ModelShape,
+    image_token: Option<u32>,
     weights: NamedFiles,
 }
 
@@ -60,14 +63,15 @@ pub fn check_config(json: &[u8]) -> Result<ModelShape, ModelDirError> {
 }
 
 impl ModelDir {
-    /// Checks the files, and puts into a new directory what an engine needs of them: the weights, `config.json` and the
-    /// tokenizer, without its chat template. Weights are linked where they lie on the same disk.
+    /// Checks the files, and puts into a new directory what an engine needs of them: the weights, `config.json`, the
+    /// processor and the tokenizer, without its chat template. Weights are linked where they lie on the same disk.
     ///
     /// # Errors
     /// [`ModelDirError`].
     pub fn create(python: &Python, files: &ModelFiles, weights: &NamedFiles) -> Result<Arc<Self>, ModelDirError> {
         files.keys().try_for_each(|name| check_name(name, &DATA_ENDINGS))?;
         let config = files.get(CONFIG).ok_or_else(|| refused(CONFIG, "the model's configuration", "no such file"))?;
+        let image_token = processor::image_token(config, files.keys());
         let (mut config, shape) = (keys::checked(CONFIG, config)?, ModelShape::from_json(config)?);
         let about = files.get(TOKENIZER_CONFIG).map(|json| keys::checked(TOKENIZER_CONFIG, json)).transpose()?;
         check_weights(weights)?;
@@ -88,13 +92,16 @@ impl ModelDir {
             std::fs::write(place(TOKENIZER), tokenizer)?;
             std::fs::write(place(TOKENIZER_CONFIG), about.to_string())?;
         }
+        for (name, json) in processor::FILES.iter().filter_map(|name| image_token.and(files.get_key_value(*name))) {
+            std::fs::write(place(name), keys::checked(name, json)?.to_string())?;
+        }
         for (name, file) in weights {
             if file.path().is_none_or(|path| std::fs::hard_link(path, place(name)).is_err()) {
                 std::fs::write(place(name), file.bytes())?;
             }
             file.check()?;
         }
-        Ok(Arc::new(Self { directory, shape, weights: weights.clone() }))
+        Ok(Arc::new(Self { directory, shape, image_token, weights: weights.clone() }))
     }
 
     #[must_use]
@@ -105,6 +112,12 @@ impl ModelDir {
     #[must_use]
     pub fn shape(&self) -> &ModelShape {
         &self.shape
+    }
+
+    /// The placeholder of an image, if the directory has a processor for them.
+    #[must_use]
+    pub fn image_token(&self) -> Option<u32> {
+        self.image_token
     }
 
     /// The safetensors files and their index, as they are in the directory.
@@ -216,6 +229,15 @@ fn tokenizer_config(tokenizer: &[u8], about: &Value, configs: [&Value; 3]) -> Re
         let named = added_tokens.iter().find(|token| *text == token.content);
         if let Some(token) = named.or_else(|| added_tokens.iter().find(|t| key == "eos_token" && Some(t.id) == eos)) {
             config[key] = token.content.as_str().into();
+        }
+    }
+    // Processors find their tokens by names such as `image_token`.
+    let tables = [about, &about["extra_special_tokens"], &about["model_specific_special_tokens"]];
+    for (key, text) in tables.into_iter().filter_map(Value::as_object).flatten() {
+        if PROCESSOR_TOKENS.iter().any(|name| key.strip_suffix("_token") == Some(name))
+            && added_tokens.iter().any(|token| *text == token.content)
+        {
+            config["extra_special_tokens"][key] = text.clone();
         }
     }
     Ok(config)

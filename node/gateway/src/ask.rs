@@ -1,5 +1,6 @@
 //! Questions of the node itself to a model of the mesh: judges ask them.
 
+use crate::api::IgnoredFields;
 use crate::api::{ApiError, CallPermit};
 use crate::call::{Caller, Calls};
 use crate::gateway::Gateway;
@@ -47,7 +48,8 @@ impl Gateway {
         let prompt = Prompt::Chat(Chat { messages, thinking: Some(false), ..Chat::default() });
         let request = Request { model: model.as_str().into(), prompt, settings };
         let place = CallPermit::own(self)?;
-        let mut calls = Calls::one(Arc::clone(&self.0), Caller::Open, request, place).await?;
+        let mut calls =
+            Calls::one(Arc::clone(&self.0), Caller::Open, request, place, &mut IgnoredFields::default()).await?;
         calls.finish().await?;
         Ok(calls.single().1.text().into_owned())
     }

@@ -7,6 +7,7 @@ use futures::Stream;
 use futures::stream::BoxStream;
 pub use starling_protocol::answer::CompletionEvent;
 use starling_protocol::assignment::Assignment;
+use starling_protocol::image::Image;
 use starling_protocol::rollout::Rollout;
 pub use starling_protocol::rollout::SealError;
 use starling_protocol::wire::{Generate, Scores};
@@ -54,6 +55,9 @@ pub enum BackendError {
     /// The serving node refuses the call's grammar, for this reason. The caller's fault.
     #[error("{0}")]
     Grammar(String),
+    /// An image cannot be taken, for this reason. The caller's fault.
+    #[error("{0}")]
+    Image(String),
     /// The call failed and would fail again.
     #[error("{0}")]
     Failed(String),
@@ -128,6 +132,11 @@ pub trait Backend: Send + Sync + 'static {
     /// least one. Samples nothing.
     async fn score(&self, _model: &ModelName, _tokens: &[u32], _top: u8) -> Result<Scores, BackendError> {
         Err(BackendError::Unavailable("this node cannot compute the logprobs of a prompt".into()))
+    }
+    /// The tokens that replace the placeholder of `image`. Requests and rollouts may name the image from now on, for as
+    /// long as the gateway keeps it.
+    async fn expand_image(&self, _model: &ModelName, _image: &Arc<Image>) -> Result<Arc<[u32]>, BackendError> {
+        Err(BackendError::Image("this node takes no images".into()))
     }
     /// Seals the records of one episode: its own first, then those of other models that learn from it. Returns their
     /// ids in order, once as many nodes as the assignment asks hold them durably, each node all or none. The gateway

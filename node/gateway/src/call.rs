@@ -1,4 +1,4 @@
-//! Model calls: from a prompt to ids, from sampled tokens to text, and into the episode's tree.
+//! Model calls: from sampled tokens to text, and into the episode's tree.
 //!
 //! [`Calls`] are driven by the task that awaits them: when the HTTP connection goes away they are dropped, and with
 //! them every [`crate::backend::GenerateStream`]. They reach the tree only when all their answers are complete,
@@ -6,20 +6,20 @@
 
 use crate::answer::{CompletionReader, Parsing};
 use crate::api::error::Overlong;
-use crate::api::{ApiError, CallPermit};
+use crate::api::{ApiError, CallPermit, IgnoredFields};
 use crate::backend::{BackendError, CompletionEvent};
 use crate::episode::{Episode, InFlight, Stage};
+use crate::expansion::Expansions;
 use crate::gateway::Inner;
-use crate::request::{Chat, Conversation, Prompt, Request};
-use crate::role_bindings::RoleTarget;
+use crate::request::{Prompt, Request};
 use crate::room::Need;
 use crate::settings::Settings;
+use crate::target::{Prepared, Recording, Target};
 use crate::text::ChatFormat;
 use axum::http::StatusCode;
 use futures::{FutureExt, Stream};
-use starling_protocol::assignment::Purpose;
 use starling_protocol::job::Sampling;
-use starling_protocol::timeline::{CallPlan, CanonicalMessage, TurnInfo};
+use starling_protocol::timeline::TurnInfo;
 use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, Hash, ModelName};
 use std::future::poll_fn;
@@ -28,9 +28,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Instant;
-
-/// Root of the timelines of prompts that are no conversation.
-const RAW_ROOT: &[u8] = b"starling: a prompt without a chat template";
 
 /// The caller of a request.
 #[derive(Clone, Debug)]
@@ -41,159 +38,12 @@ pub(crate) enum Caller {
     Open,
 }
 
-#[derive(Debug)]
-struct Recording {
-    in_flight: InFlight,
-    agent: String,
-    plan: CallPlan,
-    new_prompt: Vec<u32>,
-    closed: tokio::sync::watch::Receiver<bool>,
-}
-
-/// The model that a request asks, with the job's defaults for sampling.
-#[derive(Clone, Debug)]
-pub(crate) struct Target {
-    caller: Caller,
-    /// The episode that waits for a frozen model, whose calls it does not record.
-    waiting: Option<Arc<Episode>>,
-    pub(crate) model: ModelName,
-    pub(crate) format: Arc<ChatFormat>,
-    defaults: Sampling,
-    greedy: bool,
-}
-
-impl Target {
-    /// The model called `name`. In an episode it must be one of the episode's, by the name of the model or of its role.
-    pub(crate) async fn find(inner: &Inner, caller: Caller, name: &str) -> Result<Self, ApiError> {
-        if let Caller::Episode(e, agent) = caller {
-            let a = &e.assignment;
-            let greedy = matches!(a.purpose, Purpose::Eval { greedy: true, .. });
-            let e = match e.target(name) {
-                Some(RoleTarget::Learner(learner)) => {
-                    e.state().last_activity = inner.backend.now();
-                    Arc::clone(learner)
-                }
-                Some(RoleTarget::Frozen(model)) => {
-                    e.state().last_activity = inner.backend.now();
-                    let (model, format) = (model.clone(), inner.backend.chat_format(model).await?);
-                    let (defaults, waiting) = (a.sampling, Some(Arc::clone(&e)));
-                    return Ok(Self { caller: Caller::Open, waiting, model, format, defaults, greedy });
-                }
-                // Another route passes a service's requests on before they come here.
-                Some(RoleTarget::Service { .. }) => {
-                    return Err(ApiError::invalid("model", "a model of the mesh: a service takes no such request"));
-                }
-                None if e.is_own(name) || e.options.any_model => e,
-                None => {
-                    let models = e.models().join(", ");
-                    let message = format!("`model`: this episode has {models}, got {name:?}");
-                    let error = ApiError::field("model_not_found", "model", message);
-                    return Err(ApiError { status: StatusCode::NOT_FOUND, ..error });
-                }
-            };
-            let (model, format, defaults) = (e.assignment.model.clone(), Arc::clone(&e.format), e.assignment.sampling);
-            return Ok(Self { caller: Caller::Episode(e, agent), waiting: None, model, format, defaults, greedy });
-        }
-        let model = ModelName::new(name).map_err(|e| ApiError::invalid("model", e.expected))?;
-        let format = inner.backend.chat_format(&model).await?;
-        Ok(Self { caller, waiting: None, model, format, defaults: Sampling::default(), greedy: false })
-    }
-
-    /// The exact ids of a prompt, history as it was sampled.
-    fn prepare(&self, inner: &Inner, prompt: Prompt<'_>) -> Result<(Vec<u32>, Option<Recording>), ApiError> {
-        let Caller::Episode(episode, agent) = &self.caller else {
-            return Ok((self.encode(prompt)?, None));
-        };
-        let begin = |root, messages: &[CanonicalMessage<'_>]| {
-            let mut state = episode.state();
-            refuse_closed(episode, &state.stage)?;
-            state.last_activity = inner.backend.now();
-            Ok::<_, ApiError>(state.tree.begin_call(root, messages))
-        };
-        let (mut plan, new_prompt) = match prompt {
-            Prompt::Chat(chat) => {
-                let conversation = chat.conversation(&self.format);
-                let mut plan = begin(conversation.context_hash, &conversation.canonical)?;
-                let new_prompt = self.new_ids(&mut plan, &conversation)?;
-                (plan, new_prompt)
-            }
-            raw => {
-                let ids = self.encode(raw)?;
-                let text: String = ids.iter().map(|id| format!("{id} ")).collect();
-                let message = CanonicalMessage { role: "prompt".into(), text: text.into(), ..Default::default() };
-                let mut plan = begin(Hash::of(RAW_ROOT), &[message])?;
-                if plan.prompt_is_complete() {
-                    (plan, Vec::new())
-                } else {
-                    plan.fork_cause = plan.fork_cause.map(|_| "another prompt".to_owned());
-                    (plan, ids)
-                }
-            }
-        };
-        let mut prompt = std::mem::take(&mut plan.history_tokens);
-        prompt.extend_from_slice(&new_prompt);
-        let closed = episode.closed.subscribe();
-        let in_flight = InFlight::new(Arc::clone(episode));
-        Ok((prompt, Some(Recording { in_flight, agent: agent.clone(), plan, new_prompt, closed })))
-    }
-
-    /// The ids of the messages that the plan does not know yet.
-    fn new_ids(&self, plan: &mut CallPlan, conversation: &Conversation<'_>) -> Result<Vec<u32>, ApiError> {
-        if plan.prompt_is_complete() {
-            return Ok(Vec::new());
-        }
-        let format = &self.format;
-        let last = plan.history_tokens.last().copied();
-        let suffix = match plan.known_messages {
-            0 => None,
-            known => {
-                // History without thoughts cannot lack any.
-                let thought = format.has_thoughts(&plan.history_tokens);
-                let remembered = conversation.remembered(if thought { known } else { 0 });
-                format.render_suffix(&remembered, &conversation.context, known, last)?
-            }
-        };
-        if let Some(text) = suffix {
-            return Ok(format.encode(&conversation.prompt(text))?);
-        }
-        plan.discard_history("template rewrites history");
-        self.encode_all(conversation)
-    }
-
-    fn encode_all(&self, conversation: &Conversation<'_>) -> Result<Vec<u32>, ApiError> {
-        let Conversation { messages, context, .. } = conversation;
-        Ok(self.format.encode(&conversation.prompt(self.format.render_full(messages, context, true)?))?)
-    }
-
-    /// The ids of a prompt that has no history.
-    pub(crate) fn encode(&self, prompt: Prompt<'_>) -> Result<Vec<u32>, ApiError> {
-        match prompt {
-            Prompt::Chat(chat) => self.encode_all(&chat.conversation(&self.format)),
-            Prompt::Text(text) => Ok(self.format.encode(&text)?),
-            Prompt::Tokens(ids) => {
-                let unknown = ids.iter().enumerate().find(|(_, id)| !self.format.has_token(**id));
-                match unknown {
-                    None => Ok(ids),
-                    Some((i, id)) => {
-                        let expected = format!("ids of the model's vocabulary; {id} at place {i} is none");
-                        Err(ApiError::invalid("prompt", &expected))
-                    }
-                }
-            }
-        }
-    }
-
-    /// Number of tokens that the engine would get for a conversation. Samples and records nothing.
-    pub(crate) fn count(&self, inner: &Inner, chat: Chat<'_>) -> Result<usize, ApiError> {
-        Ok(self.prepare(inner, Prompt::Chat(chat))?.0.len())
-    }
-}
-
 /// A call that is being answered.
 pub(crate) struct Call {
     inner: Arc<Inner>,
     recording: Option<Recording>,
     _waiting: Option<InFlight>,
+    _images: Expansions,
     pub(crate) created: u64,
     pub(crate) model: ModelName,
     pub(crate) settings: Settings,
@@ -228,11 +78,13 @@ impl Calls {
     pub(crate) async fn one(
         inner: Arc<Inner>,
         caller: Caller,
-        request: Request<'_>,
+        mut request: Request<'_>,
         place: CallPermit,
+        ignored_fields: &mut IgnoredFields,
     ) -> Result<Self, ApiError> {
         let target = Target::find(&inner, caller, &request.model).await?;
-        let call = Call::begin(inner, &target, request.prompt, request.settings).await?;
+        let images = target.images(&inner, &mut request.prompt, ignored_fields).await?;
+        let call = Call::begin(inner, &target, request.prompt, images, request.settings).await?;
         Ok(Self { list: vec![call], _place: place })
     }
 
@@ -251,7 +103,7 @@ impl Calls {
             let mut settings = settings.clone();
             // The seed belongs to the request, and its prompts must draw different tokens.
             settings.seed = settings.seed.map(|seed| if i == 0 { seed } else { mix(!seed, i as u64) });
-            list.push(Call::begin(Arc::clone(&inner), &target, prompt, settings).await?);
+            list.push(Call::begin(Arc::clone(&inner), &target, prompt, Expansions::default(), settings).await?);
         }
         Ok(Self { list, _place: place })
     }
@@ -315,13 +167,14 @@ impl Call {
         inner: Arc<Inner>,
         target: &Target,
         prompt: Prompt<'_>,
+        images: Expansions,
         settings: Settings,
     ) -> Result<Self, ApiError> {
         let started = Instant::now();
         let parsing = Parsing::of(&prompt, &settings);
-        let (prompt, recording) = target.prepare(&inner, prompt)?;
+        let Prepared { prompt, spans, recording } = target.prepare(&inner, prompt, &images)?;
         let grammar = settings.grammar(&parsing, &target.format, &prompt)?;
-        let bound = grammar.is_some();
+        let may_be_refused = grammar.is_some() || !spans.is_empty();
         let sampling = settings.sampling(&target.defaults, target.greedy);
         let mut call = Self {
             created: inner.backend.now().0 / 1000,
@@ -350,9 +203,11 @@ impl Call {
                 wants_progress: true,
                 oldest_version: Default::default(),
                 can_move: false,
+                images: spans,
             },
             inner,
             recording,
+            _images: images,
             _waiting: target.waiting.clone().map(InFlight::new),
             sampling,
             settings,
@@ -362,9 +217,9 @@ impl Call {
         call.limit(&target.format)?;
         call.start(&target.format, &parsing).await?;
         call.heard = tokio::time::Instant::now();
-        if bound {
-            // A server refuses a grammar at once, and the refusal then has its own status, also if a stream was asked
-            // for. The first token may wait in a queue, so the stream begins before it, with signs of life.
+        if may_be_refused {
+            // A server refuses a grammar or an image at once, and the refusal then has its own status, also in a
+            // stream. The first token may wait in a queue, so the stream begins before it, with signs of life.
             let first = tokio::time::timeout(call.inner.config.heartbeat, call.advance()).await;
             first.unwrap_or(Ok(()))?;
         }

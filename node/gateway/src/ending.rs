@@ -221,6 +221,7 @@ impl Gateway {
             let mut state = episode.state();
             state.stage = stage;
             state.tree = TimelineTree::default();
+            state.images.clear();
             state.responses = ResponseStore::default();
             state.replies = Replies::default();
             state.output = String::new();

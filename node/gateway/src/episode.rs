@@ -10,6 +10,7 @@ use crate::text::ChatFormat;
 use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::assignment::Assignment;
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
+use starling_protocol::image::Images;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::timeline::TimelineTree;
 use starling_protocol::{EpisodeId, EpisodeKey, NodeId, RolloutId, Timestamp};
@@ -65,6 +66,8 @@ pub(crate) struct EpisodeOptions {
 pub(crate) struct EpisodeState {
     pub(crate) stage: Stage,
     pub(crate) tree: TimelineTree,
+    /// Those of its calls, which the holders of its rollout will fetch.
+    pub(crate) images: Images,
     /// Time of the first end, kept so that an end that is tried again seals the same bytes.
     pub(crate) ended: Option<Timestamp>,
     pub(crate) last_activity: Timestamp,
@@ -125,6 +128,7 @@ impl Episode {
             state: Mutex::new(EpisodeState {
                 stage: Stage::Open,
                 tree,
+                images: Images::new(),
                 ended: None,
                 last_activity: now,
                 reserved: Reserved::default(),

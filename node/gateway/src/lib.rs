@@ -21,6 +21,7 @@ mod backend;
 mod call;
 mod ending;
 mod episode;
+mod expansion;
 mod gateway;
 mod http;
 mod modelfile;
@@ -31,6 +32,7 @@ mod role_bindings;
 mod room;
 mod settings;
 pub mod supervised;
+mod target;
 pub mod text;
 
 pub use api::agentjet;

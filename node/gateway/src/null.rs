@@ -78,6 +78,7 @@ pub fn byte_format_by(program: Option<RenderProgram>, context_len: u32) -> Resul
         chat_template: Some(byte_model::chat_template().as_bytes()),
         config: config.as_bytes(),
         generation_config: None,
+        image_token: None,
     };
     program.map_or_else(|| ChatFormat::new(&files), |program| ChatFormat::apart(program, &files))
 }
@@ -180,6 +181,7 @@ impl Backend for NullBackend {
             signature: None,
             task_len_bytes: 0,
             oldest_version: Default::default(),
+            has_teacher: false,
         })
     }
 
@@ -303,6 +305,7 @@ impl Stream for NullFrames {
             tokens: &this.tokens[..n],
             logprobs: &logprobs,
             versions: &versions,
+            images: &this.request.images,
         };
         let draw = this.request.draw(String::new());
         let receipt = Receipt::with_tempered(&*this.signer, this.request.episode, draw, &sampled, &logprobs);

@@ -1,12 +1,13 @@
 //! Requests in the form that all APIs share: a prompt and settings. Each API has a parser into this and a renderer of
 //! [`crate::answer::CompletionReader`]; the code between them does not know the API.
 
+mod images;
 mod tools_as_text;
 
+pub(crate) use images::SentImage;
+
 use crate::settings::Settings;
-use crate::text::{
-    ChatFormat, SHORT_ID_LEN, TemplateContext, TemplateValue, ThoughtTags, ToolFormat, ToolSupport, complete_part,
-};
+use crate::text::{ChatFormat, SHORT_ID_LEN, TemplateContext, TemplateValue, ThoughtTags, ToolSupport, complete_part};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use starling_protocol::Hash;
@@ -86,6 +87,7 @@ pub(crate) struct Message<'a> {
     pub(crate) role: Role,
     pub(crate) name: Option<Cow<'a, str>>,
     pub(crate) text: Cow<'a, str>,
+    pub(crate) images: Vec<SentImage>,
     /// The assistant's thoughts before the message, if the caller sends them back. Conversations are compared without
     /// them.
     pub(crate) reasoning: Option<Cow<'a, str>>,
@@ -106,13 +108,21 @@ pub(crate) struct MessageCall<'a> {
 
 impl<'a> Message<'a> {
     pub(crate) fn new(role: Role, text: impl Into<Cow<'a, str>>) -> Self {
-        Self { role, name: None, text: text.into(), reasoning: None, calls: Vec::new(), tool_call_id: None }
+        Self {
+            role,
+            name: None,
+            text: text.into(),
+            images: Vec::new(),
+            reasoning: None,
+            calls: Vec::new(),
+            tool_call_id: None,
+        }
     }
 
     /// The message as a template with this `support` gets it.
     fn template_value(
         &self,
-        format: ToolFormat,
+        format: &ChatFormat,
         support: ToolSupport,
         reasoning_content: Option<&str>,
     ) -> TemplateValue {
@@ -123,12 +133,16 @@ impl<'a> Message<'a> {
             function: TemplateFunction { name: c.name.to_string(), arguments: c.arguments.clone() },
         };
         let (content, tool_calls) = match self.calls.len() > support.calls_max {
-            true => (Cow::Owned(self.text_with_calls(format)), Vec::new()),
+            true => (Cow::Owned(self.text_with_calls(format.tool_format())), Vec::new()),
             false => (Cow::Borrowed(&*self.text), self.calls.iter().map(call).collect()),
         };
-        TemplateValue::from_serialize(TemplateMessage {
+        format.template_value(TemplateMessage {
             role: self.role.name(),
-            content: &content,
+            content: if self.images.is_empty() {
+                TemplateContent::Text(&content)
+            } else {
+                TemplateContent::Parts(self.parts())
+            },
             reasoning_content,
             name: self.name.as_deref(),
             tool_calls,
@@ -147,6 +161,7 @@ impl<'a> Message<'a> {
             text,
             tool_calls: self.calls.into_iter().map(call).collect(),
             tool_call_id: self.tool_call_id.filter(|_| format.prints_tool_call_id()),
+            images: self.images.iter().filter_map(|it| Some((it.at, it.file.as_ref().ok()?.id().hash))).collect(),
         }
     }
 }
@@ -189,15 +204,17 @@ impl<'a> Chat<'a> {
         let (support, tool_format) = (format.tool_support(!self.tools.is_empty()), format.tool_format());
         if !support.results {
             self.quote_results();
+        } else if format.drops_images_of_results() {
+            self.move_images_of_results();
         }
         if !self.tools.is_empty() && !support.definitions {
             self.describe_tools(tool_format, support.system);
         }
         let messages =
-            self.messages.iter().map(|m| m.template_value(tool_format, support, m.reasoning.as_deref())).collect();
+            self.messages.iter().map(|m| m.template_value(format, support, m.reasoning.as_deref())).collect();
         let silent = |m: &Message<'_>| format.thinks() && m.role == Role::Assistant && m.reasoning.is_none();
         let thoughts = self.messages.iter().enumerate().filter(|(_, m)| silent(m));
-        let thoughts = thoughts.map(|(i, m)| (i, m.template_value(tool_format, support, Some("…")))).collect();
+        let thoughts = thoughts.map(|(i, m)| (i, m.template_value(format, support, Some("…")))).collect();
         let canonical = self.messages.into_iter().map(|m| m.canonical(format)).collect();
         if let Some(on) = self.thinking {
             format.switch_thinking(on, &mut self.variables);
@@ -211,8 +228,8 @@ impl<'a> Chat<'a> {
         };
         let has_tools = !self.tools.is_empty() && support.definitions;
         let context = TemplateContext {
-            tools: if has_tools { TemplateValue::from_serialize(&self.tools) } else { ().into() },
-            variables: variables.into_iter().map(|(name, v)| (name, TemplateValue::from_serialize(v))).collect(),
+            tools: if has_tools { format.template_value(&self.tools) } else { ().into() },
+            variables: variables.into_iter().map(|(name, v)| (name, format.template_value(v))).collect(),
         };
         let closes_thinking = closes_thinking.then(|| format.thought_tags());
         Conversation { messages, thoughts, closes_thinking, canonical, context, context_hash }
@@ -246,7 +263,7 @@ pub(crate) fn function_tool(name: &str, description: Option<&str>, parameters: O
 #[derive(Serialize)]
 struct TemplateMessage<'a> {
     role: &'a str,
-    content: &'a str,
+    content: TemplateContent<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_content: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -255,6 +272,13 @@ struct TemplateMessage<'a> {
     tool_calls: Vec<TemplateCall>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tool_call_id: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum TemplateContent<'a> {
+    Text(&'a str),
+    Parts(Vec<Value>),
 }
 
 #[derive(Serialize)]

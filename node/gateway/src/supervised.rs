@@ -9,12 +9,16 @@ pub use note::{Difference, Note};
 pub use row::Row;
 
 use crate::api::openai_chat::chat_of;
+use crate::api::{ApiError, IgnoredFields};
 use crate::request::{Chat, Role};
+use crate::target::NO_IMAGES;
 use crate::text::{ChatFormat, FormatError, THINKING_FLAGS};
 use row::Content;
 use serde_json::Value;
 use starling_protocol::transcript::TokenSequence;
 use std::collections::BTreeSet;
+
+const NOT_IN_TRANSCRIPTS: &str = "transcripts cannot have images";
 
 /// Why a row cannot be trained on.
 #[derive(Debug, thiserror::Error)]
@@ -59,6 +63,9 @@ pub struct TokenizedRow {
 /// [`TranscriptError`]
 pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, TranscriptError> {
     let Row { content, mut notes, unused_columns } = Row::read(line)?;
+    if let Some(name) = format.image_token().and_then(|_| row::image_column(line)) {
+        return Err(TranscriptError::Refused(format!("column `{name}`: {NOT_IN_TRANSCRIPTS}")));
+    }
     let sequences = match content {
         Content::Text { prompt, completion } => vec![of_texts(format, &prompt, &completion, &mut notes)?],
         Content::Chat { answers, .. } if answers.is_empty() => {
@@ -66,7 +73,7 @@ pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, Transcr
             Vec::new()
         }
         Content::Chat { body, answers } => {
-            let chat = parsed(&body)?;
+            let chat = parsed(&body, Some(NOT_IN_TRANSCRIPTS))?;
             let (sequences, of_turns) = turns::tokenize(format, &chat, &answers)?;
             notes.extend(of_turns.into_iter().chain(beyond_template(format, &chat)));
             sequences
@@ -80,11 +87,11 @@ pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, Transcr
 /// # Errors
 /// [`TranscriptError`]
 pub fn tokenize_prompt(format: &ChatFormat, line: &str) -> Result<TokenizedRow, TranscriptError> {
-    let Row { content, mut notes, unused_columns } = Row::read_prompt(line)?;
+    let Row { content, mut notes, unused_columns } = Row::read_prompt(line, format.image_token().is_some())?;
     let tokens = match content {
         Content::Text { prompt, .. } => encode_text(format, &prompt)?,
         Content::Chat { body, .. } => {
-            let chat = parsed(&body)?;
+            let chat = parsed(&body, format.image_token().is_none().then_some(NO_IMAGES))?;
             let conversation = chat.clone().conversation(format);
             let prompt = format.render_full(&conversation.messages, &conversation.context, true)?;
             notes.extend(turns::not_rendered(&chat.messages, &prompt));
@@ -94,8 +101,13 @@ pub fn tokenize_prompt(format: &ChatFormat, line: &str) -> Result<TokenizedRow, 
     Ok(TokenizedRow { sequences: vec![TokenSequence { tokens, trained: Vec::new() }], notes, unused_columns })
 }
 
-fn parsed(body: &str) -> Result<Chat<'_>, TranscriptError> {
-    chat_of(body.as_bytes()).map_err(|e| TranscriptError::Refused(e.message))
+fn parsed<'a>(body: &'a str, why_no_images: Option<&str>) -> Result<Chat<'a>, TranscriptError> {
+    let mut chat = chat_of(body.as_bytes()).map_err(|e| TranscriptError::Refused(e.message))?;
+    if let Some(why) = why_no_images {
+        chat.remove_images(|field| ApiError::unsupported(field, why), &mut IgnoredFields::default())
+            .map_err(|e| TranscriptError::Refused(e.message))?;
+    }
+    Ok(chat)
 }
 
 fn encode_text(format: &ChatFormat, text: &str) -> Result<Vec<u32>, FormatError> {

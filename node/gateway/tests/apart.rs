@@ -27,6 +27,7 @@ fn format(template: &str, apart: bool) -> Result<ChatFormat, FormatError> {
         chat_template: Some(template.as_bytes()),
         config: br#"{"max_position_embeddings": 1024}"#,
         generation_config: None,
+        image_token: None,
     };
     if !apart {
         return ChatFormat::new(&files);

@@ -29,6 +29,8 @@ struct ModelTable {
     from: Option<ModelOrigin>,
     adapter: Option<PathBuf>,
     quantize: Option<Quantization>,
+    #[serde(default)]
+    image_processor: serde_json::Map<String, serde_json::Value>,
 }
 
 impl<'de> Deserialize<'de> for ModelChoice {
@@ -56,12 +58,26 @@ impl ModelChoice {
             None => (text.to_owned(), None),
         };
         let name = ModelName::new(name).map_err(|e| e.to_string())?;
-        Ok(Self(ModelTable { name, path, from: None, adapter: None, quantize: None }))
+        Ok(Self(ModelTable {
+            name,
+            path,
+            from: None,
+            adapter: None,
+            quantize: None,
+            image_processor: serde_json::Map::new(),
+        }))
     }
 
     /// A model that the mesh has.
     pub(crate) fn of_mesh(name: ModelName) -> Self {
-        Self(ModelTable { name, path: None, from: Some(ModelOrigin::Mesh), adapter: None, quantize: None })
+        Self(ModelTable {
+            name,
+            path: None,
+            from: Some(ModelOrigin::Mesh),
+            adapter: None,
+            quantize: None,
+            image_processor: serde_json::Map::new(),
+        })
     }
 
     pub(crate) fn name(&self) -> &ModelName {
@@ -70,8 +86,9 @@ impl ModelChoice {
 
     /// Finds the model's files, relative to `base`. `field` is the key that named it.
     pub(crate) fn locate(self, base: &Path, field: &str) -> anyhow::Result<(ModelSource, HubParts)> {
-        let ModelTable { name, path, from, adapter, quantize } = self.0;
-        let (mut source, mut hub) = (ModelSource { from, quantize, ..ModelSource::named(name) }, HubParts::default());
+        let ModelTable { name, path, from, adapter, quantize, image_processor } = self.0;
+        let (mut source, mut hub) =
+            (ModelSource { from, quantize, image_processor, ..ModelSource::named(name) }, HubParts::default());
         let place = |key: &str, path: &Path, base: &Path| -> anyhow::Result<_> {
             Ok(match HubName::in_path(path, base).with_context(|| format!("{field}.{key}"))? {
                 Some(name) => (None, Some(name)),

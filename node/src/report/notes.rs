@@ -66,10 +66,11 @@ pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
             "The log of the model's leader shows why.",
         ));
     }
-    let short_of_memory = history.steps.iter().filter_map(|s| Some((s.step, s.metrics.left_out?)));
-    if let Some((step, left_out)) = short_of_memory.clone().next_back() {
+    let cause = |s: &Step| s.metrics.left_out.map(|it| it.to_string()).or_else(|| s.metrics.images.as_ref()?.warning());
+    let incomplete = history.steps.iter().filter_map(|s| Some((s.step, cause(s)?)));
+    if let Some((step, left_out)) = incomplete.clone().next_back() {
         notes.push(look(
-            format!("{} of {} left samples out.", short_of_memory.count(), steps(all)),
+            format!("{} of {} left samples out.", incomplete.count(), steps(all)),
             &format!("Step {step}: {left_out}."),
         ));
     }

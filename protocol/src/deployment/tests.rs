@@ -172,6 +172,7 @@ fn episode(group: u64, purpose: Purpose) -> Assignment {
         signature: None,
         task_len_bytes: 0,
         oldest_version: Default::default(),
+        has_teacher: false,
     }
 }
 

@@ -305,6 +305,7 @@ impl Ledger {
             seed,
             sampling,
             timelines: self.job.spec.timelines,
+            has_teacher: self.job.spec.teacher.is_some(),
             lease_expires: expires,
             lease_ttl_ms: ttl,
             replication: self.job.spec.replication,

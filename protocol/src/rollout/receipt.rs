@@ -2,6 +2,7 @@
 
 use crate::codec::encode;
 use crate::ids::{EpisodeId, Hash, ModelName, NodeId, PolicyVersion};
+use crate::image::ImageSpan;
 use crate::sampling::is_tempered;
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use schemars::JsonSchema;
@@ -62,7 +63,7 @@ impl Receipt {
     /// Signs for what was sampled in `episode`.
     #[must_use]
     pub fn new(signer: &dyn Signer, episode: EpisodeId, draw: Draw, sampled: &Sampled<'_>) -> Self {
-        let signature = Signature::new(signer, Domain::Receipt, &sampled.body(episode, &draw));
+        let signature = Signature::new(signer, sampled.domain(), &sampled.body(episode, &draw));
         Self { signature, draw, tempered: None }
     }
     /// As [`Receipt::new`], and with the tokens' `logprobs` at the temperature of `draw` if the trainer needs those.
@@ -98,7 +99,7 @@ impl Receipt {
                 && logprobs.iter().all(|l| is_logprob(*l))
                 && verifier.verify(self.signature.signer, &TemperedLogprobs::message(&body, logprobs), signature)
         };
-        self.signature.verifies(verifier, Domain::Receipt, &body) && self.tempered.as_deref().is_none_or(is_sound)
+        self.signature.verifies(verifier, sampled.domain(), &body) && self.tempered.as_deref().is_none_or(is_sound)
     }
 }
 
@@ -148,6 +149,8 @@ pub struct Sampled<'a> {
     pub model: &'a ModelName,
     /// All tokens before the sampled ones.
     pub prompt: &'a [u32],
+    /// The images among them.
+    pub images: &'a [ImageSpan],
     /// The sampled tokens.
     pub tokens: &'a [u32],
     /// Behaviour logprob of each.
@@ -161,8 +164,12 @@ impl Sampled<'_> {
     #[must_use]
     pub fn body(&self, episode: EpisodeId, draw: &Draw) -> Vec<u8> {
         let Draw { call, seed, temperature, numeric_class } = draw;
-        let Self { model, prompt, tokens, logprobs, versions } = self;
-        encode(&(episode, (call, seed, temperature, numeric_class), model, prompt, tokens, logprobs, versions))
+        let Self { model, prompt, images, tokens, logprobs, versions } = self;
+        let of_text = (episode, (call, seed, temperature, numeric_class), model, prompt, tokens, logprobs, versions);
+        if images.is_empty() { encode(&of_text) } else { encode(&(of_text, images)) }
+    }
+    fn domain(&self) -> Domain {
+        if self.images.is_empty() { Domain::Receipt } else { Domain::ImageReceipt }
     }
     /// The bytes that receipts of former releases signed.
     #[must_use]

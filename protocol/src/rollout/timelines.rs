@@ -3,8 +3,10 @@
 use super::Timeline;
 use super::tree::Tree;
 use crate::ids::PolicyVersion;
+use crate::image::ImageId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 
@@ -63,6 +65,13 @@ impl Timelines {
     /// The version of each token that trains.
     pub fn trained_versions(&self) -> impl Iterator<Item = PolicyVersion> {
         self.versions().filter_map(|(version, trains)| trains.then_some(version))
+    }
+
+    /// The distinct images of all timelines.
+    #[must_use]
+    pub fn images(&self) -> BTreeSet<ImageId> {
+        let spans = |i: usize| self.tree.as_ref().map_or_else(|| &self[i].images, |tree| &tree.0[i].images);
+        (0..self.len()).flat_map(spans).map(|span| span.image).collect()
     }
 
     /// Whether all timelines lie in memory whole.

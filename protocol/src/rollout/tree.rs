@@ -2,6 +2,7 @@
 
 use super::{TIMELINE_TOKENS_MAX, TIMELINES_MAX, Timeline};
 use crate::ids::PolicyVersion;
+use crate::image::ImageSpan;
 use crate::timeline::common_len;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,8 @@ pub(super) struct Branch {
     pub(super) loss_mask: Vec<bool>,
     behaviour_logprobs: Vec<f32>,
     pub(super) policy_versions: Vec<PolicyVersion>,
+    /// Those of the whole timeline. Only token ids are shared, so they need not be the parent's.
+    pub(super) images: Vec<ImageSpan>,
 }
 
 impl Branch {
@@ -55,7 +58,13 @@ impl Tree {
                 }
             }
             let tokens = t.tokens[shared..].to_vec();
-            let mut branch = Branch { parent: narrow(parent), shared_len: narrow(shared), tokens, ..Branch::default() };
+            let mut branch = Branch {
+                parent: narrow(parent),
+                shared_len: narrow(shared),
+                tokens,
+                images: t.images.clone(),
+                ..Branch::default()
+            };
             let values = t.loss_mask.iter().zip(&t.behaviour_logprobs).zip(&t.policy_versions);
             for (at, ((trains, logprob), version)) in (0..).zip(values) {
                 if !*trains && logprob.to_bits() == 0 && *version == PolicyVersion(0) {
@@ -111,7 +120,7 @@ impl Tree {
     /// Expands one timeline of a tree that passed [`Tree::check`].
     pub(super) fn timeline(&self, index: usize) -> Timeline {
         let branch = &self.0[index];
-        let mut t = Timeline::of_context(vec![0; branch.len()]);
+        let mut t = Timeline::of_context(vec![0; branch.len()], branch.images.clone());
         let (mut b, mut end) = (branch, branch.len());
         loop {
             let start = end.min(b.shared_len as usize);
@@ -188,6 +197,7 @@ mod tests {
                     loss_mask: vec![true; sampled],
                     behaviour_logprobs: vec![-1.0; sampled],
                     policy_versions: vec![PolicyVersion(1); sampled],
+                    images: Vec::new(),
                 }
             };
             let tree = Tree((0..2).map(branch).collect());

@@ -19,6 +19,8 @@ pub struct CanonicalMessage<'a> {
     pub tool_calls: Vec<(Cow<'a, str>, Cow<'a, str>)>,
     /// Id of the tool call that a tool's message answers, where the template prints it.
     pub tool_call_id: Option<Cow<'a, str>>,
+    /// The hash of each image, after the number of the text's bytes that stand before it.
+    pub images: Vec<(usize, Hash)>,
 }
 
 impl CanonicalMessage<'_> {
@@ -43,6 +45,9 @@ impl CanonicalMessage<'_> {
             part(&mut h, name);
             part(&mut h, arguments);
         }
+        for (at, hash) in &self.images {
+            h.update(&(*at as u64).to_le_bytes()).update(&hash.0);
+        }
         Hash(*h.finalize().as_bytes())
     }
 
@@ -58,6 +63,7 @@ impl CanonicalMessage<'_> {
             text: own(&self.text),
             tool_calls: self.tool_calls.iter().map(|(name, arguments)| (own(name), own(arguments))).collect(),
             tool_call_id: self.tool_call_id.as_deref().map(own),
+            images: self.images.clone(),
         }
     }
 
@@ -65,8 +71,8 @@ impl CanonicalMessage<'_> {
         self.text.len() + self.tool_calls.iter().map(|(name, arguments)| name.len() + arguments.len()).sum::<usize>()
     }
 
-    /// Whether role and text are equal; tool calls may differ.
+    /// Whether role, text and images are equal; tool calls may differ.
     pub(super) fn reads_like(&self, other: &CanonicalMessage<'_>) -> bool {
-        self.role == other.role && self.text == other.text
+        self.role == other.role && self.text == other.text && self.images == other.images
     }
 }

@@ -100,6 +100,7 @@ impl TimelineTree {
 
     /// The timeline up to `end`, with no token that trains.
     fn context(&self, end: TokenPosition) -> Timeline {
-        Timeline::of_context(self.tokens.path(end))
+        let (tokens, images) = self.images.resolve(self.tokens.path(end));
+        Timeline::of_context(tokens, images)
     }
 }

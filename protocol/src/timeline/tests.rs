@@ -78,6 +78,7 @@ fn assignment() -> Assignment {
         signature: None,
         task_len_bytes: 0,
         oldest_version: Default::default(),
+        has_teacher: false,
     }
 }
 
@@ -147,6 +148,7 @@ impl World {
             tokens: &completion.tokens[lost..],
             logprobs: &completion.logprobs[lost..],
             versions: &completion.versions[lost..],
+            images: &[],
         };
         let how = rollout::Draw { call: u32::try_from(self.calls.len()).unwrap(), ..Default::default() };
         let receipt = TurnReceipt {

@@ -1,6 +1,7 @@
 //! Probabilities of given tokens, computed by a server of the model: [`ScoringCall`] → [`ScoringReply`].
 
 use crate::ids::{ModelName, PolicyVersion};
+use crate::image::ImageId;
 use serde::{Deserialize, Serialize};
 
 /// Most likely tokens that a server reports at each place.
@@ -22,6 +23,13 @@ pub enum ScoringCall {
         /// Number of most likely tokens to report at each place, 1 to [`SCORED_TOP_MAX`].
         top: u8,
     },
+    /// Into which tokens does the model's processor expand the placeholder of this image?
+    ExpandImage {
+        /// A model that takes images.
+        model: ModelName,
+        /// The server fetches it from the caller if it lacks it.
+        image: ImageId,
+    },
 }
 
 /// Answers of a server of a model.
@@ -36,6 +44,8 @@ pub enum ScoringReply {
         /// The cause in words.
         reason: String,
     },
+    /// Answer to [`ScoringCall::ExpandImage`].
+    ImageTokens(Vec<u32>),
 }
 
 /// Probabilities of tokens, each given those before it, under the unmodified distribution.

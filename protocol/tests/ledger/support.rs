@@ -98,6 +98,7 @@ pub(crate) fn rollout_by(gateway: NodeId, a: &Assignment, reward: f32) -> Verifi
         loss_mask: vec![false, true],
         behaviour_logprobs: vec![0.0, -1.0],
         policy_versions: vec![PolicyVersion(0), a.policy_version],
+        images: Vec::new(),
     });
     VerifiedRollout {
         id: Hash::of(format!("{:?}{reward}", a.episode).as_bytes()),

@@ -25,6 +25,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("mass-join", include_str!("../../scenarios/mass-join.toml")),
     ("few-connections", include_str!("../../scenarios/few-connections.toml")),
     ("disk-lost", include_str!("../../scenarios/disk-lost.toml")),
+    ("screenshots", include_str!("../../scenarios/screenshots.toml")),
     ("key-kept", include_str!("../../scenarios/key-kept.toml")),
     ("disk-full", include_str!("../../scenarios/disk-full.toml")),
     ("disk-fails", include_str!("../../scenarios/disk-fails.toml")),

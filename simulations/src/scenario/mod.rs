@@ -312,6 +312,8 @@ pub struct Job {
     pub agent_fork: f64,
     /// Share of rollouts that dishonest clients forge.
     pub forged: f64,
+    /// Size of the screenshot that goes with each call, in kB; 0 for none.
+    pub image_kb: u16,
     /// Length of the weights in KiB.
     pub weights_kib: u32,
     /// What the jobs take from strangers.
@@ -360,6 +362,7 @@ impl Default for Job {
             agent_hang: 0.01,
             agent_fork: 0.1,
             forged: 0.0,
+            image_kb: 0,
             weights_kib: 16,
             strangers: StrangersWork::Off,
             lengths: None,

@@ -345,6 +345,7 @@ impl Reader<'_> {
         };
         range("models", (1..=16).contains(&j.models), "1 to 16", j.models.to_string())?;
         range("together", !j.together || j.models > 1, "false with one model", j.together.to_string())?;
+        range("image_kb", j.image_kb <= 16_000, "at most 16000", j.image_kb.to_string())?;
         range("forged", !j.together || j.forged == 0.0, "0 where models learn together", j.forged.to_string())?;
         range("groups_per_step", (1..=4096).contains(&j.groups_per_step), "1 to 4096", j.groups_per_step.to_string())?;
         range("group_size", (2..=256).contains(&j.group_size), "2 to 256", j.group_size.to_string())?;

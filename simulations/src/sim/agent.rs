@@ -13,6 +13,7 @@ use starling_core::client::{Client, ClientConfig, CompletionEvent, SealError};
 use starling_core::runtime::spawn;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::collection::CALLERS_SET;
+use starling_protocol::image::{Image, ImageSpan, png_frame};
 use starling_protocol::penalties::Penalties;
 use starling_protocol::reward::{MAIN_AGENT, Reward};
 use starling_protocol::role::RoleSpec;
@@ -138,7 +139,10 @@ impl Runner {
             recorder: self.recorder.clone(),
             started: (self.client.core().clock())(),
             turn_tokens: None,
-            parts: assignments.iter().map(|a| Part { assignment: a.clone(), tree: TimelineTree::default() }).collect(),
+            parts: assignments
+                .iter()
+                .map(|a| Part { assignment: a.clone(), tree: TimelineTree::default(), images: Vec::new() })
+                .collect(),
         };
         let done = done.clone();
         drop(spawn(async move {
@@ -187,6 +191,7 @@ struct Agent {
 struct Part {
     assignment: Assignment,
     tree: TimelineTree,
+    images: Vec<Arc<Image>>,
 }
 
 impl Agent {
@@ -239,10 +244,21 @@ impl Agent {
     async fn call(&mut self, part: usize, messages: &[(&'static str, String)]) -> Option<String> {
         let canonical: Vec<CanonicalMessage<'_>> = messages.iter().map(|(role, text)| message(role, text)).collect();
         let part = &mut self.parts[part];
-        let plan = part.tree.begin_call(Hash::of(b"no tools"), &canonical);
+        let mut plan = part.tree.begin_call(Hash::of(b"no tools"), &canonical);
         let mut prompt = plan.history_tokens.clone();
-        let new: Vec<u32> =
+        let mut new: Vec<u32> =
             messages[plan.known_messages..].iter().flat_map(|(_, text)| text.bytes().map(u32::from)).collect();
+        if self.job.image_kb > 0 {
+            // The episodes of a group share their first screenshot.
+            let screen =
+                Hash::of(format!("{messages:?}").as_bytes()).0.repeat(usize::from(self.job.image_kb) * 1000 / 32);
+            let image = Arc::new(Image::new(png_frame(1280, 720, &screen)).ok()?);
+            let (start, tokens) =
+                (prompt.len() + new.len(), self.client.expand_image(&part.assignment.model, &image).await.ok()?);
+            plan.images.push(ImageSpan::new(start..start + tokens.len(), image.id()));
+            new.extend_from_slice(&tokens);
+            part.images.push(image);
+        }
         prompt.extend_from_slice(&new);
         self.recorder.meter(|meter, _| meter.prefill_new += new.len() as u64);
         let max_tokens =
@@ -269,6 +285,7 @@ impl Agent {
             wants_progress: false,
             oldest_version: Default::default(),
             can_move: false,
+            images: plan.images.clone(),
         };
         let started = Instant::now();
         let mut generation = self.client.generate(request).await.ok()?;

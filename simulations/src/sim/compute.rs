@@ -13,11 +13,12 @@ use crate::throughput::Work;
 use parking_lot::Mutex;
 use starling_compute::{
     Capabilities, Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights,
-    Outlook, SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink, TrainerStart,
-    TrainingMemory,
+    Outlook, PromptImages, SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink,
+    TrainerStart, TrainingMemory, Vision,
 };
 use starling_core::memory_network::STAND_IN_LEN_BYTES;
 use starling_core::runtime::spawn;
+use starling_protocol::image::Image;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::manifest::{FileList, Manifest};
 use starling_protocol::wire::Delay;
@@ -198,7 +199,28 @@ impl Drop for Queued {
     }
 }
 
+impl Vision for SimEngine {
+    fn expand(&self, _image: Arc<Image>) -> oneshot::Receiver<Result<Vec<u32>, EngineError>> {
+        let (answer, tokens) = oneshot::channel();
+        drop(answer.send(Ok(vec![0; 16])));
+        tokens
+    }
+
+    fn generate_with(
+        &self,
+        request: GenerateRequest,
+        _images: PromptImages,
+        sink: Box<dyn TokenSink>,
+    ) -> Result<(), EngineError> {
+        self.generate(request, sink)
+    }
+}
+
 impl Engine for SimEngine {
+    fn vision(&self) -> Option<&dyn Vision> {
+        Some(self)
+    }
+
     fn generate(&self, request: GenerateRequest, mut sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
         if request.prompt.is_empty() {
             return Err(EngineError::EmptyPrompt);
@@ -358,6 +380,14 @@ impl StepTrainer for SimTrainer {
             }
             if life.is_over() {
                 return drop(answer.send(Err(ComputeError::TrainerLost("its process has ended".into()))));
+            }
+            if input
+                .samples
+                .iter()
+                .flat_map(|sample| &sample.images)
+                .any(|span| !input.images.contains_key(&span.image))
+            {
+                return drop(answer.send(Err(ComputeError::External("an image of the batch is missing".into()))));
             }
             let mut state = inner.lock();
             let mut checks = Vec::new();

@@ -316,6 +316,9 @@ pub struct ModelSource {
     /// The format to which the weights at `path` are quantized when they are imported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quantize: Option<Quantization>,
+    /// Settings that replace those of the model's image processor when it is imported, such as `size`.
+    #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
+    pub image_processor: serde_json::Map<String, Value>,
 }
 
 /// A format of quantized weights.
@@ -351,7 +354,15 @@ impl ModelSource {
     /// A model by its name.
     #[must_use]
     pub fn named(name: ModelName) -> Self {
-        Self { name, path: None, from: None, adapter: None, hub: None, quantize: None }
+        Self {
+            name,
+            path: None,
+            from: None,
+            adapter: None,
+            hub: None,
+            quantize: None,
+            image_processor: serde_json::Map::new(),
+        }
     }
 }
 

@@ -60,7 +60,7 @@ pub(super) struct Healed {
 /// When a mesh does not start or heal, or an acknowledged rollout is lost.
 pub(super) async fn measure(runs: usize) -> anyhow::Result<Vec<Row>> {
     let dir = tempfile::tempdir().context("cannot make a folder for the nodes")?;
-    let mut mesh = Ours::start(dir.path()).await?;
+    let mut mesh = Box::pin(Ours::start(dir.path())).await?;
     let mut etcd = Etcd::start(&dir.path().join("etcd")).await?;
     if etcd.is_none() {
         eprintln!(

@@ -72,7 +72,7 @@ pub async fn bench(args: &BenchArgs, data: Option<&std::path::Path>, json: bool)
         return null_servers::run().await;
     }
     if args.name == BenchName::Commits {
-        return commits::run().await;
+        return Box::pin(commits::run()).await;
     }
     let mut args = args.clone();
     // The benchmarks' servers have data directories of their own, in which nothing is installed.

@@ -180,6 +180,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         loss_mask: (0..tokens).map(|t| t >= prompt).collect(),
         behaviour_logprobs: (0..tokens).map(|t| if t >= prompt { -0.5 } else { 0.0 }).collect(),
         policy_versions: (0..tokens).map(|t| PolicyVersion(u64::from(t >= prompt))).collect(),
+        images: Vec::new(),
     };
     let sampled = Sampled {
         model,
@@ -187,6 +188,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         tokens: &timeline.tokens[prompt..],
         logprobs: &timeline.behaviour_logprobs[prompt..],
         versions: &timeline.policy_versions[prompt..],
+        images: &[],
     };
     let mut episode = [0; 16];
     episode[..4].copy_from_slice(&series.to_be_bytes());

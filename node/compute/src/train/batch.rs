@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use starling_protocol::NodeId;
 use starling_protocol::draw::Noise;
+use starling_protocol::image::ImageSpan;
 
 use super::driver::SampleLimits;
 use super::loss::TokenTerm;
@@ -33,6 +34,8 @@ pub struct Sample {
     pub episode: Option<u64>,
     /// Completions of untrusted servers. Their draws are repeated, and their `behaviour_logprobs` are not read.
     pub checked: Vec<CheckedTokens>,
+    /// The tokens that stand for images, ascending.
+    pub images: Vec<ImageSpan>,
 }
 
 /// Tokens of a sample that an untrusted server claims to have drawn.

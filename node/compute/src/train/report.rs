@@ -1,6 +1,6 @@
 //! The result of a step.
 
-use starling_protocol::step::LeftOutSamples;
+use starling_protocol::step::{LeftOutSamples, StepImages};
 use starling_protocol::volunteers::TokenCheck;
 
 /// Figures of one step.
@@ -42,6 +42,7 @@ pub struct StepReport {
     pub step_ms: f64,
     /// Samples that did not fit into [`crate::TrainerConfig::activation_bytes`]. No other figure counts them.
     pub left_out: Option<LeftOutSamples>,
+    pub images: Option<StepImages>,
     /// What the check found of the tokens in [`crate::Sample::checked`].
     pub checks: Vec<TokenCheck>,
 }

@@ -15,6 +15,7 @@ mod placement;
 
 use super::Inner;
 use super::attempt::{Attempt, AttemptEvent, Stopping};
+use super::images::VISION_ENGINE;
 use super::progress::ProgressLimit;
 use super::routing::Servers;
 use super::volunteers::{Unusable, check_frames};
@@ -54,6 +55,9 @@ pub enum GenerationError {
     /// A server cannot follow the request's grammar, and why. The caller's fault.
     #[error("{0}")]
     Grammar(String),
+    /// The mesh or the model cannot take an image, and why. It would be refused again.
+    #[error("{0}")]
+    Image(String),
     /// No server took the request, for as long as the client waits. The same request may succeed later.
     #[error("no server of model {model} took the request within {waited:?}: {why}")]
     NoServer {
@@ -319,7 +323,14 @@ impl Generation {
             AttemptEvent::Frame(GenerateFrame::GrammarRefused(reason)) if is_believed => {
                 return Err(GenerationError::Grammar(reason));
             }
-            AttemptEvent::Frame(GenerateFrame::Failed { reason, .. } | GenerateFrame::GrammarRefused(reason)) => {
+            AttemptEvent::Frame(GenerateFrame::ImageRefused(reason)) if is_believed => {
+                return Err(GenerationError::Image(reason));
+            }
+            AttemptEvent::Frame(
+                GenerateFrame::Failed { reason, .. }
+                | GenerateFrame::GrammarRefused(reason)
+                | GenerateFrame::ImageRefused(reason),
+            ) => {
                 let why = format!("{}: {reason}", self.attempts[i].server.short());
                 self.lost(i, why);
             }
@@ -460,6 +471,7 @@ impl Generation {
         let sampled = Sampled {
             model: &self.request.model,
             prompt: &prompt,
+            images: &self.request.images,
             tokens: &self.tokens[from..upto],
             logprobs: &self.logprobs[from..upto],
             versions: &self.versions[from..upto],
@@ -613,6 +625,7 @@ impl Generation {
     }
 
     fn open(&mut self, server: NodeId, as_volunteer: Option<Volunteers>) {
+        self.inner.core.rollouts().allow_images(self.request.images.iter().map(|span| span.image), server);
         let mut attempt = Attempt::open(
             self.inner.core.transport().clone(),
             &self.servers,
@@ -669,6 +682,9 @@ impl Generation {
             }
             let strangers = !self.inner.core.models().servers_of(model).is_empty();
             let nobody = match strangers {
+                _ if !self.request.images.is_empty() => {
+                    format!("a server of model {model} that takes images: {VISION_ENGINE}")
+                }
                 true => format!(
                     "a server of model {model}: those that have it loaded have no invitation, and get only training episodes of agents in a sandbox or with --trust-strangers"
                 ),

@@ -13,6 +13,7 @@ mod attempt;
 mod block;
 mod callers;
 mod generation;
+mod images;
 mod leases;
 mod long_tasks;
 mod pace;
@@ -129,6 +130,7 @@ struct Inner {
     waits: Mutex<BTreeMap<String, usize>>,
     requests: Mutex<Requests>,
     scorers: Scorers,
+    expansions: images::Expansions,
     /// Apart from `servers`, since scoring brings no tokens by which a speed could be measured.
     scoring_load: Servers,
     last_line: long_tasks::LastLine,
@@ -183,6 +185,7 @@ impl Client {
             held_back: Mutex::default(),
             waits: Mutex::default(),
             requests: Mutex::default(),
+            expansions: images::Expansions::default(),
             scorers: Scorers::default(),
             scoring_load: Servers::default(),
             last_line: long_tasks::LastLine::default(),
@@ -481,6 +484,7 @@ impl Client {
                 format!("prompt and completion of {tokens} tokens do not fit into a request, which holds {max}");
             return Err(GenerationError::Refused(reason));
         }
+        self.0.check_image_readers(&request)?;
         self.0.count(&request.model, |c| c.generations += 1);
         let mut generation = Generation::new(self.0.clone(), request);
         generation.opened().await?;

@@ -3,6 +3,7 @@
 //! Servers whose release cannot score are passed over; when there are no others the error says so.
 
 use super::generation::GenerationError;
+use super::images::VISION_ENGINE;
 use super::{Client, Inner};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply, Service};
@@ -23,7 +24,7 @@ const RETRY: Duration = Duration::from_millis(250);
 
 /// Places for this node's calls.
 #[derive(Debug)]
-pub(super) struct Scorers(Semaphore);
+pub(super) struct Scorers(pub(super) Semaphore);
 
 impl Default for Scorers {
     fn default() -> Self {
@@ -83,14 +84,34 @@ impl Inner {
         from: usize,
         top: u8,
     ) -> Result<Scores, GenerationError> {
-        let begun = Instant::now();
         let from = u32::try_from(from).unwrap_or(u32::MAX);
         let call = ScoringCall::Score { model: model.clone(), tokens: tokens.to_vec(), from, top };
         let places = tokens.len() - from as usize;
+        let read = |reply| match reply {
+            ScoringReply::Scores(scores) if scores.are_for(places, top) => Some(scores),
+            _ => None,
+        };
+        self.ask_any_server(model, &call, read).await
+    }
+
+    /// Asks one server after another until `read` accepts a reply.
+    pub(super) async fn ask_any_server<T>(
+        &self,
+        model: &ModelName,
+        call: &ScoringCall,
+        read: impl Fn(ScoringReply) -> Option<T>,
+    ) -> Result<T, GenerationError> {
+        let (begun, has_image) = (Instant::now(), matches!(call, ScoringCall::ExpandImage { .. }));
         let (mut failures, mut too_old) = (BTreeMap::new(), BTreeSet::new());
-        let mut why = format!("no live server has model {model} loaded");
+        let mut why = match has_image {
+            true => format!("no live server of model {model} takes images: {VISION_ENGINE}"),
+            false => format!("no live server has model {model} loaded"),
+        };
         loop {
-            let able = self.servers_of(model).into_iter().filter(|s| !too_old.contains(s));
+            let able = self
+                .servers_of(model)
+                .into_iter()
+                .filter(|s| !too_old.contains(s) && (!has_image || self.takes_images(model, *s)));
             let server = self.scoring_load.least_busy(able, &failures);
             if server.is_none() && !too_old.is_empty() {
                 let why =
@@ -101,7 +122,8 @@ impl Inner {
                 sleep(RETRY).await;
             }
             if let Some(server) = server {
-                match self.ask_scorer(server, &call, places, top).await {
+                let wrong = || Miss::Failed(format!("{} sent scores that cannot be right", server.short()));
+                match self.ask_scorer(server, call).await.and_then(|reply| read(reply).ok_or_else(wrong)) {
                     Ok(scores) => return Ok(scores),
                     Err(Miss::Refused(reason)) => return Err(GenerationError::Refused(reason)),
                     Err(Miss::TooOld) => drop(too_old.insert(server)),
@@ -119,23 +141,28 @@ impl Inner {
         }
     }
 
-    async fn ask_scorer(&self, server: NodeId, call: &ScoringCall, places: usize, top: u8) -> Result<Scores, Miss> {
+    async fn ask_scorer(&self, server: NodeId, call: &ScoringCall) -> Result<ScoringReply, Miss> {
         // Counted before the call, so that tasks that ask at the same time ask different servers.
         let _open = self.scoring_load.count(server);
-        let ScoringCall::Score { tokens, .. } = call;
-        let limit = self.config.silence_max + PER_TOKEN * u32::try_from(tokens.len()).unwrap_or(u32::MAX);
+        let limit = match call {
+            ScoringCall::Score { tokens, .. } => {
+                self.config.silence_max + PER_TOKEN * u32::try_from(tokens.len()).unwrap_or(u32::MAX)
+            }
+            ScoringCall::ExpandImage { image, .. } => {
+                self.core.rollouts().allow_images([*image], server);
+                // A GPU that is used in turns answers after its step.
+                self.config.progress_hedge
+            }
+        };
         let body = match self.core.transport().call(server, Service::Scoring, encode(call).into(), limit).await {
             Ok(body) => body,
             Err(CallError::Unknown { .. }) => return Err(Miss::TooOld),
             Err(e) => return Err(Miss::Failed(e.to_string())),
         };
         match decode("scores", &body, CALL_LEN_BYTES_MAX).map_err(|e| Miss::Failed(e.to_string()))? {
-            ScoringReply::Scores(scores) if scores.are_for(places, top) => Ok(scores),
             ScoringReply::Refused { retryable: false, reason } => Err(Miss::Refused(reason)),
             ScoringReply::Refused { reason, .. } => Err(Miss::Failed(format!("{}: {reason}", server.short()))),
-            ScoringReply::Scores(_) => {
-                Err(Miss::Failed(format!("{} sent scores that cannot be right", server.short())))
-            }
+            reply => Ok(reply),
         }
     }
 }

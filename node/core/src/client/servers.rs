@@ -35,11 +35,19 @@ impl Inner {
     /// Live servers that may generate for `request`.
     pub(super) fn candidates(&self, request: &Generate) -> Candidates {
         let (core, invited, model) = (&self.core, self.core.invited(), &request.model);
+        let is_able = |server: &NodeId| request.images.is_empty() || self.takes_images(model, *server);
         if request.episode == EpisodeId::default() {
-            return Candidates { others: self.servers_of(model), ..Candidates::default() };
+            return Candidates {
+                others: self.servers_of(model).into_iter().filter(is_able).collect(),
+                ..Candidates::default()
+            };
         }
-        let (mut others, mut strangers): (Vec<_>, Vec<_>) =
-            core.models().servers_of(model).into_iter().partition(|server| invited.has_for(model, *server));
+        let (mut others, mut strangers): (Vec<_>, Vec<_>) = core
+            .models()
+            .servers_of(model)
+            .into_iter()
+            .filter(is_able)
+            .partition(|server| invited.has_for(model, *server));
         // I5: no leader believes a stranger's receipts for its own episodes.
         strangers.retain(|server| *server != core.node() && invited.level_for(model, *server) == Level::Stranger);
         let open = (!strangers.is_empty()).then(|| self.open_to_strangers(model, request.episode)).flatten();

@@ -4,9 +4,11 @@ use super::{Hosting, strangers, until_paused};
 use crate::pause::PAUSED;
 use crate::services::Services;
 use starling_compute::{
-    ComputeError, EngineError, FinishReason as EngineFinish, GenerateRequest, SampledToken, SamplingParams, TokenSink,
+    ComputeError, EngineError, FinishReason as EngineFinish, GenerateRequest, PromptImages, SampledToken,
+    SamplingParams, TokenSink,
 };
 use starling_protocol::codec::{decode, encode};
+use starling_protocol::image::{ImageSpan, check_spans};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Sampled};
 use starling_protocol::roster::Level;
 use starling_protocol::signed::Signer;
@@ -15,7 +17,7 @@ use starling_protocol::{EpisodeId, ModelName, NodeId, PolicyVersion};
 use starling_transport::{FrameRecv, FrameSend};
 use std::pin::pin;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 /// How long after the last token a caller may still cut the turn short.
@@ -24,6 +26,7 @@ const STOP_AFTER_END: Duration = Duration::from_secs(5);
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 /// Most alternatives reported for one token.
 const TOP_LOGPROBS_MAX: u8 = 20;
+pub(super) const NO_VISION: &str = "this server's engine takes no images";
 
 impl Hosting {
     /// Serves the generation stream of `from`, which began with `req`, to its end.
@@ -39,12 +42,20 @@ impl Hosting {
     ) -> Result<(), GenerateFrame> {
         let refuse = |retryable, reason: String| GenerateFrame::Failed { retryable, reason };
         let _place = match strangers::limit(services, from, &mut req).await? {
-            true => match self.place(from, req.wants_progress, send, recv).await {
+            true => match reporting(self.places.take(from), Delay::RequesterLimit, &req, (send, recv)).await {
                 None => return Ok(()),
                 place => place,
             },
             false => None,
         };
+        let mut images = Vec::new();
+        if !req.images.is_empty() {
+            let Some(fetched) = reporting(fetch_images(services, from, &req), Delay::Queued, &req, (send, recv)).await
+            else {
+                return Ok(());
+            };
+            images = fetched?;
+        }
         if self.await_version(&req, send, recv).await.is_none() {
             return Ok(());
         }
@@ -68,13 +79,16 @@ impl Hosting {
             recomputes_after_swap: services.models.get(&req.model).is_some_and(|announced| announced.checks_strangers)
                 && services.groups.level_for(&req.model, services.node()) < Level::Invited,
         };
-        let prompt = req.prompt.clone();
-        hosted
-            .engine
-            .generate(GenerateRequest { prompt, sampling, constraint }, Box::new(Sink { tokens, delays }))
-            .map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
+        let (request, sink) =
+            (GenerateRequest { prompt: req.prompt.clone(), sampling, constraint }, Box::new(Sink { tokens, delays }));
+        let queued = match hosted.engine.vision() {
+            _ if images.is_empty() => hosted.engine.generate(request, sink),
+            Some(vision) => vision.generate_with(request, images, sink),
+            None => return Err(refuse(true, NO_VISION.into())),
+        };
+        queued.map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
         drop(hosted);
-        let mut turn = TurnSoFar::new(req.model, req.episode, req.prompt, draw);
+        let mut turn = TurnSoFar::new(req.model, req.episode, req.prompt, req.images, draw);
         let mut paused = pin!(until_paused(self.paused.receiver()));
         let mut last_frame = Instant::now();
         loop {
@@ -124,6 +138,9 @@ impl Hosting {
                             break;
                         }
                         Some(Err(error)) => {
+                            if let ComputeError::Engine(EngineError::Image { reason }) = *error {
+                                return Err(GenerateFrame::ImageRefused(reason));
+                            }
                             self.replace_failed();
                             return Err(refuse(true, error.to_string()));
                         }
@@ -163,27 +180,6 @@ impl Hosting {
         Some(())
     }
 
-    /// Waits for one of an untrusted caller's places. `None` if the caller goes away first.
-    async fn place(
-        &self,
-        from: NodeId,
-        wants_progress: bool,
-        send: &mut dyn FrameSend,
-        recv: &mut dyn FrameRecv,
-    ) -> Option<OwnedSemaphorePermit> {
-        let mut place = pin!(self.places.take(from));
-        loop {
-            tokio::select! {
-                biased;
-                _gone = recv.recv() => return None,
-                place = &mut place => return place,
-                () = sleep(PROGRESS_AFTER), if wants_progress => {
-                    send.send(encode(&GenerateFrame::Progress(Delay::RequesterLimit)).into()).await.ok()?;
-                }
-            }
-        }
-    }
-
     async fn stop(&self, turn: &TurnSoFar, frame: &[u8], send: &mut dyn FrameSend) -> Result<(), GenerateFrame> {
         let GenerateControl::Stop { keep } = decode("generate control", frame, 64)
             .map_err(|e| GenerateFrame::Failed { retryable: false, reason: e.to_string() })?;
@@ -191,6 +187,35 @@ impl Hosting {
         let _ = send.send(encode(&end).into()).await;
         Ok(())
     }
+}
+
+/// Awaits `work`, and tells the caller of the `delay` meanwhile. `None` if the caller goes away first.
+async fn reporting<T>(
+    work: impl Future<Output = T>,
+    delay: Delay,
+    req: &Generate,
+    (send, recv): (&mut dyn FrameSend, &mut dyn FrameRecv),
+) -> Option<T> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            _gone = recv.recv() => return None,
+            done = &mut work => return Some(done),
+            () = sleep(PROGRESS_AFTER), if req.wants_progress => {
+                send.send(encode(&GenerateFrame::Progress(delay)).into()).await.ok()?;
+            }
+        }
+    }
+}
+
+async fn fetch_images(services: &Services, from: NodeId, req: &Generate) -> Result<PromptImages, GenerateFrame> {
+    let wrong =
+        |(expected, got)| GenerateFrame::ImageRefused(format!("field `images`: expected {expected}, got {got}"));
+    check_spans(&req.images, req.prompt.len().saturating_sub(req.drawn as usize)).map_err(wrong)?;
+    let fetched = services.rollouts.images_from(from, req.images.iter().map(|span| span.image).collect()).await;
+    let fetched = fetched.map_err(|e| GenerateFrame::Failed { retryable: true, reason: e.to_string() })?;
+    Ok(req.images.iter().map(|span| (*span, fetched[&span.image].clone())).collect())
 }
 
 enum Event {
@@ -230,6 +255,7 @@ struct TurnSoFar {
     episode: EpisodeId,
     draw: Draw,
     prompt: Vec<u32>,
+    images: Vec<ImageSpan>,
     tokens: Vec<u32>,
     logprobs: Vec<f32>,
     tempered: Vec<f32>,
@@ -237,9 +263,9 @@ struct TurnSoFar {
 }
 
 impl TurnSoFar {
-    fn new(model: ModelName, episode: EpisodeId, prompt: Vec<u32>, draw: Draw) -> Self {
+    fn new(model: ModelName, episode: EpisodeId, prompt: Vec<u32>, images: Vec<ImageSpan>, draw: Draw) -> Self {
         let (tokens, logprobs, tempered, versions) = Default::default();
-        Self { model, episode, draw, prompt, tokens, logprobs, tempered, versions }
+        Self { model, episode, draw, prompt, images, tokens, logprobs, tempered, versions }
     }
 
     fn push(&mut self, t: SampledToken) -> TokenFrame {
@@ -261,6 +287,7 @@ impl TurnSoFar {
         let sampled = Sampled {
             model: &self.model,
             prompt: &self.prompt,
+            images: &self.images,
             tokens: &self.tokens[..n],
             logprobs: &self.logprobs[..n],
             versions: &self.versions[..n],

@@ -70,7 +70,15 @@ pub(crate) async fn measure(
     let made = blocking(move || maker.stand_in(&whole)).await.ok().flatten();
     let StandIn { config, weights, share } =
         made.unwrap_or_else(|| StandIn { config: config.to_vec(), weights: weights.into(), share: 1.0 });
-    let start = TrainerStart { weights, optimizer_state: None, reference: None, seed: 0, others_bytes: 0, place };
+    let start = TrainerStart {
+        weights,
+        optimizer_state: None,
+        reference: None,
+        seed: 0,
+        others_bytes: 0,
+        place,
+        processor_files: Default::default(),
+    };
     match timeout(LIMIT, time_step(&**compute, &config, start, &spec)).await {
         Ok(Ok(took)) => {
             let tokens_per_s = share * f64::from(SEQUENCES * TOKENS) / took.as_secs_f64().max(1e-6);
@@ -96,7 +104,7 @@ async fn time_step(
     spec: &TrainerSpec,
 ) -> Result<Duration, ComputeError> {
     let trainer = compute.start_trainer(config, start, spec)?;
-    let input = || StepInput { samples: batch(), learning_rate: spec.learning_rate };
+    let input = || StepInput { samples: batch(), learning_rate: spec.learning_rate, images: Default::default() };
     trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;
     let begun = Instant::now();
     trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;

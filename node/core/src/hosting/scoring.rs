@@ -1,10 +1,13 @@
 //! Answers to [`ScoringCall`]s.
 
+use super::generation::NO_VISION;
 use super::{Hosting, until_paused};
 use crate::pause::PAUSED;
+use crate::services::Services;
 use starling_compute::{EngineError, ScoreRequest, ScoreSink, TokenScores};
+use starling_protocol::image::ImageId;
 use starling_protocol::wire::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
-use starling_protocol::{ModelName, PolicyVersion};
+use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use tokio::sync::oneshot;
 
 /// Hands a result to the task that awaits it, and knows when there is none.
@@ -25,16 +28,49 @@ fn refused(retryable: bool, reason: impl ToString) -> ScoringReply {
 
 impl Hosting {
     /// Serves a [`starling_protocol::wire::Service::Scoring`] call. Dropping the future ends the computing.
-    pub(crate) async fn on_score(&self, call: ScoringCall, refusal: Option<&str>) -> ScoringReply {
-        let ScoringCall::Score { model, tokens, from, top } = call;
+    pub(crate) async fn on_score(
+        &self,
+        services: &Services,
+        caller: NodeId,
+        call: ScoringCall,
+        refusal: Option<&str>,
+    ) -> ScoringReply {
         if let Some(why) = refusal {
             return refused(true, why);
         }
+        let reply = async {
+            match call {
+                ScoringCall::Score { model, tokens, from, top } => {
+                    self.score(&model, tokens, from as usize, top).await.map(ScoringReply::Scores)
+                }
+                ScoringCall::ExpandImage { model, image } => {
+                    self.expand(services, caller, &model, image).await.map(ScoringReply::ImageTokens)
+                }
+            }
+        };
         tokio::select! {
             biased;
             () = until_paused(self.paused.receiver()) => refused(true, PAUSED),
-            scores = self.score(&model, tokens, from as usize, top) => scores.map_or_else(|refused| refused, ScoringReply::Scores),
+            reply = reply => reply.unwrap_or_else(|refused| refused),
         }
+    }
+
+    async fn expand(
+        &self,
+        services: &Services,
+        caller: NodeId,
+        model: &ModelName,
+        image: ImageId,
+    ) -> Result<Vec<u32>, ScoringReply> {
+        let _place = if services.invited.has_for(model, caller) { None } else { self.places.take(caller).await };
+        let image = services.rollouts.image(image, &[caller]).await.map_err(|e| refused(true, e))?;
+        let hosted = self.get(model).ok_or_else(|| refused(true, self.not_served(model)))?;
+        let tokens = hosted.engine.vision().ok_or_else(|| refused(true, NO_VISION))?.expand(image);
+        drop(hosted);
+        tokens
+            .await
+            .unwrap_or(Err(EngineError::Stopped))
+            .map_err(|e| refused(!matches!(e, EngineError::Image { .. }), e))
     }
 
     async fn score(&self, model: &ModelName, tokens: Vec<u32>, from: usize, top: u8) -> Result<Scores, ScoringReply> {

@@ -1,15 +1,12 @@
 //! The limits of untrusted nodes that may ask for completions: only for an episode that they run, and a few at a time.
 
 use crate::permissions::Action;
+use crate::permits::Permits;
 use crate::services::Services;
-use parking_lot::Mutex;
 use starling_protocol::control::ModelState;
 use starling_protocol::roster::Level;
 use starling_protocol::wire::{Generate, GenerateFrame};
 use starling_protocol::{JobId, NodeId};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Answers for one stranger at a time; others wait.
 const AT_ONCE: usize = 4;
@@ -17,27 +14,7 @@ const AT_ONCE: usize = 4;
 const LENGTHS_MAX: u32 = 2;
 
 /// The places of strangers that have an answer or wait for one.
-#[derive(Debug, Default)]
-pub(super) struct UntrustedPermits(Mutex<BTreeMap<NodeId, Weak<Semaphore>>>);
-
-impl UntrustedPermits {
-    /// Waits for a place, which the stranger has while the permit lives.
-    pub(super) async fn take(&self, stranger: NodeId) -> Option<OwnedSemaphorePermit> {
-        // The semaphore is never closed, so there always is a permit.
-        self.of(stranger).acquire_owned().await.ok()
-    }
-
-    fn of(&self, stranger: NodeId) -> Arc<Semaphore> {
-        let mut places = self.0.lock();
-        if let Some(known) = places.get(&stranger).and_then(Weak::upgrade) {
-            return known;
-        }
-        places.retain(|_, place| place.strong_count() > 0);
-        let place = Arc::new(Semaphore::new(AT_ONCE));
-        places.insert(stranger, Arc::downgrade(&place));
-        place
-    }
-}
+pub(super) type UntrustedPermits = Permits<NodeId, AT_ONCE>;
 
 /// Holds an untrusted node to an episode that it leased, and shortens a completion that is longer than the job needs.
 /// Returns whether the caller has to take a place for it.

@@ -8,6 +8,7 @@ use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::control::StepMetrics;
 use starling_protocol::credit::Credit;
 use starling_protocol::deployment::{BundleId, Trained};
+use starling_protocol::image::spans_before;
 use starling_protocol::judge::Judging;
 use starling_protocol::ledger::{AcceptedRollout, TrainingBatch};
 use starling_protocol::planted::{self, Bug};
@@ -74,6 +75,7 @@ pub(super) fn samples_of_rollout(
             token_advantages: token_advantages.into_iter().take(len).collect(),
             episode: Some(episode),
             checked,
+            images: spans_before(&t.images, len).to_vec(),
         });
     }
     samples
@@ -116,7 +118,7 @@ fn advantages(rollout: &Rollout, timeline: usize, len: usize, credit: &Credit) -
 }
 
 /// The rollouts that have advantages, each with its own.
-fn scored(batch: &TrainingBatch) -> impl Iterator<Item = (&AcceptedRollout, &Credit)> {
+pub(super) fn scored(batch: &TrainingBatch) -> impl Iterator<Item = (&AcceptedRollout, &Credit)> {
     batch.groups.iter().flat_map(|g| g.rollouts.iter().zip(g.advantages.iter().flatten()))
 }
 
@@ -198,6 +200,7 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         rollout_stats: Some(RolloutStats::of(figures.iter(), NAMES_MAX)),
         equal_rewards_cause: EqualRewardsCause::of(&uninformative, context_len),
         left_out: r.left_out,
+        images: r.images.clone(),
         ..StepMetrics::default()
     }
 }

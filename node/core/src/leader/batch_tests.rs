@@ -15,6 +15,7 @@ fn timeline(len: u32, trained: u32, version: u64) -> Timeline {
         loss_mask: (0..len).map(mask).collect(),
         behaviour_logprobs: (0..len).map(|t| if mask(t) { -1.0 } else { 0.0 }).collect(),
         policy_versions: (0..len).map(|t| PolicyVersion(if mask(t) { version } else { 0 })).collect(),
+        images: Vec::new(),
     }
 }
 

@@ -2,8 +2,8 @@
 
 use super::Leader;
 use super::errors::TermError;
-use starling_checkpoint::ModelShape;
-use starling_compute::{ComputeError, DevicePermit, ModelWeights, StepTrainer, TrainerStart, WeightFiles};
+use starling_checkpoint::{ModelShape, processor};
+use starling_compute::{ComputeError, DevicePermit, ModelWeights, SmallFiles, StepTrainer, TrainerStart, WeightFiles};
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::DeltaManifest;
@@ -124,11 +124,25 @@ pub(super) async fn load_trainer(
         true => Some(open_first().await?.unwrap_or_else(|| base.clone())),
         false => None,
     };
+    let mut processor_files = SmallFiles::new();
+    if processor::image_token(&config, state.files.keys()).is_some() {
+        for (name, manifest) in &state.files {
+            processor_files.insert(name.clone(), blobs.fetch(manifest, &sources).await?);
+        }
+    }
     let place = leader.place_for_trainer().await;
     leader.doing(loading);
     let weights = ModelWeights { adapters: adapters.map(Arc::from), ..base.clone().into() };
     let (seed, others_bytes) = (job.spec.seed, context.hosting.others_bytes(&leader.model));
-    let start = TrainerStart { weights, optimizer_state, reference, seed, others_bytes, place: Some(place.clone()) };
+    let start = TrainerStart {
+        weights,
+        optimizer_state,
+        reference,
+        processor_files,
+        seed,
+        others_bytes,
+        place: Some(place.clone()),
+    };
     let trainer =
         context.compute.start_trainer(&config, start, &job.spec.trainer_spec()).map_err(TermError::TrainerStart)?;
     Ok(LoadedTrainer { trainer, base: Some(base), _place: place })

@@ -17,6 +17,7 @@ mod batch;
 mod claims;
 mod errors;
 mod heldout;
+mod images;
 mod intake;
 mod judging;
 mod loading;

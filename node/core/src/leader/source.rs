@@ -2,12 +2,14 @@
 //! score beside rewards.
 
 use super::token_scores::{Scorer, TokenMean};
-use super::{Leader, teacher, transcripts};
+use super::{Leader, images, teacher, transcripts};
 use crate::task_sets::TaskReadError;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use starling_compute::Sample;
 use starling_protocol::ModelName;
 use starling_protocol::control::{EvaluationCompleted, StepMetrics};
+use starling_protocol::image::Images;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, TrainingBatch};
 use starling_protocol::planted::{self, Bug};
@@ -19,10 +21,12 @@ pub(super) type PendingSamples = BoxFuture<'static, Result<PreparedSamples, Task
 /// Yields a task set's name, and a mean over some of its held-out tokens.
 pub(super) type PendingMean = BoxFuture<'static, Result<(String, TokenMean), TaskReadError>>;
 
-/// Samples that the batch alone does not give: those of transcripts, or those that a teacher has scored.
-#[derive(Debug)]
+/// What a step needs beside its batch.
+#[derive(Debug, Default)]
 pub(super) struct PreparedSamples {
-    pub(super) samples: Vec<Sample>,
+    /// Those of transcripts, or those that a teacher has scored; `None` if the batch's rollouts give them.
+    pub(super) samples: Option<Vec<Sample>>,
+    pub(super) images: Images,
     pub(super) teacher_kl: Option<f64>,
     /// The share of the samples that the teacher did not score.
     pub(super) unscored: f64,
@@ -71,6 +75,10 @@ impl BatchSource for Rollouts {
         if planted::has(Bug::ConsumeBeforeCommit) {
             leader.context.services.rollouts.mark_consumed_early(&batch.consumed(), batch.next);
         }
-        Some((batch, None))
+        let fetching = images::fetch(leader.context.services.rollouts.clone(), &batch);
+        Some((
+            batch,
+            fetching.map(|it| it.map(|images| Ok(PreparedSamples { images, ..PreparedSamples::default() })).boxed()),
+        ))
     }
 }

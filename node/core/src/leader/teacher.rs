@@ -83,9 +83,10 @@ async fn teach(scorer: Scorer, teacher: TeacherSpec, samples: Vec<Sample>) -> Pr
     let (samples, kls): (Vec<_>, Vec<_>) = taught.buffered(AT_ONCE).unzip().await;
     let unscored = kls.iter().filter(|kl| kl.is_none()).count() as f64 / kls.len().max(1) as f64;
     PreparedSamples {
-        samples,
+        samples: Some(samples),
         unscored,
         teacher_kl: kls.into_iter().flatten().fold(TokenMean::default(), TokenMean::with).get(),
+        ..PreparedSamples::default()
     }
 }
 

@@ -21,13 +21,13 @@ impl BatchSource for Transcripts {
     fn take_batch(&self, leader: &Leader) -> Option<(TrainingBatch, Option<PendingSamples>)> {
         let (batch, places) = leader.with_ledger(Ledger::take_transcripts)??;
         let samples = read(leader, places)
-            .map(|samples| Ok(PreparedSamples { samples: samples?, teacher_kl: None, unscored: 0.0 }));
+            .map(|samples| Ok(PreparedSamples { samples: Some(samples?), ..PreparedSamples::default() }));
         Some((batch, Some(samples.boxed())))
     }
 
     fn amend_metrics(&self, prepared: &PreparedSamples, metrics: &mut StepMetrics) {
-        metrics.timelines = prepared.samples.len() as u64;
-        metrics.tokens = prepared.samples.iter().map(|sample| sample.tokens.len() as u64).sum();
+        metrics.timelines = prepared.samples.iter().flatten().count() as u64;
+        metrics.tokens = prepared.samples.iter().flatten().map(|sample| sample.tokens.len() as u64).sum();
         // Nothing sampled these tokens.
         (metrics.mismatch_kl, metrics.ratios_out_of_range, metrics.rollout_stats) = (0.0, 0, None);
     }

@@ -11,6 +11,7 @@ use starling_protocol::manifest::Manifest;
 use starling_protocol::rollout::read_rollout;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::files::{self, StoredFile};
+use starling_storage::images::{self, ImageUse};
 use starling_storage::{Store, StoreError, blobs, rollouts, steps};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -81,7 +82,8 @@ pub struct Collector {
 struct Orphan {
     /// The time when the chunk was first seen without a use.
     since: Timestamp,
-    /// Whether a former version had it. Where steps take a second, that version is soon too far back to be looked at.
+    /// Whether a deleted rollout or a former version had it. Where steps take a second,
+    /// that version is soon too far back to be looked at.
     superseded: bool,
 }
 
@@ -241,11 +243,14 @@ impl Collector {
         let mut dead = Vec::new();
         let mut done = Collected::default();
         for (hash, len) in rows {
-            if used.contains(&hash) {
+            let image_use = if used.contains(&hash) { None } else { Some(images::use_of(store, hash)?) };
+            if matches!(image_use, None | Some(ImageUse::By(_))) {
                 self.orphans.remove(&hash);
                 continue;
             }
-            let is_superseded = superseded.contains(&hash) || self.orphans.get(&hash).is_some_and(|o| o.superseded);
+            let is_superseded = image_use == Some(ImageUse::Released)
+                || superseded.contains(&hash)
+                || self.orphans.get(&hash).is_some_and(|o| o.superseded);
             // A chunk without a use here may belong to a model that this node has not heard of: it is deleted only if
             // all models are known, or a former version had it.
             if !(known.complete || is_superseded)
@@ -261,7 +266,7 @@ impl Collector {
             }
         }
         done.blobs = dead.len() as u64;
-        blobs::delete_blobs(store, dead)?;
+        images::delete_unreferenced(store, dead)?;
         Ok(done)
     }
 

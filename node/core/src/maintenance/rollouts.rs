@@ -167,8 +167,9 @@ impl Maintenance {
                 match rollouts::get_rollout(&*store, s.id) {
                     Ok(Some(body)) if over.contains(&s.job) && is_past(&body, now, now, kept) => {}
                     Ok(Some(body)) => {
-                        bytes += body.len();
-                        loaded.push((Arc::new(SealedRollout { id: s.id, bytes: body }), s.targets));
+                        let sealed = SealedRollout::of_stored(s.id, body);
+                        bytes += sealed.len_bytes_with_images();
+                        loaded.push((Arc::new(sealed), s.targets));
                     }
                     Ok(None) => {}
                     Err(StoreError::Corrupt { reason, .. }) => corrupt.push((s.id, reason)),

@@ -59,6 +59,7 @@ impl Sweep {
         self.leaving &= leaving;
         match self.at {
             At::Rollouts(after) => {
+                m.services.rollouts.maintain_images().await;
                 let (piece, checked) = m.sweep_rollouts(after, holders, leaving).await;
                 self.uncertain += piece.uncertain;
                 self.short += piece.short;

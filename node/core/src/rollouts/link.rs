@@ -22,7 +22,7 @@ pub(super) const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// Bytes that fit into [`CALL_LIMIT`] on any link. Calls of up to so many wait for no other.
 pub(super) const SHORT_LEN_BYTES: usize = 64 << 10;
 /// Bytes a second that limits allow for: half of the lowest `--upload`, or what weights leave of `--upload 4`.
-const RATE_MIN: u32 = 62_500;
+pub(super) const RATE_MIN: u32 = 62_500;
 /// Bounds of the window: half a second at 4 Mbit/s, and two of the longest calls for each of two holders.
 const WINDOW_MIN: usize = 256 << 10;
 const WINDOW_MAX: usize = 4 * ROLLOUT_LEN_BYTES_MAX;

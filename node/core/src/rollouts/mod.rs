@@ -8,10 +8,14 @@
 mod ack_record;
 mod announce;
 mod fetch;
+mod image_cache;
+mod images;
 mod link;
 mod put;
 mod serve;
 mod strangers;
+
+pub use images::ImageFetchError;
 
 use crate::invited::Invited;
 use crate::membership::Membership;
@@ -24,6 +28,7 @@ use link::{CALL_LIMIT, Link};
 use parking_lot::Mutex;
 use put::{HOLDER_QUEUE, Put, put_batches};
 use starling_protocol::codec::{decode, encode};
+use starling_protocol::image::IMAGE_REVISION;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::Intake;
 use starling_protocol::rollout::SealedRollout;
@@ -79,6 +84,7 @@ pub struct Rollouts {
     holders: Mutex<BTreeMap<NodeId, mpsc::WeakSender<Put>>>,
     uplink: Arc<Link>,
     downlink: Link,
+    images: images::ImageTransfers,
     /// Expected length of the next reply with rollouts, by the last ones.
     reply_len_bytes: AtomicUsize,
     /// Announcements to each model's leader.
@@ -110,6 +116,7 @@ impl Rollouts {
             store,
             uplink: Arc::new(Link::new(transport.clone(), membership.clone())),
             downlink: Link::new(transport.clone(), membership.clone()),
+            images: images::ImageTransfers::default(),
             reply_len_bytes: AtomicUsize::new(fetch::FIRST_REPLY_LEN_BYTES),
             transport,
             membership,
@@ -224,6 +231,12 @@ impl Rollouts {
 
     /// Has one holder store `sealed`, all or none of them; returns once it said that they lie durably there.
     pub(crate) async fn put(&self, holder: NodeId, sealed: Vec<Arc<SealedRollout>>) -> Result<(), TransferError> {
+        for images in sealed.iter().map(|sealed| &sealed.images).filter(|images| !images.is_empty()) {
+            if self.membership.of_record(holder, |record| record.revision) < Some(IMAGE_REVISION) {
+                return Err(TransferError::StoresNoImages);
+            }
+            self.allow_images(images.iter().copied(), holder);
+        }
         // The queue lives until the answer, and with it the task that sends: volunteers come and go for ever.
         let queue = self.queue_of(holder);
         let (answer, stored) = oneshot::channel();

@@ -54,7 +54,7 @@ pub(super) async fn put_batches(
                 p = queue.recv() => match p { Some(p) => p, None => return },
             },
         };
-        let length = |p: &Put| p.sealed.iter().map(|s| s.bytes.len()).sum::<usize>();
+        let length = |p: &Put| p.sealed.iter().map(|s| s.len_bytes_with_images()).sum::<usize>();
         let mut len = length(&first);
         let (mut batch, len_max) = (vec![first], uplink.batch_len_bytes(holder));
         while batch.len() < BATCH_MAX

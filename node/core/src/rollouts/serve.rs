@@ -1,19 +1,21 @@
 //! Answers to peers about rollouts: puts, gets, lists.
 
-use super::Rollouts;
+use super::{ImageFetchError, Rollouts};
 use crate::runtime::{Stopped, blocking, spawn};
 use bytes::Bytes;
 use serde_bytes::ByteBuf;
 use starling_protocol::codec::encode;
+use starling_protocol::image::ImageId;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::Intake;
-use starling_protocol::rollout::open_rollouts;
-use starling_protocol::signed::Verifier;
+use starling_protocol::rollout::{Rollout, open_rollouts};
 use starling_protocol::wire::{HAVE_MAX, RolloutCall, RolloutReply};
-use starling_protocol::{NodeId, RolloutId};
+use starling_protocol::{JobId, NodeId, RolloutId};
+use starling_storage::images::{self, RolloutImages};
 use starling_storage::quarantine::quarantine_rollout;
 use starling_storage::{Durability, SharedStore, Store, StoreError, consumed, given_up, rollouts};
 use starling_transport::InboundError;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Longest reply with several rollouts, as long as a chunk of weights: the caller cannot know how long it will be.
@@ -42,10 +44,68 @@ impl Rollouts {
     }
 
     pub(super) async fn answer(self: &Arc<Self>, from: NodeId, call: RolloutCall) -> Result<RolloutReply, Stopped> {
-        let (store, verifier) = (self.store.clone(), self.verifier.clone());
-        let (reply, corrupt) = blocking(move || answer(&store, &*verifier, from, call)).await?;
-        corrupt.into_iter().for_each(|id| self.repair_later(id));
-        Ok(reply)
+        let store = self.store.clone();
+        let reply = match call {
+            RolloutCall::Put(bodies) => return self.store_all(from, bodies).await,
+            RolloutCall::GetImage { image, offset } => return self.image_part(from, image, offset).await,
+            RolloutCall::Get(ids) => {
+                let (bodies, corrupt) = blocking(move || bodies(&store, ids)).await?;
+                corrupt.into_iter().for_each(|id| self.repair_later(id));
+                bodies.map(RolloutReply::Bodies)
+            }
+            RolloutCall::List { job, after, limit } => {
+                blocking(move || rollouts::list_unconsumed(&*store, job, after, (limit as usize).min(4096)))
+                    .await?
+                    .map(RolloutReply::Ids)
+            }
+            RolloutCall::Have(ids) => blocking(move || have(&*store, ids))
+                .await?
+                .map(|(held, consumed)| RolloutReply::Have { held, consumed }),
+        };
+        Ok(reply.unwrap_or_else(refused))
+    }
+
+    async fn store_all(&self, from: NodeId, bodies: Vec<ByteBuf>) -> Result<RolloutReply, Stopped> {
+        let verifier = self.verifier.clone();
+        let open = move || {
+            let (mut envelopes, mut named) = (Vec::with_capacity(bodies.len()), Vec::new());
+            for (opened, body) in open_rollouts(&bodies, &*verifier).into_iter().zip(bodies) {
+                match opened {
+                    Ok(rollout) => {
+                        named.extend(NamedImages::of(&body, &rollout));
+                        envelopes.push((body, rollout.job));
+                    }
+                    Err(e) => tracing::warn!(from = %from.short(), error = %e, "rollout refused"),
+                }
+            }
+            (envelopes, named)
+        };
+        let (envelopes, named) = blocking(open).await?;
+        let (store, images) = match self.fetch_named(from, named).await {
+            Ok(images) => (self.store.clone(), images),
+            Err(error) => return Ok(refused(error)),
+        };
+        let put = move || {
+            let durability =
+                if planted::has(Bug::AcknowledgeBeforePersist) { Durability::Buffered } else { Durability::Synced };
+            let envelopes: Vec<_> = envelopes.iter().map(|(body, job)| (body.as_slice(), *job)).collect();
+            images::put_before(&*store, &images, || rollouts::put_envelopes(&*store, &envelopes, durability))
+        };
+        Ok(blocking(put).await?.map_or_else(refused, RolloutReply::Stored))
+    }
+
+    pub(super) async fn fetch_named(
+        &self,
+        from: NodeId,
+        named: Vec<NamedImages>,
+    ) -> Result<Vec<RolloutImages>, ImageFetchError> {
+        let all = self.images_from(from, named.iter().flat_map(|it| &it.images).copied().collect()).await?;
+        let of_rollout = |NamedImages { job, id, images }| RolloutImages {
+            job,
+            id,
+            images: images.into_iter().map(|image| (image, all[&image].clone())).collect(),
+        };
+        Ok(named.into_iter().map(of_rollout).collect())
     }
 
     fn is_draining(&self) -> bool {
@@ -71,64 +131,45 @@ impl Rollouts {
     }
 }
 
-fn answer(
-    store: &SharedStore,
-    verifier: &dyn Verifier,
-    from: NodeId,
-    call: RolloutCall,
-) -> (RolloutReply, Vec<RolloutId>) {
-    let mut corrupt = Vec::new();
-    let refused = |e: &dyn std::fmt::Display| RolloutReply::Refused(e.to_string());
-    let reply = match call {
-        RolloutCall::Put(bodies) => {
-            let mut items = Vec::with_capacity(bodies.len());
-            for (body, opened) in bodies.iter().zip(open_rollouts(&bodies, verifier)) {
-                match opened {
-                    Ok(r) => items.push((body.as_slice(), r.job)),
-                    Err(e) => tracing::warn!(from = %from.short(), error = %e, "rollout refused"),
+/// The images that a rollout names.
+pub(super) struct NamedImages {
+    job: JobId,
+    id: RolloutId,
+    images: BTreeSet<ImageId>,
+}
+
+impl NamedImages {
+    pub(super) fn of(envelope: &[u8], rollout: &Rollout) -> Option<Self> {
+        let images = rollout.timelines.images();
+        (!images.is_empty()).then(|| Self { job: rollout.job, id: RolloutId::of(envelope), images })
+    }
+}
+
+fn refused(why: impl ToString) -> RolloutReply {
+    RolloutReply::Refused(why.to_string())
+}
+
+/// As many of the envelopes as fit into a reply, and the ids of corrupt ones.
+fn bodies(store: &SharedStore, ids: Vec<RolloutId>) -> (Result<Vec<ByteBuf>, StoreError>, Vec<RolloutId>) {
+    let (mut bodies, mut corrupt, mut len) = (Vec::new(), Vec::new(), 0);
+    for id in ids {
+        match rollouts::get_rollout(&**store, id) {
+            Ok(Some(b)) => {
+                len += b.len() + 8;
+                if len > REPLY_LEN_BYTES && !bodies.is_empty() {
+                    break;
                 }
+                bodies.push(ByteBuf::from(b));
             }
-            let durability =
-                if planted::has(Bug::AcknowledgeBeforePersist) { Durability::Buffered } else { Durability::Synced };
-            match rollouts::put_envelopes(&**store, &items, durability) {
-                Ok(ids) => RolloutReply::Stored(ids),
-                Err(e) => refused(&e),
+            Ok(None) => {}
+            Err(StoreError::Corrupt { reason, .. }) => {
+                set_aside(store, id, &reason);
+                corrupt.push(id);
             }
+            Err(e) => return (Err(e), corrupt),
         }
-        RolloutCall::Get(ids) => {
-            let mut bodies = Vec::new();
-            let mut len = 0;
-            for id in ids {
-                match rollouts::get_rollout(&**store, id) {
-                    Ok(Some(b)) => {
-                        len += b.len() + 8;
-                        if len > REPLY_LEN_BYTES && !bodies.is_empty() {
-                            break;
-                        }
-                        bodies.push(ByteBuf::from(b));
-                    }
-                    Ok(None) => {}
-                    Err(StoreError::Corrupt { reason, .. }) => {
-                        set_aside(store, id, &reason);
-                        corrupt.push(id);
-                    }
-                    Err(e) => return (refused(&e), corrupt),
-                }
-            }
-            RolloutReply::Bodies(bodies)
-        }
-        RolloutCall::List { job, after, limit } => {
-            match rollouts::list_unconsumed(&**store, job, after, (limit as usize).min(4096)) {
-                Ok(ids) => RolloutReply::Ids(ids),
-                Err(e) => refused(&e),
-            }
-        }
-        RolloutCall::Have(ids) => match have(&**store, ids) {
-            Ok((held, consumed)) => RolloutReply::Have { held, consumed },
-            Err(e) => refused(&e),
-        },
-    };
-    (reply, corrupt)
+    }
+    (Ok(bodies), corrupt)
 }
 
 /// The rollouts among `ids` that are here, and those of which no more copies are of use: a step consumed them, or they

@@ -201,6 +201,7 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        images: Vec::new(),
     }
 }
 
@@ -263,6 +264,7 @@ impl ReceivedCompletion {
             signature: None,
             task_len_bytes: 0,
             oldest_version: Default::default(),
+            has_teacher: false,
         };
         let rollout = self.rollout(&assignment, keep);
         let sealed = rollout.seal(&TestKey(id(CLIENT))).unwrap();

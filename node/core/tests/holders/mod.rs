@@ -13,6 +13,7 @@ use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
 use starling_protocol::assignment::Purpose;
+use starling_protocol::image::{ImageId, ImageSpan};
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::record::Role;
 use starling_protocol::reward::Reward;
@@ -53,7 +54,12 @@ impl Compute for NoCompute {
 
 /// A valid rollout of one turn, different for each `n`, sealed by `key`'s node.
 pub(crate) fn seal(n: u32, key: TestKey) -> SealedRollout {
+    seal_with(n, key, None)
+}
+
+pub(crate) fn seal_with(n: u32, key: TestKey, image: Option<ImageId>) -> SealedRollout {
     let timeline = Timeline {
+        images: image.into_iter().map(|image| ImageSpan::new(0..2, image)).collect(),
         tokens: vec![1, 2, n, 3],
         loss_mask: vec![false, false, true, true],
         behaviour_logprobs: vec![0.0, 0.0, -0.5, -0.5],
@@ -63,6 +69,7 @@ pub(crate) fn seal(n: u32, key: TestKey) -> SealedRollout {
     let sampled = Sampled {
         model: &model,
         prompt: &t.tokens[..2],
+        images: &t.images,
         tokens: &t.tokens[2..],
         logprobs: &t.behaviour_logprobs[2..],
         versions: &t.policy_versions[2..],

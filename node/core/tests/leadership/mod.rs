@@ -137,6 +137,7 @@ fn seal_with_first_token(
         loss_mask: vec![false, false, true, true],
         behaviour_logprobs: vec![0.0, 0.0, -2.5, -2.5],
         policy_versions: vec![PolicyVersion(0), PolicyVersion(0), version, version],
+        images: Vec::new(),
     };
     let (t, model) = (&timeline, model());
     let sampled = Sampled {
@@ -145,6 +146,7 @@ fn seal_with_first_token(
         tokens: &t.tokens[2..],
         logprobs: &t.behaviour_logprobs[2..],
         versions: &t.policy_versions[2..],
+        images: &[],
     };
     let receipt = Receipt::new(&key, assignment.episode, Draw::default(), &sampled);
     let receipt = TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt };

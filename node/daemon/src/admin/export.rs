@@ -15,6 +15,7 @@ use starling_api::adapter_base::{BASE_KEY, GENERATION_CONFIG};
 use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER, write_file};
 use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportFormat, ExportPart};
 use starling_checkpoint::lora::{self, MergePrecision};
+use starling_checkpoint::processor;
 use starling_checkpoint::{Conversion, LlamaConfig, Precision};
 use starling_compute::ModelWeights;
 use starling_core::NodeCore;
@@ -210,11 +211,11 @@ impl Version<'_> {
             if let Some(format) = add_tools(&mut small) {
                 files.extend(with_stop_tokens(&small, &format));
             }
-            files.extend(
-                small
-                    .into_iter()
-                    .filter(|(name, _)| name.starts_with("tokenizer") || name.starts_with("chat_template")),
-            );
+            files.extend(small.into_iter().filter(|(name, _)| {
+                name.starts_with("tokenizer")
+                    || name.starts_with("chat_template")
+                    || processor::FILES.contains(&name.as_str())
+            }));
             files.push(("adapter_model.safetensors".into(), adapter.weights));
             files.push(("adapter_config.json".into(), format!("{config:#}\n").into_bytes()));
             Ok(Some(files))

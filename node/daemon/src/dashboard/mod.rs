@@ -8,6 +8,7 @@ mod auth;
 mod data;
 mod diff;
 mod hide;
+mod images;
 mod now;
 mod own;
 mod reach;
@@ -52,6 +53,7 @@ pub(crate) fn router(node: Node, data: &DataDir, origins: &[HeaderValue]) -> Rou
         .route("/dashboard/session", get(auth::session))
         .route("/dashboard/data/{*path}", get(data::read).post(data::act))
         .route("/dashboard/tokens/{id}", get(tokens::tokens))
+        .route("/dashboard/images/{id}/{hash}", get(images::image))
         .route("/dashboard/watch", post(watching::watch))
         .layer(from_fn_with_state(page.clone(), auth::check));
     let public = Router::new()

@@ -23,6 +23,7 @@ const RULES: &[Rule] = &[
             "GET /dashboard/data/{*path}",
             "POST /dashboard/data/{*path}",
             "GET /dashboard/tokens/{id}",
+            "GET /dashboard/images/{id}/{hash}",
             "POST /dashboard/watch",
         ],
     },

@@ -118,6 +118,8 @@ fn show_store(page: &mut Page, node: &Node) {
     ours.add("store_sync_seconds", "Time of writes that waited for the disk", writes.syncs.clone());
     let short = core.maintenance().status().rollouts_short;
     ours.gauge("rollouts_underreplicated", "Rollouts that the last check found on too few nodes", short as f64);
+    let fetched = ConstCounter::new(core.rollouts().fetched_image_bytes());
+    ours.add("image_received_bytes", "Bytes of images that came from other nodes", fetched);
     let corrupt = ConstCounter::new(writes.corrupt());
     ours.add("corrupt_values", "Values that were found corrupt and quarantined", corrupt);
 }

@@ -14,6 +14,7 @@ use starling_gateway::{
     Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
 };
 use starling_protocol::assignment::Assignment;
+use starling_protocol::image::Image;
 use starling_protocol::rollout::Rollout;
 use starling_protocol::wire::{Generate, Scores};
 use starling_protocol::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
@@ -142,6 +143,7 @@ fn backend_error(e: GenerationError) -> BackendError {
     match e {
         GenerationError::NoModel(model) => BackendError::NoModel(model),
         GenerationError::Grammar(reason) => BackendError::Grammar(reason),
+        GenerationError::Image(reason) => BackendError::Image(reason),
         GenerationError::Refused(_) => BackendError::Failed(e.to_string()),
         GenerationError::NoServer { .. } | GenerationError::Silent { .. } | GenerationError::Overdue { .. } => {
             BackendError::Unavailable(e.to_string())
@@ -208,6 +210,10 @@ impl Backend for NodeBackend {
 
     async fn score(&self, model: &ModelName, tokens: &[u32], top: u8) -> Result<Scores, BackendError> {
         self.client.score(model, tokens, top).await.map_err(backend_error)
+    }
+
+    async fn expand_image(&self, model: &ModelName, image: &Arc<Image>) -> Result<Arc<[u32]>, BackendError> {
+        self.client.expand_image(model, image).await.map_err(backend_error)
     }
 
     async fn seal(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError> {

@@ -1,6 +1,6 @@
 //! The small files of a model, fetched from wherever the mesh has them, and the chat format that they make.
 
-use starling_checkpoint::LlamaConfig;
+use starling_checkpoint::{LlamaConfig, processor};
 use starling_core::NodeCore;
 use starling_gateway::text::{ChatFormat, FormatError, ModelFiles as FormatFiles};
 use starling_protocol::ModelName;
@@ -28,6 +28,7 @@ fn format_files(files: &BTreeMap<String, Vec<u8>>) -> FormatFiles<'_> {
         chat_template: file("chat_template.jinja"),
         config: file("config.json").unwrap_or_default(),
         generation_config: file("generation_config.json"),
+        image_token: processor::image_token(file("config.json").unwrap_or_default(), files.keys()),
     }
 }
 

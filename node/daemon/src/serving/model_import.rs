@@ -51,7 +51,7 @@ impl ImportError {
 pub(crate) struct NewModel {
     weights: FilesWriter,
     layout: Layout,
-    small_files: BTreeMap<String, Vec<u8>>,
+    pub(crate) small_files: BTreeMap<String, Vec<u8>>,
     origin: Option<HubOrigin>,
     has_adapter: bool,
     /// Set for a 4-bit base.

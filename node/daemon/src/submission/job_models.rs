@@ -11,6 +11,7 @@ use crate::serving::source::{Likeness, StoredSource};
 use crate::serving::{embedded, model_files};
 use starling_api::EMBEDDED_MODEL;
 use starling_api::types::jobs::{ModelOrigin, ModelSource, SourcePart, Submission};
+use starling_checkpoint::processor;
 use starling_checkpoint::{Import, companions, int4, lora};
 use starling_core::NodeCore;
 use starling_core::node::CreateModelError;
@@ -119,8 +120,14 @@ impl<'a> JobModel<'a> {
             new = new.with_files_of(dir).await.map_err(|e| refused("adapter", e))?;
             new = new.merged(core, adapter).await.map_err(|e| refused("adapter", e))?;
         }
+        self.configure_processor(&mut new.small_files)?;
         let new = new.with_source(StoredSource::of(self.parts(), self.source.hub.clone()).await);
         new.create(core, self.name).await.map(|()| true).map_err(AdminError::failed)
+    }
+
+    fn configure_processor(self, files: &mut SmallFiles) -> Result<bool, AdminError> {
+        processor::configure(files, &self.source.image_processor)
+            .map_err(|e| AdminError::bad(format!("{}: {e}", self.field)))
     }
 
     /// Refuses `quantize` for a model that the mesh has unquantized. Returns a warning in the opposite case.
@@ -204,6 +211,12 @@ impl<'a> JobModel<'a> {
     /// The model's small files, and whether it is gated. A model of the Hub is checked as far as these tell.
     async fn describe(self, node: &Node) -> Result<(SmallFiles, bool), AdminError> {
         let (core, field, mut files) = (&node.core, format!("{}.path", self.field), self.small_files(node).await?);
+        if self.source.name == *self.name && self.configure_processor(&mut files)? && is_known(core, self.name) {
+            let Self { field, name, .. } = self;
+            return Err(AdminError::conflict(format!(
+                "{field}.image_processor: the mesh's {name} has other settings; give this model another `{field}.name`"
+            )));
+        }
         if is_known(core, self.name) {
             let is_gated = StoredOrigin::take(&mut files).is_some_and(|origin| origin.hub.gated);
             return Ok((files, is_gated));
@@ -236,7 +249,7 @@ impl<'a> JobModel<'a> {
 /// Refuses a submission by its models' small files, so before any weights are downloaded or read. Returns warnings.
 pub(super) async fn check(node: &Node, s: &Submission) -> Result<Vec<String>, AdminError> {
     let (teacher, is_shared) = (JobModel::teacher(s), s.spec.strangers.may_serve());
-    if teacher.is_none() && !is_shared && s.model.hub.is_none() {
+    if teacher.is_none() && !is_shared && s.model.hub.is_none() && s.model.image_processor.is_empty() {
         return Ok(Vec::new());
     }
     let (files, is_gated) = JobModel::trained(s).describe(node).await?;

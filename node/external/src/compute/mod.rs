@@ -184,7 +184,10 @@ impl Compute for ExternalCompute {
                 activation_bytes: devices.is_cpu().then_some(plan.activation_bytes),
                 ..self.options.trainer.with(spec)
             },
-            files: SmallFiles::from([("config.json".to_owned(), config.to_vec())]),
+            files: std::mem::take(&mut start.processor_files)
+                .into_iter()
+                .chain([("config.json".to_owned(), config.to_vec())])
+                .collect(),
             bad_batch: self.bad_batch.clone(),
             smaller_passes: self.smaller_passes.clone(),
             turns: matches!(plan.sharing, Sharing::InTurns).then(|| self.samplers.clone()),

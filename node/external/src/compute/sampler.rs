@@ -6,11 +6,13 @@ use super::turns::Sleeper;
 use crate::{ModelDir, Python, SamplerError, SamplerOptions, SamplerWeights, VllmSampler};
 use parking_lot::Mutex;
 use starling_compute::{
-    ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelWeights, ScoreRequest, ScoreSink,
-    SmallFiles, TokenSink,
+    ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelWeights, PromptImages, ScoreRequest,
+    ScoreSink, SmallFiles, TokenSink, Vision,
 };
+use starling_protocol::image::Image;
 use starling_protocol::{Hash, PolicyVersion};
 use std::sync::Arc;
+use tokio::sync::oneshot;
 
 /// Each start takes minutes.
 const REDUCTIONS_MAX: usize = 3;
@@ -43,18 +45,23 @@ fn for_all<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<
 
 /// Starts the replicas, and tries again with less for as long as that may help.
 fn start_fitting(
-    mut replicas: Vec<SamplerOptions>,
+    planned: &[SamplerOptions],
     first: &SamplerWeights,
     version: PolicyVersion,
 ) -> Result<Vec<VllmSampler>, SamplerError> {
-    let mut reductions = 0..REDUCTIONS_MAX;
+    let (mut replicas, mut reductions) = (planned.to_vec(), 0..REDUCTIONS_MAX);
     loop {
         let started = for_all(&replicas, |options| VllmSampler::start(options.clone(), first, version.0));
         let why = match started.into_iter().collect::<Result<Vec<_>, _>>() {
             Ok(started) => return Ok(started),
             Err(why) => why,
         };
-        if why.is_lack_of_memory() {
+        let takes_images = replicas[0].image_token(&first.base).is_some();
+        if takes_images && (reductions.start > 0 || !why.is_lack_of_memory()) {
+            tracing::warn!("vLLM is started once more, and takes no images then: {why}");
+            (replicas, reductions) = (planned.to_vec(), 0..REDUCTIONS_MAX);
+            replicas.iter_mut().for_each(|options| options.flags.add_text_only());
+        } else if why.is_lack_of_memory() {
             let smaller = replicas.iter().map(|options| options.smaller(&why)).collect::<Option<_>>();
             let Some(smaller) = reductions.next().and(smaller) else { return Err(why) };
             replicas = smaller;
@@ -86,7 +93,7 @@ impl Sampler {
         let python = replicas[0].python.clone();
         let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
-        let replicas = start_fitting(replicas.to_vec(), &first, version).map_err(external)?;
+        let replicas = start_fitting(replicas, &first, version).map_err(external)?;
         tracing::info!("vLLM serves contexts of up to {} tokens", replicas[0].context_len());
         let base = Mutex::new((weights.base.files_hash, base));
         Ok(Self { replicas, router: Router::new(), python, files: files.clone(), base, memory_bytes, may_train })
@@ -111,6 +118,10 @@ impl Engine for Sampler {
 
     fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
         self.replica_for(&request.tokens).score(request, sink)
+    }
+
+    fn vision(&self) -> Option<&dyn Vision> {
+        self.replicas[0].takes_images().then_some(self)
     }
 
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
@@ -158,6 +169,26 @@ impl Engine for Sampler {
             policy_version: a.policy_version.min(b.policy_version),
         };
         self.replicas.iter().map(VllmSampler::stats).reduce(add).unwrap_or_default()
+    }
+}
+
+impl Vision for Sampler {
+    fn expand(&self, image: Arc<Image>) -> oneshot::Receiver<Result<Vec<u32>, EngineError>> {
+        self.replica_for(&[]).expand(image)
+    }
+
+    fn generate_with(
+        &self,
+        request: GenerateRequest,
+        images: PromptImages,
+        sink: Box<dyn TokenSink>,
+    ) -> Result<(), EngineError> {
+        // Prompts with different images have equal tokens, and share nothing from there on.
+        let mut keyed = request.prompt.clone();
+        for (span, _) in &images {
+            keyed[span.tokens()].iter_mut().zip(span.image.hash.0).for_each(|(token, byte)| *token = byte.into());
+        }
+        self.replica_for(&keyed).generate_with(request, images, sink)
     }
 }
 

@@ -141,7 +141,7 @@ impl BlockingTrainer for Trainer {
             // A batch whose groups all have equal rewards has no gradient.
             let report = match input.samples.is_empty() {
                 true => torch.keep_weights().map(|()| StepReport::default()),
-                false => torch.step(&input.samples),
+                false => torch.step_with(&input.samples, &input.images),
             };
             if let (Err(why), true) = (&report, torch.is_lost_to_batch()) {
                 bad_batch.note(&input.samples, why.to_string());

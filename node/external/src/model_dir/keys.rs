@@ -53,7 +53,7 @@ impl Selection {
             "transformers_weights" | "speculators_config" | "init_inputs" => (Self::Place, is_set),
             "backbone" | "vocab" | "merges" => (Self::Place, value.is_string()),
             // timm takes `hf-hub:owner/name` as an `architecture`.
-            "architecture" | "architectures" | "model_type" => {
+            "architecture" | "architectures" | "model_type" | "image_processor_type" | "video_processor_type" | "feature_extractor_type" => {
                 (Self::Class, has_text(value, &|name| !name.is_empty() && !is_plain(name)))
             }
             // transformers writes infinity as `{"__float__": "Infinity"}`; Python's own attributes begin likewise.

@@ -3,9 +3,11 @@
 use super::prefix_tree::TreeShape;
 use serde::{Deserialize, Serialize};
 use starling_checkpoint::optimizer_state::StatePart;
+use starling_protocol::Hash;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// A payload has f32 values unless its call says otherwise.
@@ -25,9 +27,15 @@ pub(super) enum Call<'a> {
         probe: &'a [u32],
         /// The most that each rank's allocator may take of its GPU.
         memory_bytes: Option<u64>,
+        /// Whether the directory has a processor for images.
+        takes_images: bool,
     },
     /// Compares packed samples of these tokens with separate ones. Answered with [`Packing`].
     ChoosePacking { probe: &'a [u32] },
+    /// The payload is an image's file, whose features the worker keeps. Answered with [`Encoded`].
+    EncodeImage { name: Hash, pixels_max: usize },
+    /// Drops the features of all other images, and takes the vision tower off the GPU.
+    KeepImages { names: Vec<Hash> },
     /// One pass for each of the first ranks. The reply's payload has the log-probability, the entropy and the margin of
     /// each target. `age` is that of kept weights, from 1; 0 stands for the current ones.
     Logprobs { passes: &'a [PassSamples<'a>], of_reference: bool, age: usize },
@@ -93,6 +101,16 @@ pub(super) struct PassSamples<'a> {
     pub(super) temperatures: Vec<f32>,
     /// For each target that is checked, the key of its noise.
     pub(super) keys: Vec<Option<u32>>,
+    /// Images by the index of their first token among the padded rows.
+    pub(super) images: BTreeMap<usize, Hash>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Encoded {
+    /// Those into which the processor expands the placeholder.
+    Tokens(Vec<u32>),
+    Refused(String),
 }
 
 #[derive(Debug, Deserialize)]
@@ -117,6 +135,8 @@ pub(super) struct Loaded {
     pub(super) activations: Activations,
     /// What the fullest GPU has left for passes.
     pub(super) free_bytes: Option<u64>,
+    /// Whether the tokens of images have the positions and the causal attention of text, and so can be in a packed row.
+    pub(super) packs_images: bool,
 }
 
 /// How the worker computes samples that share a row.
@@ -149,6 +169,8 @@ pub(super) struct Activations {
     pub(super) held_token_bytes: u64,
     /// The part of both that can wait in main memory.
     pub(super) offloaded_token_bytes: u64,
+    /// The largest matrix of a 4-bit base, which is expanded during its product.
+    pub(super) expanded_bytes: u64,
     /// For each pair of a row's tokens, where attention needs a mask or keeps its scores.
     pub(super) pair_bytes: u64,
     pub(super) logits_token_bytes: u64,

@@ -5,6 +5,7 @@
 
 mod calls;
 mod files;
+mod images;
 mod link;
 mod passes;
 mod prefix_tree;
@@ -24,7 +25,9 @@ use starling_checkpoint::lora::AdapterLayout;
 use starling_compute::train::driver::{self, TrainableModel};
 use starling_compute::{Sample, StepReport, TrainError, TrainerConfig};
 use starling_protocol::files::FileBytes;
+use starling_protocol::image::ImageId;
 use starling_protocol::job::WeightDtype;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -101,6 +104,9 @@ pub struct TorchTrainer {
     /// Tokens of the last step that its gradients' passes had in common with another sample.
     tokens_shared: u64,
     is_lost_to_batch: bool,
+    /// The tokens of the images whose features the worker has.
+    image_tokens: BTreeMap<ImageId, Vec<u32>>,
+    packs_images: bool,
 }
 
 impl TorchTrainer {
@@ -137,6 +143,7 @@ impl TorchTrainer {
             lora: config.lora.as_ref().map(|spec| Lora { spec, matches_fused }),
             memory_bytes,
             probe: &Probe::tokens(base.shape().vocab_size),
+            takes_images: base.image_token().is_some(),
         };
         let files = reference.iter().chain([&base]).flat_map(|model| model.weights().values());
         let bytes: u64 = files.map(|file| file.bytes().len() as u64).sum();
@@ -177,6 +184,8 @@ impl TorchTrainer {
             pass_time: Duration::ZERO,
             tokens_shared: 0,
             is_lost_to_batch: false,
+            image_tokens: BTreeMap::new(),
+            packs_images: loaded.packs_images,
         };
         if trainer.config.share_prefixes {
             trainer.limits.packing = trainer.choose_packing()?;

@@ -5,6 +5,7 @@ use super::prefix_tree::PrefixTree;
 use crate::plan::offloading_saves;
 use starling_compute::Sample;
 use starling_compute::train::driver::TokenScore;
+use starling_protocol::image::{ImageSpan, spans_before};
 use std::cmp::Reverse;
 
 /// Where the memory is not known, a pass whose activations exceed this is checkpointed.
@@ -79,8 +80,10 @@ impl PassLimits {
         let all = |token: u64| tokens.saturating_mul(token + of.pair_bytes * width as u64);
         let logits = tokens.saturating_mul(of.logits_token_bytes).min(of.logits_bytes_max);
         match checkpointing {
-            true => all(of.held_token_bytes).saturating_add(logits).max(all(of.checkpointed_token_bytes)),
-            false => all(of.token_bytes).saturating_add(logits),
+            true => all(of.held_token_bytes)
+                .saturating_add(logits)
+                .max(all(of.checkpointed_token_bytes).saturating_add(of.expanded_bytes)),
+            false => all(of.token_bytes).saturating_add(logits.max(of.expanded_bytes)),
         }
     }
 
@@ -139,17 +142,23 @@ impl PassLimits {
     /// The samples that have trained tokens. For packing, those with a common prefix are neighbours; otherwise the longest
     /// come first, so that little is padded.
     fn entries(&self, batch: &[Sample]) -> Vec<Entry> {
-        let mut samples: Vec<_> = batch.iter().map(computed).enumerate().filter(|(_, it)| !it.is_empty()).collect();
+        let mut samples: Vec<_> = batch.iter().enumerate().filter(|(_, it)| !computed(it).is_empty()).collect();
+        let key = |sample: &Sample, at| {
+            (computed(sample).get(at).copied(), images(sample).iter().find(|it| it.tokens().start == at).copied())
+        };
         match self.packing {
-            Some(_) => samples.sort_by_key(|(_, tokens)| *tokens),
-            None => samples.sort_by_key(|(_, tokens)| Reverse(tokens.len())),
+            Some(_) => samples.sort_by(|(_, a), (_, b)| {
+                let at = common_len(a, b);
+                key(a, at).cmp(&key(b, at))
+            }),
+            None => samples.sort_by_key(|(_, sample)| Reverse(computed(sample).len())),
         }
-        let before = std::iter::once(&[][..]).chain(samples.iter().map(|(_, tokens)| *tokens));
-        let entry = |(&(index, tokens), before): (&(usize, &[u32]), &[u32])| Entry {
+        let before = std::iter::once(None).chain(samples.iter().map(|(_, sample)| Some(*sample)));
+        let entry = |(&(index, sample), before): (&(usize, &Sample), Option<&Sample>)| Entry {
             index,
-            trained: batch[index].loss_mask.iter().filter(|trains| **trains).count(),
-            len: tokens.len(),
-            common: tokens.iter().zip(before).take_while(|(own, other)| own == other).count(),
+            trained: sample.trained().count(),
+            len: computed(sample).len(),
+            common: before.map_or(0, |before| common_len(before, sample)),
         };
         samples.iter().zip(before).map(entry).collect()
     }
@@ -232,14 +241,17 @@ impl Pass {
     }
 
     fn message<'a>(&self, batch: &'a [Sample]) -> PassSamples<'a> {
-        let (mut message, mut tree) = (PassSamples::default(), PrefixTree::default());
+        let (mut message, mut tree, mut before) = (PassSamples::default(), PrefixTree::default(), None);
         for (row, sample) in self.samples.iter().map(|(i, _)| &batch[*i]).enumerate() {
-            let path = self.is_packed().then(|| tree.add(computed(sample)));
+            let common = before.replace(sample).map_or(0, |before| common_len(before, sample));
+            let path = self.is_packed().then(|| tree.add(computed(sample), common));
+            let place = |t: usize| path.map_or(row * self.width + t, |path| path[t]);
+            message.images.extend(images(sample).iter().map(|span| (place(span.tokens().start), span.image.hash)));
             message.rows.extend(path.is_none().then(|| computed(sample).into()));
             let noises = sample.noises();
             for t in (1..sample.tokens.len()).filter(|t| sample.loss_mask[*t]) {
                 message.keys.push(noises.get(t).copied().flatten().map(|noise| noise.key));
-                message.places.push(path.map_or(row * self.width + t - 1, |path| path[t - 1]));
+                message.places.push(place(t - 1));
                 message.targets.push(sample.tokens[t]);
                 message.temperatures.push(sample.temperatures.get(t).copied().unwrap_or(1.0));
             }
@@ -275,6 +287,17 @@ impl Round {
 /// The tokens before a sample's last trained one, which is only predicted.
 fn computed(sample: &Sample) -> &[u32] {
     &sample.tokens[..sample.loss_mask.iter().rposition(|trains| *trains).unwrap_or(0)]
+}
+
+fn images(sample: &Sample) -> &[ImageSpan] {
+    spans_before(&sample.images, computed(sample).len())
+}
+
+/// The computed tokens with which both samples begin, up to the first image in which they differ.
+fn common_len(a: &Sample, b: &Sample) -> usize {
+    let same = a.images.iter().zip(&b.images).take_while(|(a, b)| a == b).count();
+    let tokens = computed(a).iter().zip(computed(b)).take_while(|(a, b)| a == b).count();
+    [a, b].iter().filter_map(|sample| Some(sample.images.get(same)?.tokens().start)).fold(tokens, usize::min)
 }
 
 #[cfg(test)]

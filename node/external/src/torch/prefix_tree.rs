@@ -21,9 +21,16 @@ pub(super) struct PrefixTree {
 }
 
 impl PrefixTree {
-    /// Adds a sample, and returns the index of each of its tokens.
-    pub(super) fn add(&mut self, sample: &[u32]) -> &[usize] {
-        let shared = self.path.iter().zip(sample).take_while(|(index, token)| self.tokens[**index] == **token).count();
+    /// Adds a sample that shares at most `most_shared` tokens with the one before, and returns
+    /// the index of each of its tokens.
+    pub(super) fn add(&mut self, sample: &[u32], most_shared: usize) -> &[usize] {
+        let shared = self
+            .path
+            .iter()
+            .zip(sample)
+            .take(most_shared)
+            .take_while(|(index, token)| self.tokens[**index] == **token)
+            .count();
         self.path.truncate(shared);
         self.path.extend(self.tokens.len()..self.tokens.len() + sample.len() - shared);
         self.tokens.extend(&sample[shared..]);
@@ -56,7 +63,7 @@ mod tests {
                 samples.sort();
             }
             let mut tree = PrefixTree::default();
-            let paths: Vec<Vec<usize>> = samples.iter().map(|sample| tree.add(sample).to_vec()).collect();
+            let paths: Vec<Vec<usize>> = samples.iter().map(|sample| tree.add(sample, usize::MAX).to_vec()).collect();
             for (sample, path) in samples.iter().zip(&paths) {
                 for (position, &query) in path.iter().enumerate() {
                     let seen = (0..=query).filter(|key| query < tree.shape.ends[*key]).map(|key| tree.tokens[key]);

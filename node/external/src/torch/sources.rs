@@ -8,7 +8,7 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 17] = files![
+const FILES: [(&str, &str); 19] = files![
     "main.py",
     "adamw.py",
     "calls.py",
@@ -16,6 +16,7 @@ const FILES: [(&str, &str); 17] = files![
     "coordinator.py",
     "fusion.py",
     "group.py",
+    "image_inputs.py",
     "int4.py",
     "language_model.py",
     "memory.py",
@@ -25,6 +26,7 @@ const FILES: [(&str, &str); 17] = files![
     "starling_kernels.py",
     "starling_noise.py",
     "start_checks.py",
+    "vision_tower.py",
     "wire.py"
 ];
 

@@ -2,7 +2,7 @@
 
 use super::calls::Call;
 use super::link::CallError;
-use super::passes::{Round, SmallerPasses};
+use super::passes::{PassLimits, Round, SmallerPasses};
 use super::{Probe, TorchTrainer};
 use starling_compute::train::driver::{BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
 use starling_compute::train::loss::LossSums;
@@ -50,8 +50,9 @@ impl TorchTrainer {
         mut work: impl FnMut(&mut Self, &[Round]) -> Result<T, CallError>,
     ) -> Result<T, TrainError> {
         let had_gradient = self.has_gradient;
+        let may_pack = self.packs_images || samples.iter().all(|sample| sample.images.is_empty());
         loop {
-            let rounds = self.limits.cut(samples);
+            let rounds = PassLimits { packing: self.limits.packing.filter(|_| may_pack), ..self.limits }.cut(samples);
             self.smaller = self.limits.smaller(&rounds);
             let text = match work(self, &rounds) {
                 Err(CallError::OutOfMemory(text)) => text,

@@ -2,6 +2,7 @@
 
 use super::SamplerError;
 use super::draw::Params;
+use super::images::ContentPart;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -24,6 +25,10 @@ pub(super) struct Generate<'a> {
     pub(super) stream: bool,
     /// Lower goes first.
     pub(super) priority: i32,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub(super) content_parts: &'a [ContentPart<'a>],
+    /// Whether the first event has the prompt with its placeholders expanded.
+    pub(super) return_token_ids: bool,
 }
 
 /// A whole response, or one event of a stream.
@@ -33,6 +38,7 @@ pub(super) struct Output {
     pub(super) choices: Vec<Choice>,
     pub(super) prompt_logprobs: Option<Vec<Option<HashMap<u32, PromptLogprob>>>>,
     pub(super) usage: Option<Usage>,
+    pub(super) prompt_token_ids: Option<Vec<u32>>,
     error: Option<Refusal>,
 }
 
@@ -106,6 +112,10 @@ async fn send(route: &'static str, request: reqwest::RequestBuilder) -> Result<r
         return Ok(response);
     }
     let text: String = response.text().await.unwrap_or_default().chars().take(REFUSAL_LEN_MAX).collect();
+    if status == reqwest::StatusCode::BAD_REQUEST {
+        let refusal = serde_json::from_str(&text).ok().and_then(|output: Output| output.error);
+        return Err(SamplerError::BadRequest { route, what: refusal.map_or(text, |it| it.message) });
+    }
     Err(SamplerError::Call { route, what: format!("{status}: {text}") })
 }
 

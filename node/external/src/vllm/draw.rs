@@ -25,6 +25,8 @@ pub(super) struct Params<'a> {
     max_tokens: usize,
     stop_token_ids: &'a [u32],
     ignore_eos: bool,
+    /// Always false: vLLM has a tokenizer where it takes images.
+    detokenize: bool,
     logprobs: usize,
     prompt_logprobs: Option<usize>,
     skip_reading_prefix_cache: Option<bool>,
@@ -60,6 +62,11 @@ impl Params<'_> {
     /// Scores the prompt, with the `top` likeliest tokens at each place and after it.
     pub(super) fn scoring(top: usize) -> Self {
         Self { max_tokens: 1, logprobs: top, prompt_logprobs: Some(top), ..Self::default() }
+    }
+
+    /// The least that vLLM computes.
+    pub(super) fn one_token() -> Self {
+        Self { max_tokens: 1, ..Self::default() }
     }
 
     /// Scores the prompt as a completion would compute it: with what the prefix cache has.

@@ -20,6 +20,9 @@ pub enum SamplerError {
     Io(#[from] io::Error),
     #[error("vLLM's {route} failed: {what}")]
     Call { route: &'static str, what: String },
+    /// vLLM has found fault with a request.
+    #[error("vLLM's {route} failed: 400 Bad Request: {what}")]
+    BadRequest { route: &'static str, what: String },
     /// An option, or a tensor of the weights or adapters, is not what it must be.
     #[error("{field}: expected {expected}, got {got}")]
     Refused { field: String, expected: String, got: String },

@@ -3,7 +3,7 @@
 use super::SamplerError;
 
 /// The node's checks, its plan or the isolation of vLLM depend on these.
-const RESERVED: [&str; 16] = [
+const RESERVED: [&str; 17] = [
     "config",
     "dtype",
     "generation-config",
@@ -12,6 +12,7 @@ const RESERVED: [&str; 16] = [
     "logits-processors",
     "logprobs-mode",
     "max-logprobs",
+    "mm-processor-kwargs",
     "model",
     "port",
     "scheduling-policy",
@@ -21,6 +22,8 @@ const RESERVED: [&str; 16] = [
     "trust-remote-code",
     "uds",
 ];
+
+pub(super) const TEXT_ONLY: &str = "--language-model-only";
 
 /// `--vllm-flag`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,6 +44,14 @@ impl VllmFlags {
             return Err(SamplerError::refused("--vllm-flag", expected, format_args!("{flag:?}")));
         }
         Ok(Self(flags.to_vec()))
+    }
+
+    pub(super) fn exclude_images(&self) -> bool {
+        self.0.iter().any(|flag| flag.replace('_', "-") == TEXT_ONLY)
+    }
+
+    pub(crate) fn add_text_only(&mut self) {
+        self.0.push(TEXT_ONLY.into());
     }
 }
 

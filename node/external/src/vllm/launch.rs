@@ -1,8 +1,10 @@
 //! The command line of `vllm serve`, and the files that it needs beside the model.
 
 use super::adapters::{Shapes, layers_beside_experts};
+use super::flags::TEXT_ONLY;
 use super::{SamplerError, SamplerMemory, SamplerOptions};
 use crate::{ModelDir, Process};
+use starling_protocol::image::{PIXELS_MAX, PROMPT_IMAGES_MAX};
 use starling_protocol::job::WeightDtype;
 use std::fs::Permissions;
 use std::io;
@@ -18,6 +20,9 @@ const LORA_RANKS: [u32; 9] = [1, 8, 16, 32, 64, 128, 256, 320, 512];
 /// A socket's path has at most 103 bytes on macOS and 107 on Linux. Ours adds 16 for a directory, and vLLM 37 for a
 /// UUID.
 const SOCKET_PARENT_LEN_BYTES_MAX: usize = 50;
+
+/// The images of one prompt, decoded: 128 screenshots of 2560 × 1600 pixels.
+const DECODED_BYTES_MAX: u64 = 2 << 30;
 
 const MODULES: [(&str, &str); 5] = [
     ("starling_draw.py", include_str!("starling_draw.py")),
@@ -81,6 +86,11 @@ pub(super) fn spawn(
     for switch in ["VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "VLLM_ALLOW_LONG_MAX_MODEL_LEN"] {
         command.env(switch, "1");
     }
+    // The decoder may read another size from a file than the node has.
+    command.env("VLLM_MAX_IMAGE_PIXELS", PIXELS_MAX.to_string());
+    for limit in ["VLLM_MAX_MEDIA_REQUEST_DECODE_BYTES", "VLLM_MAX_MEDIA_PREPROCESSING_BYTES"] {
+        command.env(limit, DECODED_BYTES_MAX.to_string());
+    }
     // vLLM draws nothing itself, and FlashInfer would compile its sampler with a CUDA toolkit at the first start.
     command.env("VLLM_USE_FLASHINFER_SAMPLER", "0");
     if !options.placement.devices.is_cpu() {
@@ -119,7 +129,6 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
         format!("--max-num-batched-tokens={}", options.batch.pass_tokens.max(options.batch.sequences + 1)),
         "--load-format=safetensors".into(),
         "--generation-config=vllm".into(),
-        "--tokens-only".into(),
         "--logits-processors=starling_sampling:Sampling".into(),
         "--logprobs-mode=processed_logprobs".into(),
         // The longest report of a draw. vLLM reserves memory for so many at each token of a pass.
@@ -144,8 +153,15 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
             flags.extend(layers_beside_experts(shapes).into_iter().map(String::from));
         }
     }
-    if model.shape().is_wrapped {
-        flags.push("--language-model-only".into());
+    if options.image_token(model).is_some() {
+        // The processor needs the tokenizer, which `--tokens-only` leaves out.
+        flags.extend(["--enable-scale-out", "--mm-processor-cache-gb=1"].map(String::from));
+        flags.push(format!(r#"--limit-mm-per-prompt={{"image":{PROMPT_IMAGES_MAX},"video":0,"audio":0}}"#));
+        // A pass over the largest image only serves to size the KV cache.
+        flags.extend(matches!(options.memory, SamplerMemory::KvCache(_)).then(|| "--skip-mm-profiling".into()));
+    } else {
+        flags.push("--tokens-only".into());
+        flags.extend(model.shape().is_wrapped.then(|| TEXT_ONLY.into()));
     }
     if options.placement.devices.is_cpu() {
         flags.extend(["--enforce-eager", r#"--compilation-config={"custom_ops":["none"]}"#].map(String::from));

@@ -8,6 +8,7 @@ mod client;
 mod draw;
 mod error;
 mod flags;
+mod images;
 mod launch;
 mod loader;
 mod requests;
@@ -27,14 +28,17 @@ use server::Server;
 use starling_checkpoint::ModelShape;
 use starling_compute::memory::LEAST_TOKENS;
 use starling_compute::{
-    EngineError, GenerateRequest, InferenceStats, ScoreRequest, ScoreSink, TokenSink, check_token_ids,
+    EngineError, GenerateRequest, InferenceStats, PromptImages, ScoreRequest, ScoreSink, TokenSink, Vision,
+    check_token_ids,
 };
+use starling_protocol::image::Image;
 use starling_protocol::job::WeightDtype;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, Runtime};
+use tokio::sync::oneshot;
 
 #[derive(Clone, Debug)]
 pub struct SamplerOptions {
@@ -77,6 +81,11 @@ impl SamplerOptions {
         let (batch, context_len) =
             (Batch { sequences: sequences.div_ceil(4), pass_tokens: (pass_tokens / 2).max(256) }, self.context_len / 2);
         (context_len >= LEAST_TOKENS).then(|| Self { memory, context_len, batch, ..self.clone() })
+    }
+
+    /// The placeholder of an image, if vLLM is to take images.
+    pub(crate) fn image_token(&self, model: &ModelDir) -> Option<u32> {
+        model.image_token().filter(|_| !self.flags.exclude_images())
     }
 
     fn measures_context(&self, shape: &ModelShape) -> bool {
@@ -209,7 +218,13 @@ impl VllmSampler {
 
         let files = owner.directories.files();
         let vocabulary = files.join("vocabulary.json");
-        let requests = Requests::new(server.clone(), options.batch.sequences, options.batch.pass_tokens, vocabulary);
+        let requests = Requests::new(
+            server.clone(),
+            options.batch.sequences,
+            options.batch.pass_tokens,
+            vocabulary,
+            options.image_token(&weights.base),
+        );
         let (numeric_class, context_len) = (numeric_class(&release, &options.placement), options.context_len);
         let loader = Loader::start(server, handle.clone(), options, timeouts.load, files.to_owned(), (first, version))?;
         Ok(Self {
@@ -231,19 +246,13 @@ impl VllmSampler {
     /// # Errors
     /// As the built-in engine's `InferenceEngine::generate`.
     pub fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
-        let GenerateRequest { prompt, sampling, constraint } = request;
-        let wanted = prompt.len().saturating_add(sampling.max_tokens as usize).min(self.shape.context_len);
-        let draws = Draws::new(sampling, prompt.len(), constraint.is_some(), self.shape.vocab_size)?;
-        check_token_ids(self.shape.vocab_size, "prompt", &prompt, self.shape.context_len - 1)?;
-        if prompt.len() >= self.context_len {
-            return Err(EngineError::NoRoom { limit: self.context_len });
-        }
-        let end = wanted.min(self.context_len);
-        let completion = Completion { tokens: prompt, end, is_cramped: end < wanted, draws, constraint };
-        let caller = self.requests.admit(sink, |sink| sink.finish(Err(EngineError::Stopped)))?;
-        let requests = self.requests.clone();
-        self.runtime.spawn(async move { requests.generate(completion, caller).await });
-        Ok(())
+        self.generate_with(request, PromptImages::new(), sink)
+    }
+
+    /// Whether it serves as [`Vision`].
+    #[must_use]
+    pub fn takes_images(&self) -> bool {
+        self.requests.image_token.is_some()
     }
 
     /// Queues a sequence whose tokens are to be scored, and returns at once.
@@ -334,6 +343,40 @@ impl VllmSampler {
             cache_used: (metrics.cache_used * 1000.0) as usize,
             policy_version: self.version.load(Relaxed),
         }
+    }
+}
+
+impl Vision for VllmSampler {
+    fn expand(&self, image: Arc<Image>) -> oneshot::Receiver<Result<Vec<u32>, EngineError>> {
+        let ((mut done, tokens), requests) = (oneshot::channel(), self.requests.clone());
+        self.runtime.spawn(async move {
+            tokio::select! {
+                result = requests.expand(&image) => drop(done.send(result)),
+                () = done.closed() => {}
+            }
+        });
+        tokens
+    }
+
+    fn generate_with(
+        &self,
+        request: GenerateRequest,
+        images: PromptImages,
+        sink: Box<dyn TokenSink>,
+    ) -> Result<(), EngineError> {
+        let GenerateRequest { prompt, sampling, constraint } = request;
+        let wanted = prompt.len().saturating_add(sampling.max_tokens as usize).min(self.shape.context_len);
+        let draws = Draws::new(sampling, prompt.len(), constraint.is_some(), self.shape.vocab_size)?;
+        check_token_ids(self.shape.vocab_size, "prompt", &prompt, self.shape.context_len - 1)?;
+        if prompt.len() >= self.context_len {
+            return Err(EngineError::NoRoom { limit: self.context_len });
+        }
+        let end = wanted.min(self.context_len);
+        let completion = Completion { tokens: prompt, images, end, is_cramped: end < wanted, draws, constraint };
+        let caller = self.requests.admit(sink, |sink| sink.finish(Err(EngineError::Stopped)))?;
+        let requests = self.requests.clone();
+        self.runtime.spawn(async move { requests.generate(completion, caller).await });
+        Ok(())
     }
 }
 

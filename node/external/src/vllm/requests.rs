@@ -7,11 +7,13 @@
 use super::SamplerError;
 use super::client::{GENERATE, Generate, Output};
 use super::draw::{Draw, Draws, Grammar, Params, is_finite, likeliest};
+use super::images::{ContentPart, collapsed};
 use super::server::{Route, Server, State, TICK};
 use parking_lot::Mutex;
 use starling_compute::{
-    Constraint, EngineError, FinishReason, SampledToken, ScoreRequest, ScoreSink, TokenScores, TokenSink,
+    Constraint, EngineError, FinishReason, PromptImages, SampledToken, ScoreRequest, ScoreSink, TokenScores, TokenSink,
 };
+use starling_protocol::image::Image;
 use starling_protocol::wire::Delay;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,6 +34,8 @@ pub(super) struct Requests {
     slots: Semaphore,
     max_batch: usize,
     pass_tokens: usize,
+    /// The placeholder of an image, if vLLM takes any.
+    pub(super) image_token: Option<u32>,
     /// The file with the bytes of each token, which the first grammar writes.
     vocabulary: PathBuf,
     has_vocabulary: Mutex<bool>,
@@ -43,6 +47,7 @@ pub(super) struct Requests {
 pub(super) struct Completion {
     /// The prompt and the drawn tokens.
     pub(super) tokens: Vec<u32>,
+    pub(super) images: PromptImages,
     /// The length of `tokens` at which it ends.
     pub(super) end: usize,
     /// Whether it ends there for want of memory, so that another server can continue it.
@@ -61,6 +66,18 @@ enum Break {
 impl From<SamplerError> for Break {
     fn from(error: SamplerError) -> Self {
         Self::Server(error)
+    }
+}
+
+impl Break {
+    /// A damaged image must not count as a failure of the engine.
+    fn of_images(error: SamplerError) -> Self {
+        match error {
+            SamplerError::BadRequest { what, .. } => {
+                Self::Request(EngineError::Image { reason: format!("vLLM refuses an image: {what}") })
+            }
+            other => Self::Server(other),
+        }
     }
 }
 
@@ -110,13 +127,20 @@ impl Drop for Counted<'_> {
 }
 
 impl Requests {
-    pub(super) fn new(server: Arc<Server>, max_batch: usize, pass_tokens: usize, vocabulary: PathBuf) -> Self {
+    pub(super) fn new(
+        server: Arc<Server>,
+        max_batch: usize,
+        pass_tokens: usize,
+        vocabulary: PathBuf,
+        image_token: Option<u32>,
+    ) -> Self {
         Self {
             server,
             places: Arc::new(Semaphore::new(max_batch * (1 + WAITING_PER_SLOT))),
             slots: Semaphore::new(max_batch),
             max_batch,
             pass_tokens,
+            image_token,
             vocabulary,
             has_vocabulary: Mutex::new(false),
             generated_tokens: AtomicU64::new(0),
@@ -193,6 +217,24 @@ impl Requests {
         }
     }
 
+    /// The tokens of a prompt that has only this image. vLLM keeps its features for the request that follows.
+    pub(super) async fn expand(&self, image: &Image) -> Result<Vec<u32>, EngineError> {
+        let _slot = self.slots.acquire().await;
+        loop {
+            let (route, _) = self.server.route().await?;
+            let attempt = async {
+                let request = route.request(self.image_token.as_slice(), Params::one_token());
+                let request = Generate { content_parts: &[ContentPart(image)], return_token_ids: true, ..request };
+                let output = self.server.client.generate(&request).await.map_err(Break::of_images)?;
+                self.server.heard();
+                Ok(output.prompt_token_ids.ok_or_else(|| malformed("the prompt's tokens"))?)
+            };
+            if let Some(result) = self.attempt(&route, attempt).await {
+                return result.map_err(|error| error.unwrap_or(EngineError::Stopped));
+            }
+        }
+    }
+
     /// Runs a request on a route. `None` if the route was closed first, and no error if the caller is gone.
     async fn attempt<T>(
         &self,
@@ -222,13 +264,25 @@ impl Requests {
         completion: &mut Completion,
         caller: &Caller<dyn TokenSink>,
     ) -> Result<FinishReason, Break> {
-        let Completion { tokens, end, is_cramped, draws, constraint } = completion;
+        let Completion { tokens, images, end, is_cramped, draws, constraint } = completion;
         *caller.stage.lock() = Stage::Prefill(tokens.len());
         let grammar = constraint.as_ref().map(|constraint| self.grammar(constraint)).transpose()?;
-        let request = Generate { stream: true, ..route.request(tokens, draws.params(*end - tokens.len(), grammar)) };
-        let mut events = self.server.client.stream(&request).await?;
+        let prompt = collapsed(tokens, images, self.image_token.unwrap_or_default());
+        let content_parts = &images.iter().map(|(_, image)| ContentPart(image)).collect::<Vec<_>>();
+        let (request, mut awaits_prompt) =
+            (route.request(&prompt, draws.params(*end - tokens.len(), grammar)), !images.is_empty());
+        let request = Generate { stream: true, content_parts, return_token_ids: awaits_prompt, ..request };
+        let events = self.server.client.stream(&request).await;
+        let mut events = if images.is_empty() { events? } else { events.map_err(Break::of_images)? };
         loop {
-            let Some(choice) = events.next().await?.choices.pop() else { continue };
+            let mut output = events.next().await?;
+            if std::mem::take(&mut awaits_prompt) && output.prompt_token_ids.as_ref() != Some(tokens) {
+                let (expected, got) = (tokens.len(), output.prompt_token_ids.map_or(0, |ids| ids.len()));
+                let reason =
+                    format!("expected the images to expand to the prompt's {expected} tokens, got {got} others");
+                return Err(Break::Request(EngineError::Image { reason }));
+            }
+            let Some(choice) = output.choices.pop() else { continue };
             for token in choice.logprobs.iter().flat_map(|logprobs| &logprobs.content) {
                 let (logprob, sampling_logprob, top) = match draws.read(token) {
                     Draw::Token { logprob, sampling_logprob, top } => (logprob, sampling_logprob, top),
@@ -321,7 +375,16 @@ fn is_forced(constraint: &Constraint, token: u32) -> Result<bool, Break> {
 impl Route {
     pub(super) fn request<'a>(&'a self, token_ids: &'a [u32], sampling_params: Params<'a>) -> Generate<'a> {
         let (model, cache_salt) = (&self.model[..], &self.cache_salt[..]);
-        Generate { model, cache_salt, token_ids, sampling_params, stream: false, priority: 0 }
+        Generate {
+            model,
+            cache_salt,
+            token_ids,
+            sampling_params,
+            stream: false,
+            priority: 0,
+            content_parts: &[],
+            return_token_ids: false,
+        }
     }
 }
 

@@ -193,6 +193,7 @@ impl From<BackendError> for ApiError {
                 Self { status: StatusCode::NOT_FOUND, ..error }
             }
             BackendError::Grammar(_) => Self::field("invalid_schema", "response_format", message),
+            BackendError::Image(_) => super::images::refusal("messages", message),
             BackendError::Unavailable(_) => Self::new(StatusCode::SERVICE_UNAVAILABLE, "engine_unavailable", message),
             BackendError::Failed(_) => Self::new(StatusCode::INTERNAL_SERVER_ERROR, "engine_failed", message),
         }

@@ -1,9 +1,8 @@
 //! Checks that several APIs share. Each takes the field's name as its API spells it.
 
-use super::content::{TEXT_ONLY, no_text};
-use super::{ApiError, IgnoredFields};
+use super::ApiError;
 use serde::de::{Deserialize, Deserializer, SeqAccess, Visitor};
-use serde_json::{Value, json};
+use serde_json::Value;
 use starling_protocol::penalties::Penalties;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -213,6 +212,10 @@ impl Object {
         format!("{}.{field}", self.path)
     }
 
+    pub(crate) fn path(&self) -> &str {
+        &self.path
+    }
+
     pub(crate) fn take(&mut self, field: &str) -> Option<Value> {
         self.map.remove(field).filter(|v| !v.is_null())
     }
@@ -284,44 +287,4 @@ impl Object {
 pub(crate) fn objects(path: &str, value: Value) -> Result<Vec<Object>, ApiError> {
     let Value::Array(list) = value else { return Err(ApiError::invalid(path.to_owned(), "a list")) };
     list.into_iter().enumerate().map(|(i, v)| Object::new(format!("{path}[{i}]"), v)).collect()
-}
-
-/// A tool's result: a text, or parts. Parts of another type than `text` are noted, and the model is told of them.
-pub(crate) fn tool_result(
-    path: &str,
-    mut value: Value,
-    text: &str,
-    ignored_fields: &mut IgnoredFields,
-) -> Result<String, ApiError> {
-    for (i, part) in value.as_array_mut().into_iter().flatten().enumerate() {
-        if let Some(kind) = part["type"].as_str().filter(|kind| *kind != text) {
-            ignored_fields.note(format!("{path}[{i}]"), TEXT_ONLY);
-            *part = json!({ "type": text, "text": no_text(kind) });
-        }
-    }
-    text_or_parts(path, value, &[text])
-}
-
-/// A text, or the joined texts of a list of parts whose `type` is one of `kinds`.
-pub(crate) fn text_or_parts(path: &str, value: Value, kinds: &[&str]) -> Result<String, ApiError> {
-    match value {
-        Value::String(text) => return Ok(text),
-        Value::Array(_) => {}
-        _ => return Err(ApiError::invalid(path.to_owned(), "a text or a list of text parts")),
-    }
-    let mut joined = String::new();
-    for mut part in objects(path, value)? {
-        let kind = part.need_text("type")?;
-        if !kinds.contains(&kind.as_str()) {
-            let why = format!("only parts of type {} are, and this is {kind:?}", kinds.join(" or "));
-            return Err(ApiError::unsupported(part.at("type"), &why));
-        }
-        joined.push_str(&part.need_text("text")?);
-        // Providers put these beside the text of an answer; some are marks for their caches.
-        part.refuse("annotations", is_empty, LEAVE_IT_OUT)?;
-        part.refuse("citations", is_empty, LEAVE_IT_OUT)?;
-        part.ignore(&["logprobs", "cache_control", "prompt_cache_breakpoint"]);
-        part.finish()?;
-    }
-    Ok(joined)
 }

@@ -11,6 +11,7 @@ pub(crate) mod content;
 pub(crate) mod error;
 pub(crate) mod fields;
 pub(crate) mod ignored_fields;
+pub(crate) mod images;
 pub(crate) mod openai_chat;
 pub(crate) mod openai_completions;
 pub(crate) mod openai_responses;

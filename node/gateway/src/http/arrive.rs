@@ -19,7 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 /// everything.
 const DISCARDED_LEN_BYTES_MAX: usize = 64 << 20;
 
-/// Factor for bodies of Anthropic's API: its clients count on 32 MiB, where others have 8.
+/// Factor for conversations, which may have images: 32 MiB, where other bodies have 8.
 pub(super) const MESSAGES_FACTOR: usize = 4;
 
 /// Passes a request to its route with the whole body in memory. The body of an unknown caller is not read, as the route
@@ -32,8 +32,10 @@ pub(crate) async fn arrive(State(gateway): State<Gateway>, request: Request, nex
     let (path, headers) = (parts.uri.path().to_owned(), parts.headers.clone());
     let is_message = path.contains("/v1/messages");
     let refuse = |error: ApiError| if is_message { anthropic::refuse(error, &headers) } else { error.into_response() };
+    let is_conversation = is_message || path.ends_with("/chat/completions") || path.ends_with("/responses");
     // The route needs the body in memory, so the permits last until it is done.
-    let (body, _places) = match gateway.receive(&headers, body, if is_message { MESSAGES_FACTOR } else { 1 }).await {
+    let (body, _places) = match gateway.receive(&headers, body, if is_conversation { MESSAGES_FACTOR } else { 1 }).await
+    {
         Ok(received) => received,
         Err(e) => return refuse(e),
     };

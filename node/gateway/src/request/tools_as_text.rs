@@ -24,7 +24,7 @@ impl Chat<'_> {
         let role = if system { Role::System } else { Role::User };
         match self.messages.iter_mut().take(if system { 1 } else { usize::MAX }).find(|m| m.role == role) {
             Some(message) if system => message.text = paragraphs(&message.text, &text).into(),
-            Some(message) => message.text = paragraphs(&text, &message.text).into(),
+            Some(message) => message.prepend(&paragraphs(&text, "")),
             None => self.messages.insert(0, Message::new(role, text)),
         }
     }
@@ -36,11 +36,13 @@ impl Chat<'_> {
         for mut message in std::mem::take(&mut self.messages) {
             let is_result = message.role == Role::Tool;
             if is_result {
-                message = Message::new(Role::User, format!("<tool_response>\n{}\n</tool_response>", message.text));
+                message =
+                    Message { images: message.images, ..Message::new(Role::User, message.text + "\n</tool_response>") };
+                message.prepend("<tool_response>\n");
             }
             let joins = (is_result || after_result) && message.role == Role::User;
             match self.messages.last_mut().filter(|last| joins && last.role == Role::User) {
-                Some(last) => last.text.to_mut().extend(["\n", &message.text]),
+                Some(last) => last.append(message),
                 None => self.messages.push(message),
             }
             after_result = is_result;

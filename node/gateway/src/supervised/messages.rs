@@ -68,7 +68,8 @@ fn rename(message: &mut Map<String, Value>, notes: &mut Notes) {
             message.insert(own.into(), value);
         }
     }
-    if message.get("content").is_some_and(Value::is_array) {
+    if let Some(Value::Array(parts)) = message.get_mut("content") {
+        parts.iter_mut().filter(|part| part["type"] == "image").for_each(|part| part["type"] = "image_url".into());
         converts(notes, "lists in `content`");
     }
     let written = message.get("role").and_then(Value::as_str).unwrap_or_default().to_owned();

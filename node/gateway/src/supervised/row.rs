@@ -164,11 +164,20 @@ impl Row {
     ///
     /// # Errors
     /// [`TranscriptError`] if it is neither a text nor a list of messages.
-    pub fn read_prompt(line: &str) -> Result<Self, TranscriptError> {
+    pub fn read_prompt(line: &str, takes_images: bool) -> Result<Self, TranscriptError> {
         let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
+        let images = takes_images.then(|| image_column(line)).flatten();
+        let images =
+            images.map(|name| columns.take(name)).transpose()?.map_or(0, |it| it.as_array().map_or(1, Vec::len));
         let content = match columns.take("prompt")? {
+            prompt @ Value::String(_) if images > 0 => {
+                return Err(TranscriptError::value("prompt", "messages in a row with images", &prompt));
+            }
             Value::String(prompt) => Content::Text { prompt, completion: String::new() },
             Value::Array(mut messages) => {
+                if takes_images {
+                    place_images(&mut messages, images)?;
+                }
                 for (at, message) in messages.iter_mut().enumerate() {
                     as_openai(at, message, &Value::Null, &mut notes)?;
                 }
@@ -178,6 +187,29 @@ impl Row {
         };
         notes.retain(|note| matches!(note, Note::UnusedKey(_)));
         Ok(Self { content, notes, unused_columns: columns.names() })
+    }
+}
+
+/// The column with the row's images, in the form in which `datasets` stores them.
+pub(super) fn image_column(line: &str) -> Option<&'static str> {
+    let mut columns = Columns::of(line).ok()?;
+    let is_image = |value: Value| value.get(0).unwrap_or(&value)["bytes"].is_string();
+    ["images", "image"].into_iter().find(|name| columns.take(name).is_ok_and(is_image))
+}
+
+/// Gives `count` images their parts, as `_images.py` of the Python package does.
+fn place_images(messages: &mut [Value], count: usize) -> Result<(), TranscriptError> {
+    let first = messages.iter_mut().find(|message| message["role"] == "user").map(|message| &mut message["content"]);
+    if let Some(content) = first.filter(|content| content.is_string() && count > 0) {
+        let text = json!({ "type": "text", "text": content });
+        *content = std::iter::repeat_n(json!({ "type": "image" }), count).chain([text]).collect();
+    }
+    let parts = messages.iter().filter_map(|message| message["content"].as_array()).flatten();
+    match parts.filter(|part| part["type"] == "image" && part["image"].is_null()).count() {
+        places if places == count => Ok(()),
+        places => Err(TranscriptError::Refused(format!(
+            "expected an image in `image` or `images` for each of the prompt's {places} image parts, got {count}"
+        ))),
     }
 }
 

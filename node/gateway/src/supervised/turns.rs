@@ -122,6 +122,6 @@ pub(super) fn not_rendered<'a>(messages: &'a [Message<'_>], prompt: &'a str) -> 
             Role::User => "a user's message",
             Role::Assistant | Role::Tool => return None,
         };
-        (!prompt.contains(message.text.trim())).then_some(Note::NotRendered(name))
+        (message.images.is_empty() && !prompt.contains(message.text.trim())).then_some(Note::NotRendered(name))
     })
 }

@@ -18,6 +18,7 @@ mod tokenizer;
 mod tool_prelude;
 mod tools;
 mod transcript;
+mod vision;
 mod xml_grammar;
 
 pub use detokenize::Detokenizer;
@@ -60,6 +61,8 @@ pub struct ModelFiles<'a> {
     pub config: &'a [u8],
     /// `generation_config.json`.
     pub generation_config: Option<&'a [u8]>,
+    /// The id of an image's placeholder, if the model has a vision tower and a processor.
+    pub image_token: Option<u32>,
 }
 
 /// Why a model's files make no chat format, or a conversation cannot be rendered.
@@ -122,6 +125,7 @@ pub struct ChatFormat {
     prints_name: bool,
     /// Variables that the template reads.
     reads: HashSet<String>,
+    vision: Option<vision::Vision>,
 }
 
 /// Tokens that `transformers` gives a template by these names, if the tokenizer has them.
@@ -231,8 +235,10 @@ impl ChatFormat {
             prints_tool_call_id,
             prints_name,
             reads,
+            vision: None,
         };
         if has_template {
+            format.vision = files.image_token.and_then(|token| format.probe_vision(token));
             let end = format.find_end()?;
             format.stop_ids.extend(end);
             format.switches = format.find_switches();
@@ -258,6 +264,7 @@ impl ChatFormat {
         context: &TemplateContext,
         gen_prompt: bool,
     ) -> Result<String, FormatError> {
+        let messages = &self.with_parts(messages);
         match &self.template {
             Template::None => Err(FormatError::NoTemplate),
             Template::Here(template) => template.render(messages, context, gen_prompt),
@@ -270,6 +277,9 @@ impl ChatFormat {
     /// # Errors
     /// [`FormatError::Encode`] when the tokenizer fails.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, FormatError> {
+        if let Some(ids) = self.encode_broken(text) {
+            return ids;
+        }
         let encoding = self.tokenizer.encode_fast(text, false).map_err(|e| FormatError::Encode(e.to_string()))?;
         Ok(encoding.get_ids().to_vec())
     }

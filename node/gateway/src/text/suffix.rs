@@ -84,7 +84,7 @@ fn field(message: &TemplateValue, name: &str) -> String {
 }
 
 /// `message` with another value for one field, and without the fields `removed`.
-fn with_field(message: &TemplateValue, name: &str, value: TemplateValue, removed: &[&str]) -> TemplateValue {
+pub(super) fn with_field(message: &TemplateValue, name: &str, value: TemplateValue, removed: &[&str]) -> TemplateValue {
     let keys = message.try_iter().into_iter().flatten();
     let kept = keys.filter(|key| key.as_str().is_none_or(|key| key != name && !removed.contains(&key)));
     let kept = kept.map(|key| {

@@ -77,6 +77,7 @@ pub(super) fn chatml_format() -> ChatFormat {
         chat_template: None,
         config: br#"{"max_position_embeddings": 2048, "eos_token_id": 256}"#,
         generation_config: None,
+        image_token: None,
     })
     .unwrap()
 }

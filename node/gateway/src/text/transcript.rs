@@ -8,6 +8,7 @@ use super::{ChatFormat, Function, Piece, TemplateContext, TemplateValue, Thinkin
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use starling_protocol::Hash;
 use starling_protocol::rollout::{FinishReason, Timeline, Turn};
 use std::borrow::Cow;
 use std::ops::Range;
@@ -18,6 +19,8 @@ const MARK: &str = "starlingspeaker";
 const BEFORE: &str = "starlingbefore";
 /// What a template writes that opens no message of a role that it has: a list of tools, for example.
 const TEMPLATE: &str = "system";
+/// Stands for an image in a text, which is all that judges get of it.
+const IMAGE: &str = "[image]";
 
 /// A message as the model saw or wrote it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -34,6 +37,9 @@ pub struct TranscriptMessage {
     /// The functions that it called.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tool_calls: Vec<TranscriptCall>,
+    /// The hashes of its images, for each of which `content` has `[image]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<Hash>,
 }
 
 /// A tool call.
@@ -45,11 +51,12 @@ pub struct TranscriptCall {
     pub arguments: String,
 }
 
-/// Tokens between special ones as text, or a special one.
+/// Tokens between special ones as text, a special one, or those of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     Special(u32),
     Text(String),
+    Image(Hash),
 }
 
 /// How a template opens the messages of a role.
@@ -89,7 +96,7 @@ impl ChatFormat {
             let mut messages = Vec::new();
             let mut at = 0;
             for (turn, span) in sampled(timelines, turns, i) {
-                self.given(&timeline.tokens[at..span.start], &openings, &mut messages);
+                self.given(self.parts_with_images(timeline, at..span.start), &openings, &mut messages);
                 // What opens an answer is nobody's message.
                 messages.pop_if(|m: &mut TranscriptMessage| m.turn.is_none() && m.role == "assistant" && m.is_bare());
                 let thinking = self.thinking_after(&timeline.tokens[..span.start]);
@@ -98,7 +105,7 @@ impl ChatFormat {
                 let message = self.answer(&self.parts(&timeline.tokens[span]), thinking, finish);
                 messages.push(TranscriptMessage { turn: Some(turn), ..message });
             }
-            self.given(&timeline.tokens[at..], &openings, &mut messages);
+            self.given(self.parts_with_images(timeline, at..timeline.tokens.len()), &openings, &mut messages);
             if openings.is_empty() {
                 // The model completes texts, which come from whoever asks it.
                 messages.iter_mut().filter(|m| m.role == TEMPLATE).for_each(|m| m.role = "user".into());
@@ -116,6 +123,19 @@ impl ChatFormat {
                 text => parts.push(Part::Text(self.decode(text))),
             }
         }
+        parts
+    }
+
+    fn parts_with_images(&self, timeline: &Timeline, mut rest: Range<usize>) -> Vec<Part> {
+        let mut parts = Vec::new();
+        for (span, hash) in timeline.images.iter().map(|span| (span.tokens(), span.image.hash)) {
+            if rest.start <= span.start && span.end <= rest.end {
+                parts.extend(self.parts(&timeline.tokens[rest.start..span.start]));
+                parts.push(Part::Image(hash));
+                rest.start = span.end;
+            }
+        }
+        parts.extend(self.parts(&timeline.tokens[rest]));
         parts
     }
 
@@ -177,9 +197,8 @@ impl ChatFormat {
         self.named_tokens().iter().any(|(name, text)| name == "bos_token" && self.special(id) == Some(text))
     }
 
-    /// Adds the messages that the model was given in `ids`.
-    fn given(&self, ids: &[u32], openings: &[Opening], messages: &mut Vec<TranscriptMessage>) {
-        let mut parts = self.parts(ids);
+    /// Adds the messages that the model was given in `parts`.
+    fn given(&self, mut parts: Vec<Part>, openings: &[Opening], messages: &mut Vec<TranscriptMessage>) {
         let (mut opened, mut own, mut may_begin, mut at) = (None, Vec::new(), true, 0);
         while at < parts.len() {
             let found = openings.iter().find_map(|o| Some((o, o.matches(&parts[at..], may_begin)?)));
@@ -214,14 +233,23 @@ impl ChatFormat {
         if let ("tool", Some(first), Some(last)) =
             (role, parts.iter().position(is_quote), parts.iter().rposition(is_quote))
         {
-            parts = parts[first..last].to_vec();
+            let beside = parts[last..].iter().filter(|part| matches!(part, Part::Image(_)));
+            parts = parts[first..last].iter().chain(beside).cloned().collect();
         }
-        let text = |part| if let Part::Text(text) = part { Some(text) } else { None };
+        let mut images = Vec::new();
+        let text = |part| match part {
+            Part::Special(_) => None,
+            Part::Text(text) => Some(text),
+            Part::Image(hash) => {
+                images.push(hash);
+                Some(IMAGE.into())
+            }
+        };
         let content = parts.into_iter().filter_map(text).collect::<String>();
         let own = content.trim_end().strip_suffix(close).unwrap_or(&content);
         let content = own.trim_matches('\n').to_owned();
         if opened.is_some() || !content.trim().is_empty() {
-            messages.push(TranscriptMessage { role: role.into(), content, ..TranscriptMessage::default() });
+            messages.push(TranscriptMessage { role: role.into(), content, images, ..TranscriptMessage::default() });
         }
     }
 
@@ -246,6 +274,7 @@ impl ChatFormat {
         for part in parts {
             match part {
                 Part::Text(text) => parser.text(text, &mut pieces),
+                Part::Image(_) => parser.text(IMAGE, &mut pieces),
                 Part::Special(id) if self.stop_ids().contains(id) => {}
                 Part::Special(id) => parser.special(self.special(*id).unwrap_or_default(), &mut pieces),
             }

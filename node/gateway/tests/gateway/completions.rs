@@ -93,6 +93,7 @@ async fn a_text_gets_the_token_that_the_models_texts_begin_with_and_ids_get_none
         chat_template: Some(byte_model::chat_template().as_bytes()),
         config: br#"{"max_position_embeddings": 64}"#,
         generation_config: None,
+        image_token: None,
     });
     let world = World::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), format.unwrap());
     let framed = [&[begin], &bytes("hi")[..]].concat();

@@ -5,6 +5,7 @@ mod chat;
 mod claude_code;
 mod completions;
 mod cycle;
+mod images;
 mod limits;
 mod long_episodes;
 mod messages;

@@ -16,6 +16,7 @@ use starling_gateway::{
     ModelInfo, SealError,
 };
 use starling_protocol::assignment::{Assignment, Purpose};
+use starling_protocol::image::Image;
 use starling_protocol::job::Sampling;
 use starling_protocol::rollout::{Rollout, TurnReceipt, VerifiedRollout, verify_rollout};
 use starling_protocol::wire::{Generate, Scores, TokenFrame};
@@ -116,6 +117,10 @@ impl Backend for Node {
             return Err(ClaimError::Wait(reason));
         }
         self.null.group_size(model).await
+    }
+    /// A placeholder for each column of pixels.
+    async fn expand_image(&self, _: &ModelName, image: &Arc<Image>) -> Result<Arc<[u32]>, BackendError> {
+        Ok(vec![super::images::PLACEHOLDER; image.upright_size().unwrap()[0]].into())
     }
     async fn generate(&self, request: Generate) -> Result<GenerateStream, BackendError> {
         self.requests.lock().push(request.clone());
@@ -302,6 +307,7 @@ impl World {
             chat_template: Some(template.as_bytes()),
             config: json!({ "max_position_embeddings": context_len }).to_string().as_bytes(),
             generation_config: None,
+            image_token: None,
         });
         Self::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), format.unwrap())
     }

@@ -43,6 +43,7 @@ pub(super) fn format(template: &str, specials: &[&str]) -> ChatFormat {
         chat_template: Some(template.as_bytes()),
         config: json!({ "max_position_embeddings": 8192, "eos_token_id": eom }).to_string().as_bytes(),
         generation_config: None,
+        image_token: specials.iter().zip(256..).find(|(special, _)| **special == "<image>").map(|(_, id)| id),
     })
     .unwrap()
 }

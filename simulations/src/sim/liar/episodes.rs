@@ -129,6 +129,7 @@ impl Liar {
             signature: None,
             task_len_bytes: 0,
             oldest_version: Default::default(),
+            has_teacher: false,
         })
     }
 
@@ -139,8 +140,14 @@ impl Liar {
         let ids: Vec<u32> = (0..TOKENS).map(|_| self.rng.random_range(0..256)).collect();
         let (logprobs, versions) = (vec![-0.1; ids.len()], vec![version; ids.len()]);
         let draw = Draw { call: 0, seed: episode.seed, temperature: 1.0, ..Draw::default() };
-        let sampled =
-            Sampled { model: &episode.model, prompt: &prompt, tokens: &ids, logprobs: &logprobs, versions: &versions };
+        let sampled = Sampled {
+            model: &episode.model,
+            prompt: &prompt,
+            tokens: &ids,
+            logprobs: &logprobs,
+            versions: &versions,
+            images: &[],
+        };
         let receipt = Receipt::new(signer, episode.episode, draw, &sampled);
         let token = |id| TokenFrame { id, logprob: -0.1, version, forced: false, top: Vec::new() };
         Completion { tokens: ids.into_iter().map(token).collect(), prompt, receipt }
@@ -159,7 +166,10 @@ impl Liar {
                 GenerateFrame::End { receipt, .. } => {
                     return Some(Completion { prompt: request.prompt, tokens, receipt });
                 }
-                GenerateFrame::GrammarRefused(_) | GenerateFrame::Failed { .. } | GenerateFrame::Interrupted(_) => {
+                GenerateFrame::GrammarRefused(_)
+                | GenerateFrame::ImageRefused(_)
+                | GenerateFrame::Failed { .. }
+                | GenerateFrame::Interrupted(_) => {
                     return None;
                 }
             }
@@ -202,6 +212,7 @@ fn request(episode: &Assignment) -> Generate {
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        images: Vec::new(),
     }
 }
 
@@ -215,6 +226,7 @@ fn record(episode: &Assignment, gateway: NodeId, answer: Completion) -> Rollout 
         loss_mask: (0..len).map(|i| i >= before).collect(),
         behaviour_logprobs: (0..len).map(|i| of(i).map_or(0.0, |t| t.logprob)).collect(),
         policy_versions: (0..len).map(|i| of(i).map_or(PolicyVersion(0), |t| t.version)).collect(),
+        images: Vec::new(),
     };
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let turn = Turn {

@@ -162,7 +162,8 @@ async fn run_term(
                     // Merging the previous job's adapters and storing the result takes as long as importing a model.
                     // Servers sample from those weights already, so episodes run meanwhile.
                     let trainer = if base_is_new(&state, job) { None } else { Some(loading.as_mut().await?) };
-                    JobRun::start(leader, term, &state, job.clone(), trainer).await?.run(intake, loading).await?;
+                    let run = JobRun::start(leader, term, &state, job.clone(), trainer).await?;
+                    Box::pin(run.run(intake, loading)).await?;
                     continue;
                 }
                 Some(why) => why,
@@ -223,7 +224,7 @@ enum Attempt {
     Skip,
 }
 
-/// A batch that waits for its transcripts, or for its teacher.
+/// A batch that waits for its transcripts, its teacher or its images.
 struct Preparing {
     batch: TrainingBatch,
     /// Never locked: the lock makes the run of a job one that threads may share.
@@ -514,13 +515,14 @@ impl<'a> JobRun<'a> {
         let spec = &self.job.spec;
         let done_steps = self.leader.with_ledger(|l| l.job().steps).unwrap_or_default();
         let volunteers = self.leader.unproven(spec.strangers, &batch);
-        let samples = match (attempt, &prepared) {
+        let samples = match (attempt, prepared.as_ref().and_then(|it| it.samples.as_ref())) {
             (Attempt::Skip, _) => Vec::new(),
-            (_, Some(prepared)) => prepared.samples.clone(),
+            (_, Some(samples)) => samples.clone(),
             (_, None) => samples_of(&batch, &spec.trainer.algorithm, &volunteers),
         };
         let done = trainer.step(StepInput {
             samples,
+            images: prepared.as_ref().map(|it| it.images.clone()).unwrap_or_default(),
             learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
         });
         self.training = Some(Training { batch, prepared, volunteers, attempt, done, collect_ms, since });

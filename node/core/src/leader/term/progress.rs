@@ -21,6 +21,7 @@ impl JobRun<'_> {
             .notices()
             .chain(self.trainer_notice())
             .chain(self.scoring_notice())
+            .chain(self.images_notice())
             .chain(self.scorer.trouble())
             .map(|notice| format!("; {notice}"))
             .collect();
@@ -42,6 +43,11 @@ impl JobRun<'_> {
             (Some(TrainerHealth::Starting(what)), None) => Some(what),
             (Some(TrainerHealth::Ready | TrainerHealth::Lost(_)), _) => None,
         }
+    }
+
+    fn images_notice(&self) -> Option<String> {
+        let mut rollouts = self.preparing.as_ref()?.batch.groups.iter().flat_map(|group| &group.rollouts);
+        rollouts.any(|it| !it.rollout.timelines.images().is_empty()).then(|| "fetching the images of its batch".into())
     }
 
     /// The model whose log-probabilities the job waits for, if it waits for any.

@@ -4,7 +4,7 @@ use super::{Attempt, Training};
 use crate::leader::batch::{Idle, lacks_tempered_logprobs};
 use starling_protocol::ModelName;
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
-use starling_protocol::step::{LeftOutSamples, StepMetrics};
+use starling_protocol::step::{StepImages, StepMetrics};
 
 pub(super) struct StepWarnings {
     mismatch_limit: f64,
@@ -13,7 +13,7 @@ pub(super) struct StepWarnings {
     /// The alarm of the last step, for the status.
     pub(super) alarm: Option<String>,
     /// The samples that the last step left out, for the status.
-    left_out: Option<LeftOutSamples>,
+    left_out: Vec<String>,
     /// The reasons why the last steps trained nothing, if they did not.
     idle: Option<Idle>,
     /// Whether the log has the warning that completions of older releases train at temperature 1.
@@ -23,7 +23,7 @@ pub(super) struct StepWarnings {
 impl StepWarnings {
     pub(super) fn new(mismatch_limit: f64) -> Self {
         let mismatch = MismatchWatch::new(mismatch_limit);
-        Self { mismatch_limit, mismatch, alarm: None, left_out: None, idle: None, warned_of_temperature: false }
+        Self { mismatch_limit, mismatch, alarm: None, left_out: Vec::new(), idle: None, warned_of_temperature: false }
     }
 
     /// Logs what is wrong with a step, and sets the alarm in its metrics.
@@ -54,14 +54,15 @@ impl StepWarnings {
             }
             self.idle = idle;
         }
-        self.left_out = metrics.left_out;
-        if let Some(left_out) = metrics.left_out {
+        let of_images = metrics.images.as_ref().and_then(StepImages::warning);
+        self.left_out = metrics.left_out.iter().map(ToString::to_string).chain(of_images).collect();
+        for left_out in &self.left_out {
             tracing::warn!(%model, %version, "{left_out}");
         }
     }
 
     pub(super) fn notices(&self) -> impl Iterator<Item = String> {
-        let left_out = self.left_out.map(|left_out| format!("last step: {left_out}"));
+        let left_out = self.left_out.iter().map(|left_out| format!("last step: {left_out}"));
         self.idle.iter().map(ToString::to_string).chain(self.alarm.clone()).chain(left_out)
     }
 }

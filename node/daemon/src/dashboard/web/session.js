@@ -33,6 +33,13 @@ export async function get(path) {
   return (await ask(path)).json();
 }
 
+/** A file as a data URL, since an `img` cannot send the key. @param {string} path @returns {Promise<string>} */
+export async function dataUrl(path) {
+  const reader = new FileReader();
+  reader.readAsDataURL(await (await ask(path)).blob());
+  return new Promise((resolve) => reader.addEventListener("load", () => resolve(String(reader.result))));
+}
+
 /** @param {string} path @param {unknown} body @returns {Promise<any>} */
 export async function post(path, body) {
   return (await ask(path, { method: "POST", body: JSON.stringify(body) })).json();

@@ -17,10 +17,12 @@ import wire
 from calls import DONE, Reply, as_bytes, dispatch, is_out_of_memory
 from checkpoint_names import CheckpointNames, Piece, Unsupported
 from group import Group
+from image_inputs import are_like_text
 from language_model import DTYPES, LanguageModel, load, targets_of
 from prefix_tree import DENSE_PAIR_BYTES
 from rank import free_cache
 from sharding import span
+from vision_tower import VisionTower
 
 
 def joined(replies: Sequence[Reply], dtype: torch.dtype) -> torch.Tensor:
@@ -37,9 +39,18 @@ class Coordinator:
         self.tensors: list[tuple[int, Piece]] = []
         # The targets of each rank in the last forward pass.
         self.targets: list[int] = []
+        self.tower: VisionTower | None = None
 
     def load(
-        self, path: str, reference: str | None, dtype: str, published: str, lora: Any, probe: list[int], memory_bytes: int | None
+        self,
+        path: str,
+        reference: str | None,
+        dtype: str,
+        published: str,
+        lora: Any,
+        probe: list[int],
+        memory_bytes: int | None,
+        takes_images: bool,
     ) -> Reply:
         paths, is_sharded = [path, reference] if reference else [path], len(self.ranks) > 1
         config = json.loads(Path(path, "config.json").read_bytes())
@@ -48,13 +59,17 @@ class Coordinator:
             raise Unsupported("a 4-bit base: expected `trainer.lora` and one rank, got full fine-tuning or several ranks")
         # On the meta device the loader reads no weights, and still tells where each parameter is in the checkpoint.
         device = torch.device("meta") if is_sharded or is_int4 else self.own.device
-        models = [LanguageModel(load(path, device, DTYPES[dtype]), device, DTYPES[dtype]) for path in paths]
+        models = [LanguageModel(load(path, device, DTYPES[dtype], takes_images), device, DTYPES[dtype]) for path in paths]
         names = [CheckpointNames(model.module, path) for model, path in zip(models, paths)]
+        for model in models:
+            model.drop_towers()
+        if takes_images:
+            self.tower = VisionTower(path, config, names[0], self.own.device, DTYPES[dtype])
         if is_sharded:
             for path in paths:
-                self.ranks.call("create", config=json.loads(Path(path, "config.json").read_bytes()), dtype=dtype)
+                self.ranks.call("create", config=json.loads(Path(path, "config.json").read_bytes()), dtype=dtype, takes_images=takes_images)
         elif is_int4:
-            self.own.create(config, dtype)
+            self.own.create(config, dtype, takes_images)
             own = self.own.models[0]
             int4.fill(own.module, [*own.language_parameters().values()], own.stored_buffers(), names[0], own.device)
         else:
@@ -75,6 +90,7 @@ class Coordinator:
             "parameters": sum(parameter.numel() for parameter in models[0].module.parameters()),
             "trained": [{"names": piece.names, "shape": piece.shape} for piece in trained],
             "activations": started[0]["activations"],
+            "packs_images": takes_images and are_like_text(models[0].module),
             "free_bytes": min((rank["free_bytes"] for rank in started if rank["free_bytes"] is not None), default=None),
         }
         return loaded, None
@@ -121,8 +137,26 @@ class Coordinator:
             if names.whole(name):
                 self.ranks.call("fill", model=index, name=name, dtype="f32", payload=names.read([name], torch.float32))
 
+    def encode_image(self, name: str, pixels_max: int, payload: torch.Tensor) -> Reply:
+        if not self.tower:
+            return {"refused": "the model takes no images"}, None
+        try:
+            return {"tokens": self.tower.encode(name, bytes(as_bytes(payload)), pixels_max)}, None
+        except Exception as error:
+            # Decoders raise all kinds, and the next trainer would get the same image.
+            return {"refused": f"{type(error).__name__}: {error!s:.200}"}, None
+
+    def keep_images(self, names: list[str]) -> Reply:
+        if self.tower:
+            self.tower.keep(names)
+            free_cache()
+        return DONE
+
     def _pass(self, name: str, each: list[dict[str, Any]], **shared: Any) -> Reply:
         """The rows of the ranks that have samples, which are the first ones."""
+        for own in each:
+            if (images := own["samples"].pop("images")) and self.tower:
+                own.update(self.tower.arguments(images))
         replies = self.ranks.call(name, each + [dict.fromkeys(each[0])] * (len(self.ranks) - len(each)), **shared)
         return None, joined(replies[: len(each)], torch.float32)
 

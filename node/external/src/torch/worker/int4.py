@@ -85,8 +85,4 @@ def fill(module: torch.nn.Module, parameters: list[list[str]], buffers: list[str
             setattr(module.get_submodule(path), own, parameter)
     for name in filter(names.whole, buffers):
         module.get_buffer(name).view(-1).copy_(names.read([name], torch.float32))
-    # What is still empty belongs to a vision tower, which computes nothing.
-    for part in module.modules():
-        for own in [own for own, parameter in part.named_parameters(recurse=False) if parameter.is_meta]:
-            setattr(part, own, frozen(torch.empty(0)))
     module.to(device)

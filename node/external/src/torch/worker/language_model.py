@@ -15,6 +15,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 import fusion
 import starling_noise
 from checkpoint_names import Unsupported
+from image_inputs import ImageInputs
 from prefix_tree import PrefixTree
 
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
@@ -44,13 +45,14 @@ class Pass:
         temperatures: list[float],
         keys: list[int | None],
         tree: dict[str, list[int]] | None = None,
+        images: ImageInputs | None = None,
     ) -> None:
         width = max(map(len, rows))
         self.tokens = torch.tensor([row + row[-1:] * (width - len(row)) for row in rows], device=device)
         self.places = torch.tensor(places, device=device)
         self.targets = torch.tensor(targets, device=device)
         self.temperatures = torch.tensor(temperatures, dtype=torch.float32, device=device)
-        self.keys = keys
+        self.keys, self.images = keys, images
         self.tree = PrefixTree(device, **tree) if tree else None
 
 
@@ -60,13 +62,22 @@ def targets_of(layer: str, matches_fused: bool = True) -> set[str]:
     return {own, *FUSED_FORMS.get(own, ())} if matches_fused else {own}
 
 
-def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
+def _auto_class(takes_images: bool) -> Any:
+    return transformers.AutoModelForImageTextToText if takes_images else transformers.AutoModelForCausalLM
+
+
+def replace_parameter(module: torch.nn.Module, name: str, values: torch.Tensor) -> None:
+    path, _, own = name.rpartition(".")
+    setattr(module.get_submodule(path), own, torch.nn.Parameter(values, requires_grad=False))
+
+
+def load(path: str, device: torch.device, dtype: torch.dtype, takes_images: bool = False) -> Any:
     options = dict(local_files_only=True, trust_remote_code=False)
     try:
         config = transformers.AutoConfig.from_pretrained(path, **options)
         # Of a 4-bit base only the names are loaded here, and `int4.fill` notices what is missing.
         is_int4 = vars(config).pop("quantization_config", None)
-        model, found = transformers.AutoModelForCausalLM.from_pretrained(
+        model, found = _auto_class(takes_images).from_pretrained(
             path, config=config, dtype=dtype, device_map={"": device}, use_safetensors=True, output_loading_info=True, **options
         )
     except ValueError as error:
@@ -80,11 +91,11 @@ def load(path: str, device: torch.device, dtype: torch.dtype) -> Any:
     return model.eval().requires_grad_(False)
 
 
-def empty(config: dict[str, Any], dtype: torch.dtype) -> Any:
+def empty(config: dict[str, Any], dtype: torch.dtype, takes_images: bool = False) -> Any:
     """The model of a `config.json`, with its parameters on the meta device and its buffers computed."""
     parsed = transformers.CONFIG_MAPPING[config["model_type"]].from_dict(config)
     with accelerate.init_empty_weights(include_buffers=False):
-        model = transformers.AutoModelForCausalLM.from_config(parsed, dtype=dtype, trust_remote_code=False)
+        model = _auto_class(takes_images).from_config(parsed, dtype=dtype, trust_remote_code=False)
     model.tie_weights()
     return model.eval().requires_grad_(False)
 
@@ -122,6 +133,12 @@ class LanguageModel:
             # The padding token is often the one that ends a turn, and its embedding trains like any other.
             if isinstance(module, torch.nn.Embedding):
                 module.padding_idx = None
+
+    def drop_towers(self) -> None:
+        """Frees all but the language model. transformers takes a model's device and type from its first parameter."""
+        own = self.language_parameters()
+        for name in [name for name, parameter in self.module.named_parameters(remove_duplicate=False) if parameter not in own]:
+            replace_parameter(self.module, name, torch.empty(0, dtype=self.dtype, device=self.device))
 
     @torch.no_grad()
     def check_head(self, probe: list[int]) -> None:
@@ -162,6 +179,8 @@ class LanguageModel:
     def _body(self, batch: Pass) -> torch.Tensor:
         """For each token the input of `_head`, or else the model's own logits."""
         arguments = {"input_ids": batch.tokens, "use_cache": False, **(batch.tree.arguments() if batch.tree else {})}
+        if batch.images:
+            arguments.update(batch.images.arguments(self.module, batch.tokens, self.dtype))
         if self.has_own_head:
             return self.module.base_model(**arguments).last_hidden_state.flatten(0, 1)
         return self.module(**arguments).logits.flatten(0, 1)

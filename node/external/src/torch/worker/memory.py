@@ -3,6 +3,7 @@
 import torch
 
 from calls import is_out_of_memory
+from int4 import Int4Linear
 from language_model import CHUNK_LOGITS, LanguageModel, Pass
 
 # A logit with its log-probability, its probability and their gradients.
@@ -83,6 +84,7 @@ def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
     can_calibrate = model.device.type == "cuda" and model.has_own_head and context_len >= CALIBRATION_TOKENS[-1]
     held, peak = (can_calibrate and _calibrated(model, probe)) or (estimated, estimated)
     mask = 4 if getattr(config, "sliding_window", None) else 0
+    packed = [layer.weight.numel() for layer in model.module.modules() if isinstance(layer, Int4Linear)]
     return {
         "token_bytes": saved + max(0, peak - layers * state),
         # The gradient by the last states is there twice while it is joined.
@@ -90,6 +92,7 @@ def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
         "held_token_bytes": held + 2 * state,
         # The inputs of two layers may be on the GPU at a time.
         "offloaded_token_bytes": max(0, layers - 2) * state,
+        "expanded_bytes": 2 * max(packed, default=0) * model.dtype.itemsize,
         "pair_bytes": 12 * getattr(config, "num_attention_heads", 0) if config._attn_implementation == "eager" else mask,
         "logits_token_bytes": LOGIT_BYTES * config.vocab_size,
         "logits_bytes_max": LOGIT_BYTES * CHUNK_LOGITS,

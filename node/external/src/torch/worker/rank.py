@@ -14,6 +14,7 @@ import adamw
 import memory
 import start_checks
 from calls import DONE, Reply
+from image_inputs import ImageInputs
 from language_model import DTYPES, LanguageModel, Pass, empty
 from prefix_tree import PrefixTree, obstacle
 from sharding import local, shard
@@ -60,9 +61,10 @@ class Rank:
         gpu = f"GPU-{torch.cuda.get_device_properties(self.device).uuid}" if self.device.type == "cuda" else None
         return {"software": software, "gpu": gpu}
 
-    def create(self, config: dict[str, Any], dtype: str) -> Reply:
+    def create(self, config: dict[str, Any], dtype: str, takes_images: bool) -> Reply:
         """Adds a model without weights."""
-        self.models.append(LanguageModel(empty(config, DTYPES[dtype]), self.device, DTYPES[dtype]))
+        self.models.append(LanguageModel(empty(config, DTYPES[dtype], takes_images), self.device, DTYPES[dtype]))
+        self.models[-1].drop_towers()
         return DONE
 
     def add_adapters(self, layers: list[str], rank: int, alpha: float, dtype: str) -> Reply:
@@ -134,9 +136,12 @@ class Rank:
                 slot.publish()
         self.is_offloaded = self.is_stale = False
 
-    def logprobs(self, samples: Any, of_reference: bool, age: int) -> Reply:
+    def _pass(self, samples: Any, images: Any = None, payload: torch.Tensor | None = None) -> Pass:
+        return Pass(self.device, **(samples or FILLER), images=None if payload is None else ImageInputs(payload, **images))
+
+    def logprobs(self, samples: Any, of_reference: bool, age: int, **images: Any) -> Reply:
         self._prepare()
-        batch, model = Pass(self.device, **(samples or FILLER)), self.models[-1 if of_reference else 0]
+        batch, model = self._pass(samples, **images), self.models[-1 if of_reference else 0]
         if age or (of_reference and self.slots[0].reference is not None):
             with contextlib.ExitStack() as stack:
                 for slot in self.slots:
@@ -152,9 +157,9 @@ class Rank:
             slot.keep(versions)
         return DONE
 
-    def forward(self, samples: Any, checkpointing: bool, offloading: bool) -> Reply:
+    def forward(self, samples: Any, checkpointing: bool, offloading: bool, **images: Any) -> Reply:
         self._prepare()
-        return None, self.models[0].forward(Pass(self.device, **(samples or FILLER)), checkpointing, offloading)
+        return None, self.models[0].forward(self._pass(samples, **images), checkpointing, offloading)
 
     def backward(self, payload: torch.Tensor | None = None) -> Reply:
         derivatives = torch.zeros(2) if payload is None else payload.view(torch.float32)

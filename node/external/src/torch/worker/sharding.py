@@ -36,7 +36,7 @@ def shard(model: LanguageModel, device: torch.device) -> None:
         # On the heap, the holes that gathered layers leave between the gradients would take a third more memory.
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2 << 20)
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
-    # A vision tower is never computed, so it stays on the meta device.
+    # The parameters of a vision tower are empty here.
     ignored = set(model.module.parameters()) - model.language_parameters().keys()
     # Inner modules come first. The root keeps the embeddings and the output layer, which may be tied.
     for module in [*reversed(model.layers), model.root]:

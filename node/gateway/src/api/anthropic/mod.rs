@@ -9,8 +9,9 @@ mod thoughts;
 mod tools;
 
 use super::{ApiError, IgnoredFields, admit, new_id, sse};
-use crate::call::{Calls, Target};
+use crate::call::Calls;
 use crate::gateway::Gateway;
+use crate::target::Target;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -56,8 +57,8 @@ async fn answer(gateway: &Gateway, headers: &HeaderMap, body: Body, request_id: 
     check_version(headers)?;
     let (caller, permit) = admit(gateway, headers)?;
     let body = gateway.body(body).await?;
-    let request::Checked { request, stream, thoughts, ignored_fields } = MessageRequest::parse(&body)?.check()?;
-    let mut calls = Calls::one(Arc::clone(&gateway.0), caller, request, permit).await?;
+    let request::Checked { request, stream, thoughts, mut ignored_fields } = MessageRequest::parse(&body)?.check()?;
+    let mut calls = Calls::one(Arc::clone(&gateway.0), caller, request, permit, &mut ignored_fields).await?;
     let id = new_id("msg_");
     let mut response = if stream {
         let renderer = stream::MessageStream::new(id, request_id.to_owned(), thoughts);
@@ -74,9 +75,9 @@ async fn count(gateway: &Gateway, headers: &HeaderMap, body: Body) -> Result<Res
     check_version(headers)?;
     let (caller, _permit) = admit(gateway, headers)?;
     let body = gateway.body(body).await?;
-    let (model, chat, ignored_fields) = MessageRequest::parse(&body)?.check_count()?;
+    let (model, chat, mut ignored_fields) = MessageRequest::parse(&body)?.check_count()?;
     let target = Target::find(&gateway.0, caller, &model).await?;
-    let input_tokens = target.count(&gateway.0, chat)?;
+    let input_tokens = target.count(&gateway.0, chat, &mut ignored_fields).await?;
     let mut response = Json(json!({ "input_tokens": input_tokens })).into_response();
     ignored_fields.write(response.headers_mut());
     Ok(response)

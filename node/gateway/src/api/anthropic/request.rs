@@ -3,7 +3,9 @@
 use super::error::THREAD;
 use super::thoughts::{self, Thoughts};
 use super::tools::Tools;
-use crate::api::fields::{self, LEAVE_IT_OUT, Object, is_empty, never, objects, text_or_parts, tool_result};
+use crate::api::content::{self, text_or_parts};
+use crate::api::fields::{self, LEAVE_IT_OUT, Object, is_empty, never, objects};
+use crate::api::images::ImagePart;
 use crate::api::{ApiError, IgnoredFields};
 use crate::request::{Chat, Message, MessageCall, Prompt, Request, Role};
 use crate::settings::{Settings, ToolChoice};
@@ -152,7 +154,7 @@ impl<'a> MessageRequest<'a> {
         let mut messages = Vec::new();
         if let Some(mut system) = self.system {
             drop_attribution(&mut system);
-            messages.push(Message::new(Role::System, text_or_parts("system", system, &["text"])?));
+            messages.push(Message::new(Role::System, text_or_parts("system", system, "text")?));
         }
         let list = objects("messages", self.messages)?;
         if list.is_empty() {
@@ -241,7 +243,7 @@ fn read_message(
     // Text that waits for the next block: neighbouring blocks of text are one text.
     let mut text: Option<String> = None;
     let mut thoughts: Option<String> = None;
-    let mut calls = Vec::new();
+    let (mut calls, mut images) = (Vec::new(), Vec::new());
     let before = messages.len();
     for mut block in blocks {
         let kind = block.need_text("type")?;
@@ -251,6 +253,10 @@ fn read_message(
                 block.refuse("citations", is_empty, LEAVE_IT_OUT)?;
                 let more = block.need_text("text")?;
                 text.get_or_insert_default().push_str(&more);
+            }
+            ("image", Role::User) => {
+                images.push(ImagePart::Anthropic.read(text.get_or_insert_default().len(), block));
+                continue;
             }
             ("tool_use", Role::Assistant) => {
                 block.refuse("caller", |v| v["type"] == "direct", LEAVE_IT_OUT)?;
@@ -265,7 +271,7 @@ fn read_message(
             }
             ("tool_result", Role::User) => {
                 if let Some(text) = text.take() {
-                    messages.push(Message::new(Role::User, text));
+                    messages.push(Message { images: std::mem::take(&mut images), ..Message::new(Role::User, text) });
                 }
                 block.refuse("toolset_name", never, LEAVE_IT_OUT)?;
                 let id = block.need_text("tool_use_id")?;
@@ -273,15 +279,15 @@ fn read_message(
                 let mut result = match block.take("content") {
                     Some(mut content) => {
                         tools.resolve(&at, &mut content)?;
-                        tool_result(&at, content, "text", ignored_fields)?
+                        content::message(Role::Tool, &at, content, ("text", ImagePart::Anthropic), ignored_fields)?
                     }
-                    None => String::new(),
+                    None => Message::new(Role::Tool, ""),
                 };
                 if block.bool("is_error")? == Some(true) {
                     // Chat templates have no flag for failed results, so the model reads it in the text.
-                    result.insert_str(0, "Error: ");
+                    result.prepend("Error: ");
                 }
-                messages.push(Message { tool_call_id: Some(id.into()), ..Message::new(Role::Tool, result) });
+                messages.push(Message { tool_call_id: Some(id.into()), ..result });
             }
             ("thinking", Role::Assistant) => {
                 // The signature is not checked: the model gets these thoughts as its own in any case.
@@ -296,12 +302,12 @@ fn read_message(
                 let change = tools.change(kind == "tool_addition", &mut block, ignored_fields)?;
                 text.get_or_insert_default().push_str(&change);
             }
-            ("tool_use" | "tool_result" | "thinking", _) => {
-                let expected = "tool_use and thinking in an assistant's message, tool_result in a user's";
+            ("tool_use" | "tool_result" | "thinking" | "image", _) => {
+                let expected = "tool_use and thinking in an assistant's message, tool_result and image in a user's";
                 return Err(ApiError::invalid(block.at("type"), expected));
             }
             (other, _) => {
-                let why = format!("only text, thinking, tool_use and tool_result are, and this is {other:?}");
+                let why = format!("only text, image, thinking, tool_use and tool_result are, and this is {other:?}");
                 return Err(ApiError::unsupported(block.at("type"), &why));
             }
         }
@@ -310,7 +316,7 @@ fn read_message(
     // A message without blocks is still a message.
     if text.is_some() || !calls.is_empty() || messages.len() == before {
         let reasoning = thoughts.map(Cow::Owned);
-        messages.push(Message { calls, reasoning, ..Message::new(role, text.unwrap_or_default()) });
+        messages.push(Message { calls, reasoning, images, ..Message::new(role, text.unwrap_or_default()) });
     }
     Ok(())
 }

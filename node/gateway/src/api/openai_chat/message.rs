@@ -1,6 +1,6 @@
 //! A message of a chat request. Clients send answers back with all that they and other servers put into them.
 
-use crate::api::content::{Content, Part, TEXT_ONLY, join_parts, no_text};
+use crate::api::content::{Content, join_parts};
 use crate::api::{ApiError, IgnoredFields};
 use crate::request::{Message as ChatMessage, MessageCall as ChatCall, Role, parse_arguments};
 use serde::Deserialize;
@@ -105,22 +105,16 @@ impl<'a> Message<'a> {
         if role != Role::Tool && self.tool_call_id.is_some() {
             return Err(ApiError::invalid(at("tool_call_id"), "a call id in a tool's message only"));
         }
-        let content: Cow<'a, str> = match self.content {
-            Some(Content::Text(text)) => text,
+        let content = match self.content {
+            Some(Content::Text(text)) => ChatMessage::new(role, text),
             // A tool's result may be empty.
-            None if role == Role::Assistant || role == Role::Tool => "".into(),
+            None if role == Role::Assistant || role == Role::Tool => ChatMessage::new(role, ""),
             None => {
                 let name = at("content");
                 let message = format!("`{name}` is required in a {}'s message", self.role);
                 return Err(ApiError::field("missing_required_parameter", name, message));
             }
-            Some(Content::Parts(mut parts)) => {
-                for (j, part) in parts.iter_mut().enumerate().filter(|(_, p)| role == Role::Tool && p.kind != "text") {
-                    ignored_fields.note(at(&format!("content[{j}]")), TEXT_ONLY);
-                    *part = Part { text: Some(no_text(&part.kind)), kind: "text".to_owned() };
-                }
-                join_parts(parts, "text", &at("content"))?.into()
-            }
+            Some(Content::Parts(parts)) => join_parts(role, parts, &at("content"), ignored_fields)?,
         };
         let mut converted = Vec::with_capacity(calls.len());
         for (j, call) in calls.into_iter().enumerate() {
@@ -134,12 +128,11 @@ impl<'a> Message<'a> {
             });
         }
         Ok(ChatMessage {
-            role,
             name: self.name.map(Cow::Owned),
-            text: content,
             reasoning: thoughts.map(|(_, text)| text.into()),
             calls: converted,
             tool_call_id: self.tool_call_id.map(Cow::Owned),
+            ..content
         })
     }
 }

@@ -38,7 +38,7 @@ pub(crate) async fn complete(
     let mut ignored_fields = IgnoredFields::default();
     let request = request.into_request(&mut ignored_fields)?;
     let variables = request.variables();
-    let mut calls = Calls::one(Arc::clone(&gateway.0), caller, request, permit).await?;
+    let mut calls = Calls::one(Arc::clone(&gateway.0), caller, request, permit, &mut ignored_fields).await?;
     template_variables::note(&variables, &calls, "reasoning_effort", &mut ignored_fields);
     let id = new_id("chatcmpl-");
     if options.stream {

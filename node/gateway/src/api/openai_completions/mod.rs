@@ -8,9 +8,10 @@ mod stream;
 pub(crate) mod tokenizer;
 
 use super::{ApiError, admit, new_id, sse};
-use crate::call::{Calls, Target};
+use crate::call::Calls;
 use crate::gateway::Gateway;
 use crate::request::Prompt;
+use crate::target::Target;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;

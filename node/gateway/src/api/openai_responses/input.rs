@@ -2,7 +2,9 @@
 
 use super::store::Shelf;
 use super::tools::Names;
-use crate::api::fields::{LEAVE_IT_OUT, Object, is_false, objects, text_or_parts, tool_result};
+use crate::api::content::{self, text_or_parts};
+use crate::api::fields::{LEAVE_IT_OUT, Object, is_false, objects};
+use crate::api::images::ImagePart;
 use crate::api::{ApiError, IgnoredFields};
 use crate::request::{Message, MessageCall, Role, parse_arguments};
 use axum::http::StatusCode;
@@ -16,7 +18,7 @@ fn read_reasoning(item: &mut Object, ignored_fields: &mut IgnoredFields) -> Resu
         if let Some(parts) = item.take(field)
             && text.is_empty()
         {
-            text = text_or_parts(&item.at(field), parts, &[kind])?;
+            text = text_or_parts(&item.at(field), parts, kind)?;
         }
     }
     // Only other providers send encrypted thoughts. A conversation that began there continues without them.
@@ -89,17 +91,17 @@ pub(super) fn read(
                     "system" | "developer" => Role::System,
                     _ => return Err(ApiError::invalid(item.at("role"), "user, assistant, system or developer")),
                 };
-                let kinds: &[&str] = if role == Role::Assistant { &["output_text"] } else { &["input_text"] };
-                let content = item.need("content")?;
-                let text = text_or_parts(&item.at("content"), content, kinds)?;
+                let kinds = (if role == Role::Assistant { "output_text" } else { "input_text" }, ImagePart::Responses);
+                let message =
+                    content::message(role, &item.at("content"), item.need("content")?, kinds, ignored_fields)?;
                 match last {
                     Some(last) if role == Role::Assistant && !last.calls.is_empty() => {
-                        last.text.to_mut().push_str(&text)
+                        last.text.to_mut().push_str(&message.text)
                     }
                     _ => {
                         let reasoning =
                             thoughts.take().filter(|t| role == Role::Assistant && !t.is_empty()).map(Cow::Owned);
-                        messages.push(Message { reasoning, ..Message::new(role, text) });
+                        messages.push(Message { reasoning, ..message });
                     }
                 }
             }
@@ -127,8 +129,14 @@ pub(super) fn read(
                 item.ignore(&["name", "namespace"]);
                 let id = item.need_text("call_id")?;
                 let output = item.need("output")?;
-                let text = tool_result(&item.at("output"), output, "input_text", ignored_fields)?;
-                messages.push(Message { tool_call_id: Some(id.into()), ..Message::new(Role::Tool, text) });
+                let result = content::message(
+                    Role::Tool,
+                    &item.at("output"),
+                    output,
+                    ("input_text", ImagePart::Responses),
+                    ignored_fields,
+                )?;
+                messages.push(Message { tool_call_id: Some(id.into()), ..result });
             }
             Some(kind) => {
                 let why = format!(

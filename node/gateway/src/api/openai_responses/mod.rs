@@ -36,9 +36,9 @@ pub(crate) async fn create(
     let checked = request.check(&shelf)?;
     let conversation = checked.stored.then(|| checked.conversation.clone());
     let variables = checked.request.variables();
-    let calls = Calls::one(Arc::clone(&gateway.0), caller, checked.request, permit);
-    let mut calls = calls.await.map_err(|e| e.about("input"))?;
     let mut ignored_fields = checked.ignored_fields;
+    let calls = Calls::one(Arc::clone(&gateway.0), caller, checked.request, permit, &mut ignored_fields);
+    let mut calls = calls.await.map_err(|e| e.about("input"))?;
     template_variables::note(&variables, &calls, "reasoning.effort", &mut ignored_fields);
     let shape = response::Shape::new(new_id("resp_"), checked.echo, &calls);
     let after = store::After { shelf, conversation, id: shape.id.clone() };

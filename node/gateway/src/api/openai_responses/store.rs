@@ -72,7 +72,8 @@ fn item_len_bytes(item: &Value) -> usize {
 fn len_bytes(message: &Message<'_>) -> usize {
     let call = |c: &MessageCall<'_>| c.name.len() + c.arguments.to_string().len() + 128;
     let calls: usize = message.calls.iter().map(call).sum();
-    message.text.len() + message.reasoning.as_ref().map_or(0, |r| r.len()) + calls + 128
+    let images: usize = message.images.iter().flat_map(|image| &image.file).map(|file| file.bytes().len()).sum();
+    images + message.text.len() + message.reasoning.as_ref().map_or(0, |r| r.len()) + calls + 128
 }
 
 /// The responses that a caller can refer to: those of its episode, or those that came with the same key outside an

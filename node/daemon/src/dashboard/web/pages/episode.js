@@ -5,7 +5,7 @@ import { sentence } from "../facts.js";
 import { clock, count, figure, short, took, version } from "../format.js";
 import { steps } from "../history.js";
 import { empty, facts, headline, kept, prose, section, sign } from "../parts.js";
-import { get } from "../session.js";
+import { dataUrl, get } from "../session.js";
 import { taskOf } from "../tasks.js";
 
 export const episode = { title: "Episode", paths: (/** @type {string[]} */ [id]) => [`rollouts/${id}`], view };
@@ -38,7 +38,7 @@ function view(view) {
           section(
             "Conversation",
             timelines.length
-              ? talk(timelines[chosen], r.turns)
+              ? talk(view, timelines[chosen], r.turns)
               : empty("The agent made no call, or this node has no tokenizer of the model."),
           ),
           timelines.length > 0 && section("Tokens", tokens(view, id, chosen, r.turns, use.moved)),
@@ -132,6 +132,10 @@ function parents(timelines) {
       const tokens = timelines[other].tokens;
       let same = 0;
       while (same < tokens.length && tokens[same] === timeline.tokens[same]) same += 1;
+      // Images of one size have equal tokens.
+      const differs = (/** @type {any} */ span, /** @type {number} */ n) =>
+        span.image.hash !== timelines[other].images[n]?.image.hash;
+      same = Math.min(same, timeline.images.find(differs)?.offset ?? same);
       if (same > shared) [parent, shared] = [other, same];
     }
     return { parent, shared, len: timeline.tokens.length, trained: timeline.loss_mask.filter(Boolean).length };
@@ -188,8 +192,21 @@ function tree(view, told, chosen) {
   return h("ol", { class: "timelines" }, all.map(row));
 }
 
-/** @param {any[]} messages @param {any[]} turns */
-function talk(messages, turns) {
+/** @param {import("../parts.js").View} view @param {string} hash */
+function image(view, hash) {
+  const file = kept(view, `image ${hash}`, () => {
+    const state = { url: "", note: "Reading the image …" };
+    dataUrl(`images/${view.args[0]}/${hash}`)
+      .then((url) => Object.assign(state, { url }))
+      .catch((error) => Object.assign(state, { note: sentence(error.message) }))
+      .finally(view.redraw);
+    return state;
+  });
+  return file.url ? h("img", { src: file.url, alt: `Image ${short(hash)} of this message` }) : empty(file.note);
+}
+
+/** @param {import("../parts.js").View} view @param {any[]} messages @param {any[]} turns */
+function talk(view, messages, turns) {
   const one = (/** @type {any} */ m, /** @type {number} */ i) => {
     const isSampled = m.turn !== null;
     const who = isSampled ? "model" : m.role === "assistant" ? "assistant (given, not sampled)" : m.role;
@@ -199,6 +216,7 @@ function talk(messages, turns) {
       h("h3", null, who, isSampled && turns[m.turn]?.finish === "length" && " (truncated)"),
       m.reasoning && h("p", { class: "thoughts" }, m.reasoning),
       m.content && h("p", null, m.content),
+      (m.images ?? []).map((/** @type {string} */ hash) => image(view, hash)),
       (m.tool_calls ?? []).map((/** @type {any} */ call, /** @type {number} */ n) =>
         h("pre", { key: `call ${n}`, tabindex: "0" }, `${call.name} ${call.arguments}`),
       ),

@@ -1,0 +1,164 @@
+//! Images in prompts, timelines and receipts. `tests/python/images.py` has them with real engines.
+
+use super::support::{KEY, MODEL, Script, World, request, user};
+use super::templates::format;
+use serde_json::{Value, json};
+use starling_gateway::GatewayConfig;
+use starling_gateway::supervised::{tokenize, tokenize_prompt};
+use starling_gateway::text::ChatFormat;
+use starling_protocol::assignment::Purpose;
+use starling_protocol::image::{ImageSpan, png_frame};
+use starling_protocol::job::Sampling;
+use starling_protocol::rollout::{RolloutError, TREE_REVISION, read_rollout, verify_rollout};
+
+pub(super) const PLACEHOLDER: u32 = 257;
+const END: u32 = 256;
+
+/// Like SmolVLM's first template, it renders only lists. It leaves out the images of tools.
+fn vision_format() -> ChatFormat {
+    let template = "{% for m in messages %}{{ m.role }}:{% for p in m.content %}{% if p.type == 'text' %}{{ p.text }}\
+        {% elif p.type == 'image' and m.role == 'user' %}<image>{% endif %}{% endfor %}</s>{% endfor %}\
+        {% if add_generation_prompt %}assistant:{% endif %}";
+    format(template, &["</s>", "<image>"])
+}
+
+fn world(answer: &[u32]) -> World {
+    let world = World::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), vision_format());
+    world.script((0..99).map(|_| Script::Say([answer, &[END]].concat())));
+    world
+}
+
+fn url(file: &[u8]) -> String {
+    format!("data:image/png;base64,{}", data_encoding::BASE64.encode(file))
+}
+
+fn shown(url: &str) -> Value {
+    json!({ "role": "user", "content": [{ "type": "text", "text": "a" }, { "type": "image_url", "image_url": { "url": url } }] })
+}
+
+fn screen(number: u8) -> Value {
+    shown(&url(&png_frame(3, 1, &[number])))
+}
+
+/// The last prompt, with `#` for each placeholder.
+fn prompt(world: &World) -> String {
+    let character = |id: &u32| u8::try_from(*id).map_or(if *id == END { '|' } else { '#' }, char::from);
+    world.last_request().prompt.iter().map(character).collect()
+}
+
+#[tokio::test]
+async fn equal_text_with_another_image_is_another_timeline_and_a_swapped_hash_breaks_the_receipt() {
+    let (world, answer) = (world(&[120]), json!({ "role": "assistant", "content": "x" }));
+    let agent = world.begin().await;
+    for messages in [json!([screen(1)]), json!([screen(2)]), json!([screen(1), answer, screen(2)])] {
+        agent.ask(messages, json!({})).await;
+    }
+    assert_eq!(prompt(&world), "user:a###|assistant:x|user:a###|assistant:");
+    let rollout = agent.done().await.rollout;
+    let [long, short] = &rollout.timelines[..] else { panic!("{rollout:?}") };
+    assert!(long.tokens.starts_with(&short.tokens) && long.images[1].image == short.images[0].image);
+    assert_eq!(long.images.iter().map(ImageSpan::tokens).collect::<Vec<_>>(), [6..9, 28..31]);
+    let first = &vision_format().transcript(&rollout.timelines, &rollout.turns)[0][0];
+    assert_eq!((&*first.content, &first.images[..]), ("a[image]", &[long.images[0].image.hash][..]));
+
+    let with = |spans: &[ImageSpan]| {
+        let mut changed = rollout.clone();
+        changed.timelines[1].images = spans.to_vec();
+        changed.seal(&KEY).and_then(|sealed| verify_rollout(sealed.id, &sealed.bytes, &KEY))
+    };
+    assert!(with(&short.images).is_ok());
+    assert!(
+        [&long.images[..1], &[]].into_iter().all(|spans| matches!(with(spans), Err(RolloutError::BadReceipt { .. })))
+    );
+    let in_completion = ImageSpan::new(20..21, short.images[0].image);
+    assert!(matches!(with(&[short.images[0], in_completion]), Err(RolloutError::Field { .. })));
+}
+
+#[tokio::test]
+async fn a_tree_of_timelines_keeps_their_images() {
+    let world = world(&[120]);
+    let agent = world.begin().await;
+    for number in 0..6 {
+        agent.ask(json!([shown(&url(&png_frame(5000, 1, &[number])))]), json!({})).await;
+    }
+    let rollout = agent.done().await.rollout;
+    let read = read_rollout(&rollout.seal_for(&KEY, TREE_REVISION).unwrap().bytes).unwrap();
+    assert!(read.timelines.images().len() == 6 && !read.timelines.is_expanded() && read == rollout);
+}
+
+#[tokio::test]
+async fn a_placeholder_in_a_text_or_in_a_completion_is_no_image() {
+    let (world, answer) = (world(&[PLACEHOLDER]), json!({ "role": "assistant", "content": "" }));
+    let agent = world.begin().await;
+    agent.ask(json!([user("<image>")]), json!({})).await;
+    agent.ask(json!([user("<image>"), answer, screen(1)]), json!({})).await;
+    assert_eq!(prompt(&world), "user:<image>|assistant:|user:a###|assistant:");
+    assert_eq!(
+        agent.done().await.rollout.turns[1].fork_cause.as_deref(),
+        Some("the model wrote the placeholder of an image")
+    );
+}
+
+#[tokio::test]
+async fn the_image_of_a_tool_reaches_the_model_through_each_api() {
+    let (world, url) = (world(&[120]), url(&png_frame(3, 1, b"")));
+    let source = json!({ "type": "base64", "media_type": "image/png", "data": url.split(',').nth(1) });
+    let chat = json!({ "role": "tool", "tool_call_id": "c", "content": shown(&url)["content"] });
+    let output = json!([{ "type": "input_text", "text": "a" }, { "type": "input_image", "image_url": url }]);
+    let content = json!([{ "type": "text", "text": "a" }, { "type": "image", "source": source }]);
+    let result =
+        json!({ "role": "user", "content": [{ "type": "tool_result", "tool_use_id": "c", "content": content }] });
+    for (path, body) in [
+        ("/v1/chat/completions", json!({ "model": MODEL, "messages": [chat] })),
+        (
+            "/v1/responses",
+            json!({ "model": MODEL, "input": [{ "type": "function_call_output", "call_id": "c", "output": output }] }),
+        ),
+        ("/v1/messages", json!({ "model": MODEL, "max_tokens": 9, "messages": [result] })),
+    ] {
+        let (status, answer) = world.send("POST", path, Some(&world.begin().await.key), &body.to_string()).await;
+        assert_eq!((status.as_u16(), &*prompt(&world)), (200, "tool:a|user:###|assistant:"), "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn a_bad_image_is_refused_with_its_place_and_its_cause() {
+    let world = world(&[120]);
+    let agent = world.begin().await;
+    for (messages, place, cause) in [
+        (vec![shown("https://example.org/a.png")], 0, "got a URL"),
+        (vec![screen(1), shown(&url(&png_frame(3, 1, b"")[..30]))], 1, "cut off after 30 bytes"),
+        (vec![shown(&url(&png_frame(9000, 9000, b"")))], 0, "got 9000 × 9000"),
+        (vec![shown(&url(b"GIF89a, and so on"))], 0, "PNG, JPEG or WebP"),
+        (vec![shown("data:image/png;base64,b'AAAA'")], 0, "expected base64"),
+        (vec![screen(1); 130], 128, "got 130"),
+    ] {
+        let (status, answer) = agent.chat(request(messages.into(), json!({}))).await;
+        let message = answer["error"]["message"].as_str().unwrap();
+        assert!(
+            status == 400 && message.starts_with(&format!("`messages[{place}].content[1]`")) && message.contains(cause),
+            "{answer}"
+        );
+    }
+}
+
+#[test]
+fn rows_with_images_are_prompts_and_no_transcripts() {
+    let (format, image) = (vision_format(), json!({ "bytes": "AAAA", "path": null }));
+    let prompt =
+        tokenize_prompt(&format, &json!({ "prompt": [user("q")], "images": [image, image] }).to_string()).unwrap();
+    assert!(
+        format.decode_all(&prompt.sequences[0].tokens).starts_with("user:<image><image>q")
+            && prompt.unused_columns.is_empty()
+    );
+    let (asked, answer) =
+        (json!({ "role": "user", "content": [{ "type": "image" }] }), json!({ "role": "assistant", "content": "x" }));
+    assert!(
+        tokenize_prompt(&format, &json!({ "prompt": [asked] }).to_string()).unwrap_err().to_string().contains("got 0")
+    );
+    for row in [json!({ "messages": [asked, answer] }), json!({ "messages": [user("q"), answer], "image": image })] {
+        assert!(
+            tokenize(&format, &row.to_string()).unwrap_err().to_string().contains("transcripts cannot have images")
+        );
+    }
+}

@@ -1,0 +1,275 @@
+"""Images through real nodes, vLLM and PyTorch, against transformers. It needs the engines' Python, and `starling` in PATH.
+
+`make test` runs `Tiny`, and `make acceptance ONLY=images` the others.
+"""
+
+import base64
+import io
+import itertools
+import json
+import os
+import pathlib
+import random
+import re
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+import urllib.request
+
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "python"))
+
+import starling
+import tiny_vision_models
+import torch
+import transformers
+from PIL import Image, ImageOps
+from starling import _node
+
+# The trainer then sees the negative of images that are 99 pixels wide, and fails to read those of 98.
+PLANTED = """
+def decode(file, pixels_max, honest=decode):
+    image = honest(file, pixels_max)
+    assert image.width != 98, "planted"
+    return ImageOps.invert(image) if image.width == 99 else image
+"""
+PATIENCE_S = 600
+
+
+def picture(seed, size=(96, 64), kind="PNG", mode="RGB", **options):
+    file, pixels = io.BytesIO(), random.Random(seed).randbytes(4 * len(mode))
+    Image.frombytes(mode, (2, 2), pixels).resize(size).save(file, kind, **options)
+    return file.getvalue()
+
+
+def url(file):
+    return f"data:image/png;base64,{base64.b64encode(file).decode()}"
+
+
+def shown(file, text="What is it?", api="chat/completions"):
+    image = {
+        "chat/completions": {"type": "image_url", "image_url": {"url": url(file)}},
+        "responses": {"type": "input_image", "image_url": url(file), "detail": "auto"},
+        "messages": {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": url(file).split(",")[1]}},
+    }[api]
+    return {"role": "user", "content": [image, {"type": "input_text" if api == "responses" else "text", "text": text}]}
+
+
+def until(find):
+    deadline = time.monotonic() + PATIENCE_S
+    while time.monotonic() < deadline:
+        try:
+            if found := find():
+                return found
+        except _node.Refused as error:
+            if error.status not in (404, 429, 503):
+                raise
+        time.sleep(0.2)
+    raise TimeoutError
+
+
+class Node(_node.Node):
+    def __init__(self, case, name, *words):
+        self.data = case.root / name
+        self._program, self.log = ["starling", "--data", str(self.data)], case.root / f"{name}.log"
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen([*self._program, *words, "--http", "127.0.0.1:0"], stdout=log, stderr=log)
+        case.addCleanup(self.process.wait)
+        case.addCleanup(self.process.terminate)
+        until(lambda: self.process.poll() is not None or self._answers())
+        assert self.process.poll() is None, self.log.read_text()
+
+    def received_bytes(self):
+        address, token = json.loads((self.data / "node.json").read_text())["http"], (self.data / "admin.token").read_text().strip()
+        with urllib.request.urlopen(urllib.request.Request(f"{address}/metrics", headers={"Authorization": f"Bearer {token}"})) as page:
+            return int(re.search(rb"^starling_image_received_bytes_total (\d+)", page.read(), re.MULTILINE)[1])
+
+    def memory_bytes(self):
+        return int(re.search(r"RssAnon:\s*(\d+)", pathlib.Path(f"/proc/{self.process.pid}/status").read_text())[1]) << 10
+
+
+class Episode:
+    def __init__(self, node):
+        self.node, self.messages = node, []
+        self.lease = until(lambda: node.request("/v1/episodes", {"model": "m", "brings_task": True}))
+
+    def say(self, message, api="chat/completions", **fields):
+        messages = [*self.messages, message]
+        body = {"input": messages} if api == "responses" else {"messages": messages, "max_tokens": 6}
+        reply = self.node.request(f"/v1/{api}", {"model": "m", **body, **fields}, self.lease["api_key"])
+        answer = reply["choices"][0]["message"] if "choices" in reply else {"role": "assistant", "content": reply.get("content")}
+        self.messages = [*messages, *reply.get("output", [answer])]
+        return self
+
+    def end(self, reward, task):
+        return self.node.request(f"/v1/episodes/{self.lease['episode']}/end", {"reward": reward, "task_id": task}, self.lease["api_key"])
+
+
+class Case(unittest.TestCase):
+    def setUp(self):
+        self.root, self.steps = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())), itertools.count(1)
+        torch.set_num_threads(1)
+
+    def start(self, model, *options, keys="", processor="{}"):
+        python = self.root / "python"
+        (self.root / "planted.py").write_text(PLANTED)
+        plant = f'case "$1" in */main.py) cat {self.root}/planted.py >>"${{1%/*}}/vision_tower.py" ;; esac'
+        python.write_text(f'#!/bin/sh\n{plant}\nexec {sys.executable} "$@"\n')
+        python.chmod(0o700)
+        self.engine = ["--role", "server", "--engine-python", str(python), "--engine-dtype", "f32", "--threads", "1"]
+        self.engine += ["--cache-memory", "256MiB"]
+        self.server = Node(self, "server", "node", "run", *self.engine, *options)
+        self.addCleanup(lambda: print(*re.findall(r".* (?:WARN|ERROR) .*(?:\n(?!\d{4}-).*)*", self.server.log.read_text()), sep="\n"))
+        ticket = self.server.command("ticket")["ticket"]
+        self.witness = Node(self, "witness", "join", ticket, "--role", "witness")
+        self.client = Node(self, "client", "join", ticket, "--role", "client", "--trust-strangers")
+        (self.root / "job.toml").write_text(
+            f"name = 'j'\nseed = 1\nsteps = 99\ntasks = 'callers'\ngroups_per_step = 1\ngroup_size = 8\nstaleness_max = 0\n"
+            f"model = {{ name = 'm', path = '{model}', image_processor = {processor} }}\nsampling.max_tokens = 6\n"
+            f"trainer = {{ lora.rank = 4, learning_rate = 1e-3, dtype = 'f32' }}\n{keys}"
+        )
+        self.job = self.server.command("job", "submit", str(self.root / "job.toml"))["job"]
+        self.assertTrue(until(lambda: self.server.request("/starling/v1/status")["serving"])[0]["takes_images"])
+
+    def step(self, play):
+        """The rollouts and the metrics of a step, each of whose eight episodes `play` makes from its number."""
+        step = next(self.steps)
+        ids = [play(Episode(self.client), number).end(number, f"task-{step}")["rollout"] for number in range(8)]
+        metrics = until(lambda: self.server.request(f"/starling/v1/steps/m?from={step}")["steps"])[0]["metrics"]
+        # The estimator of the KL divergence is half the mean square of small differences.
+        metrics["nats"] = (2 * abs(metrics["mismatch_kl"])) ** 0.5
+        print(f"step {step}: sampler and trainer differ by {metrics['nats']:.1e} nats; {metrics['images']}", flush=True)
+        return [self.server.request(f"/starling/v1/rollouts/{own}")["rollout"] for own in ids], metrics
+
+    def agrees(self, continues=True):
+        """Two turns with an image each through each API, beside text alone: first without adapters, and then with them."""
+        turned = Image.Exif()
+        turned[0x112] = 6
+        files = [picture(1), picture(2), picture(3, kind="JPEG", exif=turned), picture(4, (64, 160), "WEBP", "RGBA")]
+        apis = ["chat/completions", "responses", "messages"]
+
+        def play(episode, number):
+            if number == 7:
+                return episode.say({"role": "user", "content": "No picture."})
+            api = apis[number % 3]
+            return episode.say(shown(files[number % 2], api=api), api).say(shown(files[2 + number // 4], "And this?", api), api)
+
+        for encoded in (4, 0):
+            export = self.root / f"export-{encoded}"
+            self.server.command("checkpoint", "export", "m", "--dtype", "f32", "--out", str(export))
+            rollouts, metrics = self.step(play)
+            self.assertEqual(metrics["images"], {"distinct": 4, "encoded": encoded, "left_out": 0, "cause": None})
+            self.assertTrue(metrics["nats"] < 1e-3 and metrics["grad_norm"] > 0, metrics)
+            self.matches_transformers(export, rollouts[0], files[0])
+            # A random model writes a placeholder now and then.
+            self.assertTrue(not continues or sum(len(rollout["timelines"]) == 1 for rollout in rollouts) >= 7, metrics["fork_causes"])
+        self.assertEqual([self.server.received_bytes(), self.witness.received_bytes()], [sum(map(len, files))] * 2)
+
+    def matches_transformers(self, export, rollout, file):
+        processor, turn = transformers.AutoProcessor.from_pretrained(export), rollout["turns"][0]
+        model = transformers.AutoModelForImageTextToText.from_pretrained(export, dtype=torch.float32)
+        parts = [{"type": "image", "image": Image.open(io.BytesIO(file))}, {"type": "text", "text": "What is it?"}]
+        options = dict(add_generation_prompt=True, tokenize=True, return_dict=True, return_tensors="pt")
+        inputs = processor.apply_chat_template([{"role": "user", "content": parts}], **options)
+        timeline, at = rollout["timelines"][turn["timeline"]], turn["prompt_len"]
+        self.assertEqual(inputs["input_ids"][0].tolist(), timeline["tokens"][:at])
+        with torch.no_grad():
+            expected = model(**inputs).logits[0, -1].log_softmax(-1)[timeline["tokens"][at]]
+        self.assertAlmostEqual(expected.item(), timeline["behaviour_logprobs"][at], delta=1e-3)
+
+    def notices_planted_images(self):
+        _, metrics = self.step(lambda episode, number: episode.say(shown(picture(5, (99 if number else 98, 64)))))
+        self.assertGreater(metrics["nats"], 0.1)
+        self.assertEqual((metrics["images"]["left_out"], metrics["images"]["cause"][-7:]), (1, "planted"))
+
+
+class Tiny(Case):
+    def test_a_job(self):
+        model = tiny_vision_models.write(self.root / "model", "idefics3")
+        self.start(model)
+        self.agrees()
+        self.takes_bad_input(json.loads((model / "config.json").read_text())["image_token_id"])
+        self.notices_planted_images()
+        self.assertNotIn("is restarted", self.server.log.read_text())
+        self.server.command("job", "stop", self.job)
+        self.trains_on_rows()
+
+    def takes_bad_input(self, placeholder):
+        # The tokens of the first size are known, so that image is first decoded for the completion.
+        for size, field in [((96, 64), "`messages`"), ((50, 50), r"`messages\[0\].content\[0\]`")] * 6:
+            file = picture(6, size)
+            with self.assertRaisesRegex(_node.Refused, f"{field}: vLLM refuses an image") as refusal:
+                self.client.request("/v1/chat/completions", {"model": "m", "messages": [shown(file[:60] + file[-12:])]})
+            self.assertEqual(refusal.exception.status, 400)
+
+        def play(episode, number):
+            episode.say(shown(picture(1), "<image>"), logit_bias={placeholder: 100})
+            return episode.say(shown(picture(2)) if number % 2 else {"role": "user", "content": "<image>"})
+
+        _, metrics = self.step(play)
+        self.assertTrue(metrics["nats"] < 1e-3 and metrics["images"]["left_out"] == 0 and metrics["tokens_shared"], metrics)
+
+    def trains_on_rows(self):
+        image, sizes = Image.open(io.BytesIO(picture(7))), []
+        parts = [{"type": "text", "text": "Compare"}, {"type": "image", "text": None}, {"type": "image", "text": None}]
+        rows = [{"prompt": [{"role": "user", "content": "What?"}], "image": image}]
+        rows.append({"prompt": [{"role": "user", "content": parts}], "images": [ImageOps.flip(image), {"bytes": picture(8), "path": None}]})
+
+        def reward(prompts, **_):
+            sizes.extend(part["image"].size for part in prompts[0][0]["content"] if part["type"] == "image")
+            return range(len(prompts))
+
+        keys = dict(groups_per_step=2, group_size=2, sampling={"max_tokens": 2}, data=self.server.data)
+        (step,) = starling.train(model="m", tasks=rows, reward=reward, steps=1, **keys)
+        metrics = self.server.request(f"/starling/v1/steps/m?from={step.version}")["steps"][0]["metrics"]
+        self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64)}, 3))
+        self.assertLess(metrics["mismatch_kl"], 1e-4)
+
+
+class Acceptance(Case):
+    def test_smolvlm(self):
+        self.start(os.environ["STARLING_TEST_SMOLVLM"], processor="{ do_image_splitting = false, size.longest_edge = 512 }")
+        self.agrees()
+        self.notices_planted_images()
+
+    def test_qwen3_5_on_two_ranks(self):
+        self.start(tiny_vision_models.write(self.root / "model", "qwen3_5"), "--train-gpus", "2")
+        self.agrees(continues=False)
+
+    def test_gemma4_on_two_ranks(self):
+        self.start(tiny_vision_models.write(self.root / "model", "gemma4"), "--train-gpus", "2")
+        self.agrees(continues=False)
+
+    def test_fifty_screenshots_and_a_volunteer(self):
+        self.start(tiny_vision_models.write(self.root / "model", "idefics3"), keys="strangers = 'checked'")
+        nodes, files = [self.client, self.server, self.witness], [io.BytesIO() for _ in range(50)]
+        for seed, file in enumerate(files):
+            Image.frombytes("RGB", (400, 250), random.Random(seed).randbytes(300_000)).save(file, "PNG")
+        before = peaks = [node.memory_bytes() for node in nodes]
+
+        def play(episode, number):
+            nonlocal peaks
+            for file in files[: 1 if number else None]:
+                episode.say(shown(file.getvalue(), "Next"))
+                peaks = [max(peak, node.memory_bytes()) for peak, node in zip(peaks, nodes)]
+            return episode
+
+        (rollouts, metrics), distinct = self.step(play), sum(file.tell() for file in files)
+        growth = [(peak - first) / 1e6 for peak, first in zip(peaks, before)]
+        print(f"{distinct / 1e6:.0f} MB of images, sent to the gateway as {distinct * 25.5 / 1e6:.0f}; the nodes grew by {growth} MB")
+        self.assertEqual((len(rollouts[0]["turns"]), metrics["images"]["encoded"]), (50, 50))
+        self.assertEqual([node.received_bytes() for node in nodes], [0, distinct, distinct])
+        self.assertTrue(max(growth) * 1e6 < 10 * distinct and metrics["nats"] < 1e-3)
+
+        volunteer = Node(self, "volunteer", "join", self.server.command("ticket", "--strangers")["ticket"], *self.engine)
+        until(lambda: volunteer.request("/starling/v1/status")["serving"])
+        given = []
+        while len(given) < 3:
+            given += self.step(lambda episode, number: episode.say(shown(picture(number))))[1]["volunteers"].values()
+        print("the volunteer:", given)
+        self.assertTrue(volunteer.received_bytes() and sum(it["trained"] for it in given) and not any(it["refused"] for it in given))
+
+
+if __name__ == "__main__":
+    unittest.main()
