@@ -69,7 +69,13 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
         committed[steps - 1].metrics.engines
     );
     ensure!(tokens.trained > 0 && 50 * tokens.refused <= tokens.given);
-    ensure!(agents["aborted"] == serde_json::json!({}) && agents["last_failure"].is_null(), "{agents}");
+    // The later run of a hedged episode is revoked, or its end is refused.
+    let is_outrun = |cause: &String| ["revoked", "end_refused"].contains(&cause.as_str());
+    ensure!(
+        agents["aborted"].as_object().is_some_and(|causes| causes.keys().all(is_outrun))
+            && agents["last_failure"].is_null(),
+        "{agents}"
+    );
     mesh.passed();
     Ok(())
 }
@@ -87,7 +93,8 @@ async fn a_volunteer_on_llama_cpp_loses_no_episode_with_its_worker() -> anyhow::
 async fn smollm2_trains_with_a_pytorch_leader() -> anyhow::Result<()> {
     let (model, python) = (std::env::var("STARLING_TEST_SMOLLM2_360M")?, std::env::var("STARLING_TEST_PYTHON_ENGINE")?);
     let (leader, keys) = (
-        &["--engine-python", &python],
+        // Most CPUs emulate bf16, at a fraction of the speed.
+        &["--engine-python", &python, "--engine-dtype", "f32"],
         "groups_per_step = 3\ngroup_size = 8\nsampling.max_tokens = 12\nstaleness_max = 1",
     );
     trains(Run {

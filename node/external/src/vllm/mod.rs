@@ -162,7 +162,12 @@ impl VllmSampler {
     /// # Errors
     /// [`SamplerError`]; no process is left.
     pub fn start(options: SamplerOptions, weights: &SamplerWeights, version: u64) -> Result<Self, SamplerError> {
-        Self::start_with(options, SamplerTimeouts::default(), weights, version)
+        let mut timeouts = SamplerTimeouts::default();
+        if options.placement.devices.is_cpu() {
+            // One forward pass over a batch of prompts or images can take a CPU minutes.
+            timeouts.stall *= 10;
+        }
+        Self::start_with(options, timeouts, weights, version)
     }
 
     /// [`VllmSampler::start`] with other timeouts.
