@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -104,6 +104,15 @@ with_small_models() {
 }
 int4() { with_small_models ignored_anywhere int4 --test-threads=1; }
 int4_recipes() { scripts/fetch_models.sh "$target/models" qwen3 llama3 gemma3 && with_small_models python3 tests/python/int4_recipes.py; }
+with_smolvlm() {
+  scripts/fetch_models.sh "$target/models" SmolVLM-256M-Instruct && trl_templates "$target/trl" || return
+  STARLING_TEST_SMOLVLM="$target/models/SmolVLM-256M-Instruct" PATH="$target/release:$PATH" "$(scripts/engine_cpu.sh)" tests/python/images.py "$@"
+}
+images() { with_smolvlm Acceptance; }
+browser() {
+  environment "$target/venv-playwright" tests/python/requirements-playwright.txt &&
+    STARLING_TEST_PYTHON_PLAYWRIGHT="$target/venv-playwright/bin/python" with_smolvlm Browser
+}
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
 large_tasks() { ignored large_tasks; }

@@ -4,6 +4,7 @@
 #   SmolLM2-135M-Instruct  the Hugging Face folder of a small model to begin with, Apache-2.0
 #   SmolLM2-360M-Instruct  its larger sibling, on which the memory of several ranks is measured; only if it is named
 #   smollm2                the same model in 4 bits, smollm2.gguf, with which tests read a GGUF file that others made
+#   SmolVLM-256M-Instruct  a vision-language model, Apache-2.0; only if it is named
 #   qwen3, llama3          tokenizers for tests: folders with tokenizer.json and tokenizer_config.json
 #   gemma3                 the same, of the kind that Gemma 4 has; only if it is named
 set -euo pipefail
@@ -34,8 +35,8 @@ arrived() {
   echo "done: $dir/$1, $(du -sm "$dir/$1" | cut -f 1) MiB"
 }
 
-# NAME SIZE REVISION HASH_OF_THE_WEIGHTS
-smollm2_folder() {
+# NAME SIZE REVISION HASH_OF_THE_WEIGHTS [HASH_OF_THE_TOKENIZER]
+hub_folder() {
   local name=$1
   missing "$name" "HuggingFaceTB/$name from huggingface.co, $2" || return 0
   local hf=hf
@@ -44,9 +45,9 @@ smollm2_folder() {
     "$parts/venv/bin/pip" install --quiet --disable-pip-version-check huggingface_hub==2.8.0
     hf="$parts/venv/bin/hf"
   fi
-  "$hf" download "HuggingFaceTB/$name" --revision "$3" --local-dir "$parts/$name" > /dev/null
+  "$hf" download "HuggingFaceTB/$name" --revision "$3" --exclude 'onnx/*' --local-dir "$parts/$name" > /dev/null
   check "$parts/$name/model.safetensors" "$4"
-  check "$parts/$name/tokenizer.json" 9ca9acddb6525a194ec8ac7a87f24fbba7232a9a15ffa1af0c1224fcd888e47c
+  check "$parts/$name/tokenizer.json" "${5:-9ca9acddb6525a194ec8ac7a87f24fbba7232a9a15ffa1af0c1224fcd888e47c}"
   rm -rf "$parts/$name/.cache"
   arrived "$name" "$parts/$name"
 }
@@ -77,12 +78,16 @@ mkdir -p "$parts"
 for what in "$@"; do
   case "$what" in
     SmolLM2-135M-Instruct)
-      smollm2_folder SmolLM2-135M-Instruct "272 MB" 12fd25f77366fa6b3b4b768ec3050bf629380bac \
+      hub_folder SmolLM2-135M-Instruct "272 MB" 12fd25f77366fa6b3b4b768ec3050bf629380bac \
         5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c
       ;;
     SmolLM2-360M-Instruct)
-      smollm2_folder SmolLM2-360M-Instruct "727 MB" a10cc1512eabd3dde888204e902eca88bddb4951 \
+      hub_folder SmolLM2-360M-Instruct "727 MB" a10cc1512eabd3dde888204e902eca88bddb4951 \
         e6bffe7435d7ddc10fd3b9a9efd429dafbacb1cb17015fb5562664e7532bf86e
+      ;;
+    SmolVLM-256M-Instruct)
+      hub_folder SmolVLM-256M-Instruct "518 MB" d039ab0d4b9311b617e8ffec1d06c8464364aeb3 \
+        74dea5904032e5ae99a2e0eef5179e6ac0f1dedc3ab0c7c2a5d4d387c843203e 5ece781dc8d2b2f3e2f289ca0ae50b17cfc27dd27bfe7971bb8241e0b964331a
       ;;
     smollm2) smollm2_gguf ;;
     qwen3) tokenizer qwen3 c2b155e0a992e33b950ff75fd5d8b1e2a19f65da5d4cfc03897fe54eecd42da4 ;;

@@ -85,7 +85,7 @@ def decoded(value: Any) -> Any:
     if not _is_image(value):
         return {key: decoded(item) for key, item in value.items()} if isinstance(value, dict) else value
     try:
-        from PIL import Image
+        from PIL import Image  # type: ignore[import-not-found]
 
         return Image.open(io.BytesIO(base64.b64decode(value["bytes"])))
     except (ImportError, OSError, ValueError):

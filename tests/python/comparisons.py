@@ -20,8 +20,10 @@ import tokenizers
 import torch
 import transformers as hf
 import trl
+from PIL import Image
 from scores import trained
 from sources import BASE_MODEL, write
+from starling import _images
 
 ON_CPU = {"use_cpu": True, "bf16": False, "report_to": []}
 datasets.disable_progress_bars()
@@ -109,6 +111,21 @@ class Datasets(Case):
             with self.subTest(list(files)):
                 folder = write(self.out / f"layout{number}", files)
                 self.assertEqual(list(datasets.load_dataset(str(folder), subset, split=split)["prompt"]), expected)
+
+    def test_an_image_column_gives_the_prompts_of_trl(self):
+        images = [Image.new("RGB", (3, 2), colour) for colour in ("red", "blue")]
+        parts = [{"type": "image"}, {"type": "text", "text": "or"}, {"type": "image"}]
+
+        def shown(prompt):
+            return [part["image"].tobytes() if part["type"] == "image" else part["text"] for part in prompt[0]["content"]]
+
+        for content, column in [("Which?", {"images": images}), ("What?", {"image": images[0]}), (parts, {"images": images})]:
+            rows = datasets.Dataset.from_list([{"prompt": [{"role": "user", "content": content}], **column}])
+            expected = trl.prepare_multimodal_messages(rows[0]["prompt"], column.get("images", images[:1]))
+            rows.to_parquet(self.out / "images.parquet")
+            for source in (rows, self.out / "images.parquet"):
+                (task,) = self.arriving(source, 1)
+                self.assertEqual(shown(_images.decoded(_images.placed(task["prompt"], _images.of_task(task)))), shown(expected))
 
     def test_generated_arrow_values_arrive_as_they_are(self):
         self.out.mkdir()

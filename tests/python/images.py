@@ -1,9 +1,10 @@
 """Images through real nodes, vLLM and PyTorch, against transformers. It needs the engines' Python, and `starling` in PATH.
 
-`make test` runs `Tiny`, and `make acceptance ONLY=images` the others.
+`make test` runs `Tiny`, and `make acceptance ONLY="images browser"` the others.
 """
 
 import base64
+import collections
 import io
 import itertools
 import json
@@ -20,6 +21,7 @@ import urllib.request
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "python"))
 
+import agentjet_client
 import starling
 import tiny_vision_models
 import torch
@@ -27,12 +29,20 @@ import transformers
 from PIL import Image, ImageOps
 from starling import _node
 
-# The trainer then sees the negative of images that are 99 pixels wide, and fails to read those of 98.
+# The trainer then sees the negative of images that are 99 pixels wide, fails to read those of 98, and logs its log-probabilities.
 PLANTED = """
 def decode(file, pixels_max, honest=decode):
     image = honest(file, pixels_max)
     assert image.width != 98, "planted"
     return ImageOps.invert(image) if image.width == 99 else image
+
+def forward(self, batch, *options, honest=LanguageModel.forward):
+    rows = honest(self, batch, *options)
+    with tempfile.NamedTemporaryFile("w", suffix=".logprobs", dir="ROOT", delete=False) as log:
+        print([batch.targets.tolist(), rows[:, 0].tolist()], file=log)
+    return rows
+
+LanguageModel.forward = forward
 """
 PATIENCE_S = 600
 
@@ -113,8 +123,9 @@ class Case(unittest.TestCase):
 
     def start(self, model, *options, keys="", processor="{}"):
         python = self.root / "python"
-        (self.root / "planted.py").write_text(PLANTED)
-        plant = f'case "$1" in */main.py) cat {self.root}/planted.py >>"${{1%/*}}/vision_tower.py" ;; esac'
+        (self.root / "planted.py").write_text(PLANTED.replace("ROOT", str(self.root)))
+        file = '"${1%/*}/vision_tower.py"'
+        plant = f'case "$1" in */main.py) grep -q planted {file} || cat {self.root}/planted.py >>{file} ;; esac'
         python.write_text(f'#!/bin/sh\n{plant}\nexec {sys.executable} "$@"\n')
         python.chmod(0o700)
         self.engine = ["--role", "server", "--engine-python", str(python), "--engine-dtype", "f32", "--threads", "1"]
@@ -137,10 +148,21 @@ class Case(unittest.TestCase):
         step = next(self.steps)
         ids = [play(Episode(self.client), number).end(number, f"task-{step}")["rollout"] for number in range(8)]
         metrics = until(lambda: self.server.request(f"/starling/v1/steps/m?from={step}")["steps"])[0]["metrics"]
-        # The estimator of the KL divergence is half the mean square of small differences.
-        metrics["nats"] = (2 * abs(metrics["mismatch_kl"])) ** 0.5
-        print(f"step {step}: sampler and trainer differ by {metrics['nats']:.1e} nats; {metrics['images']}", flush=True)
-        return [self.server.request(f"/starling/v1/rollouts/{own}")["rollout"] for own in ids], metrics
+        rollouts = [self.server.request(f"/starling/v1/rollouts/{own}")["rollout"] for own in ids]
+        differences = self.differences(rollouts[metrics["images"]["left_out"] :])
+        metrics.update(nats=max(differences), mean_nats=sum(differences) / len(differences))
+        print("sampler and trainer differ by {mean_nats:.1e} nats, at most {nats:.1e}; {images}".format(**metrics), flush=True)
+        return rollouts, metrics
+
+    def differences(self, rollouts):
+        """For each sampled token, the distance to the nearest log-probability that the trainer gave this token in the step."""
+        trained = collections.defaultdict(list)
+        for log in self.root.glob("*.logprobs"):
+            for token, logprob in zip(*json.loads(log.read_text())):
+                trained[token].append(logprob)
+            log.unlink()
+        columns = (zip(it["tokens"], it["behaviour_logprobs"], it["loss_mask"]) for rollout in rollouts for it in rollout["timelines"])
+        return [min(abs(own - other) for other in trained[token]) for token, own, is_sampled in itertools.chain(*columns) if is_sampled]
 
     def agrees(self, continues=True):
         """Two turns with an image each through each API, beside text alone: first without adapters, and then with them."""
@@ -179,8 +201,12 @@ class Case(unittest.TestCase):
         self.assertAlmostEqual(expected.item(), timeline["behaviour_logprobs"][at], delta=1e-3)
 
     def notices_planted_images(self):
-        _, metrics = self.step(lambda episode, number: episode.say(shown(picture(5, (99 if number else 98, 64)))))
-        self.assertGreater(metrics["nats"], 0.1)
+        def play(episode, number):
+            Image.new("RGB", (99 if number else 98, 64), "red").save(file := io.BytesIO(), "PNG")
+            return episode.say(shown(file.getvalue(), "Which colour is this?"))
+
+        _, metrics = self.step(play)
+        self.assertGreater(metrics["mean_nats"], 0.1)
         self.assertEqual((metrics["images"]["left_out"], metrics["images"]["cause"][-7:]), (1, "planted"))
 
 
@@ -194,6 +220,7 @@ class Tiny(Case):
         self.assertNotIn("is restarted", self.server.log.read_text())
         self.server.command("job", "stop", self.job)
         self.trains_on_rows()
+        self.trains_through_agentjet()
 
     def takes_bad_input(self, placeholder):
         # The tokens of the first size are known, so that image is first decoded for the completion.
@@ -226,6 +253,18 @@ class Tiny(Case):
         self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64)}, 3))
         self.assertLess(metrics["mismatch_kl"], 1e-4)
 
+    def trains_through_agentjet(self):
+        client = agentjet_client.Client(json.loads((self.server.data / "node.json").read_text())["http"])
+        settings = {"model": {"path": "m"}, "data": {"train_batch_size": 1}, "rollout": {"num_repeat": 2}, "lora": {"lora_rank": 4}}
+        client.post("sync_train_config", {"yaml_as_string": json.dumps({"ajet": settings})})
+        client.post("start_engine", {})
+        for reward in (0, 1):
+            claimed, before = client.begin(task="t"), client.step()
+            self.assertEqual(client.chat(claimed, shown(picture(9))["content"])[0], 200)
+            client.end(claimed, "t", reward)
+        until(lambda: client.step() > before)
+        self.assertEqual(self.server.request("/starling/v1/steps/m")["steps"][-1]["metrics"]["images"]["encoded"], 1)
+
 
 class Acceptance(Case):
     def test_smolvlm(self):
@@ -240,6 +279,12 @@ class Acceptance(Case):
     def test_gemma4_on_two_ranks(self):
         self.start(tiny_vision_models.write(self.root / "model", "gemma4"), "--train-gpus", "2")
         self.agrees(continues=False)
+
+    def test_an_untrusted_client(self):
+        self.start(tiny_vision_models.write(self.root / "model", "idefics3"), keys="strangers = 'trusted'")
+        self.client = Node(self, "stranger", "join", self.server.command("ticket", "--strangers")["ticket"], "--role", "client")
+        _, metrics = self.step(lambda episode, number: episode.say(shown(picture(number))))
+        self.assertTrue(metrics["images"]["encoded"] == 8 and metrics["nats"] < 1e-3)
 
     def test_fifty_screenshots_and_a_volunteer(self):
         self.start(tiny_vision_models.write(self.root / "model", "idefics3"), keys="strangers = 'checked'")
@@ -269,6 +314,18 @@ class Acceptance(Case):
             given += self.step(lambda episode, number: episode.say(shown(picture(number))))[1]["volunteers"].values()
         print("the volunteer:", given)
         self.assertTrue(volunteer.received_bytes() and sum(it["trained"] for it in given) and not any(it["refused"] for it in given))
+
+
+class Browser(Case):
+    def test_the_example_learns_from_screenshots(self):
+        repository, out = pathlib.Path(__file__).parents[2], self.root / "export"
+        words = [os.environ["STARLING_TEST_PYTHON_PLAYWRIGHT"], repository / "examples/python/browser.py", "--out", out, "--threads", "1"]
+        words += ["--model", os.environ["STARLING_TEST_SMOLVLM"], "--engine-python", sys.executable, "--engine-dtype", "f32"]
+        env = {**os.environ, "PYTHONPATH": str(repository / "python"), "STARLING_DATA": str(self.root / "node")}
+        print(said := subprocess.check_output(words, env=env, text=True))
+        self.assertEqual(transformers.AutoProcessor.from_pretrained(out).image_processor.size["longest_edge"], 512)
+        self.assertGreaterEqual(sum(map(float, re.findall(r"reward (\S+)", said)[-4:])) / 4, 0.8)
+        self.assertGreaterEqual(float(re.search(r"gain (\S+)", said)[1]), 0.2)
 
 
 if __name__ == "__main__":

@@ -37,6 +37,8 @@ def write(out, family):
     config = tiny_models.build({"idefics3": "llama", "gemma4": "gemma4_wrapped"}.get(family, family), len(tokenizer), 4096).config
     if family == "idefics3":
         vision = dict(hidden_size=64, intermediate_size=64, num_hidden_layers=1, num_attention_heads=2, image_size=64, patch_size=16)
+        # With smaller weights all tokens are nearly equally likely, whatever the image shows.
+        config.initializer_range = 0.1
         config = hf.Idefics3Config(text_config=config.to_dict(), vision_config=vision, scale_factor=2, pad_token_id=0)
         images = hf.Idefics3ImageProcessor(size={"longest_edge": 128}, max_image_size={"longest_edge": 64})
         processor = hf.Idefics3Processor(images, image_seq_len=4, **shared)
@@ -44,7 +46,7 @@ def write(out, family):
         images = hf.Qwen2VLImageProcessor(size={"shortest_edge": 64**2, "longest_edge": 160**2}, patch_size=16)
         processor = hf.Qwen3VLProcessor(images, video_processor=hf.Qwen3VLVideoProcessor(), **shared)
     else:
-        config.vision_config.position_embedding_size = 256
+        config.vision_config.update({"position_embedding_size": 256, "default_output_length": 70})
         others = {"feature_extractor": hf.Gemma4AudioFeatureExtractor(), "video_processor": hf.Gemma4VideoProcessor()}
         processor = hf.Gemma4Processor(image_processor=hf.Gemma4ImageProcessor(max_soft_tokens=70), **others, **shared)
     for name, text in named.items():

@@ -1,5 +1,7 @@
 """The operators of `vllm._cpu_ops` for attention, experts, 4-bit weights and Qwen3.5's linear attention."""
 
+import functools
+import inspect
 from typing import Any
 
 import torch
@@ -126,6 +128,22 @@ def keep_adapters_off_experts() -> None:
     FusedMoEConfig.is_lora_enabled = property(lambda _: False, lambda _, __: None)
 
 
+def allow_linear_attention_in_f32() -> None:
+    """vLLM insists on bf16 for the sake of its compiled operators."""
+    from vllm.model_executor.layers.mamba.ops.cpu import gdn_attention as module
+
+    @functools.wraps(module.cpu_gdn_attention_core)
+    def core(mixed_qkv: Tensor, b: Tensor, a: Tensor, core_attn_out: Tensor, layer_name: Any) -> None:
+        context = module.get_forward_context()
+        layer = context.no_compile_layers[module._resolve_layer_name(layer_name)]
+        if context.attn_metadata is not None:
+            module._cpu_gdn_attention_nonspec(layer, context.attn_metadata[layer.prefix], mixed_qkv, b, a, core_attn_out)
+
+    # PyTorch reads the operator's schema from the annotations.
+    core.__signature__ = inspect.signature(module.cpu_gdn_attention_core, eval_str=True)  # type: ignore[attr-defined]
+    module.cpu_gdn_attention_core = core
+
+
 def install() -> None:
     from vllm import _cpu_ops
 
@@ -143,6 +161,7 @@ def install() -> None:
     }
     vars(_cpu_ops).update(operators)
     keep_adapters_off_experts()
+    allow_linear_attention_in_f32()
     torch.ops._C.init_cpu_memory_env = lambda _nodes: None
     # With AVX-512, vLLM would choose further compiled operators.
     torch.cpu._is_avx512_bf16_supported = lambda: False

@@ -21,6 +21,8 @@ pub(crate) enum ImagePart {
 }
 
 impl ImagePart {
+    pub(crate) const ALL: [Self; 3] = [Self::Chat, Self::Responses, Self::Anthropic];
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Chat => "image_url",

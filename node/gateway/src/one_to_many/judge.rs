@@ -1,6 +1,7 @@
 //! Judges of answers to applications.
 
 use super::verdict::{asked_again, number_in};
+use crate::api::images::ImagePart;
 use crate::gateway::Gateway;
 use async_trait::async_trait;
 use serde_json::Value;
@@ -52,8 +53,8 @@ const ANSWER_TOKENS_MAX: u32 = 16;
 impl Judge for ModelJudge {
     async fn score(&self, gateway: &Gateway, answer: &Candidate<'_>) -> Result<f64, JudgeError> {
         let shown = ["messages", "input", "prompt"].iter().find_map(|field| answer.request.get(field));
-        let question =
-            format!("Request:\n{}\n\nAnswer:\n{}\n\nYour number:", shown.unwrap_or(&Value::Null), answer.text);
+        let shown = without_images(shown.unwrap_or(&Value::Null));
+        let question = format!("Request:\n{shown}\n\nAnswer:\n{}\n\nYour number:", answer.text);
         let ask = async |question: &str| {
             let asked = gateway.ask(&self.0, TASK, question, ANSWER_TOKENS_MAX).await;
             asked.map_err(|e| JudgeError::Failed(e.to_string()))
@@ -63,5 +64,31 @@ impl Judge for ModelJudge {
             message = ask(&asked_again(&question, &message, EXPECTED)).await?;
         }
         number_in(&message).map(|n| n / 10.0).ok_or(JudgeError::NoNumber(message))
+    }
+}
+
+/// The judge reads the request as text, where one image in base64 would fill its context.
+fn without_images(value: &Value) -> Value {
+    match value {
+        _ if ImagePart::ALL.iter().any(|part| value["type"] == part.name()) => "[image]".into(),
+        Value::Array(items) => items.iter().map(without_images).collect(),
+        Value::Object(fields) => fields.iter().map(|(key, field)| (key, without_images(field))).collect(),
+        other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn a_judge_gets_a_note_for_each_image() {
+        let request = |image| json!([{ "role": "user", "content": [{ "type": "text", "text": "a" }, image] }]);
+        for kind in ["image", "image_url", "input_image"] {
+            assert_eq!(
+                super::without_images(&request(json!({ "type": kind, "data": "AAAA" }))),
+                request(json!("[image]"))
+            );
+        }
     }
 }

@@ -142,6 +142,14 @@ async fn a_bad_image_is_refused_with_its_place_and_its_cause() {
     }
 }
 
+#[tokio::test]
+async fn a_job_with_a_teacher_refuses_images() {
+    let world = world(&[120]);
+    *world.node.has_teacher.lock() = true;
+    let (status, answer) = world.begin().await.chat(request(json!([screen(1)]), json!({}))).await;
+    assert!(status == 400 && answer.to_string().contains("a job with a teacher takes no images"), "{answer}");
+}
+
 #[test]
 fn rows_with_images_are_prompts_and_no_transcripts() {
     let (format, image) = (vision_format(), json!({ "bytes": "AAAA", "path": null }));

@@ -67,6 +67,7 @@ pub(crate) struct Node {
     /// Why no server scores prompts.
     pub(crate) unscored: Mutex<Option<BackendError>>,
     pub(crate) wait: Mutex<Option<String>>,
+    pub(crate) has_teacher: Mutex<bool>,
     /// Why models cannot be asked for yet that are on their way.
     pub(crate) not_yet: Mutex<Option<String>>,
     /// What its clock is ahead of the machine's.
@@ -110,7 +111,10 @@ impl Backend for Node {
         if let Some(reason) = self.wait.lock().clone() {
             return Err(ClaimError::Wait(reason));
         }
-        self.null.claim(filter).await
+        self.null
+            .claim(filter)
+            .await
+            .map(|assignment| Assignment { has_teacher: *self.has_teacher.lock(), ..assignment })
     }
     async fn group_size(&self, model: &ModelName) -> Result<usize, ClaimError> {
         if let Some(reason) = self.wait.lock().clone() {
@@ -331,6 +335,7 @@ impl World {
             seal_failures: AtomicUsize::new(0),
             unscored: Mutex::default(),
             wait: Mutex::default(),
+            has_teacher: Mutex::default(),
             not_yet: Mutex::default(),
             passed: Mutex::default(),
             message: AtomicUsize::new(0),
