@@ -248,6 +248,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, help="instead of the job's own number")
     parser.add_argument("--samples", type=int, help="episodes of held-out tasks, before and after, instead of the job's own number")
     parser.add_argument("--slots", type=int, default=4, help="episodes at once")
+    parser.add_argument("--sandbox", action="store_true", help="runs the agent in Starling's sandbox")
     parser.add_argument("--starling", help="the binary")
     parser.add_argument("--installed", type=pathlib.Path, default=HERE / ".installed", help="where packages go")
     args = parser.parse_args()
@@ -270,6 +271,7 @@ def main() -> None:
         job = pathlib.Path(data, "job.toml")
         job.write_text(job_file(folder, args.steps, args.samples))
         agent = ["--agent", f"'{python}' agent.py", "--agent-dir", str(folder), "--agent-mode", "worker", "--agent-env", "STARLING_GAMES"]
+        agent += ["--agent-sandbox", "--agent-read", str(HERE.parent / "helpers")] if args.sandbox else []
         options = ["--model", f"smollm2={os.path.abspath(args.model)}", "--slots", str(args.slots), *agent]
         say(f"{args.model} learns {args.environment} on this machine; the log is {out / 'log'}")
         node = Node(binary, data, out / "log", env, options)

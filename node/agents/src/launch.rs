@@ -162,6 +162,7 @@ impl Recipe {
             .env_clear()
             .envs(self.env.iter().map(|(k, v)| (k, v)))
             .envs(["TMPDIR", "STARLING_SCRATCH"].map(|name| (name, &scratch_seen)))
+            .envs(self.boundary.is_some().then_some(("STARLING_SANDBOX", "1")))
             .envs(env.iter().map(|(k, v)| (k, v)))
             .current_dir(&self.working_dir)
             .stdin(Stdio::piped())

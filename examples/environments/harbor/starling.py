@@ -1,0 +1,1 @@
+../../helpers/starling.py

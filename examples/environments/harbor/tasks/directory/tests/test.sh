@@ -1,0 +1,4 @@
+#!/bin/bash
+reward=0
+[ -d /app/reports ] && reward=1
+echo "$reward" >/logs/verifier/reward.txt
