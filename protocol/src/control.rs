@@ -7,6 +7,7 @@ use crate::assignment::EvalPhase;
 use crate::codec::{DecodeError, Text, decode_known};
 pub use crate::consumed::{CONSUMED_STEPS_KEPT, Consumed, ConsumedWindow};
 use crate::deployment::{BundleId, Deployments, Offer, OrderError, SignedOrder, Withdrawal};
+use crate::difficulty::{Difficulties, GroupOutcome};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::{JobSpec, TaskSetSpec};
 use crate::lineage::{Branch, Lineage};
@@ -311,9 +312,20 @@ pub struct JobState {
     pub evaluations: Vec<EvaluationCompleted>,
     /// Cause of its end; `None` while it runs or waits.
     pub end: Option<JobEnd>,
+    /// What its steps have shown of the tasks of each set, while it runs and [draws by that](JobSpec::draw_by_difficulty).
+    #[serde(default)]
+    pub difficulties: Vec<Difficulties>,
 }
 
 impl JobState {
+    /// Adds the outcomes of a step's groups to [`JobState::difficulties`].
+    pub fn note_outcomes(&mut self, outcomes: &[GroupOutcome]) {
+        for outcome in outcomes.iter().filter(|outcome| outcome.set < self.spec.tasks.len()) {
+            self.difficulties.resize_with(self.spec.tasks.len(), Difficulties::default);
+            self.difficulties[outcome.set].note(*outcome);
+        }
+    }
+
     /// The evaluation of `phase`, if done.
     #[must_use]
     pub fn evaluation(&self, phase: EvalPhase) -> Option<&EvaluationCompleted> {
@@ -558,6 +570,7 @@ impl ModelState {
                     steps: 0,
                     evaluations: Vec::new(),
                     end: None,
+                    difficulties: Vec::new(),
                 });
             }
             ControlEntry::StepCommitted(step) => return self.apply_step(log_term, step),
@@ -574,6 +587,7 @@ impl ModelState {
                     return Ok(Applied::Already);
                 }
                 job.end = Some(end.clone());
+                job.difficulties.clear();
                 let warm_start = job.spec.warm_start;
                 // The weights under a job's adapters stay until the next job's first step: until then both can be
                 // exported.
@@ -697,6 +711,7 @@ impl ModelState {
         let (starts, needs_first) = (job.steps == 0, job.spec.trainer.needs_first_weights());
         job.steps += 1;
         job.sets.clone_from(&step.sets);
+        job.note_outcomes(&step.outcomes);
         if starts {
             let first = former.filter(|_| needs_first);
             self.reference = first.map(|weights| Reference { job: step.job, weights, holders: former_holders });
@@ -761,6 +776,7 @@ mod tests {
             at: Timestamp(0),
             metrics: StepMetrics::default(),
             merged: None,
+            outcomes: Vec::new(),
         }))
     }
 

@@ -306,6 +306,9 @@ pub struct JobSpec {
     /// Seconds for which a slow group may keep the trainer idle before the step takes another; 600 if it is not set.
     #[serde(default)]
     pub straggler_timeout_s: Option<u32>,
+    /// Whether tasks whose groups had equal rewards come up less often.
+    #[serde(default)]
+    pub draw_by_difficulty: bool,
 }
 
 /// Most deployers of a job.
@@ -354,7 +357,7 @@ impl JobSpec {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
     #[must_use]
     pub fn revision(&self) -> u32 {
-        if self.staleness_max > 4 || self.straggler_timeout_s.is_some() {
+        if self.staleness_max > 4 || self.straggler_timeout_s.is_some() || self.draw_by_difficulty {
             return crate::wire::POOL_REVISION;
         }
         let is_all_linear = self.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
@@ -362,6 +365,12 @@ impl JobSpec {
         let is_checked = self.strangers == Strangers::Checked;
         let is_extended = self.supervised || self.teacher.is_some() || self.evaluate.patience > 0 || is_checked;
         u32::from(is_all_linear || has_indexes || is_extended || !self.datasets.is_empty() || self.warm_start.is_some())
+    }
+
+    fn validate_draw(&self) -> Result<(), JobError> {
+        let has_rewards = !self.supervised && self.teacher.as_ref().is_none_or(|teacher| !teacher.alone);
+        let expected = "false, as it needs a job that trains on the rewards of its own task sets";
+        need(!self.draw_by_difficulty || has_rewards && !self.has_callers_tasks(), "draw_by_difficulty", expected, true)
     }
 
     /// The id of this job when submitted at `at_ms` (milliseconds since the epoch).
@@ -445,6 +454,7 @@ impl JobSpec {
         if let Some(lora) = &t.lora {
             lora.validate()?;
         }
+        self.validate_draw()?;
         need(self.tasks.len() <= 64, "tasks", "at most 64 task sets", self.tasks.len())?;
         need(
             self.has_callers_tasks() || !self.collection.needs_callers_tasks(),

@@ -267,7 +267,8 @@ impl Ledger {
         let order = |(i, tasks): (usize, &LoadedTasks)| {
             let order = TaskOrder::new(order_seed(&ledger.job.spec, i), tasks.train.len());
             let untrained = untrained.as_mut().map(|of_sets| of_sets.pop_front().unwrap_or_default());
-            Places::new(order, ledger.sets[i].opened, untrained, ledger.most_open(i))
+            let difficulties = ledger.job.difficulties.get(i).cloned().unwrap_or_default();
+            Places::new(order, difficulties, ledger.sets[i].opened, untrained, ledger.most_open(i))
         };
         ledger.orders = ledger.tasks.iter().enumerate().map(order).collect();
         ledger.plan_evaluation();

@@ -25,6 +25,7 @@ pub mod consumed;
 pub mod control;
 pub mod credit;
 pub mod deployment;
+pub mod difficulty;
 pub mod draw;
 pub mod field;
 pub mod files;

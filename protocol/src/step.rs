@@ -15,6 +15,7 @@ pub use unused::UnusedEpisodes;
 use crate::alarm::MismatchAlarm;
 use crate::assignment::EvalPhase;
 use crate::deployment::{BundleId, Trained};
+use crate::difficulty::GroupOutcome;
 use crate::ids::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Term};
 use crate::judge::Scores;
 use crate::ledger::Bottleneck;
@@ -190,6 +191,9 @@ pub struct StepCommitted {
     /// In a job's first step: the weights that it began on, if it merged the previous job's adapters for that and the
     /// log does not name the result yet.
     pub merged: Option<Manifest>,
+    /// One for each group, if the job draws its tasks by difficulty.
+    #[serde(default)]
+    pub outcomes: Vec<GroupOutcome>,
 }
 
 impl StepCommitted {

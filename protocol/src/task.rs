@@ -95,9 +95,15 @@ impl TaskOrder {
         all.iter().map(|(_, i)| *i).collect()
     }
 
+    /// The number of the epoch that has place `nth`.
+    #[must_use]
+    pub fn epoch(&self, nth: u64) -> u64 {
+        nth / u64::from(self.len)
+    }
+
     /// Index of the task at place `nth`, counted from 0 over all passes.
     pub fn nth(&mut self, nth: u64) -> u32 {
-        let pass = nth / u64::from(self.len);
+        let pass = self.epoch(nth);
         if !self.passes.iter().any(|(p, _)| *p == pass) {
             if self.passes.len() >= PASSES_KEPT {
                 self.passes.pop_front();

@@ -22,7 +22,7 @@ fn spec(collection: CollectionRule) -> JobSpec {
 fn ledger_of(term: u64, spec: JobSpec) -> Ledger {
     spec.validate().expect("a valid job");
     let (job, at, sets) = (JobId([9; 16]), Timestamp(0), vec![]);
-    let job = JobState { job, sets, spec, at, steps: 0, evaluations: Vec::new(), end: None };
+    let job = JobState { job, sets, spec, at, steps: 0, evaluations: Vec::new(), end: None, difficulties: Vec::new() };
     Ledger::new(job, Term(term), PolicyVersion(0), vec![])
 }
 
@@ -90,6 +90,21 @@ fn an_episode_is_leased_without_a_task_and_joins_the_group_of_the_one_it_names()
     l.handle_committed(PolicyVersion(1), &batch.consumed());
     let left: Vec<_> = l.collection().tasks.into_iter().map(|t| (t.task, t.episodes.len())).collect();
     assert_eq!(left, [("c".to_owned(), 1), ("a".to_owned(), 1)]);
+}
+
+#[test]
+fn an_episode_is_not_sampled_from_a_version_that_is_stale_already() {
+    for (staleness_max, oldest) in [(0, 2), (1, 1)] {
+        let mut l = ledger_of(3, JobSpec { staleness_max, ..spec(CollectionRule::Groups) });
+        for _ in 0..2 {
+            for task in ["a", "a", "b", "b"] {
+                run(&mut l, "x", task, 1.0);
+            }
+            let batch = l.take_batch().unwrap();
+            l.handle_committed(batch.next, &batch.consumed());
+        }
+        assert_eq!(claim(&mut l).oldest_version, PolicyVersion(oldest));
+    }
 }
 
 #[test]

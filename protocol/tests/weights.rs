@@ -30,6 +30,7 @@ fn step(job: JobId, version: u64, weights: &str, delta: Option<(&str, &str)>) ->
         at: Timestamp(0),
         metrics: StepMetrics::default(),
         merged: None,
+        outcomes: Vec::new(),
     }
 }
 

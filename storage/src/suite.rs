@@ -121,6 +121,7 @@ pub fn example_step(version: u64, consumed: Vec<RolloutId>) -> StepCommitted {
         sets: vec![SetProgress { opened: version, ..SetProgress::default() }],
         at: Timestamp::default(),
         metrics: StepMetrics::default(),
+        outcomes: Vec::new(),
     }
 }
 

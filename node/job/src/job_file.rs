@@ -65,6 +65,9 @@ pub struct JobFile {
     /// Seconds for which a slow group may keep the trainer idle.
     #[serde(default)]
     pub straggler_timeout_s: Option<u32>,
+    /// Whether tasks whose groups had equal rewards come up less often.
+    #[serde(default)]
+    pub draw_by_difficulty: bool,
     /// Optimizer state is kept with every n-th step. Default: as often as a tenth of the job's time allows.
     pub optimizer_state_every: Option<u64>,
     /// Defaults of requests.
@@ -568,6 +571,7 @@ impl JobFile {
             replication: default_replication(),
             lease_ttl_s: default_lease(),
             straggler_timeout_s: None,
+            draw_by_difficulty: false,
             optimizer_state_every: None,
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),

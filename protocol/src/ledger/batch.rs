@@ -3,7 +3,8 @@
 use super::{AcceptedRollout, Ledger, OpenGroup};
 use crate::collection::CollectionRule;
 use crate::consumed::CONSUMED_STEPS_KEPT;
-use crate::credit::Credit;
+use crate::credit::{Credit, teaches};
+use crate::difficulty::GroupOutcome;
 use crate::ids::{GroupId, PolicyVersion, RolloutId, TaskRef};
 use crate::judge::Scores;
 use crate::mix::{SetProgress, with_untrained};
@@ -33,6 +34,8 @@ pub struct TrainingBatch {
     /// The job's progress in its task sets after the step, to be logged with it:
     /// [`crate::control::StepCommitted::sets`].
     pub sets: Vec<SetProgress>,
+    /// To be logged too: [`crate::control::StepCommitted::outcomes`].
+    pub outcomes: Vec<GroupOutcome>,
 }
 
 impl TrainingBatch {
@@ -79,7 +82,19 @@ impl Ledger {
             next: self.next_version(),
             groups: picked.into_iter().zip(advantages).filter_map(copy).collect(),
             sets: with_untrained(self.sets_after.clone(), &self.untrained()),
+            outcomes: self.batch_outcomes(),
         })
+    }
+
+    fn batch_outcomes(&self) -> Vec<GroupOutcome> {
+        let groups =
+            self.training.iter().filter(|_| self.job.spec.draw_by_difficulty).filter_map(|id| self.groups.get(id));
+        let outcome = |group: &OpenGroup| GroupOutcome {
+            set: self.set_index(&group.task.set),
+            task: group.task.index,
+            is_informative: teaches(&group.records()),
+        };
+        groups.map(outcome).collect()
     }
 
     /// Groups for the next step, oldest first, and whether they meet the collection rule.
@@ -144,6 +159,9 @@ impl Ledger {
         (self.version, self.idle_since) = (version, Some(self.now));
         self.job.steps += 1;
         self.sets.clone_from(&self.sets_after);
+        for outcome in self.batch_outcomes() {
+            self.orders[outcome.set].difficulties.note(outcome);
+        }
         for id in std::mem::take(&mut self.training) {
             self.groups.remove(&id);
         }

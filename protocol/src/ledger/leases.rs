@@ -4,7 +4,7 @@ use super::table::{Change, Index};
 use super::{CLAIM_MAX, CLAIM_TASKS_LEN_BYTES_MAX, EVAL_RUNNING_MAX, Ledger, OpenGroup, TaskPlace};
 use crate::assignment::{Assignment, HeldLease, Purpose};
 use crate::collection::no_task;
-use crate::ids::{EpisodeId, GroupId, NodeId, PolicyVersion, TaskRef};
+use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
 use crate::planted::{self, Bug};
 use crate::role::{RoleSpec, Roles};
 use crate::sampling::Sampling;
@@ -245,7 +245,8 @@ impl Ledger {
         let episode = if of_stranger { episode.ending_at(end()) } else { episode };
         let spec = &self.job.spec;
         let of_set = |set: usize| spec.tasks[set].own.sampling.unwrap_or(spec.sampling);
-        let (mut sampling, mut oldest_version, mut lost_seed) = (spec.sampling, PolicyVersion::default(), None);
+        let (mut sampling, mut lost_seed) = (spec.sampling, None);
+        let oldest_version;
         let (group, attempt, task, line, purpose) = match place {
             LeaseTarget::Group(id) => {
                 let set = self.set_index(&self.groups[&id].task.set);
@@ -282,7 +283,11 @@ impl Ledger {
                 let purpose = Purpose::Eval { phase: e.phase, greedy: s.greedy, slot };
                 (GroupId::default(), s.attempts - 1, task, t.map(|t| t.line), purpose)
             }
-            LeaseTarget::Caller => (GroupId::default(), 0, no_task(), None, Purpose::Train),
+            LeaseTarget::Caller => {
+                let slack = u64::from(spec.staleness_max).saturating_sub((!self.training.is_empty()).into());
+                oldest_version = self.lineage.back(self.version, slack);
+                (GroupId::default(), 0, no_task(), None, Purpose::Train)
+            }
         };
         let ttl = self.job.spec.lease_ttl_ms;
         let expires = now + Duration::from_millis(ttl);

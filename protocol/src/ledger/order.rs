@@ -3,14 +3,15 @@
 //! A group's *place* is its number in the order over all passes. With each step the log says which places were taken by
 //! then and are not trained. Places that the leader of that step opened later come back with their episodes, whose task
 //! tells the place. Places that do not come back are opened again.
+//! A place whose task [is not due](crate::difficulty) is passed over, and counts as trained.
 
 use crate::control::JobState;
+use crate::difficulty::Difficulties;
 use crate::job::JobSpec;
 use crate::mix::{SetProgress, untrained, with_untrained};
 use crate::planted::{self, Bug};
 use crate::task::TaskOrder;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 /// The seed of the order of a job's set with this index.
 pub(super) fn order_seed(spec: &JobSpec, set: usize) -> u64 {
@@ -45,6 +46,7 @@ pub fn continuing(mut job: JobState, jobs: &[JobState]) -> JobState {
 #[derive(Debug)]
 pub(super) struct Places {
     order: TaskOrder,
+    pub(super) difficulties: Difficulties,
     /// All places below this number were taken, and none from it on.
     opened: u64,
     /// Places below `opened` that are neither trained nor open.
@@ -56,8 +58,8 @@ pub(super) struct Places {
     /// Places below `opened` that are open or trained, which the log does not tell apart. No group is opened there, but
     /// one may come back.
     unsure: BTreeSet<u64>,
-    /// Places that a former leader may have taken after the last step in the log.
-    beyond: Range<u64>,
+    /// The first place that a former leader may have taken after the last step in the log, and how many.
+    beyond: (u64, u64),
     /// Places to which groups of former leaders may come back, by task; computed for the first such group.
     reachable: Option<BTreeMap<u32, Vec<u64>>>,
 }
@@ -65,12 +67,28 @@ pub(super) struct Places {
 impl Places {
     /// The order as the log has it: `opened` places taken, of which `untrained` are not trained, if the log says so. A
     /// former leader may have taken more, up to `most_open` that are not trained.
-    pub(super) fn new(order: TaskOrder, opened: u64, untrained: Option<BTreeSet<u64>>, most_open: u64) -> Self {
+    pub(super) fn new(
+        order: TaskOrder,
+        difficulties: Difficulties,
+        opened: u64,
+        untrained: Option<BTreeSet<u64>>,
+        most_open: u64,
+    ) -> Self {
         let unsure =
             if untrained.is_none() { (opened.saturating_sub(most_open)..opened).collect() } else { BTreeSet::new() };
         let free = untrained.unwrap_or_default();
-        let beyond = opened..opened.saturating_add(most_open.saturating_sub(free.len() as u64));
-        Self { order, opened, left: free.clone(), free, given_up: BTreeMap::new(), unsure, beyond, reachable: None }
+        let beyond = (opened, most_open.saturating_sub(free.len() as u64));
+        Self {
+            order,
+            difficulties,
+            opened,
+            left: free.clone(),
+            free,
+            given_up: BTreeMap::new(),
+            unsure,
+            beyond,
+            reachable: None,
+        }
     }
 
     pub(super) fn opened(&self) -> u64 {
@@ -82,11 +100,16 @@ impl Places {
         &self.free
     }
 
+    /// The places from `first` on whose tasks are due.
+    fn due_from(&mut self, first: u64) -> impl Iterator<Item = u64> {
+        (first..u64::MAX).filter(|place| self.difficulties.is_due(self.order.nth(*place), self.order.epoch(*place)))
+    }
+
     /// Takes the next place: the first that is free again, unless it is `kept` for a client that may come back to it.
     /// Returns it with its task.
     pub(super) fn take_next(&mut self, kept: bool) -> (u64, u32) {
         let again = self.free.iter().find(|place| !(kept && self.left.contains(place))).copied();
-        let place = again.unwrap_or(self.opened);
+        let place = again.or_else(|| self.due_from(self.opened).next()).unwrap_or(self.opened);
         self.free.remove(&place);
         self.opened = self.opened.max(place + 1);
         (place, self.order.nth(place))
@@ -94,21 +117,23 @@ impl Places {
 
     /// Takes the place for a former leader's group that comes back with this task: the first that is not taken.
     pub(super) fn take_back(&mut self, task: u32) -> Option<u64> {
-        let reachable = self.reachable.get_or_insert_with(|| {
-            let mut by_task: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
-            for place in self.free.iter().chain(&self.unsure).copied().chain(self.beyond.clone()) {
+        if self.reachable.is_none() {
+            let ((first, count), mut by_task) = (self.beyond, BTreeMap::<u32, Vec<u64>>::new());
+            let beyond: Vec<u64> = (0..count).zip(self.due_from(first)).map(|(_, place)| place).collect();
+            for place in self.free.iter().chain(&self.unsure).copied().chain(beyond) {
                 by_task.entry(self.order.nth(place)).or_default().push(place);
             }
-            by_task
-        });
+            self.reachable = Some(by_task);
+        }
         let is_free = |p: &&u64| **p >= self.opened || self.free.contains(*p) || self.unsure.contains(*p);
-        let place = *reachable.get(&task)?.iter().find(is_free)?;
+        let place = *self.reachable.as_ref()?.get(&task)?.iter().find(is_free)?;
         if planted::has(Bug::RepeatTasks) {
             return Some(place);
         }
         // The former leader had taken the places before this one too.
-        self.free.extend(self.opened..place);
-        self.left.extend(self.opened..place);
+        let before: Vec<u64> = self.due_from(self.opened).take_while(|other| *other < place).collect();
+        self.free.extend(&before);
+        self.left.extend(before);
         self.opened = self.opened.max(place + 1);
         self.free.remove(&place);
         self.unsure.remove(&place);

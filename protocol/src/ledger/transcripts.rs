@@ -17,7 +17,16 @@ impl Ledger {
         let places = (0..self.job.spec.groups_per_step).map(place).collect();
         self.sets_after[0].opened = order.opened();
         let sets = with_untrained(self.sets_after.clone(), &[BTreeSet::new()]);
-        Some((TrainingBatch { version: self.version, next: self.next_version(), groups: Vec::new(), sets }, places))
+        Some((
+            TrainingBatch {
+                version: self.version,
+                next: self.next_version(),
+                groups: Vec::new(),
+                sets,
+                outcomes: Vec::new(),
+            },
+            places,
+        ))
     }
 
     /// The transcripts on which a supervised job is evaluated.

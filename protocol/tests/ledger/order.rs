@@ -25,7 +25,8 @@ impl Job {
     fn new(mut spec: JobSpec, tasks: &[u32]) -> Self {
         spec.tasks.truncate(tasks.len());
         let (job, at, sets) = (JobId([9; 16]), Timestamp(0), Vec::new());
-        let state = JobState { job, sets, spec, at, steps: 0, evaluations: Vec::new(), end: None };
+        let state =
+            JobState { job, sets, spec, at, steps: 0, evaluations: Vec::new(), end: None, difficulties: Vec::new() };
         Self { state, tasks: tasks.to_vec(), term: 0, trained: Vec::new() }
     }
 
@@ -44,6 +45,7 @@ impl Job {
         self.trained.push(batch.groups.iter().map(|g| (set(&g.task.set), g.task.index)).collect());
         self.state.steps += 1;
         self.state.sets.clone_from(&batch.sets);
+        self.state.note_outcomes(&batch.outcomes);
         ledger.handle_committed(batch.next, &batch.consumed());
     }
 
@@ -278,4 +280,50 @@ fn every_pass_takes_every_task_once_for_any_seed() {
             assert_eq!(trained, order, "seed {seed}, set {set}: trained {before:?}");
         }
     }
+}
+
+/// The tasks of 150 steps of 10 groups on 100 tasks, with a new leader after every `term_steps`. The rewards of a group
+/// differ if `is_informative` says so of its task and step.
+fn drawn(draw_by_difficulty: bool, term_steps: u64, is_informative: impl Fn(u32, u64) -> bool) -> Vec<u32> {
+    let spec =
+        JobSpec { steps: 150, groups_per_step: 10, group_size: 2, staleness_max: 0, draw_by_difficulty, ..spec() };
+    let mut job = Job::new(spec, &[100]);
+    let mut ledger = job.lead(0);
+    for step in 0..150 {
+        let episodes = claim(&mut ledger, ALICE, 20);
+        if step % term_steps == 0 {
+            ledger = job.lead(0);
+            // The last group comes back first, so the new leader must tell which places before it were taken.
+            assert_eq!(renew(&mut ledger, 0, ALICE, &episodes.iter().rev().collect::<Vec<_>>()), []);
+        }
+        for (a, reward) in episodes.iter().zip([0.0, 1.0].into_iter().cycle()) {
+            let always = f32::from(a.task.index % 2 == 0);
+            let reward = if is_informative(a.task.index, step) { reward } else { always };
+            assert_eq!(ledger.handle_rollout(rollout(a, reward)), Admission::Accepted);
+        }
+        let batch = ledger.take_batch().expect("whole groups");
+        job.commit(&mut ledger, &batch);
+    }
+    job.trained_of(0)
+}
+
+#[test]
+fn drawing_by_difficulty_doubles_the_informative_groups_and_drops_no_task() {
+    let varies = |task: u32, _| task.is_multiple_of(5);
+    let (plain, tasks) = (drawn(false, 150, varies), drawn(true, 150, varies));
+    let informative = |tasks: &[u32]| -> Vec<usize> {
+        tasks.chunks(100).map(|epoch| epoch.iter().filter(|task| varies(**task, 0)).count()).collect()
+    };
+    eprintln!("informative groups of each 100: {:?}", informative(&tasks));
+    assert_eq!((&tasks[..100], informative(&plain)), (&plain[..100], vec![20; 15]));
+    assert!(informative(&tasks)[2..].iter().all(|count| *count >= 40));
+    assert!(tasks.chunks(300).all(|window| (0..100).all(|task| window.contains(&task))));
+    assert_eq!(drawn(true, 7, varies), tasks, "new leaders draw the same tasks");
+}
+
+#[test]
+fn a_task_comes_in_every_epoch_again_once_its_rewards_differ() {
+    let tasks = drawn(true, 150, |task, step| task == 3 && step >= 50);
+    let count = |tasks: &[u32]| tasks.iter().filter(|task| **task == 3).count();
+    assert!((2..=4).contains(&count(&tasks[200..500])) && count(&tasks[1200..]) >= 20, "{tasks:?}");
 }

@@ -92,7 +92,7 @@ fn batch_of(rule: starling_protocol::advantage::AdvantageRule, groups: Vec<Vec<A
         advantages,
     };
     let groups = (0..).zip(groups.into_iter().zip(advantages)).map(group).collect();
-    TrainingBatch { version: PolicyVersion(5), next: PolicyVersion(6), groups, sets: vec![] }
+    TrainingBatch { version: PolicyVersion(5), next: PolicyVersion(6), groups, sets: vec![], outcomes: Vec::new() }
 }
 
 #[test]

@@ -359,5 +359,6 @@ pub(crate) fn step(term: Term, version: u64, consumed: &[u64]) -> ControlEntry {
         at: Timestamp(version),
         metrics: StepMetrics::default(),
         merged: None,
+        outcomes: Vec::new(),
     }))
 }

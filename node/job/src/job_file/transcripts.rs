@@ -76,6 +76,7 @@ impl TranscriptsTable {
             evaluate: EvaluateSpec::default(),
             roles: Roles::new(),
             judging: Judging::default(),
+            draw_by_difficulty: false,
             teacher: None,
             strangers: Strangers::Off,
             datasets: Vec::new(),

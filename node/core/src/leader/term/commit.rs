@@ -82,6 +82,7 @@ impl JobRun<'_> {
             consumed: consumed.clone(),
             scores: t.batch.scores(),
             sets: t.batch.sets.clone(),
+            outcomes: t.batch.outcomes.clone(),
             at: (context.services.clock)(),
             metrics,
             merged: new_base.filter(|_| before.weights.as_ref().is_some_and(|w| w.content == Content::Adapted)),

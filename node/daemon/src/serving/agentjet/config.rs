@@ -251,6 +251,7 @@ pub(super) fn read(
         optimizer_state_every: 1,
         optimizer_state_paced: true,
         straggler_timeout_s: None,
+        draw_by_difficulty: false,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),
