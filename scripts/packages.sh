@@ -27,7 +27,7 @@ mkdir -p "$share"/{bash-completion/completions,zsh/site-functions,fish/vendor_co
 strip -o "$common/starling" "$program"
 # The single-file helper is a link there, which the packages need as a file.
 mkdir -p "$common/python/starling"
-cp -L python/starling/*.py python/starling/py.typed "$common/python/starling/"
+cp -L python/starling/*.py python/starling/{py.typed,SKILL.md} "$common/python/starling/"
 "$program" completions bash > "$share/bash-completion/completions/starling"
 "$program" completions zsh > "$share/zsh/site-functions/_starling"
 "$program" completions fish > "$share/fish/vendor_completions.d/starling.fish"

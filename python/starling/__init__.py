@@ -10,14 +10,17 @@ from ._agent import Episode, Message, ModelError, Unavailable, run
 __all__ = ["Episode", "Message", "ModelError", "Unavailable", "run"]
 __all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
 __all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
+__all__ += ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
 
 if TYPE_CHECKING:
+    from ._study import BudgetExceeded, Conclusion, Study, Trial, study
     from ._training import EpisodeError, Error, Evaluation, Job, Preview, Step, TaskSet, attach, copy_model, drop_model, preview, train
 else:
     # An agent may start once for each episode, and should not pay for importing asyncio and the rest.
     def __getattr__(name):
         if name in __all__:
-            return getattr(importlib.import_module("._training", __name__), name)
+            training = importlib.import_module("._training", __name__)
+            return getattr(training if name in training.__all__ else importlib.import_module("._study", __name__), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__():

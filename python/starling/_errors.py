@@ -22,6 +22,10 @@ class EpisodeError(Error):
         self.task_id = task_id
 
 
+class BudgetExceeded(Error):
+    """A study has too few episodes left for this trial and its confirmation, or none because it is concluded."""
+
+
 def notify(message: str) -> None:
     # One write, so that the lines of threads do not mix.
     print(f"starling: {_CONTROL.sub('?', message)}\n", end="", file=sys.stderr, flush=True)

@@ -72,3 +72,13 @@ async fn a_vision_language_model_trains_on_the_images_that_it_was_shown() -> any
         None => Ok(()),
     }
 }
+
+#[tokio::test]
+async fn a_study_resumes_keeps_its_budget_and_confirms_its_winner() -> anyhow::Result<()> {
+    unittest("studies.py", &["Studies"]).await
+}
+
+#[tokio::test]
+async fn every_command_of_the_skill_runs() -> anyhow::Result<()> {
+    unittest("studies.py", &["Skill"]).await
+}

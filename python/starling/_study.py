@@ -1,0 +1,199 @@
+"""A study: trials within a budget, and a confirmation of the best one. Its journal lets any later process go on with it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import fcntl
+import json
+import os
+import secrets
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from ._errors import BudgetExceeded, Error, notify
+from ._job_file import Model, Source
+from ._study_jobs import Prune, StudyJobs, Trial
+from ._study_report import T_QUANTILES, Conclusion, concluded, report
+from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints
+
+__all__ = ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
+
+
+def study(
+    directory: str | os.PathLike[str],
+    *,
+    model: Model,
+    steps: int,
+    tasks: Source,
+    heldout: Source,
+    test: Source,
+    budget: int,
+    seeds: int = 4,
+    **keys: Any,
+) -> Study:
+    """Begins a study in `directory`, or goes on with the one that is there.
+
+    Args:
+        heldout: The tasks on which trials are scored, and which so choose the winner.
+        test: Other tasks, on which only the confirmation is scored.
+        budget: The most episodes of all steps and evaluations, the confirmation included.
+        seeds: The number of fresh seeds on which the winner and the unchanged settings are compared.
+        keys: The other arguments of `train`. With `model`, `steps` and `tasks` they are the settings that trials change.
+    """
+    if seeds not in T_QUANTILES:
+        raise ValueError(f"seeds: expected {min(T_QUANTILES)} to {max(T_QUANTILES)}, got {seeds}")
+    if (keys.get("reward") is None) == (keys.get("agent") is None):
+        raise TypeError("expected either `reward` or `agent`")
+    for key in keys.keys() & {"name", "roles", "transcripts"}:
+        raise TypeError(f"{key}: expected none, as a study names its jobs, and trains only copies of `model` on `tasks`")
+    # Rows may come from a generator, and each job reads them.
+    sets = {name: it if isinstance(it, (str, os.PathLike, Mapping)) else list(it) for name, it in zip(SETS, (tasks, heldout, test))}
+    settings = changed({"model": model, "steps": steps, **sets, **keys}, {"evaluate.at_end": True})
+    return Study(Path(directory).expanduser().absolute(), settings, budget, seeds)
+
+
+@dataclasses.dataclass
+class _Journal:
+    # The names of dropped models stay taken, so each study has its own.
+    prefix: str
+    fingerprints: dict[str, str]
+    # The evaluation of the untrained model comes first.
+    trials: list[Trial]
+    confirmations: list[Trial] = dataclasses.field(default_factory=list)
+    is_closed: bool = False
+
+    def winner(self) -> Trial | None:
+        return max((trial for trial in self.trials[1:] if trial.status == "finished"), key=lambda trial: trial.score or 0, default=None)
+
+
+class Study:
+    """`study` makes one. `report` is the path of its report, which is rewritten after each job."""
+
+    def __init__(self, directory: Path, settings: dict[str, Any], budget: int, seeds: int) -> None:
+        self.report, self._file = directory / "report.md", directory / "study.json"
+        self._fingerprints = fingerprints({**settings, "budget": budget, "seeds": seeds})
+        self._test, self._settings, self._budget, self._seeds = settings.pop("test"), settings, budget, seeds
+        self._read()
+
+    def results(self) -> list[Trial]:
+        """The trials so far, the oldest first."""
+        return self._read().trials[1:]
+
+    @property
+    def remaining(self) -> int:
+        """The episodes that are left of the budget, of which the confirmation needs its share."""
+        journal = self._read()
+        return self._budget - sum(job.episodes for job in journal.trials + journal.confirmations)
+
+    def trial(self, changes: Mapping[str, Any], why: str, *, prune: Prune | None = None) -> Trial:
+        """Trains a copy of the model with `changes`, whose keys may be dotted. A trial with the same changes is not repeated.
+
+        `prune` is called with each evaluation before the last step, and stops the trial by returning true.
+        """
+        changes = checked_changes(changes)
+        with self._locked() as (journal, jobs):
+            base, trial = journal.trials[0], next((trial for trial in journal.trials[1:] if trial.changes == changes), None)
+            if trial is None:
+                self._admit(journal, jobs, changes)
+                self._stop_interrupted(journal, jobs)
+                trial = Trial(f"trial-{len(journal.trials)}", changes, str(why), base.seed)
+                journal.trials.append(trial)
+            self._run(journal, jobs, base, self._base_settings())
+            self._run(journal, jobs, trial, changed(self._settings, changes), prune, may_fail=True)
+            return trial
+
+    def conclude(self) -> Conclusion:
+        """Compares the best trial with the unchanged settings, completes the report, and drops all models but the winner's."""
+        with self._locked() as (journal, jobs):
+            self._stop_interrupted(journal, jobs)
+            winner = journal.winner()
+            if not journal.is_closed and winner and winner.changes:
+                seeds, sides = range(winner.seed + 1, winner.seed + 1 + self._seeds), {"winner": winner.changes, "unchanged": {}}
+                journal.confirmations = [Trial(f"{side}-{seed}", own, "", seed) for seed in seeds for side, own in sides.items()]
+            journal.is_closed = True
+            for job in journal.confirmations:
+                self._run(journal, jobs, job, {**changed(self._settings, job.changes), "heldout": self._test})
+            conclusion = concluded(winner, jobs.model(winner) if winner else None, journal.confirmations)
+            self._write(journal, conclusion)
+            jobs.keep_only([winner] if winner else [])
+            return conclusion
+
+    def _admit(self, journal: _Journal, jobs: StudyJobs, changes: dict[str, Any]) -> None:
+        if journal.is_closed:
+            raise BudgetExceeded("the study is concluded, and its test tasks are used: a further trial needs a new study")
+        # The test tasks must not turn out to be unreadable after all trials.
+        for heldout in [self._settings["heldout"], *([] if journal.trials[1:] else [self._test])]:
+            jobs.check({**changed(self._settings, changes), "heldout": heldout}, journal.trials[0])
+        base, winner = journal.trials[0], journal.winner()
+        interrupted = [self._cost(trial.changes) for trial in journal.trials[1:] if trial.status == "running"]
+        needed = self._cost(changes) + sum(interrupted) + (episodes_max(self._base_settings()) if base.status == "running" else 0)
+        reserved = self._seeds * (self._cost({}) + max(self._cost(changes), self._cost(winner.changes) if winner else 0, *interrupted))
+        if needed + reserved > self.remaining:
+            raise BudgetExceeded(
+                f"budget: the trial may take {needed:,} episodes and the confirmation {reserved:,}, "
+                f"but {self.remaining:,} of {self._budget:,} are left"
+            )
+
+    def _cost(self, changes: Mapping[str, Any]) -> int:
+        return episodes_max(changed(self._settings, changes))
+
+    def _base_settings(self) -> dict[str, Any]:
+        only_evaluating = {"steps": 0, "evaluate.at_start": True, "evaluate.at_end": False, "trainer.schedule": None}
+        return changed(self._settings, {**only_evaluating, "evaluate.every": 0, "evaluate.patience": 0})
+
+    def _run(
+        self, journal: _Journal, jobs: StudyJobs, job: Trial, settings: dict[str, Any], prune: Prune | None = None, may_fail: bool = False
+    ) -> None:
+        if job.status != "running":
+            return
+        self._write(journal)
+        try:
+            jobs.run(job, settings, journal.trials[0], prune)
+        except Error as error:
+            if not may_fail:
+                raise
+            job.error = str(error)
+            notify(f"{job.name} failed: {error}")
+        jobs.close(job)
+        # The job's numbers go with its model, so they are written first.
+        self._write(journal)
+        jobs.keep_only([trial for trial in (journal.trials[0], journal.winner()) if trial])
+
+    def _stop_interrupted(self, journal: _Journal, jobs: StudyJobs) -> None:
+        for trial in journal.trials[1:]:
+            if trial.status == "running":
+                jobs.close(trial)
+                notify(f"{trial.name} was interrupted, and counts as {trial.status}")
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[tuple[_Journal, StudyJobs]]:
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        with self._file.with_suffix(".lock").open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise Error(f"the study in {self._file.parent} runs one job at a time, and one is running") from None
+            journal = self._read()
+            yield journal, StudyJobs(journal.prefix, self._settings)
+
+    def _read(self) -> _Journal:
+        if not self._file.exists():
+            base = Trial("base", {}, "the model before training", self._settings.get("seed", 0))
+            return _Journal(f"study-{secrets.token_hex(4)}", self._fingerprints, [base])
+        fields = json.loads(self._file.read_text(encoding="utf-8"))
+        fields.update({key: [Trial(**trial) for trial in fields[key]] for key in ("trials", "confirmations")})
+        journal = _Journal(**fields)
+        if keys := sorted({key for key, _ in journal.fingerprints.items() ^ self._fingerprints.items()}):
+            raise Error(f"{', '.join(keys)}: expected what the study in {self._file.parent} began with; other settings need a new study")
+        return journal
+
+    def _write(self, journal: _Journal, conclusion: Conclusion | None = None) -> None:
+        with self._file.with_suffix(".part").open("w", encoding="utf-8") as part:
+            part.write(json.dumps(journal, default=vars))
+            part.flush()
+            os.fsync(part.fileno())
+        os.replace(part.name, self._file)
+        text = report(self._file.parent.name, self._budget, journal.trials, journal.confirmations, conclusion)
+        self.report.write_text(text, encoding="utf-8")

@@ -1,0 +1,107 @@
+"""The jobs of a study, each on its own copy of the model. The mesh knows them by these copies' names."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Literal
+
+from ._job import Job, listed_jobs
+from ._job_file import model_table
+from ._metrics import Evaluation, step_of
+from ._node import PATIENCE_S, Node
+from ._training import attach, preview, train
+
+Prune = Callable[[Evaluation], bool]
+
+
+@dataclasses.dataclass
+class Trial:
+    """A job of a study. `score` is the reward of its last evaluation, and `margin` half of its 95 % interval.
+
+    `rewards` has the training reward of each step, and `metrics` are those of the last one.
+    """
+
+    name: str
+    changes: dict[str, Any]
+    why: str
+    seed: int
+    status: Literal["running", "finished", "stopped", "failed"] = "running"
+    score: float | None = None
+    margin: float = 0.0
+    episodes: int = 0
+    error: str | None = None
+    job: str | None = None
+    rewards: list[float] = dataclasses.field(default_factory=list, repr=False)
+    metrics: dict[str, float] = dataclasses.field(default_factory=dict, repr=False)
+
+
+class StudyJobs:
+    def __init__(self, prefix: str, settings: Mapping[str, Any]) -> None:
+        self._prefix, self._source = prefix, model_table(settings["model"])
+        self._node = Node(settings.get("data"), settings.get("node_options", ()))
+
+    def model(self, trial: Trial) -> str:
+        return f"{self._prefix}-{trial.name}"
+
+    def check(self, settings: Mapping[str, Any], base: Trial) -> None:
+        """Raises the error that a submission would, and starts nothing."""
+        source = self._source if "path" in self._source else {**self._source, "name": self._source["name"].partition("@")[0]}
+        preview(**{**settings, "model": self.model(base) if base.job else source}, rows=1)
+
+    def run(self, trial: Trial, settings: Mapping[str, Any], base: Trial, prune: Prune | None) -> None:
+        """Submits the trial's job or finds it again, and runs it to its end."""
+        if found := self._find(trial):
+            job = attach(found, **{key: settings[key] for key in settings.keys() & {"reward", "reward_weights", "agent", "concurrency"}})
+        else:
+            job = train(**{**settings, "model": self._copy(trial, base), "name": self.model(trial), "seed": trial.seed})
+        seen = 0
+        for _ in job:
+            for evaluation in job.evaluations[seen:] if prune else ():
+                seen += 1
+                if prune and evaluation.step < settings["steps"] and prune(evaluation):
+                    job.stop()
+
+    def close(self, trial: Trial) -> None:
+        """Stops the trial's job if it still runs, and takes its numbers."""
+        trial.status = "failed" if trial.error else "stopped"
+        if not (job := self._find(trial)):
+            return
+        job.stop()
+        entry, steps = job._entry(), job._steps_after(0)
+        scores = [score for evaluation in entry["evaluations"] for score in evaluation["scores"].values()]
+        trial.job, trial.metrics = job.id, steps[-1][1] if steps else {}
+        trial.rewards = [step_of(0, *step).reward for step in steps]
+        trial.episodes = sum(summary["consumed"] for summary, _ in steps) + sum(it["samples"] + it["greedy_samples"] for it in scores)
+        if scores and math.isfinite(reward := job.evaluations[-1].reward):
+            trial.score, trial.margin = reward, scores[-1]["ci95"] or 0.0
+        if entry["end"] == "finished":
+            trial.status, trial.error = ("failed", "no held-out episode was scored") if trial.score is None else ("finished", None)
+
+    def keep_only(self, trials: Collection[Trial]) -> None:
+        for model in self._models() - {self.model(trial) for trial in trials}:
+            self._node.command("model", "drop", "--", model)
+
+    def _models(self) -> set[str]:
+        listed = self._node.command("model", "list")["models"]
+        return {entry["model"] for entry in listed if entry["model"].startswith(f"{self._prefix}-")}
+
+    def _copy(self, trial: Trial, base: Trial) -> str | dict[str, Any]:
+        name = self.model(trial)
+        if name in self._models():
+            return name
+        if trial is base and ("path" in self._source or self._source.get("from") == "embedded"):
+            return {**self._source, "name": name}
+        self._node.command("model", "copy", "--", self._source["name"] if trial is base else self.model(base), name)
+        return name
+
+    def _find(self, trial: Trial) -> Job | None:
+        name, deadline = self.model(trial), time.monotonic() + PATIENCE_S
+        # A node that has just started lists all of a model's jobs only once the model has a leader.
+        while time.monotonic() < deadline:
+            if all(entry["leader"] for entry in self._node.command("model", "list")["models"] if entry["model"] == name):
+                break
+            time.sleep(0.2)
+        return next((Job(self._node, entry["job"], None) for entry in listed_jobs(self._node) if entry["name"] == name), None)

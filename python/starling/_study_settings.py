@@ -1,0 +1,103 @@
+"""The settings of a study: which of them a trial may change, what a run of them costs, and whether they are still the same."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import inspect
+import json
+import os
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ._errors import Error
+from ._rows import write_rows
+
+SETS = ("tasks", "heldout", "test")
+_TUNABLE = ("algorithm", "collection", "draw_by_difficulty", "group_size", "groups_per_step", "staleness_max", "steps", "trainer")
+# Evaluations sample with the job's `sampling` too.
+_OF_SCORES = ("reward", "reward_weights", "agent", "judges", "heldout", "test", "evaluate", "sampling", "seed")
+# They change no result, and may differ when a study goes on.
+_OF_MACHINE = ("concurrency", "data", "node_options")
+# Dynamic sampling spends up to four more steps' worth of episodes on a step.
+_REPLACING_FACTOR = 5
+
+
+def dotted(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    flat: dict[str, Any] = {}
+    for key, value in table.items():
+        flat.update(dotted(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value})
+    return flat
+
+
+def checked_changes(changes: Mapping[str, Any]) -> dict[str, Any]:
+    """`changes` as the journal has them, so that equal ones compare equal after a restart."""
+    for key in dotted(changes):
+        if key.split(".")[0] in _OF_SCORES:
+            raise Error(f"{key}: a trial cannot change the reward, the evaluation or the seed, or its score could not be compared")
+        if key.split(".")[0] not in _TUNABLE:
+            raise Error(f"{key}: unknown key; a trial can change {', '.join(_TUNABLE)}")
+    # NumPy's scalars and arrays have `tolist`.
+    return json.loads(json.dumps(dotted(changes), sort_keys=True, default=lambda value: value.tolist()))
+
+
+def changed(settings: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    result = dict(settings)
+    for key, value in changes.items():
+        head, _, rest = key.partition(".")
+        table = result.get(head)
+        if not isinstance(table, Mapping):
+            table = {"preset": table} if head == "algorithm" else {}
+        result[head] = changed(table, {rest: value}) if rest else value
+    return result
+
+
+def episodes_max(settings: Mapping[str, Any]) -> int:
+    """The most episodes that the steps and evaluations of a job can consume."""
+    keys = {key: value for key, value in dotted(settings).items() if value is not None}
+    is_dapo = "dapo" in (keys.get("algorithm"), keys.get("algorithm.preset"))
+    replaces = keys.get("collection", "informative_groups" if is_dapo else "groups") != "groups"
+    step = keys.get("groups_per_step", 16) * keys.get("group_size", 8) * (_REPLACING_FACTOR if replaces else 1)
+    every, greedy = keys.get("evaluate.every", 0), keys.get("evaluate.greedy", 0)
+    evaluations = keys.get("evaluate.at_start", 0) + keys.get("evaluate.at_end", 0) + (keys["steps"] // every if every else 0)
+    return keys["steps"] * step + evaluations * (keys.get("evaluate.samples", 0 if greedy else 256) + greedy)
+
+
+def fingerprints(settings: Mapping[str, Any]) -> dict[str, str]:
+    """A hash of each setting. Test tasks that also train or choose are refused."""
+    rows = {name: _row_hashes(name, settings[name]) for name in SETS}
+    for name in ("tasks", "heldout"):
+        if shared := len({*rows["test"]} & {*rows[name]}):
+            raise Error(f"test: expected tasks that no trial sees, got {shared} that `{name}` has too")
+    texts = {key: json.dumps(value, sort_keys=True, default=_described) for key, value in {**settings, **rows}.items()}
+    return {key: _hash(text.encode()) for key, text in texts.items() if key not in _OF_MACHINE}
+
+
+def _row_hashes(name: str, source: Any) -> list[str]:
+    """Only the node reads other formats than JSON lines, so such a source counts as one row."""
+    if isinstance(source, list):
+        with tempfile.TemporaryDirectory(prefix="starling-") as directory:
+            write_rows(source, Path(directory, "rows.jsonl"), name, False)
+            return _row_hashes(name, Path(directory, "rows.jsonl"))
+    if isinstance(source, Mapping) or not os.path.isfile(source):
+        return [str(source)]
+    with open(source, "rb") as file:
+        lines = [_hash(line.strip()) for line in file if line.strip()]
+    return lines if str(source).endswith(".jsonl") else [_hash("".join(lines).encode())]
+
+
+def _described(value: Any) -> Any:
+    if isinstance(value, functools.partial):
+        return [value.func, value.args, value.keywords]
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    try:
+        return inspect.getsource(value)
+    except (OSError, TypeError):
+        return getattr(value, "__qualname__", type(value).__qualname__)
+
+
+def _hash(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=16).hexdigest()
