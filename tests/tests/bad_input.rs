@@ -298,7 +298,7 @@ async fn bad_bodies_are_refused_in_openais_shape() -> anyhow::Result<()> {
             writeln!(wrong, "{shown}: {e}")?;
         }
     }
-    let got = node.call(Method::POST, "/v1/chat/completions", None, " ".repeat((8 << 20) + 1)).await?;
+    let got = node.call(Method::POST, "/v1/chat/completions", None, " ".repeat((32 << 20) + 1)).await?;
     if let Err(e) = ensure_error(&got, 413, "body_too_long", None) {
         writeln!(wrong, "8 MiB and one: {e}")?;
     }

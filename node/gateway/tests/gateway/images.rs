@@ -14,7 +14,7 @@ use starling_protocol::rollout::{RolloutError, TREE_REVISION, read_rollout, veri
 pub(super) const PLACEHOLDER: u32 = 257;
 const END: u32 = 256;
 
-/// Like SmolVLM's first template, it renders only lists. It leaves out the images of tools.
+/// Like SmolVLM's first template, it renders only lists. It knows no tools, so their results are quoted.
 fn vision_format() -> ChatFormat {
     let template = "{% for m in messages %}{{ m.role }}:{% for p in m.content %}{% if p.type == 'text' %}{{ p.text }}\
         {% elif p.type == 'image' and m.role == 'user' %}<image>{% endif %}{% endfor %}</s>{% endfor %}\
@@ -117,7 +117,11 @@ async fn the_image_of_a_tool_reaches_the_model_through_each_api() {
         ("/v1/messages", json!({ "model": MODEL, "max_tokens": 9, "messages": [result] })),
     ] {
         let (status, answer) = world.send("POST", path, Some(&world.begin().await.key), &body.to_string()).await;
-        assert_eq!((status.as_u16(), &*prompt(&world)), (200, "tool:a|user:###|assistant:"), "{answer}");
+        assert_eq!(
+            (status.as_u16(), &*prompt(&world)),
+            (200, "user:<tool_response>\na###\n</tool_response>|assistant:"),
+            "{answer}"
+        );
     }
 }
 

@@ -161,7 +161,7 @@ async fn a_message_may_be_four_times_as_long_and_takes_as_many_places() {
     assert!(status == 429 && message.contains("3 calls"), "{message}");
     let (status, message) = ask("/v1/messages", 4001).await;
     assert!(status == 413 && message.contains("4000 bytes"), "{message}");
-    let (status, message) = ask(CHAT, 1001).await;
+    let (status, message) = ask("/v1/completions", 1001).await;
     assert!(status == 413 && message.contains("1000 bytes"), "{message}");
 }
 

@@ -186,7 +186,7 @@ async fn bodies_that_are_no_json_or_too_long_are_refused() {
     let body = request(json!([user("q")]), json!({})).to_string() + " x";
     let (status, answer) = world.send("POST", CHAT, None, &body).await;
     assert_eq!((status.as_u16(), code(&answer)), (400, "invalid_json"));
-    let body = request(json!([user(&"x".repeat(1000))]), json!({})).to_string();
+    let body = request(json!([user(&"x".repeat(4000))]), json!({})).to_string();
     let (status, answer) = world.send("POST", CHAT, None, &body).await;
     assert_eq!((status.as_u16(), code(&answer)), (413, "body_too_long"));
 }
