@@ -66,6 +66,10 @@ impl Point {
         for (group, counts) in [("episodes", &m.episodes), ("forks", &m.fork_causes)] {
             values.extend(counts.iter().map(|(name, count)| (format!("{group}/{name}"), *count as f64)));
         }
+        if let Some(images) = &m.images {
+            let counts = [("distinct", images.distinct), ("encoded", images.encoded), ("left_out", images.left_out)];
+            values.extend(counts.map(|(name, count)| (format!("images/{name}"), count as f64)));
+        }
         if let Some(UnusedEpisodes { stale, given_up, aborted, expired, second_runs }) = m.unused {
             let causes = [
                 ("stale", stale),
@@ -149,6 +153,7 @@ mod tests {
             engines: Some(starling_protocol::step::StepEngines::default()),
             teacher_kl: Some(0.5),
             bottleneck: Some(starling_protocol::ledger::Bottleneck::Training),
+            images: Some(starling_protocol::step::StepImages { encoded: 3, ..Default::default() }),
             unused: Some(UnusedEpisodes { expired: 2, ..UnusedEpisodes::default() }),
             ..StepMetrics::default()
         };
@@ -159,6 +164,7 @@ mod tests {
             let tag = name.strip_suffix("_ms").map_or(format!("train/{name}"), |phase| format!("time/{phase}_seconds"));
             assert!(tags.contains_key(&tag), "{tag}");
         }
+        assert_eq!(tags.get("images/encoded").copied(), Some(3.0));
         for (cause, count) in fields["unused"].as_object().unwrap() {
             assert_eq!(tags.get(&format!("unused/{cause}")).copied(), count.as_f64(), "{cause}");
         }
