@@ -69,13 +69,7 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
         committed[steps - 1].metrics.engines
     );
     ensure!(tokens.trained > 0 && 50 * tokens.refused <= tokens.given);
-    // The later run of a hedged episode is revoked, or its end is refused.
-    let is_outrun = |cause: &String| ["revoked", "end_refused"].contains(&cause.as_str());
-    ensure!(
-        agents["aborted"].as_object().is_some_and(|causes| causes.keys().all(is_outrun))
-            && agents["last_failure"].is_null(),
-        "{agents}"
-    );
+    ensure!(agents["aborted"] == serde_json::json!({}) && agents["last_failure"].is_null(), "{agents}");
     mesh.passed();
     Ok(())
 }
