@@ -11,7 +11,7 @@ from typing import Any
 from ._agent import Episode, ModelError, Unavailable
 from ._calls import Calls
 from ._errors import EpisodeError, Error, Notices
-from ._leases import ABORT_TIME_MAX_S, abort, abort_orphans, noted
+from ._leases import ABORT_TIME_MAX_S, Worker, abort_orphans
 from ._node import Node, Refused
 from ._solver import Solver, Unscored
 
@@ -28,7 +28,7 @@ class Episodes:
     def __init__(self, node: Node, job: str, solver: Solver, calls: Calls) -> None:
         self.failure: BaseException | None = None
         self._node, self._job, self._solver, self._calls = node, job, solver, calls
-        self._open: dict[str, Lease] = {}
+        self._worker, self._open = Worker(node), 0
         self._ended = threading.Condition()
         self._retries = Notices()
         self._leasing = threading.Thread(target=self._lease, name="starling-leases", daemon=True)
@@ -38,16 +38,14 @@ class Episodes:
         """Gives the open episodes back, so that others can run them at once. Their agents fail at their next call."""
         self._calls.closed.set()
         self._leasing.join(ABORT_TIME_MAX_S)
-        for lease in list(self._open.values()):
-            if not self._abort(lease, "its Python process stopped running episodes"):
-                break
+        self._worker.close()
 
     def _lease(self) -> None:
-        request = {"job": self._job, "agent": "python", **({"group": True} if self._solver.takes_groups else {})}
+        request = {"job": self._job, "agent": "python", "worker": self._worker.name, "group": self._solver.takes_groups}
         orphans_due = 0.0
         while not self._calls.closed.is_set() and self.failure is None:
             with self._ended:
-                if not self._ended.wait_for(lambda: len(self._open) < self._solver.open_max, _ASK_EVERY_S):
+                if not self._ended.wait_for(lambda: self._open < self._solver.open_max, _ASK_EVERY_S):
                     continue
             try:
                 if time.monotonic() >= orphans_due:
@@ -65,20 +63,19 @@ class Episodes:
                 for lease in leases:
                     self._abort(lease, "its Python process stopped running episodes")
                 return
-            self._open.update({lease["episode"]: lease for lease in leases})
+            with self._ended:
+                self._open += len(leases)
             threading.Thread(target=self._run, args=(leases,), name="starling-episode", daemon=True).start()
 
     def _run(self, leases: list[Lease]) -> None:
         try:
-            with noted(self._node, {lease["episode"]: lease["api_key"] for lease in leases}):
-                results = self._solver.solve(self._node, self._calls, [_episode(lease) for lease in leases])
-                self._calls.each(lambda pair: self._end(*pair), list(zip(leases, map(_end_request, results))))
+            results = self._solver.solve(self._node, self._calls, [_episode(lease) for lease in leases])
+            self._calls.each(lambda pair: self._end(*pair), list(zip(leases, map(_end_request, results))))
         except BaseException as error:  # Even `sys.exit` in an agent has to reach the caller.
             self._fail(leases, error)
         finally:
             with self._ended:
-                for lease in () if self._calls.closed.is_set() else leases:
-                    del self._open[lease["episode"]]
+                self._open -= len(leases)
                 self._ended.notify()
 
     def _end(self, lease: Lease, body: Any) -> None:
@@ -117,8 +114,9 @@ class Episodes:
             return any(episode["state"] == "open" for episode in self._node.request("/v1/episodes", key=lease["api_key"])["data"])
         return False
 
-    def _abort(self, lease: Lease, cause: str) -> bool:
-        return abort(self._node, lease["episode"], lease["api_key"], cause)
+    def _abort(self, lease: Lease, cause: str) -> None:
+        with contextlib.suppress(Refused):
+            self._node.request(f"/v1/episodes/{lease['episode']}/abort", {"cause": cause}, lease["api_key"], ABORT_TIME_MAX_S)
 
 
 def _episode(lease: Lease) -> Episode:

@@ -1,51 +1,51 @@
-"""The episodes that Python processes have open on a node, noted in its data directory.
+"""Gives episodes back to the node, also those of a Python process that was killed.
 
-A node keeps the episodes of a killed process open for 15 minutes, and runs them again sooner only once it knows how long
-they usually take. Only an episode's own key can abort it. So the keys are in a file that their process locks, and any other
-process aborts the episodes whose file has no lock.
+A node keeps a silent episode open for 15 minutes. So a process locks a file in the node's data directory before it leases
+anything, and leases under that file's name. Any other process aborts the episodes of the names that have no lock.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
-from collections.abc import Iterator, Mapping
+import secrets
+from pathlib import Path
 
+from ._locks import lock
 from ._node import Node, Refused
 
 # Giving a lease back only saves time, so it must not hold up a Ctrl-C.
 ABORT_TIME_MAX_S = 2
+_DIRECTORY = "python-workers"
 
 
-@contextlib.contextmanager
-def noted(node: Node, keys: Mapping[str, str]) -> Iterator[None]:
-    """Notes the key of each episode of a group, in one file."""
-    path = node.data / "python-episodes" / min(keys)
-    path.parent.mkdir(mode=0o700, exist_ok=True)
-    with path.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        print(*(f"{episode}:{key}" for episode, key in keys.items()), end="", file=file, flush=True)
-        try:
-            yield
-        finally:
-            path.unlink(missing_ok=True)
+class Worker:
+    """A name for leases, which is locked until `close` or the end of this process."""
+
+    def __init__(self, node: Node) -> None:
+        self.name = secrets.token_hex(16)
+        self._node, self._path = node, node.data / _DIRECTORY / self.name
+        self._path.parent.mkdir(mode=0o700, exist_ok=True)
+        self._file = self._path.open("w")
+        lock(self._file, wait=True)
+        print(os.getpid(), file=self._file, flush=True)
+
+    def close(self) -> None:
+        with self._file:
+            _abort_all(self._node, self._path, "its Python process stopped running episodes")
 
 
 def abort_orphans(node: Node) -> None:
-    for path in node.data.glob("python-episodes/*"):
+    for path in (node.data / _DIRECTORY).glob("*"):
         with contextlib.suppress(FileNotFoundError, BlockingIOError), path.open() as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # An empty file is about to be locked, and one of release 0.3.0 has only a key.
-            entries = [entry.rpartition(":") for entry in file.read().split()]
-            if entries and all(abort(node, episode or path.name, key, "its Python process has died") for episode, _, key in entries):
-                os.unlink(path)
+            lock(file)
+            # An empty file is about to be locked.
+            if file.read():
+                _abort_all(node, path, "its Python process has died")
 
 
-def abort(node: Node, episode: str, key: str, cause: str) -> bool:
-    """Returns whether the node answered."""
-    try:
-        node.request(f"/v1/episodes/{episode}/abort", {"cause": cause}, key, ABORT_TIME_MAX_S)
-    except Refused as error:
-        return error.status != 503
-    return True
+def _abort_all(node: Node, worker: Path, cause: str) -> None:
+    """If the node does not answer, the file stays for another try."""
+    with contextlib.suppress(Refused):
+        node.request("/v1/episodes/abort", {"worker": worker.name, "cause": cause}, timeout_s=ABORT_TIME_MAX_S)
+        worker.unlink(missing_ok=True)

@@ -43,7 +43,7 @@ class Node:
 
     def __init__(self, data: str | os.PathLike[str] | None, options: Sequence[str]) -> None:
         self.data = Path(data or os.environ.get("STARLING_DATA") or "~/.starling").expanduser().absolute()
-        self._program = [_program(), "--data", str(self.data)]
+        self._program = [program(), "--data", str(self.data)]
         if not self._answers():
             self._start(options)
         elif options and _started.get(self.data) != list(options):
@@ -148,7 +148,7 @@ def _stop(process: subprocess.Popen[bytes], parent: int) -> None:
         process.communicate()
 
 
-def _program() -> str:
+def program() -> str:
     """The wheel's own program, whose directory is not in the PATH of a kernel or of an environment that was not activated."""
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         for file in importlib.metadata.files("starling-mesh") or ():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import fcntl
 import json
 import os
 import secrets
@@ -14,6 +13,7 @@ from typing import Any
 
 from ._errors import BudgetExceeded, Error, notify
 from ._job_file import Model, Source
+from ._locks import lock
 from ._study_jobs import Prune, StudyJobs, Trial
 from ._study_report import T_QUANTILES, Conclusion, concluded, report
 from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints
@@ -170,9 +170,9 @@ class Study:
     @contextlib.contextmanager
     def _locked(self) -> Iterator[tuple[_Journal, StudyJobs]]:
         self._file.parent.mkdir(parents=True, exist_ok=True)
-        with self._file.with_suffix(".lock").open("w") as lock:
+        with self._file.with_suffix(".lock").open("w") as file:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock(file)
             except BlockingIOError:
                 raise Error(f"the study in {self._file.parent} runs one job at a time, and one is running") from None
             journal = self._read()

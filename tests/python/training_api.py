@@ -141,6 +141,20 @@ class Training(unittest.TestCase):
         self.assertEqual(subprocess.run([sys.executable, "-c", code], cwd=PACKAGE).returncode, -signal.SIGKILL)
         self.assertEqual([step.number for step in job], [1, 2])
 
+    def test_a_script_that_dies_as_it_gets_a_lease_holds_up_no_step(self):
+        job = self.train(reward=correct)
+        code = f"""
+import os, starling, starling._node
+request = starling._node.Node.request
+def die_at_a_lease(*arguments, **keys):
+    answer = request(*arguments, **keys)
+    return os.kill(os.getpid(), 9) if "api_key" in answer else answer
+starling._node.Node.request = die_at_a_lease
+starling.attach({job.id!r}, reward=print, **{NODE}).wait()
+"""
+        self.assertEqual(subprocess.run([sys.executable, "-c", code], cwd=PACKAGE).returncode, -signal.SIGKILL)
+        self.assertEqual([step.number for step in job], [1, 2])
+
     def test_bad_arguments_name_their_field(self):
         for keys, message in [
             ({"tasks": [ROWS[0], {"question": "?"}]}, "row 1: expected a column `prompt`"),
@@ -193,6 +207,22 @@ for step in starling.{call}, {", ".join(f"{key}={value}" for key, value in keys.
         script.send_signal(signal.SIGINT)
         self.assertRegex(script.communicate(timeout=LIMIT_S)[1], r"(?s)Go on with starling.attach\('\w{8}', data=.*KeyboardInterrupt")
         self.assert_ends(node)
+
+    def test_a_forked_pool_holds_no_lock(self):
+        code = f"""
+import multiprocessing
+from starling._locks import lock
+with open('{ROOT.name}/lock', 'w') as file:
+    lock(file)
+    pool = multiprocessing.get_context('fork').Pool(1)
+    pool.apply(int)
+with pool:
+    lock(open(file.name))
+"""
+        subprocess.run([sys.executable, "-c", code], cwd=PACKAGE, check=True)
+
+    def test_the_module_runs_the_program(self):
+        self.assertRegex(subprocess.check_output([sys.executable, "-m", "starling", "--version"], cwd=PACKAGE), rb"^starling \d")
 
     def test_an_agent_does_not_import_the_training_side(self):
         code = "import starling, sys; starling.run, starling.Episode; assert 'asyncio' not in sys.modules"

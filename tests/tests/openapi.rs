@@ -105,6 +105,12 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
     let (id, key) = (text(&another["episode"]), text(&another["api_key"]));
     let abort = doc.call(node, post.clone(), "/v1/episodes/{id}/abort", &[("id", &id)], Some(&key), &nothing).await?;
     ensure!(abort.0.is_success(), "{abort:?}");
+    doc.call(node, post.clone(), "/v1/episodes", &[], None, &json!({ "worker": "one" })).await?;
+    for (worker, count) in [("another", 0), ("one", 1), ("one", 0)] {
+        let body = json!({ "worker": worker });
+        let (_, answer) = doc.call(node, post.clone(), "/v1/episodes/abort", &[], None, &body).await?;
+        ensure!(answer["aborted"] == count, "{worker}: {answer}");
+    }
     let (_, tokens) = doc.call(node, post.clone(), "/tokenize", &[], None, &json!({ "prompt": "12" })).await?;
     let tokens = json!({ "tokens": tokens["tokens"], "model": MODEL });
     let (_, text_again) = doc.call(node, post.clone(), "/detokenize", &[], None, &tokens).await?;

@@ -16,11 +16,16 @@ async fn unittest_in(python: impl AsRef<std::ffi::OsStr>, file: &str, classes: &
     let program = starling_binary()?;
     let folder = program.parent().context("a program lies in a folder")?;
     let mut tests = tokio::process::Command::new(python);
-    tests.arg(repository().join("tests/python").join(file)).args(classes).stdin(Stdio::null()).kill_on_drop(true);
+    tests
+        .arg(repository().join("tests/python").join(file))
+        .arg("-v")
+        .args(classes)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     tests.env("PATH", format!("{}:{}", folder.display(), std::env::var("PATH")?));
-    let output = tokio::time::timeout(patience(LIMIT), tests.output()).await.context("the tests did not end")??;
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    ensure!(output.status.success(), "{out}{err}");
+    // The output is passed on, so that it also names a test that hangs.
+    let status = tokio::time::timeout(patience(LIMIT), tests.status()).await.context("the tests did not end")??;
+    ensure!(status.success(), "{file}: {status}");
     Ok(())
 }
 

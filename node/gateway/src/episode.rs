@@ -53,13 +53,15 @@ impl Stage {
     }
 }
 
-/// Exceptions for an episode's agent.
+/// What differs between the ways to begin an episode.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EpisodeOptions {
     /// Longest silence between two calls; `None`: the gateway's setting.
     pub(crate) idle_max: Option<Duration>,
     /// Whether calls may name any model, and get the episode's.
     pub(crate) any_model: bool,
+    /// The hash of the name under which a program began it, and can abort it without its key.
+    pub(crate) worker: Option<starling_protocol::Hash>,
 }
 
 #[derive(Debug)]

@@ -263,13 +263,18 @@ impl Gateway {
     }
 
     /// Leases a group, and opens all of its episodes or none.
-    pub(crate) async fn begin_group(&self, job: JobId, agent: &str) -> Result<Vec<EpisodeHandle>, BeginError> {
+    pub(crate) async fn begin_group(
+        &self,
+        job: JobId,
+        agent: &str,
+        options: EpisodeOptions,
+    ) -> Result<Vec<EpisodeHandle>, BeginError> {
         let mut leased = self.0.backend.claim_group(job).await?.into_iter();
         // An episode is silent while the others of its group take their turns.
         let idle_max = self.0.config.episode_idle_max.checked_mul(u32::try_from(leased.len()).unwrap_or(1));
         let mut opened = Vec::new();
         while let Some(assignment) = leased.next() {
-            match self.open(assignment, agent, EpisodeOptions { idle_max, any_model: false }).await {
+            match self.open(assignment, agent, EpisodeOptions { idle_max, ..options }).await {
                 Ok(handle) => opened.push(handle),
                 Err(why) => {
                     self.abort_all(&opened, &why.to_string()).await;

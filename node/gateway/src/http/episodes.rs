@@ -1,11 +1,11 @@
 //! The routes that begin, end, abort and list episodes.
 
-use super::{bearer, unauthorized};
+use super::{bearer, hash, unauthorized};
 use crate::api::ApiError;
 use crate::api::fields::parse;
 use crate::backend::ClaimRequest;
 use crate::ending::Outcome;
-use crate::episode::{Episode, KEY_PREFIX};
+use crate::episode::{Episode, EpisodeOptions, KEY_PREFIX, Stage};
 use crate::gateway::{EpisodeHandle, EpisodeInfo, Gateway, info};
 use axum::Json;
 use axum::body::Body;
@@ -27,6 +27,7 @@ struct Begin {
     agent: Option<String>,
     brings_task: Option<bool>,
     group: Option<bool>,
+    worker: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -69,10 +70,13 @@ pub(super) async fn begin(
         return Err(ApiError::invalid("agent", "at most 256 bytes"));
     }
     let brings_task = begin.brings_task.unwrap_or(false);
+    let options = EpisodeOptions { worker: begin.worker.as_deref().map(hash), ..EpisodeOptions::default() };
     let handles = match (begin.group, begin.job) {
-        (Some(true), Some(job)) if !brings_task => gateway.begin_group(job, &agent).await?,
+        (Some(true), Some(job)) if !brings_task => gateway.begin_group(job, &agent, options).await?,
         (Some(true), _) => return Err(ApiError::invalid("group", "it together with `job`, and without `brings_task`")),
-        (_, job) => vec![gateway.begin(ClaimRequest { model: begin.model, job, brings_task }, agent).await?],
+        (_, job) => {
+            vec![gateway.begin_as(ClaimRequest { model: begin.model, job, brings_task }, agent, options).await?]
+        }
     };
     let (handle, a) = (&handles[0], &handles[0].assignment);
     let task = match serde_json::from_str(&a.task_line) {
@@ -166,12 +170,32 @@ pub(super) async fn abort(
     let episode = own(&gateway, &id, &headers)?;
     let body = gateway.body(body).await?;
     let abort: Abort = parse(&body)?;
-    let mut cause = abort.cause.unwrap_or_else(|| "the agent gave it up".into());
-    if cause.len() > 1024 {
-        cause.truncate(cause.floor_char_boundary(1024));
-    }
-    gateway.abort(episode.id(), cause).await?;
+    gateway.abort(episode.id(), short_cause(abort.cause)).await?;
     Ok(Json(json!({ "episode": episode.id(), "state": "aborted" })))
+}
+
+fn short_cause(cause: Option<String>) -> String {
+    let mut cause = cause.unwrap_or_else(|| "the agent gave it up".into());
+    cause.truncate(cause.floor_char_boundary(1024));
+    cause
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AbortOfWorker {
+    worker: String,
+    cause: Option<String>,
+}
+
+/// A worker that dies may have episodes whose keys nobody has read.
+pub(super) async fn abort_of_worker(State(gateway): State<Gateway>, body: Body) -> Result<Json<Value>, ApiError> {
+    let abort: AbortOfWorker = parse(&gateway.body(body).await?)?;
+    let (worker, cause) = (Some(hash(&abort.worker)), short_cause(abort.cause));
+    let all = gateway.0.episodes().all();
+    let open = all.iter().filter(|it| it.options.worker == worker && matches!(it.state().stage, Stage::Open));
+    let aborts: Vec<_> = open.map(|episode| gateway.abort(episode.id(), cause.clone())).collect();
+    let aborted = futures::future::join_all(aborts).await.into_iter().flatten().count();
+    Ok(Json(json!({ "aborted": aborted })))
 }
 
 /// Lists episodes: with an episode's key that one, with the HTTP token, or where none is set, all of them.

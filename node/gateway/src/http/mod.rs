@@ -36,6 +36,7 @@ pub(crate) fn router(gateway: Gateway) -> Router {
     let more = Router::new()
         .merge(many)
         .route("/v1/episodes", post(episodes::begin).get(episodes::list))
+        .route("/v1/episodes/abort", post(episodes::abort_of_worker))
         .route("/v1/episodes/{id}/end", post(episodes::end))
         .route("/v1/episodes/{id}/abort", post(episodes::abort));
     finished(calls.merge(more), gateway)

@@ -78,6 +78,7 @@ pub const RULES: &[Rule] = &[
         ],
     },
     Rule { credential: Credential::HttpToken, permission: Permission::Work, routes: &["POST /v1/episodes"] },
+    Rule { credential: Credential::HttpToken, permission: Permission::Connect, routes: &["POST /v1/episodes/abort"] },
     Rule {
         credential: Credential::EpisodeKeyOrHttpToken,
         permission: Permission::Connect,

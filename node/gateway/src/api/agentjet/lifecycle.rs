@@ -86,7 +86,7 @@ pub(super) async fn claim(
     };
     let patience = Duration::from_secs_f64(ask.discard_episode_timeout);
     let filter = ClaimRequest { model: Some(round.model.clone()), job: None, brings_task: true };
-    let options = EpisodeOptions { idle_max: Some(patience), any_model: true };
+    let options = EpisodeOptions { idle_max: Some(patience), any_model: true, worker: None };
     let handle = match jet.gateway.begin_as(filter, ask.client_uuid.clone(), options).await {
         Ok(handle) => handle,
         Err(BeginError::Claim(ClaimError::Wait(why))) => return Ok(none(format!("{NONE_AVAILABLE} {why}"))),
