@@ -126,6 +126,26 @@ async fn the_image_of_a_tool_reaches_the_model_through_each_api() {
 }
 
 #[tokio::test]
+async fn a_template_that_drops_the_images_of_tools_gets_them_in_the_next_message_of_the_user() {
+    let template = "{% if tools %}{{ tools | tojson }}{% endif %}{% for m in messages %}{{ m.role }}:\
+        {% if m.content is string %}{{ m.content }}{% elif m.content %}{% for p in m.content %}\
+        {% if p.type == 'text' %}{{ p.text }}{% elif m.role == 'user' %}<image>{% endif %}{% endfor %}{% endif %}\
+        {% for c in m.tool_calls or [] %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}</s>{% endfor %}\
+        {% if add_generation_prompt %}assistant:{% endif %}";
+    let format = format(template, &["</s>", "<image>"]);
+    let world = World::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), format);
+    world.script((0..2).map(|_| Script::Say(vec![120, END])));
+    let result = |number| json!({ "role": "tool", "tool_call_id": "c", "content": screen(number)["content"] });
+    for (messages, expected) in [
+        (json!([result(1), result(2)]), "tool:a|tool:a|user:######|assistant:"),
+        (json!([result(1), screen(2)]), "tool:a|user:###a###|assistant:"),
+    ] {
+        world.begin().await.ask(messages, json!({})).await;
+        assert_eq!(prompt(&world), expected);
+    }
+}
+
+#[tokio::test]
 async fn a_bad_image_is_refused_with_its_place_and_its_cause() {
     let world = world(&[120]);
     let agent = world.begin().await;
