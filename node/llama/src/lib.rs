@@ -11,6 +11,7 @@ mod model;
 mod plan;
 mod sampler;
 mod scheduler;
+mod self_test;
 mod sequence;
 mod slots;
 pub mod worker;
@@ -46,6 +47,10 @@ pub enum LlamaError {
         "llama.cpp's log-probabilities differ from those in the trainer by {0:.3} nats a token, which rounding does not explain"
     )]
     Probe(f32),
+    #[error(
+        "llama.cpp computes wrong values on this GPU: a batch of {sequences} sequences differs from single tokens by {nats:.2} nats a token; update its driver, or pass --device cpu"
+    )]
+    SelfTest { sequences: usize, nats: f32 },
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     #[error("cannot write llama.cpp's files or start its process: {0}")]

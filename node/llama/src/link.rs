@@ -51,8 +51,15 @@ impl Runtime {
     /// # Errors
     /// If it is missing or another build, or lacks the chosen device.
     pub fn gpu(&self) -> Result<Option<Gpu>, LlamaError> {
-        Link::open(self).map(|(_, gpu)| gpu)
+        Link::open(self, Kernels::All).map(|(_, gpu)| gpu)
     }
+}
+
+/// Which of its Vulkan kernels ggml may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kernels {
+    All,
+    WithoutCooperativeMatrices,
 }
 
 pub(crate) struct Link {
@@ -62,12 +69,15 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn open(runtime: &Runtime) -> Result<(Self, Option<Gpu>), LlamaError> {
+    pub(crate) fn open(runtime: &Runtime, kernels: Kernels) -> Result<(Self, Option<Gpu>), LlamaError> {
         let ((stdin, mut input), (output, stdout)) = (io::pipe()?, io::pipe()?);
         let mut command = Command::new(&runtime.program);
         command.arg(crate::worker::COMMAND).stdin(stdin).stdout(stdout);
         // ggml would attach a debugger to itself when it aborts.
         command.env("GGML_NO_BACKTRACE", "1");
+        if kernels == Kernels::WithoutCooperativeMatrices {
+            command.envs([("GGML_VK_DISABLE_COOPMAT", "1"), ("GGML_VK_DISABLE_COOPMAT2", "1")]);
+        }
         match runtime.device {
             DeviceChoice::Auto => &mut command,
             DeviceChoice::Cpu => command.env("GGML_DISABLE_VULKAN", "1"),

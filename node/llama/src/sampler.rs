@@ -1,10 +1,10 @@
 //! A worker with its scheduler as one of the node's engines.
 
 use crate::gguf_cache::GgufCache;
-use crate::link::Link;
+use crate::link::{Kernels, Link};
 use crate::scheduler::{Command, Scheduler, State, Swap};
 use crate::sequence::{Sequence, Work};
-use crate::{BUILD, LlamaError, Plan, PlanInput, Runtime};
+use crate::{BUILD, Gpu, LlamaError, Plan, PlanInput, Runtime};
 use parking_lot::Mutex;
 use starling_checkpoint::gguf_export::{GgufFamily, GgufFile, GgufPrecision};
 use starling_compute::memory::usual_lora;
@@ -18,9 +18,11 @@ use starling_protocol::{Hash, PolicyVersion};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel, sync_channel};
+use std::time::{Duration, Instant};
 
 /// Requests that may wait, which also bounds the scheduler's channel: 128 MiB with 32,768 tokens each.
 const WAITING_MAX: usize = 1024;
+const EXIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// A node's settings for llama.cpp.
 #[derive(Clone, Debug)]
@@ -70,6 +72,7 @@ pub struct LlamaSampler {
     bytes: u64,
     name: String,
     numeric_class: String,
+    gpu: Option<Gpu>,
 }
 
 impl LlamaSampler {
@@ -84,10 +87,35 @@ impl LlamaSampler {
         version: PolicyVersion,
         lora_rank: Option<u32>,
     ) -> Result<Self, ComputeError> {
-        let family = GgufFamily::of(config).map_err(LlamaError::from)?;
-        let (link, gpu) = Link::open(&options.runtime)?;
+        let open = |kernels| Self::open(options, kernels, ModelSize::of(config, &weights.base), lora_rank);
+        let mut sampler = open(Kernels::All)?;
+        match sampler.swap(weights, version) {
+            Err(LlamaError::Stopped(why)) if sampler.gpu.as_ref().is_some_and(|gpu| gpu.backend == "vulkan") => {
+                tracing::warn!("llama.cpp is started once more, without its faster cooperative matrix kernels: {why}");
+                // The next plan needs the memory that the killed worker holds until it has exited.
+                let killed = Instant::now();
+                while sampler.process.exit_status().is_none() && killed.elapsed() < EXIT_LIMIT {
+                    std::thread::sleep(EXIT_LIMIT / 1000);
+                }
+                sampler = open(Kernels::WithoutCooperativeMatrices)?;
+                sampler.swap(weights, version)?;
+            }
+            outcome => outcome?,
+        }
+        Ok(sampler)
+    }
+
+    /// A worker without weights.
+    fn open(
+        options: &LlamaOptions,
+        kernels: Kernels,
+        size: ModelSize<'_>,
+        lora_rank: Option<u32>,
+    ) -> Result<Self, ComputeError> {
+        let family = GgufFamily::of(size.config).map_err(LlamaError::from)?;
+        let (link, gpu) = Link::open(&options.runtime, kernels)?;
         let free_bytes = gpu.as_ref().map_or_else(|| starling_machine::memory().free_bytes, |gpu| gpu.free_bytes);
-        let plan = options.plan(ModelSize::of(config, &weights.base), gpu.is_some(), free_bytes, lora_rank)?;
+        let plan = options.plan(size, gpu.is_some(), free_bytes, lora_rank)?;
         let (backend, device) = gpu.as_ref().map_or(("cpu", "the CPU"), |gpu| (&gpu.backend, &gpu.name));
         tracing::info!("starting llama.cpp on {device}: {plan}");
         let (process, is_f32) = (link.process.clone(), options.dtype == WeightDtype::F32);
@@ -98,16 +126,16 @@ impl LlamaSampler {
             state: scheduler.state.clone(),
             process,
             family,
-            config_hash: Hash::of(config),
+            config_hash: Hash::of(size.config),
             options: options.clone(),
             base: Mutex::default(),
             bytes: plan.bytes,
             name: format!("llama.cpp b{BUILD}"),
             numeric_class: format!("llama.cpp-b{BUILD}-{backend}-{}", if is_f32 { "f32" } else { "f16" }),
+            gpu,
         };
         let thread = std::thread::Builder::new().name("llama-scheduler".into());
         thread.spawn(move || scheduler.run(&received)).map_err(LlamaError::from)?;
-        sampler.swap(weights, version)?;
         Ok(sampler)
     }
 
@@ -139,7 +167,13 @@ impl LlamaSampler {
             Some(adapters) => Probe::of_file(adapters),
             None => base.files.values().find_map(|file| Probe::of_file(file.bytes())),
         };
-        let swap = Swap { base: new_base, adapters: file.as_deref().map(Path::to_owned), probe, version: version.0 };
+        let swap = Swap {
+            base: new_base,
+            adapters: file.as_deref().map(Path::to_owned),
+            probe,
+            tests_device: self.gpu.is_some() && loaded.is_none(),
+            version: version.0,
+        };
         let (done, outcome) = sync_channel(1);
         drop(self.commands.send(Command::Swap(swap, done)));
         outcome.recv().map_err(|_closed| LlamaError::Stopped(self.failure().unwrap_or_default()))?;

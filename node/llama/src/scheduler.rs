@@ -1,10 +1,10 @@
 //! Continuous batching: each pass decodes one token of every running sequence, and fills up with chunks of prompts.
 
-use crate::LlamaError;
 use crate::link::Link;
-use crate::messages::{Call, Chunk, Edit, Output, PassOutcome, Sizes};
+use crate::messages::{Call, Chunk, Edit, PassOutcome, Sizes};
 use crate::sequence::{Sequence, Work};
 use crate::slots::{Slots, common_len};
+use crate::{LlamaError, self_test};
 use parking_lot::Mutex;
 use starling_checkpoint::ModelShape;
 use starling_compute::{EngineError, InferenceStats, Probe};
@@ -31,6 +31,7 @@ pub(crate) struct Swap {
     pub(crate) base: Option<PathBuf>,
     pub(crate) adapters: Option<PathBuf>,
     pub(crate) probe: Option<Probe>,
+    pub(crate) tests_device: bool,
     pub(crate) version: u64,
 }
 
@@ -209,7 +210,7 @@ impl Scheduler {
     }
 
     /// libllama sets adapters for a whole context, so running sequences are computed again with the new weights.
-    fn swap(&mut self, Swap { base, adapters, probe, version }: Swap) -> Result<(), LlamaError> {
+    fn swap(&mut self, Swap { base, adapters, probe, tests_device, version }: Swap) -> Result<(), LlamaError> {
         while let Some((slot, sequence)) = self.running.pop() {
             self.release(slot);
             self.waiting.push_front(sequence);
@@ -224,23 +225,28 @@ impl Scheduler {
             (self.sizes.cache_tokens, self.state.lock().cache_tokens) = (tokens, tokens);
         }
         self.link.call::<()>(Call::Adapt(adapters))?;
+        if tests_device {
+            let tokens = Probe::tokens(self.shape.vocab_size);
+            self.slots.edits = self_test::run(&tokens, self.sizes, |edits, chunks| self.logprobs(edits, chunks))?;
+        }
         self.check(probe)?;
         self.state.lock().stats.policy_version = version;
         Ok(())
     }
 
+    fn logprobs(&self, edits: Vec<Edit>, chunks: Vec<Chunk>) -> Result<Vec<f32>, LlamaError> {
+        let found: Option<Vec<_>> = match self.link.call(Call::Pass { edits, chunks })? {
+            PassOutcome::Computed(rows) => rows.into_iter().map(|row| Some(row?.logprob)).collect(),
+            PassOutcome::CacheFull => None,
+        };
+        found.ok_or_else(|| self.link.fail("the logits of the probe are NaN or infinite"))
+    }
+
     /// Scores the probe's tokens, and compares them with the trainer's scores if it has published any.
     fn check(&mut self, expected: Option<Probe>) -> Result<(), LlamaError> {
-        let mut tokens = Probe::tokens(self.shape.vocab_size);
-        let outputs = tokens[1..].iter().map(|token| Output::Score { token: *token, top: 0 }).collect();
-        tokens.pop();
+        let tokens = Probe::tokens(self.shape.vocab_size);
         let edits = std::mem::replace(&mut self.slots.edits, vec![Edit::Truncate { slot: 0, len: 0 }]);
-        let found: Option<Vec<_>> =
-            match self.link.call(Call::Pass { edits, chunks: vec![Chunk { slot: 0, start: 0, tokens, outputs }] })? {
-                PassOutcome::Computed(rows) => rows.into_iter().map(|row| Some(row?.logprob)).collect(),
-                PassOutcome::CacheFull => None,
-            };
-        let found = found.ok_or_else(|| self.link.fail("the logits of the probe are NaN or infinite"))?;
+        let found = self.logprobs(edits, vec![self_test::scoring(0, &tokens, 0..tokens.len() - 1)])?;
         let distance = expected.map_or(0.0, |expected| Probe::distance(&found, &expected.logprobs));
         tracing::debug!(distance, "llama.cpp's probe against that in the trainer");
         if distance <= Probe::TOLERANCE { Ok(()) } else { Err(LlamaError::Probe(distance)) }
