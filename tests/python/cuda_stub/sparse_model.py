@@ -5,6 +5,7 @@ import math
 import pathlib
 import sys
 
+import tokenizers
 import torch
 import transformers
 
@@ -25,3 +26,13 @@ encoded += b" " * (-len(encoded) % 8)
 with open(directory / "model.safetensors", "wb") as file:
     file.write(len(encoded).to_bytes(8, "little") + encoded)
     file.truncate(8 + len(encoded) + end)
+if config.model_type == "qwen3_5":
+    # With a processor vLLM loads the vision tower, and reserves memory for the largest image. These sizes are the published model's.
+    named = {"image": "<|image_pad|>", "video": "<|video_pad|>", "vision_start": "<|vision_start|>", "vision_end": "<|vision_end|>"}
+    special = {getattr(config, f"{name}_token_id"): text for name, text in named.items()}
+    vocabulary = {special.get(number, f"t{number}"): number for number in range(max(special) + 1)}
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "t1"))
+    words.add_special_tokens(list(named.values()))
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="t2")
+    images = transformers.Qwen2VLImageProcessor(size={"shortest_edge": 256**2, "longest_edge": 4096**2}, patch_size=16)
+    transformers.Qwen3VLProcessor(images, tokenizer, transformers.Qwen3VLVideoProcessor()).save_pretrained(directory)

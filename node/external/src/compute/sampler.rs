@@ -16,6 +16,8 @@ use tokio::sync::oneshot;
 
 /// Each start takes minutes.
 const REDUCTIONS_MAX: usize = 3;
+/// A plan with fewer sequences gives up the vision tower before any of them.
+const SEQUENCES_TO_SPARE: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Sampler {
@@ -57,8 +59,12 @@ fn start_fitting(
             Err(why) => why,
         };
         let takes_images = replicas[0].image_token(&first.base).is_some();
-        if takes_images && (reductions.start > 0 || !why.is_lack_of_memory()) {
-            tracing::warn!("vLLM is started once more, and takes no images then: {why}");
+        // Most jobs have only text, and must not be left with one or two sequences for the sake of images.
+        let has_room = reductions.start == 0 && replicas[0].batch.sequences >= SEQUENCES_TO_SPARE;
+        if takes_images && !(has_room && why.is_lack_of_memory()) {
+            let remedy =
+                if why.is_lack_of_memory() { " (a smaller size in `model.image_processor` may fit)" } else { "" };
+            tracing::warn!("vLLM is started once more, and takes no images then{remedy}: {why}");
             (replicas, reductions) = (planned.to_vec(), 0..REDUCTIONS_MAX);
             replicas.iter_mut().for_each(|options| options.flags.add_text_only());
         } else if why.is_lack_of_memory() {

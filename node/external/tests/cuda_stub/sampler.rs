@@ -7,8 +7,8 @@ use starling_compute::{
     Compute, Engine, GenerateRequest, Grammars, Outlook, SamplingParams, TrainerOptions, WeightFiles,
 };
 use starling_external::{
-    Devices, ExternalCompute, ExternalOptions, Installation, ModelDir, Placement, SamplerMemory, SamplerOptions,
-    SamplerWeights, Versions, VllmFlags, VllmSampler,
+    Devices, ExternalCompute, ExternalOptions, Installation, ModelDir, ModelFiles, Placement, SamplerMemory,
+    SamplerOptions, SamplerWeights, Versions, VllmFlags, VllmSampler,
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::manifest::Manifest;
@@ -34,13 +34,15 @@ impl Card {
             versions: Versions { python, vllm, torch, transformers, peft },
             architectures: Vec::new(),
         };
-        let files =
-            [("config.json".into(), self.config.clone()), ("tokenizer.json".into(), embedded("tokenizer.json"))];
+        let mut files = ModelFiles::from([("tokenizer.json".into(), embedded("tokenizer.json"))]);
+        for name in ["config.json", "tokenizer.json", "tokenizer_config.json", "processor_config.json"] {
+            files.extend(std::fs::read(self.directory.path().join(name)).map(|bytes| (name.into(), bytes)));
+        }
         let manifest = Manifest { len_bytes: self.weights_len_bytes, ..Manifest::of(&[]) };
         let (weights, outlook) =
             (WeightFiles::new(manifest, self.weights.clone()), Outlook { may_train: true, lora_rank: None });
         let compute = ExternalCompute::new(options, installation, &mut DeviceRecord::default());
-        compute.start_engine(&files.into(), &weights.into(), PolicyVersion(1), outlook).unwrap()
+        compute.start_engine(&files, &weights.into(), PolicyVersion(1), outlook).unwrap()
     }
 }
 
