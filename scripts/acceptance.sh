@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -47,6 +47,10 @@ learning() {
 }
 comparisons() { PYTHONPATH="$target/recipes/site-packages" with_trl tests/python/comparisons.py; }
 recipes() { recipe Recipes && ignored pins; }
+bfcl() {
+  with_trl -m pip install --quiet --disable-pip-version-check --target "$target/recipes/site-packages" --upgrade --no-deps \
+    bfcl-eval==2026.3.23 && recipe Bfcl
+}
 exports() {
   local servers="$target/recipes/servers"
   [ -d "$servers" ] || micromamba create -q -y -p "$servers" -c conda-forge 'ollama=*=cpu*' 'llama.cpp=*=cpu*' || return

@@ -19,22 +19,23 @@ import starling
 from playwright.sync_api import Page, sync_playwright
 
 # The same for every page, so only the screenshot tells the answer.
-QUESTION = "Should the button be pressed? Answer Yes or No."
+QUESTION = "Only green and blue buttons may be pressed. Should this button be pressed? Answer Yes or No."
 # Hues in degrees, and whether such a button is to be pressed.
 COLOURS = [(125, True), (0, False), (220, True), (32, False)]
 LABELS = ["Continue", "Submit", "Apply", "Confirm", "Proceed", "Save", "Next", "Send"]
 HEADINGS = ["Your order", "Settings", "New message", "Account", "Payment", "Sign-up"]
 PAGE = """<body style="font: 24px sans-serif; margin: 32px; background: hsl(0 0% {paper}%)"><h1>{heading}</h1>
-<button onclick="document.title = 'pressed'" style="position: absolute; left: {left}px; top: {top}px; padding: 40px 60px;
+<button onclick="document.title = 'pressed'" style="position: absolute; left: {left}px; top: {top}px; padding: 80px 100px;
 font-size: 36px; color: white; border: 0; border-radius: {radius}px; background: hsl({hue} 80% {light}%)">{label}</button>"""
 
 
-def tasks(count: int, seed: int) -> list[dict[str, Any]]:
-    draw = random.Random(seed)
+def tasks(count: int, seed: int, alike: int = 1) -> list[dict[str, Any]]:
+    """Each `alike` pages differ only in their colour, so that the model cannot learn a few pages by their words."""
 
     def task(number: int) -> dict[str, Any]:
+        draw = random.Random(f"{seed}-{number // alike}")
         hue, is_wanted = COLOURS[number % len(COLOURS)]
-        ranges = {"hue": (hue - 8, hue + 8), "light": (38, 52), "paper": (92, 100), "left": (20, 210), "top": (140, 360), "radius": (0, 30)}
+        ranges = {"hue": (hue - 8, hue + 8), "light": (38, 52), "paper": (92, 100), "left": (20, 140), "top": (140, 290), "radius": (0, 30)}
         style = {name: draw.randint(*limits) for name, limits in ranges.items()}
         html = PAGE.format(heading=draw.choice(HEADINGS), label=draw.choice(LABELS), **style)
         return {"id": f"{seed}-{number}", "html": html, "is_wanted": is_wanted}
@@ -75,12 +76,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolVLM-256M-Instruct")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--steps", type=int, default=16)
+    parser.add_argument("--steps", type=int, default=24)
     parser.add_argument("--pages", type=int, default=8, help="pages to train on")
     parser.add_argument("--heldout-pages", type=int, default=60)
     parser.add_argument("--out", default="trained-browser")
     options, node_options = parser.parse_known_args()
-    browser, heldout = Browser(), tasks(options.heldout_pages, 0)
+    browser, heldout = Browser(), tasks(options.heldout_pages // 2 * 2, 0)
     scores: dict[str, list[float]] = {task["id"]: [] for task in heldout}
 
     def solve(episode: starling.Episode) -> float:
@@ -89,18 +90,22 @@ def main() -> None:
             scores[episode.task["id"]].append(reward)
         return reward
 
+    # With two sets each step has as many pages of either answer. Otherwise it mostly teaches the more frequent one.
+    pages = tasks(options.pages, options.seed, alike=2)
+    sets = [starling.TaskSet(name, pages[first::2], heldout[first::2]) for first, name in enumerate(["press", "leave"])]
     one_tile = {"do_image_splitting": False, "size": {"longest_edge": 512}}
     job = starling.train(
         model={"name": f"browser-{options.seed}", "path": options.model, "image_processor": one_tile},
-        tasks=tasks(options.pages, options.seed),
-        heldout=heldout,
+        tasks=sets,
         agent=solve,
         steps=options.steps,
         groups_per_step=4,
         seed=options.seed,
+        # On one machine, sampling ahead saves no time.
+        staleness_max=0,
         sampling={"max_tokens": 1},
         trainer={"lora": {"rank": 8}, "learning_rate": 3e-4},
-        evaluate={"at_start": True, "at_end": True, "samples": len(heldout)},
+        evaluate={"at_start": True, "at_end": True, "samples": len(heldout) // 2},
         concurrency=8,
         node_options=node_options,
     )

@@ -57,6 +57,9 @@ class Progress:
                 self._tell_waits(status["waits"])
                 self._read_steps()
                 doing = [*(loading["text"] for loading in status["loading"]), self._leader()]
+                # The leader speaks of its next job then.
+                if self._last.number == self._entry["of"] and self._has_ended():
+                    return
             except Refused as error:
                 doing = [str(error)]
             line = "; ".join(filter(None, [self._line(), *doing]))
@@ -69,6 +72,9 @@ class Progress:
 
     def _get(self, route: str) -> Any:
         return self._node.request(f"/starling/v1/{route}", timeout_s=_ANSWER_TIME_MAX_S)
+
+    def _has_ended(self) -> bool:
+        return any(job["job"] == self._entry["job"] and job.get("end") for job in self._get("jobs")["jobs"])
 
     def _read_steps(self) -> None:
         listed = self._get(f"steps/{self._entry['model']}?from={self._last.version + 1}&flat=true")

@@ -35,10 +35,10 @@ ROOT = pathlib.Path(TEMPORARY.name)
 def run(*arguments):
     """Runs a script with a node of its own, and returns what it printed."""
     with tempfile.TemporaryDirectory() as folder:
-        environment = {**os.environ, "STARLING_DATA": f"{folder}/node", "PYTHONPATH": f"{REPOSITORY}/python:{FOLDER}/packages"}
+        environment = {**os.environ, "STARLING_DATA": f"{folder}/node", "PYTHONPATH": f"{REPOSITORY}/python:{FOLDER}/site-packages"}
         begun = time.monotonic()
         out = subprocess.run([sys.executable, *map(str, arguments)], cwd=folder, env=environment, stdout=subprocess.PIPE, check=True).stdout
-    print(*out.decode().splitlines()[-5:], f"{time.monotonic() - begun:.0f} s", sep="\n")
+    print(*out.decode().splitlines()[-12:], f"{time.monotonic() - begun:.0f} s", sep="\n")
     return out.decode()
 
 
@@ -96,6 +96,12 @@ class Recipes(unittest.TestCase):
         theirs = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
         print("losses:", ours, "SFTTrainer's:", theirs)
         torch.testing.assert_close(ours, theirs, rtol=1e-3, atol=0)
+
+
+class Bfcl(unittest.TestCase):
+    def test_the_recipe_gains_20_points_on_two_seeds(self):
+        gains = re.findall(r"RL over the base model: (\S+)", run(EXAMPLES / "bfcl.py", "--seeds", 1, 2))
+        self.assertEqual([float(gain) >= 20 for gain in gains], [True, True])
 
 
 class Exports(unittest.TestCase):
