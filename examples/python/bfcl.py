@@ -253,7 +253,7 @@ def main() -> None:
         base = base or score(options.model, tokenizer, scored)
         warm, final = (score(out / stage, tokenizer, scored) for stage in ("warm-start", "rl"))
         report({"base model": base, "warm start": warm, "RL": final}, out)
-        print(f"seed {seed}: trained in {(trained - began) / 60:.0f} minutes, scored in {(time.monotonic() - trained) / 60:.0f}", flush=True)
+        print(f"seed {seed}: trained in {(trained - began) / 60:.0f} minutes, scored in {(time.monotonic() - trained) / 60:.0f}")
 
 
 if __name__ == "__main__":

@@ -188,6 +188,14 @@ class Case(unittest.TestCase):
             self.assertTrue(not continues or sum(len(rollout["timelines"]) == 1 for rollout in rollouts) >= 7, metrics["fork_causes"])
         self.assertEqual([self.server.received_bytes(), self.witness.received_bytes()], [sum(map(len, files))] * 2)
 
+    def agrees_on_sampled_placeholders(self):
+        config = json.loads((self.root / "model/config.json").read_text())
+        bias = {config[key]: 50 for key in ("image_token_id", "video_token_id", "audio_token_id") if key in config}
+        messages = [shown(picture(1)), {"role": "user", "content": "No picture."}]
+        rollouts, metrics = self.step(lambda episode, number: episode.say(messages[number % 2], logit_bias=bias))
+        self.assertTrue(all(rollout["timelines"][0]["tokens"][-2] in bias for rollout in rollouts))
+        self.assertLess(metrics["nats"], 1e-3)
+
     def matches_transformers(self, export, rollout, file):
         processor, turn = transformers.AutoProcessor.from_pretrained(export), rollout["turns"][0]
         model = transformers.AutoModelForImageTextToText.from_pretrained(export, dtype=torch.float32)
@@ -275,10 +283,12 @@ class Acceptance(Case):
     def test_qwen3_5_on_two_ranks(self):
         self.start(tiny_vision_models.write(self.root / "model", "qwen3_5"), "--train-gpus", "2")
         self.agrees(continues=False)
+        self.agrees_on_sampled_placeholders()
 
     def test_gemma4_on_two_ranks(self):
         self.start(tiny_vision_models.write(self.root / "model", "gemma4"), "--train-gpus", "2")
         self.agrees(continues=False)
+        self.agrees_on_sampled_placeholders()
 
     def test_an_untrusted_client(self):
         self.start(tiny_vision_models.write(self.root / "model", "idefics3"), keys="strangers = 'trusted'")

@@ -15,7 +15,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 import fusion
 import starling_noise
 from checkpoint_names import Unsupported
-from image_inputs import ImageInputs
+from image_inputs import ImageInputs, placeholders_only_at
 from prefix_tree import PrefixTree
 
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
@@ -181,9 +181,10 @@ class LanguageModel:
         arguments = {"input_ids": batch.tokens, "use_cache": False, **(batch.tree.arguments() if batch.tree else {})}
         if batch.images:
             arguments.update(batch.images.arguments(self.module, batch.tokens, self.dtype))
-        if self.has_own_head:
-            return self.module.base_model(**arguments).last_hidden_state.flatten(0, 1)
-        return self.module(**arguments).logits.flatten(0, 1)
+        with placeholders_only_at(batch.images.places if batch.images else [], self.module, batch.tokens):
+            if self.has_own_head:
+                return self.module.base_model(**arguments).last_hidden_state.flatten(0, 1)
+            return self.module(**arguments).logits.flatten(0, 1)
 
     def states(self, batch: Pass) -> torch.Tensor:
         """Those of `_body` for the tokens that predict a target."""
