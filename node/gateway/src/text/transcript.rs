@@ -80,8 +80,12 @@ impl Opening {
         match (last, rest.first()?) {
             (Part::Special(own), Part::Special(other)) if own == other => Some((self.parts.len(), 0)),
             (Part::Text(own), Part::Text(text)) if text.starts_with(own) => Some((first.len(), own.len())),
+            // The line break before an opening of plain text belongs to the last message, so the first one lacks it.
+            (Part::Text(own), Part::Text(text)) if first.is_empty() && text.starts_with(own.trim_start()) => {
+                Some((0, own.trim_start().len()))
+            }
             // Nothing but white space may follow an opening before the next special token.
-            (Part::Text(own), Part::Text(text)) if own.trim_end() == text.trim_end() => Some((first.len(), text.len())),
+            (Part::Text(own), Part::Text(text)) if own.trim() == text.trim() => Some((first.len(), text.len())),
             _ => None,
         }
     }

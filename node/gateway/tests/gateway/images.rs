@@ -75,6 +75,25 @@ async fn equal_text_with_another_image_is_another_timeline_and_a_swapped_hash_br
 }
 
 #[tokio::test]
+async fn the_first_message_is_the_users_where_roles_are_plain_text() {
+    let template = "{% for m in messages %}{{ m.role | capitalize }}:{% if m.content is string %} {{ m.content }}{% else %}\
+        {% for p in m.content %}{% if p.type == 'text' %} {{ p.text }}{% else %}<image>{% endif %}{% endfor %}{% endif %}\
+        </s>\n{% endfor %}{% if add_generation_prompt %}Assistant:{% endif %}";
+    let format = || format(template, &["</s>", "<image>"]);
+    let world = World::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), format());
+    world.script((0..2).map(|_| Script::Say(vec![120, END])));
+    let only_image = json!({ "role": "user", "content": [screen(1)["content"][1]] });
+    for (message, text) in [(screen(1), "a[image]"), (only_image, "[image]")] {
+        let agent = world.begin().await;
+        agent.ask(json!([message]), json!({})).await;
+        let rollout = agent.done().await.rollout;
+        let messages = format().transcript(&rollout.timelines, &rollout.turns).remove(0);
+        let said: Vec<_> = messages.iter().map(|it| (&*it.role, &*it.content)).collect();
+        assert_eq!(said, [("user", text), ("assistant", "x")]);
+    }
+}
+
+#[tokio::test]
 async fn a_tree_of_timelines_keeps_their_images() {
     let world = world(&[120]);
     let agent = world.begin().await;
