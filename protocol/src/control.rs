@@ -3,13 +3,12 @@
 //! [`ModelState::apply`] is the only place where a step becomes committed: version chain, term fence and
 //! consume-once are checked here, on every replica, in log order.
 
-use crate::assignment::EvalPhase;
 use crate::codec::{DecodeError, Text, decode_known};
 pub use crate::consumed::{CONSUMED_STEPS_KEPT, Consumed, ConsumedWindow};
 use crate::deployment::{BundleId, Deployments, Offer, OrderError, SignedOrder, Withdrawal};
-use crate::difficulty::{Difficulties, GroupOutcome};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::{JobSpec, TaskSetSpec};
+pub use crate::job_state::{JobEnd, JobState};
 use crate::lineage::{Branch, Lineage};
 use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
 use crate::mix::SetProgress;
@@ -21,31 +20,11 @@ use crate::signed::Verifier;
 pub use crate::step::{EvalScore, EvaluationCompleted, StepCommitted, StepMetrics};
 use crate::time::Timestamp;
 use crate::wire::WIRE_REVISION;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The files of a model beside its weights (`config.json`, `tokenizer.json`, …), by name.
 pub type ModelFiles = BTreeMap<String, Manifest>;
-
-/// Why a job is over.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum JobEnd {
-    /// All steps committed and evaluated.
-    Finished,
-    /// Someone stopped the job; its steps so far stay committed.
-    Stopped,
-}
-
-impl std::fmt::Display for JobEnd {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Finished => "finished",
-            Self::Stopped => "stopped",
-        })
-    }
-}
 
 /// One entry of a model's log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -293,44 +272,6 @@ pub enum Refusal {
     /// A pin is refused.
     #[error(transparent)]
     Pin(#[from] PinError),
-}
-
-/// A job with its progress.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct JobState {
-    /// The id that its rollouts and steps carry.
-    pub job: JobId,
-    /// The settings with which it was submitted.
-    pub spec: JobSpec,
-    /// Time of submission, on the submitting node's clock.
-    pub at: Timestamp,
-    /// Steps that were committed of `spec.steps`.
-    pub steps: u64,
-    /// Progress in each task set as of the last step, which may say more behind them: [`StepCommitted::sets`].
-    pub sets: Vec<SetProgress>,
-    /// Finished evaluations.
-    pub evaluations: Vec<EvaluationCompleted>,
-    /// Cause of its end; `None` while it runs or waits.
-    pub end: Option<JobEnd>,
-    /// What its steps have shown of the tasks of each set, while it runs and [draws by that](JobSpec::draw_by_difficulty).
-    #[serde(default)]
-    pub difficulties: Vec<Difficulties>,
-}
-
-impl JobState {
-    /// Adds the outcomes of a step's groups to [`JobState::difficulties`].
-    pub fn note_outcomes(&mut self, outcomes: &[GroupOutcome]) {
-        for outcome in outcomes.iter().filter(|outcome| outcome.set < self.spec.tasks.len()) {
-            self.difficulties.resize_with(self.spec.tasks.len(), Difficulties::default);
-            self.difficulties[outcome.set].note(*outcome);
-        }
-    }
-
-    /// The evaluation of `phase`, if done.
-    #[must_use]
-    pub fn evaluation(&self, phase: EvalPhase) -> Option<&EvaluationCompleted> {
-        self.evaluations.iter().find(|e| e.phase == phase)
-    }
 }
 
 /// The weights that a job's policy is compared with, or that its adapters lie on.

@@ -32,6 +32,7 @@ pub mod files;
 pub mod ids;
 pub mod image;
 pub mod job;
+mod job_state;
 pub mod judge;
 pub mod ledger;
 pub mod lineage;
