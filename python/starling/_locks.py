@@ -18,8 +18,10 @@ def lock(file: IO[str], *, wait: bool = False) -> None:
 
 def _close_inherited() -> None:
     """A reward function's process pool would otherwise hold the locks for as long as it lives."""
-    for file in list(_locked):
-        file.close()
+    # `close` would wait for ever if another thread was using the file's buffer at the fork.
+    with open(os.devnull) as null:
+        for file in [file for file in _locked if not file.closed]:
+            os.dup2(null.fileno(), file.fileno(), inheritable=False)
 
 
 os.register_at_fork(after_in_child=_close_inherited)
