@@ -81,7 +81,11 @@ def main() -> None:
     parser.add_argument("--heldout-pages", type=int, default=60)
     parser.add_argument("--out", default="trained-browser")
     options, node_options = parser.parse_known_args()
-    browser, heldout = Browser(), tasks(options.heldout_pages // 2 * 2, 0)
+    if options.heldout_pages < 2 or options.heldout_pages % 2:
+        parser.error(f"--heldout-pages: expected a positive even number, got {options.heldout_pages}")
+    if options.seed < 1:
+        parser.error(f"--seed: expected at least 1, as 0 draws the held-out pages, got {options.seed}")
+    browser, heldout = Browser(), tasks(options.heldout_pages, 0)
     scores: dict[str, list[float]] = {task["id"]: [] for task in heldout}
 
     def solve(episode: starling.Episode) -> float:

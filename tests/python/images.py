@@ -334,7 +334,7 @@ class Browser(Case):
         env = {**os.environ, "PYTHONPATH": str(repository / "python"), "STARLING_DATA": str(self.root / "node")}
         print(said := subprocess.check_output(words, env=env, text=True))
         self.assertEqual(transformers.AutoProcessor.from_pretrained(out).image_processor.size["longest_edge"], 512)
-        self.assertGreaterEqual(sum(map(float, re.findall(r"reward (\S+)", said)[-4:])) / 4, 0.8)
+        self.assertGreaterEqual(sum(map(float, re.findall(r"reward (\S+)", said)[12:16])) / 4, 0.8)
         self.assertGreaterEqual(float(re.search(r"gain (\S+)", said)[1]), 0.2)
 
 
