@@ -27,7 +27,7 @@ with open(directory / "model.safetensors", "wb") as file:
     file.write(len(encoded).to_bytes(8, "little") + encoded)
     file.truncate(8 + len(encoded) + end)
 if config.model_type == "qwen3_5":
-    # With a processor vLLM loads the vision tower, and reserves memory for the largest image. These sizes are the published model's.
+    # With a processor vLLM loads the vision tower, and reserves memory for the largest image.
     named = {"image": "<|image_pad|>", "video": "<|video_pad|>", "vision_start": "<|vision_start|>", "vision_end": "<|vision_end|>"}
     special = {getattr(config, f"{name}_token_id"): text for name, text in named.items()}
     vocabulary = {special.get(number, f"t{number}"): number for number in range(max(special) + 1)}
