@@ -2,9 +2,10 @@
 
 use libp2p::identity::{KeyType, Keypair, PublicKey, ed25519};
 use libp2p::{PeerId, multihash::Multihash};
+use starling_machine::{files, remedy};
 use starling_protocol::NodeId;
 use starling_protocol::signed::{SignedMessage, Signer, Verifier};
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -70,7 +71,7 @@ impl Identity {
         Self { keypair: secret.into() }
     }
 
-    /// Reads `identity.key` in `data_dir`, or makes one (mode 0600, synced to disk before this returns).
+    /// Reads `identity.key` in `data_dir`, or makes one (private to this user, synced to disk before this returns).
     ///
     /// Two processes that start at once end with the same identity.
     ///
@@ -93,12 +94,14 @@ impl Identity {
     }
 
     fn load(path: &Path) -> Result<Option<Self>, IdentityError> {
-        let text = match fs::read(path) {
+        let text = match files::retrying(path, || fs::read(path)) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(IdentityError::Read { path: path.into(), source }),
         };
-        warn_if_others_can_read(path);
+        if files::is_open_to_others(path) {
+            tracing::warn!("other users can read this node's secret key; run {}", remedy::make_private(path));
+        }
         match parse(&text) {
             Ok(seed) => Ok(Some(Self::from_seed(seed))),
             Err(got) => Err(IdentityError::Malformed { path: path.into(), got }),
@@ -118,11 +121,7 @@ impl Identity {
     /// # Errors
     /// When it cannot be written as a whole; then there is no file of ours.
     pub fn write_new(&self, path: &Path) -> io::Result<()> {
-        let mut options = OpenOptions::new();
-        options.write(true).create_new(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let mut file = options.open(path)?;
+        let mut file = files::create_private(path)?;
         let seed = self.keypair.secret();
         let written = writeln!(file, "{MAGIC} {}", data_encoding::HEXLOWER.encode(seed.as_ref()));
         written.and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(path)))
@@ -134,9 +133,9 @@ impl Identity {
         let temporary = dir.join(format!("{IDENTITY_FILE}.{}.tmp", self.node_id().short()));
         // A link, unlike a rename, never replaces an identity that is already there.
         let linked = self.write_new(&temporary).and_then(|()| fs::hard_link(&temporary, path));
-        let _ = fs::remove_file(&temporary);
+        let _ = files::retrying(&temporary, || fs::remove_file(&temporary));
         linked?;
-        File::open(dir)?.sync_all()
+        files::sync_directory(dir)
     }
 
     /// This node's id: its raw public key.
@@ -246,20 +245,6 @@ fn parse(text: &[u8]) -> Result<[u8; 32], String> {
         (None, ..) => Err("got an empty file".into()),
     }
 }
-
-#[cfg(unix)]
-fn warn_if_others_can_read(path: &Path) {
-    use std::os::unix::fs::PermissionsExt;
-    if let Ok(meta) = fs::metadata(path)
-        && meta.permissions().mode() & 0o077 != 0
-    {
-        let mode = meta.permissions().mode() & 0o777;
-        tracing::warn!(path = %path.display(), "other users can read this node's secret key (mode {mode:o}); run: chmod 600");
-    }
-}
-
-#[cfg(not(unix))]
-fn warn_if_others_can_read(_: &Path) {}
 
 #[cfg(test)]
 mod tests {

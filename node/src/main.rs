@@ -1,7 +1,5 @@
 //! The `starling` binary.
 
-mod processor;
-
 use anyhow::Context;
 use starling_api::BadInput;
 use starling_api::client::AdminClient;
@@ -12,8 +10,10 @@ use starling_bench::{benchmarks, pretrain};
 use starling_bootstrap::ticket::Ticket;
 use starling_daemon::config::args::RunArgs;
 use starling_daemon::config::settings::RunSettings;
-use starling_daemon::lifecycle::{allocator, run};
+use starling_daemon::lifecycle::run;
 use starling_daemon::serving::template_worker;
+use starling_machine::allocator;
+use starling_machine::child::BLOCKING_THREADS;
 use starling_node::cli::{
     AgentCommand, CheckpointCommand, Cli, Command, EngineCommand, GroupCommand, JobCommand, MemberCommand,
     ModelCommand, NodeCommand, OwnerCommand, RolloutCommand, StoreCommand,
@@ -43,6 +43,7 @@ fn main() -> ExitCode {
         starling_protocol::next_release::play_if(|| true);
     }
     allocator::settle();
+    starling_machine::terminal::enable_escape_sequences();
     let raised = starling_machine::raise_open_files();
     let cli = Cli::from_words(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit());
     // Simulated nodes fail by design, thousands a minute, so their log is off unless the user asks for it.
@@ -63,10 +64,11 @@ fn main() -> ExitCode {
     if let Err(error) = raised {
         tracing::warn!(%error, "the limit of open files stays as it is");
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(r) => r,
-        Err(e) => return fail(&anyhow::Error::new(e).context("cannot start the runtime")),
-    };
+    let runtime =
+        match tokio::runtime::Builder::new_multi_thread().max_blocking_threads(BLOCKING_THREADS).enable_all().build() {
+            Ok(r) => r,
+            Err(e) => return fail(&anyhow::Error::new(e).context("cannot start the runtime")),
+        };
     let result = runtime.block_on(Box::pin(execute(cli)));
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     exit(result.unwrap_or_else(|e| fail(&e)))
@@ -77,8 +79,7 @@ fn main() -> ExitCode {
 fn exit(code: ExitCode) -> ! {
     let _closed = std::io::stdout().flush();
     let number = (0..=u8::MAX).find(|number| ExitCode::from(*number) == code).unwrap_or(1);
-    // SAFETY: `_exit` takes a number and does not return.
-    unsafe { libc::_exit(number.into()) }
+    starling_machine::this_process::exit_now(number)
 }
 
 /// Whether the log has colours: on a terminal, unless the user wants none: <https://no-color.org>.

@@ -70,7 +70,7 @@ impl Schedule {
         let left = match self.shape {
             ScheduleShape::Constant => return 1.0,
             ScheduleShape::Linear => 1.0 - gone,
-            ScheduleShape::Cosine => 0.5 * (1.0 + (std::f64::consts::PI * gone).cos()),
+            ScheduleShape::Cosine => 0.5 * (1.0 + libm::cos(std::f64::consts::PI * gone)),
         };
         self.final_fraction + (1.0 - self.final_fraction) * left
     }

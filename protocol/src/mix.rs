@@ -75,7 +75,7 @@ impl TaskWeight {
         match self {
             Self::Constant(weight) => *weight,
             Self::Linear(ramp) => ramp.at(ramp.gone(step, steps)),
-            Self::Cosine(ramp) => ramp.at(0.5 * (1.0 - (std::f64::consts::PI * ramp.gone(step, steps)).cos())),
+            Self::Cosine(ramp) => ramp.at(0.5 * (1.0 - libm::cos(std::f64::consts::PI * ramp.gone(step, steps)))),
             Self::BySuccess(by) => by.at_0 + (by.at_1 - by.at_0) * success.clamp(0.0, 1.0),
         }
     }

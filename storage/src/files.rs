@@ -343,6 +343,7 @@ impl PartialFile {
         let mapped = store.map_file(name)?;
         let bytes = mapped.as_deref().map_or(&[][..], FileBytes::bytes);
         let (expected, got, len_bytes) = (manifest.hash, Hash::of(bytes), bytes.len());
+        drop(mapped);
         let wrong = if got != expected {
             ManifestError::WrongHash { len_bytes, expected, got }
         } else if len_bytes as u64 != manifest.len_bytes {

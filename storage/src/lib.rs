@@ -60,7 +60,6 @@ pub mod suite;
 
 pub use acknowledged::Acknowledged;
 pub use audit::{AuditReport, audit};
-pub use disk::free_bytes as disk_free_bytes;
 pub use error::StoreError;
 pub use fsck::{Finding, FsckReport, fsck};
 pub use memory::MemoryStore;

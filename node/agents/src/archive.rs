@@ -3,11 +3,12 @@
 //! A plain tar: names in order, no times, no owners. It is not compressed, as its hash would then depend on the
 //! compressor's version.
 
+use starling_machine::files::{is_executable, permissions, rename};
+use starling_machine::{Os, names};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Component, Path, PathBuf};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
 
 /// Most bytes of a bundle's files together; the archive has a little more.
 pub const FILES_LEN_BYTES_MAX: u64 = 48 << 20;
@@ -115,7 +116,7 @@ impl Reading {
                 self.add_folder(&path, &format!("{inside}/"))?;
             } else if about.is_file() {
                 let file = fs::File::open(&path).map_err(failed(&path))?;
-                self.add(inside, file, about.permissions().mode() & 0o111 != 0)?;
+                self.add(inside, file, is_executable(&path))?;
             } else {
                 let reason = "neither a file nor a directory".into();
                 return Err(BundleError::Entry { path: path.display().to_string(), reason });
@@ -153,16 +154,12 @@ pub fn read_archive(bytes: &[u8]) -> Result<Files, BundleError> {
     let mut archive = tar::Archive::new(tar);
     for entry in archive.entries().map_err(BundleError::NoArchive)? {
         let entry = entry.map_err(BundleError::NoArchive)?;
-        let path = entry.path().map_err(BundleError::NoArchive)?.into_owned();
-        let shown = path.display().to_string();
+        // A `Path` would be split differently on Windows.
+        let shown = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         let refused = |reason: &str| Err(BundleError::Entry { path: shown.clone(), reason: reason.into() });
-        let mut names = Vec::new();
-        for part in path.components() {
-            match (part, part.as_os_str().to_str()) {
-                (Component::Normal(_), Some(name)) => names.push(name.to_owned()),
-                (Component::CurDir, _) => {}
-                _ => return refused("it leads out of the archive, or is not UTF-8"),
-            }
+        let names: Vec<_> = shown.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+        if shown.starts_with('/') || names.contains(&"..") || str::from_utf8(&entry.path_bytes()).is_err() {
+            return refused("it leads out of the archive, or is not UTF-8");
         }
         match entry.header().entry_type() {
             tar::EntryType::Directory | tar::EntryType::XGlobalHeader => continue,
@@ -205,18 +202,21 @@ pub fn pack(files: &Files) -> io::Result<Vec<u8>> {
 /// Writes `files` into the new folder `to`, whole or not at all.
 ///
 /// # Errors
-/// [`BundleError::Io`].
+/// [`BundleError::Io`], also for a name that is not safe on this system.
 pub fn unpack(files: &Files, to: &Path) -> Result<(), BundleError> {
     let parent = to.parent().unwrap_or(Path::new("."));
     let write = || {
+        names::check_paths(Os::CURRENT, files.keys().map(String::as_str))?;
         let part = tempfile::Builder::new().prefix(".part-").tempdir_in(parent)?;
         for (path, file) in files {
             let path = part.path().join(path);
             fs::create_dir_all(path.parent().unwrap_or(part.path()))?;
-            fs::write(&path, &file.bytes)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(if file.executable { 0o755 } else { 0o644 }))?;
+            fs::File::create_new(&path)?.write_all(&file.bytes)?;
+            if let Some(permissions) = permissions(if file.executable { 0o755 } else { 0o644 }) {
+                fs::set_permissions(&path, permissions)?;
+            }
         }
-        fs::rename(part.path(), to)?;
+        rename(part.path(), to)?;
         // The folder was renamed, so there is nothing to remove.
         let _moved = part.keep();
         Ok::<_, io::Error>(())
@@ -227,6 +227,7 @@ pub fn unpack(files: &Files, to: &Path) -> Result<(), BundleError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::PermissionsExt;
 
     fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
@@ -267,7 +268,7 @@ mod tests {
         let wrapped = pack(&made(&[("top-1.0/a.py", "1"), ("top-1.0/b/c", "2")])).unwrap();
         assert_eq!(read_archive(&wrapped).unwrap(), plain);
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        io::Write::write_all(&mut gzip, &wrapped).unwrap();
+        gzip.write_all(&wrapped).unwrap();
         assert_eq!(read_archive(&gzip.finish().unwrap()).unwrap(), plain);
     }
 

@@ -5,6 +5,7 @@
 //! go. So the number is found by trial, as TCP does with its window: doubled until that brings too little, then raised
 //! in steps of a quarter.
 
+use starling_machine::system::CpuLoad;
 use starling_machine::{Memory, memory};
 use std::time::Duration;
 
@@ -98,32 +99,19 @@ impl Capacity {
     }
 }
 
-/// Reads this machine's load. Without `/proc` its processors always have room.
+/// Reads this machine's load.
 #[derive(Debug, Default)]
 pub(crate) struct Machine {
-    /// Processor time so far, idle and total.
-    seen: (u64, u64),
+    load: CpuLoad,
 }
 
 impl Machine {
     pub(crate) fn look(&mut self) -> Room {
-        let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-        let (free, all) = processor_time(&stat).unwrap_or_default();
-        let (before_free, before_all) = std::mem::replace(&mut self.seen, (free, all));
-        let share = |part: u64, of: u64| if of == 0 { 1.0 } else { part as f64 / of as f64 };
-        let processors = share(free.saturating_sub(before_free), all.saturating_sub(before_all));
+        let processors = self.load.free_share();
         let Memory { total_bytes, free_bytes } = memory();
-        let memory = share(free_bytes, total_bytes);
+        let memory = if total_bytes == 0 { 1.0 } else { free_bytes as f64 / total_bytes as f64 };
         Room { processors, memory }
     }
-}
-
-/// Processor time in `/proc/stat`, in ticks: idle, waiting for disks or at low priority; and total.
-fn processor_time(stat: &str) -> Option<(u64, u64)> {
-    let fields = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().map(|field| field.parse().ok());
-    // user, nice, system, idle, iowait, irq, softirq, steal: the later fields are counted in the first two.
-    let times: Vec<u64> = fields.take(8).collect::<Option<_>>()?;
-    Some((times.get(1)? + times.get(3)? + times.get(4)?, times.iter().sum()))
 }
 
 #[cfg(test)]
@@ -177,12 +165,5 @@ mod tests {
         (0..100).for_each(|_| capacity.note_ended());
         capacity.look(Duration::from_secs(60), FREE, false);
         assert_eq!(capacity.slots(), 4);
-    }
-
-    #[test]
-    fn processors_are_read_as_the_kernel_writes_them() {
-        let stat = "cpu  100 50 25 800 20 1 4 0 0 0\ncpu0 1 2 3 4 5 6 7 8 0 0\n";
-        assert_eq!(processor_time(stat), Some((870, 1000)));
-        assert_eq!(processor_time(""), None);
     }
 }

@@ -6,7 +6,7 @@ use crate::program::Program;
 use crate::sandbox::{ModelApi, Network, Sandbox};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// How episodes are given to processes.
@@ -45,7 +45,7 @@ pub struct RunnerConfig {
     /// Under it each process gets a folder of its own, `TMPDIR` and `STARLING_SCRATCH` to the program, which is removed
     /// when the process is gone. Default: the system's folder for temporary files.
     pub scratch_dir: PathBuf,
-    /// Environment variables handed through besides `PATH`, `HOME`, `LANG`, `LC_ALL`, `TZ`, `USER`. Default none.
+    /// Environment variables handed through besides the system's basic ones, such as `PATH`. Default none.
     pub pass_env: Vec<String>,
     /// Environment variables set on top. Default none.
     pub env: BTreeMap<String, String>,
@@ -148,10 +148,10 @@ impl RunnerConfig {
         }
         let limits = &self.limits;
         let watched = limits.memory_len_bytes.or(limits.processes).or(limits.cpu_time.map(|_| 0)).is_some();
-        if watched && !Path::new("/proc/self/stat").exists() {
+        if watched && starling_machine::processes::memory_len_bytes(std::process::id()) == 0 {
             return field(
                 "limits",
-                "none on memory, processes and CPU time, where there is no /proc",
+                "none on memory, processes and CPU time, where the process table cannot be read",
                 format!("{limits:?}"),
             );
         }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Most scripts in a chain of interpreters: a virtual environment's entry point, a version manager's stand-in. A longer
@@ -29,9 +28,7 @@ fn find(command: &str, working_dir: &Path) -> Option<PathBuf> {
     if command.contains('/') {
         return Some(working_dir.join(command));
     }
-    let folders = std::env::var_os("PATH")?;
-    let is_program = |file: &PathBuf| file.metadata().is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0);
-    std::env::split_paths(&folders).map(|folder| folder.join(command)).find(is_program)
+    starling_machine::programs::in_path(command)
 }
 
 /// The folder that holds `bin` (or a version manager's `shims`), else the program's own folder. It is never a home

@@ -4,7 +4,7 @@
 //! implements it over its gateway. [`Runner::run`] keeps a number of slots busy with the host's episodes, and
 //! owes the host exactly one answer for each episode: an accepted `end`, or one `abort` with a cause.
 //!
-//! An agent program can only harm its own episode. It runs in its own process group, with a clean environment, a
+//! An agent program can only harm its own episode. It runs in its own process group or job object, with a clean environment, a
 //! scratch folder, bounded output, and limits on the resources of its processes together; if asked, in a [`Sandbox`].
 //! Processes that it leaves behind is killed when the episode ends, when the runner stops, and when the node itself is
 //! killed with -9.
@@ -12,9 +12,6 @@
 //! A deployed program comes with its episodes, as a [`Program`] from a bundle's files ([`archive`]).
 //!
 //! `docs/training/agents.md` describes a program's input and output.
-
-#[cfg(not(unix))]
-compile_error!("starling-agents needs process groups and signals: it runs on unix only");
 
 pub mod archive;
 mod bubblewrap;
@@ -38,7 +35,6 @@ mod scratch;
 mod slot;
 mod stats;
 mod streak;
-mod tree;
 mod words;
 mod worker;
 

@@ -4,8 +4,11 @@
 //! of a whole process tree is measured four times a second, and the tree is killed if it exceeds a limit.
 
 use crate::scratch;
-use crate::tree::{ProcessTable, Usage};
 use parking_lot::{Condvar, Mutex};
+use starling_machine::Capability;
+use starling_machine::child::ProcessTree;
+use starling_machine::files::allocated_bytes;
+use starling_machine::processes::{ProcessTable, Usage};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
@@ -31,21 +34,22 @@ pub struct Limits {
     pub cpu_time: Option<Duration>,
     /// Most bytes in the scratch folder. Default 4 GiB. It is measured once a second.
     pub scratch_len_bytes: Option<u64>,
-    /// Largest file that a process may write (`RLIMIT_FSIZE`). Default 1 GiB.
+    /// Largest file that a process may write (`RLIMIT_FSIZE`). Default 1 GiB; none on Windows.
     pub file_len_bytes: Option<u64>,
-    /// Most open files of a process (`RLIMIT_NOFILE`). Default 1024.
+    /// Most open files of a process (`RLIMIT_NOFILE`). Default 1024; none on Windows.
     pub open_files: Option<u64>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
+        let limits_files = Capability::FileLimits.check().is_ok();
         Self {
             memory_len_bytes: None,
             processes: Some(256),
             cpu_time: None,
             scratch_len_bytes: Some(4 << 30),
-            file_len_bytes: Some(1 << 30),
-            open_files: Some(1024),
+            file_len_bytes: limits_files.then_some(1 << 30),
+            open_files: limits_files.then_some(1024),
         }
     }
 }
@@ -106,10 +110,8 @@ impl fmt::Display for Excess {
 /// A watched program. Its process group is killed when it exceeds a limit.
 #[derive(Debug)]
 pub(crate) struct Watched {
-    group: libc::pid_t,
+    tree: ProcessTree,
     scratch: PathBuf,
-    /// False once the group is about to be reaped: from then on another group may get its number.
-    alive: Mutex<bool>,
     excess: OnceLock<Excess>,
 }
 
@@ -119,19 +121,10 @@ impl Watched {
         self.excess.get().copied()
     }
 
-    /// Call it before the group's leader is reaped.
-    pub(crate) fn release(&self) {
-        *self.alive.lock() = false;
-    }
-
     fn punish(&self, excess: Excess) {
-        let alive = self.alive.lock();
-        if *alive {
+        self.tree.kill_after(|| {
             self.excess.get_or_init(|| excess);
-            // SAFETY: `kill` on a process group that is ours and not reaped, with integer arguments. A fork in progress
-            // fails when its process has this signal, so no process escapes.
-            unsafe { libc::kill(-self.group, libc::SIGKILL) };
-        }
+        });
     }
 }
 
@@ -164,8 +157,8 @@ impl Watch {
         Ok(Self(list))
     }
 
-    pub(crate) fn add(&self, group: libc::pid_t, scratch: &Path) -> Arc<Watched> {
-        let program = Watched { group, scratch: scratch.to_owned(), alive: Mutex::new(true), excess: OnceLock::new() };
+    pub(crate) fn add(&self, tree: ProcessTree, scratch: &Path) -> Arc<Watched> {
+        let program = Watched { tree, scratch: scratch.to_owned(), excess: OnceLock::new() };
         let program = Arc::new(program);
         self.0.programs.lock().push(Arc::downgrade(&program));
         self.0.news.notify_one();
@@ -190,9 +183,9 @@ fn look(limits: &Limits, programs: &[Arc<Watched>], walk: bool) {
     if programs.is_empty() {
         return;
     }
-    let table = ProcessTable::read();
+    let table = ProcessTable::default();
     for program in programs {
-        let excess = limits.exceeded_by(table.usage(program.group));
+        let excess = limits.exceeded_by(program.tree.usage(&table));
         let excess = excess
             .or_else(|| limits.scratch_len_bytes.filter(|_| walk).and_then(|max| overfull(&program.scratch, max)));
         if let Some(excess) = excess {
@@ -203,15 +196,14 @@ fn look(limits: &Limits, programs: &[Arc<Watched>], walk: bool) {
 
 /// Whether a folder holds more than `max` bytes on disk, or more than [`SCRATCH_FILES_MAX`] files.
 fn overfull(folder: &Path, max: u64) -> Option<Excess> {
-    use std::os::unix::fs::MetadataExt;
     let (mut bytes, mut files) = (0u64, 0u64);
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         // An entry that cannot be read was deleted meanwhile.
         for entry in scratch::entries(&folder).into_iter().flatten().flatten() {
-            let Ok(metadata) = entry.metadata() else { continue };
+            let Ok(metadata) = entry.path().symlink_metadata() else { continue };
             files += 1;
-            bytes += metadata.blocks() * 512;
+            bytes += allocated_bytes(&metadata);
             if metadata.is_dir() {
                 folders.push(entry.path());
             }

@@ -2,7 +2,8 @@
 
 use crate::archive::{BundleError, Files};
 use crate::config::AgentMode;
-use crate::words::command_words;
+use crate::words::words_on;
+use starling_machine::Os;
 use starling_protocol::text_file;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
@@ -50,7 +51,8 @@ impl Program {
         }
         let command: Option<Vec<String>> = match table.get("command") {
             None => return wrong("command", "missing, so no command is defined for episodes".into(), example()),
-            Some(Value::String(line)) => Some(command_words(line)),
+            // A bundle means the same on every client.
+            Some(Value::String(line)) => Some(words_on(Os::Linux, line)),
             Some(Value::Array(words)) => words.iter().map(|w| w.as_str().map(str::to_owned)).collect(),
             Some(_) => None,
         };

@@ -7,6 +7,7 @@
 use crate::bubblewrap;
 use crate::config::{ConfigError, RunnerConfig};
 use crate::interpreter::programs_of;
+use starling_machine::{Capability, Os};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -85,6 +86,11 @@ const ETC: [&str; 21] = [
 impl Sandbox {
     /// bubblewrap's command line up to the program, without the parts that differ between episodes.
     pub(crate) fn arguments(&self, config: &RunnerConfig, working_dir: &Path) -> Result<Arguments, ConfigError> {
+        Capability::Sandbox.check().map_err(|absent| ConfigError {
+            field: "sandbox",
+            expected: "Linux",
+            got: format!("{}: {absent}", Os::CURRENT),
+        })?;
         let home = std::env::var_os("HOME").map(PathBuf::from).and_then(|home| home.canonicalize().ok());
         if working_dir.parent().is_none() || home.as_deref() == Some(working_dir) {
             return Err(ConfigError {

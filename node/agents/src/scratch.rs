@@ -1,10 +1,9 @@
 //! Scratch folders: each program may write to one of its own, which is measured while the program runs and removed when
 //! it has ended, whatever the program did to the permissions in it.
 
-use std::fs::{self, OpenOptions, Permissions, ReadDir};
+use starling_machine::files::{restore_access, retrying};
+use std::fs::{self, ReadDir};
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use tempfile::TempDir;
 
@@ -18,27 +17,20 @@ pub(crate) fn make(within: &Path) -> io::Result<TempDir> {
 pub(crate) fn entries(folder: &Path) -> io::Result<ReadDir> {
     match fs::read_dir(folder) {
         Err(err) if err.kind() == ErrorKind::PermissionDenied => {
-            open_up(folder)?;
+            restore_access(folder)?;
             fs::read_dir(folder)
         }
         other => other,
     }
 }
 
-/// Gives the folder's owner, the node's user, all rights to it. A link is not followed.
-fn open_up(folder: &Path) -> io::Result<()> {
-    let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
-    let handle = OpenOptions::new().read(true).custom_flags(flags).open(folder)?;
-    fs::set_permissions(format!("/proc/self/fd/{}", handle.as_raw_fd()), Permissions::from_mode(0o700))
-}
-
 /// Removes `folder` with all its contents, also folders without write permission: Go's module cache has them.
 pub(crate) fn remove(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+    match retrying(folder, || fs::remove_dir_all(folder)) {
         Err(err) if err.kind() == ErrorKind::PermissionDenied => {
             let mut folders = vec![folder.to_owned()];
             while let Some(folder) = folders.pop() {
-                open_up(&folder)?;
+                restore_access(&folder)?;
                 let inside = fs::read_dir(folder)?.flatten();
                 folders.extend(inside.filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).map(|e| e.path()));
             }
@@ -73,6 +65,8 @@ pub fn remove_leftovers(within: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt;
 
     /// Root can read and remove everything, so for root only the result is tested.
     #[test]
@@ -89,7 +83,7 @@ mod tests {
         assert_eq!(entries(&closed).unwrap().count(), 1);
         fs::set_permissions(&closed, Permissions::from_mode(0o500)).unwrap();
         fs::set_permissions(scratch.join("cache"), Permissions::from_mode(0o000)).unwrap();
-        assert!(open_up(&scratch.join("link")).is_err(), "a link may lead anywhere");
+        assert!(restore_access(&scratch.join("link")).is_err(), "a link may lead anywhere");
         remove(&scratch).unwrap();
         assert!(!scratch.exists() && outside.join("file").exists());
     }

@@ -1,17 +1,24 @@
 //! Splits a command that is given as one text.
 
+use starling_machine::Os;
+
 /// Program and arguments of a command, split as by a shell: quotes and backslashes hold words with blanks together.
 /// Nothing is expanded, and `#` begins no comment.
 ///
 /// A word without blanks needs no quotes: unless they enclose the whole word, or all that follows its first `=`, they
-/// belong to the word, as in `--sampling {"top_p":1}`. So do quotes that never end.
+/// belong to the word, as in `--sampling {"top_p":1}`. So do quotes that never end. On Windows a backslash is an
+/// ordinary character.
 #[must_use]
 pub fn command_words(text: &str) -> Vec<String> {
+    words_on(Os::CURRENT, text)
+}
+
+pub(crate) fn words_on(os: Os, text: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let (piece, after) = rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len()));
-        let Some((word, len)) = quoted_word(rest) else {
+        let Some((word, len)) = quoted_word(os, rest) else {
             words.extend(rest.split_whitespace().map(str::to_owned));
             break;
         };
@@ -27,7 +34,7 @@ pub fn command_words(text: &str) -> Vec<String> {
 }
 
 /// The first word of `text` for a shell, and its length in `text`. `None` when a quote never ends.
-fn quoted_word(text: &str) -> Option<(String, usize)> {
+fn quoted_word(os: Os, text: &str) -> Option<(String, usize)> {
     let (mut word, mut quote) = (String::new(), None);
     let mut characters = text.char_indices();
     while let Some((at, c)) = characters.next() {
@@ -35,6 +42,7 @@ fn quoted_word(text: &str) -> Option<(String, usize)> {
             (None, c) if c.is_whitespace() => return Some((word, at)),
             (None, '\'' | '"') => quote = Some(c),
             (Some(open), c) if c == open => quote = None,
+            (_, '\\') if os == Os::Windows => word.push(c),
             (None, '\\') => word.push(characters.next()?.1),
             (Some('"'), '\\') => {
                 let (_, escaped) = characters.next()?;
@@ -73,6 +81,13 @@ mod tests {
         ] {
             assert_eq!(command_words(text), words, "{text}");
         }
+    }
+
+    #[test]
+    fn windows_paths_keep_their_backslashes() {
+        let text = r#""C:\Program Files\python.exe" "\\nas\my agents\a.py" D:\out\ "E:\a b\" -v"#;
+        let words = [r"C:\Program Files\python.exe", r"\\nas\my agents\a.py", r"D:\out\", r"E:\a b\", "-v"];
+        assert_eq!(words_on(Os::Windows, text), words);
     }
 
     #[test]

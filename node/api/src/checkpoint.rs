@@ -5,6 +5,7 @@
 
 use anyhow::{Context, ensure};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use starling_machine::files::rename;
 use starling_protocol::PolicyVersion;
 use starling_protocol::files::FileSink;
 use std::borrow::Cow;
@@ -21,6 +22,8 @@ pub const VERSION_HEADER: &str = "starling-version";
 const BLOCK_BYTES: u64 = 512;
 /// The directory inside the output directory in which files stay until all of them are complete.
 const PARTIAL: &str = ".starling-partial";
+/// The file in [`PARTIAL`] that a running export has locked.
+const LOCK: &str = ".lock";
 /// The file in [`PARTIAL`] that lists the complete files while they are moved out, separated by zero bytes.
 const MOVING: &str = ".moving";
 
@@ -179,7 +182,7 @@ pub struct CheckpointDirectory {
     out: PathBuf,
     partial: PathBuf,
     /// Tells a running export from an interrupted one.
-    _lock: File,
+    lock: Option<File>,
     names: Vec<String>,
     file: Option<BufWriter<File>>,
 }
@@ -193,15 +196,16 @@ impl CheckpointDirectory {
         let partial = out.join(PARTIAL);
         let begin = || -> anyhow::Result<File> {
             std::fs::create_dir_all(&partial)?;
-            let lock = File::open(&partial)?;
+            let lock = File::options().write(true).create(true).truncate(false).open(partial.join(LOCK))?;
             // Some network file systems have no locks, and are written to all the same.
             ensure!(!matches!(lock.try_lock(), Err(TryLockError::WouldBlock)), "another export is writing to it");
             moved_files(out).iter().try_for_each(std::fs::remove_file)?;
-            std::fs::read_dir(&partial)?.try_for_each(|left| std::fs::remove_file(left?.path()))?;
+            let mut left = std::fs::read_dir(&partial)?.flatten().filter(|left| left.file_name() != LOCK);
+            left.try_for_each(|left| std::fs::remove_file(left.path()))?;
             Ok(lock)
         };
-        let _lock = begin().with_context(|| format!("cannot write {}", out.display()))?;
-        Ok(Self { out: out.to_owned(), partial, _lock, names: Vec::new(), file: None })
+        let lock = begin().with_context(|| format!("cannot write {}", out.display()))?;
+        Ok(Self { out: out.to_owned(), partial, lock: Some(lock), names: Vec::new(), file: None })
     }
 
     /// Moves the files to their places, in the order in which they were written.
@@ -216,7 +220,7 @@ impl CheckpointDirectory {
     fn move_files(&mut self) -> io::Result<()> {
         self.end_file()?;
         File::create_new(self.partial.join(MOVING))?.write_all(self.names.join("\0").as_bytes())?;
-        self.names.iter().try_for_each(|name| std::fs::rename(self.partial.join(name), self.out.join(name)))
+        self.names.iter().try_for_each(|name| rename(&self.partial.join(name), &self.out.join(name)))
     }
 
     fn end_file(&mut self) -> io::Result<()> {
@@ -227,7 +231,8 @@ impl CheckpointDirectory {
 impl FileSink for CheckpointDirectory {
     fn create(&mut self, name: &str, _len_bytes: u64) -> io::Result<&mut dyn Write> {
         // Whoever created the model chose the names.
-        if Path::new(name).file_name() != Some(name.as_ref()) || name == MOVING {
+        starling_machine::names::check_name(name)?;
+        if name == MOVING {
             return Err(io::Error::other(format!("expected a plain file name, got {name:?}")));
         }
         self.end_file()?;
@@ -241,6 +246,9 @@ impl Drop for CheckpointDirectory {
     fn drop(&mut self) {
         drop(moved_files(&self.out).iter().try_for_each(std::fs::remove_file));
         drop(std::fs::remove_dir_all(&self.partial));
+        // Windows may keep deleted files, and so their directory, until they are closed.
+        drop((self.file.take(), self.lock.take()));
+        drop(std::fs::remove_dir(&self.partial));
     }
 }
 
@@ -306,7 +314,7 @@ mod tests {
         killed.names.push("config.json".into());
         killed.move_files().unwrap_err();
         // A kill releases the lock, and runs no destructor.
-        killed._lock.unlock().unwrap();
+        killed.lock.as_ref().unwrap().unlock().unwrap();
         std::mem::forget(killed);
         check_empty(out.path()).unwrap();
         std::fs::write(out.path().join("notes.txt"), "the user's").unwrap();

@@ -3,21 +3,22 @@
 use crate::types::nodes::PauseOverride;
 use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
+use starling_machine::files;
 use starling_protocol::roster::{Credential, InterimRoster};
 use starling_protocol::{Hash, NodeId};
 use std::collections::BTreeSet;
-use std::fs::OpenOptions;
+use std::fs::{File, TryLockError};
 use std::io::{ErrorKind, Write};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Time within which a starting node opens its store.
+/// Time within which a starting node takes its lock.
 const LOCKS_WITHIN: Duration = Duration::from_secs(1);
 /// Time within which a starting node answers; one that reads a large model may need longer.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 
+/// The file of [`DataDir::mark_in_use`].
+const LOCK: &str = "node.lock";
 /// The file of [`DataDir::by_hand`].
 const PAUSE: &str = "pause.json";
 
@@ -86,9 +87,9 @@ impl DataDir {
     pub fn open(asked: Option<&Path>) -> anyhow::Result<Self> {
         let path = match asked {
             Some(p) => p.to_owned(),
-            None => match std::env::var_os("HOME") {
-                Some(home) => PathBuf::from(home).join(".starling"),
-                None => bail!("--data: expected a directory, and HOME is not set to find a default"),
+            None => match std::env::home_dir() {
+                Some(home) => home.join(".starling"),
+                None => bail!("--data: expected a directory, and this user has no home directory for a default"),
             },
         };
         std::fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
@@ -128,7 +129,7 @@ impl DataDir {
             Ok(_) | Err(_) => {}
         }
         let token = format!("st-{}", hex::encode(rand::random::<[u8; 24]>()));
-        self.write_whole(name, token.as_bytes(), 0o600)?;
+        self.write_whole(name, token.as_bytes(), files::create_private)?;
         Ok(token)
     }
 
@@ -165,16 +166,17 @@ impl DataDir {
         }
     }
 
-    /// Whether another process has the store open, as a node does before it answers. Not for the process that has it
-    /// open itself: closing the file would end its lock.
+    /// Tells commands that a node is starting or running here, until the result is dropped. `None` where the file system
+    /// has no locks; it is the store that keeps a second node out.
+    #[must_use]
+    pub fn mark_in_use(&self) -> Option<File> {
+        let file = File::options().read(true).append(true).create(true).open(self.0.join(LOCK));
+        file.ok().filter(|file| file.lock_shared().is_ok())
+    }
+
     fn is_in_use(&self) -> bool {
-        let Ok(file) = std::fs::File::open(self.store().join("LOCK")) else { return false };
-        #[expect(clippy::cast_possible_truncation, reason = "the constants are single digits")]
-        let [whole_file, wanted, free] = [libc::SEEK_SET, libc::F_WRLCK, libc::F_UNLCK].map(|n| n as libc::c_short);
-        let mut lock = libc::flock { l_type: wanted, l_whence: whole_file, l_start: 0, l_len: 0, l_pid: 0 };
-        // SAFETY: the descriptor is open and the structure is the one that F_GETLK fills.
-        let asked = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &raw mut lock) };
-        asked == 0 && lock.l_type != free
+        let file = File::options().write(true).open(self.0.join(LOCK));
+        file.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     /// Writes the node's address for the command line.
@@ -187,7 +189,8 @@ impl DataDir {
 
     /// Removes the entry of a node that has ended.
     pub fn clear_running(&self) {
-        let _ = std::fs::remove_file(self.0.join("node.json"));
+        let path = self.0.join("node.json");
+        let _ = files::retrying(&path, || std::fs::remove_file(&path));
     }
 
     /// The mesh of earlier runs, if any.
@@ -269,19 +272,20 @@ impl DataDir {
     /// # Errors
     /// When it cannot be written.
     pub fn write_json(&self, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
-        self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes(), 0o644)
+        self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes(), |path| File::create(path))
     }
 
     /// Writes the whole file or nothing: after a crash in the middle, or of the machine, the old file is there.
-    fn write_whole(&self, name: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
+    fn write_whole(&self, name: &str, bytes: &[u8], create: fn(&Path) -> std::io::Result<File>) -> anyhow::Result<()> {
         // The temporary file has a fixed name, so that the next write replaces what a killed node left.
         let (tmp, path) = (self.0.join(format!("{name}.tmp")), self.0.join(name));
         let write = || {
-            let mut options = OpenOptions::new();
-            let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&tmp)?;
+            drop(std::fs::remove_file(&tmp));
+            let mut file = files::retrying(&tmp, || create(&tmp))?;
             file.write_all(bytes)?;
             file.sync_all()?;
-            std::fs::rename(&tmp, &path)
+            drop(file);
+            files::rename(&tmp, &path)
         };
         write().map_err(|e: std::io::Error| anyhow!("cannot write {}: {e}", path.display()))
     }

@@ -1,5 +1,6 @@
 //! Abilities of the reader's terminal.
 
+use starling_machine::terminal::{self, Width};
 use std::io::{IsTerminal, Write};
 
 /// Width if neither the terminal nor the environment tells one.
@@ -31,21 +32,21 @@ pub struct Terminal {
 impl Terminal {
     /// The abilities of standard output.
     pub fn of_stdout() -> Self {
-        Self::of(std::io::stdout().is_terminal(), libc::STDOUT_FILENO)
+        Self::of(std::io::stdout().is_terminal(), terminal::size_of(std::io::stdout()).unzip().0)
     }
 
     /// The abilities of standard error.
     pub fn of_stderr() -> Self {
-        Self::of(std::io::stderr().is_terminal(), libc::STDERR_FILENO)
+        Self::of(std::io::stderr().is_terminal(), terminal::size_of(std::io::stderr()).unzip().0)
     }
 
-    fn of(is_terminal: bool, file: libc::c_int) -> Self {
+    fn of(is_terminal: bool, width: Option<Width>) -> Self {
         if !is_terminal {
             return Self::default();
         }
         let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let moves = std::env::var_os("TERM").is_none_or(|term| term != "dumb");
-        let width = columns(file).unwrap_or(USUAL_WIDTH).max(LEAST_WIDTH);
+        let width = width.map_or(USUAL_WIDTH, |Width(columns)| columns.into()).max(LEAST_WIDTH);
         // https://no-color.org
         Self { width: Some(width), colours: moves && !is_set("NO_COLOR"), rewrites: moves }
     }
@@ -60,15 +61,6 @@ impl Terminal {
         };
         if self.colours && !text.is_empty() { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
-}
-
-fn columns(file: libc::c_int) -> Option<usize> {
-    // SAFETY: an all-zero `winsize` is a valid one.
-    let mut size: libc::winsize = unsafe { std::mem::zeroed() };
-    // SAFETY: the request writes one `winsize` through the pointer, which is valid for it; a file that is no terminal
-    // is refused.
-    let done = unsafe { libc::ioctl(file, libc::TIOCGWINSZ, &raw mut size) };
-    (done == 0 && size.ws_col > 0).then_some(usize::from(size.ws_col))
 }
 
 /// Text of people and their programs without control characters: it cannot move the cursor, colour other text or turn

@@ -36,7 +36,7 @@ pub(super) fn command() -> anyhow::Result<String> {
 
 /// `word` for a shell.
 fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
+    format!("'{}'", word.replace('\'', r#"'"'"'"#))
 }
 
 #[cfg(test)]

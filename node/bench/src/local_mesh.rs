@@ -8,6 +8,7 @@ use starling_api::routes;
 use starling_api::types::jobs::{Submission, SubmitReport};
 use starling_api::types::members::TicketQuery;
 use starling_job::job_file::JobFile;
+use starling_machine::processes::{ProcessTable, memory_len_bytes};
 use starling_protocol::NodeId;
 use starling_protocol::record::DeviceRecord;
 use starling_storage::{AuditReport, RocksStore, SharedStore, audit};
@@ -189,7 +190,7 @@ impl LocalMesh {
         };
         let log = self.root.join(format!("{name}.log"));
         let log = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
+        command.arg("--stop-on-stdin-eof").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
         process.child = Some(command.spawn().with_context(|| format!("cannot start {name}"))?);
         let is_tested = self.plan.arguments.iter().any(|argument| argument == "--device");
         let limit = if is_tested { TESTED_LIMIT } else { START_LIMIT };
@@ -260,12 +261,7 @@ impl LocalMesh {
     }
 
     pub async fn stop_all(&mut self) {
-        for p in &self.processes {
-            if let Some(pid) = p.child.as_ref().and_then(Child::id).and_then(|p| i32::try_from(p).ok()) {
-                // SAFETY: kill has no memory effects; the pid is of a child that was not waited for yet.
-                unsafe { libc::kill(pid, libc::SIGTERM) };
-            }
-        }
+        self.processes.iter_mut().filter_map(|p| p.child.as_mut()).for_each(|child| drop(child.stdin.take()));
         for p in &mut self.processes {
             if let Some(mut child) = p.child.take()
                 && tokio::time::timeout(Duration::from_secs(12), child.wait()).await.is_err()
@@ -282,8 +278,9 @@ impl LocalMesh {
             return;
         }
         self.last_sample = Some(Instant::now());
-        let roots: Vec<u32> = self.processes.iter().filter_map(|p| p.child.as_ref()?.id()).collect();
-        self.peak_rss_kib = self.peak_rss_kib.max(tree_rss_kib(&roots) + own_rss_kib());
+        let (table, roots) = (ProcessTable::default(), self.processes.iter().filter_map(|p| p.child.as_ref()?.id()));
+        let of_nodes: u64 = roots.map(|root| table.usage(root).memory_len_bytes).sum();
+        self.peak_rss_kib = self.peak_rss_kib.max((of_nodes + memory_len_bytes(std::process::id())) >> 10);
     }
 
     /// Audit from the stores alone: which rollouts were acknowledged, held, consumed.
@@ -299,36 +296,4 @@ impl LocalMesh {
         }
         Ok(audit(&stores, [])?)
     }
-}
-
-fn own_rss_kib() -> u64 {
-    rss_kib(std::process::id())
-}
-
-pub(crate) fn rss_kib(pid: u32) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = text.lines().find_map(|l| l.strip_prefix("RssAnon:"));
-    line.and_then(|l| l.trim().trim_end_matches(" kB").trim().parse().ok()).unwrap_or(0)
-}
-
-/// `roots` and all their descendants.
-fn tree_rss_kib(roots: &[u32]) -> u64 {
-    let mut parents = Vec::new();
-    for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()) else { continue };
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The command's name may hold blanks and brackets, so the fields count from the last bracket.
-        let ppid = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u32>().ok());
-        if let Some(ppid) = ppid {
-            parents.push((pid, ppid));
-        }
-    }
-    let mut tree: Vec<u32> = roots.to_vec();
-    let mut i = 0;
-    while i < tree.len() {
-        let parent = tree[i];
-        tree.extend(parents.iter().filter(|(_, p)| *p == parent).map(|(c, _)| *c));
-        i += 1;
-    }
-    tree.into_iter().map(rss_kib).sum()
 }

@@ -177,8 +177,7 @@ fn shard_places(index: &[u8]) -> Result<BTreeMap<String, String>, CheckpointErro
 /// # Errors
 /// `Field`.
 pub fn plain_name(field: &'static str, name: &str) -> Result<(), CheckpointError> {
-    let plain = !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '\\', '\0']);
-    if plain {
+    if starling_machine::names::check_name(name).is_ok() && !name.contains('\\') {
         Ok(())
     } else {
         Err(CheckpointError::Field { field, expected: "a plain file name".into(), got: name.to_owned() })
@@ -232,7 +231,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), CheckpointError> {
         std::fs::create_dir_all(dir).map_err(io(&dir.to_owned()))?;
     }
     std::fs::write(&partial, bytes).map_err(io(&partial))?;
-    std::fs::rename(&partial, path).map_err(io(&path.to_owned()))
+    starling_machine::files::rename(&partial, path).map_err(io(&path.to_owned()))
 }
 
 #[cfg(test)]

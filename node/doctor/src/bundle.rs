@@ -10,9 +10,7 @@ use starling_api::types::nodes::ConnectionKind;
 use starling_api::types::status::Status;
 use starling_api::units::show_bytes;
 use starling_protocol::wire::{WIRE_VERSION, revision};
-use std::fs::OpenOptions;
 use std::io::{Cursor, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use sysinfo::System;
 use zip::write::SimpleFileOptions;
@@ -64,8 +62,7 @@ pub async fn write(
     }
     let packed = pack(&files)?;
     // Whoever makes a file of that name meanwhile keeps it.
-    let mut options = OpenOptions::new();
-    let opened = options.write(true).create_new(true).mode(0o600).open(file);
+    let opened = starling_machine::files::create_private(file);
     opened.and_then(|mut opened| opened.write_all(&packed)).with_context(|| format!("--report {}", file.display()))?;
     let line =
         |(name, what, text): &(&str, &str, String)| format!("{name:<14} {what}, {}", show_bytes(text.len() as u64));
@@ -129,8 +126,8 @@ fn machine() -> Value {
 /// Names of this machine and its user, and those that people gave to models and jobs.
 fn names(status: Option<&Status>) -> Vec<String> {
     let mut names: Vec<String> =
-        ["USER", "LOGNAME", "HOSTNAME"].iter().filter_map(|name| std::env::var(name).ok()).collect();
-    let home = std::env::var_os("HOME").map(std::path::PathBuf::from);
+        ["USER", "USERNAME", "LOGNAME", "HOSTNAME"].iter().filter_map(|name| std::env::var(name).ok()).collect();
+    let home = std::env::home_dir();
     names.extend(home.and_then(|home| Some(home.file_name()?.to_string_lossy().into_owned())));
     if let Some(host) = System::host_name() {
         names.extend(host.split('.').next().map(str::to_owned));

@@ -13,7 +13,7 @@ const LEASE: Duration = Duration::from_secs(60);
 /// Members whose clocks are compared: half of them may be wrong.
 const PEERS_MAX: usize = 5;
 pub(super) const EFFECT: &str = "leases, invitations and the ages of steps and rollouts are judged wrongly";
-pub(super) const REMEDY: &str = "Set it right: `sudo timedatectl set-ntp true`.";
+pub(super) const REMEDY: &str = starling_machine::remedy::SET_CLOCK;
 
 #[derive(Debug, Default)]
 struct Facts {

@@ -1,11 +1,8 @@
 //! The device that computes: whether a GPU is used, and free.
 
-mod hardware;
-
 use super::models::Model;
 use super::target::Target;
 use super::{CHECK_LIMIT, aside};
-use hardware::{Hardware, RenderNode};
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::units::show_bytes;
 use starling_compute::UnusedGpu;
@@ -13,8 +10,9 @@ use starling_daemon::config::device::{self, Opened};
 use starling_daemon::config::settings::RunSettings;
 use starling_engine::DeviceChoice;
 use starling_engine::device::vulkan_finds_gpu;
+use starling_machine::gpus::{Hardware, RenderNode};
+use starling_machine::{Os, remedy};
 use starling_protocol::record::{DeviceRecord, Role};
-use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -99,18 +97,23 @@ fn try_out(target: &Target) -> Vec<Outcome> {
         asked: target.settings.device,
         has_cuda: cfg!(feature = "cuda"),
         refused,
-        hardware: Hardware::find(Path::new("/")),
+        hardware: Hardware::of_this_machine().unwrap_or_default(),
         vulkan_finds_gpu,
         opened,
     });
+    // Only Linux shows a GPU that has no driver.
+    if Os::CURRENT == Os::Windows && target.settings.device == DeviceChoice::Auto && !vulkan_finds_gpu() {
+        outcomes
+            .push(Outcome::Advice(format!("Vulkan finds no GPU. If this machine has one, {}.", remedy::VULKAN_DRIVER)));
+    }
     outcomes.append(&mut plans);
     outcomes
 }
 
 /// Whether a start could choose another device than the processor.
 pub(super) fn may_use_gpu(settings: &RunSettings) -> bool {
-    let Hardware { nvidia_driver, wsl, render_nodes } = Hardware::find(Path::new("/"));
-    let has_gpu = nvidia_driver.is_some() || wsl || !render_nodes.is_empty();
+    let has_gpu = Hardware::of_this_machine()
+        .is_none_or(|it| it.nvidia_driver.is_some() || it.wsl || !it.render_nodes.is_empty());
     settings.device != DeviceChoice::Cpu && (has_gpu || settings.device != DeviceChoice::Auto)
 }
 
@@ -222,7 +225,7 @@ pub(super) fn busy(free_bytes: u64, total_bytes: u64) -> Option<Outcome> {
 
 /// Whether the kernel shows a GPU of AMD or Intel.
 pub(super) fn has_render_node() -> bool {
-    !Hardware::find(Path::new("/")).render_nodes.is_empty()
+    Hardware::of_this_machine().is_some_and(|hardware| !hardware.render_nodes.is_empty())
 }
 
 #[cfg(test)]

@@ -64,8 +64,7 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
 
 fn read(target: &Target) -> Facts {
     let folder = target.data.path();
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let kind = folder.canonicalize().ok().and_then(|folder| file_system(&mounts, &folder));
+    let kind = starling_machine::system::file_system(folder);
     let facts = Facts { folder: folder.display().to_string(), kind, ..Facts::default() };
     let (tried, needed_bytes) = match &target.node {
         Some(node) => {
@@ -179,18 +178,6 @@ fn is_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
-/// The kind of the file system on which `folder` lies, by the lines of `/proc/self/mountinfo` (proc_pid_mountinfo(5)).
-fn file_system(mounts: &str, folder: &Path) -> Option<String> {
-    let mount = |line: &str| {
-        let (target, kind) = line.split_once(" - ")?;
-        let point = target.split(' ').nth(4)?.replace("\\040", " ");
-        Some((point, kind.split(' ').next()?.to_owned()))
-    };
-    let around = mounts.lines().filter_map(mount).filter(|(point, _)| folder.starts_with(point));
-    // Of mounts at one place the last one counts.
-    around.max_by_key(|(point, _)| point.len()).map(|(_, kind)| kind)
-}
-
 fn judge(facts: &Facts) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     let folder = &facts.folder;
@@ -248,16 +235,6 @@ mod tests {
     use super::super::target::tests::target;
     use super::super::tests::ids;
     use super::*;
-
-    const MOUNTS: &str = "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
-        40 22 0:40 / /home rw shared:5 - nfs4 server:/home rw\n41 22 0:41 / /mnt/my\\040disk rw - fuse.sshfs a:/ rw\n";
-
-    #[test]
-    fn the_innermost_mount_tells_the_file_system() {
-        let of = |folder: &str| file_system(MOUNTS, Path::new(folder)).unwrap();
-        let kinds = ["/var/lib/starling", "/home/me/.starling", "/homely", "/mnt/my disk/x"].map(of);
-        assert_eq!(kinds, ["ext4", "nfs4", "ext4", "fuse.sshfs"]);
-    }
 
     #[test]
     fn a_folder_here_has_room_and_is_left_as_it_was() {

@@ -60,6 +60,9 @@ fn capacity(target: &Target, gpu: &Gpu, host_bytes: u64) -> String {
 }
 
 fn without_installation(target: &Target, driver: &Result<Driver, CudaError>, host_bytes: u64) -> Vec<Outcome> {
+    if let Err(absent) = starling_machine::Capability::Vllm.check() {
+        return vec![Outcome::Advice(format!("The built-in engine is used, as {absent}."))];
+    }
     match pinned_gpus(driver) {
         Ok(gpus) if llama_cpp::is_advised(&gpus) => vec![Outcome::Advice(format!("{}.", llama_cpp::advice(&gpus)))],
         Err(error)

@@ -4,12 +4,9 @@ use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_api::types::waits::Reason;
 use starling_bootstrap::identity::{IDENTITY_FILE, Identity};
+use starling_machine::{files, remedy};
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-
-/// Permissions of others than the owner.
-const OTHERS: u32 = 0o077;
+use std::path::PathBuf;
 
 #[derive(Debug, Default)]
 struct Facts {
@@ -40,14 +37,10 @@ fn read(target: &Target) -> Facts {
     Facts {
         folder: folder.to_owned(),
         key,
-        open: secrets.into_iter().filter(|file| is_open(file)).collect(),
+        open: secrets.into_iter().filter(|file| files::is_open_to_others(file)).collect(),
         has_mesh: folder.join("mesh.json").exists(),
         doubled: target.node.iter().flat_map(|node| super::waits_for(node, Reason::IdentityDoubled)).collect(),
     }
-}
-
-fn is_open(file: &Path) -> bool {
-    file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & OTHERS != 0)
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
@@ -58,7 +51,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             Fault::KeyOpen,
             format!("other users of this machine can read {}", file.display()),
             "they can act as this node",
-            format!("`chmod 600 {}`", file.display()),
+            remedy::make_private(file),
         ));
     }
     match &facts.key {
@@ -98,6 +91,7 @@ mod tests {
     use super::super::tests::ids;
     use super::*;
     use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn a_key_is_private_whole_and_there() {

@@ -2,6 +2,7 @@
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_machine::Capability;
 use starling_mesh::Limits;
 
 /// Open files of the store, the logs and the runtime, and of some callers.
@@ -40,7 +41,9 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         Err(why) => Outcome::NotMeasured(why.clone()),
     };
     let sandbox = facts.is_sandboxed.then(|| Outcome::Fine("agents run in a sandbox".into()));
-    [Some(files), sandbox].into_iter().flatten().collect()
+    let absent = [Capability::Sandbox, Capability::FileLimits].into_iter().filter_map(|it| it.check().err());
+    let absent = absent.filter(|_| facts.agents > 0).map(|absent| Outcome::Advice(format!("For agents: {absent}.")));
+    [Some(files), sandbox].into_iter().flatten().chain(absent).collect()
 }
 
 #[cfg(test)]

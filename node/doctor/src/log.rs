@@ -29,9 +29,9 @@ const OF_OTHERS: [&str; 9] = [
 
 /// The log's last lines; empty where standard error leads to a terminal or another program.
 pub(super) async fn tail(pid: u32) -> String {
-    let stderr = format!("/proc/{pid}/fd/2");
+    let Some(stderr) = starling_machine::system::stderr_link(pid) else { return String::new() };
     match std::fs::read_link(&stderr) {
-        Ok(target) if target.is_file() => end_of(Path::new(&stderr)).unwrap_or_default(),
+        Ok(target) if target.is_file() => end_of(&stderr).unwrap_or_default(),
         Ok(target) if target.to_string_lossy().starts_with("socket:") => journal(pid).await.unwrap_or_default(),
         _ => String::new(),
     }

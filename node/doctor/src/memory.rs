@@ -55,7 +55,12 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
         let too_large = hosted.map(|hosted| hosted.model.to_string()).collect();
         let known = node.core.models().list().into_iter().map(|known| known.model);
         let unserved = known.filter_map(|model| Some(format!("{model}: {}", node.core.hosting().why_unfit(&model)?)));
-        return judge(&Facts { too_large, unserved: unserved.collect(), swapped_bytes: swapped(), ..facts });
+        return judge(&Facts {
+            too_large,
+            unserved: unserved.collect(),
+            swapped_bytes: starling_machine::system::swapped_bytes(),
+            ..facts
+        });
     }
     let mut outcomes = judge(&facts);
     let is_built_in = target.settings.roles.contains(&Role::Server) && !super::engine::is_vllm(target);
@@ -70,13 +75,6 @@ fn cpu() -> Option<Opened> {
     let device = ComputeDevice::from(Device::Cpu);
     let probe = starling_engine::device::probe(&device).ok()?;
     Some(Opened { device, trainer_free_bytes: probe.memory_free_bytes, probe })
-}
-
-/// `VmSwap` of this process, proc_pid_status(5).
-fn swapped() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmSwap:"));
-    line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok()).map_or(0, |kib| kib << 10)
 }
 
 /// What a node on this device would say of each model. Only an opened GPU tells how it takes memory, so the device's

@@ -8,6 +8,7 @@ use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::parse_address;
 use starling_daemon::config::listening;
 use starling_daemon::node::Node;
+use starling_machine::remedy::{OPEN_FIREWALL, for_port};
 use starling_mesh::{MeshConfig, MeshError};
 use starling_protocol::words::count;
 use starling_protocol::{Hash, NodeId};
@@ -47,7 +48,7 @@ async fn refused(target: &Target) -> Vec<Refused> {
         refused.push(Refused {
             address: http.to_string(),
             option: "--http",
-            why: e.to_string(),
+            why: format!("{e}{}", for_port(&e)),
             is_in_use: e.kind() == std::io::ErrorKind::AddrInUse,
         });
     }
@@ -95,10 +96,7 @@ async fn refused(target: &Target) -> Vec<Refused> {
 fn judge_ports(refused: &[Refused]) -> Vec<Outcome> {
     let fault = |Refused { address, option, why, is_in_use }: &Refused| {
         let (fault, remedy) = match is_in_use {
-            true => (
-                Fault::PortTaken,
-                format!("Stop the program that uses it (`ss -tulpn` shows it), or start with another {option}."),
-            ),
+            true => (Fault::PortTaken, format!("Stop the program that uses it, or start with another {option}.")),
             false => (Fault::PortRefused, format!("Start with another {option}.")),
         };
         let effect = match option == &"--http" {
@@ -166,7 +164,7 @@ fn judge_udp(udp: Udp) -> Vec<Outcome> {
         Fault::UdpDropped,
         what,
         "nodes behind home routers cannot connect directly, and packet loss stalls all traffic",
-        "Let the node's UDP port through the firewalls, here and there: `sudo ufw allow 4001/udp`.",
+        format!("Let the node's UDP port through the firewalls, here and there: {OPEN_FIREWALL}."),
     ))]
 }
 

@@ -34,7 +34,7 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let class = numeric_class(&Device::Cpu.into(), WeightFormat::F32, WeightDtype::F32);
     judge(&Facts {
         level: class.rsplit('-').next().unwrap_or_default().to_owned(),
-        cpuinfo: std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default(),
+        cpuinfo: starling_machine::system::cpuinfo(),
         cores: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         threads: target.args.threads,
     })

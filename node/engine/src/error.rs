@@ -13,7 +13,7 @@ pub enum DeviceError {
     #[error("this program was built without CUDA; `cargo build --release --features cuda` builds it with")]
     NoCuda,
     /// The machine does not have this device.
-    #[error("{kind} device {ordinal}: expected one below {count}, the number of devices that the drivers find")]
+    #[error("{kind} device {ordinal}: expected one below {count}, the number of devices that the drivers find{}", if (*kind, *count) == ("Vulkan", 0) { format!(": {}", crate::device::no_gpu()) } else { String::new() })]
     Absent {
         /// `CUDA` or `Vulkan`.
         kind: &'static str,

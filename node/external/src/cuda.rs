@@ -5,7 +5,7 @@ mod tests;
 
 use cudarc::driver::sys::{self, CUdevice, CUdevice_attribute, CUresult};
 use starling_compute::memory::Bytes;
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::fmt;
 
 /// WSL2 mounts the libraries of the Windows driver here. Some distributions do not tell their loader about it.
@@ -127,13 +127,11 @@ impl Driver {
 /// directory, the loader finds it by its name too.
 fn load(wsl_libraries: &str) -> Result<(), CudaError> {
     let names = ["libcuda.so".into(), "libcuda.so.1".into(), format!("{wsl_libraries}/libcuda.so.1")];
-    let mut libraries = names.into_iter().filter_map(|name| CString::new(name).ok()).map(|name| {
-        // SAFETY: the name ends with a zero byte, and the driver's initializers may run on any thread.
-        unsafe { libc::dlopen(name.as_ptr(), libc::RTLD_LAZY | libc::RTLD_LOCAL) }
-    });
-    let library = libraries.find(|library| !library.is_null()).ok_or(CudaError::NoLibrary)?;
-    // SAFETY: the library is open, and the name ends with a zero byte.
-    let lacking = FUNCTIONS.into_iter().find(|name| unsafe { libc::dlsym(library, name.as_ptr()) }.is_null());
+    // SAFETY: the driver's initializers may run on any thread.
+    let library = names.into_iter().find_map(|name: String| unsafe { libloading::Library::new(name) }.ok());
+    let library = std::mem::ManuallyDrop::new(library.ok_or(CudaError::NoLibrary)?);
+    // SAFETY: the symbols are not called.
+    let lacking = FUNCTIONS.into_iter().find(|name| unsafe { library.get::<extern "C" fn()>(*name) }.is_err());
     lacking.map_or(Ok(()), |name| Err(CudaError::LacksFunction(name.to_string_lossy().into_owned())))
 }
 

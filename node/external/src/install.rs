@@ -178,8 +178,7 @@ impl Installer<'_> {
                 .map_err(|why| SetupError::Failed { doing, why })?;
         }
         // Otherwise a power cut could leave the stamp without the packages.
-        // SAFETY: `sync` takes nothing and cannot fail.
-        unsafe { libc::sync() };
+        starling_machine::files::sync_all_disks();
         Ok(())
     }
 

@@ -6,7 +6,6 @@ use starling_protocol::job::WeightDtype;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -60,7 +59,7 @@ impl Python {
         };
         drop(std::fs::remove_dir_all(python.scratch()));
         for private in [python.scratch(), python.home()] {
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(private)?;
+            starling_machine::files::create_private_directory(&private)?;
         }
         Ok(python)
     }

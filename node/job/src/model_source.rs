@@ -6,6 +6,7 @@ use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Deserializer};
 use starling_api::adapter_base::{ADAPTER_CONFIG, BASE_DIRECTORY};
 use starling_api::types::jobs::{HubOrigin, ModelOrigin, ModelSource, Quantization, SourcePart};
+use starling_machine::files::canonicalize;
 use starling_protocol::ModelName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -93,7 +94,7 @@ impl ModelChoice {
             Ok(match HubName::in_path(path, base).with_context(|| format!("{field}.{key}"))? {
                 Some(name) => (None, Some(name)),
                 None => {
-                    let found = base.join(path).canonicalize();
+                    let found = canonicalize(base.join(path));
                     (Some(found.with_context(|| format!("{field}.{key} {}", path.display()))?), None)
                 }
             })
@@ -143,7 +144,7 @@ impl ModelChoice {
 /// Why there is none, after the name of the `option` that gave it.
 pub async fn directory(path: &Path, option: &str) -> anyhow::Result<PathBuf> {
     let found = async {
-        let Some(name) = HubName::in_path(path, Path::new("."))? else { return Ok(path.canonicalize()?) };
+        let Some(name) = HubName::in_path(path, Path::new("."))? else { return Ok(canonicalize(path)?) };
         let (mut source, mut pending) =
             (ModelSource::named(ModelName::new(name.repository())?), PendingWeights::default());
         HubParts { weights: Some(name), adapter: None }.describe(&mut source, &mut pending).await?;

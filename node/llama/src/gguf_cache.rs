@@ -31,7 +31,8 @@ impl GgufCache {
         fs::create_dir_all(&self.directory)?;
         let mut partial = tempfile::NamedTempFile::new_in(&self.directory)?;
         content.write(&mut partial)?;
-        partial.persist(&path).map_err(|failed| failed.error)?;
+        let partial = partial.into_temp_path().keep().map_err(|failed| failed.error)?;
+        starling_machine::files::rename(&partial, &path)?;
         fs::write(checksum, hash_of(&path)?.as_bytes())?;
         Ok(path)
     }

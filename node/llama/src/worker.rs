@@ -8,6 +8,7 @@ use serde::Serialize;
 use starling_compute::SamplingParams;
 use starling_compute::draw::{Draw, Sampler};
 use starling_compute::simd::logprob::logprob_entropy;
+use starling_machine::this_process;
 use std::error::Error;
 use std::io;
 use std::process::ExitCode;
@@ -34,7 +35,8 @@ fn serve() -> Result<(), Box<dyn Error>> {
     let Call::Open { directory, uses_gpu, threads, nice } = receive(&mut input)? else {
         return Err("expected the directory of the library first".into());
     };
-    starling_machine::threads::set_nice(nice);
+    this_process::set_nice(nice);
+    this_process::search_libraries_in(&directory);
     rayon::ThreadPoolBuilder::new().num_threads(threads).build_global()?;
     let api = Api::load(&directory)?;
     let (device, gpu) = uses_gpu.then(|| best_gpu(&api)).flatten().unzip();

@@ -1,15 +1,32 @@
-//! What the operating system gives this process: memory and open files within their limits, threads and child processes.
+//! The platform crate: everything that differs between Linux, macOS and Windows, behind the same functions.
+//!
+//! What a system cannot do is a [`Capability`] that is absent with a reason. `make verify` keeps platform code out of the
+//! other crates.
 
-#[cfg(not(unix))]
-compile_error!("starling-machine reads unix's limits");
-
+pub mod allocator;
+mod capability;
+pub mod child;
 mod control_groups;
-pub mod guard;
+mod cpu_check;
+pub mod files;
+pub mod gpus;
 mod memory;
+pub mod names;
 mod open_files;
 mod process;
+pub mod processes;
+pub mod programs;
+pub mod remedy;
+pub mod shutdown;
+pub mod system;
+pub mod terminal;
+pub mod this_process;
 pub mod threads;
+#[cfg(windows)]
+mod win32;
 
+pub use capability::{Absent, Capability, Os};
 pub use memory::{Memory, memory};
 pub use open_files::{open_files, raise_open_files};
-pub use process::{Process, own_program};
+pub use process::Process;
+pub use programs::own_program;

@@ -27,7 +27,11 @@ pub fn memory() -> Memory {
     let mut system = System::new();
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     let machine = Memory { total_bytes: system.total_memory(), free_bytes: system.available_memory() };
-    control_groups::limits(Path::new("/")).into_iter().fold(machine, Memory::min)
+    cfg!(target_os = "linux")
+        .then(|| control_groups::limits(Path::new("/")))
+        .into_iter()
+        .flatten()
+        .fold(machine, Memory::min)
 }
 
 #[cfg(test)]

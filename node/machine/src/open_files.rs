@@ -3,6 +3,7 @@
 use std::io;
 
 /// macOS refuses a soft limit above its `OPEN_MAX`, also where it says that there is no hard one: setrlimit(2).
+#[cfg(unix)]
 const OPEN_MAX: u64 = 10_240;
 
 /// The soft limit, which is the one that is enforced.
@@ -10,8 +11,15 @@ const OPEN_MAX: u64 = 10_240;
 /// # Errors
 /// The system's error.
 pub fn open_files() -> io::Result<u64> {
-    limit().map(|limit| limit.rlim_cur)
+    cfg_select! {
+        unix => limit().map(|limit| limit.rlim_cur),
+        // The kernel's fixed limit on handles.
+        windows => Ok(1 << 24),
+    }
 }
+
+#[cfg(windows)]
+pub use open_files as raise_open_files;
 
 /// Raises the soft limit as far as this user may, and returns it. A login sets it low only for programs that use
 /// `select`, which cannot handle files beyond the 1024th: systemd.exec(5), `LimitNOFILE=`. Code that starts such a
@@ -19,6 +27,7 @@ pub fn open_files() -> io::Result<u64> {
 ///
 /// # Errors
 /// The system's error. The limit is unchanged then.
+#[cfg(unix)]
 pub fn raise_open_files() -> io::Result<u64> {
     let before = limit()?;
     let mut refused = None;
@@ -36,6 +45,7 @@ pub fn raise_open_files() -> io::Result<u64> {
     refused.map_or(Ok(before.rlim_cur), Err)
 }
 
+#[cfg(unix)]
 fn limit() -> io::Result<libc::rlimit> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` lives across the call.
@@ -46,6 +56,7 @@ fn limit() -> io::Result<libc::rlimit> {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
     use super::*;
 

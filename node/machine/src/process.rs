@@ -1,6 +1,6 @@
 //! An engine's process, with the last lines that it wrote.
 
-use crate::guard::GuardedChild;
+use crate::child::GuardedChild;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read};
@@ -14,13 +14,6 @@ const LINE_LEN_BYTES_MAX: u64 = 512;
 
 /// Our Python code begins a warning for the operator with this. vLLM puts the name of its process before each line.
 const WARNING: &str = "starling warns: ";
-
-/// The path by which this program starts itself. On Linux it works even after another version has replaced the file.
-#[must_use]
-pub fn own_program() -> std::path::PathBuf {
-    let this = if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() };
-    this.unwrap_or_else(|_unknown| "starling".into())
-}
 
 /// Dropping it kills the engine and all processes that it started.
 #[derive(Debug)]
@@ -103,7 +96,7 @@ impl Process {
 
     /// Kills it and all processes that it started.
     pub fn kill(&self) {
-        self.child.kill();
+        self.child.tree().kill();
     }
 
     /// The end of its output so far.
@@ -114,12 +107,13 @@ impl Process {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
     use std::time::{Duration, Instant};
 
     fn until(is_done: impl Fn() -> bool) {
-        let end = Instant::now() + starling_fixtures::patience(Duration::from_secs(10));
+        let end = Instant::now() + Duration::from_secs(30);
         while !is_done() {
             assert!(Instant::now() < end);
             std::thread::sleep(Duration::from_millis(5));

@@ -305,7 +305,7 @@ fn refuse_taken(address: &Multiaddr) -> Result<(), MeshError> {
     };
     bound.map_err(|e| MeshError::Listen {
         address: address.clone(),
-        reason: e.to_string(),
+        reason: format!("{e}{}", starling_machine::remedy::for_port(&e)),
         is_in_use: e.kind() == std::io::ErrorKind::AddrInUse,
     })
 }

@@ -8,6 +8,8 @@ use starling_api::routes;
 use starling_api::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use starling_api::units::show_bytes;
 use starling_api::{BadInput, print};
+use starling_machine::files::canonicalize;
+use starling_machine::{Os, names};
 use starling_protocol::ModelName;
 use starling_protocol::deployment::{Bundle, BundleId, BundleReport, BundleStatus, Change};
 use std::path::{Path, PathBuf};
@@ -53,7 +55,10 @@ fn read(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
         read_archive(&bytes).with_context(|| path.display().to_string())?
     };
     // The path `.` has no file name, but the folder that it stands for has one.
-    let called = if path.file_name().is_none() { path.canonicalize()? } else { path.to_owned() };
+    let called = if path.file_name().is_none() { canonicalize(path)? } else { path.to_owned() };
+    if let Err(error) = names::check_paths(Os::Windows, files.keys().map(String::as_str)) {
+        eprintln!("warning: clients on Windows will refuse this agent: {error}");
+    }
     let program = Program::read(&files, &called)?;
     Ok((program.name, pack(&files)?))
 }

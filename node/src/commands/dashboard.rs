@@ -9,7 +9,6 @@ use starling_api::terminal::Terminal;
 use starling_api::types::dashboard::{LinkRequest, LinkResponse};
 use starling_api::units::show_time;
 use starling_protocol::words::count;
-use std::process::{Command, Stdio};
 
 /// `dashboard`.
 #[derive(Debug, Args)]
@@ -52,17 +51,7 @@ pub async fn dashboard(client: &AdminClient, args: &DashboardArgs, json: bool) -
         let port = link.split('/').nth(2).and_then(|host| host.rsplit_once(':')).map_or("10086", |(_, port)| port);
         eprintln!("for a browser on your own machine, first: ssh -L {port}:127.0.0.1:{port} THIS-MACHINE");
     } else if !read_only && Terminal::of_stdout().width.is_some() {
-        open(&link);
+        starling_machine::programs::open_in_browser(&link);
     }
     Ok(())
-}
-
-/// Opens the link where there is a desktop. Who has none copies it, so a failure is not told.
-fn open(link: &str) {
-    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
-    let program = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    if has_desktop || cfg!(target_os = "macos") {
-        let mut opener = Command::new(program);
-        let _ = opener.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    }
 }

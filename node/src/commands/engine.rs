@@ -48,10 +48,12 @@ fn show_llama_cpp(library: &Path, json: bool) -> anyhow::Result<()> {
 }
 
 fn install_vllm(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Result<()> {
+    starling_machine::Capability::Vllm.check()?;
     let (engine_directory, driver) = (&data.engine(), &Driver::find());
     // The directory may be a link to another disk.
     std::fs::create_dir_all(engine_directory).with_context(|| format!("cannot make {}", engine_directory.display()))?;
-    let disk_free_bytes = starling_storage::disk_free_bytes(engine_directory).context("cannot read the free space")?;
+    let disk_free_bytes =
+        starling_machine::files::available_space(engine_directory).context("cannot read the free space")?;
     let installer = Installer { engine_directory, python, disk_free_bytes, driver };
     if let Err(why) = pinned_gpus(driver) {
         eprintln!("Installing although vLLM cannot run on this machine: {why}");

@@ -11,10 +11,10 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use snapshot::Snapshot;
 use starling_api::client::AdminClient;
+use starling_machine::shutdown::Signals;
 use std::io::{IsTerminal, Write};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 /// Pause between two looks at the node.
@@ -48,7 +48,7 @@ async fn watch(
     mut snapshot: Snapshot,
     screen: &mut Screen,
 ) -> anyhow::Result<()> {
-    let (mut ended, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+    let mut signals = Signals::with_hangup()?;
     let mut beat = tokio::time::interval(LOOK_EVERY);
     loop {
         screen.terminal.draw(|frame| draw(frame, &snapshot, view))?;
@@ -70,8 +70,7 @@ async fn watch(
                     Err(why) => snapshot.lost = Some(format!("{why:#}")),
                 }
             }
-            _ = ended.recv() => return Ok(()),
-            _ = hung_up.recv() => return Ok(()),
+            () = signals.next() => return Ok(()),
         }
     }
 }

@@ -83,7 +83,7 @@ impl Suspicion {
         self.accusers[usize::from(self.accused)] = accuser;
         self.accused += 1;
         let confirmed = f64::from(self.accused); // one accuser is no confirmation: log 1 = 0
-        let share = confirmed.ln() / (f64::from(self.needed) + 1.0).ln().max(f64::MIN_POSITIVE);
+        let share = libm::log(confirmed) / libm::log(f64::from(self.needed) + 1.0).max(f64::MIN_POSITIVE);
         let spare_ms = f64::from(self.shortest_ms) * f64::from(PATIENCE - 1);
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "some seconds")]
         let left_ms = (spare_ms * (1.0 - share.min(1.0))) as u64;
@@ -94,7 +94,7 @@ impl Suspicion {
 
 /// Factor of times that must grow with the mesh: log10 of the nodes, at least 1.
 pub(crate) fn size_factor(live: usize) -> f64 {
-    (live as f64).log10().max(1.0)
+    libm::log10(live as f64).max(1.0)
 }
 
 #[cfg(test)]

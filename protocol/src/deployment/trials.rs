@@ -123,7 +123,7 @@ impl Trials {
         tally.failed += 1;
         let accused = tally.accused_by.entry(failure.node).or_default();
         if is_alone || *accused < BOUND / 2.0 {
-            let more = ((1.0 + usual) / (2.0 * usual)).ln();
+            let more = libm::log((1.0 + usual) / (2.0 * usual));
             *accused += more;
             tally.sum += more;
         }

@@ -435,8 +435,8 @@ impl Agent {
 
 /// A log-normal number with the mean 1, by the Box–Muller transform.
 fn log_normal(rng: &mut ChaCha8Rng, sigma: f64) -> f64 {
-    let normal = (-2.0 * (1.0 - rng.random::<f64>()).ln()).sqrt() * (TAU * rng.random::<f64>()).cos();
-    (sigma * normal - sigma * sigma / 2.0).exp()
+    let normal = (-2.0 * libm::log(1.0 - rng.random::<f64>())).sqrt() * libm::cos(TAU * rng.random::<f64>());
+    libm::exp(sigma * normal - sigma * sigma / 2.0)
 }
 
 fn message<'a>(role: &'a str, text: &'a str) -> CanonicalMessage<'a> {

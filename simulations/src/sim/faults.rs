@@ -223,11 +223,11 @@ pub(crate) fn share_of(mut nodes: Vec<NodeIx>, share: f64, rng: &mut ChaCha8Rng)
 pub(crate) fn session(kind: Session, mean: Duration, rng: &mut ChaCha8Rng) -> Duration {
     let u: f64 = rng.random_range(1e-9..1.0);
     let relative = match kind {
-        Session::Exponential => -u.ln(),
+        Session::Exponential => -libm::log(u),
         // Shape 0.5: the mean is scale · Γ(1 + 1/0.5) = 2 · scale.
-        Session::Weibull => u.ln().powi(2) / 2.0,
+        Session::Weibull => libm::log(u).powi(2) / 2.0,
         // Shape 1.5: the mean is 3 · scale. Sessions are cut at 100 means, which one in 5000 would exceed.
-        Session::Pareto => (u.powf(-1.0 / 1.5) / 3.0).min(100.0),
+        Session::Pareto => (libm::pow(u, -1.0 / 1.5) / 3.0).min(100.0),
     };
     mean.mul_f64(relative.max(1e-3))
 }

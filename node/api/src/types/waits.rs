@@ -113,7 +113,7 @@ impl Reason {
             Self::DiskFull => "Free space on the disk, or start the node with a larger `--store-quota`.",
             Self::DiskFailing => "Check the disk and the system log; the node continues once writes succeed.",
             Self::IdentityDoubled => "Stop one of the two processes, and give it its own `--data` directory.",
-            Self::ClockWrong => "Set the clock: `timedatectl set-ntp true`.",
+            Self::ClockWrong => starling_machine::remedy::SET_CLOCK,
             Self::JudgeFails => {
                 "`starling job watch` shows the judge's failure; the job continues once it scores again."
             }

@@ -1,8 +1,8 @@
 //! Facts about the machine that ran the benchmark.
 
 use serde::Serialize;
+use starling_machine::system::file_system;
 use std::fmt;
-use std::path::{Path, PathBuf};
 use sysinfo::System;
 
 /// Facts on which the numbers depend.
@@ -52,34 +52,4 @@ impl fmt::Display for Machine {
 /// Threads of a measurement.
 pub(super) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
-}
-
-/// File system type of the mount with `dir`, if `/proc/mounts` has it.
-fn file_system(dir: &Path) -> Option<String> {
-    kind_of_mount(&dir.canonicalize().ok()?, &std::fs::read_to_string("/proc/mounts").ok()?)
-}
-
-fn kind_of_mount(dir: &Path, mounts: &str) -> Option<String> {
-    let mounts = mounts.lines().filter_map(|line| {
-        let mut words = line.split(' ');
-        let (point, kind) = (words.nth(1)?, words.next()?);
-        Some((PathBuf::from(point), kind))
-    });
-    let around = mounts.filter(|(point, _)| dir.starts_with(point));
-    // Of several mounts on one path the last hides the others.
-    around.max_by_key(|(point, _)| point.components().count()).map(|(_, kind)| kind.to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_innermost_mount_counts() {
-        let mounts = "/dev/vda / ext4 rw 0 0\nproc /proc proc rw 0 0\ntmp /tmp tmpfs rw 0 0\n";
-        let kind = |dir: &str| kind_of_mount(Path::new(dir), mounts);
-        assert_eq!(kind("/tmp/x").as_deref(), Some("tmpfs"));
-        assert_eq!(kind("/tmpx").as_deref(), Some("ext4"));
-        assert_eq!(kind_of_mount(Path::new("/x"), ""), None);
-    }
 }

@@ -4,7 +4,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -35,7 +34,7 @@ impl SourceFile {
 
     pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, CheckpointError> {
         let mut bytes = vec![0; len];
-        let read = self.file.read_exact_at(&mut bytes, offset);
+        let read = starling_machine::files::read_exact_at(&self.file, &mut bytes, offset);
         self.check()?;
         read.map(|()| bytes).map_err(|source| self.failed(source))
     }

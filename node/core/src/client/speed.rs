@@ -29,7 +29,7 @@ impl Speed {
     pub(super) fn advance(&mut self, now: Instant) {
         let passed = self.updated.replace(now).map_or(Duration::ZERO, |then| now - then).as_secs_f64();
         if self.open > 0 {
-            let kept = (-passed / MEMORY_S).exp();
+            let kept = libm::exp(-passed / MEMORY_S);
             let added = MEMORY_S * (1.0 - kept);
             self.busy_s = self.busy_s * kept + added;
             self.stream_s = self.stream_s * kept + added * f64::from(self.open);

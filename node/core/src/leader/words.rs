@@ -23,7 +23,7 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
         (None, None) => format!(
             "collecting for version {}: {} of {}, {} accepted, {}",
             ledger.next_version(),
-            ledger.whole_groups(),
+            ledger.whole_groups().min(ledger.job().spec.groups_per_step.into()),
             count(ledger.job().spec.groups_per_step, "whole group"),
             count(ledger.accepted(), "episode"),
             running(ledger)

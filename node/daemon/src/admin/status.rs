@@ -1,14 +1,14 @@
 //! The status of this node, and the list of the mesh's nodes.
 
 use super::{members, store};
-use crate::lifecycle::allocator;
 use crate::node::Node;
 use crate::serving::model_loading;
 use crate::{reach, waits};
 use starling_agents::RunnerStats;
 use starling_api::types::models::ModelView;
 use starling_api::types::nodes::{NodeEntry, NodeList};
-use starling_api::types::status::{AgentsStatus, ProcessStatus, Status, UnreachablePeer};
+use starling_api::types::status::{AgentsStatus, Heap, ProcessStatus, Status, UnreachablePeer};
+use starling_machine::allocator;
 use starling_protocol::record::NodeRecord;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::words::{Quotes, count};
@@ -53,7 +53,8 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         pid: std::process::id(),
         process: ProcessStatus {
             tasks: tokio::runtime::Handle::current().metrics().num_alive_tasks(),
-            heap: allocator::heap(),
+            heap: allocator::heap()
+                .map(|allocator::Heap { in_use_bytes, free_bytes }| Heap { in_use_bytes, free_bytes }),
             store_memory_bytes: core.store().memory_bytes(),
         },
         paused: core.paused(),

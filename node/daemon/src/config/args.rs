@@ -89,6 +89,10 @@ pub struct RunArgs {
     /// Discover peers on the local network with mDNS.
     #[arg(long)]
     pub mdns: bool,
+    /// Stop when standard input is closed. A script that starts the node with a pipe then leaves no node behind, even if
+    /// it is killed.
+    #[arg(long)]
+    pub stop_on_stdin_eof: bool,
     /// The engine that computes.
     #[command(flatten)]
     pub engine: EngineArgs,
@@ -255,9 +259,9 @@ pub struct AgentArgs {
     /// Size limit of an episode's scratch directory.
     #[arg(long, value_name = "SIZE", default_value = "4GiB")]
     pub agent_disk: String,
-    /// The maximum number of open files per agent process.
-    #[arg(long, value_name = "NUMBER", default_value_t = 1024)]
-    pub agent_open_files: u64,
+    /// The maximum number of open files per agent process. Default: 1024. Not on Windows.
+    #[arg(long, value_name = "NUMBER")]
+    pub agent_open_files: Option<u64>,
 }
 
 /// What a program in a sandbox reaches.

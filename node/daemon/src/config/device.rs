@@ -11,12 +11,10 @@ use starling_engine::device::{self, Probe};
 use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, LocalCompute, SharedBases};
 use starling_external::{Driver, EngineChoice, ExternalCompute, ExternalOptions, VllmFlags, pinned_gpus};
 use starling_llama::WithLlama;
+use starling_machine::gpus::Hardware;
 use starling_protocol::record::{DeviceRecord, Role};
 use std::path::Path;
 use std::sync::Arc;
-
-/// File in which NVIDIA's driver describes itself on Linux.
-pub const NVIDIA_DRIVER: &str = "/proc/driver/nvidia/version";
 
 /// A node's device, as it was found.
 #[derive(Debug)]
@@ -120,7 +118,7 @@ pub fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
         tracing::warn!("this machine has a GPU, which stays unused: {}", unused.why);
     } else if choice == DeviceChoice::Auto && opened.is_cpu() {
         let why = device::no_gpu();
-        if Path::new(NVIDIA_DRIVER).exists() {
+        if Hardware::of_this_machine().is_some_and(|hardware| hardware.nvidia_driver.is_some()) {
             tracing::warn!("this machine has an NVIDIA GPU, which stays unused: {why}");
         } else {
             tracing::info!("the CPU is used, as there is no GPU: {why}");

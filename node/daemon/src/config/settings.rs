@@ -17,6 +17,7 @@ use starling_api::units::{parse_bytes, parse_rate, parse_time};
 use starling_compute::WeightFormat;
 use starling_engine::DeviceChoice;
 use starling_external::{EngineChoice, VllmFlags};
+use starling_machine::files::canonicalize;
 use starling_mesh::Relaying;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::record::Role;
@@ -95,6 +96,7 @@ pub struct RunSettings {
     pub hours: Option<Hours>,
     /// Whether to find nodes on the local network.
     pub mdns: bool,
+    pub stop_on_stdin_eof: bool,
     /// Most bytes of the store.
     pub store_quota_bytes: Option<u64>,
     /// Memory of the store's write buffers and cache.
@@ -200,6 +202,7 @@ impl RunSettings {
             upload: args.gives.upload.as_deref().map(parse_rate).transpose().context("--upload")?,
             hours: args.gives.hours.as_deref().map(str::parse).transpose().context("--hours")?,
             mdns: args.mdns,
+            stop_on_stdin_eof: args.stop_on_stdin_eof,
             store_quota_bytes,
             store_memory_bytes: usize::try_from(store_memory_bytes).context("--store-memory")?,
             rollouts_kept: parse_time(&args.rollouts_kept).context("--rollouts-kept")?,
@@ -290,7 +293,7 @@ pub(crate) fn model_source(text: &str) -> anyhow::Result<(ModelName, PathBuf)> {
     // In a cache of the hub the file is a link to a place without the others.
     let directory =
         std::path::absolute(path).ok().filter(|path| path.ends_with("config.json")).map(|path| path.with_file_name(""));
-    let found = directory.as_deref().unwrap_or(path).canonicalize().with_context(|| format!("--model {text}"))?;
+    let found = canonicalize(directory.as_deref().unwrap_or(path)).with_context(|| format!("--model {text}"))?;
     let of_path = || {
         let stem = if found.is_file() { found.file_stem() } else { found.file_name() };
         stem.unwrap_or_default().to_string_lossy().parse()

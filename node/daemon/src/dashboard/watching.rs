@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use futures::stream;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use starling_machine::threads::cpu_time;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -99,26 +100,18 @@ async fn news(page: &Page, session: Session, reported: &mut [(String, Value)]) -
     if lines.is_empty() { "\n".into() } else { lines }
 }
 
-/// The outcome of `work`, and the time in which it kept its thread busy.
+/// The outcome of `work`, and the time in which it kept its thread busy. By the wall clock, a busy machine that holds
+/// the thread up for a third of a second would silence the page for half a minute.
 async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
     let (mut work, mut busy) = (pin!(work), Duration::ZERO);
     let done = poll_fn(|context| {
-        let begun = thread_time();
+        let begun = cpu_time();
         let polled = work.as_mut().poll(context);
-        busy += thread_time().saturating_sub(begun);
+        busy += cpu_time().saturating_sub(begun);
         polled
     });
     let done = done.await;
     (done, busy)
-}
-
-/// Processor time of this thread. By the wall clock, a busy machine that holds it up for a third of a second would
-/// silence the page for half a minute.
-fn thread_time() -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes to `time` and nothing else; if it fails, that stays zero.
-    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    Duration::new(time.tv_sec.try_into().unwrap_or_default(), time.tv_nsec.try_into().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use starling_api::data_dir::{DataDir, MeshFile};
 use starling_api::{BadInput, wall_clock};
 use starling_bootstrap::ticket::Ticket;
 use starling_core::authorization::Invitation;
+use starling_machine::remedy::SET_CLOCK;
 use starling_mesh::Mesh;
 use starling_protocol::roster::RosterError;
 use starling_protocol::{Hash, NodeId, Timestamp};
@@ -57,10 +58,7 @@ impl Joining {
         }
         let joined = self.mesh_at(clocks)?;
         if let Some(difference) = clocks.difference() {
-            tracing::warn!(
-                "{difference}: set the wrong one, as with `timedatectl set-ntp true`; nodes whose clocks are more than \
-                 a day apart ignore each other until then"
-            );
+            tracing::warn!("{difference}; nodes whose clocks are more than a day apart ignore each other. {SET_CLOCK}");
         }
         data.write_mesh(&joined)?;
         Ok(joined)

@@ -7,7 +7,7 @@ use crate::lifecycle::gpu_preemption::GpuMemory;
 use crate::lifecycle::joining::{Joining, tell_standing};
 use crate::lifecycle::pauses::Pauses;
 use crate::lifecycle::peers::{drop_the_gone, remember_peers};
-use crate::lifecycle::shutdown::{Parts, Signals};
+use crate::lifecycle::shutdown::Parts;
 use crate::lifecycle::{allocator, open_files, systemd};
 use crate::metrics::{self, CountedStore, CountedTransport, Metrics};
 use crate::node::Node;
@@ -39,6 +39,8 @@ use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
 use starling_core::{CoreConfig, Dispatch, NodeCore, watch};
 use starling_gateway::{Gateway, GatewayConfig, agentjet};
+use starling_machine::remedy;
+use starling_machine::shutdown::{Signals, stdin_closed};
 use starling_mesh::{Mesh, MeshConfig};
 use starling_protocol::record::{NodeRecord, Pause, Role};
 use starling_protocol::words::and_time_left;
@@ -72,12 +74,19 @@ pub async fn run(
     ticket: Option<Ticket>,
     doctor: admin::Doctor,
 ) -> anyhow::Result<()> {
-    let mut signals = Signals::new()?;
+    let (mut signals, stops_with_stdin) = (Signals::new()?, settings.stop_on_stdin_eof);
+    let mut asked_to_stop = Box::pin(async move {
+        tokio::select! {
+            () = signals.next() => {}
+            () = stdin_closed(), if stops_with_stdin => {}
+        }
+    });
+    let _in_use = data.mark_in_use();
     let (to_bring, quantize) = (settings.bring.clone(), settings.quantize);
     let started = tokio::select! {
         biased;
         started = Box::pin(start(&data, settings, ticket, doctor)) => started,
-        () = signals.next() => return Ok(()),
+        () = &mut asked_to_stop => return Ok(()),
     };
     let (parts, arrivals) = started?;
     let bringing = async {
@@ -85,7 +94,7 @@ pub async fn run(
         std::future::pending().await
     };
     let outcome = tokio::select! {
-        () = signals.next() => Ok(()),
+        () = &mut asked_to_stop => Ok(()),
         cause = parts.core.store_lost() => {
             Err(anyhow!("the store takes no more writes until the node is started again: {cause}"))
         }
@@ -157,7 +166,9 @@ async fn start(
     mesh.serve(Arc::new(CountedTransport::new(logic, metrics.traffic.clone())));
 
     let listen = settings.http.listen;
-    let listener = TcpListener::bind(listen).await.with_context(|| format!("--http {listen}: cannot listen"))?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .map_err(|e| anyhow!("--http {listen}: cannot listen: {e}{}", remedy::for_port(&e)))?;
     // Programs of this machine need no certificate, and no certificate is made out to loopback.
     let tls = settings.http.tls.clone();
     let local = if tls.is_some() { Some(TcpListener::bind("127.0.0.1:0").await?) } else { None };

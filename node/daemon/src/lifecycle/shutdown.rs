@@ -5,10 +5,8 @@ use starling_agents::RunError;
 use starling_core::NodeCore;
 use starling_mesh::Mesh;
 use std::future::Future;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -26,28 +24,6 @@ const GOODBYES_LIMIT: Duration = Duration::from_secs(2);
 const GROUPS_LIMIT: Duration = Duration::from_secs(1);
 /// Limit for closing connections: a peer that does not answer is not waited for.
 const CONNECTIONS_LIMIT: Duration = Duration::from_secs(2);
-
-/// SIGTERM and SIGINT. Signals count from the creation of this value: a container's first process, which no signal ends
-/// by itself, misses none while it starts.
-#[derive(Debug)]
-pub(crate) struct Signals {
-    term: Signal,
-    int: Signal,
-}
-
-impl Signals {
-    pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
-    }
-
-    /// Returns at the next signal.
-    pub(crate) async fn next(&mut self) {
-        tokio::select! {
-            _ = self.term.recv() => {}
-            _ = self.int.recv() => {}
-        }
-    }
-}
 
 /// The parts of a node that have to end, in this order.
 pub(crate) struct Parts {

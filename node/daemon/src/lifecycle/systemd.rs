@@ -1,8 +1,8 @@
 //! What systemd is told of the node. Started by anything else, which sets no `NOTIFY_SOCKET`, the node tells nothing and
 //! ends at once.
 
-use sd_notify::NotifyState;
 use starling_core::NodeCore;
+use starling_machine::shutdown::{ServiceState, notify};
 use starling_protocol::ModelName;
 use starling_protocol::record::Role;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const HANDOVER_BEAT: Duration = Duration::from_millis(100);
 
 /// The node listens.
 pub(crate) fn ready() {
-    tell(&[NotifyState::Ready]);
+    notify(ServiceState::Ready);
 }
 
 /// The node is asked to end. It first hands over what it leads, so that no step is lost and no model waits for an
@@ -26,13 +26,13 @@ pub(crate) async fn stopping(core: &Arc<NodeCore>) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
-    tell(&[NotifyState::Stopping]);
+    notify(ServiceState::Stopping);
     let models = led(core);
     if models.is_empty() {
         return;
     }
     let names = models.iter().map(ModelName::to_string).collect::<Vec<_>>().join(", ");
-    tell(&[NotifyState::Status(&format!("waits for another server to lead {names}"))]);
+    notify(ServiceState::Status(&format!("waits for another server to lead {names}")));
     core.groups().set_draining();
     let handed_over = async {
         while !led(core).is_empty() {
@@ -54,10 +54,4 @@ fn led(core: &NodeCore) -> Vec<ModelName> {
     let is_led = |model: &ModelName| groups.leadership(model).is_some_and(|leader| leader.borrow().is_self);
     let has_heir = |model: &ModelName| groups.voters(model).iter().any(|n| *n != core.node() && servers.contains(n));
     groups.models().into_iter().filter(|model| is_led(model) && has_heir(model)).collect()
-}
-
-fn tell(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "the service manager could not be notified");
-    }
 }

@@ -5,6 +5,7 @@ use starling_agents::Program;
 use starling_agents::archive::{BundleError, read_archive, unpack};
 use starling_core::NodeCore;
 use starling_core::runtime::blocking;
+use starling_machine::files::canonicalize;
 use starling_protocol::ModelName;
 use starling_protocol::deployment::{Bundle, BundleId};
 use starling_protocol::ledger::CANNOT_BE_RUN;
@@ -47,7 +48,7 @@ impl Bundles {
         }
         Ok(Self {
             core,
-            folder: folder.canonicalize()?,
+            folder: canonicalize(folder)?,
             unpacked: tokio::sync::Mutex::default(),
             trouble: Mutex::default(),
         })

@@ -9,7 +9,7 @@ const COMMAND: &str = "render-templates";
 
 /// Address space of the process: its own 200 MiB, a stack of 512 MiB, and several times the length of a long
 /// conversation.
-const ADDRESS_SPACE_LEN_BYTES: libc::rlim_t = 5 << 28;
+const ADDRESS_SPACE_LEN_BYTES: usize = 5 << 28;
 
 /// This binary with the command that renders.
 #[must_use]
@@ -24,9 +24,7 @@ pub fn asked_for() -> Option<ExitCode> {
     if std::env::args_os().nth(1).is_none_or(|argument| argument != COMMAND) {
         return None;
     }
-    let limit = libc::rlimit { rlim_cur: ADDRESS_SPACE_LEN_BYTES, rlim_max: ADDRESS_SPACE_LEN_BYTES };
-    // SAFETY: one system call on a struct that lives until it returns.
-    if unsafe { libc::setrlimit(libc::RLIMIT_AS, &raw const limit) } != 0 {
+    if starling_machine::this_process::limit_memory(ADDRESS_SPACE_LEN_BYTES).is_err() {
         return Some(ExitCode::FAILURE);
     }
     Some(serve_templates().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))

@@ -277,7 +277,7 @@ pub fn vulkan_finds_gpu() -> bool {
 
 /// Why `auto` finds no GPU on a machine that may have one, in words.
 #[must_use]
-pub fn no_gpu() -> &'static str {
+pub fn no_gpu() -> String {
     lack()
 }
 

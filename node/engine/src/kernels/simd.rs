@@ -1,5 +1,7 @@
 //! The inner loop of all floating-point products, written once over vectors of sixteen 32-bit words.
 
+#[cfg(target_arch = "aarch64")]
+use std::arch::aarch64::*;
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
 
@@ -55,6 +57,59 @@ impl Simd for Portable {
     #[inline(always)]
     unsafe fn widen(pairs: Self::Vector, second: bool) -> Self::Vector {
         std::array::from_fn(|l| super::words::widen(pairs[l], second))
+    }
+}
+
+/// What needs no probing.
+#[cfg(not(target_arch = "aarch64"))]
+pub(super) type Baseline = Portable;
+#[cfg(target_arch = "aarch64")]
+pub(super) type Baseline = Neon;
+
+/// NEON, which every 64-bit ARM has: a vector takes four of its 32 registers.
+#[cfg(target_arch = "aarch64")]
+pub(super) struct Neon;
+
+#[cfg(target_arch = "aarch64")]
+impl Simd for Neon {
+    type Vector = [float32x4_t; 4];
+    const WIDE: bool = false;
+
+    #[inline(always)]
+    unsafe fn load(from: *const f32) -> Self::Vector {
+        // SAFETY: the trait's contract.
+        unsafe { [vld1q_f32(from), vld1q_f32(from.add(4)), vld1q_f32(from.add(8)), vld1q_f32(from.add(12))] }
+    }
+    #[inline(always)]
+    unsafe fn store(to: *mut f32, v: Self::Vector) {
+        // SAFETY: the trait's contract.
+        unsafe { to.cast::<Self::Vector>().write_unaligned(v) }
+    }
+    #[inline(always)]
+    unsafe fn splat(word: f32) -> Self::Vector {
+        // SAFETY: the trait's contract.
+        unsafe { [vdupq_n_f32(word); 4] }
+    }
+    #[inline(always)]
+    unsafe fn add(a: Self::Vector, b: Self::Vector) -> Self::Vector {
+        // SAFETY: the trait's contract.
+        unsafe { std::array::from_fn(|q| vaddq_f32(a[q], b[q])) }
+    }
+    #[inline(always)]
+    unsafe fn dot(sum: Self::Vector, a: Self::Vector, b: Self::Vector) -> Self::Vector {
+        // SAFETY: the trait's contract.
+        unsafe { std::array::from_fn(|q| vfmaq_f32(sum[q], a[q], b[q])) }
+    }
+    #[inline(always)]
+    unsafe fn widen(pairs: Self::Vector, second: bool) -> Self::Vector {
+        // SAFETY: the trait's contract.
+        unsafe {
+            std::array::from_fn(|q| {
+                let bits = vreinterpretq_u32_f32(pairs[q]);
+                let upper = vandq_u32(bits, vdupq_n_u32(!0 << 16));
+                vreinterpretq_f32_u32(if second { upper } else { vshlq_n_u32::<16>(bits) })
+            })
+        }
     }
 }
 
@@ -169,7 +224,12 @@ pub(crate) fn prefetch<T>(at: *const T) {
     unsafe {
         _mm_prefetch::<_MM_HINT_T1>(at.cast());
     }
-    #[cfg(not(target_arch = "x86_64"))]
+    #[cfg(target_arch = "aarch64")]
+    // SAFETY: a prefetch does not fault, and changes no register. Its intrinsic is not stable yet.
+    unsafe {
+        std::arch::asm!("prfm pldl2keep, [{}]", in(reg) at, options(readonly, nostack, preserves_flags));
+    }
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let _ = at;
 }
 
@@ -231,7 +291,7 @@ macro_rules! product_fn {
             }
             debug_assert_eq!(arithmetic, $crate::kernels::Arithmetic::F32);
             // SAFETY: the caller's contract.
-            unsafe { $body::<$crate::kernels::simd::Portable>($($arg),*) }
+            unsafe { $body::<$crate::kernels::simd::Baseline>($($arg),*) }
         }
     };
 }

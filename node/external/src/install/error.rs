@@ -8,6 +8,8 @@ use std::path::PathBuf;
 /// Each message says what helps.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
+    #[error(transparent)]
+    Absent(#[from] starling_machine::Absent),
     #[error("expected auto, builtin, vllm or llama.cpp, got {0:?}")]
     UnknownEngine(String),
     #[error("vLLM is not installed in {0}; run `starling engine install`, or name your own with --engine-python")]

@@ -1,6 +1,6 @@
 //! A program that runs to its end.
 
-use starling_machine::guard::GuardedChild;
+use starling_machine::child::GuardedChild;
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Command, Stdio};

@@ -104,6 +104,7 @@ impl Survey {
         engine_directory: &Path,
         driver: &Result<Driver, CudaError>,
     ) -> Result<Self, SetupError> {
+        starling_machine::Capability::Vllm.check()?;
         let environment = match python {
             Some(program) => Environment::inspect(program)?,
             None if is_installed(engine_directory) => Environment::inspect(&installed_python(engine_directory))?,

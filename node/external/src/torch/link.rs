@@ -5,10 +5,9 @@ use super::sources::Sources;
 use crate::{Placement, Process, Python, RemoteRanks};
 use serde::de::DeserializeOwned;
 use starling_compute::TrainError;
+use starling_machine::child::Channel;
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,7 +41,7 @@ impl From<TrainError> for CallError {
 #[derive(Debug)]
 pub(super) struct Link {
     process: Process,
-    socket: UnixStream,
+    socket: Channel,
     stop: Arc<AtomicBool>,
     /// How long the worker may be silent in the current call.
     patience: Duration,
@@ -75,10 +74,8 @@ impl Link {
     }
 
     fn spawn(mut command: Command, stop: Arc<AtomicBool>) -> io::Result<Self> {
-        let (socket, theirs) = UnixStream::pair()?;
-        socket.set_read_timeout(Some(POLL))?;
-        socket.set_write_timeout(Some(POLL))?;
-        command.stdin(OwnedFd::from(theirs));
+        // The worker replies on its standard input, which is a socket. Its output goes to the log.
+        let socket = Channel::attach(&mut command, POLL, POLL)?;
         let process = Process::spawn("pytorch", command)?;
         Ok(Self { process, socket, stop, patience: Duration::ZERO, lost: None, sources: None })
     }
@@ -143,7 +140,7 @@ impl Link {
     fn pump(
         &mut self,
         len: usize,
-        mut transfer: impl FnMut(&mut UnixStream, usize) -> io::Result<usize>,
+        mut transfer: impl FnMut(&mut Channel, usize) -> io::Result<usize>,
     ) -> Result<(), TrainError> {
         let (mut done, mut heard) = (0, Instant::now());
         while done < len {
@@ -299,7 +296,7 @@ mod tests {
             stop.store(true, Ordering::Relaxed);
         });
         assert!(matches!(failure(&mut link, LONG), TrainError::Stopped));
-        link.socket.set_read_timeout(Some(starling_fixtures::patience(Duration::from_secs(10)))).unwrap();
+        link.socket.set_read_limit(starling_fixtures::patience(Duration::from_secs(10))).unwrap();
         let end = link.socket.read(&mut [0]).map_err(|e| e.kind());
         assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{end:?}");
     }

@@ -2,10 +2,9 @@
 
 use super::sources::Sources;
 use crate::{Placement, Python};
-use starling_machine::guard::GuardedChild;
+use starling_machine::child::GuardedChild;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -30,7 +29,7 @@ pub fn run_remote_rank(python: &Python, placement: &Placement, address: SocketAd
                 break status;
             }
         };
-        if status.signal().is_some() {
+        if status.code().is_none() {
             tracing::warn!("this rank ended with {status}, and is started again");
         } else if status.code() != Some(TRAINER_ENDED) {
             return Ok(status);

@@ -132,8 +132,13 @@ fn parse(json: &[u8]) -> Result<Output, SamplerError> {
 
 impl Client {
     pub(super) fn new(socket: PathBuf) -> Result<Self, SamplerError> {
+        starling_machine::Capability::Vllm.check().map_err(|e| failed("client", &e))?;
         // A connection costs next to nothing, and a kept one may be closed by vLLM just as it is used again.
-        let builder = reqwest::Client::builder().unix_socket(socket).no_proxy().pool_max_idle_per_host(0);
+        let builder = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0);
+        #[cfg(unix)]
+        let builder = builder.unix_socket(socket);
+        #[cfg(not(unix))]
+        drop(socket);
         builder.tls_certs_only([]).build().map(Self).map_err(|e| failed("client", &e))
     }
 

@@ -6,9 +6,7 @@ use super::{SamplerError, SamplerMemory, SamplerOptions};
 use crate::{ModelDir, Process};
 use starling_protocol::image::{PIXELS_MAX, PROMPT_IMAGES_MAX};
 use starling_protocol::job::WeightDtype;
-use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tempfile::TempDir;
@@ -47,8 +45,9 @@ pub(super) struct Directories {
 
 impl Directories {
     pub(super) fn create(scratch: &Path) -> io::Result<Self> {
+        let permissions = starling_machine::files::permissions(0o700).ok_or(io::ErrorKind::Unsupported)?;
         let private = |parent: &Path| {
-            tempfile::Builder::new().prefix("starling-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
+            tempfile::Builder::new().prefix("starling-").permissions(permissions.clone()).tempdir_in(parent)
         };
         let is_short = |path: &PathBuf| path.is_absolute() && path.as_os_str().len() <= SOCKET_PARENT_LEN_BYTES_MAX;
         let parent = [scratch.to_owned(), std::env::temp_dir()].into_iter().find(is_short);

@@ -2,17 +2,16 @@
 //!
 //! A template comes with the model, from anybody, and a few lines of one can ask for all memory there is: doubling a
 //! text forty times is enough. So a node renders each template in a process of its own, which runs [`serve`] and ends
-//! when its parent closes the socket. A harmful template breaks that process only.
+//! when its parent closes its input. A harmful template breaks that process only.
 
 use super::FormatError;
 use super::template::{ChatTemplate, TemplateContext, TemplateSource};
 use minijinja::Value;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use starling_machine::child::Channel;
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -99,22 +98,16 @@ fn wrong(e: &io::Error) -> String {
 #[derive(Debug)]
 struct Process {
     child: Child,
-    stream: BufReader<UnixStream>,
+    stream: BufReader<Channel>,
 }
 
 impl Process {
     fn start(program: &RenderProgram, source: &TemplateSource) -> io::Result<Self> {
         let [name, arguments @ ..] = &program.0[..] else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let (ours, theirs) = UnixStream::pair()?;
-        let end = |stream: UnixStream| Stdio::from(OwnedFd::from(stream));
         let mut command = Command::new(name);
-        command.args(arguments).stdin(end(theirs.try_clone()?)).stdout(end(theirs)).stderr(Stdio::null());
+        let ours = Channel::attach(command.args(arguments).stderr(Stdio::null()), SOON, TIME_MAX)?;
         let child = command.spawn()?;
-        // The command holds a copy of the child's side of the socket until it is dropped, which would hide that the
-        // child has ended.
         drop(command);
-        ours.set_read_timeout(Some(SOON))?;
-        ours.set_write_timeout(Some(TIME_MAX))?;
         let mut process = Self { child, stream: BufReader::new(ours) };
         send(process.stream.get_mut(), source)?;
         Ok(process)
@@ -125,9 +118,9 @@ impl Process {
         let mut answer = Vec::new();
         let mut message = self.read(&mut answer);
         if message.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
-            self.stream.get_ref().set_read_timeout(Some(TIME_MAX))?;
+            self.stream.get_mut().set_read_limit(TIME_MAX)?;
             message = aside(|| self.read(&mut answer));
-            self.stream.get_ref().set_read_timeout(Some(SOON))?;
+            self.stream.get_mut().set_read_limit(SOON)?;
         }
         message?;
         match answer.last() {

@@ -8,7 +8,10 @@ use aws_lc_rs::digest;
 use reqwest::{StatusCode, Url};
 use starling_api::progress::Progress;
 use starling_api::units::show_bytes;
+use starling_machine::files::{available_space, rename, symlink, total_space};
+use starling_machine::{Os, names};
 use starling_protocol::words::and_time_left;
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -39,6 +42,7 @@ impl Shown {
 impl Snapshot {
     /// Downloads those of `files` that the cache lacks. Standard error shows the progress.
     pub(crate) async fn download(&self, files: &[String]) -> anyhow::Result<()> {
+        names::check_paths(Os::CURRENT, files.iter().map(String::as_str).collect::<BTreeSet<_>>())?;
         let (mut missing, mut of_bytes) = (Vec::new(), 0_u64);
         for name in files {
             let file = self.files.get(name).with_context(|| format!("{} has no {name}", self.name))?;
@@ -71,8 +75,8 @@ impl Snapshot {
         std::fs::create_dir_all(&blobs)
             .with_context(|| format!("cannot write {cache}; HF_HUB_CACHE names another cache"))?;
         // Some network file systems report no size.
-        let disk = rustix::fs::statvfs(&blobs).ok().filter(|disk| disk.f_blocks > 0);
-        let free_bytes = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        let has_size = total_space(&blobs).is_ok_and(|bytes| bytes > 0);
+        let free_bytes = available_space(&blobs).ok().filter(|_| has_size).unwrap_or(u64::MAX);
         let (name, needed, free) = (&self.name, show_bytes(needed_bytes), show_bytes(free_bytes));
         ensure!(
             needed_bytes <= free_bytes,
@@ -100,13 +104,13 @@ impl Snapshot {
         }
         if len_of(&blob) != Some(file.len_bytes) {
             fetch_verified(client, &url, file, &partial(&blob), shown).await?;
-            std::fs::rename(partial(&blob), &blob)?;
+            rename(&partial(&blob), &blob)?;
         }
         std::fs::create_dir_all(link.parent().unwrap_or(&self.dir))?;
         drop(std::fs::remove_file(&link));
         let target = format!("{}../blobs/{}", "../".repeat(Path::new(name).components().count()), file.hash);
         // Some file systems have no links.
-        Ok(std::os::unix::fs::symlink(target, &link).or_else(|_| std::fs::rename(&blob, &link))?)
+        Ok(symlink(target, &link).or_else(|_| rename(&blob, &link))?)
     }
 
     /// Takes the lock that `huggingface_hub` takes for the same blob, where the file system has locks.

@@ -3,6 +3,7 @@
 use super::Spool;
 use anyhow::{Context, bail};
 use futures::future::{Either, select};
+use starling_machine::programs;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -26,7 +27,11 @@ const QUOTED_LINE_LEN: usize = 300;
 /// Standard output of `command`, run in `base`.
 pub(super) async fn output(command: &[String], base: &Path) -> anyhow::Result<File> {
     let [program, arguments @ ..] = command else { bail!("expected a program") };
-    let mut started = tokio::process::Command::new(program);
+    let mut started = tokio::process::Command::new(programs::resolve(
+        program,
+        &std::env::current_dir().unwrap_or_default().join(base),
+    ));
+    started.envs(programs::UTF8_ENVIRONMENT.iter().copied());
     started.args(arguments).current_dir(base).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = started.kill_on_drop(true).spawn().with_context(|| format!("cannot start {program}"))?;
     let (mut stdout, stderr) = running.stdout.take().zip(running.stderr.take()).context("expected two pipes")?;

@@ -136,14 +136,9 @@ enum Lease {
 
 impl Lease {
     async fn ask(port: NonZeroU16) -> Option<Self> {
-        let gateway = default_gateway();
-        // Only Linux is asked for its gateway; without one there is no router.
-        if gateway.is_none() && cfg!(target_os = "linux") {
-            return None;
-        }
-        if let Some(gateway) = gateway
-            && let Some(lease) = Self::map(gateway, port).await
-        {
+        // Without a gateway there is no router.
+        let gateway = in_thread(starling_machine::system::default_gateway).await?;
+        if let Some(lease) = Self::map(gateway, port).await {
             return Some(lease);
         }
         in_thread(move || upnp::Mapping::ask(upnp::find_router()?, port)).await.map(Self::Upnp)
@@ -238,20 +233,6 @@ fn address_towards(peer: Ipv4Addr) -> Option<Ipv4Addr> {
         IpAddr::V4(ip) => Some(ip),
         IpAddr::V6(_) => None,
     }
-}
-
-fn default_gateway() -> Option<Ipv4Addr> {
-    gateway_in(&std::fs::read_to_string("/proc/net/route").ok()?)
-}
-
-/// The gateway of the default route in Linux's table, whose numbers are hexadecimal and in the machine's order.
-fn gateway_in(routes: &str) -> Option<Ipv4Addr> {
-    routes.lines().skip(1).find_map(|line| {
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [_, "00000000", gateway, ..] = fields[..] else { return None };
-        let gateway = u32::from_str_radix(gateway, 16).ok().filter(|gateway| *gateway != 0)?;
-        Some(Ipv4Addr::from(gateway.to_ne_bytes()))
-    })
 }
 
 #[cfg(test)]

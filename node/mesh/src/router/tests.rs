@@ -208,13 +208,3 @@ fn a_renewal_by_upnp_follows_a_restarted_router() {
     assert_eq!(mapping.renew().unwrap().outside(), SocketAddrV4::new(SECOND, 4001));
     assert_eq!(router.lock().mappings.keys().collect::<Vec<_>>(), [&4001]);
 }
-
-#[test]
-#[cfg(target_endian = "little")]
-fn the_gateway_is_that_of_the_default_route() {
-    let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
-                      docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n\
-                      eth0\t00000000\t0102A8C0\t0003\t0\t0\t100\t00000000\t0\t0\t0\n";
-    assert_eq!(gateway_in(routes), Some(Ipv4Addr::new(192, 168, 2, 1)));
-    assert_eq!(gateway_in(routes.rsplit_once("eth0").unwrap().0), None);
-}

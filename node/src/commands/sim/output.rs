@@ -137,6 +137,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
+    #[cfg(unix)]
     fn a_command_is_pasted_into_a_shell_as_it_was_typed() {
         for word in ["split", "my-own.toml", "it's mine.toml", "größer.toml", "$HOME/a b;c", ""] {
             let echoed = std::process::Command::new("sh")

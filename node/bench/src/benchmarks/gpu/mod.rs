@@ -134,7 +134,7 @@ impl GpuReport {
 fn share_caches(user: &DataDir, benchmark: &DataDir) -> std::io::Result<()> {
     let shared = std::path::absolute(caches(&user.engine()))?;
     [&shared, &benchmark.engine()].into_iter().try_for_each(std::fs::create_dir_all)?;
-    std::os::unix::fs::symlink(shared, caches(&benchmark.engine()))
+    starling_machine::files::symlink(shared, caches(&benchmark.engine()))
 }
 
 /// # Errors

@@ -1,9 +1,6 @@
 //! A cgroup that limits the memory of one node, in version 1 or 2 of Linux's interface.
 
 use anyhow::{Context, bail};
-use std::fs::File;
-use std::io::Write;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -16,6 +13,7 @@ pub(super) struct Cgroup(PathBuf);
 impl Cgroup {
     /// Creates a cgroup in `parent`, by default in that of this process, whose own limits go on holding.
     pub(super) fn create(parent: Option<&Path>, name: &str, limit_bytes: u64) -> anyhow::Result<Self> {
+        starling_machine::Capability::ControlGroups.check()?;
         let parent = match parent {
             Some(parent) => parent.to_owned(),
             None => own(&std::fs::read_to_string("/proc/self/cgroup")?).context("this process is in no cgroup")?,
@@ -45,10 +43,7 @@ impl Cgroup {
 
     /// Makes `command` enter the cgroup before its program starts, since a node reads its limit first.
     pub(super) fn confine(&self, command: &mut Command) -> anyhow::Result<()> {
-        let processes = File::options().write(true).open(self.0.join("cgroup.procs"))?;
-        // SAFETY: the closure only calls `write`, which is async-signal-safe. The id 0 means the writer itself.
-        unsafe { command.pre_exec(move || (&processes).write_all(b"0")) };
-        Ok(())
+        Ok(starling_machine::child::enter_cgroup(command, &self.0)?)
     }
 }
 

@@ -25,12 +25,12 @@ use starling_checkpoint::{Import, LlamaConfig};
 use starling_compute::TrainerConfig;
 use starling_engine::memory::{Load, MemoryPlan, MemoryUse, Pass};
 use starling_engine::{ComputeDevice, InferenceOptions};
+use starling_machine::files::allocated_bytes;
+use starling_machine::shutdown::Signals;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::block_in_place;
 pub(super) use training::begin;
 use training::{REWARDS, Step};
@@ -56,12 +56,11 @@ pub(super) async fn in_temporary_dir(
     run: impl AsyncFnOnce(&Path) -> anyhow::Result<Vec<Row>>,
 ) -> anyhow::Result<Vec<Row>> {
     let dir = tempfile::tempdir().context("cannot make a folder for the nodes")?;
-    let (mut interrupted, mut terminated) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut signals = Signals::new()?;
     // Returning ends the nodes and deletes their gigabytes, which the signals' default action would leave behind.
     tokio::select! {
         rows = run(dir.path()) => rows,
-        _ = interrupted.recv() => bail!("interrupted"),
-        _ = terminated.recv() => bail!("terminated"),
+        () = signals.next() => bail!("interrupted"),
     }
 }
 
@@ -329,7 +328,7 @@ async fn first_token(server: &mut Server) -> anyhow::Result<()> {
 /// The disk space of a file, or of a directory with all that is below it.
 fn disk_bytes(path: &Path) -> u64 {
     let below = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| disk_bytes(&entry.path()));
-    path.symlink_metadata().map_or(0, |file| file.blocks() * 512) + below.sum::<u64>()
+    path.symlink_metadata().map_or(0, |file| allocated_bytes(&file)) + below.sum::<u64>()
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]

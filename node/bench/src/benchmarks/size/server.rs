@@ -3,13 +3,13 @@
 use super::MODEL;
 use super::cgroup::Cgroup;
 use crate::benchmarks::BenchArgs;
-use crate::local_mesh::rss_kib;
 use anyhow::{Context, bail, ensure};
 use starling_api::client::AdminClient;
 use starling_api::data_dir::DataDir;
 use starling_api::types::status::Status;
 use starling_api::types::waits::Reason;
 use starling_api::{BadInput, routes};
+use starling_machine::processes::memory_len_bytes;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -151,7 +151,7 @@ impl Server {
 
     /// The most anonymous memory since the start, or since the last call.
     pub(super) fn take_peak_bytes(&self) -> u64 {
-        self.peak_bytes.swap(0, Ordering::Relaxed).max(rss_kib(self.child.id()) << 10)
+        self.peak_bytes.swap(0, Ordering::Relaxed).max(memory_len_bytes(self.child.id()))
     }
 
     /// The bytes that the process has caused to be written to a disk.
@@ -179,7 +179,7 @@ fn program(data: &DataDir) -> anyhow::Result<Command> {
 
 fn sample(pid: u32, peak_bytes: &Weak<AtomicU64>) {
     while let Some(peak_bytes) = peak_bytes.upgrade() {
-        peak_bytes.fetch_max(rss_kib(pid) << 10, Ordering::Relaxed);
+        peak_bytes.fetch_max(memory_len_bytes(pid), Ordering::Relaxed);
         std::thread::sleep(POLL);
     }
 }

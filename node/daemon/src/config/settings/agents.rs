@@ -5,6 +5,8 @@ use crate::config::refusal::Refused;
 use anyhow::{Context, anyhow, bail};
 use starling_agents::{AgentMode, Limits, ModelApi, Network, RunnerConfig, Sandbox, command_words};
 use starling_api::units::{parse_bytes, parse_time};
+use starling_machine::Capability;
+use starling_machine::files::canonicalize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -47,7 +49,7 @@ pub(super) fn runner(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow:
     config.time_limit = Duration::from_secs(args.time_limit.max(1));
     config.limits = limits(args)?;
     if let Some(dir) = &args.agent_dir {
-        config.working_dir = dir.canonicalize().with_context(|| format!("--agent-dir {}", dir.display()))?;
+        config.working_dir = canonicalize(dir).with_context(|| format!("--agent-dir {}", dir.display()))?;
     }
     for variable in &args.agent_env {
         match variable.split_once('=') {
@@ -59,7 +61,7 @@ pub(super) fn runner(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow:
     for secret in &args.agent_secret {
         let (name, file) =
             secret.split_once('=').ok_or_else(|| anyhow!("--agent-secret {secret}: expected NAME=FILE"))?;
-        let file = Path::new(file).canonicalize().with_context(|| format!("--agent-secret {secret}"))?;
+        let file = canonicalize(Path::new(file)).with_context(|| format!("--agent-secret {secret}"))?;
         config.secrets.insert(name.to_owned(), file);
     }
     config.scratch_dir = data.join("scratch");
@@ -93,19 +95,22 @@ fn limits(args: &AgentArgs) -> anyhow::Result<Limits> {
     if args.agent_processes == 0 {
         bail!("--agent-processes: expected at least 1, got 0");
     }
+    if args.agent_open_files.is_some() {
+        Capability::FileLimits.check().context("--agent-open-files")?;
+    }
     Ok(Limits {
         memory_len_bytes,
         cpu_time,
         processes: Some(args.agent_processes),
         scratch_len_bytes: Some(scratch_len_bytes),
-        open_files: Some(args.agent_open_files),
+        open_files: args.agent_open_files.or(Limits::default().open_files),
         ..Limits::default()
     })
 }
 
 fn sandbox(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow::Result<Sandbox> {
     let read = args.agent_read.iter();
-    let read = read.map(|path| path.canonicalize().with_context(|| format!("--agent-read {}", path.display())));
+    let read = read.map(|path| canonicalize(path).with_context(|| format!("--agent-read {}", path.display())));
     Ok(Sandbox {
         network: match args.agent_network {
             AgentNetworkArg::Model => Network::Model,

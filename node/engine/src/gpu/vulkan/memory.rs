@@ -1,7 +1,5 @@
 //! Memory that a GPU has, and that other programs left free.
 
-use ash::vk;
-
 /// One twentieth of the budget is never allocated, because the driver allocates from it too.
 const RESERVE_SHARE: u64 = 20;
 
@@ -24,7 +22,9 @@ impl MemoryBytes {
 
 /// Asks the driver about the largest device-local heap, which holds our buffers. A card without Resizable BAR has a
 /// second one of 256 MiB. Returns zeros if the driver is older than Vulkan 1.1.
+#[cfg(not(target_os = "macos"))]
 pub(super) fn of(adapter: &wgpu::Adapter) -> MemoryBytes {
+    use ash::vk;
     // SAFETY: the adapter is only asked, and lives as long as the borrow.
     let Some(adapter) = (unsafe { adapter.as_hal::<wgpu::hal::api::Vulkan>() }) else { return MemoryBytes::default() };
     let instance = adapter.shared_instance();
@@ -51,4 +51,16 @@ pub(super) fn of(adapter: &wgpu::Adapter) -> MemoryBytes {
             held: heap.size.min(*usage),
         },
     }
+}
+
+/// The share of the unified memory that Metal recommends for one process.
+#[cfg(target_os = "macos")]
+pub(super) fn of(adapter: &wgpu::Adapter) -> MemoryBytes {
+    use objc2_metal::{MTLCopyAllDevices, MTLDevice};
+    let name = adapter.get_info().name;
+    let device = MTLCopyAllDevices().to_vec().into_iter().find(|device| device.name().to_string() == name);
+    device.map_or_else(MemoryBytes::default, |device| {
+        let (total, held) = (device.recommendedMaxWorkingSetSize(), device.currentAllocatedSize() as u64);
+        MemoryBytes { total, free: total.saturating_sub(held), held }
+    })
 }

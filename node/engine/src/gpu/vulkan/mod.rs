@@ -1,4 +1,4 @@
-//! Any maker's GPU through Vulkan. Its library is loaded when a GPU is looked for: without it there is none.
+//! Any maker's GPU through Vulkan, or Metal on a Mac. Its library is loaded when a GPU is looked for: without it there is none.
 
 mod bind_groups;
 mod calls;
@@ -6,8 +6,10 @@ mod calls;
 mod calls_tests;
 mod device;
 #[cfg(test)]
+#[cfg(not(target_os = "macos"))]
 mod driver_tests;
 #[cfg(test)]
+#[cfg(not(target_os = "macos"))]
 mod fake_driver;
 mod kernels;
 mod memory;
@@ -15,11 +17,18 @@ mod queue;
 #[cfg(test)]
 mod shader_tests;
 
+use starling_machine::{Os, remedy};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 pub(crate) use device::{Vulkan, VulkanMemory};
 pub use memory::MemoryBytes;
+
+/// wgpu translates the same shaders for Metal, and the self-test decides whether their results are right.
+const BACKEND: wgpu::Backends = match Os::CURRENT {
+    Os::MacOs => wgpu::Backends::METAL,
+    Os::Linux | Os::Windows => wgpu::Backends::VULKAN,
+};
 
 /// A GPU that a driver offers.
 #[derive(Debug)]
@@ -60,7 +69,7 @@ pub(crate) fn find() -> Vec<GpuAdapter> {
 /// would refuse buffers of 256 MiB.
 fn instance_descriptor() -> wgpu::InstanceDescriptor {
     wgpu::InstanceDescriptor {
-        backends: wgpu::Backends::VULKAN,
+        backends: BACKEND,
         // The only driver for WSL2, Mesa's dzn, is not certified as conformant. The self-test decides instead.
         flags: wgpu::InstanceFlags::ALLOW_UNDERLYING_NONCOMPLIANT_ADAPTER,
         ..wgpu::InstanceDescriptor::new_without_display_handle()
@@ -68,7 +77,7 @@ fn instance_descriptor() -> wgpu::InstanceDescriptor {
 }
 
 fn adapters(instance: &wgpu::Instance) -> Vec<GpuAdapter> {
-    let adapters = ready(instance.enumerate_adapters(wgpu::Backends::VULKAN));
+    let adapters = ready(instance.enumerate_adapters(BACKEND));
     adapters
         .into_iter()
         .map(|adapter| {
@@ -86,12 +95,13 @@ fn adapters(instance: &wgpu::Instance) -> Vec<GpuAdapter> {
 }
 
 /// Why [`find`] finds nothing, in words.
-pub(crate) fn lack() -> &'static str {
+pub(crate) fn lack() -> String {
     // SAFETY: the library is the system's own, which `find` loads as well.
-    match unsafe { ash::Entry::load() } {
-        Err(_) => "this machine has no Vulkan library (Debian: libvulkan1)",
+    let what = match unsafe { ash::Entry::load() } {
+        Err(_) => "this machine has no Vulkan library",
         Ok(_) => "no Vulkan driver of this machine finds one",
-    }
+    };
+    format!("{what} ({})", remedy::VULKAN_DRIVER)
 }
 
 /// The result of a future that only a browser would have to wait for.

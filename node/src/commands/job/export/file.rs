@@ -5,6 +5,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 use serde_json::{Map, Value, json};
 use starling_api::points::Point;
+use starling_machine::files;
 use starling_protocol::JobId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -65,8 +66,12 @@ impl Export {
         let text = text_of(self.format, &mut self.table, points)?;
         let message = || format!("cannot write {}", self.path.display());
         if self.format == Format::Csv {
-            self.file = written_beside(&self.path, &text)?.persist(&self.path).with_context(message)?;
-            return Ok(());
+            // Windows replaces no file that is still open.
+            let new;
+            (self.file, new) = written_beside(&self.path, &text)?.keep().with_context(message)?;
+            return files::rename(&new, &self.path)
+                .inspect_err(|_| drop(std::fs::remove_file(&new)))
+                .with_context(message);
         }
         self.file.write_all(&text).with_context(message)
     }
@@ -77,11 +82,9 @@ fn written_beside(path: &Path, text: &[u8]) -> anyhow::Result<NamedTempFile> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut new = tempfile::Builder::new();
     new.prefix(".starling-export-");
-    #[cfg(unix)]
-    {
-        // As any file that a user writes; the process's mask takes rights away.
-        use std::os::unix::fs::PermissionsExt;
-        new.permissions(std::fs::Permissions::from_mode(0o666));
+    // As any file that a user writes; the process's mask takes rights away.
+    if let Some(permissions) = files::permissions(0o666) {
+        new.permissions(permissions);
     }
     let message = || format!("--out: cannot write into {}", folder.display());
     let mut file = new.tempfile_in(folder).with_context(message)?;

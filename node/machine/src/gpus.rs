@@ -1,6 +1,5 @@
-//! The GPUs that the kernel shows, whether or not Vulkan finds them.
+//! The GPUs that Linux shows, whether or not Vulkan finds them.
 
-use starling_daemon::config::device::NVIDIA_DRIVER;
 use std::fs::{self, OpenOptions};
 use std::path::Path;
 
@@ -8,27 +7,33 @@ use std::path::Path;
 const VENDORS: [(&str, &str); 2] = [("0x1002", "AMD"), ("0x8086", "Intel")];
 
 #[derive(Debug, Default)]
-pub(super) struct Hardware {
+pub struct Hardware {
     /// Version of NVIDIA's driver, if there is one.
-    pub(super) nvidia_driver: Option<String>,
+    pub nvidia_driver: Option<String>,
     /// Whether this is WSL2 with the host's GPU.
-    pub(super) wsl: bool,
-    pub(super) render_nodes: Vec<RenderNode>,
+    pub wsl: bool,
+    pub render_nodes: Vec<RenderNode>,
 }
 
 /// The device file through which the Vulkan driver reaches an AMD or Intel GPU.
 #[derive(Debug)]
-pub(super) struct RenderNode {
-    pub(super) path: String,
-    pub(super) vendor: &'static str,
+pub struct RenderNode {
+    pub path: String,
+    pub vendor: &'static str,
     /// Why this process cannot open it.
-    pub(super) error: Option<std::io::Error>,
+    pub error: Option<std::io::Error>,
 }
 
 impl Hardware {
+    /// `None` on systems where only the graphics API tells of GPUs.
+    #[must_use]
+    pub fn of_this_machine() -> Option<Self> {
+        cfg!(target_os = "linux").then(|| Self::find(Path::new("/")))
+    }
+
     /// Reads `/proc`, `/dev` and `/sys` below `root`.
-    pub(super) fn find(root: &Path) -> Self {
-        let reported = fs::read_to_string(root.join(NVIDIA_DRIVER.trim_start_matches('/'))).ok();
+    pub fn find(root: &Path) -> Self {
+        let reported = fs::read_to_string(root.join("proc/driver/nvidia/version")).ok();
         let files = fs::read_dir(root.join("dev/dri")).into_iter().flatten().flatten();
         let mut render_nodes: Vec<_> = files.filter_map(|file| render_node(root, file.file_name().to_str()?)).collect();
         render_nodes.sort_by(|a, b| a.path.cmp(&b.path));
