@@ -157,6 +157,9 @@ def _environment(episode: Episode, given: set[str]) -> dict[str, str]:
 
 def run(solve: Callable[[Episode], Any]) -> None:
     """Runs the episodes that the node sends, and returns after the last one."""
+    # The node writes UTF-8, whereas Python on Windows would decode a legacy code page.
+    with contextlib.suppress(AttributeError, OSError):
+        sys.stdin.reconfigure(encoding="utf-8")  # type: ignore[union-attr]
     if "STARLING_MODEL" in os.environ:
         env = os.environ
         episode = Episode(

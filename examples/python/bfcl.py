@@ -126,7 +126,8 @@ def command(data: Path, *words: str) -> Any:
 def node(data: Path, logs: Path, *words: str) -> Iterator[Path]:
     program = [*STARLING, "--data", str(data)]
     with (logs / f"{data.name}.log").open("w") as log:
-        process = subprocess.Popen([*program, *words, "--http", "127.0.0.1:0"], stdout=log, stderr=log)
+        words += ("--http", "127.0.0.1:0", "--stop-on-stdin-eof")
+        process = subprocess.Popen([*program, *words], stdin=subprocess.PIPE, stdout=log, stderr=log)
     try:
         while subprocess.run([*program, "status"], capture_output=True).returncode:
             if process.poll() is not None:

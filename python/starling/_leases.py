@@ -10,6 +10,7 @@ import contextlib
 import os
 import secrets
 from pathlib import Path
+from typing import IO
 
 from ._locks import lock
 from ._node import Node, Refused
@@ -32,20 +33,23 @@ class Worker:
 
     def close(self) -> None:
         with self._file:
-            _abort_all(self._node, self._path, "its Python process stopped running episodes")
+            _abort_all(self._node, self._file, "its Python process stopped running episodes")
 
 
 def abort_orphans(node: Node) -> None:
     for path in (node.data / _DIRECTORY).glob("*"):
-        with contextlib.suppress(FileNotFoundError, BlockingIOError), path.open() as file:
+        with contextlib.suppress(FileNotFoundError, PermissionError, BlockingIOError), path.open() as file:
             lock(file)
             # An empty file is about to be locked.
             if file.read():
-                _abort_all(node, path, "its Python process has died")
+                _abort_all(node, file, "its Python process has died")
 
 
-def _abort_all(node: Node, worker: Path, cause: str) -> None:
+def _abort_all(node: Node, file: IO[str], cause: str) -> None:
     """If the node does not answer, the file stays for another try."""
-    with contextlib.suppress(Refused):
+    worker = Path(file.name)
+    with contextlib.suppress(Refused, PermissionError):
         node.request("/v1/episodes/abort", {"worker": worker.name, "cause": cause}, timeout_s=ABORT_TIME_MAX_S)
+        # Windows deletes no open file. If another process has it open, that one deletes it.
+        file.close()
         worker.unlink(missing_ok=True)

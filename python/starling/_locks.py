@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
+import sys
+import time
 import weakref
 from typing import IO
 
@@ -13,7 +14,13 @@ _locked: weakref.WeakSet[IO[str]] = weakref.WeakSet()
 def lock(file: IO[str], *, wait: bool = False) -> None:
     """Without `wait`, raises `BlockingIOError` if the file is locked."""
     _locked.add(file)
-    fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+    while True:
+        try:
+            return _try_lock(file)
+        except BlockingIOError:
+            if not wait:
+                raise
+        time.sleep(0.01)
 
 
 def _close_inherited() -> None:
@@ -24,4 +31,20 @@ def _close_inherited() -> None:
             os.dup2(null.fileno(), file.fileno(), inheritable=False)
 
 
-os.register_at_fork(after_in_child=_close_inherited)
+if sys.platform == "win32":
+    import msvcrt
+
+    def _try_lock(file: IO[str]) -> None:
+        """Locks the byte at the file's position, which is the first in a file that was just opened."""
+        try:
+            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
+        except OSError as error:  # Wine sets no errno.
+            raise BlockingIOError(*error.args) from None
+
+else:
+    import fcntl
+
+    def _try_lock(file: IO[str]) -> None:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    os.register_at_fork(after_in_child=_close_inherited)

@@ -26,8 +26,8 @@ from ._errors import Error, notify
 PATIENCE_S = 120
 # A completion may wait for a server; the node ends what takes too long by itself.
 _ANSWER_TIME_MAX_S = 3600
-# The shell becomes the node. Its child ends the node when the pipe from Python closes, which also happens after a SIGKILL.
-_TIED_TO_STDIN = 'exec 3<&0; (read -r _ <&3; kill $$ 2>/dev/null) & exec "$@" 3<&- </dev/null'
+# CREATE_NO_WINDOW gives the node a hidden console, which is what a session of its own is on Unix.
+_CREATION_FLAGS = getattr(subprocess, "CREATE_NO_WINDOW", 0)
 
 
 class Refused(Error):
@@ -84,7 +84,7 @@ class Node:
         """Runs a command, passes its progress and warnings on, and returns its result."""
         with tempfile.TemporaryFile() as result:
             words = [*self._program, "--json", *arguments]
-            with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=result, stderr=subprocess.PIPE, text=True) as process:
+            with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=result, stderr=subprocess.PIPE, encoding="utf-8") as process:
                 failure = ""
                 try:
                     for line in process.stderr or ():
@@ -115,12 +115,12 @@ class Node:
         self.data.mkdir(parents=True, exist_ok=True)
         log = self.data / "node.log"
         has_port = any(option.split("=")[0] == "--http" for option in options)
-        words = [*self._program, "node", "run", *([] if has_port else ["--http", "127.0.0.1:0"]), *options]
+        words = [*self._program, "node", "run", "--stop-on-stdin-eof", *([] if has_port else ["--http", "127.0.0.1:0"]), *options]
         with log.open("ab") as output:
             offset = output.tell()
             # In its own session it misses the terminal's Ctrl-C, so that open episodes can be given back first.
             process = subprocess.Popen(
-                ["sh", "-c", _TIED_TO_STDIN, "sh", *words], stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True
+                words, stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True, creationflags=_CREATION_FLAGS
             )
         atexit.register(_stop, process, os.getpid())
         while not self._answers():
@@ -140,19 +140,23 @@ def _stop(process: subprocess.Popen[bytes], parent: int) -> None:
     if os.getpid() != parent:  # A forked child inherits the exit handlers.
         return
     try:
-        process.terminate()
+        if process.stdin:
+            process.stdin.close()
+        # A forked child may still hold the pipe. On Windows, which has none, `terminate` would kill.
+        if sys.platform != "win32":
+            process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(PATIENCE_S)
     finally:
         process.kill()
-        process.communicate()
+        process.wait()
 
 
 def program() -> str:
     """The wheel's own program, whose directory is not in the PATH of a kernel or of an environment that was not activated."""
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         for file in importlib.metadata.files("starling-mesh") or ():
-            if file.name == "starling" and os.path.isfile(file.locate()):
+            if file.name in ("starling", "starling.exe") and os.path.isfile(file.locate()):
                 return str(file.locate())
     found = shutil.which("starling")
     if found is None:
