@@ -6,17 +6,20 @@ PROFILE := --release
 # Of `make conformance` and `make environments`: folders of tests/conformance, of examples/environments. Of `make acceptance`:
 # parts of scripts/acceptance.sh. If empty, all that are due.
 ONLY ?=
+# Of `make dist` and `make packages`: linux-x86_64, linux-aarch64, windows-x86_64 or macos-aarch64. If empty, this machine's.
+PLATFORM ?=
 # Of `make soak`.
 HOURS ?= 2
 SEED ?= 1
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build demo dist packages openapi reference site test conformance environments acceptance soak cuda-check bench verify audit fmt setup
+.PHONY: help build demo dist packages image openapi reference site test conformance environments acceptance soak cuda-check bench verify audit fmt setup
 
 help:
 	@echo "make build    compile everything"
 	@echo "make demo     a mesh of five processes trains, loses its leader, heals (about 5 minutes)"
-	@echo "make packages a Python wheel and a .deb of the program, in target/packages"
+	@echo "make packages a Python wheel, an archive and a .deb, in target/packages (PLATFORM=windows-x86_64: for another system)"
+	@echo "make image    an OCI image, in target/packages"
 	@echo "make test     the tests that CI runs, and a list of those that it skipped"
 	@echo "make conformance   usual SDKs, unmodified, against a mesh with a real model (ONLY=litellm: one of them)"
 	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (ONLY=mcp: one of them)"
@@ -39,12 +42,15 @@ build: setup
 demo: build
 	$(TARGET)/release/starling demo --report report
 
-# The program that packages ship: with the bundled RocksDB, so that it runs on other machines.
+# The program that packages ship: with RocksDB linked in and for an old glibc, so that it runs on other machines.
 dist: setup
-	ROCKSDB_COMPILE=1 $(CARGO) build --profile dist --locked -p starling-node --bin starling
+	scripts/cross.sh $(PLATFORM)
 
 packages: dist
-	scripts/packages.sh
+	scripts/packages.sh $(PLATFORM)
+
+image: packages
+	scripts/image.sh
 
 test: build
 	scripts/test.sh

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # acceptance.sh [--status | PART...]: the proofs that take too long for every change. Without arguments it runs those that
 # have not passed since their subject last changed, so it goes on where it stopped. Each part but `bfcl` takes less than 45
-# minutes on two cores, after `make build` and, for `packages` and `tutorials`, after `make dist`.
+# minutes on two cores, after `make build` and, for those that use packages, after `make dist` for their platforms.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes large_tasks long_jobs volunteers simulation seeds pools planted packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -142,7 +142,13 @@ planted() {
 }
 cuda() { make cuda-check; }
 audit() { make audit; }
-packages() { make dist && STARLING_TEST_BIN="$target/dist" ignored packages; }
+packages() { make dist && ignored packages; }
+windows() { scripts/platforms.sh windows; }
+arm() { scripts/platforms.sh arm; }
+three_systems() { scripts/platforms.sh three_systems; }
+macos() { scripts/platforms.sh macos; }
+old_linux() { scripts/platforms.sh old_linux; }
+image() { scripts/platforms.sh image; }
 tutorials() { make packages && python3 tests/python/tutorials.py "$target/packages"; }
 rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
 

@@ -29,3 +29,10 @@ llama_cpp() {
   "$1/release/starling" --data "$1/llama" engine install llama.cpp --from conda-forge >&2 &&
     export STARLING_TEST_LLAMA_CPP="$1/llama/engine/llama.cpp/lib"
 }
+
+# debian_packages PACKAGE...: installs those that are missing if this is root, and otherwise prints the command and fails.
+debian_packages() {
+  ! dpkg --status "$@" >/dev/null 2>&1 || return 0
+  [ "$(id -u)" -eq 0 ] || { echo "setup: packages are missing. Run: sudo apt-get install -y $*" >&2; return 1; }
+  apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null
+}

@@ -21,7 +21,9 @@ for folder in $(git ls-files "${typed[@]}" | xargs -n1 dirname | sort -u | grep 
   (cd "$folder" && "$target/venv-lint/bin/mypy" --cache-dir "$target/lint/mypy" --ignore-missing-imports --check-untyped-defs \
     --no-error-summary --no-pretty ./*.py) || { echo "lint: types in $folder" >&2; exit 1; }
 done
-"$target/venv-lint/bin/mypy" --cache-dir "$target/lint/mypy" --disallow-untyped-defs --no-error-summary --no-pretty python/starling
+for system in linux win32; do
+  "$target/venv-lint/bin/mypy" --platform $system --cache-dir "$target/lint/mypy" --disallow-untyped-defs --no-error-summary --no-pretty python/starling
+done
 "$target/lint/node_modules/.bin/biome" lint --error-on-warnings examples tests
 "$target/lint/node_modules/.bin/tsc" -p scripts/lint/tsconfig.json --typeRoots "$target/lint/node_modules/@types"
 "$target/lint/node_modules/.bin/biome" lint --error-on-warnings node/daemon/src/dashboard/web/*.js node/daemon/src/dashboard/web/pages

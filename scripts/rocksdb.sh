@@ -11,7 +11,7 @@ prefix="${XDG_CACHE_HOME:-$HOME/.cache}/starling/rocksdb-$version"
 link="$prefix/link"
 
 install() {
-  command -v micromamba >/dev/null || return 1
+  [ "$(uname)" = Linux ] && command -v micromamba >/dev/null || return 1
   echo "setup: installing a prebuilt RocksDB $version"
   rm -rf "$prefix"
   micromamba create -y --quiet -p "$prefix" -c conda-forge "rocksdb=$version=*_default" patchelf >/dev/null || return 1

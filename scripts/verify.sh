@@ -7,6 +7,23 @@ echo "verify: formatting"
 cargo fmt --all --check
 echo "verify: lints"
 cargo clippy --release --locked --workspace --all-targets -- -D warnings
+echo "verify: platform code is in node/machine, and compiles for every system"
+scripts/platform_code.py
+. scripts/cross/toolchain.sh
+triples=()
+for name in "${platforms[@]}"; do
+  platform "$name"
+  [ "$name" = "$host" ] || { standard_library && triples+=(--target "$triple"); } || exit
+done
+cargo clippy --locked -p starling-machine --all-targets "${triples[@]}" --target-dir "$target/cross-lint" -- -D warnings
+echo "verify: workflows"
+PATH="$PATH:$target/actionlint/bin"
+if command -v actionlint >/dev/null || micromamba create -y --quiet -p "$target/actionlint" -c conda-forge actionlint >/dev/null; then
+  actionlint
+else
+  echo "verify: the workflows are not checked, as there is neither actionlint nor micromamba" >&2
+  [ "${STARLING_TEST_SKIP:-}" != never ] || exit 1
+fi
 echo "verify: links"
 scripts/links.py
 scripts/site.sh

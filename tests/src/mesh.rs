@@ -9,7 +9,7 @@ use crate::wait::until;
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 use std::ops::Index;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -31,6 +31,8 @@ pub struct TestMesh {
     arguments: Vec<String>,
     /// Environment variables of the nodes that are added from now on.
     environment: Vec<(String, String)>,
+    /// See [`Self::with_program`].
+    program: Vec<PathBuf>,
     /// The network is dropped after the nodes, so that their processes end first.
     network: Option<Network>,
     passed: bool,
@@ -66,6 +68,7 @@ impl TestMesh {
             ticket: None,
             arguments,
             environment,
+            program: Vec::new(),
             network: None,
             passed: false,
         })
@@ -89,6 +92,13 @@ impl TestMesh {
     #[must_use]
     pub fn with_variable(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.into(), value.into()));
+        self
+    }
+
+    /// Sets the words that start the nodes that are added from now on; none for the program under test.
+    #[must_use]
+    pub fn with_program(mut self, words: &[PathBuf]) -> Self {
+        self.program = words.to_vec();
         self
     }
 
@@ -138,6 +148,7 @@ impl TestMesh {
         let asked = if ticket.is_none() { format!("/ticket?uses={NODES_MAX}") } else { "/ticket".into() };
         let mut node = TestNode::new(self.root(), name, role, ticket, self.arguments.clone(), space)?;
         node.environment.clone_from(&self.environment);
+        node.program.clone_from(&self.program);
         self.nodes.push(node);
         let i = self.nodes.len() - 1;
         self.start(i).await?;

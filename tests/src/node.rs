@@ -177,6 +177,8 @@ pub struct TestNode {
     arguments: Vec<String>,
     /// Environment variables of every start.
     pub(crate) environment: Vec<(String, String)>,
+    /// The words that start it, if it is not the program under test.
+    pub(crate) program: Vec<PathBuf>,
     /// Whether its next start plays the next release, see `starling_protocol::next_release`.
     plays_next: bool,
     child: Option<Child>,
@@ -206,6 +208,7 @@ impl TestNode {
             ticket,
             arguments,
             environment: Vec::new(),
+            program: Vec::new(),
             plays_next: false,
             child: None,
             http: String::new(),
@@ -277,7 +280,8 @@ impl TestNode {
         let node_json = self.data.join("node.json");
         let _ = std::fs::remove_file(&node_json);
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log)?;
-        let mut command = std::process::Command::new(starling_binary()?);
+        let mut command = std::process::Command::new(self.program.first().cloned().map_or_else(starling_binary, Ok)?);
+        command.args(self.program.iter().skip(1));
         command.arg("--data").arg(&self.data);
         match &self.ticket {
             Some(ticket) => command.arg("join").arg(ticket),

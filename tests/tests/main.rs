@@ -32,6 +32,7 @@ mod packages;
 mod partition;
 mod pause;
 mod pins;
+mod platforms;
 mod publish;
 mod python_api;
 mod real_model;

@@ -19,9 +19,10 @@ const SERVICE_LIMIT: Duration = Duration::from_secs(60);
 fn packages() -> anyhow::Result<PathBuf> {
     static MADE: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
-        let program = starling_binary().map_err(|e| format!("{e:#}"))?;
         let mut script = Command::new(repository().join("scripts/packages.sh"));
-        output(script.arg(program).arg(&folder)).map(|_files| folder).map_err(|e| format!("{e:#}"))
+        output(script.arg(format!("linux-{}", std::env::consts::ARCH)).arg(&folder))
+            .map(|_files| folder)
+            .map_err(|e| format!("{e:#}"))
     });
     MADE.clone().map_err(anyhow::Error::msg)
 }
