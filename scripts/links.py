@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Fails on a dead link: in Markdown files, and wherever code, a message or a comment names a file in docs/."""
+"""Fails on a dead link: in Markdown files, and wherever code, a message or a comment names a file in docs/.
+
+The Rust files that a Markdown file names must exist too.
+"""
 
 import re
 import subprocess
@@ -13,6 +16,7 @@ FENCED = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)\s]*))?\)")
 # Not the docs/ directory of another project's URL.
 MENTION = re.compile(r"(?:(?<![\w/])|(?<=\.\./))(docs/[\w/-]+\.(?:md|json|yml|png|svg))(?:#([\w-]+))?")
+RUST_FILE = re.compile(r"`([a-z0-9_/-]+\.rs)`")
 # Files of former releases stay as they were released.
 FROZEN = re.compile(r"tests/released/\w+/")
 
@@ -36,11 +40,16 @@ def targets(file: Path, text: str) -> Iterator[tuple[Path, str]]:
 
 def dead_links() -> Iterator[str]:
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
+    names = subprocess.check_output(listing, cwd=ROOT, text=True).split("\0")
+    for name in names:
         file = ROOT / name
         if FROZEN.match(name) or not file.is_file():
             continue
-        for target, anchor in dict.fromkeys(targets(file, file.read_text(errors="replace"))):
+        text = file.read_text(errors="replace")
+        for path in RUST_FILE.findall(text) if file.suffix == ".md" else []:
+            if not any(f"/{other}".endswith(f"/{path}") for other in names):
+                yield f"{name}: no file's path ends in {path}"
+        for target, anchor in dict.fromkeys(targets(file, text)):
             if not target.exists():
                 yield f"{name}: {target} does not exist"
             elif anchor and target.suffix == ".md" and anchor not in anchors(target):
