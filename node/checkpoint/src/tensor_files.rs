@@ -297,7 +297,7 @@ pub(crate) fn float_width(name: &str, dtype: Dtype) -> Result<usize, CheckpointE
     is_float(dtype).then(|| dtype.bitsize() / 8).ok_or_else(refused)
 }
 
-/// Widens values of a type that [`float_width`] accepts.
+/// Widens values of a type that `float_width` accepts.
 pub fn widen(dtype: Dtype, bytes: &[u8], out: &mut [f32]) {
     let halves = bytes.as_chunks().0.iter().map(|pair| u16::from_le_bytes(*pair));
     match dtype {

@@ -115,7 +115,7 @@ impl Models {
 
     /// Takes an announcement of `from`, or one that `from` told when asked, if `from` is invited. That of a lesser
     /// branch does not replace that of a live greater one, nor an older term's leader a newer one's. A changed roster and the drop
-    /// of a model count only once they are [confirmed](rosters).
+    /// of a model count only once they are confirmed (`rosters.rs`).
     pub fn on_announcement(self: &Arc<Self>, from: NodeId, a: ModelAnnouncement) -> Verdict {
         let level = self.authorization.level_for(&a.model, from);
         let counts = Action::AnnounceModel.permission().is_granted(level, Strangers::Off);

@@ -78,7 +78,7 @@ pub struct TokenScore {
     pub logprob: f32,
     /// That of the token's distribution.
     pub entropy: f32,
-    /// [`Noise::margin`] of a token that is checked, else 0.
+    /// `Noise::margin` of a token that is checked, else 0.
     pub margin: f32,
 }
 

@@ -76,7 +76,7 @@ pub struct LossSums {
     pub correction: f64,
     /// Tokens with a log-ratio beyond ±20.
     pub out_of_range: u64,
-    /// Sum of [`divergence`] between the sampling policy and the trained one.
+    /// Sum of `divergence` between the sampling policy and the trained one.
     pub mismatch_kl: f64,
     /// Sum of the job's own estimate of the divergence from the reference.
     pub reference_kl: f64,

@@ -208,7 +208,7 @@ impl Trainer {
         Ok(self.params(&self.values(&self.slots)?)?.snapshot()?)
     }
 
-    /// [`driver::TrainableModel::keep_weights`]. A step does that itself; call it for a version that no step makes.
+    /// `TrainableModel::keep_weights`. A step does that itself; call it for a version that no step makes.
     ///
     /// # Errors
     /// As [`Trainer::weights`].
