@@ -20,15 +20,21 @@ export CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER="$PWD/scripts/cross/wine.sh"
 profile=dist
 if [ "$platform" = macos-aarch64 ]; then
   # Without Apple's SDK the frameworks are empty stand-ins, so this program only shows that all compiles and links.
-  for name in CoreFoundation CoreGraphics Foundation IOKit Metal OpenDirectory QuartzCore Security SystemConfiguration objc; do
+  for name in CoreFoundation CoreGraphics Foundation IOKit Metal OpenDirectory QuartzCore Security SystemConfiguration objc c++ iconv c m; do
     file="$target/frameworks/$name.framework/$name.tbd" path="/System/Library/Frameworks/$name.framework/$name"
-    [ $name != objc ] || file="$target/frameworks/libobjc.tbd" path=/usr/lib/libobjc.A.dylib
+    [[ $name == [[:upper:]]* ]] || file="$target/frameworks/lib$name.tbd" path="/usr/lib/lib$name.dylib"
     mkdir -p "$(dirname "$file")"
     printf -- "--- !tapi-tbd\ntbd-version: 4\ntargets: [ arm64-macos ]\ninstall-name: '%s'\n...\n" "$path" > "$file"
   done
   export CARGO_TARGET_AARCH64_APPLE_DARWIN_RUSTFLAGS="-Lframework=$target/frameworks -Lnative=$target/frameworks -Clink-arg=-Wl,-undefined,dynamic_lookup"
   export CARGO_PROFILE_DEV_DEBUG=false
   profile=dev
+  # Zig's own Mach-O linker crashes on this program, so its clang calls the LLD that comes with Rust.
+  linker="$target/frameworks/clang"
+  printf '#!/usr/bin/env bash\nexec %q clang --target=arm64-apple-macos -fuse-ld=lld -B%q -L%q "$@"\n' "$CARGO_ZIGBUILD_ZIG_PATH" \
+    "$(rustc --print target-libdir)/../bin/gcc-ld" "${CARGO_ZIGBUILD_ZIG_PATH%/*}/lib/libc/darwin" > "$linker"
+  chmod +x "$linker"
+  [ $# -gt 1 ] || set -- "$platform" rustc -p starling-node --bin starling -- -Clinker="$linker"
 fi
 [ $# -gt 1 ] || set -- "$platform" zigbuild -p starling-node --bin starling
 exec cargo-zigbuild "$2" --locked --profile $profile --target "$cargo_target" "${@:3}"

@@ -38,6 +38,7 @@ thread_local! {
 /// Runs `f` once for every instruction set that this processor has.
 pub fn at_every_level(mut f: impl FnMut(SimdLevel)) {
     let best = simd_level();
+    #[cfg_attr(not(target_arch = "x86_64"), allow(unused_mut, reason = "there is only one"))]
     let mut levels = vec![SimdLevel::Baseline];
     #[cfg(target_arch = "x86_64")]
     levels.extend([SimdLevel::Avx2, SimdLevel::Avx512].into_iter().filter(|l| *l == best || best == SimdLevel::Avx512));

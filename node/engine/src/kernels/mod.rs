@@ -35,6 +35,7 @@ pub(crate) struct HasBf16(());
 
 impl Arithmetic {
     /// Those that this CPU has.
+    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only tests ask where there is no choice"))]
     pub(crate) fn available() -> impl Iterator<Item = Self> {
         #[cfg(target_arch = "x86_64")]
         let has_bf16 = simd_level() == SimdLevel::Avx512 && std::is_x86_feature_detected!("avx512bf16");

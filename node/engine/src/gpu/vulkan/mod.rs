@@ -96,6 +96,9 @@ fn adapters(instance: &wgpu::Instance) -> Vec<GpuAdapter> {
 
 /// Why [`find`] finds nothing, in words.
 pub(crate) fn lack() -> String {
+    #[cfg(target_os = "macos")]
+    let what = "no GPU was found, and Vulkan is not needed";
+    #[cfg(not(target_os = "macos"))]
     // SAFETY: the library is the system's own, which `find` loads as well.
     let what = match unsafe { ash::Entry::load() } {
         Err(_) => "this machine has no Vulkan library",
