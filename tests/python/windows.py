@@ -110,7 +110,7 @@ class Windows(unittest.TestCase):
         print(f"\n{count} processes before the kill, and none after it")
         self.assertGreater(count, 1)
 
-    def volunteer(self, device, address):
+    def volunteer(self, device, address, tokens_min):
         agent = ["--agent", f"{LINUX[0]} demo-agent --worker", "--agent-mode", "worker", "--slots", "24", "--trust-strangers"]
         self.node(LINUX, "leader", "node", "run", "--role", "server,client", "--listen", address, *agent)
         ticket = self.cli(LINUX, "leader", "ticket", "--strangers").stdout.strip()
@@ -120,17 +120,19 @@ class Windows(unittest.TestCase):
         def tokens(kind):
             return sum(counts[kind] for step in self.steps() for counts in step["metrics"].get("volunteers", {}).values())
 
-        until(lambda: tokens("trained") > 1000, 600)
+        until(lambda: tokens("trained") > tokens_min, 600)
+        until(lambda: "this volunteer is accepted" in (self.root / "volunteer.log").read_text(errors="replace"))
         self.assertEqual(tokens("refused"), 0)
         status = self.cli(WINDOWS, "volunteer", "status").stdout
         print(f"\n{device}: {tokens('trained')} tokens trained, and none refused\n{status}")
         return status
 
     def test_a_volunteer_on_the_cpu_over_tcp(self):
-        self.volunteer("cpu", "/ip4/127.0.0.1/tcp/0")
+        self.volunteer("cpu", "/ip4/127.0.0.1/tcp/0", 1000)
 
     def test_a_volunteer_on_vulkan_over_quic(self):
-        self.assertIn("llvmpipe", self.volunteer("vulkan", "/ip4/127.0.0.1/udp/0/quic-v1"))
+        # Once the client has measured how slow the software driver is, it sends it hardly any more completions.
+        self.assertIn("llvmpipe", self.volunteer("vulkan", "/ip4/127.0.0.1/udp/0/quic-v1", 100))
 
     def test_python_agents_get_their_text_intact_and_end_with_their_node(self):
         self.node(LINUX, "leader", "node", "run", "--role", "server", "--device", "cpu")

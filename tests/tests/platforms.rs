@@ -32,14 +32,17 @@ async fn each_system_leads_and_is_killed_and_linux_opens_its_data() -> anyhow::R
     }
     mesh = mesh.with_program(&[]);
     let agent = format!("{} demo-agent --worker", starling_binary()?.display());
-    mesh.add("client", Role::Client { agent, worker: true, slots: 8 }).await?;
+    mesh.add("client", Role::Client { agent: agent.clone(), worker: true, slots: 8 }).await?;
     mesh.meet().await?;
     let job = mesh.submit(0, &Job { group_size: 8, ..Job::tiny("systems", 100_000) }).await?;
     mesh.all_vote(LIMIT).await?;
     let mut terms = Vec::new();
     for i in 0..3 {
-        // Otherwise the fastest server would lead.
-        mesh[0].cli_json(&["model", "move", MODEL, mesh[i].id()]).await?;
+        // Otherwise the fastest server would lead. Paused servers still vote.
+        let others = [(i + 1) % 3, (i + 2) % 3];
+        for other in others {
+            mesh[other].cli_json(&["node", "pause"]).await?;
+        }
         let term = until(&format!("{} leads", mesh[i].name()), LIMIT, async || {
             let view = mesh[i].admin(&format!("/models/{MODEL}")).await.map_err(|e| e.to_string())?;
             view["term"].as_u64().filter(|_| view["is_leader"] == true).ok_or_else(|| view.to_string())
@@ -49,13 +52,24 @@ async fn each_system_leads_and_is_killed_and_linux_opens_its_data() -> anyhow::R
         let version = mesh.reach(mesh.version().await + 5, LIMIT).await?;
         ensure!(mesh.leader().await == Some(i), "{} no longer leads", mesh[i].name());
         mesh.kill(i)?;
+        for other in others {
+            mesh[other].cli_json(&["node", "resume"]).await?;
+        }
         let version = mesh.reach(version + 3, LIMIT).await?;
         mesh.start(i).await?;
         mesh.caught_up(i, version, LIMIT).await?;
+        mesh.all_vote(LIMIT).await?;
     }
-    mesh[0].cli_json(&["model", "move", MODEL]).await?;
     let version = mesh.settle(&job, LIMIT).await?;
     mesh.whole(version, LIMIT).await?;
+    for node in &mesh.nodes()[..3] {
+        let serving = format!("serving model={MODEL} version={version}\n");
+        until("the last weights are served", LIMIT, async || {
+            let log = std::fs::read_to_string(node.log()).map_err(|e| e.to_string())?;
+            log.contains(&serving).then_some(()).ok_or_else(|| node.name().to_owned())
+        })
+        .await?;
+    }
     (0..4).try_for_each(|i| mesh.kill(i))?;
     let stores = mesh.read_stores()?;
     stores.ensure_clean()?;
@@ -65,12 +79,19 @@ async fn each_system_leads_and_is_killed_and_linux_opens_its_data() -> anyhow::R
         let steps = stores.steps.values().filter(|step| step.term.0 == term).count();
         eprintln!("{} led term {term} and committed {steps} of {version} steps in it", node.name());
         ensure!(steps > 0);
-        node.cli_json(&["store", "fsck"]).await?;
+        // Only two servers hold each optimizer state, so the third one lacks it.
+        let fsck = node.cli(&["store", "fsck"]).await?;
+        let is_expected = |line: &str| line.contains("missing, optimizer state") || line.starts_with("missing data");
+        let lacks_no_more = fsck.stdout.starts_with("read ") && fsck.stdout.lines().skip(1).all(is_expected);
+        ensure!(fsck.code == Some(0) || lacks_no_more, "{}{}", fsck.stdout, fsck.stderr);
         ensure!(Command::new("cp").arg("-r").arg(node.data()).arg(reopened.root()).status()?.success());
         let i = reopened.add_with_ticket(node.name(), Role::Server, None).await?;
         ensure!(reopened[i].id() == node.id());
     }
     reopened.whole(version, LIMIT).await?;
+    reopened.add("client", Role::Client { agent, worker: true, slots: 8 }).await?;
+    reopened.submit(0, &Job::tiny("reopened", 3)).await?;
+    reopened.reach(version + 3, LIMIT).await?;
     reopened.passed();
     mesh.passed();
     Ok(())
