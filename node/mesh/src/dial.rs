@@ -51,6 +51,8 @@ pub(crate) struct Attempt {
     pub(crate) tried: BTreeSet<Multiaddr>,
     /// Whether it dials from a new port instead of the listening one.
     pub(crate) from_new_port: bool,
+    /// Whether it began again because a connection that it had not dialled closed.
+    pub(crate) has_restarted: bool,
     /// Addresses tried, each with the cause of its failure, in order.
     pub(crate) failures: Vec<(String, String)>,
     waiters: Vec<Waiter>,
@@ -138,6 +140,7 @@ impl Dials {
             dialled: Vec::new(),
             tried: BTreeSet::new(),
             from_new_port: false,
+            has_restarted: false,
             failures: Vec::new(),
             waiters: Vec::new(),
         });

@@ -55,6 +55,10 @@ impl Driver {
             self.set_stage(node, Stage::Identifying(now));
             return;
         }
+        self.dial_or_search(node);
+    }
+
+    fn dial_or_search(&mut self, node: NodeId) {
         let addresses = self.shared.book().addresses(node);
         if addresses.is_empty() {
             self.search(node);
@@ -325,12 +329,16 @@ impl Driver {
         if self.shared.is_well_connected() {
             self.dials.rest(node, Instant::now());
         }
-        if self.dials.is_dialling(node) {
-            let why = format!("the connection closed before the peer identified itself: {cause}");
-            self.note_failure(node, remote, Failure::other(why));
-            self.fail(node);
-            self.dials.hurry(node, Instant::now());
+        let Some(attempt) = self.dials.get_mut(node) else { return };
+        // A connection that the attempt did not dial may have led to a former process of a peer that is back.
+        if attempt.dial != Some(connection) && !std::mem::replace(&mut attempt.has_restarted, true) {
+            attempt.stage = Stage::Dialling;
+            return self.dial_or_search(node);
         }
+        let why = format!("the connection closed before the peer identified itself: {cause}");
+        self.note_failure(node, remote, Failure::other(why));
+        self.fail(node);
+        self.dials.hurry(node, Instant::now());
     }
 
     pub(crate) fn on_identify(&mut self, event: identify::Event) {

@@ -1,10 +1,13 @@
 //! Connections that break without a goodbye, and peers that come back.
 
-use crate::common::{LIMIT, Node, Over, config, start, until};
+use crate::common::{LIMIT, Node, Over, config, start, stop, until};
 use bytes::Bytes;
-use libp2p::Multiaddr;
+use futures::StreamExt;
+use libp2p::swarm::{SwarmEvent, dummy};
+use libp2p::{Multiaddr, SwarmBuilder, noise, tcp, yamux};
 use starling_mesh::MeshConfig;
 use starling_protocol::NodeId;
+use starling_protocol::wire::Service;
 use starling_transport::Transport;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -113,4 +116,28 @@ async fn streams_to_a_former_life_of_a_peer_end_soon_after_it_is_back() {
         assert!(stream.recv.recv().await.unwrap().is_some(), "{over:?}");
         a.mesh.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_reaches_a_restarted_peer_whose_former_process_connected_as_it_ended() {
+    let b = start(config(2, Over::Tcp)).await;
+    let a = start(config(1, Over::Tcp)).await;
+    // The former process has the peer's key, and ends before it has identified itself.
+    let mut former = SwarmBuilder::with_existing_identity(config(2, Over::Tcp).identity.keypair())
+        .with_tokio()
+        .with_tcp(tcp::Config::default(), noise::Config::new, yamux::Config::default)
+        .unwrap()
+        .with_behaviour(|_| dummy::Behaviour)
+        .unwrap()
+        .build();
+    former.dial(a.mesh.listening()[0].parse::<Multiaddr>().unwrap()).unwrap();
+    while !matches!(former.select_next_some().await, SwarmEvent::ConnectionEstablished { .. }) {}
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    a.mesh.add_addresses(b.id(), &b.mesh.addresses());
+    let (answer, ()) = tokio::join!(a.mesh.call(b.id(), Service::Swim, Bytes::from_static(b"who"), LIMIT), async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        drop(former);
+    });
+    answer.unwrap();
+    stop(vec![a, b]).await;
 }
