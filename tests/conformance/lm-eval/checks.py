@@ -34,18 +34,18 @@ def request(kind, *arguments):
 
 @check
 def loglikelihood():
-    """The number is that of torch and mlx, -0.2581, but for weights of eight bits."""
+    """The number is that of torch and mlx, -0.2581."""
     model = get_model("local-completions")(**COMPLETIONS)
     context = "The capital of France is"
     pairs = [request("loglikelihood", context, choice) for choice in (" Paris", " London", " the capital")]
     (paris, is_greedy), (london, is_second), _ = model.loglikelihood(pairs, disable_tqdm=True)
-    assert abs(paris + 0.2581) < 0.05 and abs(london + 4.3844) < 0.3, (paris, london)
+    assert abs(paris + 0.2581) < 1e-3 and abs(london + 4.3844) < 1e-3, (paris, london)
     assert is_greedy and not is_second
 
 
 @check
 def reference():
-    """Ten texts as mlx-lm has them from the same weights, but for eight bits. Alone each has the numbers it has among others."""
+    """Ten texts as mlx-lm has them from the same weights. Alone each has the numbers it has among others."""
     goldens = json.loads((Path(__file__).parents[2] / "goldens/smollm2.json").read_text())["continuations"]
 
     def score(prompts):
@@ -61,7 +61,7 @@ def reference():
         for text, own in zip(goldens, scores, strict=True)
         for theirs, ours in zip(text["logprobs"], own[len(text["prompt"]) : -1], strict=True)
     ]
-    assert sum(off) / len(off) < 0.03, off
+    assert sum(off) / len(off) < 1e-4, off
 
 
 @check

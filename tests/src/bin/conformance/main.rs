@@ -37,7 +37,7 @@ async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     let packages: Vec<Package> =
         args.packages.iter().map(|name| Package::find(name, &args.installed)).collect::<anyhow::Result<_>>()?;
-    let mut mesh = TestMesh::new("conformance")?.with_arguments(&["--weight-format", "q8_0"]);
+    let mut mesh = TestMesh::new("conformance")?;
     let served = served(&mut mesh, &args).await?;
     let mut outcomes = Vec::new();
     for package in &packages {
