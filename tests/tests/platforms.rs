@@ -79,11 +79,7 @@ async fn each_system_leads_and_is_killed_and_linux_opens_its_data() -> anyhow::R
         let steps = stores.steps.values().filter(|step| step.term.0 == term).count();
         eprintln!("{} led term {term} and committed {steps} of {version} steps in it", node.name());
         ensure!(steps > 0);
-        // Only two servers hold each optimizer state, so the third one lacks it.
-        let fsck = node.cli(&["store", "fsck"]).await?;
-        let is_expected = |line: &str| line.contains("missing, optimizer state") || line.starts_with("missing data");
-        let lacks_no_more = fsck.stdout.starts_with("read ") && fsck.stdout.lines().skip(1).all(is_expected);
-        ensure!(fsck.code == Some(0) || lacks_no_more, "{}{}", fsck.stdout, fsck.stderr);
+        node.cli_json(&["store", "fsck"]).await?;
         ensure!(Command::new("cp").arg("-r").arg(node.data()).arg(reopened.root()).status()?.success());
         let i = reopened.add_with_ticket(node.name(), Role::Server, None).await?;
         ensure!(reopened[i].id() == node.id());

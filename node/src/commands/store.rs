@@ -8,12 +8,13 @@ use starling_api::print;
 use starling_api::progress::Progress;
 use starling_api::routes;
 use starling_api::units::show_bytes;
-use starling_core::consensus::{self, stored_states};
+use starling_core::consensus::{self, stored_member_count, stored_states};
 use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::words::count;
+use starling_storage::blobs::has_blob;
 use starling_storage::schema::FORMAT_VERSION;
 use starling_storage::stat::stat as look;
 use starling_storage::{RocksOptions, RocksStore, SharedStore, Store, StoreError, quarantine};
@@ -54,7 +55,18 @@ pub async fn stat(data: &DataDir, json: bool) -> anyhow::Result<()> {
 pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
     let store = open(data)?;
     let states = stored_states(&store).context("cannot read the models' states")?;
-    let report = starling_storage::fsck(&*store, &needed(&states)).context("cannot check the store")?;
+    let (mut expected, mut not_stored) = (Vec::new(), Vec::new());
+    for (model, state) in &states {
+        let members = stored_member_count(&store, model).context("cannot read the models' states")?;
+        for (name, manifest) in needed(model, state) {
+            if is_left_to_others(&*store, members, &manifest) {
+                not_stored.push(name);
+            } else {
+                expected.push((name, manifest));
+            }
+        }
+    }
+    let report = starling_storage::fsck(&*store, &expected).context("cannot check the store")?;
     store.flush()?;
     let findings: Vec<Value> = report
         .findings
@@ -69,7 +81,7 @@ pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
     let v = json!({
         "blobs": report.blobs.0, "blob_bytes": report.blobs.1,
         "rollouts": report.rollouts.0, "rollout_bytes": report.rollouts.1,
-        "findings": findings, "broken": report.is_broken(),
+        "findings": findings, "not_stored": not_stored, "broken": report.is_broken(),
     });
     print(json, &v, || {
         let mut out = format!(
@@ -86,6 +98,9 @@ pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
                 (false, false) => "missing or broken",
             };
             out.push_str(&format!("{done:<18} {}/{}: {}\n", f.family, f.key, f.fault));
+        }
+        for name in &not_stored {
+            out.push_str(&format!("{:<18} {name}\n", "no replica here"));
         }
         out.push_str(match (report.findings.is_empty(), report.is_broken()) {
             (true, _) => "everything is as it was written",
@@ -174,25 +189,31 @@ fn open(data: &DataDir) -> anyhow::Result<SharedStore> {
     }
 }
 
-/// Every manifest in use, with a name for people.
-fn needed(states: &[(ModelName, ModelState)]) -> Vec<(String, Manifest)> {
+/// Whether this node has no chunk of `manifest` and need not have one: only two of a group's members must hold a replica.
+fn is_left_to_others(store: &dyn Store, members: usize, manifest: &Manifest) -> bool {
+    let is_absent = |part: &Manifest| {
+        !part.chunks.is_empty() && part.chunks.iter().all(|chunk| matches!(has_blob(store, *chunk), Ok(false)))
+    };
+    members > 2 && is_absent(manifest.list().as_ref().unwrap_or(manifest))
+}
+
+/// Every manifest that a model uses, with a name for people.
+fn needed(model: &ModelName, s: &ModelState) -> Vec<(String, Manifest)> {
     let mut all = Vec::new();
-    for (model, s) in states {
-        let mut add = |what: String, m: &Manifest| all.push((format!("{what} of {model}"), m.clone()));
-        match s.made_by_adapters() {
-            None => s.weights.iter().for_each(|m| add(format!("weights of version {}", s.version), m)),
-            Some(made) => {
-                add(format!("adapters of version {}", s.version), &made.patch);
-                add("weights under the adapters".into(), &made.base);
-            }
+    let mut add = |what: String, m: &Manifest| all.push((format!("{what} of {model}"), m.clone()));
+    match s.made_by_adapters() {
+        None => s.weights.iter().for_each(|m| add(format!("weights of version {}", s.version), m)),
+        Some(made) => {
+            add(format!("adapters of version {}", s.version), &made.patch);
+            add("weights under the adapters".into(), &made.base);
         }
-        s.optimizer_state.iter().for_each(|(v, m)| add(format!("optimizer state of version {v}"), m));
-        s.files.iter().for_each(|(name, m)| add(format!("file {name}"), m));
-        for job in s.jobs.iter().filter(|j| j.end.is_none()) {
-            for t in &job.spec.tasks {
-                let sets = std::iter::once(&t.train).chain(&t.heldout);
-                sets.for_each(|m| add(format!("a task set of job {}", job.spec.name), m));
-            }
+    }
+    s.optimizer_state.iter().for_each(|(v, m)| add(format!("optimizer state of version {v}"), m));
+    s.files.iter().for_each(|(name, m)| add(format!("file {name}"), m));
+    for job in s.jobs.iter().filter(|j| j.end.is_none()) {
+        for t in &job.spec.tasks {
+            let sets = std::iter::once(&t.train).chain(&t.heldout);
+            sets.for_each(|m| add(format!("a task set of job {}", job.spec.name), m));
         }
     }
     all
@@ -201,9 +222,9 @@ fn needed(states: &[(ModelName, ModelState)]) -> Vec<(String, Manifest)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use starling_storage::blobs::{get_blob, put_blob};
+    use starling_storage::blobs::{get_blob, put_blob, put_manifest_bytes};
     use starling_storage::suite::noise;
-    use starling_storage::{Batch, Durability, Family};
+    use starling_storage::{Batch, Durability, Family, MemoryStore};
 
     fn data() -> (tempfile::TempDir, DataDir) {
         let dir = tempfile::tempdir().unwrap();
@@ -248,6 +269,16 @@ mod tests {
         let store = RocksStore::open(data.store(), &RocksOptions::default()).unwrap();
         assert_eq!(get_blob(&store, hash).unwrap(), None);
         assert_eq!(quarantine::quarantined(&store).unwrap(), []);
+    }
+
+    #[test]
+    fn fsck_expects_a_replica_in_a_group_of_two_and_on_a_node_with_a_part_of_it() {
+        let (holder, store) = (MemoryStore::new(), MemoryStore::new());
+        let manifest = put_manifest_bytes(&holder, &noise(1, 2 << 20)).unwrap();
+        assert!(is_left_to_others(&store, 3, &manifest));
+        assert!(!is_left_to_others(&store, 2, &manifest));
+        put_blob(&store, &get_blob(&holder, manifest.chunks[1]).unwrap().unwrap(), Durability::Synced).unwrap();
+        assert!(!is_left_to_others(&store, 3, &manifest));
     }
 
     #[test]

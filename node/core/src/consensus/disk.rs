@@ -409,6 +409,14 @@ pub(super) fn failed(error: StoreError) -> io::Error {
     io::Error::other(error)
 }
 
+/// The number of voters and learners in a model's group, for tools on a stopped node.
+///
+/// # Errors
+/// As [`stored_states`].
+pub fn stored_member_count(store: &SharedStore, model: &ModelName) -> io::Result<usize> {
+    Ok(Disk::new(store.clone(), model.clone()).applied()?.membership.membership().nodes().count())
+}
+
 /// The applied state of every group that `store` knows, without taking part in them: for tools on a stopped node.
 ///
 /// # Errors

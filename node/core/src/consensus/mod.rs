@@ -35,7 +35,7 @@ mod upgrade;
 mod view;
 
 pub use config::GroupConfig;
-pub use disk::stored_states;
+pub use disk::{stored_member_count, stored_states};
 pub use errors::{CreateError, GroupError, JoinError, MemberError, ProposeError, ReadError, ReopenError};
 pub use groups::Groups;
 pub use network::RaftFrame;
