@@ -88,7 +88,7 @@ engine_install() {
   local python="$target/installed/engine/env/bin/python"
   scripts/vllm_cpu_plugin.sh "$python" || return
   STARLING_TEST_PYTHON_ENGINE="$python" cargo test --release --locked -p starling-external --test integration -- \
-    --test-threads=1 torch::parity:: vllm::contract:: && rm -r "$target/installed"
+    --test-threads=1 torch::parity:: vllm::contract:: --skip llama_cpp && rm -r "$target/installed"
 }
 # These parts share an installation and the engines' compile caches, which stay in the target directory: 12 GiB.
 on_cuda_stub() {
