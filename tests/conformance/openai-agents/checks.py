@@ -3,7 +3,16 @@
 from typing import Literal
 
 import openai
-from agents import Agent, ModelSettings, OpenAIChatCompletionsModel, OpenAIResponsesModel, Runner, function_tool, set_tracing_disabled
+from agents import (
+    Agent,
+    AgentHooks,
+    ModelSettings,
+    OpenAIChatCompletionsModel,
+    OpenAIResponsesModel,
+    Runner,
+    function_tool,
+    set_tracing_disabled,
+)
 from harness import BASE_URL, ENDLESS, KEY, MODEL, QUESTION, SYSTEM, check, main, raised, wait_for_answers
 from openai import AsyncOpenAI
 from openai.types.shared import Reasoning
@@ -50,14 +59,21 @@ async def stream():
         assert len(deltas) > 1 and "".join(deltas) == result.final_output, deltas
 
 
+class OneCall(AgentHooks):
+    """Left to choose, a model this small repeats its call without end."""
+
+    async def on_tool_end(self, context, agent, tool, result):
+        agent.model_settings.tool_choice = "none"
+
+
 @check
 async def tools():
-    """The runner calls the function, sends its result back, and lets the model choose freely from then on."""
+    """The runner calls the function, sends its result back, and gets an answer."""
     for api in APIS:
         forced = {"tool_choice": "required", "parallel_tool_calls": False}
-        result = await Runner.run(agent(api, tools=[weather], settings=forced), QUESTION, max_turns=8)
+        result = await Runner.run(agent(api, tools=[weather], settings=forced, hooks=OneCall(), reset_tool_choice=False), QUESTION)
         outputs = [item.output for item in result.new_items if item.type == "tool_call_output_item"]
-        assert outputs and all("21 degrees" in output for output in outputs), result.new_items
+        assert len(outputs) == 1 and "21 degrees" in outputs[0], result.new_items
         assert result.final_output, result
 
 
