@@ -279,6 +279,7 @@ class Acceptance(Case):
         self.start(os.environ["STARLING_TEST_SMOLVLM"], processor="{ do_image_splitting = false, size.longest_edge = 512 }")
         self.agrees()
         self.notices_planted_images()
+        self.assertNotIn("lacks memory for its plan", self.server.log.read_text())
 
     def test_qwen3_5_on_two_ranks(self):
         self.start(tiny_vision_models.write(self.root / "model", "qwen3_5"), "--train-gpus", "2")

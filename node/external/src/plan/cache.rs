@@ -3,7 +3,8 @@
 use starling_checkpoint::ModelShape;
 
 /// Tokens of a block, unless a recurrent state needs a larger one.
-const BLOCK_TOKENS: u64 = 64;
+const GPU_BLOCK_TOKENS: u64 = 64;
+const CPU_BLOCK_TOKENS: u64 = 128;
 /// vLLM's check of a context counts each recurrent state so often, as the prefix cache keeps earlier ones.
 const STATE_COPIES: u64 = 3;
 
@@ -17,7 +18,7 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    pub(super) fn new(shape: &ModelShape, value_bytes: u64, shards: u64) -> Self {
+    pub(super) fn new(shape: &ModelShape, value_bytes: u64, shards: u64, is_on_cpu: bool) -> Self {
         let bytes = (shape.cached_values_per_token.max(1) as u64).saturating_mul(value_bytes);
         // Where there are fewer key-value heads than processes, several keep the same one.
         let token_bytes = bytes.div_ceil(shards.min(shape.kv_heads as u64));
@@ -26,7 +27,8 @@ impl Cache {
         // A state is in f32, beside the last inputs of a convolution. It must fit into what a block has for one layer.
         let state_bytes = (shape.state_size as u64).saturating_mul(33) / 8 / shards;
         let of_state = state_bytes.saturating_mul(others).div_ceil(token_bytes);
-        let block_tokens = of_state.div_ceil(BLOCK_TOKENS).max(1).saturating_mul(BLOCK_TOKENS);
+        let unit = if is_on_cpu { CPU_BLOCK_TOKENS } else { GPU_BLOCK_TOKENS };
+        let block_tokens = of_state.div_ceil(unit).max(1).saturating_mul(unit);
         Self { token_bytes, block_tokens, state_blocks: linear.div_ceil(others) }
     }
 

@@ -120,7 +120,7 @@ impl<'a> Sizes<'a> {
     }
 
     pub(super) fn cache(&self) -> Cache {
-        Cache::new(self.shape, self.value_bytes, self.shards)
+        Cache::new(self.shape, self.value_bytes, self.shards, self.is_on_cpu)
     }
 
     /// A KV cache for `tokens` in all.

@@ -185,6 +185,13 @@ fn several_gpus_are_divided_by_their_free_memory_or_as_asked() {
     assert_eq!(divide(&[16, 16], None, None), "GPUs 0-1", "vLLM needs both");
 }
 
+/// For SmolLM2-135M in f32 and this KV cache, vLLM 0.36 refuses a `max_model_len` above 5,632.
+#[test]
+fn the_context_on_the_cpu_fits_into_its_larger_blocks() {
+    let shape = ModelShape { cached_values_per_token: 2 * 192 * 30, ..qwen3(576, 30, 135).0 };
+    assert_eq!(cache::Cache::new(&shape, 4, 1, true).tokens_in(256 << 20) + 1, 5632);
+}
+
 #[test]
 fn the_processes_of_the_cpu_add_up() {
     let (model, full) = (qwen3(1024, 28, 596), TrainerSpec::default());
