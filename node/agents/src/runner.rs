@@ -7,7 +7,7 @@ use crate::host::{ClaimOutcome, EndRefused, EpisodeHost, EpisodeStart};
 use crate::launch::Launcher;
 use crate::program::Program;
 use crate::report::{EpisodeReport, ReportError};
-use crate::slot::{Control, Finished, Job, Shared, Slot, SlotEvent, Stop, stopped};
+use crate::slot::{Control, Finished, Job, Shared, Slot, SlotEvent, Stop};
 use crate::stats::{RunnerStats, StatsCell};
 use parking_lot::Mutex;
 use starling_protocol::EpisodeId;
@@ -444,7 +444,7 @@ impl RunnerState {
     async fn close(mut self) {
         self.closing.send_replace(true);
         for open in self.open.values() {
-            open.control.send_modify(|c| c.stop = c.stop.or(Some(Stop::Shutdown)));
+            open.control.send_modify(|c| c.stop = Some(Stop::Shutdown));
         }
         if self.claim.is_some()
             && let Ok(reply) = timeout(FAREWELL, poll(&mut self.claim)).await
@@ -484,6 +484,9 @@ fn on_slot_end(ended: Result<(), tokio::task::JoinError>) {
 }
 
 /// Ends an episode, with repeated attempts while its lease is valid.
+///
+/// A revocation does not cancel an attempt: the leader also revokes the lease of an episode whose rollout it has
+/// accepted, and that can happen before the last holder has answered.
 async fn end(
     host: &dyn EpisodeHost,
     episode: EpisodeId,
@@ -492,17 +495,16 @@ async fn end(
 ) -> Result<(), AbortCause> {
     let lease = control.clone();
     let give_up = async {
-        let cause = stopped(&mut control).await;
-        if cause == AbortCause::Shutdown {
-            tokio::time::sleep(FAREWELL).await;
-        }
-        cause
+        drop(control.wait_for(|c| c.stop == Some(Stop::Shutdown)).await);
+        tokio::time::sleep(FAREWELL).await;
+        AbortCause::Shutdown
     };
     let attempts = async {
         let mut pause = END_PAUSE_MIN;
         loop {
             let last_error = match host.end(episode, report.clone()).await {
                 Ok(()) => return Ok(()),
+                Err(_) if lease.borrow().stop == Some(Stop::Revoked) => return Err(AbortCause::Revoked),
                 Err(EndRefused::Never(reason)) => {
                     let reason = ReportError::Refused { reason };
                     return Err(AbortCause::Report { reason, stderr: Default::default() });

@@ -195,6 +195,24 @@ async fn a_revoked_episode_is_killed_and_its_slot_used_again() {
 }
 
 #[tokio::test]
+async fn an_episode_that_is_revoked_during_its_end_is_aborted_only_if_the_end_fails() {
+    for (refusals, ended, aborted) in [(0, 1, vec![]), (1, 0, vec![("revoked", 1)])] {
+        let run = Run::start(PerEpisode, r#"echo '{"reward": 1}'"#, [episode(1)], unchanged);
+        run.host.books().delays_ends = true;
+        run.host.books().refuse_ends = refusals;
+        run.host.until("the end begins", |b| b.end_calls == 1).await;
+        run.host.books().to_revoke.push(id(1));
+        run.host.until("the revocation", |b| b.to_revoke.is_empty()).await;
+        let claims = run.host.books().claims.len();
+        run.host.until("the next claim", |b| b.claims.len() > claims).await;
+        run.host.books().delays_ends = false;
+        run.host.until("the answer", |b| b.open.is_empty()).await;
+        let (stats, _) = run.stop().await;
+        assert_eq!((stats.ended, Vec::from_iter(stats.aborted)), (ended, aborted));
+    }
+}
+
+#[tokio::test]
 async fn shutdown_leaves_no_process_and_no_unanswered_episode() {
     let body = r#"sleep 600 & echo $! >> $DIR/pids; echo $$ >> $DIR/pids; wait"#;
     let run = Run::start(PerEpisode, body, (1..=5).map(episode), |c| c.slots = 3);

@@ -30,6 +30,8 @@ pub(crate) struct Books {
     pub(crate) aborted: BTreeMap<EpisodeId, String>,
     pub(crate) outputs: BTreeMap<EpisodeId, String>,
     pub(crate) to_revoke: Vec<EpisodeId>,
+    /// While this is set, no end is answered.
+    pub(crate) delays_ends: bool,
     /// Number of next ends that are refused.
     pub(crate) refuse_ends: u32,
     pub(crate) end_calls: u32,
@@ -88,8 +90,9 @@ impl EpisodeHost for Host {
     }
 
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
+        self.books().end_calls += 1;
+        self.until("ends are answered", |books| !books.delays_ends).await;
         let mut books = self.books();
-        books.end_calls += 1;
         if books.refuse_ends > 0 {
             books.refuse_ends -= 1;
             return Err(EndRefused::NotNow("no holder for the rollout".into()));

@@ -143,8 +143,9 @@ impl Leases {
 
     /// Forgets an episode that was ended here, or given back.
     pub(super) fn forget(&self, episode: EpisodeId) {
-        self.held.lock().remove(&episode);
-        let mut closed = self.closed.lock();
+        // Both at once, or `lost` could find the episode in neither.
+        let (mut held, mut closed) = (self.held.lock(), self.closed.lock());
+        held.remove(&episode);
         closed.push_back(episode);
         if closed.len() > CLOSED_MAX {
             closed.pop_front();
