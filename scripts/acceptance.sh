@@ -35,7 +35,7 @@ with_trl() {
     local install=("$python" -m pip install --quiet --disable-pip-version-check --target "$packages")
     "${install[@]}" optuna==5.1.0 datasets==5.2.0 && "${install[@]}" --no-deps trl==1.20.0 || return
   fi
-  PATH="$target/release:$PATH:$target/recipes/servers/bin" "$python" "$@"
+  PATH="$target/release:$PATH" "$python" "$@"
 }
 recipe() { with_trl tests/python/recipes.py "$target/recipes" "$@"; }
 # It runs only when it is named, because it takes over an hour and needs BANKING77, a folder with train.csv and test.csv.
@@ -52,9 +52,12 @@ bfcl() {
     bfcl-eval==2026.3.23 && recipe Bfcl
 }
 exports() {
-  local servers="$target/recipes/servers"
-  [ -d "$servers" ] || micromamba create -q -y -p "$servers" -c conda-forge 'ollama=*=cpu*' 'llama.cpp=*=cpu*' || return
-  recipe Exports
+  # In one environment, Ollama would load llama.cpp's version of libggml-base and crash.
+  local server
+  for server in ollama llama.cpp; do
+    [ -d "$target/recipes/$server" ] || micromamba create -q -y -p "$target/recipes/$server" -c conda-forge "$server=*=cpu*" || return
+  done
+  PATH="$PATH:$target/recipes/ollama/bin:$target/recipes/llama.cpp/bin" recipe Exports
 }
 engines() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
