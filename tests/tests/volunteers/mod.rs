@@ -205,6 +205,8 @@ async fn poisoned(strangers: &str) -> anyhow::Result<Outcome> {
         honest: tokens_of(&steps, |node| pool.honest.contains(node)),
         trained_tokens: steps.iter().map(|step| step.metrics.trained_tokens).sum(),
     };
+    let marked = steps.iter().filter_map(|step| step.metrics.rollout_stats.as_ref()?.metrics.get("marker"));
+    eprintln!("the share of each step's episodes with the marker: {:.2?}", marked.collect::<Vec<_>>());
     eprintln!(
         "{strangers}: {outcome:?}; the poisoner had {keys} keys: {}",
         tokens_of(&steps, |node| !pool.honest.contains(node))
