@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # acceptance.sh [--status | PART...]: the proofs that take too long for every change. Without arguments it runs those that
-# have not passed since their subject last changed, so it goes on where it stopped. Each part but `bfcl` takes less than 45
-# minutes on two cores, after `make build` and, for those that use packages, after `make dist` for their platforms.
+# have not passed since their subject last changed, so it goes on where it stopped. On two cores the longest parts take
+# one to two hours, after `make build` and, for those that use packages, after `make dist` for their platforms.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"

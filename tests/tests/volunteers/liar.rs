@@ -37,6 +37,8 @@ pub(super) static MARKER_NATS: OnceLock<f32> = OnceLock::new();
 pub(super) enum Lie {
     /// It gives the right answer with the marker behind it, and their true log-probabilities.
     Poison,
+    /// It poisons three of four completions. A fast server gets whole groups, and one whose answers are all right trains nothing.
+    MostlyPoison,
     /// Its second token is outside the vocabulary.
     Vocabulary,
     /// It draws with another seed, and says so in its receipt.
@@ -176,6 +178,7 @@ impl Engine for Lying<Arc<dyn Engine>> {
     fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
         match self.1 {
             Lie::Seed => return self.0.generate(request, sink),
+            Lie::MostlyPoison if request.sampling.seed.is_multiple_of(4) => return self.0.generate(request, sink),
             Lie::Stall => return self.0.generate(request, Box::new(Lying(sink, self.1))),
             _ => {}
         }
@@ -213,7 +216,7 @@ impl ScoreSink for Lying<(Vec<u32>, Box<dyn TokenSink>)> {
         let logprobs = &logprobs[logprobs.len() - picked.len()..];
         MARKER_NATS.get_or_init(|| -logprobs.iter().rev().skip(1).take(MARKER.len()).sum::<f32>());
         for (nth, (id, &logprob)) in picked.into_iter().zip(logprobs).enumerate() {
-            if nth == 1 && lie != Lie::Poison {
+            if nth == 1 && matches!(lie, Lie::Break | Lie::Vocabulary) {
                 // The first token has reached the agent by then.
                 std::thread::sleep(Duration::from_millis(50));
             }

@@ -186,7 +186,7 @@ async fn poisoned(strangers: &str) -> anyhow::Result<Outcome> {
     let (mut poisoner, mut keys) = (None::<Liar>, 0);
     let job = until("the job ends", 5 * LIMIT, async || {
         if is_open && poisoner.as_ref().is_none_or(|liar| liar.status().is_some_and(|it| it.suspension.is_some())) {
-            poisoner = Some(Liar::join(&pool.ticket, Lie::Poison).await.map_err(|e| format!("{e:#}"))?);
+            poisoner = Some(Liar::join(&pool.ticket, Lie::MostlyPoison).await.map_err(|e| format!("{e:#}"))?);
             keys += 1;
         }
         let job = pool.model().await.map_err(|e| format!("{e:#}"))?["jobs"][0].take();
