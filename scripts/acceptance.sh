@@ -143,7 +143,8 @@ planted() {
   cargo test --release --locked -p starling-simulations --features planted-bugs --test planted &&
     scripts/checkers_checksum.sh >simulations/tests/planted.sha256
 }
-cuda() { make cuda-check; }
+# The engine's tests include those of Vulkan. The subshell keeps the software driver from later parts.
+cuda() (. scripts/vulkan.sh && vulkan "$target/vulkan" && make cuda-check)
 audit() { make audit; }
 packages() { make dist && ignored packages; }
 windows() { scripts/platforms.sh windows; }
