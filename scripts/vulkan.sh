@@ -21,5 +21,6 @@ vulkan() {
       drivers=(/usr/share/vulkan/icd.d/lvp_icd*.json)
     fi
   fi
-  export VK_DRIVER_FILES="${drivers[0]}"
+  # Tests take this variable as the sign of a driver, and a pattern that matched no file stays as it was.
+  [ ! -e "${drivers[0]}" ] || export VK_DRIVER_FILES="${drivers[0]}"
 }

@@ -1,7 +1,7 @@
 //! Machines and peers that other programs play: an old processor, a slow disk, a container, a node of
 //! the first release.
 
-use super::{FREE, RUN_LIMIT, finds, lacks};
+use super::{FREE, IN_NAMESPACES, RUN_LIMIT, finds, lacks, lacks_namespaces};
 use anyhow::{Context, ensure};
 use libp2p::futures::StreamExt;
 use libp2p::swarm::SwarmEvent;
@@ -36,13 +36,11 @@ fn found_under(run: &[&str], options: &[&str], id: &str, what: &str) -> anyhow::
 
 /// The same in namespaces of its own, which the shell's command `before` prepares.
 fn found_apart(before: &str, options: &[&str], id: &str, what: &str) -> anyhow::Result<()> {
-    let apart = ["unshare", "--map-root-user", "--mount", "sh", "-c"];
-    if !Command::new(apart[0]).args(&apart[1..]).arg("true").status().is_ok_and(|status| status.success()) {
-        starling_fixtures::skip("this user may make no namespaces");
+    if lacks_namespaces() {
         return Ok(());
     }
     let line = format!("{before} && exec \"$0\" \"$@\"");
-    found_under(&[&apart[..], &[&line]].concat(), options, id, what)
+    found_under(&[&IN_NAMESPACES[..], &[&line]].concat(), options, id, what)
 }
 
 #[test]

@@ -146,6 +146,19 @@ async fn all_that_is_wrong_before_a_start_is_named_at_once() -> anyhow::Result<(
     refused.ensure_refused(&["ticket"])
 }
 
+/// A shell in which a user without root may mount file systems.
+const IN_NAMESPACES: [&str; 5] = ["unshare", "--map-root-user", "--mount", "sh", "-c"];
+
+/// Whether the calling test is skipped, as [`IN_NAMESPACES`] does not work here.
+fn lacks_namespaces() -> bool {
+    let status = Command::new(IN_NAMESPACES[0]).args(&IN_NAMESPACES[1..]).arg("true").status();
+    let lacks = !status.is_ok_and(|status| status.success());
+    if lacks {
+        starling_fixtures::skip("this user may not create namespaces");
+    }
+    lacks
+}
+
 /// The doctor's findings on `data` behind a shell's command `before`, which `run` runs.
 fn behind(run: &[&str], before: &str, data: &Path, options: &str) -> anyhow::Result<BTreeSet<String>> {
     let line = format!("{before} && exec \"$0\" --data \"$1\" --json doctor {options} {}", FREE[..4].join(" "));
@@ -165,33 +178,30 @@ fn few_open_files_no_bubblewrap_a_small_disk_and_an_idle_gpu_are_faults() -> any
     ensure!(bare == named(&["sandbox"]), "{bare:?}");
 
     let mount = format!("mount -t tmpfs -o size=48m starling-test {}", folder.path().display());
-    let apart = ["unshare", "--mount", "sh", "-c"];
-    if !Command::new(apart[0]).args(&apart[1..]).arg(&mount).output().is_ok_and(|made| made.status.success()) {
-        starling_fixtures::skip("this user may not mount a small file system in a namespace of its own");
+    if lacks_namespaces() {
         return Ok(());
     }
-    let small = behind(&apart, &mount, folder.path(), "--device cpu")?;
+    let small = behind(&IN_NAMESPACES, &mount, folder.path(), "--device cpu")?;
     ensure!(small == named(&["disk-full"]), "{small:?}");
 
     // The kernel tells each process where its files lie.
     let folder_of_nfs = "sed \"\\#$1#s/ - tmpfs / - nfs4 /\" /proc/$$/mountinfo > \"$1/mounts\" && \
                          mount --bind \"$1/mounts\" /proc/$$/mountinfo";
     let large = mount.replace("size=48m", "size=1g");
-    let remote = behind(&apart, &format!("{large} && {folder_of_nfs}"), folder.path(), "--device cpu")?;
+    let remote = behind(&IN_NAMESPACES, &format!("{large} && {folder_of_nfs}"), folder.path(), "--device cpu")?;
     ensure!(remote == named(&["disk-remote"]), "{remote:?}");
 
     // A machine with NVIDIA's driver, as that driver describes itself.
     let driver = "mount -t tmpfs starling-test /proc/driver && mkdir /proc/driver/nvidia && \
                   echo 'NVRM version: NVIDIA UNIX x86_64 Kernel Module  570.86.10' > /proc/driver/nvidia/version";
-    let unused = behind(&apart, driver, folder.path(), "--device auto")?;
+    let unused = behind(&IN_NAMESPACES, driver, folder.path(), "--device auto")?;
     ensure!(unused == named(&["gpu-unused"]), "{unused:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn a_running_node_whose_memory_is_swapped_says_so() -> anyhow::Result<()> {
-    if !Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
-        starling_fixtures::skip("this user may not mount in a namespace of its own");
+    if lacks_namespaces() {
         return Ok(());
     }
     let folder = tempfile::tempdir()?;
@@ -200,8 +210,8 @@ async fn a_running_node_whose_memory_is_swapped_says_so() -> anyhow::Result<()> 
     let line = "sed 's/^VmSwap:.*/VmSwap: 300000 kB/' /proc/$$/status > \"$1.status\" && \
                 mount --bind \"$1.status\" /proc/$$/status && \
                 exec \"$0\" --data \"$1\" node run --http 127.0.0.1:0 --threads 1 --device cpu";
-    let mut node = tokio::process::Command::new("unshare");
-    node.args(["--mount", "sh", "-c", line]).arg(starling_binary()?).arg(&data).kill_on_drop(true);
+    let mut node = tokio::process::Command::new(IN_NAMESPACES[0]);
+    node.args(&IN_NAMESPACES[1..]).arg(line).arg(starling_binary()?).arg(&data).kill_on_drop(true);
     let _node = node.stdin(Stdio::null()).stderr(Stdio::null()).spawn()?;
     until("the doctor finds it", NOTICED, async || match doctor(&data, &FREE).await {
         Ok((found, _)) if found == named(&["memory-swapped"]) => Ok(()),
@@ -221,6 +231,9 @@ fn a_gpu_without_a_driver_and_one_that_others_use_are_faults() -> anyhow::Result
         starling_fixtures::skip("no driver computes Vulkan on the processor: scripts/vulkan.sh brings one");
         return Ok(());
     }
+    if lacks_namespaces() {
+        return Ok(());
+    }
     // That driver computes in main memory, and asks the kernel how much of it is free.
     let reported = folder.path().join("meminfo");
     let used = format!(
@@ -228,7 +241,7 @@ fn a_gpu_without_a_driver_and_one_that_others_use_are_faults() -> anyhow::Result
          mount --bind {0} /proc/meminfo",
         reported.display()
     );
-    let busy = behind(&["unshare", "--mount", "sh", "-c"], &used, folder.path(), "--device vulkan:0")?;
+    let busy = behind(&IN_NAMESPACES, &used, folder.path(), "--device vulkan:0")?;
     ensure!(busy == named(&["gpu-busy"]), "{busy:?}");
     Ok(())
 }
