@@ -112,7 +112,9 @@ class Windows(unittest.TestCase):
 
     def volunteer(self, device, address, tokens_min):
         agent = ["--agent", f"{LINUX[0]} demo-agent --worker", "--agent-mode", "worker", "--slots", "24", "--trust-strangers"]
-        self.node(LINUX, "leader", "node", "run", "--role", "server,client", "--listen", address, *agent)
+        self.node(LINUX, "leader", "node", "run", "--role", "server", "--listen", address)
+        # For completions of three tokens, a server in the client's own process is so much faster that others get only probes.
+        self.node(LINUX, "client", "join", self.cli(LINUX, "leader", "ticket").stdout.strip(), "--role", "client", *agent)
         ticket = self.cli(LINUX, "leader", "ticket", "--strangers").stdout.strip()
         self.node(WINDOWS, "volunteer", "join", ticket, "--role", "server", "--device", device, "--listen", address)
         self.submit("steps = 10000\nstrangers = 'checked'", REPOSITORY / "tasks/sums/train.jsonl")
