@@ -102,7 +102,9 @@ fn ensure_fresh(program: &Path, checkout: &Path) -> anyhow::Result<()> {
 /// The source files in a line `program: file file`, where blanks within a path are escaped.
 fn sources(list: &str) -> Vec<PathBuf> {
     let (_program, files) = list.trim_end().split_once(": ").unwrap_or_default();
-    files.replace("\\ ", "\0").split(' ').map(|file| PathBuf::from(file.replace('\0', " "))).collect()
+    let files = files.replace("\\ ", "\0");
+    // Git's HEAD is listed only for `--version`, and a commit must not fail the tests that are running.
+    files.split(' ').map(|file| PathBuf::from(file.replace('\0', " "))).filter(|file| !file.ends_with("HEAD")).collect()
 }
 
 #[cfg(test)]
@@ -127,7 +129,8 @@ mod tests {
 
         let escaped = |path: &Path| path.display().to_string().replace(' ', "\\ ");
         let gone = checkout.join("gone.rs");
-        let list = [&program, &main, &gone, &data].map(|path| escaped(path));
+        let later_commit = file("HEAD", 12);
+        let list = [&program, &later_commit, &main, &gone, &data].map(|path| escaped(path));
         fs::write(program.with_extension("d"), format!("{}: {}\n", list[0], list[1..].join(" "))).unwrap();
         ensure_fresh(&program, &checkout).expect("it is newer than all that it was made of");
 
