@@ -7,6 +7,10 @@ target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
 
+# The tests start Python agents by the hundred, and a shim of pyenv or asdf nearly doubles the time of each start.
+if [[ "$(command -v python3)" == */shims/* ]]; then
+  PATH="$(dirname "$(python3 -c 'import sys; print(sys.executable)')"):$PATH"
+fi
 . scripts/environment.sh
 environment "$target/venv" examples/agents/python/requirements.txt
 environment "$target/venv-anthropic" tests/python/requirements-anthropic.txt

@@ -4,6 +4,8 @@ The wheel has no compiled operators for CPUs, so these are written in plain PyTo
 caches and loaders, and nothing about CUDA kernels. `scripts/engine_cpu.sh` installs it, and it never ships.
 """
 
+import atexit
+import gc
 import os
 
 ENVIRONMENT = {
@@ -20,6 +22,9 @@ ENVIRONMENT = {
 def set_environment() -> None:
     """Runs at each start of the interpreter, so it imports nothing."""
     os.environ.update(ENVIRONMENT)
+    # Full garbage collections, during the imports and at exit, take a quarter of a short PyTorch process's time.
+    gc.set_threshold(*gc.get_threshold()[:2], 1000)
+    atexit.register(gc.freeze)
 
 
 def register() -> None:

@@ -146,6 +146,7 @@ def allow_linear_attention_in_f32() -> None:
 
 def install() -> None:
     from vllm import _cpu_ops
+    from vllm.v1.worker import mamba_utils
 
     operators = {
         "cpu_attn_reshape_and_cache": write_kv_cache,
@@ -162,6 +163,8 @@ def install() -> None:
     vars(_cpu_ops).update(operators)
     keep_adapters_off_experts()
     allow_linear_attention_in_f32()
+    # A GPU copies each recurrent state in 16 tiles at once. Triton's interpreter would run them in turn, for every token.
+    mamba_utils._TEMPORAL_TILES = 1
     torch.ops._C.init_cpu_memory_env = lambda _nodes: None
     # With AVX-512, vLLM would choose further compiled operators.
     torch.cpu._is_avx512_bf16_supported = lambda: False
