@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 /// An episode leaves the server that has its prefix in the KV cache only for one that is so many times as fast.
 const AFFINITY: f64 = 1.5;
-/// Nor does it leave to save fewer seconds than this: the times of very short completions are mostly noise.
+/// It must also save this many seconds more than the other server's prefill takes: the times of very short completions
+/// are mostly noise.
 const NOISE_S: f64 = 0.5;
 /// A running completion moves only to a server that is so many times as fast.
 const MOVE_GAIN: f64 = 2.0;
@@ -72,6 +73,7 @@ pub(super) struct Demand {
     pub(super) oldest: PolicyVersion,
     /// The model's version.
     pub(super) newest: PolicyVersion,
+    pub(super) prompt_len: usize,
     pub(super) max_tokens: u32,
 }
 
@@ -120,9 +122,12 @@ impl Servers {
         let mut rated: Vec<Rated> = candidates.iter().map(|candidate| self.rate(candidate, demand)).collect();
         let least = rated.iter().map(|it| it.flaws).min()?;
         rated.retain(|it| it.flaws == least);
-        let best = rated.iter().filter_map(|it| it.per_token).fold(f64::INFINITY, f64::min);
-        let is_good_enough =
-            |time: f64| time <= AFFINITY * best || (time - best) * f64::from(demand.max_tokens) < NOISE_S;
+        let is_good_enough = |time: f64| {
+            rated.iter().filter_map(|it| Some((it.server, it.per_token?))).all(|(server, other)| {
+                let prefill_s = self.prefill_time(server, demand.prompt_len).unwrap_or_default().as_secs_f64();
+                time <= AFFINITY * other || (time - other) * f64::from(demand.max_tokens) < NOISE_S + prefill_s
+            })
+        };
         if rated.iter().any(|it| Some(it.server) == home && it.per_token.is_none_or(is_good_enough)) {
             return home;
         }
@@ -272,7 +277,8 @@ impl Drop for OpenStream {
 mod tests {
     use super::*;
 
-    const DEMAND: Demand = Demand { oldest: PolicyVersion(0), newest: PolicyVersion(0), max_tokens: 1000 };
+    const DEMAND: Demand =
+        Demand { oldest: PolicyVersion(0), newest: PolicyVersion(0), prompt_len: 100, max_tokens: 1000 };
 
     /// Servers 0, 1 and 2, which have sent 100, 80 and 10 tokens in a second.
     async fn measured() -> (Servers, [Candidate; 3]) {
@@ -297,6 +303,16 @@ mod tests {
         assert_eq!([moves(1), moves(2)], [None, Some(all[0].server)]);
         servers.note_tokens(all[0].server, 50, DEMAND.newest, DEMAND.newest);
         assert_eq!(all.map(|it| servers.is_very_slow(it.server)), [false, false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_episode_stays_if_its_prefill_elsewhere_takes_longer_than_it_saves() {
+        let (servers, all) = measured().await;
+        all.iter().for_each(|it| servers.note_prefill(it.server, Duration::from_secs(1), 1000));
+        // The fastest server would save about 8 s.
+        let choose =
+            |prompt_len| servers.choose(&all, Demand { prompt_len, max_tokens: 100, ..DEMAND }, Some(all[2].server));
+        assert_eq!([5_000, 10_000].map(choose), [Some(all[0].server), Some(all[2].server)]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -85,6 +85,7 @@ impl Generation {
         Demand {
             oldest: self.request.oldest_version,
             newest: self.inner.newest_version(&self.request),
+            prompt_len: self.request.prompt.len(),
             max_tokens: self.request.max_tokens,
         }
     }
