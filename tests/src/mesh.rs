@@ -285,9 +285,10 @@ impl TestMesh {
     /// Waits until each server knows that there are as many voters as servers.
     ///
     /// # Errors
-    /// When that takes longer than `limit`.
+    /// When that takes longer than `limit`, or would not last.
     pub async fn all_vote(&self, limit: Duration) -> anyhow::Result<()> {
         let servers = self.nodes.iter().filter(|node| node.is_server()).count();
+        anyhow::ensure!(servers == 2 || servers % 2 == 1, "of {servers} servers, one soon gives up its vote");
         until("each server votes", limit, async || {
             let views = self.model_views().await;
             let all = views.iter().all(|(_, view)| view["voters"].as_array().is_some_and(|v| v.len() == servers));

@@ -3,7 +3,7 @@
 use crate::long_episodes::metric;
 use anyhow::ensure;
 use starling_protocol::step::StepSummary;
-use starling_tests::{Job, MODEL, Role, TestMesh, repository};
+use starling_tests::{Job, MODEL, Role, TestMesh, repository, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(180);
@@ -15,7 +15,13 @@ async fn run(mesh: TestMesh, job: &Job, settings: &str, agent: &str) -> anyhow::
     let mut mesh = mesh.with_arguments(&["--agent-env", &helpers, "--agent-env", &format!("LOG={}", log.display())]);
     std::fs::write(&file, format!("{settings}\n{}", job.toml()))?;
     mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
-    mesh.all_vote(LIMIT).await?;
+    for server in mesh.nodes() {
+        until("each server serves the model", LIMIT, async || {
+            let status = server.admin("/status").await.map_err(|e| format!("{e:#}"))?;
+            status["serving"].get(0).map(drop).ok_or_else(|| status["doing"].to_string())
+        })
+        .await?;
+    }
     let agent = format!("python3 {}", repository().join("tests/python").join(agent).display());
     mesh.add("client", Role::Client { agent, worker: true, slots: 16 }).await?;
     mesh.caught_up(0, job.steps, LIMIT).await?;
