@@ -116,6 +116,9 @@ pub enum ImageError {
     /// It ends after so many bytes.
     #[error("expected a whole image, got a file that is cut off after {0} bytes")]
     Cut(usize),
+    /// The chunk of a PNG file that begins at this byte.
+    #[error("expected an undamaged image, got a PNG file with a wrong checksum in the chunk at byte {0}")]
+    Checksum(usize),
     /// Its width and height.
     #[error("expected an image of 1 to {PIXELS_MAX} pixels, got {0} × {1}")]
     Size(usize, usize),
@@ -131,7 +134,7 @@ impl Image {
         let len_bytes =
             u32::try_from(len).ok().filter(|_| len <= IMAGE_LEN_BYTES_MAX).ok_or(ImageError::TooLong(len))?;
         let (media_type, is_whole) = match imagesize::image_type(&bytes) {
-            Ok(ImageType::Png) => ("image/png", memmem::rfind(&bytes, b"IEND\xae\x42\x60\x82").is_some()),
+            Ok(ImageType::Png) => ("image/png", is_whole_png(&bytes)?),
             Ok(ImageType::Jpeg) => {
                 ("image/jpeg", jpeg_scans(&bytes).and_then(|it| memmem::rfind(it, b"\xff\xd9")).is_some())
             }
@@ -179,6 +182,27 @@ impl Image {
     }
 }
 
+const PNG_SIGNATURE: &[u8] = b"\x89PNG\r\n\x1a\n";
+
+/// Whether a PNG file has all chunks up to its last one. vLLM would take damaged pixel data, and leave the rest of the
+/// image black, so the checksums of critical chunks are checked here.
+fn is_whole_png(file: &[u8]) -> Result<bool, ImageError> {
+    let mut rest = file.get(PNG_SIGNATURE.len()..).unwrap_or_default();
+    while let Some((len, after)) = rest.split_first_chunk()
+        && let Some((chunk, after)) = after.split_at_checked((u32::from_be_bytes(*len) as usize).saturating_add(4))
+        && let Some((checksum, after)) = after.split_first_chunk()
+    {
+        if chunk[0].is_ascii_uppercase() && crc32fast::hash(chunk) != u32::from_be_bytes(*checksum) {
+            return Err(ImageError::Checksum(file.len() - rest.len()));
+        }
+        if chunk.starts_with(b"IEND") {
+            return Ok(true);
+        }
+        rest = after;
+    }
+    Ok(false)
+}
+
 /// A JPEG file from its first scan on. The segments before it may hold a thumbnail, with an end of its own.
 fn jpeg_scans(file: &[u8]) -> Option<&[u8]> {
     let mut rest = file.get(2..)?;
@@ -195,8 +219,12 @@ fn jpeg_scans(file: &[u8]) -> Option<&[u8]> {
 #[doc(hidden)]
 #[must_use]
 pub fn png_frame(width: u32, height: u32, content: &[u8]) -> Vec<u8> {
-    let (start, end) = (b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", b"IEND\xae\x42\x60\x82");
-    [&start[..], &width.to_be_bytes(), &height.to_be_bytes(), content, end].concat()
+    let chunk = |kind: &[u8], data: &[u8]| {
+        let (len, body) = (u32::try_from(data.len()).unwrap_or(u32::MAX), [kind, data].concat());
+        [&len.to_be_bytes()[..], &body, &crc32fast::hash(&body).to_be_bytes()].concat()
+    };
+    let size = [width, height].map(u32::to_be_bytes).concat();
+    [PNG_SIGNATURE, &chunk(b"IHDR", &size), &chunk(b"IDAT", content), &chunk(b"IEND", b"")].concat()
 }
 
 #[cfg(test)]
@@ -221,5 +249,13 @@ mod tests {
         assert!(Image::new(png_frame(7680, 4320, b"")).is_ok());
         assert_eq!(Image::new(png_frame(8192, 4097, b"")), Err(ImageError::Size(8192, 4097)));
         assert_eq!(Image::new(b"<svg onload='alert(1)'></svg>".to_vec()), Err(ImageError::Format));
+    }
+
+    #[test]
+    fn a_png_file_with_changed_or_missing_pixel_data_is_refused() {
+        let file = png_frame(3, 2, &[0; 40]);
+        assert!(Image::new([&file[..], b"a trailer"].concat()).is_ok());
+        assert_eq!(Image::new([&file[..40], &[1], &file[41..]].concat()), Err(ImageError::Checksum(28)));
+        assert_eq!(Image::new([&file[..40], &file[70..]].concat()), Err(ImageError::Cut(62)));
     }
 }

@@ -185,7 +185,10 @@ class Case(unittest.TestCase):
             self.assertTrue(metrics["nats"] < 1e-3 and metrics["grad_norm"] > 0, metrics)
             self.matches_transformers(export, rollouts[0], files[0])
             # A random model writes a placeholder now and then.
-            self.assertTrue(not continues or sum(len(rollout["timelines"]) == 1 for rollout in rollouts) >= 7, metrics["fork_causes"])
+            placeholder = json.loads((export / "config.json").read_text())["image_token_id"]
+            for timelines in (rollout["timelines"] for rollout in rollouts if continues):
+                sampled = [token for it in timelines for token in itertools.compress(it["tokens"], it["loss_mask"])]
+                self.assertTrue(len(timelines) == 1 or placeholder in sampled, metrics["fork_causes"])
         self.assertEqual([self.server.received_bytes(), self.witness.received_bytes()], [sum(map(len, files))] * 2)
 
     def agrees_on_sampled_placeholders(self):
@@ -231,11 +234,14 @@ class Tiny(Case):
         self.trains_through_agentjet()
 
     def takes_bad_input(self, placeholder):
+        with self.assertRaisesRegex(_node.Refused, "wrong checksum in the chunk at byte 33"):
+            self.client.request("/v1/chat/completions", {"model": "m", "messages": [shown(picture(6)[:60] + bytes(9) + picture(6)[69:])]})
         # The tokens of the first size are known, so that image is first decoded for the completion.
         for size, field in [((96, 64), "`messages`"), ((50, 50), r"`messages\[0\].content\[0\]`")] * 6:
+            # A header without pixel data passes the gateway's checks.
             file = picture(6, size)
             with self.assertRaisesRegex(_node.Refused, f"{field}: vLLM refuses an image") as refusal:
-                self.client.request("/v1/chat/completions", {"model": "m", "messages": [shown(file[:60] + file[-12:])]})
+                self.client.request("/v1/chat/completions", {"model": "m", "messages": [shown(file[:33] + file[-12:])]})
             self.assertEqual(refusal.exception.status, 400)
 
         def play(episode, number):
