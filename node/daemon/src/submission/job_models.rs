@@ -271,7 +271,9 @@ pub(super) async fn check(node: &Node, s: &Submission) -> Result<Vec<String>, Ad
 /// Whether the node knows the model. Just after its start it may have models in its store that it has not announced
 /// yet.
 fn is_known(core: &NodeCore, model: &ModelName) -> bool {
-    core.models().get(model).is_some() || core.groups().state(model).is_some_and(|state| !state.get().dropped)
+    // The announcement of a drop may arrive before this node's replica has applied it.
+    let has_replica = core.groups().state(model).is_some_and(|state| !state.get().dropped);
+    core.models().get(model).is_some() || has_replica && !core.models().is_dropped(model)
 }
 
 /// Waits for the first announcement of a model that has to exist.
