@@ -38,9 +38,12 @@ await run({
     await page.locator("h1").waitFor();
     let stolen = "";
     const server = createServer((request, answer) => {
-      stolen = request.headers.cookie ?? "";
+      // The request for the favicon comes without the cookie.
+      stolen ||= request.headers.cookie ?? "";
       answer.writeHead(200, { "content-type": "text/html" }).end("<title>other</title>");
     });
+    // A failed check must not keep the process alive.
+    server.unref();
     await new Promise((done) => server.listen(0, "127.0.0.1", done));
     const other = await context.newPage();
     // Browsers send a cookie to every port of its host.
