@@ -7,7 +7,7 @@ use starling_simulations::{Scenario, replays, run, run_all};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Seeds of every scenario in this test; `make acceptance` runs 200.
+/// Seeds of every scenario in this test; `make acceptance` runs more.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=2;
 
 /// The library, or the scenarios in `SIM_SCENARIOS`, separated by commas: for work on one of them.
