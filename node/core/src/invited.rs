@@ -124,11 +124,6 @@ impl Invited {
         self.of_holders(|r| r.takes_rollouts().then_some(r.node))
     }
 
-    /// [`Invited::takers`] that may hold the data of `model`.
-    pub(crate) fn takers_for(&self, model: &ModelName) -> Vec<NodeId> {
-        self.takers().into_iter().filter(|node| self.has_for(model, *node)).collect()
-    }
-
     /// Whether the release of `node` can hold weights of this layout.
     pub(crate) fn knows(&self, node: NodeId, layout: Layout) -> bool {
         self.membership.of_record(node, |r| r.revision).unwrap_or_default() >= layout.revision()

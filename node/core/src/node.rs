@@ -2,7 +2,7 @@
 
 use crate::authorization::{Authorization, Invitation};
 use crate::blobs::{BlobError, Blobs};
-use crate::consensus::{CreateError, GroupConfig, Groups};
+use crate::consensus::{CreateError, GroupConfig, Groups, ProposeError};
 use crate::disk_health::WatchedStore;
 use crate::hosting::Hosting;
 use crate::invited::Invited;
@@ -75,10 +75,14 @@ pub enum CreateModelError {
     Group(#[from] CreateError),
 }
 
-/// Other holders are alive, and none took a copy. Retryable.
+/// There are other holders, and none took a copy. Retryable.
 #[derive(Debug, thiserror::Error)]
-#[error("no second holder: {0}")]
-pub struct NoSecondHolder(pub FailedTransfers);
+pub enum NoSecondHolder {
+    #[error("no second holder: {0}")]
+    Failed(FailedTransfers),
+    #[error(transparent)]
+    NoQuorum(ProposeError),
+}
 
 /// Parts and settings of a node.
 pub struct CoreConfig {
@@ -465,15 +469,16 @@ impl NodeCore {
         key: starling_protocol::Hash,
         manifests: Vec<Manifest>,
     ) -> Result<Vec<NodeId>, NoSecondHolder> {
-        let can_hold = |n: &NodeId| manifests.iter().all(|m| self.services.invited.knows(*n, m.layout()));
         let mut first_failure = None;
         loop {
-            let others =
-                self.services.invited.takers_for(model).into_iter().filter(|n| *n != self.node() && can_hold(n));
-            let order = starling_protocol::placement::holders(key, others, usize::MAX);
-            if order.is_empty() {
-                return Ok(vec![self.node()]);
-            }
+            let order = match self.services.second_holders(model, key, &manifests) {
+                Ok(order) if order.is_empty() => return Ok(vec![self.node()]),
+                Err(_) if first_failure.get_or_insert_with(Instant::now).elapsed() < DEATH_KNOWN_WITHIN => {
+                    sleep(PLACE_AGAIN).await;
+                    continue;
+                }
+                order => order.map_err(NoSecondHolder::NoQuorum)?,
+            };
             // Peers refuse a node whose record, with its invitation, has not reached them yet.
             let may_be_unknown = self.services.invited.has_just_started();
             let mut tried = FailedTransfers::default();
@@ -490,7 +495,7 @@ impl NodeCore {
                 _ => false,
             };
             if !tried.0.iter().any(|(_, why)| may_pass(why)) {
-                return Err(NoSecondHolder(tried));
+                return Err(NoSecondHolder::Failed(tried));
             }
             sleep(PLACE_AGAIN).await;
         }

@@ -2,15 +2,16 @@
 
 use crate::authorization::Authorization;
 use crate::blobs::Blobs;
-use crate::consensus::Groups;
+use crate::consensus::{Groups, ProposeError};
 use crate::invited::Invited;
 use crate::leader::Clock;
 use crate::membership::Membership;
 use crate::models::Models;
 use crate::rollouts::Rollouts;
 use crate::watch;
-use starling_protocol::NodeId;
+use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Pause;
+use starling_protocol::{Hash, ModelName, NodeId, placement};
 use starling_storage::SharedStore;
 use starling_transport::SharedTransport;
 use std::sync::Arc;
@@ -40,5 +41,30 @@ impl Services {
     /// This node.
     pub(crate) fn node(&self) -> NodeId {
         self.transport.local()
+    }
+
+    /// The other live nodes that can hold `manifests`, best first. If there is none, a single replica has to do.
+    ///
+    /// # Errors
+    /// If there is none while the model's quorum is missing. It may be back a moment later, and would then commit an
+    /// entry whose data is on this node alone.
+    pub(crate) fn second_holders(
+        &self,
+        model: &ModelName,
+        key: Hash,
+        manifests: &[Manifest],
+    ) -> Result<Vec<NodeId>, ProposeError> {
+        // Holders and voters are counted in one view of the membership.
+        let others = self.membership.of_holders(|r| (r.node != self.node()).then(|| (r.node, r.takes_rollouts())));
+        let can_hold = |node: NodeId| {
+            self.invited.has_for(model, node) && manifests.iter().all(|m| self.invited.knows(node, m.layout()))
+        };
+        let takers = others.iter().filter(|(node, takes)| *takes && can_hold(*node)).map(|(node, _)| *node);
+        let (order, voters) = (placement::holders(key, takers, usize::MAX), self.groups.voters(model));
+        let is_live = |voter: &&NodeId| **voter == self.node() || others.iter().any(|(node, _)| node == *voter);
+        if order.is_empty() && !voters.is_empty() && 2 * voters.iter().filter(is_live).count() <= voters.len() {
+            return Err(ProposeError::NoQuorum(self.groups.why_nothing_passes(model)));
+        }
+        Ok(order)
     }
 }

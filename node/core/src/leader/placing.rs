@@ -21,12 +21,12 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(300);
 
 /// Has a second invited node store `manifests`, which lie here, the first of them by way of a delta if there is one: the
-/// best reachable one, if possible one of `preferred`. Returns both holders, or this node alone if no other one lives.
+/// best reachable one, if possible one of `preferred`. Returns both holders, or this node alone if no other one can.
 /// Goes on while a live holder exists but none takes them, as long as `goes_on` says so.
 ///
 /// # Errors
-/// When `goes_on` does not, or the chunks are no longer here: no state names them yet, so the collector deletes them
-/// after a long wait.
+/// When `goes_on` does not, the quorum stays away, or the chunks are no longer here: no state names them yet, so the
+/// collector deletes them after a long wait.
 pub(super) async fn place_on_second(
     (services, model): (&Services, &ModelName),
     (manifests, delta): (Vec<Manifest>, Option<DeltaManifest>),
@@ -37,19 +37,18 @@ pub(super) async fn place_on_second(
     let local = services.node();
     let key = manifests.first().ok_or(TermError::NothingToPlace)?.hash;
     while goes_on() {
-        let can_hold = |n: &NodeId| manifests.iter().all(|m| services.invited.knows(*n, m.layout()));
-        let others = services.invited.takers_for(model).into_iter().filter(|n| *n != local && can_hold(n));
-        let mut order = starling_protocol::placement::holders(key, others, usize::MAX);
+        let mut order = match services.second_holders(model, key, &manifests) {
+            Ok(order) if order.is_empty() => return Ok(vec![local]),
+            // A short outage must not cost the step.
+            Err(_) if services.groups.leadership(model).is_some_and(|view| view.get().wait.is_none()) => Vec::new(),
+            order => order?,
+        };
         // Only members of the group learn when these are superseded, and delete them.
         let members = [services.groups.voters(model), services.groups.learners(model)].concat();
         order.sort_by_key(|n| (!preferred.contains(n), !members.contains(n)));
         // One without a connection may be gone and not missed yet: it is asked last.
         let (near, far): (Vec<_>, Vec<_>) = order.into_iter().partition(|n| services.transport.is_connected(*n));
         let order = [near, far].concat();
-        if order.is_empty() {
-            // No other holder is alive: the group has one voter, or the quorum is lost and nothing will be committed.
-            return Ok(vec![local]);
-        }
         if let Some(peer) = place_on_one(&services.blobs, order, &manifests, delta.as_ref(), &refused).await {
             return Ok(vec![local, peer]);
         }

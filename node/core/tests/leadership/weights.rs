@@ -205,3 +205,34 @@ async fn the_witness_of_a_lone_server_deletes_former_weights_and_optimizer_state
     assert_eq!(held(&w, 1), [false, false, false, false, false, false, false, true]);
     assert_eq!(w.core(id(1)).groups().voters(&model()), [id(1)]);
 }
+
+/// After a cut, Raft may hear a voter before the membership protocol counts it as alive.
+#[tokio::test(start_paused = true)]
+async fn a_step_that_ends_while_a_cut_heals_has_two_holders() {
+    for cut_ms in (4000..7000).step_by(100) {
+        let w = world((1..=2).map(|n| device(n, 8 * SECOND)).collect(), 1, MaintenanceConfig::default()).await;
+        run_group(&w).await;
+        let cut = async {
+            sleep(2 * SECOND).await;
+            w.network.isolate(leader(&w).unwrap());
+            sleep(Duration::from_millis(cut_ms)).await;
+            w.network.heal_all();
+        };
+        tokio::join!(run_group(&w), cut);
+        let steps = w.as_node(id(1), w.core(id(1)).steps(&model(), PolicyVersion(2))).await.unwrap();
+        assert_eq!(steps[0].holders.len(), 2, "after a cut of {cut_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_wait_for_a_second_holder_while_the_quorum_is_away() {
+    let w = world((1..=3).map(|n| device(n, SECOND)).collect(), 1, MaintenanceConfig::default()).await;
+    let core = w.core(id(1));
+    let file = w.as_node(id(1), core.blobs().put(b"tasks".to_vec())).await.unwrap();
+    let place = async || w.as_node(id(1), core.place_on_second(&model(), file.hash, vec![file.clone()])).await;
+    w.network.isolate(id(1));
+    w.until("it is alone", 30 * SECOND, |_| core.membership().live_count() == 1).await;
+    assert!(place().await.unwrap_err().to_string().contains("1 of 3 voters are alive"));
+    w.network.heal_all();
+    assert_eq!(place().await.unwrap().len(), 2);
+}
