@@ -7,6 +7,9 @@ use starling_tests::{MODEL, Role, TestMesh, repository, until};
 use std::path::Path;
 use std::time::Duration;
 
+/// The leader announces its volunteers every two seconds.
+const ANNOUNCED_WITHIN: Duration = Duration::from_secs(3);
+
 struct Run<'a> {
     model: &'a Path,
     leader: &'a [&'a str],
@@ -42,6 +45,13 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
     };
     serving(&mesh, 0, 0).await?;
     ensure!(serving(&mesh, 1, 0).await?["engine"].to_string().contains("llama.cpp"));
+    // A stopped worker loads no new weights, so it gets a completion only if the client knows of its trial from the start.
+    until("the volunteer is on trial", limit, async || {
+        let model = mesh[0].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
+        model["volunteers"].get(0).map(drop).ok_or_else(|| model.to_string())
+    })
+    .await?;
+    tokio::time::sleep(ANNOUNCED_WITHIN).await;
     let is_worker = |pid: &i32| {
         std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains("run-llama-cpp"))
     };
