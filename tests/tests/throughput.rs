@@ -15,10 +15,11 @@ async fn run(mesh: TestMesh, job: &Job, settings: &str, agent: &str) -> anyhow::
     let mut mesh = mesh.with_arguments(&["--agent-env", &helpers, "--agent-env", &format!("LOG={}", log.display())]);
     std::fs::write(&file, format!("{settings}\n{}", job.toml()))?;
     mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
+    // While servers measure their devices on the same cores, some stall for seconds, and episodes rightly leave those.
     for server in mesh.nodes() {
-        until("each server serves the model", LIMIT, async || {
+        until("each server serves the model and has measured its device", LIMIT, async || {
             let status = server.admin("/status").await.map_err(|e| format!("{e:#}"))?;
-            status["serving"].get(0).map(drop).ok_or_else(|| status["doing"].to_string())
+            status["serving"][0]["fitness"].get("trains").map(drop).ok_or_else(|| status["serving"].to_string())
         })
         .await?;
     }
