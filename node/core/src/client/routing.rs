@@ -73,7 +73,8 @@ pub(super) struct Demand {
     pub(super) oldest: PolicyVersion,
     /// The model's version.
     pub(super) newest: PolicyVersion,
-    pub(super) prompt_len: usize,
+    /// The tokens that another server would have to compute again.
+    pub(super) cached_len: usize,
     pub(super) max_tokens: u32,
 }
 
@@ -117,6 +118,11 @@ impl Servers {
         }
     }
 
+    /// The seconds that leaving a KV cache for `server` must save.
+    fn move_cost_s(&self, server: NodeId, demand: Demand) -> f64 {
+        NOISE_S + self.prefill_time(server, demand.cached_len).unwrap_or_default().as_secs_f64()
+    }
+
     /// The best server for a completion whose prefix `home` has computed.
     pub(super) fn choose(&self, candidates: &[Candidate], demand: Demand, home: Option<NodeId>) -> Option<NodeId> {
         let mut rated: Vec<Rated> = candidates.iter().map(|candidate| self.rate(candidate, demand)).collect();
@@ -124,8 +130,8 @@ impl Servers {
         rated.retain(|it| it.flaws == least);
         let is_good_enough = |time: f64| {
             rated.iter().filter_map(|it| Some((it.server, it.per_token?))).all(|(server, other)| {
-                let prefill_s = self.prefill_time(server, demand.prompt_len).unwrap_or_default().as_secs_f64();
-                time <= AFFINITY * other || (time - other) * f64::from(demand.max_tokens) < NOISE_S + prefill_s
+                time <= AFFINITY * other
+                    || (time - other) * f64::from(demand.max_tokens) < self.move_cost_s(server, demand)
             })
         };
         if rated.iter().any(|it| Some(it.server) == home && it.per_token.is_none_or(is_good_enough)) {
@@ -167,16 +173,20 @@ impl Servers {
         let rated = candidates.iter().map(|candidate| self.rate(candidate, demand));
         // One failure may have been a stall, and must not tie the completion to a slow server.
         let ready: Vec<Rated> = rated.filter(|it| matches!(it.flaws, (..=1, false)) && it.is_ready).collect();
-        let pays = |(server, time): &(NodeId, f64)| {
-            MOVE_GAIN * time < present && (present - time) * tokens as f64 > self.stats(*server).pace.first_frame_s()
+        let saved_s = |time: f64| (present - time) * tokens as f64;
+        let repays_prefill =
+            |server: NodeId, time: f64| from.is_held || saved_s(time) > self.move_cost_s(server, demand);
+        let pays = |&(server, time): &(NodeId, f64)| {
+            MOVE_GAIN * time < present
+                && saved_s(time) > self.stats(server).pace.first_frame_s()
+                && repays_prefill(server, time)
         };
         let remembered = |it: &Rated| self.stats(it.server).before_hold.filter(|_| it.open < PROBES);
         let measured = ready.iter().filter_map(|it| Some((it.server, it.per_token.or_else(|| remembered(it))?)));
         let best = measured.filter(pays).min_by(|a, b| a.1.total_cmp(&b.1)).map(|(server, _)| server);
         // A crowded server gives a stream to an idle one, which is measured by that.
-        let idle =
-            || ready.iter().find(|it| it.is_unknown && it.open == 0 && (from.is_held || speed.open > 2 * PROBES));
-        idle().filter(|_| may_probe).map(|it| it.server).or(best)
+        let idle = ready.iter().find(|it| it.is_unknown && it.open == 0 && repays_prefill(it.server, 0.0));
+        idle.filter(|_| may_probe && (from.is_held || speed.open > 2 * PROBES)).map(|it| it.server).or(best)
     }
 
     /// Whether `server` is far slower than the fastest one, if each had a single stream.
@@ -278,7 +288,7 @@ mod tests {
     use super::*;
 
     const DEMAND: Demand =
-        Demand { oldest: PolicyVersion(0), newest: PolicyVersion(0), prompt_len: 100, max_tokens: 1000 };
+        Demand { oldest: PolicyVersion(0), newest: PolicyVersion(0), cached_len: 100, max_tokens: 1000 };
 
     /// Servers 0, 1 and 2, which have sent 100, 80 and 10 tokens in a second.
     async fn measured() -> (Servers, [Candidate; 3]) {
@@ -311,8 +321,23 @@ mod tests {
         all.iter().for_each(|it| servers.note_prefill(it.server, Duration::from_secs(1), 1000));
         // The fastest server would save about 8 s.
         let choose =
-            |prompt_len| servers.choose(&all, Demand { prompt_len, max_tokens: 100, ..DEMAND }, Some(all[2].server));
+            |cached_len| servers.choose(&all, Demand { cached_len, max_tokens: 100, ..DEMAND }, Some(all[2].server));
         assert_eq!([5_000, 10_000].map(choose), [Some(all[0].server), Some(all[2].server)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_running_completion_moves_only_if_its_remaining_tokens_repay_the_prefill() {
+        let (servers, [fast, _, slow]) = measured().await;
+        let idle = Candidate { server: NodeId([3; 32]), ..fast };
+        // With six streams, a token takes about 0.17 s.
+        let crowd = [slow.server; 6].map(|server| servers.count(server));
+        for to in [fast, idle] {
+            servers.note_prefill(to.server, Duration::from_secs(1), 1000);
+            let moves = |(cached_len, tokens)| {
+                servers.faster_than(&crowd[0], &[to], Demand { cached_len, ..DEMAND }, tokens, true).is_some()
+            };
+            assert_eq!([(100, 2), (100, 32), (10_000, 32), (10_000, 100)].map(moves), [false, true, false, true]);
+        }
     }
 
     #[tokio::test(start_paused = true)]

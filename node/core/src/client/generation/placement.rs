@@ -85,7 +85,7 @@ impl Generation {
         Demand {
             oldest: self.request.oldest_version,
             newest: self.inner.newest_version(&self.request),
-            prompt_len: self.request.prompt.len(),
+            cached_len: self.request.prompt.len() + self.tokens.len(),
             max_tokens: self.request.max_tokens,
         }
     }
@@ -142,9 +142,10 @@ impl Generation {
         }
         self.review_at = now + REVIEW_MIN.max((now - attempt.opened_at) / 4);
         let (from, len, permitted) = (attempt.server, self.tokens.len(), self.inner.candidates(&self.request));
-        let mut options = self.options(&permitted, &[from]);
+        let (mut options, mut demand) = (self.options(&permitted, &[from]), self.demand());
         if attempt.is_prefilling {
-            let context_len = self.request.prompt.len() + len;
+            // An unfinished prefill is weighed here instead of against the remaining tokens.
+            let context_len = std::mem::take(&mut demand.cached_len);
             options.retain(|it| {
                 self.servers
                     .prefill_time(it.server, context_len)
@@ -152,7 +153,7 @@ impl Generation {
             });
         }
         let expected = len.max(EXPECTED_TOKENS_MIN).min(self.request.max_tokens as usize - len);
-        let Some(to) = self.servers.faster_than(&attempt.stream, &options, self.demand(), expected, moves < 2) else {
+        let Some(to) = self.servers.faster_than(&attempt.stream, &options, demand, expected, moves < 2) else {
             return;
         };
         tracing::debug!(from = %from.short(), to = %to.short(), tokens = len, "a completion moves to a faster server");
