@@ -96,10 +96,14 @@ fn which_of(models: &[ModelName]) -> String {
 async fn spread(core: &NodeCore, model: &ModelName, bundle: &Bundle) -> Result<(), AdminError> {
     let others: Vec<_> = core.models().sources_of(model).into_iter().filter(|n| *n != core.node()).collect();
     let archive = || vec![bundle.archive.clone()];
+    if others.is_empty() {
+        // The other servers may only seem to be gone.
+        return core.place_on_second(model, bundle.archive.hash, archive()).await.map(drop).map_err(AdminError::failed);
+    }
     let placed = join_all(others.iter().copied().map(|peer| core.blobs().place(peer, archive(), None))).await;
     let refused: Vec<String> =
         others.iter().zip(&placed).filter_map(|(n, r)| Some(format!("{}: {}", n.short(), r.as_ref().err()?))).collect();
-    if refused.len() == others.len() && !others.is_empty() {
+    if refused.len() == others.len() {
         return Err(AdminError::failed(format!("no server of {model} takes the agent: {}", refused.join("; "))));
     }
     Ok(())
