@@ -31,6 +31,7 @@ pub struct Noise {
     pub key: u32,
 }
 
+// The loop over the logits is inlined so that the engines compile it, which are optimized more than this crate.
 impl Noise {
     /// The noise at `position`, counted from the completion's first token.
     #[must_use]
@@ -41,10 +42,12 @@ impl Noise {
 
     /// The noise of one token: standard Gumbel, from −2.8 to 22.9.
     #[must_use]
+    #[inline]
     pub fn of(self, token: u32) -> f32 {
         gumbel(self.hash(token))
     }
 
+    #[inline]
     fn hash(self, token: u32) -> u32 {
         let x = token.wrapping_mul(0x9e37_79b1) ^ self.key;
         let x = (x ^ (x >> 16)).wrapping_mul(0x85eb_ca6b);
@@ -54,6 +57,7 @@ impl Noise {
 
     /// The drawn token and its score. `scale` is one over the temperature; a logit of minus infinity is never drawn.
     #[must_use]
+    #[inline]
     pub fn draw(self, logits: &[f32], scale: f32) -> (u32, f32) {
         let mut best = (0, f32::NEG_INFINITY);
         for (first, block) in (0u32..).step_by(BLOCK).zip(logits.chunks(BLOCK)) {
@@ -75,6 +79,7 @@ impl Noise {
     /// By how many nats `token` loses the draw; 0 if it is the drawn one. Its mean over the tokens that another
     /// distribution draws with this noise is that distribution's KL divergence from this one.
     #[must_use]
+    #[inline]
     pub fn margin(self, logits: &[f32], scale: f32, token: u32) -> f32 {
         self.draw(logits, scale).1 - (logits[token as usize] * scale + self.of(token))
     }
@@ -87,6 +92,7 @@ fn splitmix64(x: u64) -> u64 {
 }
 
 /// Small hashes give the large noise by which rare tokens win, as f32 is finest near zero.
+#[inline]
 fn gumbel(hash: u32) -> f32 {
     let uniform = ((hash as f32 + 0.5) / 4_294_967_296.0).min(1.0 - f32::EPSILON / 2.0);
     -(-(-uniform).ln_1p()).ln()

@@ -1,124 +1,80 @@
-//! The leader's ledger of one job: leases of episodes, rollouts that came in, and the batch of the next step.
+//! The leader's ledger of one job: the leases of episodes, the rollouts that came in, and the batch of the next step.
 //!
-//! Sans-IO. The optimizer leader owns one per term and feeds it claims, verified rollouts, aborts and time; it answers
-//! with assignments, batches and finished evaluations. It is rebuilt at the start of a term from [`JobState`] and the
-//! unconsumed rollouts of the stores, so it needs no storage of its own.
+//! The ledger does no input or output. The leader owns one for each term and feeds it claims, verified rollouts, aborts
+//! and the time. It answers with assignments, batches and finished evaluations. It is rebuilt at the start of a term
+//! from [`JobState`] and the unconsumed rollouts of the stores, so it needs no storage of its own.
 //!
-//! Admission (AReaL, arXiv:2505.24298 §4.1, with `accepted := consumed` after a restart): episodes accepted but not yet
-//! consumed plus episodes running stay at or under `(η + 1)·B`, B the episodes of a step and η the job's
-//! `staleness_max`. Each step waits for its own groups (`schedule`), so a rollout is at most η versions old when it
-//! trains. The ledger uses no more of this quota than pays (`pipeline`).
-//! Clients hold small blocks of it ahead (`blocks`). Dynamic sampling adds
-//! room for the replacement of groups without a gradient: [`Ledger::quota`]. Where callers bring the tasks, the
-//! rollouts of one task form a group whenever they come (`callers`).
+//! Its state is divided among the types in `state`. The other modules hold the rules that span several of those types,
+//! here in the order of an episode's life:
+//!
+//! | module | what it decides |
+//! |---|---|
+//! | `quota` | how many episodes may be open at once |
+//! | `claims`, `blocks`, `whole_groups`, `untrusted` | which episodes a client gets |
+//! | `adoption` | which leases of a former leader go on |
+//! | `second_runs` | which late episodes run a second time |
+//! | `endings` | what follows when a lease ends without a rollout |
+//! | `admission`, `judging` | whether a rollout counts, and with what reward |
+//! | `schedule`, `batch` | which groups a step waits for and trains |
+//! | `evaluations`, `callers`, `transcripts` | the same for evaluations, callers' tasks and supervised jobs |
 
 mod admission;
 mod adoption;
 mod batch;
 mod blocks;
 mod callers;
-mod evaluation;
-mod failures;
+mod claims;
+mod endings;
+mod evaluations;
 mod gist;
-mod groups;
 mod judging;
-mod leases;
-mod order;
-mod pipeline;
+mod quota;
 mod schedule;
-mod sets;
-mod stragglers;
-mod strangers;
-mod table;
+mod second_runs;
+mod state;
 mod transcripts;
+mod untrusted;
 mod whole_groups;
 
 pub use admission::{Admission, ModelLimits, Surplus};
 pub use batch::{RolloutGroup, TrainingBatch};
-pub use callers::CLIENT_ACTIVE_METRIC;
-pub use failures::{CANNOT_BE_RUN, ENVIRONMENT_UNAVAILABLE, FailedEpisode, FailingShare, Failures};
+pub use claims::{CLAIM_MAX, ClaimReply};
 pub use gist::{STDERR_FOLLOWS, gist};
 pub use judging::{JudgedPlace, Unjudged};
-pub use order::continuing;
-pub use pipeline::Bottleneck;
 pub use schedule::Straggler;
+pub use state::agreement::CLIENT_ACTIVE_METRIC;
+pub use state::evaluation::EvaluationProgress;
+pub use state::failures::{CANNOT_BE_RUN, ENVIRONMENT_UNAVAILABLE, FailedEpisode, FailingShare, Failures};
+pub use state::groups::AcceptedRollout;
+pub use state::order::continuing;
+pub use state::pipeline::Bottleneck;
+pub use state::tasks::{LoadedTasks, TaskPlace};
 
 use crate::control::JobState;
-use crate::ids::{EpisodeId, GroupId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
-use crate::judge::Scores;
+use crate::ids::{ModelName, PolicyVersion, Term};
 use crate::lineage::Lineage;
 use crate::manifest::Manifest;
-use crate::mix::{ParkedTask, SetProgress, untrained};
-use crate::rollout::{Rollout, VerifiedRollout};
-use crate::task::{TASK_LINE_INLINE_BYTES_MAX, TaskIndex, TaskLine, TaskOrder};
+use crate::mix::untrained;
+use crate::task::TaskLine;
 use crate::time::Timestamp;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
-use adoption::Adoption;
-use blocks::Block;
-use callers::Callers;
-use evaluation::Evaluation;
-use failures::Outcomes;
-use groups::{GroupIndex, GroupRules, OpenGroup};
-use leases::{Lease, LeaseIndex};
-use order::{Places, order_seed};
-use pipeline::Pipeline;
-use stragglers::Pace;
-use strangers::{Allowances, Merits};
-use table::Table;
-
-/// Most episodes in one answer to a claim.
-pub const CLAIM_MAX: usize = 256;
-/// Bytes of tasks after which a claim's answer has no more episodes; as many may come with a block. An answer that is
-/// longer than [`CALL_LEN_BYTES_MAX`](crate::wire::CALL_LEN_BYTES_MAX) would never arrive, and its leases would hold
-/// places for nothing.
-const CLAIM_TASKS_LEN_BYTES_MAX: usize = 1 << 20;
-/// Most evaluation episodes that run at once.
-const EVAL_RUNNING_MAX: usize = 512;
-
-/// Dynamic sampling replaces groups without a gradient by up to so many steps' worth of episodes, then the step goes on
-/// with what it has; verl's recipe for DAPO gives up after 10 tries.
-const REPLACED_STEPS_MAX: u64 = 4;
-
-/// The indexes of one task set of a job.
-#[derive(Clone, Debug)]
-pub struct LoadedTasks {
-    /// Training tasks, in the order of the set's file.
-    pub train: Arc<TaskIndex>,
-    /// Held-out tasks; empty when the job has none.
-    pub heldout: Arc<TaskIndex>,
-}
-
-/// The place of a task among a job's sets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TaskPlace {
-    /// Number of the set in the job.
-    pub set: usize,
-    /// Whether the task is a held-out one.
-    pub is_heldout: bool,
-    /// Number of the task in its file.
-    pub index: u32,
-}
-
-/// A rollout that the ledger admitted.
-#[derive(Clone, Debug, PartialEq)]
-pub struct AcceptedRollout {
-    /// The hash of the rollout's envelope.
-    pub id: RolloutId,
-    /// The record of the episode; its reward is replaced by the one that trains, once judges were heard.
-    pub rollout: Rollout,
-    /// The judges' scores, in the job's order; empty without judges, or before they were heard.
-    pub scores: Scores,
-    /// Oldest version that sampled a trained token; the assigning version when no token trains.
-    pub oldest_version: PolicyVersion,
-}
-
-impl AcceptedRollout {
-    fn new(v: VerifiedRollout, oldest_version: PolicyVersion) -> Self {
-        Self { id: v.id, rollout: v.rollout, scores: Scores::new(), oldest_version }
-    }
-}
+use state::adoption::Adoption;
+use state::agreement::Agreement;
+use state::clients::Clients;
+use state::evaluation::Evaluation;
+use state::failures::EpisodeOutcomes;
+use state::groups::Groups;
+use state::history::RecentRollouts;
+use state::ids::IdSource;
+use state::leases::Leases;
+use state::mix::SetMix;
+use state::order::SetOrder;
+use state::pipeline::Pipeline;
+use state::stragglers::Stragglers;
+use state::tasks::TaskSets;
+use state::untrusted::UntrustedClients;
 
 /// Counters since the start of the term, for status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -133,7 +89,7 @@ pub struct LedgerCounts {
     pub invalid: u64,
     /// Episodes that were late, and were leased once more beside their first run.
     pub hedged: u64,
-    /// Episodes aborted by their holder.
+    /// Episodes aborted by their client.
     pub aborted: u64,
     /// Leases of a former leader that were taken over.
     pub adopted: u64,
@@ -152,62 +108,45 @@ pub struct LedgerCounts {
 /// The ledger of one job in one term.
 #[derive(Debug)]
 pub struct Ledger {
+    // The job and its model.
     job: JobState,
-    term: Term,
+    /// [`JobState::stops_early`], which is costly and changes only with an evaluation.
+    stops_early: bool,
+    /// The newest committed version.
     version: PolicyVersion,
     lineage: Lineage,
     limits: ModelLimits,
-    tasks: Vec<LoadedTasks>,
-    orders: Vec<Places>,
-    /// The longest training task that travels in its assignment, in bytes.
-    longest_task: usize,
-    has_long_tasks: bool,
-    sets: Vec<SetProgress>,
-    /// The sets' progress once the batch that is being trained is committed.
-    sets_after: Vec<SetProgress>,
-    /// Number of tasks of each set that were parked since a group of it last became whole.
-    hopeless: Vec<u32>,
-    parked: VecDeque<ParkedTask>,
-    /// Groups of this term with a lower number were opened by an earlier start of the same leader.
-    first_seq: u64,
-    group_seq: u64,
-    episode_seq: u64,
-    groups: Table<GroupId, OpenGroup, GroupIndex>,
-    leases: Table<EpisodeId, Lease, LeaseIndex>,
-    /// Episodes that needed a second run at the last look, with their holders, the longest-running first.
-    stragglers: VecDeque<(NodeId, EpisodeId)>,
-    training: Vec<GroupId>,
-    /// The time of the last commit or evaluation, or the first time that this ledger was given.
-    idle_since: Option<Timestamp>,
-    /// Groups beyond the usual quota, which take the places of overdue ones.
-    spare_groups: u64,
-    pipeline: Pipeline,
-    /// Rollouts that the newest steps of this term consumed, each with the job's steps before its own.
-    consumed: BTreeMap<RolloutId, u64>,
-    /// Episodes whose rollouts filled places of groups during those steps, each with the job's steps by then.
-    ended: BTreeMap<EpisodeId, (RolloutId, u64)>,
-    evaluation: Option<Evaluation>,
-    /// Groups and episodes that judges must see before they count, oldest first.
-    unjudged: VecDeque<Unjudged>,
-    adoption: Adoption,
-    callers: Callers,
-    merits: Merits,
-    allowances: Allowances,
+    /// Models of the job's roles that no longer learn from its episodes, because their own jobs are done.
+    finished_partners: BTreeSet<ModelName>,
     /// The latest time that this ledger was given; it never goes back.
     now: Timestamp,
-    /// Usual length of the episodes of each task set.
-    paces: Vec<Pace>,
-    /// Episodes that each client leased ahead; clients without a block have no entry.
-    blocks: BTreeMap<NodeId, Block>,
-    /// Clients whose last claim was held back for want of places, with the time of that claim.
-    hungry: BTreeMap<NodeId, Timestamp>,
-    /// Models that take part in the job's episodes and learn no more from them, as their own jobs are done.
-    answering: BTreeSet<ModelName>,
-    /// Results of the newest episodes, to tell when agents fail.
-    outcomes: Outcomes,
+
+    // Which task comes next.
+    tasks: TaskSets,
+    mix: SetMix,
+    /// One for each task set.
+    orders: Vec<SetOrder>,
+
+    // What is running, and what has come in.
+    ids: IdSource,
+    leases: Leases,
+    groups: Groups,
+    evaluation: Option<Evaluation>,
+    /// Groups and episodes that judges must score before they count, oldest first.
+    unjudged: VecDeque<Unjudged>,
+    recent_rollouts: RecentRollouts,
+    adoption: Adoption,
+
+    // Who runs the episodes.
+    clients: Clients,
+    untrusted: UntrustedClients,
+    agreement: Agreement,
+
+    // What was measured.
+    stragglers: Stragglers,
+    pipeline: Pipeline,
+    outcomes: EpisodeOutcomes,
     counts: LedgerCounts,
-    /// [`JobState::stops_early`], which changes only with an evaluation.
-    stops_early: bool,
 }
 
 impl Ledger {
@@ -218,70 +157,51 @@ impl Ledger {
     #[must_use]
     pub fn new(job: JobState, term: Term, version: PolicyVersion, tasks: Vec<LoadedTasks>) -> Self {
         assert_eq!(tasks.len(), job.spec.tasks.len(), "one loaded set per task set of the job");
-        assert!(tasks.iter().all(|t| !t.train.is_empty()), "no training set is empty");
-        let mut untrained = untrained(&job.sets, tasks.len()).map(VecDeque::from);
-        let mut sets = job.sets.clone();
-        sets.resize(tasks.len(), SetProgress::default());
-        let lens = tasks.iter().flat_map(|t| t.train.line_lens());
-        let mut ledger = Self {
+        assert!(tasks.iter().all(|set| !set.train.is_empty()), "no training set is empty");
+        let mix = SetMix::new(&job);
+        let untrained = untrained(&job.sets, tasks.len());
+        let order = |(set, loaded): (usize, &LoadedTasks)| {
+            let untrained = untrained.as_ref().map(|of_sets| of_sets.get(set).cloned().unwrap_or_default());
+            SetOrder::new(&job, set, loaded.train.len(), untrained, quota::open_positions_max(&job, &mix, set))
+        };
+        let orders = tasks.iter().enumerate().map(order).collect();
+        let tasks = TaskSets::new(&job.spec, tasks);
+        let lease_ttl = Duration::from_millis(job.spec.lease_ttl_ms);
+        Self {
             stops_early: job.stops_early(),
-            groups: Table::new(GroupIndex::new(&job.spec)),
-            job,
-            term,
             version,
             lineage: Lineage::default(),
             limits: ModelLimits::default(),
-            longest_task: lens.filter(|len| *len <= TASK_LINE_INLINE_BYTES_MAX).max().unwrap_or(0),
-            has_long_tasks: tasks.iter().any(|t| t.train.has_long_lines() || t.heldout.has_long_lines()),
-            tasks,
-            orders: Vec::new(),
-            sets_after: sets.clone(),
-            hopeless: vec![0; sets.len()],
+            finished_partners: BTreeSet::new(),
             now: Timestamp::default(),
-            paces: vec![Pace::default(); sets.len()],
-            parked: VecDeque::new(),
-            sets,
-            first_seq: 0,
-            group_seq: 0,
-            episode_seq: 0,
-            leases: Table::new(LeaseIndex::default()),
-            stragglers: VecDeque::new(),
-            training: Vec::new(),
-            idle_since: None,
-            spare_groups: 0,
-            pipeline: Pipeline::default(),
-            consumed: BTreeMap::new(),
-            ended: BTreeMap::new(),
-            evaluation: None,
+            mix,
+            orders,
+            ids: IdSource::new(term, 0),
+            leases: Leases::new(lease_ttl),
+            groups: Groups::new(&job.spec),
+            evaluation: Evaluation::plan(&job, &tasks),
             unjudged: VecDeque::new(),
-            adoption: Adoption::default(),
-            callers: Callers::default(),
-            merits: Merits::default(),
-            allowances: Allowances::default(),
-            blocks: BTreeMap::new(),
-            hungry: BTreeMap::new(),
-            answering: BTreeSet::new(),
-            outcomes: Outcomes::default(),
+            recent_rollouts: RecentRollouts::default(),
+            adoption: Adoption::new(lease_ttl),
+            clients: Clients::new(lease_ttl),
+            untrusted: UntrustedClients::default(),
+            agreement: Agreement::default(),
+            stragglers: Stragglers::new(&job.spec),
+            pipeline: Pipeline::default(),
+            outcomes: EpisodeOutcomes::default(),
             counts: LedgerCounts::default(),
-        };
-        let order = |(i, tasks): (usize, &LoadedTasks)| {
-            let order = TaskOrder::new(order_seed(&ledger.job.spec, i), tasks.train.len());
-            let untrained = untrained.as_mut().map(|of_sets| of_sets.pop_front().unwrap_or_default());
-            let difficulties = ledger.job.difficulties.get(i).cloned().unwrap_or_default();
-            Places::new(order, difficulties, ledger.sets[i].opened, untrained, ledger.most_open(i))
-        };
-        ledger.orders = ledger.tasks.iter().enumerate().map(order).collect();
-        ledger.plan_evaluation();
-        ledger
+            tasks,
+            job,
+        }
     }
 
-    /// Counts groups and episodes from `first` on. A leader may start over within its term (its quorum was silent for a
-    /// while, its process was restarted). With the same numbers it would draw the same ids, and two nodes could run one
-    /// episode (I9), so every start takes a higher number than the one before could reach. Groups of its former starts
-    /// are adopted like those of former terms.
+    /// Numbers groups and episodes from `first` on. A leader may start over within its term, for example after a
+    /// restart of its process. With the same numbers it would draw the same ids, and two nodes could run one episode
+    /// (I9), so every start takes a higher number than the one before could reach. Groups of its former starts are
+    /// adopted like those of former terms.
     #[must_use]
     pub fn counting_from(mut self, first: u64) -> Self {
-        (self.first_seq, self.group_seq, self.episode_seq) = (first, first, first);
+        self.ids = IdSource::new(self.ids.term(), first);
         self
     }
 
@@ -299,118 +219,128 @@ impl Ledger {
         self
     }
 
+    /// Advances the ledger's clock.
+    pub fn set_time(&mut self, now: Timestamp) {
+        if !self.adoption.has_begun() {
+            self.adoption.begin(now);
+            self.stragglers.note_trainer_started(now);
+        }
+        self.now = self.now.max(now);
+        self.pipeline.count_time(self.now, self.trainer_activity());
+    }
+
+    /// Does everything that has to read every lease or client, so that no claim has to. The leader calls it once a
+    /// second, and at [`Ledger::poll_timeout`].
+    pub fn handle_timeout(&mut self, now: Timestamp) {
+        self.expire_leases(now);
+        self.clients.forget_silent(now);
+        self.untrusted.forget_ended_leases(now);
+        self.find_stragglers(now);
+    }
+
+    /// The time at which the next lease expires; `None` without leases.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Timestamp> {
+        self.leases.next_expiry().map(|(expires, _)| expires)
+    }
+
+    /// Sets the models of the job's roles whose own jobs are done. From now on they serve its episodes without learning.
+    pub fn set_finished_partners(&mut self, models: BTreeSet<ModelName>) {
+        self.finished_partners = models;
+    }
+
+    /// See [`Ledger::set_finished_partners`].
+    #[must_use]
+    pub fn finished_partners(&self) -> &BTreeSet<ModelName> {
+        &self.finished_partners
+    }
+
     /// The limits of the model.
     #[must_use]
     pub fn limits(&self) -> ModelLimits {
         self.limits
     }
 
-    /// Whether the leader that opened the group is gone: another node, this one before it started over, or the leader
-    /// of a branch that this one won against.
-    fn is_adopted(&self, id: &GroupId) -> bool {
-        id.term.mark() != self.term.mark() || *id < GroupId { term: self.term, seq: self.first_seq }
-    }
-
-    /// Sets the models of the job's roles that answer from now on without learning.
-    pub fn set_answering(&mut self, models: BTreeSet<ModelName>) {
-        self.answering = models;
-    }
-    /// Models of the job's roles that answer without learning, as their own jobs are done.
-    #[must_use]
-    pub fn answering(&self) -> &BTreeSet<ModelName> {
-        &self.answering
-    }
     /// The job with its progress, as this ledger counts it.
     #[must_use]
     pub fn job(&self) -> &JobState {
         &self.job
     }
-    /// The file that has a task, and the place of its line there.
+
+    /// The file that has a task, and where the task's line lies in it.
     #[must_use]
     pub fn task_line(&self, task: TaskPlace) -> Option<(&Manifest, TaskLine)> {
-        let (set, loaded) = (self.job.spec.tasks.get(task.set)?, self.tasks.get(task.set)?);
-        let (file, index) =
-            if task.is_heldout { (set.heldout.as_ref()?, &loaded.heldout) } else { (&set.train, &loaded.train) };
-        Some((file, index.get(task.index)?.line))
+        let set = self.job.spec.tasks.get(task.set)?;
+        let file = if task.is_heldout { set.heldout.as_ref()? } else { &set.train };
+        Some((file, self.tasks.line(task)?))
     }
+
     /// Whether a task of the job is too long for an assignment.
     #[must_use]
     pub fn has_long_tasks(&self) -> bool {
-        self.has_long_tasks
+        self.tasks.has_long_tasks()
     }
+
     /// The newest committed version, which the next step trains.
     #[must_use]
     pub fn version(&self) -> PolicyVersion {
         self.version
     }
+
     /// The version that the next step makes.
     #[must_use]
     pub fn next_version(&self) -> PolicyVersion {
         self.lineage.next(self.version)
     }
+
     /// Counters since the start of the term; the next leader begins at 0.
     #[must_use]
     pub fn counts(&self) -> &LedgerCounts {
         &self.counts
     }
-    /// Episodes leased now; a late one with a second run counts twice.
+
+    /// The number of episodes that are leased now. A late episode with a second run counts twice.
     #[must_use]
     pub fn running(&self) -> u64 {
         self.leases.len() as u64
     }
-    /// Accepted rollouts that no step consumed yet.
+
+    /// The number of accepted rollouts that no step has consumed yet.
     #[must_use]
     pub fn accepted(&self) -> u64 {
-        self.groups.index().accepted
+        self.groups.rollouts()
     }
-    /// Whole groups that could train now.
+
+    /// The number of groups that have all their rollouts.
     #[must_use]
     pub fn whole_groups(&self) -> u64 {
-        self.groups.values().filter(|g| self.rules().is_whole(g)).count() as u64
+        self.groups.values().filter(|group| self.groups.rules().is_whole(group)).count() as u64
     }
-    /// Groups that a leader of an earlier term opened; they are completed on top of the quota, or a full quota of
-    /// broken groups would wait for ever.
+
+    /// The number of open groups that a former leader opened. They are completed on top of the quota, because a quota
+    /// full of incomplete groups would wait for ever.
     #[must_use]
     pub fn adopted_groups(&self) -> u64 {
-        self.groups.index().adopted
+        self.groups.adopted()
     }
-    /// The number of leases and groups that were read so far, a measure of work that needs no clock.
+
+    /// The number of leases and groups that were read so far, which measures work without a clock.
     #[must_use]
     pub fn rows_read(&self) -> u64 {
-        self.leases.reads() + self.groups.reads()
+        self.leases.rows_read() + self.groups.rows_read()
     }
+
     /// Whether all steps and evaluations of the job are done, or it stops early.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.evaluation.is_none() && (self.job.steps >= self.job.spec.steps || self.stops_early)
-    }
-    /// Most episodes accepted and running at once: `(η + 1)·B`, and under dynamic sampling as many more as replace
-    /// whole groups without a gradient, up to `4·B`. Callers' tasks have those `4·B` always, for groups that may not
-    /// become whole; where clients decide when a step begins, it is 4096 at least.
-    #[must_use]
-    pub fn quota(&self) -> u64 {
-        self.quota_at(self.job.spec.staleness_max)
+        self.evaluation.is_none() && (self.has_trained_all_steps() || self.stops_early)
     }
 
-    /// The part of the quota that is used now.
-    fn open_max(&self) -> u64 {
-        self.quota_at(self.depth())
-    }
-
-    fn quota_at(&self, depth: u32) -> u64 {
-        if self.job.spec.has_callers_tasks() {
-            return self.callers_quota();
-        }
-        let step = self.job.spec.episodes_per_step();
-        let spare = self.spare_groups * u64::from(self.job.spec.group_size);
-        (u64::from(depth) + 1) * step + self.groups.index().replaced.min(REPLACED_STEPS_MAX * step).max(spare)
+    fn has_trained_all_steps(&self) -> bool {
+        self.job.steps >= self.job.spec.steps
     }
 
     fn group_size(&self) -> usize {
         self.job.spec.group_size as usize
-    }
-
-    fn rules(&self) -> &GroupRules {
-        &self.groups.index().rules
     }
 }

@@ -16,11 +16,11 @@
 pub mod advantage;
 pub mod alarm;
 pub mod algorithm;
-pub mod answer;
 pub mod assignment;
 mod best;
 pub mod codec;
 pub mod collection;
+pub mod completion;
 pub mod consumed;
 pub mod control;
 pub mod credit;

@@ -5,7 +5,7 @@ use starling_protocol::assignment::{Assignment, HeldLease, Purpose};
 use starling_protocol::collection::CALLERS_SET;
 use starling_protocol::control::JobState;
 use starling_protocol::job::{CollectionRule, JobSpec};
-use starling_protocol::ledger::{Admission, CLIENT_ACTIVE_METRIC, Ledger, Surplus, TrainingBatch};
+use starling_protocol::ledger::{Admission, CLIENT_ACTIVE_METRIC, ClaimReply, Ledger, Surplus, TrainingBatch};
 use starling_protocol::rollout::{Rollout, Timeline, VerifiedRollout};
 use starling_protocol::signed::{Domain, Signature};
 use starling_protocol::wire::WaitReason;
@@ -31,7 +31,7 @@ fn ledger(collection: CollectionRule) -> Ledger {
 }
 
 fn claim(l: &mut Ledger) -> Assignment {
-    l.handle_claim(Timestamp(0), NODE, 1, 0, &[]).0.pop().expect("there is room")
+    l.handle_claim(Timestamp(0), NODE, 1, 0, &[]).assignments.pop().expect("there is room")
 }
 
 fn rollout(a: &Assignment, client: &str, task: &str, reward: f32) -> VerifiedRollout {
@@ -173,13 +173,13 @@ fn all_clients_with_episodes_in_the_step_agree_but_for_those_without_a_say_or_a_
 fn tasks_that_never_become_whole_train_as_they_are_once_they_take_all_the_room() {
     let mut l = ledger(CollectionRule::Groups);
     let mut n = 0;
-    while l.handle_claim(Timestamp(0), NODE, 0, 0, &[]).2.is_none() && l.accepted() < l.quota() {
+    while l.handle_claim(Timestamp(0), NODE, 0, 0, &[]).wait.is_none() && l.accepted() < l.quota() {
         assert!(l.take_batch().is_none(), "{n} tasks of one episode");
         run(&mut l, "x", &format!("t{n}"), 1.0);
         n += 1;
     }
     assert_eq!(n, 24, "(η + 1 + 4)·B");
-    let (none, _, wait) = l.handle_claim(Timestamp(0), NODE, 1, 0, &[]);
+    let ClaimReply { assignments: none, wait, .. } = l.handle_claim(Timestamp(0), NODE, 1, 0, &[]);
     assert_eq!((none.len(), wait), (0, Some(WaitReason::QuotaFull { have: 24, max: 24 })));
     assert_eq!(l.take_batch().unwrap().groups.len(), 24);
 }
@@ -188,12 +188,12 @@ fn tasks_that_never_become_whole_train_as_they_are_once_they_take_all_the_room()
 #[test]
 fn whole_tasks_and_running_episodes_stay_within_the_staleness_bound() {
     let mut l = ledger(CollectionRule::Groups);
-    let given = l.handle_claim(Timestamp(0), NODE, 100, 0, &[]).0;
+    let given = l.handle_claim(Timestamp(0), NODE, 100, 0, &[]).assignments;
     assert_eq!(given.len(), 8, "(η + 1)·B");
     for (i, a) in given.iter().enumerate() {
         l.handle_rollout(rollout(a, "x", &format!("t{}", i / 2), 1.0));
     }
-    assert!(l.handle_claim(Timestamp(0), NODE, 1, 0, &[]).0.is_empty());
+    assert!(l.handle_claim(Timestamp(0), NODE, 1, 0, &[]).assignments.is_empty());
     for version in 1..=2 {
         let batch = l.take_batch().unwrap();
         assert_eq!(batch.groups.len(), 2);
@@ -246,7 +246,7 @@ fn the_next_leader_takes_over_what_runs_and_what_came_in() {
     let mut next = ledger_of(4, spec(CollectionRule::Groups));
     assert_eq!(next.handle_rollout(rollout(&done, "x", "a", 1.0)), Admission::Accepted);
     let held = [HeldLease::from(&runs), HeldLease::from(&done)];
-    let revoked = next.handle_claim(Timestamp(0), NODE, 0, 0, &held).1;
+    let revoked = next.handle_claim(Timestamp(0), NODE, 0, 0, &held).revoked;
     assert_eq!(revoked, [done.episode], "it has ended");
     assert_eq!(next.running(), 1);
     assert_eq!(next.handle_rollout(rollout(&runs, "x", "a", 0.0)), Admission::Accepted);

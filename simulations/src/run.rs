@@ -10,7 +10,7 @@ use crate::throughput::Throughput;
 use crate::waits::Wait;
 use parking_lot::Mutex;
 use serde::Serialize;
-use starling_core::memory_network::{MessageKind, NodeCounters};
+use starling_memory_network::{MessageKind, NodeCounters};
 use starling_protocol::Hash;
 use std::collections::BTreeMap;
 use std::sync::Arc;

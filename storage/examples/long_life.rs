@@ -3,13 +3,13 @@
 //! `cargo run --release -p starling-storage --example long_life [hours]`
 #![expect(clippy::print_stdout, reason = "a program for people")]
 
+use starling_fixtures::{example_step, noise};
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId, Term};
 use starling_storage::blobs::{delete_blobs, get_blob, list_blobs, put_new_blobs};
 use starling_storage::consumed::mark_consumed;
 use starling_storage::raft_log::RaftLog;
 use starling_storage::rollouts::{delete_rollouts, page, put_rollouts};
 use starling_storage::steps::put_step;
-use starling_storage::suite::{example_step, noise};
 use starling_storage::{Batch, Durability, RocksOptions, RocksStore, SharedStore, Store, StoreError};
 use std::collections::VecDeque;
 use std::path::Path;

@@ -3,9 +3,9 @@
 //! `cargo run --release -p starling-storage --example put_rate [directory]`
 #![expect(clippy::print_stdout, reason = "a program for people")]
 
+use starling_fixtures::noise;
 use starling_protocol::{JobId, RolloutId};
 use starling_storage::rollouts::put_rollouts;
-use starling_storage::suite::noise;
 use starling_storage::{Durability, RocksOptions, RocksStore, SharedStore, StoreError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

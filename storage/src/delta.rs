@@ -192,7 +192,7 @@ fn from_planes(planes: &[u8], base: &[u8], lanes: usize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::suite::noise;
+    use starling_fixtures::noise;
 
     /// Floats near 0.02 after a step of relative size 1e-3, as an optimizer makes it.
     fn step(n: usize) -> (Vec<u8>, Vec<u8>) {

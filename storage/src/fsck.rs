@@ -357,7 +357,7 @@ mod tests {
     use crate::MemoryStore;
     use crate::blobs::{get_blob, put_blob, put_manifest_bytes};
     use crate::quarantine::quarantined;
-    use crate::suite::noise;
+    use starling_fixtures::noise;
 
     fn set(store: &MemoryStore, family: Family, key: &[u8], value: Option<&[u8]>) {
         let mut batch = Batch::new();

@@ -2,7 +2,7 @@
 //!
 //! [`Store`] is bytes in column families ([`Family`]) with atomic batches and two promises of
 //! durability ([`Durability`]). [`RocksStore`] keeps them in RocksDB; [`MemoryStore`] is its twin for the
-//! simulator and can lose what was not synced. Both pass the contract suite in `suite.rs`.
+//! simulator and can lose what was not synced. Both pass the contract suite in `tests/contract`.
 //!
 //! The modules above the trait give the bytes a meaning and check it on the way in and out:
 //!
@@ -55,8 +55,6 @@ pub mod steps;
 pub mod store;
 pub mod store_id;
 pub mod strangers;
-#[doc(hidden)]
-pub mod suite;
 
 pub use acknowledged::Acknowledged;
 pub use audit::{AuditReport, audit};

@@ -97,7 +97,7 @@ pub(crate) fn apply(old: &[u8], changes: &[u8]) -> Result<Vec<u8>, &'static str>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::suite::noise;
+    use starling_fixtures::noise;
 
     /// Weights of which one in `every` has another value, one in ten of these a distant one.
     fn step(len: usize, every: u64) -> (Vec<u8>, Vec<u8>) {

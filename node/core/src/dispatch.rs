@@ -1,7 +1,7 @@
-//! Incoming messages: each is decoded, checked for its [permission](crate::permissions), and passed to its service.
+//! Incoming messages: each is decoded, checked for its [permission](crate::access::permissions), and passed to its service.
 
 use crate::NodeCore;
-use crate::permissions::{Action, Denied, Request};
+use crate::access::permissions::{Action, Denied, Request};
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};

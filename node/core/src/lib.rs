@@ -3,7 +3,7 @@
 //! It sees the network as a [`starling_transport::Transport`], the disk as a `starling_storage::Store`, and time as
 //! tokio's clock, so that the same code runs in a node and in the simulator.
 
-pub mod authorization;
+pub mod access;
 pub mod blobs;
 pub mod client;
 pub mod consensus;
@@ -11,18 +11,14 @@ mod constraints;
 pub mod disk_health;
 mod dispatch;
 pub mod hosting;
-pub mod invited;
 pub mod leader;
 pub mod maintenance;
-pub mod members;
 pub mod membership;
-pub mod memory_network;
 mod missed;
 mod model_status;
 pub mod models;
 pub mod node;
 pub mod pause;
-pub mod permissions;
 mod permits;
 mod published;
 mod questions;

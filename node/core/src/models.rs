@@ -3,10 +3,10 @@
 mod lease_clocks;
 mod rosters;
 
-use crate::authorization::{Authorization, MODELS_MAX};
+use crate::access::authorization::{Authorization, MODELS_MAX};
+use crate::access::permissions::Action;
 use crate::blobs::Swarm;
 use crate::membership::Membership;
-use crate::permissions::Action;
 use crate::runtime::spawn;
 use lease_clocks::LeaseClocks;
 use parking_lot::{Mutex, MutexGuard};

@@ -1,11 +1,11 @@
 //! The composition of a node: its services, and what it announces.
 
-use crate::authorization::{Authorization, Invitation};
+use crate::access::authorization::{Authorization, Invitation};
+use crate::access::invited::Invited;
 use crate::blobs::{BlobError, Blobs};
 use crate::consensus::{CreateError, GroupConfig, Groups, ProposeError};
 use crate::disk_health::WatchedStore;
 use crate::hosting::Hosting;
-use crate::invited::Invited;
 use crate::leader::{Clock, Judges, Leader, LeaderContext};
 use crate::maintenance::{DrainError, Maintenance, MaintenanceConfig};
 use crate::membership::{Membership, MembershipConfig};
@@ -132,6 +132,11 @@ pub struct NodeCore {
     connections: watch::Sender<u64>,
     shutdown: CancellationToken,
 }
+
+starling_send_sync::checked_send_sync!(
+    NodeCore: roles, record, invitation, had_models, signer, verifier, services, disk, hosting, maintenance, context,
+    leaders, followed, connections, shutdown
+);
 
 impl std::fmt::Debug for NodeCore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -1,9 +1,9 @@
 //! What the parts of a node work with: made once when it starts, and cheap to clone.
 
-use crate::authorization::Authorization;
+use crate::access::authorization::Authorization;
+use crate::access::invited::Invited;
 use crate::blobs::Blobs;
 use crate::consensus::{Groups, ProposeError};
-use crate::invited::Invited;
 use crate::leader::Clock;
 use crate::membership::Membership;
 use crate::models::Models;

@@ -3,8 +3,9 @@
 use crate::common::create_model;
 use crate::common::{TestKey, id, model};
 use crate::holders::World;
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_fixtures::OWNER;
+use starling_fixtures::example_step;
 use starling_protocol::codec::{Verbatim, encode};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::record::Role;
@@ -13,7 +14,6 @@ use starling_protocol::wire::{Gossip, ModelAnnouncement, Service, Topic};
 use starling_protocol::{Branch, Hash, ModelName, NodeId, PolicyVersion, RolloutId, Term, Timestamp};
 use starling_storage::consumed::mark_consumed;
 use starling_storage::steps::put_step;
-use starling_storage::suite::example_step;
 use starling_storage::{Batch, Durability, Store};
 use std::collections::BTreeMap;
 use std::time::Duration;

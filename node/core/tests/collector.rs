@@ -2,6 +2,7 @@
 
 use crate::common::{TestKey, id, job_spec, model};
 use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
+use starling_fixtures::{example_step, noise};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, ModelState, StepCommitted};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::Manifest;
@@ -11,7 +12,6 @@ use starling_storage::blobs::{has_blob, put_manifest_bytes};
 use starling_storage::consumed::mark_consumed;
 use starling_storage::rollouts::{has_rollout, put_rollouts};
 use starling_storage::steps::put_step;
-use starling_storage::suite::{example_step, noise};
 use starling_storage::{Batch, Durability, MemoryStore, SharedStore, Store, audit, given_up};
 use std::collections::BTreeMap;
 use std::sync::Arc;

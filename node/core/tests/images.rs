@@ -3,6 +3,7 @@
 use crate::common::{TestKey, id, model};
 use crate::holders::{JOB, World, seal_with};
 use starling_core::rollouts::ReplicateError;
+use starling_fixtures::noise;
 use starling_protocol::codec::decode;
 use starling_protocol::image::{Image, ImageId, png_frame};
 use starling_protocol::record::Role;
@@ -10,7 +11,6 @@ use starling_protocol::wire::{RolloutCall, RolloutReply};
 use starling_protocol::{NodeId, RolloutId};
 use starling_storage::blobs::{delete_blobs, get_blob, list_blobs};
 use starling_storage::rollouts::delete_left_over;
-use starling_storage::suite::noise;
 use starling_storage::{Batch, Durability, Family, Store, images};
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use crate::common::{TestKey, id, model};
 use crate::holders::{JOB, World, seal};
 use futures::future::join_all;
-use starling_core::memory_network::LinkProfile;
+use starling_memory_network::LinkProfile;
 use starling_protocol::record::Role;
 use starling_protocol::rollout::{SealedRollout, read_rollout};
 use starling_protocol::wire::RolloutAnnouncement;

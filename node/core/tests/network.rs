@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use starling_core::memory_network::{
+use starling_memory_network::{
     Fate, LinkProfile, MemoryConfig, MemoryNetwork, MessageKind, NetworkObserver, NodeCounters,
 };
 use starling_protocol::NodeId;

@@ -5,7 +5,7 @@ use crate::holders::JOB;
 use crate::strangers::{STRANGER, Training, request};
 use bytes::Bytes;
 use starling_core::Dispatch;
-use starling_core::permissions::{Action, Request};
+use starling_core::access::permissions::{Action, Request};
 use starling_protocol::codec::{Verbatim, encode};
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::deployment::{Change as AgentChange, Order, SignedOrder};

@@ -3,7 +3,7 @@
 use crate::common::create_model;
 use crate::common::{TestKey, id, model};
 use crate::holders::World;
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_fixtures::record;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::ControlEntry;

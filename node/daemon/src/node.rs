@@ -45,6 +45,10 @@ pub struct Node {
     pub metrics: Arc<Metrics>,
 }
 
+starling_send_sync::checked_send_sync!(
+    Node: core, mesh, gateway, backend, runner, bundles, pauses, network, arrivals, tokenizing, waits, metrics
+);
+
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Node").field("node", &self.core.node()).finish_non_exhaustive()

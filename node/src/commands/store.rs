@@ -222,8 +222,8 @@ fn needed(model: &ModelName, s: &ModelState) -> Vec<(String, Manifest)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use starling_fixtures::noise;
     use starling_storage::blobs::{get_blob, put_blob, put_manifest_bytes};
-    use starling_storage::suite::noise;
     use starling_storage::{Batch, Durability, Family, MemoryStore};
 
     fn data() -> (tempfile::TempDir, DataDir) {

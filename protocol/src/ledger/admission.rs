@@ -1,6 +1,6 @@
 //! Admission: whether a rollout that came in counts.
 
-use super::leases::{Lease, LeaseTarget};
+use super::state::leases::Lease;
 use super::{AcceptedRollout, Ledger};
 use crate::assignment::Purpose;
 use crate::consumed::CONSUMED_STEPS_KEPT;
@@ -71,7 +71,7 @@ pub enum Surplus {
     GroupClosed,
     /// A trained token is older than the job's `staleness_max` allows, or the rollout's age cannot be told.
     Stale,
-    /// The rollout's evaluation is over, or its place in it is taken.
+    /// The rollout's evaluation is over, or its slot is taken.
     EvaluationOver,
     /// The lease of the untrusted node that ran the episode has reached its signed end.
     LeaseEnded,
@@ -79,13 +79,16 @@ pub enum Surplus {
 
 impl Ledger {
     /// Decides on a verified rollout. Any node may deliver it, and more than once.
-    pub fn handle_rollout(&mut self, v: VerifiedRollout) -> Admission {
-        let gateway = v.rollout.gateway;
-        let admission = self.admit(v);
+    pub fn handle_rollout(&mut self, verified: VerifiedRollout) -> Admission {
+        let client = verified.rollout.gateway;
+        let admission = self.admit(verified);
         match &admission {
             Admission::Accepted => {
                 self.counts.accepted += 1;
-                self.note_merit(gateway);
+                if self.untrusted.is_untried(client) {
+                    self.leases.mark_tried(client);
+                }
+                self.untrusted.note_accepted(client);
                 self.outcomes.note_accepted();
             }
             Admission::Ignored(_) => self.counts.ignored += 1,
@@ -94,153 +97,176 @@ impl Ledger {
         admission
     }
 
-    pub(super) fn admit(&mut self, v: VerifiedRollout) -> Admission {
-        let r = &v.rollout;
-        if r.job != self.job.job || r.model != self.job.spec.model {
-            return Admission::Invalid(format!("rollout of job {}, expected {}", r.job, self.job.job));
+    fn admit(&mut self, verified: VerifiedRollout) -> Admission {
+        if let Err(refusal) = self.check_is_new(&verified).and_then(|()| self.check_is_leased(&verified)) {
+            return refusal;
         }
-        // I3: holders list a rollout until they know that a step consumed it. Admitted again, it would be in a second
-        // batch.
-        if self.consumed.contains_key(&v.id) {
-            return Admission::Ignored(Surplus::Consumed);
-        }
-        // I3: delivered twice, or sealed twice by its holder, an episode must not fill two places: in a group, in the
-        // next one of its task, or under two tasks that a caller names.
-        if let Some((first, _)) = self.ended.get(&r.episode) {
-            return match *first == v.id {
-                true => Admission::Ignored(Surplus::Known),
-                false => Admission::Invalid(format!("a second rollout of episode {}", r.episode)),
-            };
-        }
-        let versions = r.timelines.versions().map(|(version, _)| version);
-        // I5: no client can have sampled a version that is not committed. A false one would make the rollout seem
-        // fresh.
-        if let Some(newest) = versions.filter(|v| self.lineage.contains(*v)).max()
-            && newest > self.version
-        {
-            return Admission::Invalid(format!("sampled by version {newest}, the newest is {}", self.version));
-        }
-        // I5: tokens of a branch that went another way have no staleness.
-        let orphaned = r.timelines.trained_versions().any(|v| !self.lineage.contains(v));
-        let holder = self.leases.get(&r.episode).map(|lease| lease.holder);
-        if let Some(holder) = holder.filter(|holder| *holder != r.gateway) {
-            return Admission::Invalid(format!("{} sealed episode {}, which {holder} runs", r.gateway, r.episode));
-        }
-        // I9: whoever needs no lease could fill every place. The signed one names group and task, so a former leader's
-        // group is opened again as that leader opened it. Only rollouts of former releases show none.
-        let is_leased = holder.is_some() || v.leased_by().is_some() || planted::has(Bug::TrustEverybody);
-        let needs_none = v.is_of_former_release && self.is_adopted(&r.group);
-        if !is_leased && !needs_none {
-            return Admission::Invalid(format!("no leader of this model leased episode {}", r.episode));
-        }
-        if holder.is_none() && r.episode.lease_end().is_some_and(|end| end <= self.now) {
-            return Admission::Ignored(Surplus::LeaseEnded);
-        }
-        self.allowances.redeem(r.episode, r.gateway);
+        let rollout = &verified.rollout;
+        self.untrusted.redeem(rollout.gateway, rollout.episode);
         // Only this run's lease ends here. Another run of the episode goes on until this one is found to count.
-        let lease = self.release(r.episode);
-        if let Err(why) = self.limits.check(r) {
+        let lease = self.release(rollout.episode);
+        if let Err(why) = self.limits.check(rollout) {
             return Admission::Invalid(why);
         }
         if let Some(lease) = &lease {
-            self.note_pace(lease, r);
+            self.stragglers.note_length(self.now, lease, rollout);
         }
+        // I5: tokens of a branch that went another way have no staleness.
+        let orphaned = rollout.timelines.trained_versions().any(|version| !self.lineage.contains(version));
         if orphaned && !planted::has(Bug::AdmitStale) {
             return Admission::Ignored(Surplus::Stale);
         }
-        match r.purpose {
-            Purpose::Eval { phase, greedy, slot } => self.admit_eval(v, phase, greedy, slot),
-            Purpose::Train if self.may_be_consumed(&v, lease.as_ref()) => Admission::Ignored(Surplus::Stale),
-            Purpose::Train if self.job.spec.has_callers_tasks() => self.admit_of_caller(v, lease.is_some()),
-            Purpose::Train => self.admit_train(v, lease),
+        match rollout.purpose {
+            Purpose::Eval { phase, greedy, slot } => self.admit_to_evaluation(verified, phase, greedy, slot),
+            Purpose::Train if self.may_be_consumed(&verified, lease.as_ref()) => Admission::Ignored(Surplus::Stale),
+            Purpose::Train if self.job.spec.has_callers_tasks() => self.admit_of_caller(verified, lease.is_some()),
+            Purpose::Train => match self.group_for(&verified, lease.as_ref()) {
+                Ok(id) => self.admit_to_group(verified, id, lease.and_then(|lease| lease.other_run)),
+                Err(refusal) => refusal,
+            },
         }
+    }
+
+    /// Refuses a rollout of another job, one that the ledger has seen, and one from a version that does not exist.
+    fn check_is_new(&self, verified: &VerifiedRollout) -> Result<(), Admission> {
+        let rollout = &verified.rollout;
+        if rollout.job != self.job.job || rollout.model != self.job.spec.model {
+            return Err(Admission::Invalid(format!("rollout of job {}, expected {}", rollout.job, self.job.job)));
+        }
+        // I3: replicas list a rollout until they know that a step consumed it. Admitted again, it would be in a second
+        // batch.
+        if self.recent_rollouts.is_consumed(verified.id) {
+            return Err(Admission::Ignored(Surplus::Consumed));
+        }
+        // I3: an episode must not fill two slots, even if its rollout is delivered twice or its client seals it twice.
+        match self.recent_rollouts.of_episode(rollout.episode) {
+            Some(first) if first == verified.id => return Err(Admission::Ignored(Surplus::Known)),
+            Some(_) => return Err(Admission::Invalid(format!("a second rollout of episode {}", rollout.episode))),
+            None => {}
+        }
+        // I5: no client can have sampled a version that is not committed. A false version would make the rollout seem
+        // fresh.
+        let versions = rollout.timelines.versions().map(|(version, _)| version);
+        match versions.filter(|version| self.lineage.contains(*version)).max() {
+            Some(newest) if newest > self.version => {
+                Err(Admission::Invalid(format!("sampled by version {newest}, the newest is {}", self.version)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a rollout whose episode was not leased to the client that sealed it, or whose lease has ended for good.
+    fn check_is_leased(&self, verified: &VerifiedRollout) -> Result<(), Admission> {
+        let Rollout { gateway, episode, group, .. } = verified.rollout;
+        let client = self.leases.get(episode).map(|lease| lease.client);
+        if let Some(client) = client.filter(|client| *client != gateway) {
+            return Err(Admission::Invalid(format!("{gateway} sealed episode {episode}, which {client} runs")));
+        }
+        // I9: a node that needs no lease could fill every slot. A signed lease names the group and the task, so a former
+        // leader's group is opened again as that leader opened it. Only rollouts of former releases show no lease.
+        let is_leased = client.is_some() || verified.leased_by().is_some() || planted::has(Bug::TrustEverybody);
+        let needs_no_lease = verified.is_of_former_release && self.ids.is_of_former_leader(group);
+        if !is_leased && !needs_no_lease {
+            return Err(Admission::Invalid(format!("no leader of this model leased episode {episode}")));
+        }
+        if client.is_none() && episode.lease_end().is_some_and(|end| end <= self.now) {
+            return Err(Admission::Ignored(Surplus::LeaseEnded));
+        }
+        Ok(())
     }
 
     /// I3: whether a step whose rollouts are forgotten may have consumed this one. Trained tokens tell a rollout's age.
     /// One without any is known to be new only by a lease that this ledger gave, or by a group that it opened.
-    fn may_be_consumed(&self, v: &VerifiedRollout, lease: Option<&Lease>) -> bool {
-        let is_of_own_group = !self.job.spec.has_callers_tasks() && !self.is_adopted(&v.rollout.group);
+    fn may_be_consumed(&self, verified: &VerifiedRollout, lease: Option<&Lease>) -> bool {
+        let is_of_own_group =
+            !self.job.spec.has_callers_tasks() && !self.ids.is_of_former_leader(verified.rollout.group);
         let is_new = is_of_own_group || lease.is_some_and(|lease| !lease.is_adopted);
-        self.job.steps > CONSUMED_STEPS_KEPT && !is_new && v.oldest_version().is_none()
+        self.job.steps > CONSUMED_STEPS_KEPT && !is_new && verified.oldest_version().is_none()
     }
 
-    pub(super) fn admit_train(&mut self, v: VerifiedRollout, lease: Option<Lease>) -> Admission {
-        let of_lease =
-            lease.as_ref().and_then(|lease| if let LeaseTarget::Group(id) = lease.place { Some(id) } else { None });
-        let mut id = of_lease.unwrap_or(v.rollout.group);
-        if !self.groups.contains_key(&id) {
-            let adopted = self.is_adopted(&id);
-            if !adopted && id.term == self.term && id.seq < self.group_seq {
-                return Admission::Ignored(Surplus::GroupClosed);
-            }
-            if !adopted || lease.is_some() {
-                return Admission::Invalid(format!("group {id:?} was not opened in term {}", self.term));
-            }
-            // The leader that opened the group is gone, and its rollouts are as good as any.
-            let set = self.job.spec.tasks.iter().position(|t| t.name == v.rollout.task.set);
-            let known = set.and_then(|s| self.tasks[s].train.get(v.rollout.task.index));
-            if known.is_none_or(|t| t.id != v.rollout.task.id) {
-                return Admission::Invalid(format!("unknown task {:?}", v.rollout.task));
-            }
-            if self.is_stale(v.oldest_version()) {
-                return Admission::Ignored(Surplus::Stale);
-            }
-            // As many groups at most as the former leader's quota let it open.
-            let has_room = self.adopted_groups() < self.quota();
-            let Some(home) = has_room.then(|| self.home_of(id, &v.rollout.task)).flatten() else {
-                return Admission::Ignored(Surplus::GroupClosed);
-            };
-            id = home;
+    /// The open group to which a training rollout belongs. A former leader's group is opened again for it.
+    fn group_for(&mut self, verified: &VerifiedRollout, lease: Option<&Lease>) -> Result<GroupId, Admission> {
+        let task = &verified.rollout.task;
+        let id = lease.and_then(Lease::group).unwrap_or(verified.rollout.group);
+        if self.groups.get(id).is_some() {
+            return Ok(id);
         }
-        let (size, stale) = (self.group_size(), self.is_stale(v.oldest_version()));
-        let (in_training, version) = (self.training.contains(&id), self.version);
-        let group = &self.groups[&id];
-        if group.task != v.rollout.task {
-            return Admission::Invalid(format!("task {:?}, its group has {:?}", v.rollout.task, group.task));
+        if self.ids.has_issued(id) {
+            return Err(Admission::Ignored(Surplus::GroupClosed));
         }
-        if group.outrun.contains(&v.rollout.episode) {
+        if !self.ids.is_of_former_leader(id) || lease.is_some() {
+            return Err(Admission::Invalid(format!("group {id:?} was not opened in term {}", self.ids.term())));
+        }
+        if self.tasks.set_of_training_task(task).is_none() {
+            return Err(Admission::Invalid(format!("unknown task {task:?}")));
+        }
+        if self.is_stale(verified.oldest_version()) {
+            return Err(Admission::Ignored(Surplus::Stale));
+        }
+        // The former leader cannot have opened more groups than its quota allowed.
+        if self.adopted_groups() >= self.quota() {
+            return Err(Admission::Ignored(Surplus::GroupClosed));
+        }
+        self.adopt_group(id, task).ok_or(Admission::Ignored(Surplus::GroupClosed))
+    }
+
+    /// Adds a rollout to the open group `id`, and ends the lease of its episode's `other_run`.
+    fn admit_to_group(&mut self, verified: VerifiedRollout, id: GroupId, other_run: Option<EpisodeId>) -> Admission {
+        let group = &self.groups[id];
+        if group.task != verified.rollout.task {
+            return Admission::Invalid(format!("task {:?}, its group has {:?}", verified.rollout.task, group.task));
+        }
+        if group.outrun.contains(&verified.rollout.episode) {
             return Admission::Ignored(Surplus::Outrun);
         }
         // A rollout that joined a group in training would be dropped with the group, untrained.
-        if in_training || group.rollouts.len() >= size {
+        if self.groups.is_in_batch(id) || group.rollouts.len() >= self.group_size() {
             return Admission::Ignored(Surplus::GroupFull);
         }
         // I5: a slow episode may be older than the bound although its lease was within the quota.
-        if stale {
+        if self.is_stale(verified.oldest_version()) {
             self.counts.stale_dropped += 1;
             return Admission::Ignored(Surplus::Stale);
         }
-        let oldest_version = v.oldest_version().unwrap_or(version);
-        self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
-        let rival = lease.and_then(|lease| lease.rival);
-        self.groups.update(&id, |group| {
-            group.took = self.now.since(group.begun.unwrap_or(self.now));
-            group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version));
-            group.outrun.extend(rival);
+        self.add_rollout(id, verified);
+        self.groups.update(id, |group| {
+            group.took = self.now.since(group.begun_at.unwrap_or(self.now));
+            group.outrun.extend(other_run);
         });
-        if let Some(rival) = rival {
-            self.release(rival);
+        if let Some(other_run) = other_run {
+            self.release(other_run);
         }
-        // A late rollout took the place of its replacement, whose run is surplus now.
-        while let Some(surplus) = self.surplus_of(id) {
-            self.release_place(surplus);
+        // A late rollout may have taken the slot of its replacement, which need not run any longer.
+        while let Some(surplus) = self.surplus_episode(id) {
+            self.release_slot(surplus);
         }
-        self.note_accepted(id);
+        let group = &self.groups[id];
+        if self.groups.rules().is_whole(group) {
+            self.mix.note_whole_group(group.set);
+            self.queue_for_judges(id);
+        }
         Admission::Accepted
     }
 
-    /// An episode that runs for a group without a free place.
-    fn surplus_of(&self, id: GroupId) -> Option<EpisodeId> {
-        let group = self.groups.get(&id)?;
-        let full = group.rollouts.len() + group.running.len() > self.group_size();
-        group.running.last().filter(|_| full).copied()
+    pub(super) fn add_rollout(&mut self, id: GroupId, verified: VerifiedRollout) {
+        self.recent_rollouts.note_accepted(verified.rollout.episode, verified.id, self.job.steps);
+        let oldest_version = verified.oldest_version().unwrap_or(self.version);
+        let accepted = AcceptedRollout::new(verified, oldest_version);
+        self.groups.update(id, |group| group.rollouts.insert(accepted.id, accepted));
     }
 
+    /// An episode that runs for a group which has no slot for it.
+    fn surplus_episode(&self, id: GroupId) -> Option<EpisodeId> {
+        let group = self.groups.get(id).filter(|group| group.taken_slots() > self.group_size())?;
+        group.running.last().copied()
+    }
+
+    /// Whether tokens of the version `oldest` are too old to train. A rollout without trained tokens is never stale.
     pub(super) fn is_stale(&self, oldest: Option<PolicyVersion>) -> bool {
         !planted::has(Bug::AdmitStale)
-            && oldest.is_some_and(|o| {
-                let staleness = self.lineage.staleness(self.version, o);
-                staleness.is_none_or(|s| s > u64::from(self.job.spec.staleness_max))
+            && oldest.is_some_and(|oldest| {
+                let staleness = self.lineage.staleness(self.version, oldest);
+                staleness.is_none_or(|staleness| staleness > u64::from(self.job.spec.staleness_max))
             })
     }
 }

@@ -1,13 +1,16 @@
 //! The batch of the next step, and its end by a commit or a failure.
 
-use super::{AcceptedRollout, Ledger, OpenGroup};
+use super::state::evaluation::Evaluation;
+use super::state::groups::OpenGroup;
+use super::{AcceptedRollout, Ledger};
+use crate::advantage::AdvantageRule;
 use crate::collection::CollectionRule;
-use crate::consumed::CONSUMED_STEPS_KEPT;
-use crate::credit::{Credit, teaches};
+use crate::credit::{Credit, credits, teaches};
 use crate::difficulty::GroupOutcome;
 use crate::ids::{GroupId, PolicyVersion, RolloutId, TaskRef};
 use crate::judge::Scores;
 use crate::mix::{SetProgress, with_untrained};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A group of a batch: whole, unless callers brought the task.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,128 +56,172 @@ impl TrainingBatch {
     }
 }
 
+/// The groups that the next step would train now, oldest first.
+struct Selection {
+    groups: Vec<GroupId>,
+    meets_collection_rule: bool,
+}
+
 impl Ledger {
     /// The next step's batch, once the collection rule is met and no other batch is being trained.
     /// Its groups stay out of reach until [`Ledger::handle_committed`] or [`Ledger::handle_step_failed`].
     pub fn take_batch(&mut self) -> Option<TrainingBatch> {
         // I2: only one batch is in training. A second one would lead to another successor of the same version.
-        if !self.training.is_empty() || self.evaluation.is_some() || self.job.steps >= self.job.spec.steps {
+        if !self.is_collecting() || self.has_trained_all_steps() {
             return None;
         }
         // I5: a group that was within the staleness bound when its rollouts came may have grown too old since.
         self.drop_stale_groups();
-        self.mark_overdue();
-        let (picked, complete) = self.pick();
-        let picked = if complete { picked } else { self.make_do_with(picked)? };
-        self.training.clone_from(&picked);
-        self.sets_after = self.sets_with(&picked);
-        let records: Vec<_> = picked.iter().map(|id| self.groups[id].records()).collect();
-        let advantages = self.credits(&picked, &records);
-        // Rollouts are copied only for a complete batch: this is asked after every rollout that comes, and mostly ends
-        // above.
-        let copy = |(id, advantages)| {
-            let group = self.groups.get(&id)?;
+        self.mark_overdue_groups();
+        let selection = self.select_groups();
+        let ids = if selection.meets_collection_rule { selection.groups } else { self.fallback(selection.groups)? };
+        self.groups.begin_batch(ids);
+
+        let opened: Vec<u64> = self.orders.iter().map(|order| order.opened()).collect();
+        let progress = self.mix.begin_batch(&self.job, &self.groups, &opened);
+        // Rollouts are copied only for a complete batch, since this function is called after every rollout.
+        let groups = self.groups.in_batch().zip(self.batch_advantages()).map(|((id, group), advantages)| {
             let rollouts = group.rollouts.values().cloned().collect();
-            Some(RolloutGroup { id, task: group.task.clone(), rollouts, advantages })
-        };
+            RolloutGroup { id, task: group.task.clone(), rollouts, advantages }
+        });
         Some(TrainingBatch {
             version: self.version,
             next: self.next_version(),
-            groups: picked.into_iter().zip(advantages).filter_map(copy).collect(),
-            sets: with_untrained(self.sets_after.clone(), &self.untrained()),
+            groups: groups.collect(),
+            sets: with_untrained(progress, &self.untrained_positions()),
             outcomes: self.batch_outcomes(),
         })
     }
 
-    fn batch_outcomes(&self) -> Vec<GroupOutcome> {
-        let groups =
-            self.training.iter().filter(|_| self.job.spec.draw_by_difficulty).filter_map(|id| self.groups.get(id));
-        let outcome = |group: &OpenGroup| GroupOutcome {
-            set: self.set_index(&group.task.set),
-            task: group.task.index,
-            is_informative: teaches(&group.records()),
-        };
-        groups.map(outcome).collect()
-    }
-
-    /// Groups for the next step, oldest first, and whether they meet the collection rule.
-    fn pick(&self) -> (Vec<GroupId>, bool) {
+    fn select_groups(&self) -> Selection {
         let spec = &self.job.spec;
-        let mut picked = Vec::new();
         match spec.collection {
             CollectionRule::Groups | CollectionRule::InformativeGroups => {
                 let next = self.next_step();
-                let complete =
-                    next.awaited.is_empty() && next.unopened == 0 && !self.overtakes_unknown_group(&next.ready);
-                (next.ready, complete)
+                let is_complete = next.awaited.is_empty() && next.unopened == 0;
+                let meets_collection_rule = is_complete && !self.overtakes_unknown_group(&next.ready);
+                Selection { groups: next.ready, meets_collection_rule }
             }
             CollectionRule::Episodes => {
-                let target = spec.episodes_per_step();
-                let mut counted = 0;
+                let mut groups = Vec::new();
+                let mut episodes = 0;
                 for (id, group) in self.groups.iter() {
-                    if counted >= target {
+                    if episodes >= spec.episodes_per_step() {
                         break;
                     }
-                    counted += group.rollouts.len() as u64;
-                    picked.push(*id);
+                    episodes += group.rollouts.len() as u64;
+                    groups.push(id);
                 }
-                (picked, counted >= target)
+                Selection { groups, meets_collection_rule: episodes >= spec.episodes_per_step() }
             }
-            CollectionRule::AnyClientAgrees | CollectionRule::AllClientsAgree => {
-                (self.groups.keys().copied().collect(), self.is_agreed())
-            }
+            CollectionRule::AnyClientAgrees | CollectionRule::AllClientsAgree => Selection {
+                groups: self.groups.ids(),
+                meets_collection_rule: self.agreement.is_reached(self.now, spec.collection, &self.groups),
+            },
         }
     }
 
-    /// The batch to train although the collection rule is not met; `None` to go on waiting. Groups without a gradient
-    /// fill the quota but not the batch: once they take all of it, and of the room for their replacements, the step
-    /// trains the groups there are, or a model that always (or never) succeeds would wait for ever. A group that lacks
-    /// an episode gets another attempt instead; unless callers bring the tasks, who may never run it again.
-    fn make_do_with(&self, picked: Vec<GroupId>) -> Option<Vec<GroupId>> {
-        let callers = self.job.spec.has_callers_tasks();
-        let least = if callers { 1 } else { u64::from(self.job.spec.group_size) };
-        if self.accepted() + least <= self.open_max() || !self.leases.is_empty() || self.is_judging() {
+    /// The groups to train although the collection rule is not met; `None` to go on waiting.
+    ///
+    /// Groups without a gradient fill the quota but not the batch. Once they have filled it, the step trains the groups
+    /// that there are, because a model that always or never succeeds would otherwise wait for ever. An incomplete group
+    /// gets another attempt first, unless callers bring the tasks, since they may never run that task again.
+    fn fallback(&self, selected: Vec<GroupId>) -> Option<Vec<GroupId>> {
+        let has_callers_tasks = self.job.spec.has_callers_tasks();
+        let room_needed = if has_callers_tasks { 1 } else { u64::from(self.job.spec.group_size) };
+        let has_room = self.accepted() + room_needed <= self.quota_in_use();
+        if has_room || !self.leases.is_empty() || self.is_judging() {
             return None;
         }
-        let picked = if callers { self.groups.keys().copied().collect() } else { picked };
-        let enough = callers || self.groups.values().all(|g| self.rules().is_whole(g));
-        (enough && !picked.is_empty()).then_some(picked)
+        if has_callers_tasks {
+            return Some(self.groups.ids()).filter(|all| !all.is_empty());
+        }
+        let are_all_whole = self.groups.values().all(|group| self.groups.rules().is_whole(group));
+        (are_all_whole && !selected.is_empty()).then_some(selected)
     }
 
-    pub(super) fn drop_stale_groups(&mut self) {
-        if self.job.spec.has_callers_tasks() {
-            return self.drop_stale_of_callers();
+    /// The advantages of each group in the batch, by the rule and the scale of its set. Sets without a rule of their own
+    /// are normalized together.
+    fn batch_advantages(&self) -> Vec<Option<Vec<Credit>>> {
+        let spec = &self.job.spec;
+        let batch: Vec<&OpenGroup> = self.groups.in_batch().map(|(_, group)| group).collect();
+        let settings = |group: &OpenGroup| spec.tasks.get(group.set).map(|set| set.own);
+        // The key is the number of a set with a rule of its own, or `None` for all other sets.
+        let mut parts = BTreeMap::<Option<usize>, (AdvantageRule, Vec<usize>)>::new();
+        for (number, group) in batch.iter().enumerate() {
+            let own_rule = settings(group).and_then(|settings| settings.advantage);
+            let rule = own_rule.unwrap_or(spec.trainer.algorithm.advantage);
+            let (_, numbers) = parts.entry(own_rule.map(|_| group.set)).or_insert((rule, Vec::new()));
+            numbers.push(number);
         }
-        let is_stale = |g: &OpenGroup| {
-            let of_running = (g.is_overdue && g.rollouts.is_empty()).then_some(g.oldest_version);
-            self.is_stale(of_running) || g.rollouts.values().any(|r| self.is_stale(Some(r.oldest_version)))
+        let mut advantages = vec![None; batch.len()];
+        for (rule, numbers) in parts.into_values() {
+            let records: Vec<_> = numbers.iter().map(|number| batch[*number].records()).collect();
+            for (number, of_group) in numbers.into_iter().zip(credits(rule, &records)) {
+                let scale = settings(batch[number]).map_or(1.0, |settings| settings.scale);
+                advantages[number] = of_group.map(|all| all.into_iter().map(|credit| credit.scaled(scale)).collect());
+            }
+        }
+        advantages
+    }
+
+    /// For each set, the positions that are taken and will still be untrained once the batch is committed.
+    fn untrained_positions(&self) -> Vec<BTreeSet<u64>> {
+        let mut of_sets: Vec<BTreeSet<u64>> = self.orders.iter().map(|order| order.free().clone()).collect();
+        for (_, group) in self.groups.outside_batch() {
+            if let Some(positions) = of_sets.get_mut(group.set) {
+                positions.insert(group.position);
+            }
+        }
+        of_sets
+    }
+
+    /// Whether each group of the batch has a gradient. It is empty unless the job draws tasks by difficulty.
+    fn batch_outcomes(&self) -> Vec<GroupOutcome> {
+        if !self.job.spec.draw_by_difficulty {
+            return Vec::new();
+        }
+        let outcome = |(_, group): (GroupId, &OpenGroup)| GroupOutcome {
+            set: group.set,
+            task: group.task.index,
+            is_informative: teaches(&group.records()),
         };
-        let stale: Vec<GroupId> = self.groups.iter().filter(|(_, g)| is_stale(g)).map(|(id, _)| *id).collect();
-        stale.into_iter().for_each(|id| self.give_up(id));
+        self.groups.in_batch().map(outcome).collect()
+    }
+
+    fn drop_stale_groups(&mut self) {
+        if self.job.spec.has_callers_tasks() {
+            return self.drop_stale_rollouts_of_callers();
+        }
+        let is_stale = |group: &OpenGroup| {
+            let will_be_stale =
+                group.is_overdue && group.rollouts.is_empty() && self.is_stale(Some(group.oldest_version));
+            will_be_stale || group.rollouts.values().any(|accepted| self.is_stale(Some(accepted.oldest_version)))
+        };
+        let stale: Vec<GroupId> = self.groups.iter().filter(|(_, group)| is_stale(group)).map(|(id, _)| id).collect();
+        for id in stale {
+            self.give_up(id);
+        }
     }
 
     /// Notes that the batch's step was committed as `version`, and drops the batch's groups.
     pub fn handle_committed(&mut self, version: PolicyVersion, consumed: &[RolloutId]) {
-        self.measure_step();
-        (self.version, self.idle_since) = (version, Some(self.now));
+        self.pipeline.end_step(&self.groups, self.job.spec.staleness_max);
+        self.version = version;
         self.job.steps += 1;
-        self.sets.clone_from(&self.sets_after);
+        self.stragglers.note_trainer_idle(self.now);
+        self.mix.commit_batch();
         for outcome in self.batch_outcomes() {
-            self.orders[outcome.set].difficulties.note(outcome);
+            self.orders[outcome.set].note_outcome(outcome);
         }
-        for id in std::mem::take(&mut self.training) {
-            self.groups.remove(&id);
-        }
-        // I3: holders go on listing these rollouts until they have applied the step.
-        let steps = self.job.steps;
-        self.consumed.extend(consumed.iter().map(|id| (*id, steps - 1)));
-        self.consumed.retain(|_, before| *before + CONSUMED_STEPS_KEPT >= steps);
-        self.ended.retain(|_, (_, before)| *before + CONSUMED_STEPS_KEPT >= steps);
-        self.callers.forget_agreement(self.now);
+        self.groups.consume_batch();
+        // I3: replicas go on listing these rollouts until they have applied the step.
+        self.recent_rollouts.note_committed(consumed, self.job.steps);
+        self.agreement.reset(self.now);
         self.drop_stale_groups();
-        self.spare_groups = self.spare_groups.min(self.groups_beyond_depth(0));
-        self.plan_evaluation();
-        if self.job.steps >= self.job.spec.steps {
+        self.stragglers.lower_spare_groups(self.groups_beyond_depth(0));
+        self.evaluation = Evaluation::plan(&self.job, &self.tasks);
+        if self.has_trained_all_steps() {
             // No further step trains, so running episodes are of no use.
             self.groups.clear();
             self.leases.clear();
@@ -184,6 +231,6 @@ impl Ledger {
 
     /// Notes that the step was not committed: its rollouts are not consumed, and its groups may train again.
     pub fn handle_step_failed(&mut self) {
-        self.training.clear();
+        self.groups.cancel_batch();
     }
 }

@@ -4,74 +4,45 @@
 //! episodes a task gets, so a group may be larger than `group_size`, and some never become whole: they stay until they
 //! are too old, or until they take all the room and train as they are.
 
-use super::leases::LeaseTarget;
-use super::{AcceptedRollout, Admission, Ledger, OpenGroup, REPLACED_STEPS_MAX, Surplus};
+use super::quota::REPLACED_STEPS_MAX;
+use super::state::groups::OpenGroup;
+use super::state::leases::LeaseTarget;
+use super::{Admission, Ledger, Surplus};
 use crate::assignment::HeldLease;
 use crate::collection::{
-    CALLERS_SET, ClientBacklog, CollectionRule, CollectionStatus, EPISODES_TOLD_MAX, EpisodeResult, TaskProgress,
-    no_task,
+    CALLERS_SET, CollectionRule, CollectionStatus, EPISODES_TOLD_MAX, EpisodeResult, TaskProgress, no_task,
 };
 use crate::credit::teaches;
-use crate::ids::{GroupId, NAME_LEN_BYTES_MAX, NodeId, PolicyVersion};
+use crate::ids::{GroupId, NAME_LEN_BYTES_MAX, NodeId, PolicyVersion, RolloutId};
 use crate::rollout::{Rollout, VerifiedRollout};
 use crate::time::Timestamp;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use crate::wire::WaitReason;
+use std::collections::BTreeMap;
 
 /// Room for episodes where clients decide when a step begins, whatever the size of the batch: at 100 KiB each, 400 MiB.
 const AGREED_EPISODES_MAX: u64 = 4096;
-/// A client that ended no episode for so long is not waited for.
-const SILENT_AFTER: Duration = Duration::from_secs(600);
-/// A rollout with this metric at 0 gives its client no say in when a step begins.
-pub const CLIENT_ACTIVE_METRIC: &str = "declare_client_active";
-
-/// The ledger's state for callers' tasks.
-#[derive(Debug, Default)]
-pub(super) struct Callers {
-    /// Clients that agree that the next step begins.
-    agree: BTreeSet<String>,
-    /// The time at which an episode of each client last came in, by the ledger's clock: the clients' clocks may be
-    /// wrong.
-    heard: BTreeMap<String, Timestamp>,
-}
-
-impl Callers {
-    /// Starts the agreement anew after a step: earlier consent is void, and silent clients are not waited for.
-    pub(super) fn forget_agreement(&mut self, now: Timestamp) {
-        self.agree.clear();
-        self.heard.retain(|_, at| now.since(*at) < SILENT_AFTER);
-    }
-}
-
-/// A client's part in the agreement, from its rollouts.
-#[derive(Default)]
-struct ClientVote {
-    must_agree: bool,
-    heard: Timestamp,
-}
 
 impl Ledger {
-    /// Whether there is room for one more episode; if not, the number of episodes and the limit.
-    pub(super) fn room_for_caller(&self) -> Result<(), (u64, u64)> {
+    /// Checks that there is room for one more episode.
+    pub(super) fn check_room_for_caller(&self) -> Result<(), WaitReason> {
         let spec = &self.job.spec;
-        let fresh = (u64::from(spec.staleness_max) + 1) * spec.episodes_per_step();
-        // Episodes that surely train within `staleness_max` steps; the rest of the quota is for groups that may not
-        // become whole.
-        let (counted, max) = match spec.collection {
+        // Rollouts that are sure to train must fit into the next `staleness_max + 1` steps. The rest of the quota is for
+        // groups that may never become whole.
+        let sure_to_train = match spec.collection {
             CollectionRule::Groups | CollectionRule::InformativeGroups => {
-                (self.groups.index().in_whole - self.groups.index().replaced, fresh)
+                Some(self.groups.rollouts_of_whole_groups() - self.groups.rollouts_to_replace())
             }
-            CollectionRule::Episodes => (self.accepted(), fresh),
-            CollectionRule::AnyClientAgrees | CollectionRule::AllClientsAgree => (0, u64::MAX),
+            CollectionRule::Episodes => Some(self.accepted()),
+            CollectionRule::AnyClientAgrees | CollectionRule::AllClientsAgree => None,
         };
-        let (all, quota) = (self.accepted() + self.running(), self.quota());
-        if counted + self.running() >= max {
-            Err((counted + self.running(), max))
-        } else if all >= quota {
-            Err((all, quota))
-        } else {
-            Ok(())
+        let check = |rollouts: u64, max: u64| {
+            let have = rollouts + self.running();
+            if have < max { Ok(()) } else { Err(WaitReason::QuotaFull { have, max }) }
+        };
+        if let Some(rollouts) = sure_to_train {
+            check(rollouts, (u64::from(spec.staleness_max) + 1) * spec.episodes_per_step())?;
         }
+        check(self.accepted(), self.quota())
     }
 
     /// [`Ledger::quota`] of a job with callers' tasks.
@@ -84,129 +55,88 @@ impl Ledger {
         }
     }
 
-    /// Adds a rollout to its task's group, and opens the group if it is the first.
-    pub(super) fn admit_of_caller(&mut self, v: VerifiedRollout, leased: bool) -> Admission {
-        let task = &v.rollout.task;
+    /// Adds a rollout to its task's group, and opens the group if the rollout is its first.
+    pub(super) fn admit_of_caller(&mut self, verified: VerifiedRollout, is_leased: bool) -> Admission {
+        let task = &verified.rollout.task;
         if task.set != CALLERS_SET || !(1..=NAME_LEN_BYTES_MAX).contains(&task.id.len()) {
             return Admission::Invalid(format!("task {task:?}: expected one of set {CALLERS_SET:?} with an id"));
         }
-        if self.is_stale(v.oldest_version()) {
+        if self.is_stale(verified.oldest_version()) {
             return Admission::Ignored(Surplus::Stale);
         }
-        // An episode without a lease, or whose lease ran out, has no place reserved.
-        if !leased && self.accepted() >= self.quota() {
+        // No room is reserved for an episode without a lease, or whose lease has run out.
+        if !is_leased && self.accepted() >= self.quota() {
             return Admission::Ignored(Surplus::GroupFull);
         }
-        let open = self.groups.iter().find(|(id, g)| g.task.id == task.id && !self.training.contains(id));
-        let id = open.map(|(id, _)| *id);
-        let id = id.unwrap_or_else(|| self.insert_group(OpenGroup::new(task.clone(), 0, Default::default())));
-        self.ended.insert(v.rollout.episode, (v.id, self.job.steps));
-        self.callers.heard.insert(v.rollout.agent.clone(), self.now);
-        let oldest_version = v.oldest_version().unwrap_or(self.version);
-        self.groups.update(&id, |group| group.rollouts.insert(v.id, AcceptedRollout::new(v, oldest_version)));
+        let open = self.groups.outside_batch().find(|(_, group)| group.task.id == task.id).map(|(id, _)| id);
+        let id =
+            open.unwrap_or_else(|| self.insert_group(OpenGroup::new(task.clone(), 0, 0, PolicyVersion::default())));
+        self.agreement.note_rollout(self.now, verified.rollout.agent.clone());
+        self.add_rollout(id, verified);
         Admission::Accepted
     }
 
     /// Takes over the lease of a caller's episode from a former leader.
     pub(super) fn adopt_of_caller(&self, held: &HeldLease) -> Option<LeaseTarget> {
-        let fits = held.group == GroupId::default() && held.task == no_task() && self.job.steps < self.job.spec.steps;
-        (fits && self.running() < self.quota()).then_some(LeaseTarget::Caller)
+        let is_of_caller = held.group == GroupId::default() && held.task == no_task();
+        let has_room = !self.has_trained_all_steps() && self.running() < self.quota();
+        (is_of_caller && has_room).then_some(LeaseTarget::Caller)
     }
 
-    /// Drops stale rollouts (I5) but keeps their groups: a task's next episodes may come at any time.
-    pub(super) fn drop_stale_of_callers(&mut self) {
-        let stale = |r: &AcceptedRollout| self.is_stale(Some(r.oldest_version));
-        let old: Vec<_> = self
-            .groups
-            .iter()
-            .flat_map(|(id, g)| g.rollouts.values().filter(|r| stale(r)).map(|r| (*id, r.id)))
-            .collect();
-        for (group, rollout) in old {
-            self.groups.update(&group, |g| g.rollouts.remove(&rollout));
+    /// Drops stale rollouts (I5) but not the rest of their groups, since a task's next episodes may come at any time.
+    pub(super) fn drop_stale_rollouts_of_callers(&mut self) {
+        let mut stale = Vec::<(GroupId, RolloutId)>::new();
+        for (id, group) in self.groups.iter() {
+            let rollouts = group.rollouts.values().filter(|accepted| self.is_stale(Some(accepted.oldest_version)));
+            stale.extend(rollouts.map(|accepted| (id, accepted.id)));
+        }
+        for (id, rollout) in stale {
+            self.groups.update(id, |group| group.rollouts.remove(&rollout));
             self.counts.stale_dropped += 1;
         }
-        self.groups.retain(|g| !g.rollouts.is_empty());
-    }
-
-    /// Whether clients agree that the next step begins.
-    pub(super) fn is_agreed(&self) -> bool {
-        let clients = self.votes();
-        let waited_for: Vec<&str> = clients
-            .iter()
-            .filter(|(_, c)| c.must_agree && self.now.since(c.heard) < SILENT_AFTER)
-            .map(|(name, _)| *name)
-            .collect();
-        let agrees = |name: &&str| self.callers.agree.contains(*name);
-        match self.job.spec.collection {
-            CollectionRule::AnyClientAgrees => clients.keys().any(agrees),
-            CollectionRule::AllClientsAgree => clients.keys().any(agrees) && waited_for.iter().all(agrees),
-            CollectionRule::Groups | CollectionRule::InformativeGroups | CollectionRule::Episodes => false,
-        }
-    }
-
-    /// The part of each client in the agreement, for clients with episodes that no step has consumed.
-    fn votes(&self) -> BTreeMap<&str, ClientVote> {
-        let mut clients: BTreeMap<&str, ClientVote> = BTreeMap::new();
-        for r in self.waiting().flat_map(|(_, g)| g.rollouts.values()) {
-            let client = clients.entry(&r.rollout.agent).or_default();
-            client.must_agree |= must_agree(&r.rollout);
-            client.heard = self.callers.heard.get(&r.rollout.agent).copied().unwrap_or_default();
-        }
-        clients
-    }
-
-    /// Groups that are not in training, oldest first.
-    fn waiting(&self) -> impl Iterator<Item = (&GroupId, &OpenGroup)> {
-        self.groups.iter().filter(|(id, _)| !self.training.contains(id))
+        self.groups.remove_those_without_rollouts();
     }
 
     /// Whether `gateway` alone ran the waiting episodes of `client`, and so may say what that client wants.
     #[must_use]
     pub fn speaks_for(&self, gateway: NodeId, client: &str) -> bool {
-        let episodes = self.waiting().flat_map(|(_, g)| g.rollouts.values()).map(|r| &r.rollout);
-        let mut of_client = episodes.filter(|r| r.agent == client).peekable();
-        of_client.peek().is_some() && of_client.all(|r| r.gateway == gateway)
+        let records = self.groups.outside_batch().flat_map(|(_, group)| group.records());
+        let mut of_client = records.filter(|record| record.agent == client).peekable();
+        of_client.peek().is_some() && of_client.all(|record| record.gateway == gateway)
     }
 
     /// Notes that these clients agree to begin the step after `version`. Only clients with episodes in it count.
     /// Repeated consent changes nothing, and consent to another version is ignored.
     pub fn handle_agreement(&mut self, now: Timestamp, version: PolicyVersion, clients: &[String]) {
         self.now = self.now.max(now);
-        if version != self.version || clients.is_empty() {
-            return;
+        if version == self.version && !clients.is_empty() {
+            self.agreement.note_consent(clients, &self.groups);
         }
-        let known = self.votes();
-        let agreeing: Vec<String> = clients.iter().filter(|c| known.contains_key(c.as_str())).cloned().collect();
-        self.callers.agree.extend(agreeing);
     }
 
     /// Progress of the next batch, for jobs with callers' tasks; that of other jobs is in their counters.
     #[must_use]
     pub fn collection(&self) -> CollectionStatus {
         let spec = &self.job.spec;
-        let votes = self.votes();
-        let place: BTreeMap<&str, u32> = votes.keys().copied().zip(0..).collect();
-        let mut reported = 0;
+        let waiting: Vec<&OpenGroup> = self.groups.outside_batch().map(|(_, group)| group).collect();
+        let mut clients = self.agreement.clients(&self.groups);
+        let client_numbers: BTreeMap<&str, u32> = clients.iter().map(|client| client.name.as_str()).zip(0..).collect();
+        let result = |record: &Rollout| EpisodeResult {
+            episode: record.episode,
+            reward: record.reward.value(),
+            client: client_numbers[record.agent.as_str()],
+        };
+        let mut room = EPISODES_TOLD_MAX;
         let mut tasks = Vec::new();
-        for (_, g) in self.waiting() {
-            let left = EPISODES_TOLD_MAX - reported;
-            let result = |r: &AcceptedRollout| EpisodeResult {
-                episode: r.rollout.episode,
-                reward: r.rollout.reward.value(),
-                client: place[r.rollout.agent.as_str()],
-            };
-            let episodes: Vec<_> = g.rollouts.values().take(left).map(result).collect();
-            reported += episodes.len();
+        for group in &waiting {
+            let episodes: Vec<EpisodeResult> = group.records().into_iter().take(room).map(result).collect();
+            room -= episodes.len();
             if !episodes.is_empty() {
-                tasks.push(TaskProgress { task: g.task.id.clone(), episodes });
+                tasks.push(TaskProgress { task: group.task.id.clone(), episodes });
             }
         }
-        let whole = || self.waiting().filter(|(_, g)| self.rules().is_whole(g));
-        let backlog = |(name, c): (&str, ClientVote)| ClientBacklog {
-            name: name.to_owned(),
-            must_agree: c.must_agree,
-            agrees: self.callers.agree.contains(name),
-        };
+        clients.truncate(EPISODES_TOLD_MAX);
+        let whole = waiting.iter().filter(|group| self.groups.rules().is_whole(group));
         CollectionStatus {
             job: self.job.job,
             version: self.version,
@@ -214,17 +144,13 @@ impl Ledger {
             groups_per_step: spec.groups_per_step,
             group_size: spec.group_size,
             staleness_max: spec.staleness_max,
-            training: !self.training.is_empty(),
+            training: self.groups.has_batch(),
             running: self.running(),
-            episodes: self.waiting().map(|(_, g)| g.rollouts.len() as u64).sum(),
-            whole_groups: whole().count() as u64,
-            informative_groups: whole().filter(|(_, g)| teaches(&g.records())).count() as u64,
-            clients: votes.into_iter().take(EPISODES_TOLD_MAX).map(backlog).collect(),
+            episodes: waiting.iter().map(|group| group.rollouts.len() as u64).sum(),
+            whole_groups: whole.clone().count() as u64,
+            informative_groups: whole.filter(|group| teaches(&group.records())).count() as u64,
+            clients,
             tasks,
         }
     }
-}
-
-fn must_agree(r: &Rollout) -> bool {
-    r.metrics.get(CLIENT_ACTIVE_METRIC).is_none_or(|active| *active > 0.0)
 }

@@ -5,13 +5,13 @@
 //! Only a group that has kept the trainer idle for the job's [straggler timeout](crate::job::JobSpec::straggler_timeout)
 //! is overtaken. It runs on, and trains if it ends before it is stale.
 
-use super::leases::{Lease, LeaseTarget};
-use super::{Ledger, OpenGroup};
+use super::Ledger;
+use super::state::leases::Lease;
 use crate::ids::{GroupId, NodeId, PolicyVersion};
 use crate::planted::{self, Bug};
 
-/// A task loses its turn in this pass once so many of its groups were given up while all their agents still ran.
-const EMPTY_GROUPS_MAX: u32 = 3;
+/// A task is parked once so many of its groups were given up while all their agents still ran.
+const TIMED_OUT_GROUPS_MAX: u32 = 3;
 
 /// An episode for which a step waits, or has stopped waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,118 +37,126 @@ pub(super) struct NextStep {
 
 impl Ledger {
     pub(super) fn next_step(&self) -> NextStep {
-        let (spec, mut lacking, mut next) = (&self.job.spec, self.next_composition(), NextStep::default());
+        let spec = &self.job.spec;
+        let rules = self.groups.rules();
         // Callers may never complete a group.
         let waits = !spec.has_callers_tasks() && !planted::has(Bug::OvertakeSlowGroups);
-        let mut groups: Vec<_> =
-            self.groups.iter().filter(|(_, g)| self.rules().is_ready(g) || waits && !g.is_overdue).collect();
-        groups.sort_by_key(|(_, group)| group.turn);
-        for (id, group) in groups {
-            let lacks = &mut lacking[self.set_index(&group.task.set)];
-            if *lacks > 0 && self.rules().is_ready(group) {
-                *lacks -= u32::from(self.rules().fills_a_place(group));
-                next.ready.push(*id);
-            } else if *lacks > 0 {
-                *lacks -= 1;
-                next.awaited.push(*id);
+        let mut candidates: Vec<_> =
+            self.groups.iter().filter(|(_, group)| rules.is_ready(group) || (waits && !group.is_overdue)).collect();
+        candidates.sort_by_key(|(_, group)| group.rank);
+        let mut lacking_by_set = self.mix.next_step(&self.job);
+        let mut next = NextStep::default();
+        for (id, group) in candidates {
+            let lacking = &mut lacking_by_set[group.set];
+            if *lacking == 0 {
+                continue;
+            }
+            if rules.is_ready(group) {
+                *lacking -= u32::from(rules.counts_towards_step(group));
+                next.ready.push(id);
+            } else {
+                *lacking -= 1;
+                next.awaited.push(id);
             }
         }
         next.ready.sort_unstable();
-        next.unopened = lacking.into_iter().map(u64::from).sum();
+        next.unopened = lacking_by_set.into_iter().map(u64::from).sum();
         next
-    }
-
-    /// Whether one of `picked` would overtake a former leader's group whose clients have not reached this leader yet.
-    pub(super) fn overtakes_unknown_group(&self, picked: &[GroupId]) -> bool {
-        let overtakes =
-            |g: &OpenGroup| self.orders.get(self.set_index(&g.task.set)).is_some_and(|o| o.awaits_before(g.turn));
-        self.keeps_places(self.now) && picked.iter().any(|id| overtakes(&self.groups[id]))
-    }
-
-    /// The oldest version whose tokens are still fresh in the step of a group that is opened now with this turn.
-    pub(super) fn oldest_version_for(&self, set: usize, turn: u64) -> PolicyVersion {
-        let spec = &self.job.spec;
-        let mut ahead = self.groups.index().up_to_turn(set, turn) + self.orders[set].free().range(..turn).count();
-        let mut owed: Vec<f64> = self.sets.iter().map(|s| s.owed).collect();
-        let mut slack = u64::from(spec.staleness_max);
-        for step in self.job.steps..self.job.steps + slack {
-            let Some(rest) = ahead.checked_sub(self.composition(step, &mut owed)[set] as usize) else { break };
-            (ahead, slack) = (rest, slack - 1);
-        }
-        self.lineage.back(self.version, slack)
     }
 
     /// Whether the trainer has nothing to do until episodes end.
     pub(super) fn is_collecting(&self) -> bool {
-        self.training.is_empty() && self.evaluation.is_none()
+        !self.groups.has_batch() && self.evaluation.is_none()
     }
 
-    /// Stops waiting for the groups that are past the timeout, and makes room for others if none can take their place.
-    pub(super) fn mark_overdue(&mut self) {
-        let timeout = self.job.spec.straggler_timeout();
-        // Until an episode has ended, nothing says that another group would be quicker.
-        let has_waited = self.idle_since.is_some_and(|since| self.now >= since + timeout) && self.counts.accepted > 0;
-        if !self.is_collecting() {
-            return;
+    /// The groups that keep the trainer idle.
+    pub(super) fn awaited_groups(&self) -> Vec<GroupId> {
+        if self.is_collecting() { self.next_step().awaited } else { Vec::new() }
+    }
+
+    /// Whether one of `selected` would overtake a former leader's group whose clients have not reached this leader yet.
+    pub(super) fn overtakes_unknown_group(&self, selected: &[GroupId]) -> bool {
+        let overtakes = |id: &GroupId| {
+            let group = &self.groups[*id];
+            self.orders.get(group.set).is_some_and(|order| order.expects_group_before(group.rank))
+        };
+        self.adoption.is_in_grace_period(self.now) && selected.iter().any(overtakes)
+    }
+
+    /// The oldest version whose tokens will still be fresh in the step of a group that is opened now with this rank.
+    pub(super) fn oldest_version_for(&self, set: usize, rank: u64) -> PolicyVersion {
+        let staleness_max = self.job.spec.staleness_max;
+        let mut groups_ahead = self.groups.count_up_to_rank(set, rank) + self.orders[set].free().range(..rank).count();
+        // Each step that trains before this group uses up one version of the allowed staleness.
+        let mut slack = u64::from(staleness_max);
+        for counts in self.mix.coming_steps(&self.job).take(staleness_max as usize) {
+            let Some(rest) = groups_ahead.checked_sub(counts[set] as usize) else { break };
+            groups_ahead = rest;
+            slack -= 1;
         }
-        // The group that takes the place of an overdue one may be as late.
-        let mut looks = has_waited;
-        while std::mem::take(&mut looks) {
-            for id in self.next_step().awaited {
-                let usual = self.usual_length(LeaseTarget::Group(id)).unwrap_or_default();
-                if self.groups[&id].begun.is_some_and(|begun| self.now >= begun + usual + timeout) {
-                    self.groups.update(&id, |group| group.is_overdue = true);
-                    looks = true;
-                }
-            }
+        self.lineage.back(self.version, slack)
+    }
+
+    /// Stops waiting for the groups that are past the straggler timeout, and makes room for groups to stand in for them.
+    pub(super) fn mark_overdue_groups(&mut self) {
+        // Until an episode has ended, nothing says that another group would be quicker.
+        if self.stragglers.has_trainer_timed_out(self.now) && self.counts.accepted > 0 {
+            // The group that stands in for an overdue one may be overdue itself.
+            while self.mark_awaited_groups_overdue() {}
         }
         if self.groups.values().any(|group| group.is_overdue) {
-            self.spare_groups =
-                self.spare_groups.max(self.groups_beyond_depth(self.next_step().unopened).min(self.spare_groups_max()));
+            self.stragglers.raise_spare_groups(self.groups_beyond_depth(self.next_step().unopened));
         }
     }
 
-    pub(super) fn spare_groups_max(&self) -> u64 {
-        2 * u64::from(self.job.spec.groups_per_step)
+    /// Returns whether it has marked any group.
+    fn mark_awaited_groups_overdue(&mut self) -> bool {
+        let mut overdue = self.next_step().awaited;
+        overdue.retain(|id| {
+            let group = &self.groups[*id];
+            group.begun_at.is_some_and(|begun_at| self.stragglers.is_group_overdue(self.now, group.set, begun_at))
+        });
+        for id in &overdue {
+            self.groups.update(*id, |group| group.is_overdue = true);
+        }
+        !overdue.is_empty()
     }
 
-    /// By how many the groups exceed those of the steps that are open, with so many `more`.
-    pub(super) fn groups_beyond_depth(&self, more: u64) -> u64 {
-        let usual = (u64::from(self.depth()) + 1) * u64::from(self.job.spec.groups_per_step);
-        (self.groups.len() as u64 + more).saturating_sub(usual)
-    }
-
-    /// Drops a group that no step can take any more.
+    /// Drops a group that is too stale for any step.
     pub(super) fn give_up(&mut self, id: GroupId) {
-        let Some(group) = self.groups.remove(&id) else { return };
-        let hangs = |lease: &&Lease| !lease.of_stranger && !self.is_abandoned(self.now, lease);
-        let hanging = group.running.iter().filter_map(|id| self.leases.get(id)).filter(hangs).count();
+        let Some(group) = self.groups.get(id) else { return };
+        let is_agent_running = |lease: &&Lease| !lease.is_untrusted() && !self.stragglers.is_abandoned(self.now, lease);
+        let leases = group.running.iter().filter_map(|episode| self.leases.get(*episode));
+        let has_timed_out = leases.filter(is_agent_running).count() == self.group_size();
+        let Some(group) = self.close_group(id) else { return };
         self.counts.stale_dropped += group.rollouts.len() as u64;
         self.counts.given_up += group.running.len() as u64;
-        group.running.iter().for_each(|episode| self.release_place(*episode));
-        // The task keeps its turn: else slow tasks would train less often than others.
-        let set = self.set_index(&group.task.set);
-        let empty_groups = group.empty_groups + u32::from(hanging == self.group_size());
-        if empty_groups < EMPTY_GROUPS_MAX {
-            self.orders[set].give_back(group.place, empty_groups);
+        let timed_out_groups = group.timed_out_groups + u32::from(has_timed_out);
+        if timed_out_groups < TIMED_OUT_GROUPS_MAX {
+            // The task gets a new group, or slow tasks would train less often than others.
+            self.orders[group.set].give_back(group.position, timed_out_groups);
         } else {
-            self.park(group.task, empty_groups, "none of its episodes ended within `straggler_timeout_s`");
+            self.park(group, timed_out_groups, "none of its episodes ended within `straggler_timeout_s`");
         }
     }
 
-    /// The episode that runs longest among those that are overdue, or that are late and keep the trainer idle.
+    /// The episode that has run longest among those that are overdue, or that are late and keep the trainer idle.
     #[must_use]
     pub fn longest_straggler(&self) -> Option<Straggler> {
-        let awaited = if self.is_collecting() { self.next_step().awaited } else { Vec::new() };
+        let awaited = self.awaited_groups();
         let groups = self.groups.iter().filter(|(id, group)| group.is_overdue || awaited.contains(id));
-        let leases = groups.flat_map(|(_, group)| {
-            let own = group.running.iter().filter_map(|episode| self.leases.get(episode));
-            own.flat_map(|lease| lease.rival.and_then(|id| self.leases.get(&id)).into_iter().chain([lease]))
-                .map(move |lease| (group, lease))
+        let runs = groups.flat_map(|(_, group)| {
+            let leases = group.running.iter().filter_map(|episode| self.leases.get(*episode));
+            let both_runs = leases.flat_map(|lease| self.leases.other_run_of(lease).into_iter().chain([lease]));
+            both_runs.map(move |lease| (group, lease))
         });
-        let late = leases.filter(|(group, lease)| group.is_overdue || self.is_late(self.now, lease));
+        let late = runs.filter(|(group, lease)| group.is_overdue || self.stragglers.is_late(self.now, lease));
         let (group, lease) = late.min_by_key(|(_, lease)| lease.since)?;
-        let (set, task) = (group.task.set.clone(), group.task.id.clone());
-        Some(Straggler { set, task, client: lease.holder, is_overdue: group.is_overdue })
+        Some(Straggler {
+            set: group.task.set.clone(),
+            task: group.task.id.clone(),
+            client: lease.client,
+            is_overdue: group.is_overdue,
+        })
     }
 }

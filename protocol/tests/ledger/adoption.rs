@@ -17,7 +17,7 @@ fn an_earlier_terms_rollout_is_adopted_with_its_group() {
     assert_eq!(l.handle_rollout(r.clone()), Admission::Accepted);
     let early = claim(&mut l, BOB, 1);
     assert_ne!(early[0].group, r.rollout.group, "who runs the other episode may still renew it");
-    let late = l.handle_claim(Timestamp(500), BOB, 1, 0, &[]).0;
+    let late = l.handle_claim(Timestamp(500), BOB, 1, 0, &[]).assignments;
     assert_eq!(late[0].group, r.rollout.group, "then the broken group is completed first");
 }
 
@@ -29,7 +29,7 @@ fn a_leader_that_starts_over_in_its_term_draws_new_ids_and_adopts_its_own_groups
     assert_eq!(after.handle_rollout(rollout(&given[0], 1.0)), Admission::Accepted);
     assert_eq!((after.accepted(), after.adopted_groups()), (1, 1));
     after.handle_timeout(Timestamp(0));
-    let again = after.handle_claim(Timestamp(500), BOB, 8, 0, &[]).0;
+    let again = after.handle_claim(Timestamp(500), BOB, 8, 0, &[]).assignments;
     assert_eq!(again[0].group, given[0].group, "the adopted group is completed first");
     let groups = |list: &[Assignment]| list.iter().map(|a| a.group).collect::<std::collections::BTreeSet<_>>();
     assert_eq!(groups(&again).intersection(&groups(&given)).count(), 1);
@@ -45,7 +45,7 @@ fn leases_go_on_with_the_next_leader_when_their_holders_renew_them() {
     assert_eq!((l.running(), l.adopted_groups(), l.counts().adopted), (3, 2, 3));
     assert_eq!(renew(&mut l, 500, ALICE, &[&given[0], &given[2]]), [], "an ordinary renewal from now on");
     // The place of a lease that nobody renewed runs out, and is given out again in its group.
-    let again = l.handle_claim(Timestamp(1010), BOB, 1, 0, &[]).0;
+    let again = l.handle_claim(Timestamp(1010), BOB, 1, 0, &[]).assignments;
     assert_eq!((again[0].group, again[0].attempt), (given[0].group, 2));
     // Their rollouts count as if nothing had happened.
     for (who, a) in [(ALICE, &given[0]), (BOB, &again[0])] {
@@ -117,7 +117,7 @@ fn a_task_that_the_jobs_order_has_not_come_to_is_not_adopted() {
         difficulties: Vec::new(),
     };
     let mut old = Ledger::new(job.clone(), Term(3), PolicyVersion(0), tasks());
-    let given = old.handle_claim(Timestamp(0), ALICE, 8, 0, &[]).0;
+    let given = old.handle_claim(Timestamp(0), ALICE, 8, 0, &[]).assignments;
     let mut l = Ledger::new(job, Term(4), PolicyVersion(0), tasks());
     assert_eq!(renew(&mut l, 1, ALICE, &given.iter().collect::<Vec<_>>()), []);
     let opened: Vec<u32> = given.iter().map(|a| a.task.index).collect();

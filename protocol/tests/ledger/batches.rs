@@ -4,7 +4,7 @@ use super::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec
 use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::credit::Credit;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec};
-use starling_protocol::ledger::{Admission, ModelLimits, Surplus};
+use starling_protocol::ledger::{Admission, ClaimReply, ModelLimits, Surplus};
 use starling_protocol::rollout::{FinishReason, Timeline, Turn};
 use starling_protocol::wire::WaitReason;
 use starling_protocol::{JobId, PolicyVersion, Timestamp};
@@ -12,7 +12,7 @@ use starling_protocol::{JobId, PolicyVersion, Timestamp};
 #[test]
 fn the_quota_holds_claims_back_and_says_so() {
     let mut l = ledger(spec());
-    let (given, _, wait) = l.handle_claim(Timestamp(0), ALICE, 100, 0, &[]);
+    let ClaimReply { assignments: given, wait, .. } = l.handle_claim(Timestamp(0), ALICE, 100, 0, &[]);
     assert_eq!(given.len(), 8, "(η + 1)·B = 2 · 2 · 2");
     assert_eq!(wait, Some(WaitReason::QuotaFull { have: 8, max: 8 }));
 }

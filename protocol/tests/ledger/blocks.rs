@@ -4,7 +4,7 @@ use super::support::{ALICE, BOB, claim, ledger, ledger_of_long_tasks, next_ledge
 use starling_protocol::assignment::Assignment;
 use starling_protocol::codec::encode;
 use starling_protocol::job::{EvaluateSpec, JobSpec};
-use starling_protocol::ledger::Admission;
+use starling_protocol::ledger::{Admission, ClaimReply};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, LeaderReply, WaitReason};
 use starling_protocol::{NodeId, PolicyVersion, Timestamp};
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn an_answer_is_no_longer_than_a_call_may_be() {
     let spec = JobSpec { groups_per_step: 256, steps: 10, ..spec() };
     for (len_bytes, least) in [(60 << 10, 16), (100, 256)] {
         let mut l = ledger_of_long_tasks(spec.clone(), len_bytes);
-        let mut assignments = l.handle_claim(Timestamp(0), ALICE, 256, 0, &[]).0;
+        let mut assignments = l.handle_claim(Timestamp(0), ALICE, 256, 0, &[]).assignments;
         assert!(assignments.len() >= least, "{}", assignments.len());
         assignments.extend(l.handle_reserve(Timestamp(0), ALICE, 256, 0));
         let running = l.running();
@@ -48,7 +48,7 @@ fn an_answer_is_no_longer_than_a_call_may_be() {
         assignments.iter_mut().for_each(|a| a.task_line = " ".repeat(a.task_len_bytes as usize));
         let answer = LeaderReply::Assigned { assignments, revoked: vec![], wait: None, retry_ms: 0, agents: None };
         assert!(encode(&answer).len() < CALL_LEN_BYTES_MAX);
-        assert!(!l.handle_claim(Timestamp(0), ALICE, 256, 0, &[]).0.is_empty(), "the next claim goes on");
+        assert!(!l.handle_claim(Timestamp(0), ALICE, 256, 0, &[]).assignments.is_empty(), "the next claim goes on");
     }
 }
 
@@ -60,14 +60,14 @@ fn clients_that_are_held_back_ask_the_later_the_more_they_are() {
     let crowd = |i: u16| NodeId([[0xcc; 2], i.to_be_bytes()].concat().repeat(8).try_into().unwrap());
     let mut last = Duration::ZERO;
     for i in 0..1000 {
-        assert!(l.handle_claim(Timestamp(0), crowd(i), 1, 0, &[]).0.is_empty());
+        assert!(l.handle_claim(Timestamp(0), crowd(i), 1, 0, &[]).assignments.is_empty());
         assert!(l.retry_after() > last);
         last = l.retry_after();
     }
     assert_eq!(last, Duration::from_secs(2));
     // When leases have run out, one client of the crowd gets episodes, and clients that ask no more are forgotten.
     l.handle_timeout(Timestamp(5_000));
-    assert_eq!(l.handle_claim(Timestamp(5_000), crowd(0), 1, 0, &[]).0.len(), 1);
+    assert_eq!(l.handle_claim(Timestamp(5_000), crowd(0), 1, 0, &[]).assignments.len(), 1);
     assert_eq!(l.retry_after(), Duration::ZERO);
 }
 
@@ -77,7 +77,7 @@ fn a_block_takes_nothing_that_another_client_could_begin_at_once() {
     let mut all = claim(&mut l, ALICE, 23);
     assert_eq!(all.len(), 23);
     assert!(l.handle_reserve(Timestamp(0), BOB, 2, 0).is_empty(), "a quarter of the quota stays free");
-    let (given, _, wait) = l.handle_claim(Timestamp(0), BOB, 20, 0, &[]);
+    let ClaimReply { assignments: given, wait, .. } = l.handle_claim(Timestamp(0), BOB, 20, 0, &[]);
     assert_eq!((given.len(), wait), (9, Some(WaitReason::QuotaFull { have: 32, max: 32 })));
     // Bob's claim was held back. A step makes room, and for three seconds nobody gets a block.
     all.extend(given);
@@ -134,7 +134,7 @@ fn blocks_never_exceed_the_quota_for_any_seed() {
             let who = if next(2) == 0 { ALICE } else { BOB };
             let n = usize::try_from(next(10)).expect("small");
             match next(5) {
-                0 => held.extend(l.handle_claim(now, who, n, n, &[]).0.into_iter().map(|a| (who, a))),
+                0 => held.extend(l.handle_claim(now, who, n, n, &[]).assignments.into_iter().map(|a| (who, a))),
                 1 | 2 => held.extend(l.handle_reserve(now, who, 2 * n, n).into_iter().map(|a| (who, a))),
                 3 if !held.is_empty() => {
                     let (who, a) = held.swap_remove(n % held.len());

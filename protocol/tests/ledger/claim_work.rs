@@ -13,7 +13,8 @@ const STRANGER: NodeId = NodeId([3; 32]);
 fn with_leases(leases: u32, collection: CollectionRule) -> (Ledger, Vec<Assignment>) {
     let sizes = JobSpec { steps: 100, groups_per_step: leases / 4 + 10, group_size: 4, staleness_max: 0, ..spec() };
     let mut l = ledger(JobSpec { collection, lease_ttl_ms: 1_000_000, ..sizes });
-    let mut given: Vec<_> = (0..leases / 4).flat_map(|_| l.handle_claim(Timestamp(0), ALICE, 4, 0, &[]).0).collect();
+    let mut given: Vec<_> =
+        (0..leases / 4).flat_map(|_| l.handle_claim(Timestamp(0), ALICE, 4, 0, &[]).assignments).collect();
     assert_eq!(l.running(), u64::from(leases));
     l.handle_timeout(Timestamp(1000));
     for set in ["a", "b"] {
@@ -33,17 +34,17 @@ fn work(leases: u32, collection: CollectionRule) -> Vec<(&'static str, usize, u6
         all.push((kind, claim(l), l.rows_read() - before));
     };
     let (now, late) = (Timestamp(1000), Timestamp(60_000));
-    count(&mut l, "new", &|l| l.handle_claim(now, BOB, 8, 0, &[]).0.len());
+    count(&mut l, "new", &|l| l.handle_claim(now, BOB, 8, 0, &[]).assignments.len());
     count(&mut l, "renewal", &|l| renew(l, now.0, ALICE, &[&given[0], &given[50]]).len());
     count(&mut l, "group", &|l| l.handle_group_claim(now, BOB).unwrap().len());
-    count(&mut l, "stranger", &|l| l.handle_claim_of_stranger(now, STRANGER, 8, 8, &[]).0.len());
+    count(&mut l, "stranger", &|l| l.handle_untrusted_claim(now, STRANGER, 8, 8, &[]).assignments.len());
     assert!(l.handle_abort(ALICE, given[60].episode));
-    count(&mut l, "replacement", &|l| l.handle_claim(now, BOB, 1, 0, &[]).0.len());
-    count(&mut l, "rest", &|l| l.handle_claim(now, BOB, 100, 0, &[]).0.len());
-    count(&mut l, "refused", &|l| l.handle_claim(now, BOB, 8, 0, &[]).0.len());
+    count(&mut l, "replacement", &|l| l.handle_claim(now, BOB, 1, 0, &[]).assignments.len());
+    count(&mut l, "rest", &|l| l.handle_claim(now, BOB, 100, 0, &[]).assignments.len());
+    count(&mut l, "refused", &|l| l.handle_claim(now, BOB, 8, 0, &[]).assignments.len());
     count(&mut l, "refused group", &|l| l.handle_group_claim(now, BOB).map_or(0, |given| given.len()));
     l.handle_timeout(late);
-    count(&mut l, "second runs", &|l| l.handle_claim(late, BOB, 8, 0, &[]).0.len());
+    count(&mut l, "second runs", &|l| l.handle_claim(late, BOB, 8, 0, &[]).assignments.len());
     all
 }
 

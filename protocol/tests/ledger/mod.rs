@@ -11,6 +11,6 @@ mod order;
 mod schedule;
 mod sets;
 mod stragglers;
-mod strangers;
 mod support;
+mod untrusted;
 mod whole_groups;

@@ -4,7 +4,7 @@ use super::support::{self, ALICE, BOB, claim, renew, rollout, spec};
 use starling_protocol::assignment::{Assignment, HeldLease};
 use starling_protocol::control::JobState;
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, Ledger, Surplus, TrainingBatch, continuing};
+use starling_protocol::ledger::{Admission, ClaimReply, Ledger, Surplus, TrainingBatch, continuing};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::SetProgress;
 use starling_protocol::rollout::VerifiedRollout;
@@ -141,9 +141,9 @@ fn places_that_a_dead_leader_opened_and_nobody_returned_are_opened_again() {
     // No client reports to the next leader. While one may still come, it gives out tasks that are surely new, and the
     // others after that.
     let mut ledger = job.lead(100);
-    let early = ledger.handle_claim(Timestamp(200), BOB, 4, 0, &[]).0;
+    let early = ledger.handle_claim(Timestamp(200), BOB, 4, 0, &[]).assignments;
     assert_eq!([early[0].task.index, early[2].task.index], [order[4], order[5]]);
-    let late = ledger.handle_claim(Timestamp(7_000), BOB, 4, 0, &[]).0;
+    let late = ledger.handle_claim(Timestamp(7_000), BOB, 4, 0, &[]).assignments;
     assert_eq!([late[0].task.index, late[2].task.index], [order[0], order[2]]);
     // A client that comes back after all finds the task's new group, as far as there is room in it.
     let back = &given[0];
@@ -230,7 +230,8 @@ fn every_pass_takes_every_task_once_for_any_seed() {
                 for (who, running) in &mut held {
                     let free = usize::try_from(draw.below(4)).unwrap().saturating_sub(running.len());
                     let leases: Vec<HeldLease> = running.iter().map(HeldLease::from).collect();
-                    let (given, revoked, _) = ledger.handle_claim(Timestamp(now), *who, free, 0, &leases);
+                    let ClaimReply { assignments: given, revoked, .. } =
+                        ledger.handle_claim(Timestamp(now), *who, free, 0, &leases);
                     running.retain(|a| !revoked.contains(&a.episode));
                     running.extend(given);
                     if running.is_empty() || draw.below(3) > 0 {

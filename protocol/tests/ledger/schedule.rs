@@ -75,7 +75,7 @@ fn an_episode_that_never_ends_delays_one_step_by_the_timeout_and_is_counted() {
 #[test]
 fn an_episode_that_is_lost_with_its_client_runs_once_more_with_its_seed() {
     let mut l = ledger(JobSpec { lease_ttl_ms: 1000, ..small(0) });
-    let seeds = [0, 1000, 2000].map(|ms| l.handle_claim(Timestamp(ms), BOB, 1, 0, &[]).0[0].seed);
+    let seeds = [0, 1000, 2000].map(|ms| l.handle_claim(Timestamp(ms), BOB, 1, 0, &[]).assignments[0].seed);
     assert!(seeds[0] == seeds[1] && seeds[1] != seeds[2]);
 }
 
@@ -85,7 +85,7 @@ fn settled(staleness_max: u32, work_s: f64, servers: f64) -> (u32, Option<Bottle
     let (mut running, mut training) = (VecDeque::new(), None);
     for now in (0..3600).map(|second| Timestamp(1000 * second)) {
         let held: Vec<_> = running.iter().map(|(a, ..): &(Assignment, _, _)| a.into()).collect();
-        let given = l.handle_claim(now, ALICE, 100, 0, &held).0;
+        let given = l.handle_claim(now, ALICE, 100, 0, &held).assignments;
         let share = (servers / running.len() as f64).min(1.0);
         running.iter_mut().for_each(|(.., left)| *left -= share);
         running.extend(given.into_iter().map(|a| (a, now, work_s)));

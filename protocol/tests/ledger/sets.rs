@@ -130,10 +130,10 @@ fn a_task_that_no_agent_can_do_is_parked_and_its_set_held_back() {
     };
     let parked = fail(&mut l, "b");
     assert_eq!((parked.set.as_str(), parked.failures, parked.cause.as_str()), ("b", 14, "no such tool"));
-    assert_eq!(l.hopeless_sets().count(), 0);
+    assert_eq!(l.suspended_sets().count(), 0);
     let others = [fail(&mut l, "b"), fail(&mut l, "b")];
     assert!(others.iter().all(|p| p.task != parked.task), "the set went on: {others:?}");
-    assert_eq!(l.hopeless_sets().collect::<Vec<_>>(), ["b"]);
+    assert_eq!(l.suspended_sets().collect::<Vec<_>>(), ["b"]);
     // The step takes groups of the other set, and one group goes on trying.
     let batch = loop {
         let given = claim(&mut l, ALICE, 100);

@@ -3,17 +3,12 @@
 use super::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec};
 use starling_protocol::assignment::Assignment;
 use starling_protocol::job::{EvaluateSpec, JobSpec, TaskSetSpec};
-use starling_protocol::ledger::{Admission, Ledger, Surplus};
+use starling_protocol::ledger::{Admission, ClaimReply, Ledger, Surplus};
 use starling_protocol::wire::WaitReason;
-use starling_protocol::{EpisodeId, NodeId, Timestamp};
+use starling_protocol::{NodeId, Timestamp};
 
 /// A claim right after the leader has looked for stragglers.
-fn claim_at(
-    l: &mut Ledger,
-    ms: u64,
-    who: NodeId,
-    want: usize,
-) -> (Vec<Assignment>, Vec<EpisodeId>, Option<WaitReason>) {
+fn claim_at(l: &mut Ledger, ms: u64, who: NodeId, want: usize) -> ClaimReply {
     l.handle_timeout(Timestamp(ms));
     l.handle_claim(Timestamp(ms), who, want, 0, &[])
 }
@@ -42,11 +37,11 @@ fn ledger_with_stragglers() -> (Ledger, Vec<Assignment>) {
 #[test]
 fn a_late_episode_is_run_once_more_where_others_wait_for_it() {
     let (mut l, given) = ledger_with_stragglers();
-    let (early, _, wait) = claim_at(&mut l, 11_000, BOB, 1);
+    let ClaimReply { assignments: early, wait, .. } = claim_at(&mut l, 11_000, BOB, 1);
     assert!(early.is_empty() && wait == Some(WaitReason::QuotaFull { have: 8, max: 8 }), "{early:?} {wait:?}");
-    let (own, ..) = claim_at(&mut l, 12_000, ALICE, 1);
+    let own = claim_at(&mut l, 12_000, ALICE, 1).assignments;
     assert!(own.is_empty(), "Bob waits for work, and is not who was slow");
-    let (second, _, wait) = claim_at(&mut l, 12_000, BOB, 100);
+    let ClaimReply { assignments: second, wait, .. } = claim_at(&mut l, 12_000, BOB, 100);
     assert_eq!((second.len(), l.running(), l.second_runs(), l.counts().hedged), (6, 12, 6, 6));
     assert_eq!(wait, Some(WaitReason::QuotaFull { have: 8, max: 8 }), "each runs twice at most, and takes one place");
 
@@ -67,29 +62,29 @@ fn a_long_episode_is_never_replaced_by_another_seed() {
     let (mut l, given) = ledger_with_stragglers();
     let first: Vec<_> = given[1..4].iter().chain(&given[5..]).collect();
     assert_eq!(renew(&mut l, 12_000, ALICE, &first), []);
-    assert_eq!(claim_at(&mut l, 12_000, BOB, 9).0, [], "their holder is alive");
+    assert_eq!(claim_at(&mut l, 12_000, BOB, 9).assignments, [], "their holder is alive");
     renew(&mut l, 40_000, ALICE, &first);
-    let second = claim_at(&mut l, 40_000, BOB, 9).0;
+    let second = claim_at(&mut l, 40_000, BOB, 9).assignments;
     assert!(second.len() == 6 && second.iter().all(|s| first.iter().any(|a| a.seed == s.seed)));
     renew(&mut l, 52_000, ALICE, &first);
     assert_eq!(renew(&mut l, 52_000, BOB, &second.iter().collect::<Vec<_>>()).len(), 6, "they give their slots back");
-    assert_eq!(claim_at(&mut l, 500_000, BOB, 9).0, []);
+    assert_eq!(claim_at(&mut l, 500_000, BOB, 9).assignments, []);
     assert_eq!(l.handle_rollout(rollout(first[0], 0.5)), Admission::Accepted);
 }
 
 #[test]
 fn a_second_run_takes_over_unless_the_agent_has_failed_the_first() {
     let (mut l, given) = ledger_with_stragglers();
-    let second = claim_at(&mut l, 12_000, BOB, 6).0;
+    let second = claim_at(&mut l, 12_000, BOB, 6).assignments;
     let first: Vec<_> = second.iter().map(|s| given.iter().find(|a| a.seed == s.seed).unwrap()).collect();
     assert!(l.handle_abort(ALICE, first[0].episode) && l.handle_abort(BOB, second[1].episode));
-    assert_eq!(claim_at(&mut l, 12_000, BOB, 9).0, []);
+    assert_eq!(claim_at(&mut l, 12_000, BOB, 9).assignments, []);
     for (who, a) in [(BOB, &second[0]), (ALICE, first[1])] {
         assert_eq!(l.handle_rollout(rollout_by(who, a, 0.5)), Admission::Accepted, "it has its place");
     }
     l.handle_agent_failure(ALICE, first[2].episode, "time limit");
     assert!(l.handle_abort(ALICE, first[2].episode) && !l.is_held(BOB, second[2].episode));
-    let again = claim_at(&mut l, 12_000, BOB, 1).0;
+    let again = claim_at(&mut l, 12_000, BOB, 1).assignments;
     assert!(again[0].group == first[2].group && again[0].seed != first[2].seed);
 }
 
@@ -105,8 +100,8 @@ fn an_evaluation_does_not_wait_for_its_slowest_episode() {
         came.rollout.ended = Timestamp(4000);
         assert_eq!(l.handle_rollout(came), Admission::Accepted);
     }
-    assert!(claim_at(&mut l, 9000, BOB, 1).0.is_empty());
-    let second = claim_at(&mut l, 12_000, BOB, 9).0;
+    assert!(claim_at(&mut l, 9000, BOB, 1).assignments.is_empty());
+    let second = claim_at(&mut l, 12_000, BOB, 9).assignments;
     assert_eq!(second.iter().map(|a| (a.seed, a.purpose)).collect::<Vec<_>>(), [(given[1].seed, given[1].purpose)]);
     assert_eq!(l.handle_rollout(rollout_by(BOB, &second[0], 0.0)), Admission::Accepted);
     assert_eq!(l.handle_rollout(rollout(&given[1], 1.0)), Admission::Ignored(Surplus::EvaluationOver));
@@ -116,7 +111,7 @@ fn an_evaluation_does_not_wait_for_its_slowest_episode() {
 #[test]
 fn a_run_that_does_not_count_ends_no_other() {
     let (mut l, given) = ledger_with_stragglers();
-    let second = claim_at(&mut l, 12_000, BOB, 1).0.remove(0);
+    let second = claim_at(&mut l, 12_000, BOB, 1).assignments.remove(0);
     let first = given.iter().find(|a| a.seed == second.seed).expect("its first run");
     let mut lie = rollout_by(BOB, &second, 1.0);
     lie.rollout.task.id = "another".into();

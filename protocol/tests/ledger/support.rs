@@ -70,12 +70,12 @@ pub(crate) fn ledger_of_long_tasks(spec: JobSpec, len_bytes: u32) -> Ledger {
 }
 
 pub(crate) fn claim(l: &mut Ledger, who: NodeId, want: usize) -> Vec<Assignment> {
-    l.handle_claim(Timestamp(0), who, want, 0, &[]).0
+    l.handle_claim(Timestamp(0), who, want, 0, &[]).assignments
 }
 
 pub(crate) fn renew(l: &mut Ledger, at: u64, who: NodeId, held: &[&Assignment]) -> Vec<EpisodeId> {
     let held: Vec<HeldLease> = held.iter().map(|a| HeldLease::from(*a)).collect();
-    l.handle_claim(Timestamp(at), who, 0, 0, &held).1
+    l.handle_claim(Timestamp(at), who, 0, 0, &held).revoked
 }
 
 /// The ledger of the leader after [`ledger`]'s, at its start.

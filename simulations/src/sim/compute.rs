@@ -16,8 +16,8 @@ use starling_compute::{
     Outlook, PromptImages, SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink,
     TrainerStart, TrainingMemory, Vision,
 };
-use starling_core::memory_network::STAND_IN_LEN_BYTES;
 use starling_core::runtime::spawn;
+use starling_memory_network::STAND_IN_LEN_BYTES;
 use starling_protocol::image::Image;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::manifest::{FileList, Manifest};

@@ -6,7 +6,7 @@ use crate::scenario::select::RoleSet;
 use crate::scenario::{Select, Session};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-use starling_core::memory_network::MemoryNetwork;
+use starling_memory_network::MemoryNetwork;
 use starling_protocol::ModelName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

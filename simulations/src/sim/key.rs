@@ -2,7 +2,7 @@
 //! cryptography; a dishonest one sends values that do not verify.
 
 use crate::scenario::Admission;
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_protocol::roster::{Credential, Grant, SignedGrant};
 use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::{Hash, NodeId, Timestamp};

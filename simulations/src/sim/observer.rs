@@ -1,7 +1,7 @@
 //! Records network messages in the trace.
 
 use super::recorder::Recorder;
-use starling_core::memory_network::{Fate, MessageKind, NetworkObserver};
+use starling_memory_network::{Fate, MessageKind, NetworkObserver};
 use starling_protocol::NodeId;
 use tokio::time::Instant;
 

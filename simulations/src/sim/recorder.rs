@@ -10,7 +10,7 @@ use crate::throughput::{Meter, Throughput};
 use crate::waits::Wait;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, MutexGuard};
-use starling_core::memory_network::{Fate, MessageKind};
+use starling_memory_network::{Fate, MessageKind};
 use starling_protocol::{Hash, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -5,6 +5,7 @@
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use starling_fixtures::{example_step, noise};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::{Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use starling_storage::acknowledged::record_acknowledged;
@@ -14,7 +15,6 @@ use starling_storage::files::{self, FilesWriter, PartialFile};
 use starling_storage::rollouts::{list_unconsumed, put_rollouts};
 use starling_storage::schema::log_key;
 use starling_storage::steps::{put_step, steps};
-use starling_storage::suite::{example_step, noise};
 use starling_storage::{Acknowledged, Batch, Durability, Family, RaftLog, RaftMeta, SharedStore, Store};
 
 pub(crate) const JOB: JobId = JobId([5; 16]);

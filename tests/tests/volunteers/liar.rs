@@ -11,7 +11,7 @@ use starling_compute::{
     SampledToken, ScoreRequest, ScoreSink, SmallFiles, StepTrainer, TokenScores, TokenSink, TrainerOptions,
     TrainerStart, TrainingMemory,
 };
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
 use starling_engine::{Device, InferenceOptions, LocalCompute, SharedBases};
 use starling_mesh::{Mesh, MeshConfig};

@@ -6,7 +6,7 @@ use starling_api::wall_clock;
 use starling_bootstrap::identity::{Ed25519Verifier, Identity};
 use starling_bootstrap::ticket::parse_address;
 use starling_compute::TrainerOptions;
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;

@@ -1,7 +1,7 @@
-//! One attempt of an answer: its stream at one server.
+//! One attempt of a completion: its stream at one server.
 
 use super::progress::ProgressLimit;
-use super::routing::{OpenStream, Servers};
+use super::server_stats::{OpenStream, ServerStats};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -34,18 +34,18 @@ pub(super) enum AttemptEvent {
 /// One stream to a server. Dropping it cancels the generation there.
 pub(super) struct Attempt {
     pub(super) server: NodeId,
-    /// Tokens of the answer that this server was given at the end of its prompt.
-    pub(super) from: usize,
+    /// The number of the completion's tokens that earlier servers sampled. This server has them at the end of its prompt.
+    pub(super) first_token: usize,
     /// The list that the server is on, if it is a volunteer whose tokens are checked.
     pub(super) as_volunteer: Option<Volunteers>,
     /// Whether a token has come.
-    pub(super) begun: bool,
+    pub(super) has_begun: bool,
     /// The time since which the server owes a frame.
     pub(super) quiet_since: Instant,
     /// The time at which another server is asked too.
     pub(super) hedge_at: Instant,
     /// For how long its reports of progress put the hedge off.
-    pub(super) patience: ProgressLimit,
+    pub(super) progress_limit: ProgressLimit,
     pub(super) opened_at: Instant,
     /// Whether the last frame was a report of prefill.
     pub(super) is_prefilling: bool,
@@ -58,26 +58,26 @@ impl Attempt {
     /// Asks `server` with the encoded request `first`.
     pub(super) fn open(
         transport: SharedTransport,
-        servers: &Servers,
+        stats: &ServerStats,
         server: NodeId,
         first: Bytes,
-        from: usize,
-        patience: ProgressLimit,
+        first_token: usize,
+        progress_limit: ProgressLimit,
     ) -> Self {
         let now = Instant::now();
         Self {
             server,
-            from,
+            first_token,
             as_volunteer: None,
-            begun: false,
+            has_begun: false,
             quiet_since: now,
-            hedge_at: now + servers.deadline(server, true),
-            patience,
+            hedge_at: now + stats.silence_max(server, true),
+            progress_limit,
             opened_at: now,
             is_prefilling: false,
             send: None,
             events: events(transport, server, first),
-            stream: servers.count(server),
+            stream: stats.count_stream(server),
         }
     }
 
@@ -92,7 +92,7 @@ impl Attempt {
 
     /// Whether its loss costs the episode: the agent has read tokens that only this volunteer's receipt can cover.
     pub(super) fn is_irreplaceable(&self) -> bool {
-        self.begun && self.as_volunteer.is_some()
+        self.has_begun && self.as_volunteer.is_some()
     }
 
     /// How long its receipt is waited for behind the last token.
@@ -113,7 +113,7 @@ impl Attempt {
 
     /// Tells the server to stop after its first `keep` tokens. The sending half goes with the future and comes back:
     /// the stream ends for the server when it is dropped. `None` when the stream is not open.
-    pub(super) fn stop(&mut self, keep: u32) -> Option<Stopping> {
+    pub(super) fn stop(&mut self, keep: u32) -> Option<SendingStop> {
         let mut send = self.send.take()?;
         Some(Box::pin(async move {
             let sent = send.send(encode(&GenerateControl::Stop { keep }).into()).await;
@@ -122,8 +122,8 @@ impl Attempt {
     }
 }
 
-/// A stop under way.
-pub(super) type Stopping = BoxFuture<'static, (Box<dyn FrameSend>, Result<(), CallError>)>;
+/// The sending of a stop, which gives the sending half of the stream back.
+pub(super) type SendingStop = BoxFuture<'static, (Box<dyn FrameSend>, Result<(), CallError>)>;
 
 enum Stage {
     Dial(SharedTransport, Bytes),

@@ -6,7 +6,7 @@
 //! seal ─▶ signed rollout ─▶ `replication` holders ─▶ acknowledged
 //! ```
 //!
-//! HTTP and chat formats lie above, in the gateway. An answer outlives its server, see [`Generation`].
+//! HTTP and chat formats lie above, in the gateway. A completion outlives its server, see [`Generation`].
 
 mod agents;
 mod attempt;
@@ -21,6 +21,7 @@ mod pending;
 mod progress;
 mod routing;
 mod scoring;
+mod server_stats;
 mod servers;
 mod speed;
 mod volunteers;
@@ -30,7 +31,7 @@ pub use generation::{Generation, GenerationError};
 pub use leases::Lease;
 pub use long_tasks::LongTaskError;
 pub use pending::AwaitedPeer;
-pub use starling_protocol::answer::CompletionEvent;
+pub use starling_protocol::completion::CompletionEvent;
 pub use starling_protocol::rollout::SealError;
 
 use std::collections::BTreeMap;
@@ -58,8 +59,8 @@ use agents::Agents;
 use block::Blocks;
 use leases::Leases;
 use pending::{Pending, Requests};
-use routing::Servers;
 use scoring::Scorers;
+use server_stats::ServerStats;
 use starling_protocol::node_status::SlowPeer;
 
 /// Time limits of a client, and the deployers that it trusts.
@@ -77,7 +78,7 @@ pub struct ClientConfig {
     /// How long a server may report progress without a token before another is asked too; each token that it has
     /// prefilled adds a second. Default 10 min, as long as the providers' SDKs wait for an answer.
     pub progress_hedge: Duration,
-    /// The same until the answer fails. Default 1 h: a queue of ten prompts of 8,000 tokens on a small CPU.
+    /// The same until the completion fails. Default 1 h: a queue of ten prompts of 8,000 tokens on a small CPU.
     pub progress_max: Duration,
     /// Deployers whose agents this client runs, and no others. Default empty: all deployers that jobs trust.
     pub agents_from: Vec<NodeId>,
@@ -121,20 +122,25 @@ struct Inner {
     leases: Leases,
     blocks: Mutex<Blocks>,
     agents: Mutex<Agents>,
-    servers: Mutex<BTreeMap<ModelName, Servers>>,
+    servers: Mutex<BTreeMap<ModelName, ServerStats>>,
     slow_servers: SlowPeers,
     counts: Mutex<BTreeMap<ModelName, ClientCounts>>,
     /// Why the newest claim brought too few episodes, by model; `None`: its leader did not answer.
     held_back: Mutex<BTreeMap<ModelName, Option<WaitReason>>>,
-    /// Waits of answers, each with the number of answers that have it.
+    /// Why completions wait, each reason with the number of completions that have it.
     waits: Mutex<BTreeMap<String, usize>>,
     requests: Mutex<Requests>,
     scorers: Scorers,
     expansions: images::Expansions,
     /// Apart from `servers`, since scoring brings no tokens by which a speed could be measured.
-    scoring_load: Servers,
+    scoring_load: ServerStats,
     last_line: long_tasks::LastLine,
 }
+
+starling_send_sync::checked_send_sync!(
+    Inner: core, config, leases, blocks, agents, servers, slow_servers, counts, held_back, waits, requests, scorers,
+    expansions, scoring_load, last_line
+);
 
 impl Inner {
     /// The live holders and the voters of `model` whose release does not know `revision`.
@@ -187,7 +193,7 @@ impl Client {
             requests: Mutex::default(),
             expansions: images::Expansions::default(),
             scorers: Scorers::default(),
-            scoring_load: Servers::default(),
+            scoring_load: ServerStats::default(),
             last_line: long_tasks::LastLine::default(),
         }));
         client.core().scored_by(WeakClient(Arc::downgrade(&client.0)));

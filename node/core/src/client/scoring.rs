@@ -143,7 +143,7 @@ impl Inner {
 
     async fn ask_scorer(&self, server: NodeId, call: &ScoringCall) -> Result<ScoringReply, Miss> {
         // Counted before the call, so that tasks that ask at the same time ask different servers.
-        let _open = self.scoring_load.count(server);
+        let _open = self.scoring_load.count_stream(server);
         let limit = match call {
             ScoringCall::Score { tokens, .. } => {
                 self.config.silence_max + PER_TOKEN * u32::try_from(tokens.len()).unwrap_or(u32::MAX)

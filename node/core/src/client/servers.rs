@@ -12,9 +12,9 @@ use starling_protocol::{EpisodeId, ModelName, NodeId};
 
 /// The servers that may take a completion.
 #[derive(Debug, Default)]
-pub(super) struct Candidates {
+pub(super) struct PermittedServers {
     /// The volunteer on trial whose turn it is. It is asked first.
-    pub(super) first: Option<NodeId>,
+    pub(super) on_trial: Option<NodeId>,
     pub(super) others: Vec<NodeId>,
     /// The job's list, if it checks its untrusted servers.
     pub(super) volunteers: Option<Volunteers>,
@@ -23,49 +23,52 @@ pub(super) struct Candidates {
 impl Inner {
     /// Live servers of `model` that may generate outside of episodes.
     pub(super) fn servers_of(&self, model: &ModelName) -> Vec<NodeId> {
-        let is_of_use =
-            |server: &NodeId| self.core.invited().has_for(model, *server) || self.is_own_stranger(model, *server);
+        let is_of_use = |server: &NodeId| {
+            self.core.invited().has_for(model, *server) || self.is_own_untrusted_server(model, *server)
+        };
         self.core.models().servers_of(model).into_iter().filter(is_of_use).collect()
     }
 
-    fn is_own_stranger(&self, model: &ModelName, server: NodeId) -> bool {
+    fn is_own_untrusted_server(&self, model: &ModelName, server: NodeId) -> bool {
         server == self.core.node() && self.core.invited().level_for(model, server) == Level::Stranger
     }
 
     /// Live servers that may generate for `request`.
-    pub(super) fn candidates(&self, request: &Generate) -> Candidates {
+    pub(super) fn permitted_servers(&self, request: &Generate) -> PermittedServers {
         let (core, invited, model) = (&self.core, self.core.invited(), &request.model);
         let is_able = |server: &NodeId| request.images.is_empty() || self.takes_images(model, *server);
         if request.episode == EpisodeId::default() {
-            return Candidates {
+            return PermittedServers {
                 others: self.servers_of(model).into_iter().filter(is_able).collect(),
-                ..Candidates::default()
+                ..PermittedServers::default()
             };
         }
-        let (mut others, mut strangers): (Vec<_>, Vec<_>) = core
+        let (mut others, mut untrusted): (Vec<_>, Vec<_>) = core
             .models()
             .servers_of(model)
             .into_iter()
             .filter(is_able)
             .partition(|server| invited.has_for(model, *server));
-        // I5: no leader believes a stranger's receipts for its own episodes.
-        strangers.retain(|server| *server != core.node() && invited.level_for(model, *server) == Level::Stranger);
-        let open = (!strangers.is_empty()).then(|| self.open_to_strangers(model, request.episode)).flatten();
-        let Some((announced, episode_seed)) = open else { return Candidates { others, ..Candidates::default() } };
+        // I5: no leader believes an untrusted node's receipts for its own episodes.
+        untrusted.retain(|server| *server != core.node() && invited.level_for(model, *server) == Level::Stranger);
+        let open = (!untrusted.is_empty()).then(|| self.open_to_untrusted_servers(model, request.episode)).flatten();
+        let Some((announced, episode_seed)) = open else {
+            return PermittedServers { others, ..PermittedServers::default() };
+        };
         if announced.trusts_strangers {
-            others.append(&mut strangers);
-            return Candidates { others, ..Candidates::default() };
+            others.append(&mut untrusted);
+            return PermittedServers { others, ..PermittedServers::default() };
         }
         let may_ask = is_checkable(request) || planted::has(Bug::AskVolunteersAnything);
         let Some(list) = announced.volunteers.filter(|_| may_ask) else {
-            return Candidates { others, ..Candidates::default() };
+            return PermittedServers { others, ..PermittedServers::default() };
         };
-        others.extend(strangers.iter().filter(|server| list.accepted.contains(server)));
+        others.extend(untrusted.iter().filter(|server| list.accepted.contains(server)));
         if others.is_empty() {
-            others.extend(strangers.iter().filter(|server| list.on_trial.contains(server)));
+            others.extend(untrusted.iter().filter(|server| list.on_trial.contains(server)));
         }
-        let first = list.trial_for(episode_seed).filter(|server| strangers.contains(server));
-        Candidates { first, others, volunteers: Some(list) }
+        let on_trial = list.trial_for(episode_seed).filter(|server| untrusted.contains(server));
+        PermittedServers { on_trial, others, volunteers: Some(list) }
     }
 
     /// Whether an invited server is starting its engine for `model` again.
@@ -77,7 +80,7 @@ impl Inner {
     /// The model's announcement and the episode's seed, if untrusted servers may read the prompts of `episode` and write its
     /// completions. They get the training episodes of a job that trusts or checks them, and no call of an application, an
     /// evaluation, a judge or another job.
-    fn open_to_strangers(&self, model: &ModelName, episode: EpisodeId) -> Option<(ModelAnnouncement, u64)> {
+    fn open_to_untrusted_servers(&self, model: &ModelName, episode: EpisodeId) -> Option<(ModelAnnouncement, u64)> {
         let open = |a: &Assignment| {
             self.core.models().get(&a.model).filter(|m| m.strangers().may_serve() && m.running_job == Some(a.job))
         };

@@ -16,6 +16,7 @@ const FORGOTTEN_AFTER: (f64, f64, f64) = (100.0, 2.0, 30.0);
 /// Sums over the recent time in which the server had streams.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Speed {
+    /// The number of streams that this node has open there now.
     pub(super) open: u32,
     busy_s: f64,
     stream_s: f64,
@@ -25,6 +26,12 @@ pub(super) struct Speed {
 }
 
 impl Speed {
+    /// An idle server that has sent so many tokens in one second, on one stream.
+    #[cfg(test)]
+    pub(super) fn of_one_stream(tokens: u32) -> Self {
+        Self { busy_s: 1.0, stream_s: 1.0, tokens: f64::from(tokens), ..Self::default() }
+    }
+
     /// Brings the sums up to `now`. It must precede every change of `open`.
     pub(super) fn advance(&mut self, now: Instant) {
         let passed = self.updated.replace(now).map_or(Duration::ZERO, |then| now - then).as_secs_f64();

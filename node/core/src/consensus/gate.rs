@@ -1,6 +1,6 @@
 //! The gate decides whose messages count in a group, and who may call a node into one.
 //!
-//! The transport proves who a caller is. It is heard only if it has the [permission](crate::permissions), and belongs to
+//! The transport proves who a caller is. It is heard only if it has the [permission](crate::access::permissions), and belongs to
 //! the group, by the membership in the log. A node that hears no leader may know an old membership, so it also listens to
 //! its inviter and to the voters that the mesh announces.
 

@@ -27,9 +27,9 @@ use super::state_machine::StateMachine;
 use super::supervise::WITNESS;
 use super::type_config::Seat;
 use super::view::LeaderView;
-use crate::authorization::Authorization;
+use crate::access::authorization::Authorization;
+use crate::access::invited::Invited;
 use crate::disk_health::WatchedStore;
-use crate::invited::Invited;
 use crate::membership::Membership;
 use crate::published::Published;
 use crate::runtime::{NodeScope, blocking};
@@ -75,6 +75,11 @@ pub struct Groups {
     pub(super) opening: tokio::sync::Mutex<()>,
     pub(super) shutdown: CancellationToken,
 }
+
+starling_send_sync::checked_send_sync!(
+    Groups: node, store_id, transport, store, membership, authorization, invited, published, config, scope, groups,
+    announced, fitness, draining, paused, started, opening, shutdown
+);
 
 impl std::fmt::Debug for Groups {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -30,8 +30,8 @@ use tokio::time::Instant;
 use super::disk::VALUE_LEN_BYTES_MAX;
 use super::group::Group;
 use super::type_config::{Seat, Snapshot, SnapshotMeta, TypeConfig, Vote};
-use crate::invited::Invited;
-use crate::permissions::Action;
+use crate::access::invited::Invited;
+use crate::access::permissions::Action;
 
 /// Time of a frame's byte at 1 Mbit/s, which a home has that shares a relay with three others.
 const BYTE_TIME: Duration = Duration::from_micros(8);

@@ -1,6 +1,6 @@
 //! Entries into the log, reads behind it, and handing leadership over.
 
-use crate::permissions::Action;
+use crate::access::permissions::Action;
 use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;

@@ -1,7 +1,7 @@
 //! Who may do what for a model, as its log says: the leader takes in nodes that show an invitation, and names the first
 //! owners of a model from a release that knew none.
 
-use crate::invited::Invited;
+use crate::access::invited::Invited;
 use crate::published::Published;
 use std::collections::BTreeSet;
 

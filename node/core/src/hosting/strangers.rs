@@ -1,6 +1,6 @@
 //! The limits of untrusted nodes that may ask for completions: only for an episode that they run, and a few at a time.
 
-use crate::permissions::Action;
+use crate::access::permissions::Action;
 use crate::permits::Permits;
 use crate::services::Services;
 use starling_protocol::control::ModelState;

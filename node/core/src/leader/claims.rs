@@ -1,10 +1,10 @@
 //! Who gets episodes of the job, how many, and which leases of former leaders go on.
 
 use super::{INTAKE_QUEUE, Leader, OpenJob};
-use crate::permissions::Denied;
+use crate::access::permissions::Denied;
 use starling_protocol::assignment::{Assignment, HeldLease, SignedLease};
 use starling_protocol::control::{JobEnd, ModelState};
-use starling_protocol::ledger::{CLAIM_MAX, Ledger};
+use starling_protocol::ledger::{CLAIM_MAX, ClaimReply, Ledger};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Level;
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
@@ -104,17 +104,17 @@ impl Leader {
         };
         let want = if held_back.is_some() { 0 } else { claim.want as usize };
         let (running, mut revoked) = self.renewable(&open.ledger, from, claim.running);
-        let (assignments, lost, wait) = match self.slots_of_stranger(state, from) {
-            Some(slots) => open.ledger.handle_claim_of_stranger(now, from, slots, want, &running),
+        let ClaimReply { assignments, revoked: lost, wait } = match self.slots_of_stranger(state, from) {
+            Some(slots) => open.ledger.handle_untrusted_claim(now, from, slots, want, &running),
             None => {
                 let running: Vec<HeldLease> = running.iter().map(|lease| lease.held.clone()).collect();
                 let stocked = claim.stocked as usize;
-                let (mut given, lost, wait) = open.ledger.handle_claim(now, from, want, stocked, &running);
-                if given.len() == want.min(CLAIM_MAX) && held_back.is_none() {
+                let mut reply = open.ledger.handle_claim(now, from, want, stocked, &running);
+                if reply.assignments.len() == want.min(CLAIM_MAX) && held_back.is_none() {
                     let ahead = (claim.ahead as usize).min(CLAIM_MAX);
-                    given.extend(open.ledger.handle_reserve(now, from, ahead, stocked));
+                    reply.assignments.extend(open.ledger.handle_reserve(now, from, ahead, stocked));
                 }
-                (given, lost, wait)
+                reply
             }
         };
         running.iter().for_each(|lease| open.ledger.note_seed(lease.held.episode, lease.seed));
@@ -159,11 +159,11 @@ impl Leader {
             return (Vec::new(), Some(self.why_no_callers()));
         };
         self.note_claimed();
-        let (given, _, wait) = match self.slots_of_stranger(state, from) {
-            Some(slots) => open.ledger.handle_claim_of_stranger(now, from, slots, 1, &[]),
+        let reply = match self.slots_of_stranger(state, from) {
+            Some(slots) => open.ledger.handle_untrusted_claim(now, from, slots, 1, &[]),
             None => open.ledger.handle_claim(now, from, 1, 0, &[]),
         };
-        (given, wait)
+        (reply.assignments, reply.wait)
     }
 
     /// The leases among `running` that `from` has of this leader, or that a former one signed for it; and all others.

@@ -136,6 +136,11 @@ pub struct Leader {
     pool: Mutex<Pool>,
 }
 
+starling_send_sync::checked_send_sync!(
+    Leader: model, context, open, intake, activity, progress, tasks, trainer, opened, claimed, announced, copying,
+    skipped, awaits_judge, pool
+);
+
 impl std::fmt::Debug for Leader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Leader").field("model", &self.model).finish_non_exhaustive()

@@ -38,7 +38,7 @@ pub(super) async fn watch(leader: &Leader, job: JobState) {
         let jobless = partners.difference(&done).filter(|model| !runs(model)).cloned().collect();
         if let Some(open) = leader.open.lock().as_mut() {
             open.jobless_partners = jobless;
-            open.ledger.set_answering(done);
+            open.ledger.set_finished_partners(done);
         }
         tokio::time::sleep(BEAT).await;
     }

@@ -2,7 +2,7 @@
 
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::{EvalScore, StepMetrics};
-use starling_protocol::ledger::{FailedEpisode, FailingShare, Failures, Ledger, Straggler, gist};
+use starling_protocol::ledger::{EvaluationProgress, FailedEpisode, FailingShare, Failures, Ledger, Straggler, gist};
 use starling_protocol::words::{Quotes, and_time_left, count};
 use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeMap;
@@ -11,14 +11,19 @@ use std::collections::BTreeMap;
 pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Quotes) -> String {
     let mut message = match (trains, ledger.evaluation_progress()) {
         (Some(version), _) => format!("training version {version}"),
-        (None, Some((phase, ..))) if ledger.job().spec.supervised => {
+        (None, Some(EvaluationProgress { phase, .. })) if ledger.job().spec.supervised => {
             format!("evaluating {}: the loss on held-out transcripts", when(phase))
         }
         (None, None) if ledger.job().spec.supervised => format!("preparing version {}", ledger.next_version()),
-        (None, Some((phase, have, of, elapsed))) => {
+        (None, Some(EvaluationProgress { phase, finished, planned, elapsed })) => {
             // Those that came first are the start of the time, and no part of the pace.
-            let left = and_time_left(have.saturating_sub(1), of.saturating_sub(1), elapsed);
-            format!("evaluating {}: {have} of {}, {}{left}", when(phase), count(of, "episode"), running(ledger))
+            let left = and_time_left(finished.saturating_sub(1), planned.saturating_sub(1), elapsed);
+            format!(
+                "evaluating {}: {finished} of {}, {}{left}",
+                when(phase),
+                count(planned, "episode"),
+                running(ledger)
+            )
         }
         (None, None) => format!(
             "collecting for version {}: {} of {}, {} accepted, {}",
@@ -126,7 +131,7 @@ fn why(failed: &FailedEpisode, quotes: Quotes) -> String {
 /// Partners that only answer since their own jobs are done, if there are any.
 fn answering(ledger: &Ledger) -> String {
     let of = |model: &ModelName| format!("; {model} only answers, as its own job is done");
-    ledger.answering().iter().map(of).collect()
+    ledger.finished_partners().iter().map(of).collect()
 }
 
 /// Parked tasks, if there are any: the newest one, and the sets that are held back for them.
@@ -134,7 +139,7 @@ fn parked(ledger: &Ledger, with_cause: bool) -> String {
     let Some(newest) = ledger.parked().last() else { return String::new() };
     let (parked, failures) = (count(ledger.counts().parked, "task"), count(newest.failures, "failure"));
     let cause = if with_cause { format!(": {}", gist(&newest.cause)) } else { String::new() };
-    let sets: Vec<&str> = ledger.hopeless_sets().collect();
+    let sets: Vec<&str> = ledger.suspended_sets().collect();
     let held_back = if sets.is_empty() { String::new() } else { format!("; held back for it: {}", sets.join(", ")) };
     format!("; {parked} parked, the last one {}/{} after {failures}{cause}{held_back}", newest.set, newest.task)
 }

@@ -34,7 +34,7 @@ use tokio::sync::{Notify, broadcast};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::authorization::Authorization;
+use crate::access::authorization::Authorization;
 use crate::runtime::spawn;
 use crate::watch;
 use driver::{Driver, PIGGYBACK_CLAIMS};

@@ -5,7 +5,7 @@
 //! majority of the live voters.
 
 use super::Models;
-use crate::authorization::MODELS_MAX;
+use crate::access::authorization::MODELS_MAX;
 use crate::runtime::spawn;
 use futures::future::join_all;
 use starling_protocol::roster::{Level, Roster};

@@ -17,7 +17,7 @@ mod strangers;
 
 pub use images::ImageFetchError;
 
-use crate::invited::Invited;
+use crate::access::invited::Invited;
 use crate::membership::Membership;
 use crate::models::Models;
 use crate::runtime::{Stopped, spawn};

@@ -3,7 +3,7 @@
 
 use super::Rollouts;
 use super::serve::NamedImages;
-use crate::permissions::Action;
+use crate::access::permissions::Action;
 use crate::runtime::{Stopped, blocking};
 use serde_bytes::ByteBuf;
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError, open_rollouts, read_rollout};

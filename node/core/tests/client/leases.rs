@@ -42,7 +42,7 @@ async fn submit_as(world: &World, job: JobId, lease_ttl_ms: u64, groups_per_step
     Instant::now()
 }
 
-async fn claim(world: &World, want: usize) -> Vec<EpisodeId> {
+pub(crate) async fn claim(world: &World, want: usize) -> Vec<EpisodeId> {
     let mut given = Vec::new();
     while given.len() < want {
         let claimed = world.as_client(world.client.claim(&[], want - given.len(), &given)).await;

@@ -2,7 +2,7 @@
 
 pub(crate) use starling_fixtures::{TestKey, record};
 
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_core::node::{CreateModelError, NodeCore};
 use starling_fixtures::{OWNER, invited, job, task_set};
 use starling_protocol::ModelName;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_core::consensus::{JoinError, TypeConfig};
-use starling_core::memory_network::LinkProfile;
+use starling_memory_network::LinkProfile;
 use starling_protocol::codec::encode;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::manifest::Manifest;

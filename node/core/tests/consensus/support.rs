@@ -1,6 +1,6 @@
 //! A world of nodes with groups only: no training, no rollouts.
 
-use starling_core::permissions::Request;
+use starling_core::access::permissions::Request;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -9,13 +9,13 @@ use std::time::Duration;
 pub(crate) use crate::common::{TestKey, id, job_spec, model, record};
 use async_trait::async_trait;
 use bytes::Bytes;
-use starling_core::authorization::Authorization;
+use starling_core::access::authorization::Authorization;
 use starling_core::consensus::{GroupConfig, Groups, LeaderView};
 use starling_core::disk_health::WatchedStore;
 use starling_core::membership::{Membership, MembershipConfig};
-use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
 use starling_fixtures::invited;
+use starling_memory_network::{MemoryConfig, MemoryNetwork};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{ControlEntry, ModelState, StepCommitted, StepMetrics};
 use starling_protocol::manifest::Manifest;

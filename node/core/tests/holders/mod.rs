@@ -5,13 +5,13 @@ use starling_compute::{
     Compute, ComputeError, Engine, ModelSize, ModelWeights, Outlook, SmallFiles, StepTrainer, TrainerStart,
     TrainingMemory,
 };
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_core::consensus::GroupConfig;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
-use starling_core::memory_network::{MemoryConfig, MemoryNetwork};
 use starling_core::runtime::NodeScope;
 use starling_core::{CoreConfig, Dispatch, NodeCore};
+use starling_memory_network::{MemoryConfig, MemoryNetwork};
 use starling_protocol::assignment::Purpose;
 use starling_protocol::image::{ImageId, ImageSpan};
 use starling_protocol::job::TrainerSpec;

@@ -11,7 +11,7 @@ use starling_api::types::nodes::Reach;
 use starling_api::types::status::RefusedRequest;
 use starling_bootstrap::ticket::{TICKET_NODES_MAX, Ticket};
 use starling_bootstrap::{Identity, Invite};
-use starling_core::members::DecideError;
+use starling_core::access::members::DecideError;
 use starling_core::models::LeaderError;
 use starling_protocol::roster::{Change, Level, MEMBERS_MAX, Roster, RosterError, Whom};
 use starling_protocol::signed::Signer;

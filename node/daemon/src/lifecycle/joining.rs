@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use starling_api::data_dir::{DataDir, MeshFile};
 use starling_api::{BadInput, wall_clock};
 use starling_bootstrap::ticket::Ticket;
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_machine::remedy::SET_CLOCK;
 use starling_mesh::Mesh;
 use starling_protocol::roster::RosterError;

@@ -32,7 +32,7 @@ use starling_api::{BadInput, wall_clock};
 use starling_bootstrap::identity::{Ed25519Verifier, Identity};
 use starling_bootstrap::ticket::{Ticket, parse_address};
 use starling_compute::Compute;
-use starling_core::authorization::Invitation;
+use starling_core::access::authorization::Invitation;
 use starling_core::client::{Client, ClientConfig};
 use starling_core::consensus::{GroupConfig, UPGRADE_ROWS, upgrade};
 use starling_core::maintenance::MaintenanceConfig;

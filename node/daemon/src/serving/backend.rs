@@ -31,6 +31,8 @@ pub struct NodeBackend {
     episodes: Arc<Episodes>,
 }
 
+starling_send_sync::checked_send_sync!(NodeBackend: client, formats, services, arrivals, episodes);
+
 impl NodeBackend {
     /// A backend over `client`, with `services` outside the mesh. Requests for a model of `arrivals` wait for it a
     /// while.

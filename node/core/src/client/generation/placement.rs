@@ -1,28 +1,37 @@
 //! Where a completion runs: its first server, and its moves to faster ones.
 //!
-//! To move, the completion stops at its server, which signs for the tokens so far. The next one draws on from there,
-//! so that all tokens train.
+//! This module gathers the facts, and [`routing`] decides by them. To move, the completion stops at its server, which
+//! signs for the tokens so far. The next server continues the same draw, so all tokens train.
 
 use super::Generation;
+use super::state::State;
 use crate::client::Inner;
-use crate::client::routing::{Candidate, Demand, OpenStream};
-use crate::client::servers::Candidates;
+use crate::client::attempt::Attempt;
+use crate::client::routing::{self, Demand, RunningCompletion, ServerSnapshot};
+use crate::client::server_stats::{Candidate, OpenStream};
+use crate::client::servers::PermittedServers;
 use starling_protocol::node_status::Slowness;
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::rollout::{MOVES_MAX, Receipt, SignedPart, TurnReceipt};
+use starling_protocol::rollout::MOVES_MAX;
 use starling_protocol::volunteers::Volunteers;
 use starling_protocol::wire::{Generate, POOL_REVISION};
 use starling_protocol::{NodeId, PolicyVersion};
-use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Shortest time between two searches for a faster server.
-pub(super) const REVIEW_MIN: Duration = Duration::from_secs(1);
+/// The shortest time between two searches for a faster server.
+const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A completion is expected to go on for as many tokens as it has, and for at least so many.
 const EXPECTED_TOKENS_MIN: usize = 32;
-/// A prefill is given up once another server could have done it so many times.
-const PREFILL_GAIN: u32 = 4;
+/// Only so many of a completion's first moves may serve to measure an idle server.
+const PROBING_MOVES_MAX: usize = 2;
+
+/// A server that was chosen for an attempt.
+pub(super) struct Target {
+    pub(super) server: NodeId,
+    /// The job's list of volunteers, if the server is one of them.
+    pub(super) as_volunteer: Option<Volunteers>,
+}
 
 /// The server to which a completion moves once it has its receipt.
 pub(super) struct Destination {
@@ -31,31 +40,32 @@ pub(super) struct Destination {
     as_volunteer: Option<Volunteers>,
 }
 
-/// The receipts of consecutive parts of a completion.
-#[derive(Default)]
-pub(super) struct Receipts {
-    covered: Range<usize>,
-    parts: Vec<SignedPart>,
+/// When a completion next looks for a faster server.
+pub(super) struct MoveTimer {
+    next_search_at: Instant,
+    /// The number of moves before a first token. Each doubles the time until the next search, so that some server
+    /// finishes the prefill.
+    abandoned_prefills: u32,
+    /// Whether the server has just sent a frame, and so can be expected to answer a request for its receipt.
+    is_server_heard: bool,
 }
 
-impl Receipts {
-    /// Adds the receipt for `tokens`. If unsigned tokens lie before them, the earlier parts no longer count.
-    pub(super) fn add(&mut self, tokens: Range<usize>, receipt: Receipt) {
-        if self.covered.end != tokens.start {
-            (self.covered.start, self.parts) = (tokens.start, Vec::new());
-        }
-        self.covered.end = tokens.end;
-        self.parts.push(SignedPart { len: u32::try_from(tokens.len()).unwrap_or(u32::MAX), receipt });
+impl MoveTimer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { next_search_at: now, abandoned_prefills: 0, is_server_heard: false }
     }
 
-    /// The receipt of a completion that ends after `len` tokens.
-    pub(super) fn finish(mut self, len: usize) -> Option<TurnReceipt> {
-        let last = self.parts.pop().filter(|_| self.covered.end == len)?;
-        Some(TurnReceipt {
-            unreceipted_len: u32::try_from(self.covered.start).ok()?,
-            receipt: last.receipt,
-            earlier: self.parts,
-        })
+    pub(super) fn note_attempt_opened(&mut self, now: Instant) {
+        self.next_search_at = now + SEARCH_INTERVAL_MIN * (1 << self.abandoned_prefills.min(12));
+    }
+
+    pub(super) fn note_server_heard(&mut self) {
+        self.is_server_heard = true;
+    }
+
+    /// Whether the server has sent a frame since the last call.
+    pub(super) fn take_server_heard(&mut self) -> bool {
+        std::mem::take(&mut self.is_server_heard)
     }
 }
 
@@ -81,99 +91,104 @@ impl Inner {
 }
 
 impl Generation {
+    /// The best server that has no attempt of this completion yet.
+    pub(super) fn choose_server(&self) -> Option<Target> {
+        let permitted = self.inner.permitted_servers(&self.request);
+        let lease = self.inner.leases.get(self.request.episode);
+        // An episode that has left a slow volunteer on trial does not go back there.
+        let has_moved = lease.as_ref().is_some_and(|lease| lease.has_moved);
+        let may_try =
+            |server: &NodeId| !has_moved && !self.has_attempt_at(*server) && self.losses.failures_of(*server) == 0;
+        let cached_at = lease.and_then(|lease| lease.server);
+        let best = || routing::choose(&self.candidates(&permitted), self.demand(), cached_at);
+        let server = permitted.on_trial.filter(may_try).or_else(best)?;
+        Some(self.target(server, permitted))
+    }
+
+    pub(super) fn can_move(&self) -> bool {
+        self.request.can_move && self.output.receipts() < MOVES_MAX
+    }
+
+    /// Begins a move if another server is much faster.
+    pub(super) fn move_if_worthwhile(&mut self) {
+        let State::Streaming { primary: attempt, hedge: None } = &self.state else { return };
+        let now = Instant::now();
+        let is_held = attempt.stream.is_held();
+        let is_search_due = is_held || now >= self.move_timer.next_search_at;
+        if !is_search_due || !self.has_moves_left(attempt) || self.finish_reason().is_some() {
+            return;
+        }
+        let age = now - attempt.opened_at;
+        self.move_timer.next_search_at = now + SEARCH_INTERVAL_MIN.max(age / 4);
+        let from = attempt.server;
+        let len = self.output.len();
+        let permitted = self.inner.permitted_servers(&self.request);
+        let present = Candidate { server: from, failures: 0, version: PolicyVersion::default(), credit: None };
+        let running = RunningCompletion {
+            server: self.stats.snapshot(present, self.inner.newest_version(&self.request)),
+            is_held,
+            prefilling_for: attempt.is_prefilling.then_some(age),
+            remaining_tokens: len.max(EXPECTED_TOKENS_MIN).min(self.request.max_tokens as usize - len),
+            may_probe: self.output.receipts() < PROBING_MOVES_MAX,
+        };
+        let Some(to) = routing::destination(running, &self.candidates(&permitted), self.demand()) else { return };
+        tracing::debug!(from = %from.short(), to = %to.short(), tokens = len, "a completion moves to a faster server");
+        // A server that holds a completion back is busy with something else, and not slow.
+        if !is_held {
+            if self.stats.is_very_slow(from) {
+                self.inner.slow_servers.note(from, Slowness::SlowTokens);
+            }
+            if permitted.on_trial == Some(from) {
+                self.inner.leases.note_moved(self.request.episode);
+            }
+            self.move_timer.abandoned_prefills += u32::from(!attempt.has_begun);
+        }
+        let as_volunteer = self.target(to, permitted).as_volunteer;
+        self.state.begin_move(len, Destination { reserved: self.stats.count_stream(to), as_volunteer });
+    }
+
+    /// Goes on at the destination of a move.
+    pub(super) fn arrive(&mut self, Destination { reserved, as_volunteer }: Destination) {
+        self.open_attempt(Target { server: reserved.server(), as_volunteer });
+    }
+
+    /// A completion has [`MOVES_MAX`] moves. The last one is reserved for a server that pauses, and the two before it
+    /// for leaving a slow server. A move before the first token brings no receipt, and so uses none of them.
+    fn has_moves_left(&self, attempt: &Attempt) -> bool {
+        let reserved_moves = if attempt.stream.is_held() { 3 } else { usize::from(attempt.has_begun) };
+        self.request.can_move && self.output.receipts() + reserved_moves < MOVES_MAX
+    }
+
+    fn has_attempt_at(&self, server: NodeId) -> bool {
+        self.state.attempts().any(|attempt| attempt.server == server)
+    }
+
     fn demand(&self) -> Demand {
         Demand {
-            oldest: self.request.oldest_version,
-            newest: self.inner.newest_version(&self.request),
-            cached_len: self.request.prompt.len() + self.tokens.len(),
+            oldest_version: self.request.oldest_version,
+            context_len: self.request.prompt.len() + self.output.len(),
             max_tokens: self.request.max_tokens,
         }
     }
 
-    /// The permitted servers that are not `busy` with the completion.
-    fn options(&self, permitted: &Candidates, busy: &[NodeId]) -> Vec<Candidate> {
+    /// Snapshots of the permitted servers that have no attempt of this completion.
+    fn candidates(&self, permitted: &PermittedServers) -> Vec<ServerSnapshot> {
         let versions = self.inner.core.models().versions_of(&self.request.model);
-        let candidate = |&server: &NodeId| Candidate {
-            server,
-            failures: self.failures.get(&server).copied().unwrap_or(0),
-            version: versions.get(&server).copied().unwrap_or_default(),
-            credit: permitted.volunteers.as_ref().and_then(|list| list.credit_of(server)),
+        let model_version = self.inner.newest_version(&self.request);
+        let snapshot = |&server: &NodeId| {
+            let candidate = Candidate {
+                server,
+                failures: self.losses.failures_of(server),
+                version: versions.get(&server).copied().unwrap_or_default(),
+                credit: permitted.volunteers.as_ref().and_then(|volunteers| volunteers.credit_of(server)),
+            };
+            self.stats.snapshot(candidate, model_version)
         };
-        permitted.others.iter().filter(|server| !busy.contains(server)).map(candidate).collect()
+        permitted.others.iter().filter(|server| !self.has_attempt_at(**server)).map(snapshot).collect()
     }
 
-    fn list_for(&self, server: NodeId, permitted: Candidates) -> Option<Volunteers> {
-        permitted.volunteers.filter(|_| !self.inner.core.invited().has_for(&self.request.model, server))
-    }
-
-    /// The best server that is not `busy` with the completion, with the job's list if it is a volunteer.
-    pub(super) fn choose(&self, busy: &[NodeId]) -> Option<(NodeId, Option<Volunteers>)> {
-        let permitted = self.inner.candidates(&self.request);
-        let (home, has_moved) = self
-            .inner
-            .leases
-            .get(self.request.episode)
-            .map(|lease| (lease.server, lease.has_moved))
-            .unwrap_or_default();
-        // An episode that has left a slow volunteer on trial does not go back there.
-        let is_due = |server: &NodeId| !has_moved && !busy.contains(server) && !self.failures.contains_key(server);
-        let best = || self.servers.choose(&self.options(&permitted, busy), self.demand(), home);
-        let server = permitted.first.filter(is_due).or_else(best)?;
-        Some((server, self.list_for(server, permitted)))
-    }
-
-    pub(super) fn can_move(&self) -> bool {
-        self.request.can_move && self.receipts.parts.len() < MOVES_MAX
-    }
-
-    /// Begins a move if another server is much faster.
-    pub(super) fn review_server(&mut self) {
-        let ([attempt], now) = (&self.attempts[..], Instant::now()) else { return };
-        // The last move is kept for a server that pauses, and the two before it for leaving a slow one.
-        let moves = self.receipts.parts.len();
-        let kept = match (attempt.stream.is_held, attempt.begun) {
-            (true, _) => 3,
-            (false, true) => 1,
-            (false, false) => 0,
-        };
-        let may_move = self.request.can_move && moves + kept < MOVES_MAX;
-        if now < self.review_at && !attempt.stream.is_held || !may_move || self.complete().is_some() {
-            return;
-        }
-        self.review_at = now + REVIEW_MIN.max((now - attempt.opened_at) / 4);
-        let (from, len, permitted) = (attempt.server, self.tokens.len(), self.inner.candidates(&self.request));
-        let (mut options, mut demand) = (self.options(&permitted, &[from]), self.demand());
-        if attempt.is_prefilling {
-            // An unfinished prefill is weighed here instead of against the remaining tokens.
-            let context_len = std::mem::take(&mut demand.cached_len);
-            options.retain(|it| {
-                self.servers
-                    .prefill_time(it.server, context_len)
-                    .is_some_and(|time| PREFILL_GAIN * time < now - attempt.opened_at)
-            });
-        }
-        let expected = len.max(EXPECTED_TOKENS_MIN).min(self.request.max_tokens as usize - len);
-        let Some(to) = self.servers.faster_than(&attempt.stream, &options, demand, expected, moves < 2) else {
-            return;
-        };
-        tracing::debug!(from = %from.short(), to = %to.short(), tokens = len, "a completion moves to a faster server");
-        if !attempt.stream.is_held && self.servers.is_very_slow(from) {
-            self.inner.slow_servers.note(from, Slowness::SlowTokens);
-        }
-        if permitted.first == Some(from) && !attempt.stream.is_held {
-            self.inner.leases.note_moved(self.request.episode);
-        }
-        self.restarts += u32::from(!attempt.begun && !attempt.stream.is_held);
-        self.stop(u32::MAX);
-        self.destination =
-            Some(Destination { reserved: self.servers.count(to), as_volunteer: self.list_for(to, permitted) });
-    }
-
-    /// Goes on at the destination of a move, if there is one.
-    pub(super) fn arrive(&mut self) {
-        if let Some(Destination { reserved, as_volunteer }) = self.destination.take() {
-            self.stop = None;
-            self.open(reserved.server, as_volunteer);
-        }
+    fn target(&self, server: NodeId, permitted: PermittedServers) -> Target {
+        let is_invited = || self.inner.core.invited().has_for(&self.request.model, server);
+        Target { server, as_volunteer: permitted.volunteers.filter(|_| !is_invited()) }
     }
 }

@@ -43,6 +43,10 @@ pub(crate) struct Vulkan {
     shared_partials: Arc<Mutex<Weak<VulkanMemory>>>,
 }
 
+starling_send_sync::checked_send_sync!(
+    Vulkan: adapter, device, queue, kind, limits, pipelines, bind_groups, lack, last_lack, partials, shared_partials
+);
+
 /// A lack of room, which all have who could not compute for it.
 #[derive(Clone)]
 struct MemoryShortage {
@@ -57,6 +61,8 @@ pub(crate) struct VulkanMemory {
     words: usize,
     bind_groups: Arc<BindGroups>,
 }
+
+starling_send_sync::checked_send_sync!(VulkanMemory: buffer, words, bind_groups);
 
 impl Drop for VulkanMemory {
     fn drop(&mut self) {

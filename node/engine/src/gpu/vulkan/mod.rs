@@ -41,6 +41,8 @@ pub(crate) struct GpuAdapter {
     pub(crate) kind: Kind,
 }
 
+starling_send_sync::checked_send_sync!(GpuAdapter: adapter, name, driver, kind);
+
 impl GpuAdapter {
     pub(crate) fn memory(&self) -> MemoryBytes {
         memory::of(&self.adapter)

@@ -46,7 +46,7 @@ function advise(advice) {
 }
 
 function none() {
-  return empty("No job runs.", "`starling job submit job.toml` starts one; docs/training/jobs.md has the file's keys.");
+  return empty("No job runs.", "`starling job submit job.toml` starts one; docs/reference/job-file.md has the file's keys.");
 }
 
 /** @param {any} job */
