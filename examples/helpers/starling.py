@@ -37,11 +37,11 @@ _TRIES = 4
 
 
 class Unavailable(Exception):
-    """What the episode works with is away: a simulator, a website, a database."""
+    """An agent raises it if its environment, such as a simulator or a website, cannot be reached. The episode is run again."""
 
 
 class ModelError(Exception):
-    """The model's API refused a request; `status` is HTTP's, the text names the field."""
+    """The model's API refused a request. `status` is the HTTP status, and the text names the field at fault."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"{status}: {text}")
@@ -59,21 +59,26 @@ class Message(dict):
 
 @dataclasses.dataclass(frozen=True)
 class Episode:
-    """A task, and the way to the model. `base_url`, `api_key` and `model` are what any OpenAI SDK takes.
-
-    Anthropic's take `anthropic_base_url`.
-    """
+    """One run of an agent: its task, and what an SDK needs to call the model."""
 
     task: dict
+    """The task's row of the dataset."""
     base_url: str
+    """The base URL for OpenAI's SDKs."""
     api_key: str
+    """The API key, by which the node knows that a call belongs to this episode."""
     model: str
+    """The model's name in requests."""
     seed: int = 0
+    """A seed for the environment's random numbers. It differs between the episodes of a group."""
     set: str = ""
+    """The name of the task's set."""
     purpose: str = "train"
+    """`"train"`, or `"eval"` in an evaluation."""
 
     @property
     def anthropic_base_url(self) -> str:
+        """The base URL for Anthropic's SDKs."""
         return self.base_url[:-3] if self.base_url.endswith("/v1") else self.base_url
 
     def agent(self, name: str) -> Episode:
@@ -81,9 +86,10 @@ class Episode:
         return dataclasses.replace(self, api_key=f"{self.api_key.split('/')[0]}/{name}")
 
     def chat(self, messages: list[dict], **fields: Any) -> Message:
-        """One chat completion. Returns the answer's message; append it to `messages` as it is, so that the next call continues its tokens.
+        """Requests one chat completion, and returns the model's message.
 
-        `fields` are the request's other ones, such as `tools`. Sampling is best left to the job.
+        Append that message to `messages` unchanged, so that the next call continues its tokens.
+        `fields` are other fields of the request, such as `tools`. Sampling parameters are best left to the job.
         """
         request = urllib.request.Request(
             f"{self.base_url}/chat/completions",

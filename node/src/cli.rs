@@ -25,6 +25,9 @@ pub struct Cli {
     /// Print the output as JSON on stdout.
     #[arg(long, global = true)]
     pub json: bool,
+    /// Print a failure as JSON on stdout instead of as text on stderr. The Python package passes it as its first word.
+    #[arg(long, hide = true)]
+    pub json_errors: bool,
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
@@ -102,6 +105,7 @@ pub enum Command {
     #[command(after_help = "Example:\n  starling dashboard")]
     Dashboard(DashboardArgs),
     /// Monitor the mesh and its jobs live in the terminal.
+    #[command(after_help = "Example:\n  starling top")]
     Top,
     /// Submit, list and stop training jobs.
     #[command(subcommand)]

@@ -12,6 +12,7 @@ use starling_daemon::config::args::RunArgs;
 use starling_daemon::config::settings::RunSettings;
 use starling_daemon::lifecycle::run;
 use starling_daemon::serving::template_worker;
+use starling_job::error::ErrorReport;
 use starling_machine::allocator;
 use starling_machine::child::BLOCKING_THREADS;
 use starling_node::cli::{
@@ -45,7 +46,8 @@ fn main() -> ExitCode {
     allocator::settle();
     starling_machine::terminal::enable_escape_sequences();
     let raised = starling_machine::raise_open_files();
-    let cli = Cli::from_words(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit());
+    let cli = parse_command_line();
+    let json_errors = cli.json_errors;
     // Simulated nodes fail by design, thousands a minute, so their log is off unless the user asks for it.
     let quiet = matches!(cli.command, Command::Sim(_));
     if quiet {
@@ -67,11 +69,23 @@ fn main() -> ExitCode {
     let runtime =
         match tokio::runtime::Builder::new_multi_thread().max_blocking_threads(BLOCKING_THREADS).enable_all().build() {
             Ok(r) => r,
-            Err(e) => return fail(&anyhow::Error::new(e).context("cannot start the runtime")),
+            Err(e) => return fail(&anyhow::Error::new(e).context("cannot start the runtime"), json_errors),
         };
     let result = runtime.block_on(Box::pin(execute(cli)));
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-    exit(result.unwrap_or_else(|e| fail(&e)))
+    exit(result.unwrap_or_else(|e| fail(&e, json_errors)))
+}
+
+fn parse_command_line() -> Cli {
+    let words: Vec<_> = std::env::args_os().collect();
+    Cli::from_words(&words).unwrap_or_else(|error| {
+        // Clap has not parsed the flag if the command line is wrong.
+        if error.use_stderr() && words.get(1).is_some_and(|word| word == "--json-errors") {
+            let message = error.to_string().trim_start_matches("error: ").trim_end().to_owned();
+            exit(fail(&BadInput::wrap(anyhow::Error::msg(message)), true));
+        }
+        error.exit()
+    })
 }
 
 /// Ends the process without the destructors of C++ libraries. A thread that was given up may still be inside of RocksDB
@@ -87,10 +101,19 @@ fn has_colours(is_terminal: bool, no_color: Option<&OsStr>) -> bool {
     is_terminal && no_color.is_none_or(OsStr::is_empty)
 }
 
-/// Prints the error as one line on standard error; exit code 2 for the user's input, 1 for everything else.
-fn fail(e: &anyhow::Error) -> ExitCode {
-    eprintln!("starling: {}", harmless(&format!("{e:#}")));
-    if e.chain().any(|c| c.is::<BadInput>()) { ExitCode::from(2) } else { ExitCode::FAILURE }
+/// Prints the error, and returns the exit code: 2 if the user's input is at fault, and 1 otherwise.
+fn fail(error: &anyhow::Error, as_json: bool) -> ExitCode {
+    let printed = as_json && print_json_error(error).is_ok();
+    if !printed {
+        eprintln!("starling: {}", harmless(&format!("{error:#}")));
+    }
+    if error.chain().any(|cause| cause.is::<BadInput>()) { ExitCode::from(2) } else { ExitCode::FAILURE }
+}
+
+fn print_json_error(error: &anyhow::Error) -> anyhow::Result<()> {
+    let outermost = error.chain().next().and_then(|outermost| outermost.downcast_ref::<BadInput>());
+    let report = ErrorReport::of(outermost.map_or(error, BadInput::error));
+    starling_api::print(true, &serde_json::json!({ "error": report }), String::new)
 }
 
 async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {

@@ -13,6 +13,11 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 class Error(Exception):
     """The node refused a request or cannot be reached, or an episode failed."""
 
+    field: str | None = None
+    """The setting or argument at fault, such as `trainer.lora.rank` or `heldout`, if it is known."""
+    row: int | None = None
+    """The index of the row at fault, if `field` is an argument with rows."""
+
 
 class EpisodeError(Error):
     """A reward function or an agent failed on the task `task_id`. Its own exception, if any, is the `__cause__`."""
@@ -26,9 +31,21 @@ class BudgetExceeded(Error):
     """A study has too few episodes left for this trial and its confirmation, or none because it is concluded."""
 
 
+def error_in(field: str | None, message: str, row: int | None = None) -> Error:
+    """An error whose message may quote rows or other nodes."""
+    error = Error(printable(message))
+    error.field = field
+    error.row = row
+    return error
+
+
+def printable(text: str) -> str:
+    return _CONTROL.sub("?", text)
+
+
 def notify(message: str) -> None:
     # One write, so that the lines of threads do not mix.
-    print(f"starling: {_CONTROL.sub('?', message)}\n", end="", file=sys.stderr, flush=True)
+    print(f"starling: {printable(message)}\n", end="", file=sys.stderr, flush=True)
 
 
 class Notices:

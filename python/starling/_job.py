@@ -23,16 +23,25 @@ _LOOK_EVERY_S = 0.2
 class Job:
     """Iterating over a job runs its episodes and yields its steps. `train` and `attach` make one."""
 
+    id: str
+    """The id by which `attach` and the command line find the job."""
+    name: str
+    """The job's display name."""
+    model: str
+    """The model's name in the mesh."""
+    warm_start: Job | None
+    """The supervised job that runs first, if there is one."""
+
     def __init__(self, node: Node, job: str, solver: Solver | None) -> None:
         self.id = job
         self._node, self._solver = node, solver
         entry = self._entry()
-        self.name: str = entry["name"]
-        self.model: str = entry["model"]
+        self.name = entry["name"]
+        self.model = entry["model"]
         self._yielded = Step(0, 0, 0.0, {})
         self._is_stopped = False
         first = entry.get("warm_start")
-        self.warm_start: Job | None = Job(node, first, None) if first else None
+        self.warm_start = Job(node, first, None) if first else None
 
     def __repr__(self) -> str:
         return f"Job(id={self.id!r}, name={self.name!r}, model={self.model!r})"

@@ -1,35 +1,45 @@
-"""Writes the arguments of `train` as a job file with its task files."""
+"""Writes the arguments of `train` as a job in JSON, with a file for each argument that has rows."""
 
 from __future__ import annotations
 
 import json
+import math
 import numbers
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Union
+from typing import Any
 
+from ._errors import Error, error_in
+from ._node import Failure
 from ._rows import write_rows
-
-Model = Union[str, os.PathLike[str], Mapping[str, Any]]
-Source = Union[str, os.PathLike[str], Mapping[str, Any], Iterable[Mapping[str, Any]]]
+from .settings import Model, Source, TaskSetSettings, TeacherSettings, TranscriptsSettings, Unpack
 
 _EMBEDDED_MODEL = "starling-byte"
 _HUB = "hf://"
 _HUB_NAME = re.compile(r"(?P<owner>\w[\w.-]*)/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
-_TOML_ERROR = re.compile(r"TOML parse error at line \d+, column (?P<column>\d+)\n.*\n *\d+ \| (?P<line>.+)\n.*\n(?P<cause>(?s:.*))")
 _FILE_ENDINGS = (".jsonl", ".json", ".csv", ".tsv", ".parquet", ".txt", ".gz", ".gguf", ".safetensors")
 
 
 class TaskSet:
-    """One of several task sets of a job. `keys` are those of `[[tasks]]` in a job file, such as `weight`."""
+    """One of several task sets of a job.
 
-    def __init__(self, name: str, train: Source, heldout: Source | None = None, **keys: Any) -> None:
-        self.name, self.train, self.heldout, self.keys = name, train, heldout, keys
+    Args:
+        name: The name under which the set's metrics are reported.
+        train: The training tasks.
+        heldout: The tasks on which the set is evaluated.
+        keys: The set's other settings, such as `weight`.
+    """
+
+    def __init__(self, name: str, train: Source, heldout: Source | None = None, **keys: Unpack[TaskSetSettings]) -> None:
+        self.name = name
+        self.train = train
+        self.heldout = heldout
+        self.keys = keys
 
 
-def model_table(model: Model) -> dict[str, Any]:
+def model_table(model: Model | Mapping[str, Any]) -> dict[str, Any]:
     """The job file's `model` for a name on the Hub or in the mesh, a path, or such a table."""
     if isinstance(model, Mapping):
         table = {**(model_table(model["path"]) if model.get("path") else {}), **{k: v for k, v in model.items() if k != "path"}}
@@ -48,9 +58,9 @@ def model_table(model: Model) -> dict[str, Any]:
     return {"name": re.sub(r"[^A-Za-z0-9._-]", "-", Path(path).name.removesuffix(".gguf"))[:128], "path": path}
 
 
-def teacher_table(teacher: Model, has_reward: bool) -> dict[str, Any]:
+def teacher_table(teacher: Model | TeacherSettings, has_reward: bool) -> dict[str, Any]:
     """The job file's `teacher` for a model, or for such a table."""
-    table = dict(teacher) if isinstance(teacher, Mapping) and "model" in teacher else {"model": teacher}
+    table: dict[str, Any] = dict(teacher) if isinstance(teacher, Mapping) and "model" in teacher else {"model": teacher}
     return {"alone": not has_reward, **table, "model": model_table(table["model"])}
 
 
@@ -58,17 +68,23 @@ class JobFiles:
     """A job file in `folder`, with a file for each argument that has rows."""
 
     def __init__(self, folder: Path) -> None:
-        self.job = folder / "job.toml"
-        self._arguments: dict[Path, str] = {}
+        self.job = folder / "job.json"
+        # For each field of the job that names a file of rows, the argument from which those rows came.
+        self._argument_of_field: dict[str, str] = {}
 
-    def transcripts_table(self, transcripts: Source, heldout: Source | None) -> dict[str, Any]:
+    def transcripts_table(self, transcripts: Source | TranscriptsSettings, heldout: Source | None) -> dict[str, Any]:
         """The job file's `transcripts` for a source, or for such a table."""
-        if isinstance(transcripts, Mapping) and "train" in transcripts:
-            splits = [split for split in ("train", "heldout") if transcripts.get(split) is not None]
-            table = {**transcripts, **{split: self._source(transcripts[split], f"transcripts.{split}") for split in splits}}
+        given: Any = transcripts
+        if isinstance(given, Mapping) and "train" in given:
+            table = dict(given)
+            for split in ("train", "heldout"):
+                if given.get(split) is not None:
+                    table[split] = self._source(given[split], f"transcripts.{split}", f"transcripts.{split}")
         else:
-            table = {"train": self._source(transcripts, "transcripts")}
-        return table if heldout is None else {**table, "heldout": self._source(heldout, "heldout")}
+            table = {"train": self._source(given, "transcripts.train", "transcripts")}
+        if heldout is not None:
+            table["heldout"] = self._source(heldout, "transcripts.heldout", "heldout")
+        return table
 
     def task_tables(self, tasks: Any, heldout: Source | None, needs_prompt: bool) -> list[dict[str, Any]]:
         """The job file's `tasks` for a source, or for a list of `TaskSet`."""
@@ -76,55 +92,44 @@ class JobFiles:
         if are_sets and heldout is not None:
             raise TypeError("heldout: expected it in each TaskSet, got it beside them")
         tables = []
-        for one in tasks if are_sets else [TaskSet("tasks", tasks, heldout)]:
-            tables.append({"name": one.name, **one.keys})
-            for split, source, argument in (("train", one.train, "tasks"), ("heldout", one.heldout, "heldout")):
+        for number, one in enumerate(tasks if are_sets else [TaskSet("tasks", tasks, heldout)]):
+            table = {"name": one.name, **one.keys}
+            for split, source, lone_argument in (("train", one.train, "tasks"), ("heldout", one.heldout, "heldout")):
                 if source is not None:
-                    tables[-1][split] = self._source(source, f"{one.name}.{split}" if are_sets else argument, needs_prompt)
+                    argument = f"{one.name}.{split}" if are_sets else lone_argument
+                    table[split] = self._source(source, f"tasks[{number}].{split}", argument, needs_prompt)
+            tables.append(table)
         return tables
 
     def write(self, keys: Mapping[str, Any]) -> None:
         job = dict(keys)
         if job.get("tasks") and all("heldout" in table for table in job["tasks"]):
             job.setdefault("evaluate", {"at_start": True, "at_end": job.get("steps") != 0})
-        self.job.write_text("".join(f"{pair}\n" for pair in _pairs(job, "")), encoding="utf-8")
+        self.job.write_text(json.dumps(_plain(job, ""), ensure_ascii=False), encoding="utf-8")
 
-    def with_arguments(self, message: str) -> str:
-        """An error of the command line with the caller's arguments in place of these files."""
-        message = message.replace(f"{self.job}: ", "")
-        if found := _TOML_ERROR.fullmatch(message):
-            before = found["line"][: int(found["column"]) - 1]
-            return f"{_key_at(before) or json.JSONDecoder().raw_decode(found['line'])[0]}: {found['cause']}"
-        for file, argument in self._arguments.items():
-            if file.name in message:
-                message = message.replace(str(file), file.name).replace(f"{file.name}: {file.name}", file.name).replace(file.name, argument)
-                message = re.sub(r"\bline (\d+)", lambda line: f"row {int(line[1]) - 1}", message)
-        return message
+    def explain(self, failure: Failure) -> Error:
+        """The error for a command's failure. It names the caller's argument and row in place of a file of rows and its line."""
+        argument = self._argument_of_field.get(failure.field or "")
+        if argument is None or failure.problem is None:
+            return failure.as_error()
+        if failure.line is None:
+            return error_in(argument, f"{argument}: {failure.problem}")
+        row = failure.line - 1
+        earlier = "" if failure.same_id_line is None else f", as in row {failure.same_id_line - 1}"
+        return error_in(argument, f"{argument}: row {row}: {failure.problem}{earlier}", row)
 
-    def _source(self, source: Source, argument: str, needs_prompt: bool = False) -> Any:
+    def _source(self, source: Source, field: str, argument: str, needs_prompt: bool = False) -> Any:
         if isinstance(source, (str, os.PathLike)):
             return _location(source)
         if isinstance(source, Mapping):
-            if not source.keys() & {"path", "url", "command"}:
-                raise ValueError(f"{argument}: expected rows, such as one split of a dataset, got a dict with the keys {list(source)}")
-            return {key: _location(value) if key == "path" else value for key, value in source.items()}
-        file = self.job.with_name(f"starling-rows-{len(self._arguments)}.jsonl")
-        self._arguments[file] = argument
+            table: dict[str, Any] = dict(source)
+            if not table.keys() & {"path", "url", "command"}:
+                raise ValueError(f"{argument}: expected rows, such as one split of a dataset, got a dict with the keys {list(table)}")
+            return {key: _location(value) if key == "path" else value for key, value in table.items()}
+        file = self.job.with_name(re.sub(r"\W+", "-", field) + ".jsonl")
+        self._argument_of_field[field] = argument
         write_rows(source, file, argument, needs_prompt)
         return file.name
-
-
-def _key_at(start: str) -> str:
-    """The dotted key whose value follows the `start` of a line that `_pairs` wrote."""
-    path = [""]
-    for token in re.finditer(r'("(?:[^"\\]|\\.)*")( = )?|[][{},]', start):
-        if token[0] in "[{":
-            path.append("")
-        elif token[0] in "]}":
-            path.pop()
-        else:
-            path[-1] = json.loads(token[1]) if token[2] else ""
-    return ".".join(filter(None, path))
 
 
 def _location(path: str | os.PathLike[str]) -> str:
@@ -138,21 +143,18 @@ def _location(path: str | os.PathLike[str]) -> str:
     return os.path.abspath(os.path.expanduser(path))
 
 
-def _pairs(table: Mapping[str, Any], prefix: str) -> list[str]:
-    """TOML has no null, so `None` leaves a key at its default."""
-    return [f"{_toml(key, prefix)} = {_toml(value, prefix + key)}" for key, value in table.items() if value is not None]
-
-
-def _toml(value: Any, field: str) -> str:
-    if isinstance(value, (str, bool)):
-        # TOML refuses JSON's surrogate pairs, and the one control character that JSON does not escape.
-        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+def _plain(value: Any, field: str) -> Any:
+    """The setting `field` in JSON's types. NumPy's numbers count as numbers."""
+    if value is None or isinstance(value, (str, bool)):
+        return value
     if isinstance(value, numbers.Integral):
-        return str(int(value))
+        return int(value)
     if isinstance(value, numbers.Real):
-        return repr(float(value))
+        if not math.isfinite(value):
+            raise error_in(field, f"{field}: expected a finite number, got {value}")
+        return float(value)
     if isinstance(value, Mapping):
-        return f"{{ {', '.join(_pairs(value, f'{field}.'))} }}"
+        return {key: _plain(item, f"{field}.{key}" if field else key) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return f"[{', '.join(_toml(item, field) for item in value)}]"
+        return [_plain(item, f"{field}[{index}]") for index, item in enumerate(value)]
     raise TypeError(f"{field}: expected a number, a string, a boolean, a list or a dict, got {type(value).__name__}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import dataclasses
 import http.client
 import importlib.metadata
 import json
@@ -16,11 +17,11 @@ import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from ._errors import Error, notify
+from ._errors import Error, error_in, notify
 
 # How long a node may take to start, to end, or to answer again after a restart or an election.
 PATIENCE_S = 120
@@ -38,12 +39,30 @@ class Refused(Error):
         self.status, self.code = status, code
 
 
+@dataclasses.dataclass(frozen=True)
+class Failure:
+    """Why a command failed: `ErrorReport` in `node/job/src/error.rs`. The last three fields are set if tasks are at fault."""
+
+    message: str
+    field: str | None = None
+    problem: str | None = None
+    line: int | None = None
+    same_id_line: int | None = None
+
+    @classmethod
+    def of(cls, report: dict[str, Any]) -> Failure:
+        return cls(report["message"], report["field"], **(report["tasks"] or {}))
+
+    def as_error(self) -> Error:
+        return error_in(self.field, self.message)
+
+
 class Node:
     """Uses the node that runs on `data`, or starts one with `options` that ends with this process."""
 
     def __init__(self, data: str | os.PathLike[str] | None, options: Sequence[str]) -> None:
         self.data = Path(data or os.environ.get("STARLING_DATA") or "~/.starling").expanduser().absolute()
-        self._program = [program(), "--data", str(self.data)]
+        self._program = program()
         if not self._answers():
             self._start(options)
         elif options and _started.get(self.data) != list(options):
@@ -80,26 +99,27 @@ class Node:
                     raise
             time.sleep(0.5)
 
-    def command(self, *arguments: str) -> Any:
-        """Runs a command, passes its progress and warnings on, and returns its result."""
+    def command(self, *arguments: str, explain: Callable[[Failure], Error] = Failure.as_error) -> Any:
+        """Runs a command, passes its progress and warnings on, and returns its result. `explain` makes the error that it raises."""
+        words = [self._program, "--json-errors", "--data", str(self.data), "--json", *arguments]
         with tempfile.TemporaryFile() as result:
-            words = [*self._program, "--json", *arguments]
             with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=result, stderr=subprocess.PIPE, encoding="utf-8") as process:
-                failure = ""
                 try:
+                    # A notebook shows only what is written through `sys.stderr`.
                     for line in process.stderr or ():
-                        if failure or line.startswith(("starling: ", "error: ")):
-                            failure += line
-                        else:
-                            sys.stderr.write(line)
+                        sys.stderr.write(line)
                     process.wait()
                 finally:
                     # A notebook's interrupt may reach Python alone.
                     process.kill()
-            if process.returncode:
-                raise Error(failure.partition(": ")[2].strip() or f"`starling {' '.join(arguments)}` exited with {process.returncode}")
             result.seek(0)
-            return json.load(result)
+            if process.returncode == 0:
+                return json.load(result)
+            try:
+                failure = Failure.of(json.load(result)["error"])
+            except (ValueError, LookupError):
+                raise Error(f"`starling {' '.join(arguments)}` exited with {process.returncode}") from None
+            raise explain(failure)
 
     def _answers(self) -> bool:
         try:
@@ -108,14 +128,15 @@ class Node:
             return False
         # The releases before 0.4.0 all call themselves so.
         if version == "0.1.0":
-            raise Error(f"the node on {self.data} runs an older release than this package: restart it with {self._program[0]}")
+            raise Error(f"the node on {self.data} runs an older release than this package: restart it with {self._program}")
         return True
 
     def _start(self, options: Sequence[str]) -> None:
         self.data.mkdir(parents=True, exist_ok=True)
         log = self.data / "node.log"
         has_port = any(option.split("=")[0] == "--http" for option in options)
-        words = [*self._program, "node", "run", "--stop-on-stdin-eof", *([] if has_port else ["--http", "127.0.0.1:0"]), *options]
+        port = [] if has_port else ["--http", "127.0.0.1:0"]
+        words = [self._program, "--data", str(self.data), "node", "run", "--stop-on-stdin-eof", *port, *options]
         with log.open("ab") as output:
             offset = output.tell()
             # In its own session it misses the terminal's Ctrl-C, so that open episodes can be given back first.

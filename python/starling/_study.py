@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from ._errors import BudgetExceeded, Error, notify
-from ._job_file import Model, Source
 from ._locks import lock
 from ._study_jobs import Prune, StudyJobs, Trial
 from ._study_report import T_QUANTILES, Conclusion, concluded, report
 from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints
+from .settings import Model, Source, StudySettings, Unpack
 
 __all__ = ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
 
@@ -31,7 +31,7 @@ def study(
     test: Source,
     budget: int,
     seeds: int = 4,
-    **keys: Any,
+    **keys: Unpack[StudySettings],
 ) -> Study:
     """Begins a study in `directory`, or goes on with the one that is there.
 

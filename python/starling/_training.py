@@ -13,11 +13,12 @@ from typing import Any
 
 from ._errors import EpisodeError, Error, notify
 from ._job import Job, how_to_go_on, listed_jobs
-from ._job_file import JobFiles, Model, Source, TaskSet, model_table, teacher_table
+from ._job_file import JobFiles, TaskSet, model_table, teacher_table
 from ._metrics import Evaluation, Step
 from ._node import Node
 from ._rewards import RewardFunction, Rewards
 from ._solver import Agent, AgentSolver, Solver
+from .settings import JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
 
 __all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
 __all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
@@ -32,15 +33,15 @@ def train(
     steps: int,
     tasks: Source | Sequence[TaskSet] | None = None,
     heldout: Source | None = None,
-    transcripts: Source | None = None,
-    teacher: Model | None = None,
+    transcripts: Source | TranscriptsSettings | None = None,
+    teacher: Model | TeacherSettings | None = None,
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
     reward_weights: Sequence[float] | None = None,
     agent: Agent | None = None,
     concurrency: int = 32,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
-    **keys: Any,
+    **keys: Unpack[JobSettings],
 ) -> Job:
     """Submits a job and returns it. Its episodes run in this process while you iterate over it or call its `wait`.
 
@@ -50,15 +51,16 @@ def train(
         tasks: Rows as dicts, a dataset's name on the Hub, another source that a job file accepts, or a list of `TaskSet`.
         heldout: Tasks that are evaluated before the first and after the last step, unless `evaluate` says otherwise.
         transcripts: Conversations for supervised training, or a job file's `transcripts` as a dict. With `tasks` they are
-            a warm start; without, `steps` and `heldout` are theirs.
-        teacher: The model to distil, or a job file's `teacher` as a dict. Without `reward` or `agent` it trains alone.
+            a warm start. Without `tasks` the job is supervised, and `steps` and `heldout` apply to the transcripts.
+        teacher: The model to distil, or a job file's `teacher` as a dict. Without `reward` or `agent`, the model
+            learns from the teacher only.
         reward: One or several reward functions as TRL calls them, for tasks with a column `prompt`.
         reward_weights: The weight of each reward function.
         agent: In place of `reward`, a function or coroutine function that takes an `Episode` and returns its reward.
         concurrency: The most episodes of an agent, or completions, that run at once.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
-        keys: Other keys of a job file, with dicts for its tables.
+        keys: The job's other settings, such as `group_size=4` or `trainer={"lora": {"rank": 16}}`.
     """
     has_reward = agent is not None or reward not in (None, [], ())
     if tasks is None and (transcripts is None or has_reward):
@@ -67,14 +69,15 @@ def train(
         raise TypeError("expected `reward`, `agent` or `teacher`, got none of them")
     solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency)
     table = model_table(model)
-    keys = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
-    with _job_file(table, tasks, heldout, transcripts, keys, needs_prompt=agent is None) as arguments:
+    settings = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
+    needs_prompt = agent is None
+    with _job_files(table, tasks, heldout, transcripts, settings, needs_prompt) as files:
         node = Node(data, node_options)
         # The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C.
         for job in listed_jobs(node):
             if job["model"] == table.get("name") and job["end"] is None:
                 raise Error(f"model: job {job['name']} on {job['model']} is not over. {how_to_go_on(node, job['job'])}")
-        report = node.command("job", "submit", *arguments)
+        report = _run_on_job(node, ["submit"], files, needs_prompt)
     for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
         notify(remark)
     if "path" in table and not report["created"]:
@@ -98,11 +101,11 @@ def preview(
     model: Model,
     tasks: Source | Sequence[TaskSet] | None = None,
     heldout: Source | None = None,
-    transcripts: Source | None = None,
+    transcripts: Source | TranscriptsSettings | None = None,
     rows: int = 3,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
-    **keys: Any,
+    **keys: Unpack[PreviewSettings],
 ) -> Preview:
     """Returns the first `rows` of each set as the model will see them, the lengths of all, and the unused columns.
 
@@ -111,8 +114,9 @@ def preview(
     if tasks is None and transcripts is None:
         raise TypeError("expected `tasks` or `transcripts`, got neither")
     of_file = {key: value for key, value in keys.items() if key not in ("teacher", "reward", "reward_weights", "agent", "concurrency")}
-    with _job_file(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, bool(keys.get("reward"))) as arguments:
-        shown = Node(data, node_options).command("job", "preview", f"--rows={rows}", *arguments)
+    needs_prompt = bool(keys.get("reward"))
+    with _job_files(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, needs_prompt) as files:
+        shown = _run_on_job(Node(data, node_options), ["preview", f"--rows={rows}"], files, needs_prompt)
     return Preview(shown["sets"], shown["text"])
 
 
@@ -126,10 +130,10 @@ def attach(
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
 ) -> Job:
-    """Returns the newest job with this name, id or id prefix. The other arguments are those of `train`.
+    """Returns the newest job with this name, id or id prefix. The other arguments mean what they mean in `train`.
 
     Without `reward` or `agent`, iterating only watches the episodes of other clients. `reward=[]` samples completions
-    for a job whose teacher trains alone.
+    for a job that learns from its teacher only.
     """
     solver = _solver(reward, reward_weights, agent, concurrency)
     if isinstance(job, Job):
@@ -174,19 +178,26 @@ def _solver(
 
 
 @contextlib.contextmanager
-def _job_file(
-    model: dict[str, Any], tasks: Any, heldout: Source | None, transcripts: Source | None, keys: dict[str, Any], needs_prompt: bool
-) -> Iterator[list[str]]:
-    """Yields the arguments by which a command reads the job from temporary files, which its errors then do not name."""
+def _job_files(
+    model: dict[str, Any],
+    tasks: Source | Sequence[TaskSet] | None,
+    heldout: Source | None,
+    transcripts: Source | TranscriptsSettings | None,
+    settings: dict[str, Any],
+    needs_prompt: bool,
+) -> Iterator[JobFiles]:
+    """Writes the job and its rows to temporary files."""
     with tempfile.TemporaryDirectory(prefix="starling-") as folder:
-        files, keys = JobFiles(Path(folder)), {"name": model.get("name"), "model": model, **keys}
+        files = JobFiles(Path(folder))
+        job = {"name": model.get("name"), "model": model, **settings}
         if transcripts is not None:
-            keys["transcripts"] = files.transcripts_table(transcripts, heldout if tasks is None else None)
+            job["transcripts"] = files.transcripts_table(transcripts, heldout if tasks is None else None)
         if tasks is not None:
-            keys["tasks"] = files.task_tables(tasks, heldout, needs_prompt)
-        files.write(keys)
-        try:
-            yield [str(files.job), *(["--check-prompts"] if needs_prompt else [])]
-        except Error as error:
-            error.args = (files.with_arguments(str(error)),)
-            raise
+            job["tasks"] = files.task_tables(tasks, heldout, needs_prompt)
+        files.write(job)
+        yield files
+
+
+def _run_on_job(node: Node, subcommand: list[str], files: JobFiles, needs_prompt: bool) -> Any:
+    checks = ["--check-prompts"] if needs_prompt else []
+    return node.command("job", *subcommand, str(files.job), *checks, explain=files.explain)

@@ -4,19 +4,21 @@ import asyncio
 import json
 import os
 import pathlib
+import re
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import typing
 import unittest
 
 PACKAGE = pathlib.Path(__file__).parents[2] / "python"
 sys.path.insert(0, str(PACKAGE))
 
 import starling  # noqa: E402
-from starling import _job_file, _node  # noqa: E402
+from starling import _job_file, _node, settings  # noqa: E402
 
 # The nodes end before this directory is removed, because exit handlers run in reverse order.
 ROOT = tempfile.TemporaryDirectory()
@@ -171,6 +173,52 @@ starling.attach({job.id!r}, reward=print, **{NODE}).wait()
             with self.subTest(keys), self.assertRaisesRegex((starling.Error, TypeError, ValueError), message):
                 self.train(reward=correct, **keys)
 
+    def test_an_error_has_its_field_and_its_row_as_attributes(self):
+        twice = [{"id": number, **ROWS[0]} for number in (7, 8, 7)]
+        for keys, field, row, message in [
+            ({"trainer": {"lora": {"rank": "8"}}}, "trainer.lora.rank", None, "expected u32$"),
+            ({"trainer": {"max_grad_norm": float("inf")}}, "trainer.max_grad_norm", None, "expected a finite number, got inf$"),
+            ({"group_size": 1}, "group_size", None, "got 1$"),
+            ({"heldout": twice}, "heldout", 2, '^heldout: row 2: expected a unique id, got "7" again, as in row 0$'),
+            ({"tasks": [starling.TaskSet("a", ROWS), starling.TaskSet("b", [ROWS[0], *twice])]}, "b.train", 1, "^b.train: row 1: field"),
+            ({"tasks": []}, "tasks", None, "^tasks: [^/]*$"),
+            ({"tasks": "./line 3.jsonl"}, "tasks[0].train", None, "/line 3.jsonl: "),
+            ({"name": "\x1b[2J", "\x1b[2J": 1}, "\x1b[2J", None, r"^\?\[2J: unknown field `\?"),
+        ]:
+            with self.subTest(keys):
+                with self.assertRaisesRegex(starling.Error, message) as caught:
+                    self.train(reward=correct, **keys)
+                self.assertEqual((caught.exception.field, caught.exception.row), (field, row))
+        self.assertRaisesRegex(starling.Error, "^invalid value", starling.copy_model, "a b", "c", **NODE)
+
+    def test_the_typed_settings_are_those_that_the_node_accepts(self):
+        def accepted(keys):
+            """The keys or values that the node lists when it meets one that it does not know."""
+            with self.assertRaises(starling.Error) as caught:
+                starling.preview(**{"model": "starling-byte", "tasks": ROWS, **NODE, **keys})
+            return set(re.findall("`([^`]+)`", str(caught.exception).partition("expected")[2]))
+
+        def compare(annotation, keys_with, named_arguments=()):
+            options = typing.get_args(annotation) if typing.get_origin(annotation) is typing.Union else [annotation]
+            words = {word for option in options if typing.get_origin(option) is typing.Literal for word in typing.get_args(option)}
+            tables = [option for option in options if hasattr(option, "__total__")]
+            if words:
+                # A value with parameters is a table whose only key is its name.
+                with_parameters = {key for table in tables if table is not settings.AlgorithmSettings for key in table.__annotations__}
+                self.assertEqual(accepted(keys_with("unknown")), words | with_parameters, keys_with("unknown"))
+            for table in tables:
+                hints = typing.get_type_hints(table)
+                self.assertEqual(accepted(keys_with({"unknown": 1})) - words, {*hints, *named_arguments}, table)
+                for key, hint in hints.items():
+                    compare(hint, lambda value, key=key: keys_with({key: value}))
+
+        compare(settings.JobSettings, dict, ["model", "steps", "tasks", "transcripts", "teacher"])
+        compare(settings.ModelSettings, lambda table: {"model": {"name": "starling-byte", **table}, "name": "a"})
+        compare(settings.RoleSettings, lambda table: {"roles": {"user": table}})
+        compare(settings.JudgeSettings, lambda table: {"judges": [table]})
+        compare(settings.SourceSettings, lambda table: {"tasks": {"url": "unused", **table}})
+        compare(settings.TaskSetSettings, lambda table: {"tasks": [starling.TaskSet("a", ROWS, **table)]}, ["name", "train", "heldout"])
+
 
 class Processes(unittest.TestCase):
     def start(self, call):
@@ -245,9 +293,9 @@ class JobFile(unittest.TestCase):
                 files = _job_file.JobFiles(pathlib.Path(folder))
                 tasks = files.task_tables([starling.TaskSet("t", "tasks.csv")], None, True)
                 files.write({"model": _job_file.model_table(model), "tasks": tasks})
-                text = files.job.read_text()
-                want = f'"model" = {{ "name" = "{name}", "path" = "{os.path.abspath("absent/my model.gguf")}" }}\n'
-                self.assertEqual(text, want + f'"tasks" = [{{ "name" = "t", "train" = "{os.path.abspath("tasks.csv")}" }}]\n')
+                job = json.loads(files.job.read_text())
+                self.assertEqual(job["model"], {"name": name, "path": os.path.abspath("absent/my model.gguf")})
+                self.assertEqual(job["tasks"], [{"name": "t", "train": os.path.abspath("tasks.csv")}])
 
     def test_a_hub_name_is_also_the_name_in_the_mesh(self):
         self.assertEqual(_job_file.model_table("org/Model-1.5B@v2"), {"name": "org/Model-1.5B", "path": "hf://org/Model-1.5B@v2"})

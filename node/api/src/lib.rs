@@ -45,6 +45,12 @@ impl BadInput {
     pub fn wrap(e: impl Into<anyhow::Error>) -> anyhow::Error {
         anyhow::Error::new(Self(e.into()))
     }
+
+    /// The error that was marked.
+    #[must_use]
+    pub fn error(&self) -> &anyhow::Error {
+        &self.0
+    }
 }
 
 impl fmt::Display for BadInput {

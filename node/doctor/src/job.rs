@@ -69,7 +69,7 @@ pub fn judge(job: &Result<Submission, String>, offered: Option<&Offered>) -> Vec
     let job = match job {
         Ok(job) => job,
         Err(why) => {
-            let remedy = "Correct it: docs/training/jobs.md has all keys.";
+            let remedy = "Correct it: docs/reference/job-file.md has all keys.";
             let finding = Finding::new(Fault::JobFile, "the job file has a mistake", "no node takes the job", remedy);
             return vec![Outcome::Fault(finding.saying(why))];
         }

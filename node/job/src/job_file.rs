@@ -3,6 +3,7 @@
 //! Two stages: [`JobFile`] is the typed text, with unknown keys refused; [`JobFile::read_tasks`] reads the
 //! task files it names.
 
+mod json;
 mod learning_rate;
 mod reading;
 mod transcripts;
@@ -451,6 +452,9 @@ impl<'de> Deserialize<'de> for WeightChoice {
             fn visit_i64<E: serde::de::Error>(self, weight: i64) -> Result<Self::Value, E> {
                 self.visit_f64(weight as f64)
             }
+            fn visit_u64<E: serde::de::Error>(self, weight: u64) -> Result<Self::Value, E> {
+                self.visit_f64(weight as f64)
+            }
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
                 TaskWeight::deserialize(MapAccessDeserializer::new(map)).map(WeightChoice)
             }
@@ -519,9 +523,6 @@ fn default_lease() -> u64 {
 ///
 /// # Errors
 /// toml's message, with line, column and what was expected.
-///
-/// # Errors
-/// toml's message, with line and column.
 pub fn from_toml<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     toml::from_str(text).map_err(|e| {
         let hint = e.span().map(|at| lookalike(text, at.start)).unwrap_or_default();
@@ -530,12 +531,12 @@ pub fn from_toml<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
 }
 
 impl JobFile {
-    /// Parses the text of a `job.toml`.
+    /// Parses the text of a `job.toml`, or the same keys in JSON.
     ///
     /// # Errors
-    /// toml's message, with line, column and the keys expected.
+    /// What was expected, with the line and column in TOML, and with the path of the key in JSON.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
-        from_toml(text)
+        if json::is_json(text) { json::parse(text) } else { from_toml(text) }
     }
 
     /// A job that trains nothing and evaluates `model` once, on one set.

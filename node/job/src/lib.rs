@@ -1,5 +1,6 @@
 //! Job files and the task sets that they name, read into a submission.
 
+pub mod error;
 pub mod http_client;
 pub mod hub;
 pub mod job_file;

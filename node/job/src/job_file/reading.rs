@@ -2,6 +2,7 @@
 
 use super::transcripts::{self, TranscriptsChoice};
 use super::{AlgorithmChoice, JobFile, LoraTable, SamplingTable, StrangersChoice, TasksChoice};
+use crate::error::SourceError;
 use crate::model_source::HubParts;
 use crate::task_counts::TaskCount;
 use crate::task_file::{LineCheck, Sink, TaskFile, task_id};
@@ -51,24 +52,30 @@ struct SetReader<'a, 'b> {
 }
 
 impl SetReader<'_, '_> {
-    /// The set with the job's settings, and its first line.
+    /// The set with the job's settings, and its first line. `table` is the path of the set's table in the job.
     async fn read(
         &mut self,
+        table: &str,
         name: &str,
         (train, heldout): (&TaskSource, Option<&TaskSource>),
         id_of: LineCheck,
     ) -> anyhow::Result<(TaskSetSpec, String)> {
         let is_one_source = heldout == Some(train);
+        let in_field = |key: &str, error| SourceError { field: format!("{table}.{key}"), error };
         let heldout = match heldout {
             Some(source) => {
-                Some(TaskFile::read(source, (self.base, HELDOUT, id_of), self.upload.as_deref_mut()).await?)
+                let read = TaskFile::read(source, (self.base, HELDOUT, id_of), self.upload.as_deref_mut()).await;
+                Some(read.map_err(|error| in_field("heldout", error))?)
             }
             None => None,
         };
         let train = match &heldout {
             // A job without steps does not train, so its dataset may lack a split for training.
             Some(heldout) if !self.has_steps && is_one_source => TaskFile { text: None, ..heldout.clone() },
-            _ => TaskFile::read(train, (self.base, TRAIN, id_of), self.upload.as_deref_mut()).await?,
+            _ => {
+                let read = TaskFile::read(train, (self.base, TRAIN, id_of), self.upload.as_deref_mut()).await;
+                read.map_err(|error| in_field("train", error))?
+            }
         };
         let datasets: BTreeSet<_> = heldout.iter().chain([&train]).filter_map(|file| file.dataset.clone()).collect();
         self.counts.push(TaskCount {
@@ -106,7 +113,8 @@ impl JobFile {
             (None, None) => bail!("missing field `tasks`: expected `tasks`, `transcripts` or both"),
             _ => &[],
         } {
-            let (set, first) = reader.read(&t.name, (&t.train, t.heldout.as_ref()), task_id).await?;
+            let table = format!("tasks[{}]", spec.tasks.len());
+            let (set, first) = reader.read(&table, &t.name, (&t.train, t.heldout.as_ref()), task_id).await?;
             let own = SetSettings { advantage: t.advantage, scale: t.scale, sampling: t.sampling.over(&spec.sampling) };
             spec.tasks.push(TaskSetSpec { weight: t.weight.0, own, ..set });
             first_task.get_or_insert(first);
@@ -117,7 +125,9 @@ impl JobFile {
         if let Some(TranscriptsChoice(t)) = &self.transcripts {
             let batch_size = t.batch_size.unwrap_or(1);
             ensure!((1..=4096).contains(&batch_size), "transcripts.batch_size: expected 1 to 4096, got {batch_size}");
-            let (set, _) = reader.read(transcripts::SET, (&t.train, t.heldout.as_ref()), transcripts::id_of).await?;
+            let (set, _) = reader
+                .read("transcripts", transcripts::SET, (&t.train, t.heldout.as_ref()), transcripts::id_of)
+                .await?;
             let (count, datasets) = reader.counts.last().map(|it| (it.train, it.datasets.clone())).unwrap_or_default();
             if self.tasks.is_some() {
                 let spec = JobSpec { datasets, ..t.warm_start(&spec, set, count) };

@@ -2,6 +2,7 @@
 //! list.
 
 use super::text::Text;
+use crate::error::LineError;
 use anyhow::{Context, anyhow, bail, ensure};
 use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny};
@@ -35,7 +36,7 @@ pub(super) fn each_object(text: &mut Text<'_>, add: &mut Add<'_>) -> anyhow::Res
         Some(_) => {}
     }
     let line = text.position().0;
-    let first = text.line_from(0, OBJECT_LEN_BYTES_MAX)?.with_context(|| too_long(line))?.trim_end();
+    let first = text.line_from(0, OBJECT_LEN_BYTES_MAX)?.with_context(|| LineError::too_long(line))?.trim_end();
     match serde_json::from_str::<IgnoredAny>(first) {
         Ok(IgnoredAny) => each_line(text, add),
         // The first object spans several lines.
@@ -60,7 +61,7 @@ pub(super) fn each_object(text: &mut Text<'_>, add: &mut Add<'_>) -> anyhow::Res
 fn each_line(text: &mut Text<'_>, add: &mut Add<'_>) -> anyhow::Result<()> {
     while text.skip_space()?.is_some() {
         let line = text.position().0;
-        let object = text.line_from(0, OBJECT_LEN_BYTES_MAX)?.with_context(|| too_long(line))?;
+        let object = text.line_from(0, OBJECT_LEN_BYTES_MAX)?.with_context(|| LineError::too_long(line))?;
         add(line, object.trim_end())?;
         let len = object.len();
         text.consume(len);
@@ -114,7 +115,7 @@ fn add_value(text: &mut Text<'_>, expected: &str, add: &mut Add<'_>) -> anyhow::
         // Where the text at hand ends within a number, the error does not say that more is needed.
         let len = text.rest().len();
         if len > OBJECT_LEN_BYTES_MAX {
-            ensure!(!wrong.is_eof(), too_long(line));
+            ensure!(!wrong.is_eof(), LineError::too_long(line));
             break wrong;
         }
         text.fill((2 * len).min(OBJECT_LEN_BYTES_MAX) + 1)?;
@@ -135,11 +136,6 @@ fn wrong_here(text: &Text<'_>, expected: &str, what: &str) -> anyhow::Error {
     let (line, before) = text.position();
     let got: String = text.rest().chars().take_while(|c| *c != '\n').take(20).collect();
     anyhow!("line {line}: expected {expected}: {what} at column {}, got {got:?}", before + 1)
-}
-
-/// The error for a task that is too long to be read to its end.
-pub(super) fn too_long(line: usize) -> String {
-    format!("line {line}: expected a task of at most {} MiB, got more", TASK_LINE_LEN_BYTES_MAX >> 20)
 }
 
 /// Whether a JSON object has a field `id`.

@@ -3,6 +3,7 @@
 use super::json::{each_object, ensure_one_task, first_object_line, has_id};
 use super::text::Text;
 use super::{parquet, table};
+use crate::error::LineError;
 use crate::task_file::Sink;
 use anyhow::{Context, bail};
 use serde_json::Value;
@@ -122,9 +123,11 @@ pub(super) fn read(file: File, kind: Kind, out: &mut Sink<'_>) -> anyhow::Result
         let has_id = has_id(object).with_context(|| format!("line {line}: expected a JSON object"))?;
         only.note(object);
         match named.replace(has_id) {
-            Some(false) if has_id => bail!("line {line}: field `id`: expected none, as the tasks above have none"),
+            Some(false) if has_id => {
+                bail!(LineError::new(line, "field `id`: expected none, as the tasks above have none"))
+            }
             _ if has_id => tasks.add(line, object),
-            Some(true) => bail!("line {line}: field `id`: missing"),
+            Some(true) => bail!(LineError::new(line, "field `id`: missing")),
             _ => tasks.add_nameless(line, object),
         }
     })?;

@@ -2,12 +2,12 @@
 
 use super::download::download_models;
 use super::upload::uploading;
-use anyhow::Context;
 use serde::Serialize;
 use starling_api::client::AdminClient;
 use starling_api::print;
 use starling_api::routes;
 use starling_api::types::jobs::SubmitReport;
+use starling_job::error::JobFileError;
 use starling_job::job_file::{ReadJob, read_job};
 use starling_job::task_counts::TaskCount;
 use std::path::Path;
@@ -42,8 +42,9 @@ pub async fn submit(client: &AdminClient, file: &Path, check_prompts: bool, json
 
 /// Reads a job file, and uploads its large sets.
 pub(super) async fn read(client: &AdminClient, file: &Path, check_prompts: bool) -> anyhow::Result<ReadJob> {
-    let read =
-        uploading(client, async |upload| read_job(file, upload).await.with_context(|| file.display().to_string()));
+    let read = uploading(client, async |upload| {
+        read_job(file, upload).await.map_err(|error| JobFileError { file: file.into(), error }.into())
+    });
     let mut job = read.await?;
     job.submission.check_prompts = check_prompts;
     Ok(job)

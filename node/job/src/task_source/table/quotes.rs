@@ -1,7 +1,7 @@
 //! The check of a table's quotation marks: the library accepts them anywhere, and then splits cells in other places than
 //! intended.
 
-use crate::task_source::json::too_long;
+use crate::error::LineError;
 use starling_protocol::task::TASK_LINE_LEN_BYTES_MAX;
 use std::io::{self, Read};
 
@@ -59,8 +59,10 @@ impl<R> CheckedQuotes<R> {
         match self.at {
             At::Start { .. } if byte == b'\n' => self.row = (self.line, 0),
             _ if self.row.1 <= TASK_LINE_LEN_BYTES_MAX => {}
-            At::Quoted { .. } => return Err(format!("{}; is a quotation mark not closed?", too_long(self.row.0))),
-            At::Start { .. } | At::Bare | At::Mark { .. } => return Err(too_long(self.row.0)),
+            At::Quoted { .. } => {
+                return Err(format!("{}; is a quotation mark not closed?", LineError::too_long(self.row.0)));
+            }
+            At::Start { .. } | At::Bare | At::Mark { .. } => return Err(LineError::too_long(self.row.0).to_string()),
         }
         Ok(())
     }

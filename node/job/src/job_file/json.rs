@@ -1,0 +1,100 @@
+//! A job as JSON, for programs that make one. It has the keys of `job.toml`.
+
+use super::JobFile;
+use crate::error::KeyError;
+use anyhow::Context;
+use serde_json::Value;
+
+/// No TOML document begins with a brace.
+pub(super) fn is_json(text: &str) -> bool {
+    text.trim_start().starts_with('{')
+}
+
+/// Reads the job. Its errors name the path of a key, because nobody looks for a line in a generated file.
+pub(super) fn parse(text: &str) -> anyhow::Result<JobFile> {
+    let mut job: Value = serde_json::from_str(text).context("expected a job in JSON, as the file begins with `{`")?;
+    remove_nulls(&mut job);
+    serde_path_to_error::deserialize(job).map_err(|error| match error.path().iter().next() {
+        Some(_) => KeyError { field: error.path().to_string(), problem: error.into_inner().to_string() }.into(),
+        None => anyhow::Error::new(error.into_inner()),
+    })
+}
+
+/// A key with the value `null` keeps its default.
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(table) => {
+            table.retain(|_, item| !item.is_null());
+            table.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::{ErrorReport, TasksProblem};
+    use serde_json::json;
+
+    fn job_with(changes: Value) -> String {
+        let mut job = json!({ "name": "a", "model": "m", "steps": 1, "tasks": [{ "name": "t", "train": "t.jsonl" }] });
+        job.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        job.to_string()
+    }
+
+    async fn report(job: &str, tasks: &str) -> ErrorReport {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("t.jsonl"), tasks).unwrap();
+        let read = async { JobFile::parse(job)?.into_submission(directory.path()).await };
+        ErrorReport::of(&read.await.unwrap_err())
+    }
+
+    #[test]
+    fn json_means_the_same_as_toml() {
+        let toml = r#"
+            name = "a"
+            model = { name = "m", from = "embedded" }
+            steps = 3
+            algorithm = { preset = "dapo", objective = { clip = { high = 1 } }, correction = "none" }
+            trainer = { betas = [0.5, 0.75], lora = { rank = 4, targets = "all-linear" } }
+            tasks = [
+                { name = "t", train = "t.jsonl", weight = 2 },
+                { name = "u", train = { command = ["true"] }, weight = { linear = { from = 1, to = 0.5 } } },
+            ]
+        "#;
+        let mut json: Value = toml::from_str(toml).unwrap();
+        json["trainer"]["minibatches"] = Value::Null;
+        let [of_toml, of_json] = [toml, &json.to_string()].map(|text| format!("{:?}", JobFile::parse(text).unwrap()));
+        assert_eq!(of_toml, of_json);
+        assert_eq!(JobFile::parse(&job_with(json!({ "seed": u64::MAX }))).unwrap().seed, u64::MAX);
+    }
+
+    #[tokio::test]
+    async fn a_wrong_setting_is_reported_with_its_path() {
+        for (changes, field, problem) in [
+            (json!({ "group_sise": 4 }), "group_sise", "unknown field"),
+            (json!({ "trainer": { "lora": { "rank": "8" } } }), "trainer.lora.rank", "invalid type: string \"8\""),
+            (json!({ "model": { "name": "m", "quantize": "int3" } }), "model.quantize", "unknown variant `int3`"),
+            (json!({ "tasks": [{ "name": "t", "train": "t.jsonl", "scale": [] }] }), "tasks[0].scale", "sequence"),
+            (json!({ "group_size": 1 }), "group_size", "got 1"),
+        ] {
+            let report = report(&job_with(changes), "{}\n{}\n").await;
+            assert_eq!((report.field.as_deref(), report.tasks), (Some(field), None), "{}", report.message);
+            assert!(report.message.contains(field) && report.message.contains(problem), "{}", report.message);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_wrong_task_is_reported_with_its_field_and_its_lines() {
+        for (tasks, line, same_id_line, problem) in [
+            ("{\"id\":1}\n{\"id\":2}\n{\"id\":1}\n", 3, Some(1), "expected a unique id, got \"1\" again"),
+            ("{\"a\":1}\n{\"id\":2}\n", 2, None, "field `id`: expected none, as the tasks above have none"),
+        ] {
+            let report = report(&job_with(json!({})), tasks).await;
+            assert_eq!(report.field.as_deref(), Some("tasks[0].train"));
+            assert_eq!(report.tasks, Some(TasksProblem { problem: problem.into(), line: Some(line), same_id_line }));
+        }
+    }
+}
