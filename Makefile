@@ -1,7 +1,7 @@
 # Everything a contributor types. `make demo` and `make test` are the two to begin with.
 SHELL := /bin/bash
 CARGO ?= cargo
-# One profile for demo, tests and benches: dependencies compile once.
+# One profile for the demo, the tests and the benchmarks, so that everything compiles once.
 PROFILE := --release
 # Of `make conformance` and `make environments`: folders of tests/conformance, of examples/environments. Of `make acceptance`:
 # parts of scripts/acceptance.sh. If empty, all that are due.
@@ -13,13 +13,14 @@ HOURS ?= 2
 SEED ?= 1
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build demo dist packages image openapi reference site test conformance environments acceptance soak cuda-check bench verify audit fmt setup
+.PHONY: help build demo dist packages image openapi reference site check test conformance environments acceptance soak cuda-check bench verify audit fmt setup
 
 help:
 	@echo "make build    compile everything"
-	@echo "make demo     a mesh of five processes trains, loses its leader, heals (about 5 minutes)"
+	@echo "make demo     compile the program alone; then five processes train, lose their leader and recover"
 	@echo "make packages a Python wheel, an archive and a .deb, in target/packages (PLATFORM=windows-x86_64: for another system)"
 	@echo "make image    an OCI image, in target/packages"
+	@echo "make check    the quick tests, which need no mesh of processes and no Python environment"
 	@echo "make test     the tests that CI runs, and a list of those that it skipped"
 	@echo "make conformance   usual SDKs, unmodified, against a mesh with a real model (ONLY=litellm: one of them)"
 	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (ONLY=mcp: one of them)"
@@ -29,7 +30,7 @@ help:
 	@echo "make bench    measure this machine"
 	@echo "make verify   formatting, lints and types (Rust, Python, JavaScript), links, purity of the protocol crate"
 	@echo "make openapi  generate the control routes of docs/openapi.json from their types"
-	@echo "make reference     generate docs/reference/commands.md from the command line's definition"
+	@echo "make reference     generate the references of the commands and of the Python package from their definitions"
 	@echo "make site     the manual as a searchable site, in target/site"
 	@echo "make audit    known vulnerabilities and licences of dependencies (needs cargo-deny)"
 
@@ -39,11 +40,14 @@ setup:
 build: setup
 	$(CARGO) build $(PROFILE) --locked --workspace
 
-demo: build
+demo:
+	@scripts/setup.sh --demo
+	$(CARGO) build $(PROFILE) --locked -p starling-node
 	$(TARGET)/release/starling demo --report report
 
 # The program that packages ship: with RocksDB linked in and for an old glibc, so that it runs on other machines.
-dist: setup
+dist:
+	@ROCKSDB_COMPILE=1 scripts/setup.sh
 	scripts/cross.sh $(PLATFORM)
 
 packages: dist
@@ -52,7 +56,10 @@ packages: dist
 image: packages
 	scripts/image.sh
 
-test: build
+check: setup
+	scripts/check.sh
+
+test: setup
 	scripts/test.sh
 
 conformance: build
@@ -80,6 +87,7 @@ openapi: setup
 
 reference: setup
 	UPDATE_REFERENCE=1 $(CARGO) test $(PROFILE) --locked -p starling-node --lib the_command_reference
+	scripts/python_reference.py
 
 site:
 	scripts/site.sh

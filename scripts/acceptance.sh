@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(conformance environments notebook comparisons recipes bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes timing large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -122,6 +122,11 @@ browser() {
 }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
+# The tests that call `check_timing`, and those that measure nothing but times.
+timing() {
+  STARLING_TEST_TIMING=1 cargo test --release --locked --workspace --test integration -- --include-ignored --test-threads=1 \
+    a_node_sends_as_much_as_it_may streams_to_a_former_life heartbeats_and_short_calls_pass a_node_ends_in_time four_servers_compute
+}
 large_tasks() { ignored large_tasks; }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
@@ -134,7 +139,6 @@ volunteers() {
     -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
-# With `-p`, other features would rebuild the mesh's crates.
 ignored_anywhere() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::" "${@:2}"; }
 seeds() { ignored_anywhere library; }
 pools() { ignored_anywhere pool; }
@@ -156,18 +160,49 @@ image() { scripts/platforms.sh image; }
 tutorials() { make packages && python3 tests/python/tutorials.py "$target/packages"; }
 rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
 
-# The paths whose changes can change a part's result.
+# The paths whose changes can change what a part proves beyond `make test`. Most parts run a whole node, but `make test`
+# covers that, so a part is not due for a change in code that it only passes through.
 subject() {
   local mesh=(protocol storage node/core node/swim node/transport node/compute)
+  local builtin=(node/engine node/compute node/checkpoint)
+  local external=(node/external node/compute node/checkpoint)
+  local learning=(node/compute/src/train protocol/src/{advantage,algorithm,credit}.rs)
+  local python=(python examples/helpers)
+  local packaging=(packaging scripts/cross scripts/{cross,packages,platforms,rocksdb_unity}.sh Cargo.toml .cargo)
+  local systems=("${packaging[@]}" node/machine tests/tests/platforms.rs tests/python/{smoke,windows}.py)
   case "$1" in
+    conformance) echo node/gateway tests/conformance scripts/conformance.sh docs/reference/compatibility.md ;;
+    environments) echo examples/environments examples/agents examples/helpers node/agents scripts/environments.sh ;;
+    notebook) echo "${python[@]}" tests/python/{notebook.py,requirements-notebook.txt} ;;
+    comparisons) echo "${python[@]}" "${learning[@]}" node/job node/checkpoint node/gateway/src/{text,supervised.rs} tests/python/comparisons.py ;;
+    recipes) echo "${python[@]}" "${learning[@]}" examples/python tests/python/recipes.py tests/tests/pins.rs ;;
+    bfcl) echo "${learning[@]}" examples/python/bfcl.py examples/environments/bfcl node/gateway/src/text ;;
+    exports) echo node/checkpoint node/daemon/src/admin/export.rs tests/python/{recipes,servers}.py ;;
+    engines) echo "${external[@]}" node/gateway/src/text tests/tests/engines.rs ;;
+    scaling) echo node/external tests/tests/scaling.rs ;;
+    engine_install) echo "${external[@]}" tests/python/vllm_cpu_plugin ;;
+    cuda_stub | cuda_stub_trainer) echo "${external[@]}" tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
+    cuda_stub_node) echo node/external node/doctor node/bench/src/benchmarks/gpu tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
+    int4) echo "${external[@]}" node/llama tests/tests/int4.rs ;;
+    int4_recipes) echo node/checkpoint node/llama tests/python/int4_recipes.py ;;
+    images) echo node/external node/gateway/src/{api/images.rs,expansion.rs} node/core/src/*/images.rs tests/python/images.py ;;
+    browser) echo "${learning[@]}" examples/python/browser.py node/external/src/torch tests/python/images.py ;;
+    publish) echo storage node/core/src/{blobs,leader/publish.rs} tests/tests/publish.rs ;;
+    homes) echo node/mesh node/transport node/swim tests/tests/homes.rs ;;
+    timing) echo node/mesh node/agents node/core/src/client tests/tests/{life,throughput}.rs ;;
+    large_tasks) echo node/job protocol/src/task{,.rs} node/core/src/{task_sets.rs,blobs,client/long_tasks.rs} tests/tests/large_tasks.rs ;;
+    long_jobs) echo storage node/core/src/consensus protocol/src/{control,consumed,job_state}.rs node/core/tests/consensus ;;
+    volunteers) echo node/compute node/engine protocol/src/{draw.rs,volunteers,volunteers.rs} node/core/src/*/volunteers.rs tests/tests/volunteers ;;
+    simulation | seeds | pools) echo "${mesh[@]}" node/memory-network simulations ;;
+    planted) echo simulations/src/{invariants,oracle.rs} simulations/tests/planted.rs protocol/src/planted.rs ;;
+    windows | arm | three_systems | macos | old_linux) echo "${systems[@]}" ;;
+    image) echo "${packaging[@]}" scripts/image.sh ;;
+    packages) echo "${packaging[@]}" tests/tests/packages.rs ;;
+    tutorials) echo README.md docs/getting-started packaging "${python[@]}" node/src/cli.rs tests/python/tutorials.py ;;
+    rustdoc) echo ':(glob)**/src/**/*.rs' ;;
+    cuda) echo "${builtin[@]}" scripts/cuda.sh ;;
     audit) echo deny.toml ;;
-    cuda) echo node/engine node/compute node/checkpoint scripts/cuda.sh ;;
-    engine_install) echo node/external node/compute node/checkpoint tests/python/vllm_cpu_plugin ;;
-    cuda_stub | cuda_stub_trainer) echo node/external node/compute node/checkpoint tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
-    long_jobs) echo "${mesh[@]}" ;;
-    simulation | seeds | pools | planted) echo "${mesh[@]}" simulations ;;
-    tutorials) echo . ;;
-    *) echo . :!docs :!README.md :!CHANGELOG.md :!ARCHITECTURE.md ;;
+    learning) echo "${learning[@]}" tests/learning ;;
   esac
   echo Cargo.lock ":!$record" :!simulations/tests/planted.sha256
 }

@@ -4,6 +4,7 @@
 set -euo pipefail
 prefix="$(realpath -m "${1:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/engine-cpu}")"
 cd "$(dirname "$0")/.."
+. scripts/machine.sh
 python="$prefix/bin/python"
 requirements=tests/python/requirements-engine.txt
 # PyPI's PyTorch brings gigabytes of CUDA's libraries.
@@ -18,8 +19,8 @@ flock 9
 if [ "$(cat "$prefix/.requirements" 2>/dev/null)" != "$wanted" ]; then
   echo "setup: making the Python environment $prefix" >&2
   if ! compgen -G "$prefix/conda-meta/pytorch-cpu-2.13.*" >/dev/null; then
-    command -v micromamba >/dev/null || { echo "setup: micromamba is missing, which installs PyTorch for the CPU" >&2; exit 1; }
-    micromamba create -y --quiet -p "$prefix" -c conda-forge "${conda[@]}" >&2
+    has_conda || { echo "setup: expected micromamba, mamba or conda, to install PyTorch for the CPU" >&2; exit 1; }
+    conda_create "$prefix" "${conda[@]}"
   fi
   "$python" -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-deps -r "$requirements" "${pinned[@]}" >&2
   echo "$wanted" >"$prefix/.requirements"

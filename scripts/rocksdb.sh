@@ -1,31 +1,51 @@
 #!/usr/bin/env bash
-# Installs conda-forge's build of the RocksDB version that Cargo.lock bundles, and makes every cargo command in this
-# checkout link it: compiling RocksDB is half of a fresh build. Without micromamba, without that version, or with
-# ROCKSDB_COMPILE=1, cargo compiles the bundled one.
+# Provides the RocksDB version that Cargo.lock bundles, and makes every cargo command in this checkout link it. Cargo's own
+# build of it would take as long as all the rest. It is conda-forge's library if micromamba, mamba or conda can install
+# that, and otherwise a quick build of the bundled sources. Cargo compiles it on other systems than Linux, and with
+# ROCKSDB_COMPILE=1.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-config=.cargo/rocksdb.toml
-version="$(grep -A1 '^name = "librocksdb-sys"' Cargo.lock | sed -n 's/^version = ".*+\(.*\)"$/\1/p')"
+[ "$(uname)" = Linux ] && [ -z "${ROCKSDB_COMPILE:-}" ] || exit 0
+. scripts/machine.sh
+. scripts/rocksdb_unity.sh
 # Outside the target directory, so that the library outlives `cargo clean` and all checkouts share it.
-prefix="${XDG_CACHE_HOME:-$HOME/.cache}/starling/rocksdb-$version"
-link="$prefix/link"
+prefix="${XDG_CACHE_HOME:-$HOME/.cache}/starling/rocksdb-$rocksdb_version"
+prebuilt="$prefix/link"
+compiled="$prefix-compiled"
 
-install() {
-  [ "$(uname)" = Linux ] && command -v micromamba >/dev/null || return 1
-  echo "setup: installing a prebuilt RocksDB $version"
+install_prebuilt() {
+  has_conda || return 1
+  echo "setup: installing a prebuilt RocksDB $rocksdb_version"
   rm -rf "$prefix"
-  micromamba create -y --quiet -p "$prefix" -c conda-forge "rocksdb=$version=*_default" patchelf >/dev/null || return 1
+  conda_create "$prefix" "rocksdb=$rocksdb_version=*_default" patchelf || return 1
   # A program finds a library whose soname is its path without an rpath, which RUSTFLAGS would override. The directory
   # has no other library, so that the linker takes all others from the system.
-  mkdir "$link" &&
-    "$prefix/bin/patchelf" --set-soname "$link/librocksdb.so" --output "$link/new" "$prefix/lib/librocksdb.so" &&
-    "$prefix/bin/patchelf" --force-rpath --set-rpath "$prefix/lib" "$link/new" &&
-    mv "$link/new" "$link/librocksdb.so"
+  mkdir "$prebuilt" &&
+    "$prefix/bin/patchelf" --set-soname "$prebuilt/librocksdb.so" --output "$prebuilt/new" "$prefix/lib/librocksdb.so" &&
+    "$prefix/bin/patchelf" --force-rpath --set-rpath "$prefix/lib" "$prebuilt/new" &&
+    mv "$prebuilt/new" "$prebuilt/librocksdb.so"
 }
 
-if [ -e "$link/librocksdb.so" ] || install; then
-  printf '# Written by scripts/rocksdb.sh.\n[env]\nROCKSDB_LIB_DIR = "%s"\n' "$link" > "$config"
-else
-  rm -f "$config"
-  echo "setup: no prebuilt RocksDB $version (it takes micromamba), so the first build compiles it"
+compile() {
+  echo "setup: compiling RocksDB $rocksdb_version once, in about 7 CPU minutes; micromamba, mamba or conda would download it"
+  # GCC refuses the forced inlining of xxHash at this level.
+  local compiler=(${CXX:-c++} -Og -DXXH_NO_INLINE_HINTS) archiver=("${AR:-ar}")
+  # CRC32C in hardware, as in .cargo/config.toml.
+  case "$(uname -m)" in
+    x86_64) compiler+=(-msse4.2 -mpclmul) ;;
+    aarch64) compiler+=(-march=armv8-a+crc+crypto) ;;
+  esac
+  compile_rocksdb "$compiled" linux "$(rustc --print host-tuple)" "$(jobs_of 3072)" "${compiler[@]}"
+}
+
+if [ ! -e "$prebuilt/librocksdb.so" ] && [ ! -e "$compiled/librocksdb.a" ] && ! install_prebuilt; then
+  compile
 fi
+{
+  printf '# Written by scripts/rocksdb.sh.\n[env]\n'
+  if [ -e "$prebuilt/librocksdb.so" ]; then
+    printf 'ROCKSDB_LIB_DIR = "%s"\n' "$prebuilt"
+  else
+    printf 'ROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\n' "$compiled"
+  fi
+} >.cargo/rocksdb.toml

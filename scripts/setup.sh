@@ -1,30 +1,98 @@
 #!/usr/bin/env bash
-# Finds what the build needs beside cargo: a C++ compiler and libclang, both for RocksDB. Installs them with
-# apt-get when it may, else prints the one line to run. It also installs a prebuilt RocksDB where it can.
+# setup.sh [--demo]: checks that this machine can build Starling before anything is compiled, and provides RocksDB. As root
+# it installs missing Debian packages, and otherwise it prints the command that does. --demo also says how long the demo takes.
 set -euo pipefail
-"$(dirname "$0")/rocksdb.sh"
+cd "$(dirname "$0")/.."
+. scripts/machine.sh
+target="${CARGO_TARGET_DIR:-target}"
 
-missing=()
-command -v cargo >/dev/null || { echo "setup: cargo is missing; install Rust 1.95 or newer with rustup" >&2; exit 1; }
-command -v c++ >/dev/null || missing+=(g++)
-command -v make >/dev/null || missing+=(make)
+# What the first build of the program takes; docs/internals/development.md says how it was measured.
+disk_mib=4096
+memory_mib=3072
+cpu_minutes=40
+
+refuse() {
+  echo "setup: $*" >&2
+  exit 1
+}
+
+check_rust() {
+  local wanted found
+  wanted="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
+  command -v cargo >/dev/null || refuse "expected Rust $wanted or newer, found no cargo. Install rustup, then run: rustup default stable"
+  found="$(cargo --version | cut -d' ' -f2)"
+  [ "$(printf '%s\n' "$wanted" "$found" | sort -V | head -n 1)" = "$wanted" ] ||
+    refuse "expected Rust $wanted or newer, found $found. Run: rustup update stable"
+}
+
 has_libclang() {
-  # Not libclang-cpp, which is another library.
-  [ -n "${LIBCLANG_PATH:-}" ] || [ "$(uname)" = Darwin ] || ldconfig -p 2>/dev/null | grep -Eq 'libclang(-[0-9.]+)?\.so' ||
+  [ -z "${LIBCLANG_PATH:-}" ] && [ "$(uname)" != Darwin ] || return 0
+  # The patterns leave out libclang-cpp, which is another library.
+  grep -Eq 'libclang(-[0-9.]+)?\.so' <<<"$(PATH="$PATH:/sbin" ldconfig -p 2>/dev/null)" ||
     compgen -G '/usr/lib/llvm-*/lib/libclang.so*' >/dev/null || compgen -G '/usr/lib/llvm-*/lib/libclang-[0-9]*.so*' >/dev/null
 }
-has_libclang || missing+=(libclang-dev)
-if [ "${STARLING_TEST_SKIP:-}" = never ]; then
-  # For the tests of completions and manual, which elsewhere are skipped without them.
-  for program in fish mandoc zsh; do command -v "$program" >/dev/null || missing+=("$program"); done
-fi
-[ ${#missing[@]} -eq 0 ] && exit 0
 
-line="apt-get install -y ${missing[*]}"
-if command -v apt-get >/dev/null && [ "$(id -u)" -eq 0 ]; then
-  echo "setup: $line"
-  apt-get update -qq && DEBIAN_FRONTEND=noninteractive $line -qq >/dev/null
+check_packages() {
+  local install=(apt-get install -y) compiler=g++ libclang=libclang-dev missing=() program
+  if command -v dnf >/dev/null; then
+    install=(dnf install -y) compiler=gcc-c++ libclang=clang-devel
+  elif command -v pacman >/dev/null; then
+    install=(pacman -S) compiler=gcc libclang=clang
+  elif command -v zypper >/dev/null; then
+    install=(zypper install) compiler=gcc-c++ libclang=clang-devel
+  fi
+  # A Mac has a `c++` that only offers to install the compiler.
+  if [ "$(uname)" = Darwin ]; then
+    xcode-select -p >/dev/null 2>&1 || refuse "the C++ compiler is missing. Run: xcode-select --install"
+  fi
+  command -v c++ >/dev/null || missing+=("$compiler")
+  command -v make >/dev/null || missing+=(make)
+  has_libclang || missing+=("$libclang")
+  if [ "${STARLING_TEST_SKIP:-}" = never ]; then
+    # For the tests of completions and manual pages, which elsewhere are skipped without them.
+    for program in fish mandoc zsh; do command -v "$program" >/dev/null || missing+=("$program"); done
+  fi
+  [ ${#missing[@]} -gt 0 ] || return 0
+  [ "${install[0]}" = apt-get ] && command -v apt-get >/dev/null && [ "$(id -u)" -eq 0 ] ||
+    refuse "the build needs ${missing[*]}. Run: sudo ${install[*]} ${missing[*]}"
+  echo "setup: ${install[*]} ${missing[*]}"
+  apt-get update -qq && DEBIAN_FRONTEND=noninteractive "${install[@]}" -qq "${missing[@]}" >/dev/null
+}
+
+check_disk() {
+  local directory="$target" free_mib used_mib=0
+  while [ ! -d "$directory" ]; do directory="$(dirname "$directory")"; done
+  free_mib="$(df -Pm "$directory" | awk 'NR == 2 { print $4 }')"
+  # An interrupted build goes on where it stopped.
+  [ ! -d "$target/release" ] || used_mib="$(du -sm "$target/release" | cut -f1)"
+  [ $((free_mib + used_mib)) -ge $disk_mib ] ||
+    refuse "expected $((disk_mib - used_mib)) MiB of free disk space for $target, found $free_mib MiB." \
+      "Free some, or build on another disk: export CARGO_TARGET_DIR=DIRECTORY"
+}
+
+check_memory() {
+  local found_mib swap_mib jobs
+  swap_mib="$(free -m 2>/dev/null | awk '$1 == "Swap:" { print $2 }' || true)"
+  found_mib=$(($(memory_mib) + ${swap_mib:-0}))
+  [ "$found_mib" -ge $memory_mib ] ||
+    refuse "expected $memory_mib MiB of memory and swap for the compiler, found $found_mib MiB. Raise the limit of the container," \
+      "or add swap: sudo sh -c 'fallocate -l 4G /swap.starling && chmod 600 /swap.starling && mkswap /swap.starling && swapon /swap.starling'"
+  # Few crates need that much, and most need far less than 1 GiB.
+  jobs="$(jobs_of 1024)"
+  [ -n "${CARGO_BUILD_JOBS:-}" ] || [ "$jobs" -eq "$(cores)" ] ||
+    echo "setup: $(cores) compilers may not fit into $(memory_mib) MiB of memory. If one is killed, run: export CARGO_BUILD_JOBS=$jobs" >&2
+}
+
+check_rust
+check_packages
+if [ ! -e "$target/release/starling" ]; then
+  check_disk
+  check_memory
+  # The last crates wait for each other, so more than six cores gain little.
+  parallel="$(($(cores) < 6 ? $(cores) : 6))"
+  compile="compiles Starling for about $((cpu_minutes / parallel)) minutes on these $(cores) cores"
 else
-  echo "setup: missing: ${missing[*]}. Run: sudo $line" >&2
-  exit 1
+  compile="compiles what has changed"
 fi
+[ "${1:-}" != --demo ] || echo "make demo $compile, and then trains for up to 5 minutes."
+scripts/rocksdb.sh

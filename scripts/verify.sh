@@ -17,13 +17,16 @@ for name in "${platforms[@]}"; do
 done
 cargo clippy --locked -p starling-machine --all-targets "${triples[@]}" --target-dir "$target/cross-lint" -- -D warnings
 echo "verify: workflows"
+. scripts/machine.sh
 PATH="$PATH:$target/actionlint/bin"
-if command -v actionlint >/dev/null || micromamba create -y --quiet -p "$target/actionlint" -c conda-forge actionlint >/dev/null; then
+if command -v actionlint >/dev/null || conda_create "$target/actionlint" actionlint; then
   actionlint
 else
-  echo "verify: the workflows are not checked, as there is neither actionlint nor micromamba" >&2
+  echo "verify: the workflows are not checked, as there is neither actionlint nor micromamba, mamba or conda" >&2
   [ "${STARLING_TEST_SKIP:-}" != never ] || exit 1
 fi
+echo "verify: the Python reference is current"
+scripts/python_reference.py --check
 echo "verify: links"
 scripts/links.py
 scripts/site.sh

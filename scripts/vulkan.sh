@@ -1,11 +1,12 @@
 # Sourced. vulkan FOLDER: a Vulkan driver that computes on the processor, for the tests of GPUs; made once. Programs
 # started afterwards see this driver and no other.
+. scripts/machine.sh
 vulkan() {
   local folder="$1" drivers
-  if command -v micromamba >/dev/null; then
+  if has_conda; then
     if [ ! -e "$folder/loader/libvulkan.so.1" ]; then
       echo "setup: installing a software Vulkan driver"
-      micromamba create -y --quiet -p "$folder" -c conda-forge mesa-lavapipe libvulkan-loader >/dev/null || return 0
+      conda_create "$folder" mesa-lavapipe libvulkan-loader || return 0
       # The loader alone: other programs keep their own libraries.
       mkdir -p "$folder/loader"
       ln -s ../lib/libvulkan.so.1 "$folder/loader/libvulkan.so.1"

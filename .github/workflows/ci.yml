@@ -32,4 +32,8 @@ jobs:
           init-shell: none
       - uses: taiki-e/install-action@nextest
       - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          # The build of RocksDB's bindings names the library in this directory.
+          cache-directories: ~/.cache/starling
       - run: .ci/run

@@ -186,7 +186,7 @@ async fn a_node_ends_in_time_whatever_its_agents_do_and_its_peers_know() -> anyh
     .await?;
     let asked = Instant::now();
     mesh.stop(client).await?;
-    ensure!(asked.elapsed() < Duration::from_secs(10), "it took {:?}", asked.elapsed());
+    starling_fixtures::check_timing(asked.elapsed() < Duration::from_secs(10), format!("{:?}", asked.elapsed()));
     let nodes = mesh[0].cli_json(&["node", "list"]).await?;
     let live = nodes["nodes"].as_array().into_iter().flatten().filter(|n| n["live"] == true).count();
     ensure!(live == 1, "it took leave: {nodes}");

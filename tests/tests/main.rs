@@ -39,6 +39,7 @@ mod real_model;
 mod released;
 mod releases;
 mod scaling;
+mod setup;
 mod size;
 mod supervised;
 mod throughput;

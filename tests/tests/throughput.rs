@@ -48,7 +48,9 @@ async fn long_episodes_are_as_frequent_in_training_as_among_those_that_begin() -
     Ok(())
 }
 
+/// `episodes_stay_with_their_prefix_and_share_the_servers` in the core's tests shows the same in virtual time.
 #[tokio::test]
+#[ignore = "episodes rightly leave a server that stalls, so it needs an idle machine: the acceptance part `timing`"]
 async fn four_servers_compute_the_prompts_of_eight_turns_about_once() -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("turns")?;
     for n in 1..=4 {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use libp2p::swarm::{SwarmEvent, dummy};
 use libp2p::{Multiaddr, SwarmBuilder, noise, tcp, yamux};
+use starling_fixtures::check_timing;
 use starling_mesh::MeshConfig;
 use starling_protocol::NodeId;
 use starling_protocol::wire::Service;
@@ -110,7 +111,7 @@ async fn streams_to_a_former_life_of_a_peer_end_soon_after_it_is_back() {
         let broke = tokio::time::timeout(LIMIT, stream.recv.recv()).await.expect("it breaks");
         let took = begun.elapsed();
         assert!(!matches!(broke, Ok(Some(_))), "{over:?}: {broke:?}");
-        assert!(took < Duration::from_secs(6), "{over:?}: {took:?}");
+        check_timing(took < Duration::from_secs(6), format!("{over:?}: {took:?}"));
         let mut stream = a.mesh.open_generate(back.id, LIMIT).await.unwrap();
         stream.send.send(Bytes::from_static(b"x")).await.unwrap();
         assert!(stream.recv.recv().await.unwrap().is_some(), "{over:?}");

@@ -69,6 +69,7 @@ async fn hidden_members_call_each_other_at_the_relay_s_rate() {
 /// Twelve seconds of the relay's rate are sent at once, half of them each way. Each stream may have 256 KiB under way, so
 /// sixteen of them would make a queue of four seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it measures waits, so it needs an idle machine: the acceptance part `timing`"]
 async fn heartbeats_and_short_calls_pass_the_chunks_in_their_own_circuit() {
     let over = async |over| {
         let relay = relay_with(Relaying::AtMost(1_000_000), over).await;
