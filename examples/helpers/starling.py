@@ -41,7 +41,10 @@ class Unavailable(Exception):
 
 
 class ModelError(Exception):
-    """The model's API refused a request. `status` is the HTTP status, and the text names the field at fault."""
+    """`Episode.chat` raises it in an agent if the model's API refuses a request. It is not a `starling.Error`.
+
+    `status` is the HTTP status, and the message is the API's explanation.
+    """
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"{status}: {text}")

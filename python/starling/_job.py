@@ -118,7 +118,7 @@ class Job:
         """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT. `format="gguf"` writes either for llama.cpp.
 
         `version` is `"best"`, a pin's name or a version's number. The default is the job's newest step.
-        Unless the Hub has the model that an adapter applies to, it is written beside the adapter; `base=False` leaves it out.
+        An adapter's base model is written beside it, unless the Hub has that model or you pass `base=False`.
         """
         options = [*(["--adapter"] if adapter else []), *(["--dtype", dtype] if dtype else []), *(["--format", format] if format else [])]
         options += ["--no-base"] if adapter and not base else []

@@ -19,7 +19,10 @@ class Step:
 
 @dataclasses.dataclass(frozen=True)
 class Evaluation:
-    """The scores on held-out tasks after `step` steps. `reward` is the mean over the sets, of greedy episodes if none were sampled."""
+    """The scores on held-out tasks after `step` steps.
+
+    `reward` is the mean over the task sets. It comes from the sampled episodes, or from the greedy ones if `evaluate.samples` is 0.
+    """
 
     step: int
     version: int

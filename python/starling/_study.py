@@ -40,7 +40,7 @@ def study(
         test: Other tasks, on which only the confirmation is scored.
         budget: The most episodes of all steps and evaluations, the confirmation included.
         seeds: The number of fresh seeds on which the winner and the unchanged settings are compared.
-        keys: The other arguments of `train`. With `model`, `steps` and `tasks` they are the settings that trials change.
+        keys: The other arguments of `train`. They are the baseline, of which each trial changes some training settings.
     """
     if seeds not in T_QUANTILES:
         raise ValueError(f"seeds: expected {min(T_QUANTILES)} to {max(T_QUANTILES)}, got {seeds}")

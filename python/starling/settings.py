@@ -373,7 +373,10 @@ class _CommonSettings(TypedDict, total=False):
     evaluate: Optional[EvaluateSettings]
     """When and how the held-out tasks are evaluated."""
     collection: Literal["groups", "informative_groups", "episodes", "any_client_agrees", "all_clients_agree"]
-    """When a batch is complete. `"informative_groups"` is dynamic sampling, and the last three need tasks of callers."""
+    """When a batch is complete. `"informative_groups"` is dynamic sampling.
+
+    The last three values are for job files with `tasks = "callers"`, in which the agents bring their own tasks.
+    """
     draw_by_difficulty: bool
     """Samples tasks less often if their groups had equal rewards."""
     staleness_max: int
