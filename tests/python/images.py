@@ -82,9 +82,11 @@ def until(find):
 class Node(_node.Node):
     def __init__(self, case, name, *words):
         self.data = case.root / name
-        self._program, self.log = ["starling", "--data", str(self.data)], case.root / f"{name}.log"
+        self._program = "starling"
+        self.log = case.root / f"{name}.log"
+        command = [self._program, "--data", str(self.data), *words, "--http", "127.0.0.1:0"]
         with self.log.open("w") as log:
-            self.process = subprocess.Popen([*self._program, *words, "--http", "127.0.0.1:0"], stdout=log, stderr=log)
+            self.process = subprocess.Popen(command, stdout=log, stderr=log)
         case.addCleanup(self.process.wait)
         case.addCleanup(self.process.terminate)
         until(lambda: self.process.poll() is not None or self._answers())
