@@ -9,8 +9,8 @@
 //
 // The program then runs an episode as a process of its own or many as a worker, whichever the node asks for. What the function
 // returns is what docs/training/agents.md calls a reward: a number, an array with one for each turn, or an object with one for each agent;
-// or { reward, metrics }. An exception costs the episode, which is then run again; `Unavailable` says that the environment is to
-// blame. What it prints by `console` is kept with the episode.
+// or { reward, metrics, end, mask }. After an exception the episode is run again, unless it had reached a limit; `Unavailable` says
+// that the environment is to blame. What it prints by `console` is kept with the episode.
 //
 // OpenAI's and Anthropic's SDKs, and coding agents like Claude Code, find the episode's model in their environment.
 import { randomUUID } from 'node:crypto';
@@ -20,8 +20,9 @@ const TRIES = 4;
 
 /**
  * @typedef {{ role: string, content?: any, [field: string]: any }} Message as OpenAI has them
- * @typedef {(episode: Episode) => any} Solve returns the reward, or `{ reward, metrics }`
- * @typedef {{ task: any, base_url: string, api_key: string, model: string, seed?: number, set?: string, purpose?: string }} Start
+ * @typedef {(episode: Episode) => any} Solve returns the reward, or `{ reward, metrics, end, mask }`
+ * @typedef {{ task: any, base_url: string, api_key: string, model: string, seed?: number, set?: string, purpose?: string,
+ *   environment_seed?: number }} Start
  */
 
 /** What the episode works with is away: a simulator, a website, a database. */
@@ -29,7 +30,7 @@ export class Unavailable extends Error {
   name = 'Unavailable';
 }
 
-/** The model's API refused a request; `status` is HTTP's, the text names the field. */
+/** The model's API refused a request; `status` is HTTP's, `code` is one such as 'episode_max_turns', and the text names the field. */
 export class ModelError extends Error {
   name = 'ModelError';
   /**
@@ -39,16 +40,22 @@ export class ModelError extends Error {
   constructor(status, text) {
     super(`${status}: ${text}`);
     this.status = status;
+    try {
+      /** @type {string | undefined} */
+      this.code = JSON.parse(text).error.code;
+    } catch {
+      // A proxy's error page has no code.
+    }
   }
 }
 
 /**
  * A task, and the way to the model. `base_url`, `api_key` and `model` are what any OpenAI SDK takes; Anthropic's take
- * `anthropic_base_url`.
+ * `anthropic_base_url`. The episodes of a group share `environment_seed`, whereas each has its own `seed`.
  */
 export class Episode {
   /** @param {Start} start */
-  constructor({ task, base_url, api_key, model, seed = 0, set = '', purpose = 'train' }) {
+  constructor({ task, base_url, api_key, model, seed = 0, set = '', purpose = 'train', environment_seed }) {
     this.task = task;
     this.base_url = base_url;
     this.api_key = api_key;
@@ -56,6 +63,7 @@ export class Episode {
     this.seed = seed;
     this.set = set;
     this.purpose = purpose;
+    this.environment_seed = environment_seed;
   }
 
   get anthropic_base_url() {
@@ -124,7 +132,9 @@ async function post(url, request) {
 async function result(solve, episode) {
   try {
     const returned = await solve(episode);
-    return returned?.reward === undefined ? { reward: returned } : { reward: returned.reward, metrics: returned.metrics };
+    if (returned?.reward === undefined) return { reward: returned };
+    const { reward, metrics, end, mask } = returned;
+    return { reward, metrics, end, mask };
   } catch (error) {
     console.error(error);
     const fault = error instanceof Unavailable ? { fault: 'environment' } : {};
@@ -175,6 +185,7 @@ export async function run(solve) {
         seed: Number(env.STARLING_SEED ?? 0),
         set: env.STARLING_SET,
         purpose: env.STARLING_PURPOSE,
+        environment_seed: env.STARLING_ENVIRONMENT_SEED ? Number(env.STARLING_ENVIRONMENT_SEED) : undefined,
       });
       tell(await result(solve, episode));
       return;

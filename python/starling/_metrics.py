@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import math
 from typing import Any
@@ -15,6 +16,10 @@ class Step:
     version: int
     reward: float
     metrics: dict[str, float] = dataclasses.field(repr=False)
+    ends: dict[str, int] = dataclasses.field(default_factory=dict)
+    """The number of episodes with each end. Those with `error` and `timeout` were retried, and are not a part of `reward`."""
+    unscored: int = 0
+    """The number of episodes that got no reward."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -28,16 +33,43 @@ class Evaluation:
     version: int
     reward: float
     metrics: dict[str, float] = dataclasses.field(repr=False)
+    ends: dict[str, int] = dataclasses.field(default_factory=dict)
+    """The number of episodes with each end. Those with `error` and `timeout` were retried, and are not a part of `reward`."""
+    unscored: int = 0
+    """The number of episodes that got no reward."""
 
 
 def step_of(number: int, summary: dict[str, Any], flat: dict[str, float]) -> Step:
     episodes, means = summary["metrics"]["episodes"], summary["metrics"]["reward"]
     reward = sum(mean * episodes[name] for name, mean in means.items()) / (sum(episodes[name] for name in means) or math.nan)
-    return Step(number, summary["version"], reward, flat)
+    ends, unscored = _episode_counts([summary["metrics"]])
+    return Step(number, summary["version"], reward, flat, ends, unscored)
 
 
 def evaluation_of(evaluation: dict[str, Any], flat: dict[str, float], last_step: int) -> Evaluation:
     means = [flat.get(f"heldout/{tasks}", flat.get(f"heldout_greedy/{tasks}", math.nan)) for tasks in evaluation["scores"]]
     phase = evaluation["phase"]
     step = 0 if phase == "start" else last_step if phase == "end" else phase["step"]
-    return Evaluation(step, evaluation["version"], sum(means) / max(len(means), 1), flat)
+    ends, unscored = _episode_counts(list(evaluation["scores"].values()))
+    return Evaluation(step, evaluation["version"], sum(means) / max(len(means), 1), flat, ends, unscored)
+
+
+def _episode_counts(records: list[dict[str, Any]]) -> tuple[dict[str, int], int]:
+    """The ends and the unscored episodes of all records together. Older releases record neither."""
+    ends: collections.Counter[str] = collections.Counter()
+    unscored = 0
+    for record in records:
+        if stats := record.get("episode_stats"):
+            ends.update(stats["ends"])
+            unscored += stats["unscored"]
+    return dict(ends), unscored
+
+
+def with_ends(score: str, ends: dict[str, int], unscored: int) -> str:
+    """Adds to a score how its episodes ended, unless all of them finished and were scored."""
+    remarks = []
+    if ends.keys() - {"done"}:
+        remarks.append("ends: " + ", ".join(f"{count} {end}" for end, count in ends.items()))
+    if unscored:
+        remarks.append(f"{unscored} unscored")
+    return f"{score} ({'; '.join(remarks)})" if remarks else score

@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from ._errors import notify
-from ._metrics import Step, step_of
+from ._metrics import Step, step_of, with_ends
 from ._node import Node, Refused
 
 _LOOK_EVERY_S = 1
@@ -102,12 +102,15 @@ class Progress:
         step, steps, metrics = self._last, self._entry["of"], self._last.metrics
         parts = [f"{self._entry['name']}: step {step.number}/{steps}"]
         if step.number and not math.isnan(step.reward):
-            parts.append(f"reward {step.reward:.3f}")
+            parts.append(with_ends(f"reward {step.reward:.3f}", step.ends, step.unscored))
         elif "train/loss" in metrics:
             parts.append(f"loss {metrics['train/loss']:.4f}")
         if "train/teacher_kl" in metrics:
             parts.append(f"KL from the teacher {metrics['train/teacher_kl']:.3f}")
-        if truncated := metrics.get("completions/truncated_fraction"):
+        if truncated := metrics.get("episode/truncated_fraction"):
+            parts.append(f"{truncated:.0%} of the episodes had a truncated completion")
+        elif truncated := metrics.get("completions/truncated_fraction"):
+            # Older releases count only completions.
             parts.append(f"{truncated:.0%} truncated")
         if self._seconds and step.number < steps and not self._closed.is_set():
             times = list(self._seconds) if len(self._seconds) > 1 else [self._entry["submitted"] / 1000, *self._seconds]

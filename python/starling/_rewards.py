@@ -14,12 +14,12 @@ from concurrent.futures import CancelledError
 from typing import Any
 
 from . import _images
-from ._agent import Episode, Unavailable
+from ._agent import Episode, Result, Unavailable
 from ._calls import Calls
 from ._completions import BadPrompt, Completion, complete
 from ._errors import EpisodeError, Notices
 from ._node import Node
-from ._solver import Unscored, task_name
+from ._solver import task_name
 
 RewardFunction = Callable[..., Any]
 
@@ -73,7 +73,7 @@ class Rewards:
             completions = calls.each(sample, episodes)
         except BadPrompt as error:
             self._skipped.add(f"{task_name(first)} is skipped: {error}")
-            return [Unscored({"unscored": True})] * len(episodes)
+            return [Result(None, {"unscored": True})] * len(episodes)
         if not self._functions:
             return [0.0] * len(episodes)
         if len(episodes) == 1 and first.purpose == "train":
@@ -86,15 +86,16 @@ class Rewards:
         by_function = [self._scores(calls, function, task, completions) for function in self._functions]
         return [self._result(first, scores) for scores in zip(*by_function)]
 
-    def _result(self, episode: Episode, scores: Sequence[_Score]) -> Unscored | tuple[float, dict[str, float]]:
+    def _result(self, episode: Episode, scores: Sequence[_Score]) -> Result:
         given = [(function, score.reward) for function, score in zip(self._functions, scores) if not math.isnan(score.reward)]
         metrics = {name: value for score in scores for name, value in score.logged.items()}
         metrics.update({function.name: reward for function, reward in given}, unscored=not given)
         if given:
-            return sum(function.weight * reward for function, reward in given), metrics
+            return Result(sum(function.weight * reward for function, reward in given), metrics)
         what = "such completions get no advantage, and are left out of the mean reward"
         self._notices.add(f"every reward function returned None for a completion of {task_name(episode)}; {what}", what)
-        return Unscored(metrics)
+        # None is the functions' choice, so the job's `limit_reward` must not replace it.
+        return Result(None, metrics, end="done")
 
     def _scores(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
         failure = None

@@ -2,26 +2,14 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from typing import Any, Protocol
 
 from ._agent import Episode
 from ._calls import Calls
-from ._errors import Notices
 from ._node import Node
 
 Agent = Callable[[Episode], Any]
-
-# Each SDK raises its own exception, and all APIs have these words in it.
-_CONTEXT_ERROR = "prompt is too long"
-
-
-@dataclasses.dataclass(frozen=True)
-class Unscored:
-    """The result of an episode that gets no advantage, and is left out of the mean reward."""
-
-    metrics: dict[str, float] = dataclasses.field(default_factory=dict)
 
 
 class Solver(Protocol):
@@ -30,25 +18,19 @@ class Solver(Protocol):
     open_max: int
 
     def solve(self, node: Node, calls: Calls, episodes: list[Episode]) -> list[Any]:
-        """For each episode of one task, what an agent returns, or `Unscored`."""
+        """For each episode of one task, what an agent returns."""
 
 
 class AgentSolver:
     takes_groups = False
 
     def __init__(self, agent: Agent, concurrency: int) -> None:
-        self._agent, self.open_max, self._skipped = agent, concurrency, Notices()
+        self._agent = agent
+        self.open_max = concurrency
 
     def solve(self, node: Node, calls: Calls, episodes: list[Episode]) -> list[Any]:
         (episode,) = episodes
-        try:
-            return [calls.awaited(self._agent(episode))]
-        except Exception as error:
-            # Giving the episode back would bring the same task again, for ever.
-            if _CONTEXT_ERROR not in str(error):
-                raise
-            self._skipped.add(f"an episode of {task_name(episode)} is not scored: {error}", task_name(episode))
-            return [Unscored()]
+        return [calls.awaited(self._agent(episode))]
 
 
 def task_name(episode: Episode) -> str:

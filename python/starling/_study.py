@@ -13,7 +13,7 @@ from typing import Any
 
 from ._errors import BudgetExceeded, Error, notify
 from ._locks import lock
-from ._study_jobs import Prune, StudyJobs, Trial
+from ._study_jobs import Prune, StudyJobs, Trial, compared_scores
 from ._study_report import T_QUANTILES, Conclusion, concluded, report
 from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints
 from .settings import Model, Source, StudySettings, Unpack
@@ -44,8 +44,8 @@ def study(
     """
     if seeds not in T_QUANTILES:
         raise ValueError(f"seeds: expected {min(T_QUANTILES)} to {max(T_QUANTILES)}, got {seeds}")
-    if (keys.get("reward") is None) == (keys.get("agent") is None):
-        raise TypeError("expected either `reward` or `agent`")
+    if sum(keys.get(key) is not None for key in ("reward", "agent", "environment")) != 1:
+        raise TypeError("expected exactly one of `reward`, `agent` and `environment`")
     for key in keys.keys() & {"name", "roles", "transcripts"}:
         raise TypeError(f"{key}: expected none, as a study names its jobs, and trains only copies of `model` on `tasks`")
     # Rows may come from a generator, and each job reads them.
@@ -65,7 +65,9 @@ class _Journal:
     is_closed: bool = False
 
     def winner(self) -> Trial | None:
-        return max((trial for trial in self.trials[1:] if trial.status == "finished"), key=lambda trial: trial.score or 0, default=None)
+        finished = [trial for trial in self.trials[1:] if trial.status == "finished"]
+        scores = compared_scores(finished)
+        return finished[scores.index(max(scores))] if finished else None
 
 
 class Study:

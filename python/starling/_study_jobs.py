@@ -5,14 +5,14 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
 from ._job import Job, listed_jobs
 from ._job_file import model_table
 from ._metrics import Evaluation, step_of
 from ._node import PATIENCE_S, Node
-from ._training import attach, preview, train
+from ._training import SOLVER_ARGUMENTS, attach, preview, train
 
 Prune = Callable[[Evaluation], bool]
 
@@ -36,6 +36,47 @@ class Trial:
     job: str | None = None
     rewards: list[float] = dataclasses.field(default_factory=list, repr=False)
     metrics: dict[str, float] = dataclasses.field(default_factory=dict, repr=False)
+    ends: dict[str, int] = dataclasses.field(default_factory=dict)
+    """The number of the last evaluation's episodes with each end."""
+    unscored: int = 0
+    """The number of its episodes that got no reward."""
+    samples: int = dataclasses.field(default=0, repr=False)
+    """The number of its scored episodes."""
+    limit_rewarded: int = dataclasses.field(default=0, repr=False)
+    """The number of those that got `limit_reward`."""
+    limit_reward: float | None = dataclasses.field(default=None, repr=False)
+    """The reward that the evaluation gave after a limit."""
+
+
+def compared_scores(trials: Sequence[Trial]) -> list[float]:
+    """The scores by which finished trials are compared, as `protocol/src/best.rs` compares versions.
+
+    Retried errors count as the lowest `limit_reward` of all these trials, so that failing on hard tasks does not pay.
+    """
+    lowest = min((trial.limit_reward for trial in trials if trial.limit_reward is not None), default=0.0)
+
+    def compared(trial: Trial) -> float:
+        score = trial.score or 0.0
+        if trial.limit_reward is None:
+            return score
+        errors = trial.ends.get("error", 0) + trial.ends.get("timeout", 0)
+        total = score * trial.samples + trial.limit_rewarded * (lowest - trial.limit_reward) + errors * lowest
+        return total / (trial.samples + errors)
+
+    return [compared(trial) for trial in trials]
+
+
+def _record_score(trial: Trial, evaluation: Evaluation, score: Mapping[str, Any]) -> None:
+    trial.ends = evaluation.ends
+    trial.unscored = evaluation.unscored
+    if not math.isfinite(evaluation.reward):
+        return
+    trial.score = evaluation.reward
+    trial.margin = score["ci95"] or 0.0
+    if stats := score.get("episode_stats"):
+        trial.samples = stats["episodes"] - stats["unscored"]
+        trial.limit_rewarded = stats["limit_rewarded"]
+        trial.limit_reward = score["limit_reward"]
 
 
 class StudyJobs:
@@ -54,7 +95,7 @@ class StudyJobs:
     def run(self, trial: Trial, settings: Mapping[str, Any], base: Trial, prune: Prune | None) -> None:
         """Submits the trial's job or finds it again, and runs it to its end."""
         if found := self._find(trial):
-            job = attach(found, **{key: settings[key] for key in settings.keys() & {"reward", "reward_weights", "agent", "concurrency"}})
+            job = attach(found, **{key: settings[key] for key in settings.keys() & SOLVER_ARGUMENTS})
         else:
             job = train(**{**settings, "model": self._copy(trial, base), "name": self.model(trial), "seed": trial.seed})
         seen = 0
@@ -75,8 +116,8 @@ class StudyJobs:
         trial.job, trial.metrics = job.id, steps[-1][1] if steps else {}
         trial.rewards = [step_of(0, *step).reward for step in steps]
         trial.episodes = sum(summary["consumed"] for summary, _ in steps) + sum(it["samples"] + it["greedy_samples"] for it in scores)
-        if scores and math.isfinite(reward := job.evaluations[-1].reward):
-            trial.score, trial.margin = reward, scores[-1]["ci95"] or 0.0
+        if scores:
+            _record_score(trial, job.evaluations[-1], scores[-1])
         if entry["end"] == "finished":
             trial.status, trial.error = ("failed", "no held-out episode was scored") if trial.score is None else ("finished", None)
 

@@ -10,7 +10,8 @@ import statistics
 from collections.abc import Sequence
 from typing import Literal
 
-from ._study_jobs import Trial
+from ._metrics import with_ends
+from ._study_jobs import Trial, compared_scores
 
 # Student's t at 97.5 %, by the number of seeds.
 T_QUANTILES = {3: 4.303, 4: 3.182, 5: 2.776, 6: 2.571, 7: 2.447, 8: 2.365, 9: 2.306, 10: 2.262}
@@ -39,7 +40,7 @@ class Conclusion:
 
 def concluded(winner: Trial | None, model: str | None, confirmations: Sequence[Trial]) -> Conclusion:
     """`confirmations` has the winner's job and then the unchanged one for each seed."""
-    scores = [job.score for job in confirmations if job.status == "finished" and job.score is not None]
+    scores = compared_scores([job for job in confirmations if job.status == "finished"])
     if not scores or len(scores) < len(confirmations):
         return Conclusion("not shown", winner, model)
     gains = [won - unchanged for won, unchanged in zip(scores[::2], scores[1::2])]
@@ -58,6 +59,8 @@ def report(name: str, budget: int, trials: Sequence[Trial], confirmations: Seque
     parts += ["These scores on the held-out tasks choose the winner, so the best of them is partly luck.", _table(trials)]
     if confirmations:
         parts += ["## Confirmation", "These jobs have fresh seeds, and are scored on the test tasks.", _table(confirmations)]
+    if any(job.ends.keys() & {"error", "timeout"} for job in [*trials, *confirmations]):
+        parts.append("The scores leave out errors and timeouts. The choice of the winner and the verdict count each as `limit_reward`.")
     return "\n\n".join(parts) + "\n"
 
 
@@ -66,6 +69,7 @@ def _table(jobs: Sequence[Trial]) -> str:
     for job in jobs:
         changes = ", ".join(f"{key} = {json.dumps(value)}" for key, value in job.changes.items())
         score = "" if job.score is None else f"{job.score:.3f} ± {job.margin:.3f}"
+        score = with_ends(score, job.ends, job.unscored)
         status = f"{job.status}: {job.error}" if job.error else job.status
         cells = [job.name, changes, job.why, job.seed, status, score, len(job.rewards), job.episodes, (job.job or "")[:8]]
         rows.append([_text(str(cell)) for cell in cells])

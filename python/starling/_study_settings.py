@@ -18,7 +18,7 @@ from ._rows import write_rows
 SETS = ("tasks", "heldout", "test")
 _TUNABLE = ("algorithm", "collection", "draw_by_difficulty", "group_size", "groups_per_step", "staleness_max", "steps", "trainer")
 # Evaluations sample with the job's `sampling` too.
-_OF_SCORES = ("reward", "reward_weights", "agent", "judges", "heldout", "test", "evaluate", "sampling", "seed")
+_OF_SCORES = ("reward", "reward_weights", "agent", "environment", "episode", "judges", "heldout", "test", "evaluate", "sampling", "seed")
 # They change no result, and may differ when a study goes on.
 _OF_MACHINE = ("concurrency", "data", "node_options")
 # Dynamic sampling spends up to four more steps' worth of episodes on a step.

@@ -7,10 +7,11 @@ import dataclasses
 import os
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from ._agent import Environment, _environment_agent
 from ._errors import EpisodeError, Error, notify
 from ._job import Job, how_to_go_on, listed_jobs
 from ._job_file import JobFiles, TaskSet, model_table, teacher_table
@@ -25,6 +26,8 @@ __all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
 
 # A node that has just started needs a moment to hear of the mesh's jobs.
 _JOB_KNOWN_WITHIN_S = 10
+# The arguments of `train` and `attach` that say how this process runs episodes. They are not a part of the job.
+SOLVER_ARGUMENTS = ("reward", "reward_weights", "agent", "environment", "concurrency")
 
 
 def train(
@@ -38,6 +41,7 @@ def train(
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
     reward_weights: Sequence[float] | None = None,
     agent: Agent | None = None,
+    environment: Callable[[], Environment] | None = None,
     concurrency: int = 32,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
@@ -52,21 +56,23 @@ def train(
         heldout: Tasks that are evaluated before the first and after the last step, unless `evaluate` says otherwise.
         transcripts: Conversations for supervised training, or a job file's `transcripts` as a dict. With `tasks` they are
             a warm start. Without `tasks` the job is supervised, and `steps` and `heldout` apply to the transcripts.
-        teacher: The model to distil, or a job file's `teacher` as a dict. Without `reward` or `agent`, the model
-            learns from the teacher only.
+        teacher: The model to distil, or a job file's `teacher` as a dict. Without `reward`, `agent` or `environment`,
+            the model learns from the teacher only.
         reward: One or several reward functions as TRL calls them, for tasks with a column `prompt`.
         reward_weights: The weight of each reward function.
         agent: In place of `reward`, a function or coroutine function that takes an `Episode` and returns its reward.
+        environment: In place of `agent`, a class or function that makes an `Environment` for each episode.
         concurrency: The most episodes of an agent, or completions, that run at once.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: The job's other settings, such as `group_size=4` or `trainer={"lora": {"rank": 16}}`.
     """
+    agent = _agent_of(agent, environment, reward)
     has_reward = agent is not None or reward not in (None, [], ())
     if tasks is None and (transcripts is None or has_reward):
-        raise TypeError("expected `tasks`, or `transcripts` without a reward or an agent")
+        raise TypeError("expected `tasks`, or `transcripts` without a reward, an agent or an environment")
     if tasks is not None and not has_reward and teacher is None:
-        raise TypeError("expected `reward`, `agent` or `teacher`, got none of them")
+        raise TypeError("expected `reward`, `agent`, `environment` or `teacher`, got none of them")
     solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency)
     table = model_table(model)
     settings = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
@@ -113,7 +119,7 @@ def preview(
     """
     if tasks is None and transcripts is None:
         raise TypeError("expected `tasks` or `transcripts`, got neither")
-    of_file = {key: value for key, value in keys.items() if key not in ("teacher", "reward", "reward_weights", "agent", "concurrency")}
+    of_file = {key: value for key, value in keys.items() if key not in ("teacher", *SOLVER_ARGUMENTS)}
     needs_prompt = bool(keys.get("reward"))
     with _job_files(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, needs_prompt) as files:
         shown = _run_on_job(Node(data, node_options), ["preview", f"--rows={rows}"], files, needs_prompt)
@@ -126,16 +132,17 @@ def attach(
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
     reward_weights: Sequence[float] | None = None,
     agent: Agent | None = None,
+    environment: Callable[[], Environment] | None = None,
     concurrency: int = 32,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
 ) -> Job:
     """Returns the newest job with this name, id or id prefix. The other arguments mean what they mean in `train`.
 
-    Without `reward` or `agent`, iterating only watches the episodes of other clients. `reward=[]` samples completions
+    Without `reward`, `agent` or `environment`, iterating only watches the episodes of other clients. `reward=[]` samples completions
     for a job that learns from its teacher only.
     """
-    solver = _solver(reward, reward_weights, agent, concurrency)
+    solver = _solver(reward, reward_weights, _agent_of(agent, environment, reward), concurrency)
     if isinstance(job, Job):
         data, job = data or job._node.data, job.id
     node = Node(data, node_options)
@@ -161,6 +168,14 @@ def copy_model(model: str, name: str, *, data: str | os.PathLike[str] | None = N
 def drop_model(name: str, *, data: str | os.PathLike[str] | None = None, node_options: Sequence[str] = ()) -> None:
     """Stops the model's jobs and deletes its weights, pinned ones too. Its name cannot be used again."""
     Node(data, node_options).command("model", "drop", "--", name)
+
+
+def _agent_of(agent: Agent | None, environment: Callable[[], Environment] | None, reward: object) -> Agent | None:
+    if environment is None:
+        return agent
+    if agent is not None or reward is not None:
+        raise TypeError(f"expected either `environment` or `{'reward' if agent is None else 'agent'}`, got both")
+    return _environment_agent(environment)
 
 
 def _solver(

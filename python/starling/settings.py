@@ -250,9 +250,22 @@ class EvaluateSettings(TypedDict, total=False):
     greedy: int
     """The number of episodes at temperature 0 for each task set."""
     pass_reward: float
-    """The lowest reward that counts as a pass in pass@k."""
+    """The lowest reward that counts as a pass in pass@k and pass^k."""
     patience: int
     """Stops the job after so many evaluations in a row without an improvement; 0 means never."""
+
+
+class EpisodeSettings(TypedDict, total=False):
+    """The limits of an episode, and what becomes of one that reaches them."""
+
+    max_turns: int
+    """The most completions in an episode."""
+    max_tokens: int
+    """The most sampled tokens in all turns together."""
+    limit_reward: Optional[float]
+    """The reward after a limit if the agent gives none. The default is the lower of 0 and the task set's lowest reward so far."""
+    mask: Sequence[Literal["max_turns", "max_tokens", "context", "truncated"]]
+    """The ends whose episodes get no gradient."""
 
 
 class TimelineSettings(TypedDict, total=False):
@@ -370,6 +383,8 @@ class _CommonSettings(TypedDict, total=False):
     """The optimizer, and LoRA."""
     sampling: SamplingSettings
     """The sampling parameters."""
+    episode: EpisodeSettings
+    """The limits on an episode's turns and tokens."""
     evaluate: Optional[EvaluateSettings]
     """When and how the held-out tasks are evaluated."""
     collection: Literal["groups", "informative_groups", "episodes", "any_client_agrees", "all_clients_agree"]
@@ -417,6 +432,7 @@ class _EpisodeArguments(TypedDict, total=False):
     reward: Union[Callable[..., Any], Sequence[Callable[..., Any]], None]
     reward_weights: Optional[Sequence[float]]
     agent: Optional[Callable[..., Any]]
+    environment: Optional[Callable[[], Any]]
     concurrency: int
 
 

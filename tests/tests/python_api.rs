@@ -40,6 +40,11 @@ async fn reward_functions_get_whole_groups_and_scripts_hear_of_trouble() -> anyh
 }
 
 #[tokio::test]
+async fn environments_train_and_every_episode_has_its_end() -> anyhow::Result<()> {
+    unittest("episodes.py", &[]).await
+}
+
+#[tokio::test]
 async fn rows_models_and_exports_are_the_ones_that_were_named() -> anyhow::Result<()> {
     unittest("sources.py", &[]).await
 }
