@@ -29,12 +29,17 @@ def adventure(task):
     return str(made)
 
 
+def turns_max(task: dict) -> int:
+    """More turns would let a policy win by trying one command after another."""
+    return 2 * task["quest"] - 1
+
+
 def solve(episode):
     game = textworld.start(adventure(episode.task), SEEN)
     state = game.reset()
     messages, score, done = [], 0, False
     text = f"{state['objective']}\n{state['description']}"
-    for _ in range(3 * episode.task["quest"]):
+    for _ in range(turns_max(episode.task)):
         commands = state["admissible_commands"]
         messages.append({"role": "user", "content": f"{text.strip()}\nCommands: {', '.join(commands)}"})
         schema = {"type": "object", "properties": {"command": {"enum": commands}}, "required": ["command"], "additionalProperties": False}
@@ -53,4 +58,5 @@ def solve(episode):
     return score / state["max_score"], {"turns": len(messages) // 2}
 
 
-starling.run(solve)
+if __name__ == "__main__":
+    starling.run(solve)

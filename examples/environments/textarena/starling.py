@@ -1,1 +1,0 @@
-../../helpers/starling.py
