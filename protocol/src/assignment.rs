@@ -1,6 +1,7 @@
 //! What a client is given to run: one episode under a lease.
 
 use crate::codec::encode;
+use crate::episode::EpisodeBudget;
 use crate::ids::{BundleId, EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, TaskRef, Term};
 use crate::role::Roles;
 use crate::sampling::Sampling;
@@ -94,7 +95,7 @@ pub struct Assignment {
     pub policy_version: PolicyVersion,
     /// The term whose leader gave the lease: the fencing token.
     pub term: Term,
-    /// Seed of the episode's sampling and of its environment.
+    /// Seed of the episode's sampling, which differs in every episode.
     pub seed: u64,
     /// Defaults of the agent's requests; in a greedy evaluation they replace what a request asks for.
     pub sampling: Sampling,
@@ -120,9 +121,34 @@ pub struct Assignment {
     /// Whether a teacher scores its tokens, which rules out images.
     #[serde(default)]
     pub has_teacher: bool,
+    /// The turns and tokens that the episode may use.
+    #[serde(default)]
+    pub budget: EpisodeBudget,
+    /// See [`Assignment::environment_seed`]; `None` if the caller brings the task, or the leader runs an older release.
+    #[serde(default)]
+    pub environment_seed: Option<u32>,
+}
+
+/// The environment seed that follows from `source`. It fits a signed 32-bit integer, which every environment takes.
+/// Evaluations get the upper half of that range, so that they never play a seed that was trained on.
+pub(crate) fn environment_seed(is_evaluation: bool, source: &impl Serialize) -> u32 {
+    let hash = Hash::of(&encode(&("starling/environment-seed/1", source)));
+    let random = u32::from_le_bytes(std::array::from_fn(|at| hash.0[at]));
+    random >> 2 | u32::from(is_evaluation) << 30
 }
 
 impl Assignment {
+    /// The seed for the agent's environment. It is equal within a group, new in the task's next group, and the same for
+    /// each slot of every evaluation.
+    #[must_use]
+    pub fn environment_seed(&self) -> u32 {
+        self.environment_seed.unwrap_or_else(|| match self.purpose {
+            Purpose::Eval { slot, .. } => environment_seed(true, &slot),
+            Purpose::Train if self.group == GroupId::default() => environment_seed(false, &self.seed),
+            Purpose::Train => environment_seed(false, &(self.group.term, self.group.seq)),
+        })
+    }
+
     /// Whether the holder has to fetch the task's line: [`JobAsk::TaskLine`](crate::wire::JobAsk::TaskLine).
     #[must_use]
     pub fn has_long_task(&self) -> bool {

@@ -512,6 +512,7 @@ impl ModelState {
                     evaluations: Vec::new(),
                     end: None,
                     difficulties: Vec::new(),
+                    lowest_rewards: Default::default(),
                 });
             }
             ControlEntry::StepCommitted(step) => return self.apply_step(log_term, step),
@@ -520,7 +521,7 @@ impl ModelState {
                 if job.evaluation(e.phase).is_some() {
                     return Ok(Applied::Already);
                 }
-                job.evaluations.push(e.clone());
+                job.add_evaluation(e.clone());
             }
             ControlEntry::JobEnded { job, end } => {
                 let job = self.job_mut(*job)?;
@@ -653,6 +654,9 @@ impl ModelState {
         job.steps += 1;
         job.sets.clone_from(&step.sets);
         job.note_outcomes(&step.outcomes);
+        for (set, reward) in &step.metrics.lowest_rewards {
+            job.note_reward(set, *reward);
+        }
         if starts {
             let first = former.filter(|_| needs_first);
             self.reference = first.map(|weights| Reference { job: step.job, weights, holders: former_holders });

@@ -5,8 +5,10 @@
 //! - of whole episodes, with the other episodes';
 //! - of turns, the sum from that turn on (the reward to go) with the others' from the same turn on, 0 where they had
 //!   ended: policy gradients with a baseline that depends on time, as in Peters and Schaal, Neural Networks 21 (2008)
-//!   §3.2. A list in which only the last turn earned something is worth as much as that number for the episode;
-//! - of agents, with those of the same name, so that a critic is not measured by what planners earn.
+//!   §3.2. A list in which only the last turn earned something is worth as much as that number for the episode,
+//!   so in a group with lists a single number counts as the reward of its episode's last turn;
+//! - of agents, with those of the same name, so that a critic is not measured by what planners earn. In a
+//!   group with such rewards, a single number counts for each agent of its episode.
 
 use crate::advantage::{ADVANTAGE_MAX, AdvantageRule, batch_advantages, is_informative};
 use crate::reward::Reward;
@@ -44,13 +46,32 @@ enum Like<'a> {
 /// Numbers with the places of their episodes in the group.
 type Compared<'a> = BTreeMap<Like<'a>, Vec<(usize, f32)>>;
 
+/// The rewards of a group, with each single number in the shape of the other rewards, so that they can be compared.
+fn in_one_shape(group: &[&Rollout]) -> Vec<Reward> {
+    let scored = || group.iter().filter(|rollout| !rollout.unscored).map(|rollout| &rollout.reward);
+    let has_lists = scored().any(|reward| matches!(reward, Reward::Turns(_)));
+    let has_agents = scored().any(|reward| matches!(reward, Reward::Agents(_)));
+    let reshaped = |rollout: &&Rollout| match rollout.reward {
+        Reward::Episode(reward) if has_lists => {
+            let earlier_turns = std::iter::repeat_n(0.0, rollout.turns.len().saturating_sub(1));
+            Reward::Turns(earlier_turns.chain([reward]).collect())
+        }
+        Reward::Episode(reward) if has_agents => {
+            Reward::Agents(rollout.turns.iter().map(|turn| (turn.agent.clone(), reward)).collect())
+        }
+        _ => rollout.reward.clone(),
+    };
+    group.iter().map(reshaped).collect()
+}
+
 fn compared<'a>(group: &[&'a Rollout]) -> Compared<'a> {
-    let turns = |r: &&Rollout| if let Reward::Turns(rewards) = &r.reward { rewards.len() } else { 0 };
-    let turns_max = group.iter().map(turns).max().unwrap_or(0);
+    let shaped = in_one_shape(group);
+    let turns = |reward: &Reward| if let Reward::Turns(rewards) = reward { rewards.len() } else { 0 };
+    let turns_max = shaped.iter().map(turns).max().unwrap_or(0);
     let mut all = Compared::new();
     for (i, rollout) in group.iter().enumerate().filter(|(_, rollout)| !rollout.unscored) {
         let mut add = |like, reward| all.entry(like).or_default().push((i, reward));
-        match &rollout.reward {
+        match &shaped[i] {
             Reward::Episode(reward) => add(Like::Episode, *reward),
             Reward::Turns(rewards) => {
                 let mut to_go = 0.0;
@@ -60,8 +81,11 @@ fn compared<'a>(group: &[&'a Rollout]) -> Compared<'a> {
                 }
             }
             Reward::Agents(rewards) => {
-                let spoke = |name: &str| rollout.turns.iter().any(|t| t.agent == name);
-                rewards.iter().filter(|(name, _)| spoke(name)).for_each(|(name, r)| add(Like::Agent(name), *r));
+                for (name, reward) in rewards {
+                    if let Some(turn) = rollout.turns.iter().find(|turn| turn.agent == *name) {
+                        add(Like::Agent(&turn.agent), *reward);
+                    }
+                }
             }
         }
     }
@@ -90,9 +114,9 @@ pub fn credits(rule: AdvantageRule, groups: &[Vec<&Rollout>]) -> Vec<Option<Vec<
                 of_episode[i].insert(like, advantage);
             }
         }
-        let credits = group.iter().zip(of_episode).map(|(rollout, advantages)| {
+        let credits = group.iter().zip(in_one_shape(group)).zip(of_episode).map(|((rollout, reward), advantages)| {
             let of = |like: Like<'_>| advantages.get(&like).copied().unwrap_or(0.0);
-            match &rollout.reward {
+            match reward {
                 Reward::Episode(_) => Credit::Episode(of(Like::Episode)),
                 Reward::Turns(rewards) => Credit::Turns((0..rewards.len()).map(|t| of(Like::FromTurn(t))).collect()),
                 Reward::Agents(_) => Credit::Turns(rollout.turns.iter().map(|t| of(Like::Agent(&t.agent))).collect()),
@@ -146,8 +170,11 @@ mod tests {
             task_len_bytes: 0,
             oldest_version: Default::default(),
             has_teacher: false,
+            budget: Default::default(),
+            environment_seed: None,
         };
         let turn = |agent: &&str| Turn {
+            grammar: None,
             timeline: 0,
             prompt_len: 0,
             completion_len: 0,

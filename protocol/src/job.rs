@@ -2,6 +2,7 @@
 
 use crate::advantage::AdvantageRule;
 use crate::algorithm::AlgorithmSpec;
+use crate::episode::EpisodeSpec;
 use crate::field::need;
 use crate::ids::{JobId, ModelName, NAME_LEN_BYTES_MAX, NodeId};
 use crate::judge::Judging;
@@ -303,12 +304,16 @@ pub struct JobSpec {
     /// The supervised job that was submitted with this one, and runs before it. Stopping this job stops that too.
     #[serde(default)]
     pub warm_start: Option<JobId>,
-    /// Seconds for which a slow group may keep the trainer idle before the step takes another; 600 if it is not set.
+    /// Seconds for which a slow group may keep the trainer idle before the step takes another. If it is not set, steps
+    /// wait for the running agents of invited clients, and for 600 seconds for other episodes.
     #[serde(default)]
     pub straggler_timeout_s: Option<u32>,
     /// Whether tasks whose groups had equal rewards come up less often.
     #[serde(default)]
     pub draw_by_difficulty: bool,
+    /// The limits of an episode, and what happens at them.
+    #[serde(default)]
+    pub episode: EpisodeSpec,
 }
 
 /// Most deployers of a job.
@@ -357,6 +362,9 @@ impl JobSpec {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
     #[must_use]
     pub fn revision(&self) -> u32 {
+        if self.episode != EpisodeSpec::default() {
+            return crate::wire::AGENTS_REVISION;
+        }
         if self.staleness_max > 4 || self.straggler_timeout_s.is_some() || self.draw_by_difficulty {
             return crate::wire::POOL_REVISION;
         }
@@ -455,6 +463,7 @@ impl JobSpec {
             lora.validate()?;
         }
         self.validate_draw()?;
+        self.episode.validate()?;
         need(self.tasks.len() <= 64, "tasks", "at most 64 task sets", self.tasks.len())?;
         need(
             self.has_callers_tasks() || !self.collection.needs_callers_tasks(),

@@ -10,6 +10,8 @@ use crate::time::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use std::collections::BTreeMap;
+
 /// Why a job is over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -49,9 +51,32 @@ pub struct JobState {
     /// What its steps have shown of the tasks of each set, while it runs and [draws by that](JobSpec::draw_by_difficulty).
     #[serde(default)]
     pub difficulties: Vec<Difficulties>,
+    /// The lowest reward so far of each task set that has had a negative one.
+    #[serde(default)]
+    pub lowest_rewards: BTreeMap<String, f32>,
 }
 
 impl JobState {
+    /// The reward of an episode of this task set that reached a limit and got no reward from its agent.
+    #[must_use]
+    pub fn limit_reward(&self, set: &str) -> f32 {
+        self.spec.episode.limit_reward_of(set, &self.lowest_rewards)
+    }
+
+    /// Lowers the default of [`JobState::limit_reward`] to `reward`, if that is lower.
+    pub(crate) fn note_reward(&mut self, set: &str, reward: f32) {
+        if self.spec.episode.limit_reward.is_none() && reward < self.limit_reward(set) {
+            self.lowest_rewards.insert(set.to_owned(), reward);
+        }
+    }
+
+    pub(crate) fn add_evaluation(&mut self, evaluation: EvaluationCompleted) {
+        for (set, score) in &evaluation.scores {
+            self.note_reward(set, score.limit_reward.unwrap_or(0.0));
+        }
+        self.evaluations.push(evaluation);
+    }
+
     /// Adds the outcomes of a step's groups to [`JobState::difficulties`].
     pub fn note_outcomes(&mut self, outcomes: &[GroupOutcome]) {
         for outcome in outcomes.iter().filter(|outcome| outcome.set < self.spec.tasks.len()) {

@@ -14,7 +14,7 @@
 //! | `adoption` | which leases of a former leader go on |
 //! | `second_runs` | which late episodes run a second time |
 //! | `endings` | what follows when a lease ends without a rollout |
-//! | `admission`, `judging` | whether a rollout counts, and with what reward |
+//! | `admission`, `judging`, `limit_rewards` | whether a rollout counts, and with what reward |
 //! | `schedule`, `batch` | which groups a step waits for and trains |
 //! | `evaluations`, `callers`, `transcripts` | the same for evaluations, callers' tasks and supervised jobs |
 
@@ -28,6 +28,7 @@ mod endings;
 mod evaluations;
 mod gist;
 mod judging;
+mod limit_rewards;
 mod quota;
 mod schedule;
 mod second_runs;
@@ -57,7 +58,7 @@ use crate::manifest::Manifest;
 use crate::mix::untrained;
 use crate::task::TaskLine;
 use crate::time::Timestamp;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use state::adoption::Adoption;
@@ -137,6 +138,8 @@ pub struct Ledger {
     recent_rollouts: RecentRollouts,
     adoption: Adoption,
 
+    /// [`JobState::lowest_rewards`] when the newest batch was taken.
+    lowest_rewards_of_batch: BTreeMap<String, f32>,
     // Who runs the episodes.
     clients: Clients,
     untrusted: UntrustedClients,
@@ -183,6 +186,7 @@ impl Ledger {
             unjudged: VecDeque::new(),
             recent_rollouts: RecentRollouts::default(),
             adoption: Adoption::new(lease_ttl),
+            lowest_rewards_of_batch: BTreeMap::new(),
             clients: Clients::new(lease_ttl),
             untrusted: UntrustedClients::default(),
             agreement: Agreement::default(),

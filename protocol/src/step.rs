@@ -1,14 +1,21 @@
 //! What a model's log keeps of each optimizer step and each evaluation.
 
+mod episodes;
 mod equal_rewards;
+mod grammar;
 mod images;
 mod left_out;
+mod reward_drop;
 mod stats;
 mod unused;
 
+pub use episodes::{EndCounts, EpisodeStats};
+pub(crate) use episodes::{EpisodeSummary, rewards_of};
 pub use equal_rewards::EqualRewardsCause;
+pub use grammar::{ReplayFailure, StepGrammar};
 pub use images::StepImages;
 pub use left_out::LeftOutSamples;
+pub use reward_drop::{RewardDrop, RewardWatch};
 pub use stats::{NAMES_MAX, RolloutFigures, RolloutStats, most_frequent};
 pub use unused::UnusedEpisodes;
 
@@ -24,12 +31,12 @@ use crate::mix::SetProgress;
 use crate::not_finite;
 use crate::time::Timestamp;
 use crate::volunteers::Contribution;
-use crate::wire::POOL_REVISION;
+use crate::wire::{AGENTS_REVISION, POOL_REVISION};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Figures of a step, for people and plots; nothing is decided by them.
+/// Figures of a step, for people and plots. Only `lowest_rewards` has an effect on training.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StepMetrics {
     /// Mean reward of the consumed episodes, per task set.
@@ -136,9 +143,37 @@ pub struct StepMetrics {
     pub unused: Option<UnusedEpisodes>,
     /// Null if no sample has an image.
     pub images: Option<StepImages>,
+    /// Null if no completion had a grammar, and while a voter runs an older release.
+    pub grammar: Option<StepGrammar>,
+    /// How the consumed episodes ended, and how many failed since the step before; null in a job without episodes, and
+    /// while a voter runs an older release.
+    pub episode_stats: Option<EpisodeStats>,
+    /// The lowest reward so far of each task set that has had a negative one, unless the job sets `episode.limit_reward`.
+    #[serde(default)]
+    pub lowest_rewards: BTreeMap<String, f32>,
+    /// A task set whose reward stays far below its earlier best, if there is one.
+    pub reward_drop: Option<RewardDrop>,
 }
 
 impl StepMetrics {
+    /// Every mean over the step's episodes with its group and its name, for curves.
+    #[must_use]
+    pub fn series(&self) -> Vec<(&'static str, String, f64)> {
+        let of_grammars = self.grammar.iter().flat_map(StepGrammar::series);
+        let mut all: Vec<_> = self.rollout_stats.iter().flat_map(RolloutStats::series).collect();
+        all.extend(self.episode_stats.iter().flat_map(EpisodeStats::series));
+        all.extend(of_grammars.map(|(name, value)| ("grammar", name.to_owned(), value)));
+        all
+    }
+
+    fn needs_agents_revision(&self) -> bool {
+        self.grammar.is_some()
+            || self.episode_stats.is_some()
+            || !self.lowest_rewards.is_empty()
+            || self.reward_drop.is_some()
+            || self.equal_rewards_cause.is_some_and(EqualRewardsCause::is_of_policy)
+    }
+
     /// The tokens of all volunteers together; `None` if none took part.
     #[must_use]
     pub fn of_volunteers(&self) -> Option<Contribution> {
@@ -201,6 +236,9 @@ impl StepCommitted {
     #[must_use]
     pub fn revision(&self) -> u32 {
         let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, volunteers, .. } = &self.metrics;
+        if self.metrics.needs_agents_revision() {
+            return AGENTS_REVISION;
+        }
         if self.metrics.bottleneck.is_some() || self.metrics.unused.is_some() || self.metrics.images.is_some() {
             return POOL_REVISION;
         }
@@ -211,7 +249,13 @@ impl StepCommitted {
     /// The step without the figures of the newest revision that it uses.
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
-        if self.revision() == POOL_REVISION {
+        if self.revision() == AGENTS_REVISION {
+            self.metrics.grammar = None;
+            self.metrics.episode_stats = None;
+            self.metrics.lowest_rewards.clear();
+            self.metrics.reward_drop = None;
+            self.metrics.equal_rewards_cause.take_if(|cause| cause.is_of_policy());
+        } else if self.revision() == POOL_REVISION {
             (self.metrics.bottleneck, self.metrics.unused, self.metrics.images) = (None, None, None);
         } else {
             (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
@@ -265,11 +309,11 @@ impl From<StepCommitted> for StepSummary {
 pub struct EvalScore {
     /// Episodes sampled with the job's sampling.
     pub samples: u32,
-    /// Mean reward of the sampled episodes.
+    /// Mean reward of the sampled episodes, in which every task has the same weight.
     #[serde(deserialize_with = "not_finite::number")]
     #[schemars(with = "Option<f64>")]
     pub mean: f64,
-    /// Half the width of the 95 % interval of the mean (normal approximation, 1.96 standard errors).
+    /// Half the width of the 95 % interval of the mean, from the spread of the tasks' means.
     #[serde(deserialize_with = "not_finite::number")]
     #[schemars(with = "Option<f64>")]
     pub ci95: f64,
@@ -290,13 +334,41 @@ pub struct EvalScore {
     pub loss: Option<f64>,
     /// Estimate of the reverse KL divergence from the job's teacher on the sampled episodes, nats a token.
     pub teacher_kl: Option<f64>,
+    /// How the sampled episodes ended, or the greedy ones if there are no others. This and the following fields are null or
+    /// empty while a voter runs an older release.
+    pub episode_stats: Option<EpisodeStats>,
+    /// How the greedy episodes ended, if the evaluation has sampled ones too.
+    pub greedy_episode_stats: Option<EpisodeStats>,
+    /// pass^k for each k of `pass_at`: how likely all of k episodes pass.
+    #[serde(default)]
+    pub pass_all: BTreeMap<u32, f64>,
+    /// The standard error of `mean`, over the tasks' means.
+    pub stderr: Option<f64>,
+    /// The reward that an episode got if it reached a limit and its agent gave none.
+    pub limit_reward: Option<f32>,
 }
 
 impl EvalScore {
-    /// The loss and the KL divergence from the teacher for people, as far as it has them.
-    pub fn token_means(&self) -> impl Iterator<Item = String> {
+    /// What stands beside the mean reward for people: the loss, the KL divergence from the teacher, and the episodes that
+    /// reached a limit, failed or got no score.
+    pub fn remarks(&self) -> impl Iterator<Item = String> {
         let loss = self.loss.map(|loss| format!("loss {loss:.4}"));
-        loss.into_iter().chain(self.teacher_kl.map(|kl| format!("KL from the teacher {kl:.4}")))
+        let teacher_kl = self.teacher_kl.map(|kl| format!("KL from the teacher {kl:.4}"));
+        loss.into_iter().chain(teacher_kl).chain(self.remarks_on_ends())
+    }
+
+    /// The part of [`EvalScore::remarks`] that is about episodes.
+    pub fn remarks_on_ends(&self) -> impl Iterator<Item = String> {
+        let sampled = self.episode_stats.as_ref().and_then(EpisodeStats::remark);
+        let greedy = self.greedy_episode_stats.as_ref().and_then(EpisodeStats::remark);
+        sampled.into_iter().chain(greedy.map(|remark| format!("greedy: {remark}")))
+    }
+
+    /// Every mean over its episodes with its group and its name, for curves.
+    #[must_use]
+    pub fn series(&self) -> Vec<(&'static str, String, f64)> {
+        let of_rollouts = self.rollout_stats.iter().flat_map(RolloutStats::series);
+        of_rollouts.chain(self.episode_stats.iter().flat_map(EpisodeStats::series)).collect()
     }
 }
 
@@ -317,13 +389,24 @@ impl EvaluationCompleted {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this evaluation.
     #[must_use]
     pub fn revision(&self) -> u32 {
+        if self.scores.values().any(|score| score.episode_stats.is_some()) {
+            return AGENTS_REVISION;
+        }
         u32::from(self.scores.values().any(|score| score.rollout_stats.is_some()))
     }
 
-    /// The evaluation without the figures that revision 0 does not know.
+    /// The evaluation without the figures of the newest revision that it uses.
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
-        self.scores.values_mut().for_each(|score| score.rollout_stats = None);
+        let revision = self.revision();
+        for score in self.scores.values_mut() {
+            score.episode_stats = None;
+            score.greedy_episode_stats = None;
+            score.pass_all.clear();
+            score.stderr = None;
+            score.limit_reward = None;
+            score.rollout_stats.take_if(|_| revision < AGENTS_REVISION);
+        }
         self
     }
 }

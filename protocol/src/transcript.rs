@@ -1,6 +1,7 @@
 //! Supervised jobs, whose one task set has tokenized transcripts in place of tasks.
 
 use crate::algorithm::Objective;
+use crate::episode::EpisodeSpec;
 use crate::field::{JobError, need};
 use crate::job::JobSpec;
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,7 @@ pub(crate) fn validate(job: &JobSpec) -> Result<(), JobError> {
     need(objective == Objective::Supervised, "algorithm", "`supervised` for transcripts", format!("{objective:?}"))?;
     let only_with_tasks = "none, as a job without `tasks` runs no episodes";
     need(job.teacher.is_none(), "teacher", only_with_tasks, "one")?;
+    need(job.episode == EpisodeSpec::default(), "episode", only_with_tasks, "a table")?;
     need(job.roles.is_empty(), "roles", only_with_tasks, job.roles.len())?;
     need(job.judging.judges.is_empty(), "judges", only_with_tasks, job.judging.judges.len())?;
     need(job.evaluate.greedy == 0, "evaluate.greedy", only_with_tasks, job.evaluate.greedy)

@@ -159,3 +159,18 @@ fn hanging_agents_delay_a_step_by_no_more_than_the_timeout() {
     eprintln!("a step takes {usual:.1} s, and {hanging:.1} s with hanging agents");
     assert!(usual < hanging && hanging <= usual + 10.0);
 }
+
+#[test]
+fn tool_calls_far_beyond_the_straggler_timeout_lose_no_episode() {
+    let lost = |more: &str| {
+        let text = format!(
+            "name = 'tools'\nabout = 'Slow tools.'\nduration_s = 3000\nconverge_s = 3000\nlongest_wait_s = 3000\n\
+             drawn_faults = false\nnode = [{{ role = 'server,client', slots = 32 }}]\n\
+             [job]\nturns = [1, 1]\nlengths = {{ mean = 20, sigma = 1.2, max = 40, tool_s = 150 }}\n\
+             agent_crash = 0.0\nagent_hang = 0.0\nagent_fork = 0.0\nwarmup_steps = 1\n{more}"
+        );
+        outcome(&text, 1).throughput.expect("steps").lost.values().sum::<u64>()
+    };
+    assert_eq!(lost(""), 0);
+    assert!(lost("straggler_timeout_s = 600") > 0);
+}

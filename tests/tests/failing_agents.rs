@@ -149,14 +149,18 @@ async fn an_agent_that_always_fails_is_named_by_the_leader_within_seconds() -> a
     Ok(())
 }
 
-/// Episodes whose agents hang, and which no time limit ends, are run once more by another client.
+/// In a job that sets `straggler_timeout_s`, episodes whose agents hang are run once more by another client.
 #[tokio::test]
 async fn agents_that_hang_hold_up_no_step() -> anyhow::Result<()> {
     // Number of the 16 episodes of two steps that hang: the other 7 do not make a step.
     const HELD: usize = 9;
     let mut mesh = TestMesh::new("hanging")?;
     mesh.add("server", Role::Server).await?;
-    let job = mesh.submit(0, &Job { groups_per_step: 2, group_size: 4, ..Job::tiny("hanging", 2) }).await?;
+    let job = Job { groups_per_step: 2, group_size: 4, ..Job::tiny("hanging", 2) };
+    let file = mesh.root().join("job.toml");
+    std::fs::write(&file, format!("straggler_timeout_s = 600\n{}", job.toml()))?;
+    let submitted = mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
+    let job = submitted["job"].as_str().context("a job")?.to_owned();
     let mut mesh = mesh.with_arguments(&["--time-limit", "36000"]);
     let hangs = Role::Client { agent: "sleep 36000".into(), worker: false, slots: HELD };
     let slow = mesh.add("slow", hangs).await?;

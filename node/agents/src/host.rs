@@ -34,6 +34,11 @@ pub trait EpisodeHost: Send + Sync + 'static {
         false
     }
 
+    /// Whether an episode whose agent has failed is to be ended without a reward, because it had run into a limit.
+    fn ends_without_reward(&self, _episode: EpisodeId) -> bool {
+        false
+    }
+
     /// Ends an episode. Its reward and every metric are finite as `f32`.
     ///
     /// # Errors
@@ -128,8 +133,10 @@ pub struct EpisodeStart {
     pub api_key: String,
     /// Name of the model to call.
     pub model: String,
-    /// Seed of the episode's environment.
+    /// A seed that differs in every episode.
     pub seed: u64,
+    /// A seed that the episodes of a group share.
+    pub environment_seed: u32,
     /// The task set's name.
     pub set: String,
     /// The task's id.
@@ -154,6 +161,7 @@ impl EpisodeStart {
             api_key,
             model: assignment.model.to_string(),
             seed: assignment.seed,
+            environment_seed: assignment.environment_seed(),
             set: assignment.task.set.clone(),
             task_id: assignment.task.id.clone(),
             purpose: (&assignment.purpose).into(),

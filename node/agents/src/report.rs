@@ -2,6 +2,7 @@
 
 use crate::cause::{AbortCause, Stderr, without_secret};
 use serde_json::{Map, Value};
+use starling_protocol::episode::{EpisodeEnd, EpisodeOutcome};
 use starling_protocol::reward::Reward;
 use std::collections::BTreeMap;
 
@@ -17,8 +18,8 @@ const ERROR_LEN_BYTES_MAX: usize = 1900;
 /// An agent program's report. All numbers are finite as `f32`, the type in a rollout.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EpisodeReport {
-    /// Reward of the episode.
-    pub reward: Reward,
+    /// The reward, and how the episode ended.
+    pub outcome: EpisodeOutcome,
     /// The program's other measurements.
     pub metrics: BTreeMap<String, f64>,
     /// The end of the program's output, with the episode's key blotted out.
@@ -110,9 +111,9 @@ fn quote_non_finite(line: &str) -> String {
     out
 }
 
-/// Reads reward and metrics. Other fields are ignored.
+/// Reads the outcome and the metrics. Other fields are ignored.
 pub(crate) fn read_report(object: &Object) -> Result<EpisodeReport, ReportError> {
-    let reward = read_reward(object.get("reward"))?;
+    let outcome = read_outcome(object)?;
     let mut metrics = BTreeMap::new();
     match object.get("metrics") {
         None | Some(Value::Null) => {}
@@ -131,7 +132,17 @@ pub(crate) fn read_report(object: &Object) -> Result<EpisodeReport, ReportError>
         Some(Value::Object(map)) => return Err(field("metrics", "at most 64 entries", &map.len().to_string())),
         Some(other) => return Err(field("metrics", "an object of numbers", &shown(&other.to_string()))),
     }
-    Ok(EpisodeReport { reward, metrics, output: String::new() })
+    Ok(EpisodeReport { outcome, metrics, output: String::new() })
+}
+
+/// Former releases ignored `unscored`, `mask` and `end`, so an agent may use these names for something else.
+fn read_outcome(object: &Object) -> Result<EpisodeOutcome, ReportError> {
+    Ok(EpisodeOutcome {
+        unscored: object.get("unscored") == Some(&Value::Bool(true)),
+        masked: object.get("mask") == Some(&Value::Bool(true)),
+        end: object.get("end").and_then(Value::as_str).and_then(|name| EpisodeEnd::reported(name).ok()),
+        reward: read_reward(object.get("reward"))?,
+    })
 }
 
 /// Reads a number, a list with a reward for each turn, or an object with a reward for each agent.
@@ -233,13 +244,13 @@ mod tests {
     #[test]
     fn reward_and_metrics_are_read_and_other_fields_ignored() {
         let r = report(r#"{"reward": 1, "metrics": {"turns": 3}, "answer": "4"}"#).unwrap();
-        assert_eq!((r.reward, r.metrics), (1.0.into(), BTreeMap::from([("turns".into(), 3.0)])));
+        assert_eq!((r.outcome.reward, r.metrics), (1.0.into(), BTreeMap::from([("turns".into(), 3.0)])));
         let r = report(r#"{"reward": 1, "metrics": {"right": true, "late": false}}"#).unwrap();
         assert_eq!(r.metrics, BTreeMap::from([("right".into(), 1.0), ("late".into(), 0.0)]));
         assert!(report(r#"{"reward": -0.5, "metrics": null}"#).unwrap().metrics.is_empty());
-        assert_eq!(report(r#"{"reward": [0, 0.5]}"#).unwrap().reward, Reward::Turns(vec![0.0, 0.5]));
+        assert_eq!(report(r#"{"reward": [0, 0.5]}"#).unwrap().outcome.reward, Reward::Turns(vec![0.0, 0.5]));
         let agents = Reward::Agents(BTreeMap::from([("critic".into(), 1.0)]));
-        assert_eq!(report(r#"{"reward": {"critic": 1}}"#).unwrap().reward, agents);
+        assert_eq!(report(r#"{"reward": {"critic": 1}}"#).unwrap().outcome.reward, agents);
     }
 
     #[test]
@@ -276,7 +287,7 @@ mod tests {
         for line in ["hello", r#"{"reward": 0}"#, r#"  {"reward": 1}  "#, "{'a': 1}", "bye"] {
             scan.line(line);
         }
-        assert_eq!(read_report(&scan.finish().unwrap()).unwrap().reward, 1.0.into());
+        assert_eq!(read_report(&scan.finish().unwrap()).unwrap().outcome.reward, 1.0.into());
     }
 
     #[test]

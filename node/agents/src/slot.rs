@@ -12,6 +12,8 @@ use crate::streak::Streak;
 use crate::{per_episode, worker};
 use parking_lot::Mutex;
 use starling_protocol::EpisodeId;
+use starling_protocol::episode::EpisodeOutcome;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,7 +146,13 @@ impl Slot {
     pub(crate) async fn run(mut self) {
         while let Some(Job { start, mut control }) = self.next_job().await {
             let episode = start.episode;
-            let result = self.run_job(start, &mut control).await;
+            let result = match self.run_job(start, &mut control).await {
+                Err(cause) if cause.blames_agent() && self.shared.host.ends_without_reward(episode) => {
+                    let output = cause.to_string();
+                    Ok(EpisodeReport { outcome: EpisodeOutcome::UNSCORED, metrics: BTreeMap::new(), output })
+                }
+                result => result,
+            };
             if let Err(cause) = &result
                 && cause.repeats()
             {

@@ -24,7 +24,7 @@ fn episode_line(start: &EpisodeStart) -> Result<String, AbortCause> {
     Ok(format!(
         concat!(
             r#"{{"episode":"{}","task":{},"base_url":{},"api_key":{},"model":{},"seed":{},"#,
-            r#""set":{},"task_id":{},"purpose":"{}"}}"#,
+            r#""environment_seed":{},"set":{},"task_id":{},"purpose":"{}"}}"#,
             "\n"
         ),
         start.episode,
@@ -33,6 +33,7 @@ fn episode_line(start: &EpisodeStart) -> Result<String, AbortCause> {
         text(&start.api_key),
         text(&start.model),
         start.seed,
+        start.environment_seed,
         text(&start.set),
         text(&start.task_id),
         start.purpose,
@@ -181,6 +182,7 @@ mod tests {
             api_key: "k\"ey".into(),
             model: "m".into(),
             seed: u64::MAX,
+            environment_seed: 0,
             set: "sums".into(),
             task_id: "a".into(),
             purpose: EpisodePurpose::Eval,

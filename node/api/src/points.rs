@@ -3,7 +3,7 @@
 use starling_protocol::Timestamp;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
-use starling_protocol::step::{RolloutStats, StepSummary, UnusedEpisodes};
+use starling_protocol::step::{StepSummary, UnusedEpisodes};
 use std::collections::BTreeMap;
 
 /// The figures of a step, or of an evaluation after it.
@@ -80,7 +80,7 @@ impl Point {
             ];
             values.extend(causes.map(|(cause, count)| (format!("unused/{cause}"), count as f64)));
         }
-        let series = m.rollout_stats.iter().flat_map(RolloutStats::series);
+        let series = m.series().into_iter();
         values.extend(series.map(|(group, name, mean)| (format!("{group}/{name}"), mean)));
         values.retain(|_, value| value.is_finite());
         Self { step, time: seconds(summary.at), values }
@@ -100,7 +100,8 @@ impl Point {
             values.extend(score.loss.map(|loss| (format!("heldout_loss/{set}"), loss)));
             values.extend(score.teacher_kl.map(|kl| (format!("heldout_teacher_kl/{set}"), kl)));
             values.extend(score.pass_at.iter().map(|(k, share)| (format!("heldout_pass_at_{k}/{set}"), *share)));
-            let series = score.rollout_stats.iter().flat_map(RolloutStats::series);
+            values.extend(score.pass_all.iter().map(|(k, share)| (format!("heldout_pass_all_{k}/{set}"), *share)));
+            let series = score.series().into_iter();
             values.extend(series.map(|(group, name, mean)| (format!("heldout_{group}/{set}/{name}"), mean)));
         }
         values.retain(|_, value| value.is_finite());
@@ -121,6 +122,7 @@ pub fn step_of(evaluation: &EvaluationCompleted, last: u64) -> u64 {
 mod tests {
     use super::*;
     use crate::examples;
+    use starling_protocol::step::RolloutStats;
     use starling_protocol::step::{EqualRewardsCause, EvalScore, StepMetrics};
 
     fn point(metrics: StepMetrics) -> Point {

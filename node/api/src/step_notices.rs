@@ -13,6 +13,8 @@ pub enum Learned {
     AllEqual,
     /// Nothing, as no agent called the model.
     NoCalls,
+    /// Nothing, as every episode with an advantage was masked.
+    Masked,
     /// Nothing, though there were rewards that differed: the trainer could not take the batch.
     LeftOut,
 }
@@ -27,6 +29,7 @@ impl Learned {
             0 if step.groups_uninformative > 0 && groups.is_none_or(|all| all <= step.groups_uninformative) => {
                 Self::AllEqual
             }
+            0 if step.episode_stats.as_ref().is_some_and(|stats| stats.masked > 0) => Self::Masked,
             0 => Self::LeftOut,
         }
     }
@@ -48,6 +51,8 @@ pub fn warnings(step: &StepMetrics, group_size: Option<u64>) -> Vec<String> {
         cause.map(|cause| format!("({})", cause.advice())),
         step.left_out.map(|left_out| left_out.to_string()),
         step.images.as_ref().and_then(|images| images.warning()),
+        step.grammar.as_ref().and_then(|grammar| grammar.warning()),
+        step.reward_drop.as_ref().map(ToString::to_string),
         unscored.map(|share| {
             format!(
                 "the teacher did not score {:.0} % of the sequences, which may exceed its context",
@@ -70,6 +75,7 @@ fn nothing(step: &StepMetrics, group_size: Option<u64>) -> Option<String> {
             None => "all groups had equal rewards".into(),
         },
         Learned::NoCalls => "the agent never asked the model".into(),
+        Learned::Masked => "every episode with an advantage was masked".into(),
         Learned::LeftOut => "the trainer could not take the batch".into(),
     };
     Some(format!("{why}: nothing trained"))

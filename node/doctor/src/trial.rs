@@ -144,7 +144,7 @@ impl EpisodeHost for Host {
     }
 
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
-        match self.gateway.end(episode, report.reward, report.metrics).await {
+        match self.gateway.end(episode, report.outcome, report.metrics).await {
             Ok(_) => {
                 self.note(Ended::Reward);
                 Ok(())

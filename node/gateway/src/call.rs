@@ -18,7 +18,9 @@ use crate::target::{Prepared, Recording, Target};
 use crate::text::ChatFormat;
 use axum::http::StatusCode;
 use futures::{FutureExt, Stream};
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::job::Sampling;
+use starling_protocol::rollout::FinishReason;
 use starling_protocol::timeline::TurnInfo;
 use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, Hash, ModelName};
@@ -42,7 +44,7 @@ pub(crate) enum Caller {
 pub(crate) struct Call {
     inner: Arc<Inner>,
     recording: Option<Recording>,
-    _waiting: Option<InFlight>,
+    waiting: Option<InFlight>,
     _images: Expansions,
     pub(crate) created: u64,
     pub(crate) model: ModelName,
@@ -50,9 +52,10 @@ pub(crate) struct Call {
     pub(crate) sampling: Sampling,
     pub(crate) prompt_len: usize,
     pub(crate) answers: Vec<CompletionReader>,
-    /// Whether the context or the episode has less room than the caller asked for.
-    pub(crate) shortened: bool,
+    /// The limit that leaves less room than the caller asked for, if one does.
+    pub(crate) shortened_by: Option<EpisodeEnd>,
     request: Generate,
+    parsing: Parsing,
     started: Instant,
     /// Time of the engine's last frame.
     heard: tokio::time::Instant,
@@ -181,7 +184,7 @@ impl Call {
             model: target.model.clone(),
             prompt_len: prompt.len(),
             answers: Vec::with_capacity(settings.choices as usize),
-            shortened: false,
+            shortened_by: None,
             request: Generate {
                 model: target.model.clone(),
                 prompt,
@@ -204,18 +207,20 @@ impl Call {
                 oldest_version: Default::default(),
                 can_move: false,
                 images: spans,
+                is_buffered: !settings.is_streamed,
             },
+            parsing,
             inner,
             recording,
             _images: images,
-            _waiting: target.waiting.clone().map(InFlight::new),
+            waiting: target.waiting.clone().map(InFlight::new),
             sampling,
             settings,
             started,
             heard: tokio::time::Instant::now(),
         };
         call.limit(&target.format)?;
-        call.start(&target.format, &parsing).await?;
+        call.start(&target.format).await?;
         call.heard = tokio::time::Instant::now();
         if may_be_refused {
             // A server refuses a grammar or an image at once, and the refusal then has its own status, also in a
@@ -235,6 +240,10 @@ impl Call {
             return Err(ApiError::field("context_length_exceeded", "messages", message));
         }
         if room == 0 {
+            if let Some(call) = self.recording.as_ref().map(|recording| &recording.in_flight).or(self.waiting.as_ref())
+            {
+                call.episode().state().history.limit = Some(EpisodeEnd::Context);
+            }
             return Err(ApiError::overlong(Overlong { prompt_len: self.prompt_len, context_len: context }));
         }
         let room = u32::try_from(room).unwrap_or(u32::MAX);
@@ -252,18 +261,20 @@ impl Call {
                     answers: self.settings.choices as usize,
                     prompt_len: self.prompt_len,
                     new_prompt_len: new_prompt.len(),
+                    grammar: self.request.stored_grammar(),
                     continues: plan.known_messages > 0 && plan.fork_cause.is_none(),
                     max_tokens,
                     temperature: self.request.temperature,
                 };
-                in_flight.reserve(&need, || self.inner.backend.outdated_readers(&self.model))?
+                in_flight.reserve(need, || self.inner.backend.outdated_readers(&self.model))?
             }
         };
-        self.shortened = self.request.max_tokens < asked;
+        let limit = if self.request.max_tokens == room { EpisodeEnd::Context } else { EpisodeEnd::MaxTokens };
+        self.shortened_by = (self.request.max_tokens < asked).then_some(limit);
         Ok(())
     }
 
-    async fn start(&mut self, format: &Arc<ChatFormat>, parsing: &Parsing) -> Result<(), ApiError> {
+    async fn start(&mut self, format: &Arc<ChatFormat>) -> Result<(), ApiError> {
         let choices = self.settings.choices;
         // Each answer of the episode has a number of its own.
         let episode = self.recording.as_ref().map(|recording| recording.in_flight.episode());
@@ -284,7 +295,7 @@ impl Call {
             futures::future::try_join_all(all).await
         };
         let streams = streams.map_err(|e| self.settings.engine_error(e))?;
-        let parser = || parsing.parser(format, &self.request.prompt);
+        let parser = || self.parsing.parser(format, &self.request.prompt);
         let answer = |stream| CompletionReader::new(stream, Arc::clone(format), parser(), &self.settings);
         self.answers.extend(streams.into_iter().map(answer));
         Ok(())
@@ -339,15 +350,25 @@ impl Call {
         let cut = BackendError::Unavailable("the engine ended the completion without an end frame".into());
         match frame.unwrap_or(Err(cut)).map_err(|e| self.settings.engine_error(e))? {
             CompletionEvent::Tokens(tokens) => answer.tokens(tokens)?,
+            CompletionEvent::Restart(tokens) => self.restart(index).tokens(tokens)?,
             CompletionEvent::Progress(_) => {}
             CompletionEvent::End { finish, receipt } => answer.end(finish, receipt),
         }
         Ok(())
     }
 
+    /// Forgets all that was read of an answer.
+    fn restart(&mut self, index: usize) -> &mut CompletionReader {
+        let CompletionReader { stream, format, .. } = self.answers.remove(index);
+        let parser = self.parsing.parser(&format, &self.request.prompt);
+        self.answers.insert(index, CompletionReader::new(stream, format, parser, &self.settings));
+        &mut self.answers[index]
+    }
+
     /// Adds all answers to the episode's tree.
     fn record(&mut self) -> Result<(), ApiError> {
-        let Some(recording) = &self.recording else { return Ok(()) };
+        let Some(recording) = &mut self.recording else { return Ok(()) };
+        recording.in_flight.note_answered();
         let episode = &recording.in_flight.episode();
         let now = self.inner.backend.now();
         let mut state = episode.state();
@@ -362,7 +383,10 @@ impl Call {
                 receipt: end.receipt.clone(),
                 agent: recording.agent.clone(),
             };
-            let sampled = std::mem::take(&mut answer.sampled);
+            let cut_by = self.shortened_by.filter(|_| end.finish == FinishReason::Length);
+            state.history.note_completion(answer.sampled.tokens.len(), cut_by);
+            let mut sampled = std::mem::take(&mut answer.sampled);
+            sampled.grammar = self.request.stored_grammar();
             let message = answer.canonical();
             state.tree.end_call(&recording.plan, &recording.new_prompt, sampled, &message, info);
         }

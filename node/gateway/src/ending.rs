@@ -6,7 +6,9 @@ use crate::backend::SealError;
 use crate::episode::{Episode, Stage};
 use crate::gateway::{AbortError, EndError, Gateway};
 use crate::http::Replies;
+use starling_protocol::assignment::Purpose;
 use starling_protocol::collection::CALLERS_SET;
+use starling_protocol::episode::{AgentFailure, EpisodeEnd, EpisodeOutcome};
 use starling_protocol::ids::{NAME_LEN_BYTES_MAX, TaskRef};
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::Rollout;
@@ -18,19 +20,6 @@ use std::sync::Arc;
 /// An episode with its role in the whole one; `None` for the whole one itself.
 type Member<'a> = (Option<&'a str>, &'a Arc<Episode>);
 
-/// How an episode was scored.
-pub(crate) struct Outcome {
-    pub(crate) reward: Reward,
-    /// See [`Rollout::unscored`].
-    pub(crate) unscored: bool,
-}
-
-impl<R: Into<Reward>> From<R> for Outcome {
-    fn from(reward: R) -> Self {
-        Self { reward: reward.into(), unscored: false }
-    }
-}
-
 impl Gateway {
     /// Ends an episode: its rollout is sealed and held durably when this returns. A second end gets the first one's
     /// rollout, whatever its reward. Once begun it completes even if the returned future is dropped.
@@ -40,16 +29,16 @@ impl Gateway {
     pub async fn end(
         &self,
         episode: EpisodeId,
-        reward: impl Into<Reward>,
+        outcome: impl Into<EpisodeOutcome>,
         metrics: BTreeMap<String, f64>,
     ) -> Result<RolloutId, EndError> {
-        self.end_task(episode, Outcome::from(reward), metrics, None).await
+        self.end_task(episode, outcome.into(), metrics, None).await
     }
 
     pub(crate) async fn end_task(
         &self,
         id: EpisodeId,
-        outcome: Outcome,
+        outcome: EpisodeOutcome,
         metrics: BTreeMap<String, f64>,
         task_id: Option<&str>,
     ) -> Result<RolloutId, EndError> {
@@ -86,7 +75,7 @@ impl Gateway {
         &self,
         episode: &Arc<Episode>,
         task_id: String,
-        Outcome { reward, unscored }: Outcome,
+        EpisodeOutcome { reward, unscored, masked, end }: EpisodeOutcome,
         metrics: BTreeMap<String, f32>,
     ) -> Result<RolloutId, EndError> {
         let backend = &self.0.backend;
@@ -104,7 +93,15 @@ impl Gateway {
             return Err(EndError::LeaseLost(id));
         }
         let (played, mut rollouts) = self.records(&members, &reward)?;
-        rollouts.iter_mut().for_each(|rollout| rollout.unscored = unscored);
+        let end = match episode.reached_limit() {
+            Some(EpisodeEnd::PromptTooLong) => Some(EpisodeEnd::PromptTooLong),
+            limit => end.or(limit).filter(|end| *end != EpisodeEnd::Done),
+        };
+        for rollout in &mut rollouts {
+            rollout.unscored = unscored;
+            rollout.masked = masked;
+            rollout.end = Some(end.unwrap_or(rollout.end()));
+        }
         for (_, member) in &members {
             member.closed.send_replace(true);
         }
@@ -184,6 +181,23 @@ impl Gateway {
             rollouts.push(rollout);
         }
         Ok((played, rollouts))
+    }
+
+    /// Whether an episode whose agent program has failed is to be ended without a reward, instead of being retried.
+    ///
+    /// A training task with an overlong first prompt is retried, so that the leader parks it and shows the cause.
+    #[must_use]
+    pub fn ends_without_reward(&self, id: EpisodeId) -> bool {
+        self.whole(id).is_some_and(|episode| {
+            episode.reached_limit().is_some_and(|end| end.is_limit() || episode.assignment.purpose != Purpose::Train)
+        })
+    }
+
+    /// Tells the leader that the agent has failed an episode, which the caller aborts next.
+    pub async fn report_failure(&self, id: EpisodeId, failure: AgentFailure, cause: &str) {
+        let may_blame_model = self.whole(id).is_some_and(|episode| episode.may_blame_model());
+        let failure = if may_blame_model { failure } else { AgentFailure::Infrastructure };
+        self.0.backend.agent_failed(id, failure, cause).await;
     }
 
     /// Gives an episode up. Running calls end with an error. A second abort changes nothing.

@@ -2,6 +2,7 @@
 
 use crate::api::ApiError;
 use crate::api::openai_responses::ResponseStore;
+use crate::call_history::CallHistory;
 use crate::gateway::EndError;
 use crate::http::{KeyLimits, KeyUse, Replies};
 use crate::role_bindings::{RoleBindings, RoleTarget};
@@ -9,6 +10,7 @@ use crate::room::{Need, Reserved};
 use crate::text::ChatFormat;
 use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::assignment::Assignment;
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::image::Images;
 use starling_protocol::role::RoleSpec;
@@ -74,6 +76,7 @@ pub(crate) struct EpisodeState {
     pub(crate) ended: Option<Timestamp>,
     pub(crate) last_activity: Timestamp,
     pub(crate) reserved: Reserved,
+    pub(crate) history: CallHistory,
     /// Conversations that `previous_response_id` can continue.
     pub(crate) responses: ResponseStore,
     /// Answers to calls that may be sent again.
@@ -113,6 +116,7 @@ impl Episode {
         limits: KeyLimits,
     ) -> Self {
         let tree = TimelineTree::new(assignment.timelines);
+        let history = CallHistory::new(assignment.budget);
         Self {
             assignment,
             key: new_key(),
@@ -130,6 +134,7 @@ impl Episode {
             state: Mutex::new(EpisodeState {
                 stage: Stage::Open,
                 tree,
+                history,
                 images: Images::new(),
                 ended: None,
                 last_activity: now,
@@ -169,6 +174,31 @@ impl Episode {
         self.in_flight.load(Ordering::Relaxed) > 0 || self.roles.learners().any(|(_, learner)| learner.awaits_model())
     }
 
+    /// This episode, and those of its roles that learn.
+    fn members(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.roles.learners().map(|(_, learner)| &**learner))
+    }
+
+    fn has_completions(&self) -> bool {
+        self.members().any(|member| member.state().tree.turns() > 0)
+    }
+
+    /// The limit that the episode has run into, or [`EpisodeEnd::PromptTooLong`].
+    pub(crate) fn reached_limit(&self) -> Option<EpisodeEnd> {
+        let limit = self.members().find_map(|member| member.state().history.limit)?;
+        if self.has_completions() {
+            return Some(limit);
+        }
+        // The policy has done nothing yet.
+        (limit == EpisodeEnd::Context).then_some(EpisodeEnd::PromptTooLong)
+    }
+
+    /// Whether a completion can be the reason why the agent has failed.
+    pub(crate) fn may_blame_model(&self) -> bool {
+        let has_mesh_failed = self.members().any(|member| member.state().history.has_mesh_failed);
+        self.has_completions() && !has_mesh_failed && !self.awaits_model()
+    }
+
     pub(crate) fn id(&self) -> EpisodeId {
         self.assignment.episode
     }
@@ -197,25 +227,36 @@ impl Episode {
 pub(crate) struct InFlight {
     episode: Arc<Episode>,
     reserved: Reserved,
+    /// The turns that it has taken from the episode's budget, until they are recorded.
+    unanswered: u32,
 }
 
 impl InFlight {
     pub(crate) fn new(episode: Arc<Episode>) -> Self {
         episode.in_flight.fetch_add(1, Ordering::Relaxed);
-        Self { episode, reserved: Reserved::default() }
+        Self { episode, reserved: Reserved::default(), unanswered: 0 }
     }
 
     pub(crate) fn episode(&self) -> &Arc<Episode> {
         &self.episode
     }
 
-    /// Reserves room for the call in the episode's rollout. Returns the length that each of its answers may have.
-    pub(crate) fn reserve(&mut self, need: &Need, outdated: impl FnOnce() -> Vec<NodeId>) -> Result<u32, ApiError> {
+    /// Reserves room for the call in the episode's budget and rollout. Returns the length that each of its answers may have.
+    pub(crate) fn reserve(&mut self, mut need: Need, outdated: impl FnOnce() -> Vec<NodeId>) -> Result<u32, ApiError> {
         let mut state = self.episode.state();
-        let (max_tokens, room) = need.fit(&state.tree, state.reserved, outdated)?;
+        let completions = u32::try_from(need.answers).unwrap_or(u32::MAX);
+        need.max_tokens = need.max_tokens.min(state.history.allowance(completions)?);
+        let fitting = need.fit(&state.tree, state.reserved, outdated);
+        let (max_tokens, room) = fitting.inspect_err(|_| state.history.limit = Some(EpisodeEnd::MaxTokens))?;
+        state.history.note_accepted(completions);
+        self.unanswered = completions;
         state.reserved = state.reserved + room;
         self.reserved = self.reserved + room;
         Ok(max_tokens)
+    }
+
+    pub(crate) fn note_answered(&mut self) {
+        self.unanswered = 0;
     }
 }
 
@@ -224,6 +265,9 @@ impl Drop for InFlight {
         self.episode.in_flight.fetch_sub(1, Ordering::Relaxed);
         let mut state = self.episode.state();
         state.reserved = state.reserved - self.reserved;
+        if self.unanswered > 0 {
+            state.history.note_unanswered(self.unanswered);
+        }
     }
 }
 

@@ -8,10 +8,11 @@ use crate::one_to_many::Judge;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use starling_protocol::assignment::Assignment;
+use starling_protocol::episode::EpisodeOutcome;
 use starling_protocol::rollout::OUTPUT_LEN_BYTES_MAX;
 use starling_protocol::roster::Level;
 use starling_protocol::{EpisodeId, EpisodeKey, Hash, JobId, RolloutId, Timestamp};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -295,7 +296,8 @@ impl Gateway {
         }
     }
 
-    /// Opens an episode that the node has leased already.
+    /// Opens an episode that the node has leased already. The caller watches its agent, so the episode may be silent for
+    /// any time, as during a long tool call.
     ///
     /// # Errors
     /// [`BeginError::Format`] when its model's templates cannot be had; the lease is given back.
@@ -304,7 +306,8 @@ impl Gateway {
         assignment: Assignment,
         agent: impl Into<String>,
     ) -> Result<EpisodeHandle, BeginError> {
-        self.open(assignment, agent, EpisodeOptions::default()).await
+        self.open(assignment, agent, EpisodeOptions { idle_max: Some(Duration::MAX), ..EpisodeOptions::default() })
+            .await
     }
 
     async fn open(
@@ -379,6 +382,17 @@ impl Gateway {
             let cause = if !members.iter().all(|e| backend.still_leased(e.id())) {
                 "the lease was lost".to_owned()
             } else if idle > idle_max && !episode.awaits_model() {
+                if self.ends_without_reward(episode.id()) && episode.task_run(None).is_ok() {
+                    // Storing may take long, and the caller renews all leases in the same loop.
+                    let gateway = self.clone();
+                    let id = episode.id();
+                    tokio::spawn(async move {
+                        if let Err(error) = gateway.end(id, EpisodeOutcome::UNSCORED, BTreeMap::new()).await {
+                            let _already_over = gateway.abort(id, error.to_string()).await;
+                        }
+                    });
+                    continue;
+                }
                 format!("no call for {} s", idle.as_secs())
             } else {
                 continue;

@@ -19,6 +19,7 @@ mod api;
 mod ask;
 mod backend;
 mod call;
+mod call_history;
 mod ending;
 mod episode;
 mod expansion;

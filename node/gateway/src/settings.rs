@@ -14,6 +14,8 @@ pub(crate) const CHOICES_MAX: u32 = 16;
 /// Settings of the answers. The job decides on fields that are `None`, or outside an episode [`Sampling::default`].
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Settings {
+    /// Whether the caller reads the tokens as they come.
+    pub(crate) is_streamed: bool,
     pub(crate) temperature: Option<f32>,
     pub(crate) top_p: Option<f32>,
     pub(crate) top_k: Option<u32>,
@@ -56,6 +58,7 @@ pub(crate) enum ToolChoice {
 impl Default for Settings {
     fn default() -> Self {
         Self {
+            is_streamed: false,
             temperature: None,
             top_p: None,
             top_k: None,

@@ -3,6 +3,7 @@
 //! Two stages: [`JobFile`] is the typed text, with unknown keys refused; [`JobFile::read_tasks`] reads the
 //! task files it names.
 
+mod episode;
 mod json;
 mod learning_rate;
 mod reading;
@@ -30,6 +31,7 @@ use starling_protocol::timeline::HistoryRule;
 use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
 
+pub use episode::EpisodeTable;
 pub use learning_rate::{learning_rate, supervised_learning_rate};
 pub use reading::{ReadJob, read_job};
 pub use transcripts::TranscriptsChoice;
@@ -74,6 +76,9 @@ pub struct JobFile {
     /// Defaults of requests.
     #[serde(default)]
     pub sampling: SamplingTable,
+    /// The limits of an episode.
+    #[serde(default)]
+    pub episode: EpisodeTable,
     /// When a call of an episode continues an earlier one.
     #[serde(default)]
     pub timelines: HistoryRule,
@@ -573,6 +578,7 @@ impl JobFile {
             lease_ttl_s: default_lease(),
             straggler_timeout_s: None,
             draw_by_difficulty: false,
+            episode: Default::default(),
             optimizer_state_every: None,
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),

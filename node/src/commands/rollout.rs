@@ -6,6 +6,7 @@ use starling_api::types::rollouts::{RolloutDetails, RolloutEntry, RolloutPrefix,
 use starling_api::units::short;
 use starling_api::{BadInput, print, routes};
 use starling_gateway::text::TranscriptMessage;
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::reward::MAIN_AGENT;
 use starling_protocol::words::count;
 
@@ -25,7 +26,8 @@ pub async fn list(client: &AdminClient, job: &str, limit: u32, json: bool) -> an
 fn line(entry: &RolloutEntry) -> String {
     let used = entry.consumed_by.map_or("not trained on".into(), |version| format!("version {version}"));
     let (id, turns) = (short(&entry.id), count(entry.turns, "turn"));
-    let reward = if entry.unscored { "none".into() } else { format!("{:.3}", entry.reward) };
+    let missing = if entry.end.is_some_and(EpisodeEnd::is_limit) { "limit" } else { "none" };
+    let reward = if entry.unscored { missing.into() } else { format!("{:.3}", entry.reward) };
     format!("{id}  reward {reward:>6}  {turns:<8}  {used:<14}  {}", entry.task.id)
 }
 
@@ -41,12 +43,14 @@ pub async fn show(client: &AdminClient, id: &str, json: bool) -> anyhow::Result<
 
 fn shown(details: &RolloutDetails) -> String {
     let r = &details.rollout;
-    let reward = if r.unscored { "none".into() } else { as_json(&r.reward) };
+    let missing = if r.needs_limit_reward() { "the job's limit_reward" } else { "none" };
+    let reward = if r.unscored { missing.into() } else { as_json(&r.reward) };
     let (id, task, turns) = (details.id, &r.task, r.turns.len());
     let mut out = format!(
         "rollout   {id}\ntask      {} of {}\nreward    {reward}\nagent     {}\nturns     {turns}\n",
         task.id, task.set, r.agent
     );
+    out.extend(r.end.map(|end| format!("end       {}\n", end.name())));
     if let Some(judged) = &details.judged {
         out.extend(judged.scores.iter().map(|(judge, score)| format!("judge     {} by {judge}\n", as_json(score))));
         out += &format!("trained   {} with the judges' scores\n", as_json(&judged.reward));

@@ -6,7 +6,7 @@ use starling_api::step_notices::{self, Learned};
 use starling_api::types::jobs::Job;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
-use starling_protocol::step::{RolloutStats, StepMetrics, StepSummary};
+use starling_protocol::step::{StepMetrics, StepSummary};
 use starling_protocol::{Term, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +61,7 @@ impl Step {
     }
 }
 
-/// One of the means of [`RolloutStats`] over a job.
+/// One of the means of [`StepMetrics::series`] over a job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Means {
     pub(crate) steps: Vec<Sample>,
@@ -120,14 +120,13 @@ impl JobHistory {
 
     /// The means over the rollouts of steps and evaluations, by the tags that `job export` gives them.
     pub(crate) fn means(&self) -> BTreeMap<String, Means> {
-        let samples = |step: u64, stats: &Option<RolloutStats>| {
-            let series = stats.as_ref().map(RolloutStats::series).unwrap_or_default();
+        let samples = |step: u64, series: Vec<(&'static str, String, f64)>| {
             series
                 .into_iter()
                 .map(move |(group, name, value)| (format!("{group}/{name}"), Sample { step, value, episodes: 1 }))
         };
         let mut all = BTreeMap::<String, Means>::new();
-        for (tag, sample) in self.steps.iter().flat_map(|s| samples(s.step, &s.metrics.rollout_stats)) {
+        for (tag, sample) in self.steps.iter().flat_map(|s| samples(s.step, s.metrics.series())) {
             all.entry(tag).or_default().steps.push(sample);
         }
         for s in &self.steps {
@@ -149,10 +148,15 @@ impl JobHistory {
                     });
                 }
             }
-            for (tag, sample) in e.scores.values().flat_map(|score| samples(self.step_of(e), &score.rollout_stats)) {
+            for (tag, sample) in e.scores.values().flat_map(|score| samples(self.step_of(e), score.series())) {
                 all.entry(tag).or_default().held_out.push(sample);
             }
         }
+        // Most kinds of ends never occur in a job, and need no chart.
+        all.retain(|tag, means| {
+            let is_of_episodes = ["ends/", "episode/", "grammar/"].iter().any(|group| tag.starts_with(group));
+            !is_of_episodes || means.steps.iter().chain(&means.held_out).any(|sample| sample.value > 0.0)
+        });
         all
     }
 

@@ -3,11 +3,11 @@
 use super::history::{JobHistory, Step};
 use super::series::show;
 use starling_api::step_notices::Learned;
-use starling_protocol::step::RolloutStats;
+use starling_protocol::step::{EpisodeStats, RolloutStats};
 use starling_protocol::words::count;
 use std::collections::BTreeMap;
 
-/// The smallest share of truncated completions that a line of text mentions.
+/// The smallest share of truncated episodes that a line of text mentions.
 const TRUNCATED_SHOWN_FROM: f64 = 0.1;
 
 /// Tone of a note.
@@ -59,6 +59,18 @@ pub(super) fn of_steps(history: &JobHistory) -> Vec<Note> {
             "An agent finds the model's address and its key in OPENAI_BASE_URL and OPENAI_API_KEY.",
         ));
     }
+    let masked = like(Learned::Masked);
+    if masked > 0 {
+        notes.push(look(
+            format!("{masked} of {} trained nothing: every episode with an advantage was masked.", steps(all)),
+            "Raise the limit that these episodes reach, or take its end out of `episode.mask`.",
+        ));
+    }
+    if let Some((step, dropped)) =
+        history.steps.iter().rev().find_map(|s| Some((s.step, s.metrics.reward_drop.as_ref()?)))
+    {
+        notes.push(look("The reward fell far below its earlier best.".into(), &format!("By step {step}, {dropped}.")));
+    }
     let left_out = like(Learned::LeftOut);
     if left_out > 0 {
         notes.push(look(
@@ -104,9 +116,10 @@ fn engines(history: &JobHistory) -> Option<Note> {
     (!samplers.is_empty()).then(|| Note { tone: Tone::Holds, head: "Engines.".into(), text })
 }
 
-/// The share of truncated completions in words, if it is large enough to matter.
-pub(crate) fn truncated(stats: Option<&RolloutStats>) -> Option<String> {
-    let share = stats?.truncated_fraction;
+/// The share of episodes with a truncated completion in words, if it is large enough to matter. Leaders of older releases
+/// count only completions.
+pub(crate) fn truncated(episodes: Option<&EpisodeStats>, completions: Option<&RolloutStats>) -> Option<String> {
+    let share = episodes.map(EpisodeStats::truncated_fraction).or(completions.map(|stats| stats.truncated_fraction))?;
     (share >= TRUNCATED_SHOWN_FROM).then(|| format!("{:.0} % truncated", 100.0 * share))
 }
 

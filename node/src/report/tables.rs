@@ -55,6 +55,7 @@ pub(super) fn held_out(history: &JobHistory) -> Option<String> {
     }
     if let Some(k) = most {
         columns(&format!("pass@{k}"));
+        columns(&format!("pass^{k}"));
     }
     if last.is_some() {
         heads.insert(1, "Change".into());
@@ -72,11 +73,20 @@ pub(super) fn held_out(history: &JobHistory) -> Option<String> {
         }
         if let Some(k) = most {
             cells.extend(both().map(|s| s.pass_at.get(&k).map_or("–".into(), |chance| show(*chance))));
+            cells.extend(both().map(|s| s.pass_all.get(&k).map_or("–".into(), |chance| show(*chance))));
         }
         cells
     };
     let rows: Vec<Vec<String>> = first.scores.iter().map(row).collect();
-    Some(table(&heads.iter().map(String::as_str).collect::<Vec<_>>(), &rows))
+    let mut html = table(&heads.iter().map(String::as_str).collect::<Vec<_>>(), &rows);
+    for (index, evaluation) in [(0, first)].into_iter().chain(last.map(|last| (history.evaluations.len() - 1, last))) {
+        for (set, score) in &evaluation.scores {
+            for remark in score.remarks_on_ends() {
+                let _ = write!(html, "<p>{}, {}: {remark}.</p>", escape(set), at(history, index));
+            }
+        }
+    }
+    Some(html)
 }
 
 /// Time of an evaluation, in steps.

@@ -173,6 +173,8 @@ fn episode(group: u64, purpose: Purpose) -> Assignment {
         task_len_bytes: 0,
         oldest_version: Default::default(),
         has_teacher: false,
+        budget: Default::default(),
+        environment_seed: None,
     }
 }
 

@@ -112,7 +112,7 @@ impl Ledger {
             self.stragglers.note_length(self.now, lease, rollout);
         }
         // I5: tokens of a branch that went another way have no staleness.
-        let orphaned = rollout.timelines.trained_versions().any(|version| !self.lineage.contains(version));
+        let orphaned = rollout.trainable_versions().into_iter().any(|version| !self.lineage.contains(version));
         if orphaned && !planted::has(Bug::AdmitStale) {
             return Admission::Ignored(Surplus::Stale);
         }
@@ -251,8 +251,15 @@ impl Ledger {
     pub(super) fn add_rollout(&mut self, id: GroupId, verified: VerifiedRollout) {
         self.recent_rollouts.note_accepted(verified.rollout.episode, verified.id, self.job.steps);
         let oldest_version = verified.oldest_version().unwrap_or(self.version);
-        let accepted = AcceptedRollout::new(verified, oldest_version);
-        self.groups.update(id, |group| group.rollouts.insert(accepted.id, accepted));
+        let mut accepted = AcceptedRollout::new(verified, oldest_version);
+        accepted.rollout.masked = self.job.spec.episode.masks(&accepted.rollout);
+        self.groups.update(id, |group| {
+            if accepted.rollout.needs_limit_reward() {
+                group.limit_rewarded.insert(accepted.id);
+            }
+            group.rollouts.insert(accepted.id, accepted);
+        });
+        self.give_limit_rewards(id);
     }
 
     /// An episode that runs for a group which has no slot for it.

@@ -87,6 +87,10 @@ impl Ledger {
         let number = usize::try_from(slot).ok()?;
         let evaluation = self.evaluation.as_mut().filter(|evaluation| evaluation.phase() == phase)?;
         let slot = evaluation.slot_mut(number).filter(|slot| slot.is_greedy == greedy && slot.is_free())?;
+        // A renewal may arrive after its episode was given back. Taken over, it would block the slot until it expires.
+        if slot.has_had_attempt(held.attempt) {
+            return None;
+        }
         if self.tasks.task_ref(slot.task)? != held.task || held.group != GroupId::default() {
             return None;
         }

@@ -10,6 +10,7 @@ use crate::difficulty::GroupOutcome;
 use crate::ids::{GroupId, PolicyVersion, RolloutId, TaskRef};
 use crate::judge::Scores;
 use crate::mix::{SetProgress, with_untrained};
+use crate::step::EpisodeStats;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A group of a batch: whole, unless callers brought the task.
@@ -75,6 +76,7 @@ impl Ledger {
         self.mark_overdue_groups();
         let selection = self.select_groups();
         let ids = if selection.meets_collection_rule { selection.groups } else { self.fallback(selection.groups)? };
+        self.fix_limit_rewards(&ids);
         self.groups.begin_batch(ids);
 
         let opened: Vec<u64> = self.orders.iter().map(|order| order.opened()).collect();
@@ -187,6 +189,12 @@ impl Ledger {
             is_informative: teaches(&group.records()),
         };
         self.groups.in_batch().map(outcome).collect()
+    }
+
+    /// How the episodes of the batch ended, with the failures since the last call.
+    pub fn take_episode_stats(&mut self) -> EpisodeStats {
+        let groups: Vec<_> = self.groups.in_batch().map(|(_, group)| group.summaries()).collect();
+        EpisodeStats::of(&groups, self.outcomes.take_training_failures())
     }
 
     fn drop_stale_groups(&mut self) {

@@ -91,7 +91,10 @@ impl Ledger {
             stale.extend(rollouts.map(|accepted| (id, accepted.id)));
         }
         for (id, rollout) in stale {
-            self.groups.update(id, |group| group.rollouts.remove(&rollout));
+            self.groups.update(id, |group| {
+                group.rollouts.remove(&rollout);
+                group.limit_rewarded.remove(&rollout);
+            });
             self.counts.stale_dropped += 1;
         }
         self.groups.remove_those_without_rollouts();

@@ -4,7 +4,7 @@ use super::Ledger;
 use super::state::groups::OpenGroup;
 use super::state::leases::{Lease, LeaseTarget};
 use super::state::tasks::TaskPlace;
-use crate::assignment::{Assignment, HeldLease, Purpose};
+use crate::assignment::{Assignment, HeldLease, Purpose, environment_seed};
 use crate::collection::no_task;
 use crate::ids::{EpisodeId, GroupId, NodeId, PolicyVersion, TaskRef};
 use crate::role::{RoleSpec, Roles};
@@ -266,6 +266,8 @@ impl Ledger {
             sampling: self.sampling(set, slot.purpose),
             timelines: spec.timelines,
             has_teacher: spec.teacher.is_some(),
+            budget: spec.episode.budget,
+            environment_seed: self.environment_seed(target),
             lease_expires: now + Duration::from_millis(spec.lease_ttl_ms),
             lease_ttl_ms: spec.lease_ttl_ms,
             replication: spec.replication,
@@ -274,6 +276,18 @@ impl Ledger {
             signature: None,
             task_len_bytes: line.map_or(0, |line| line.len_bytes),
             oldest_version: slot.oldest_version,
+        }
+    }
+
+    /// A group's seed follows from its position in the order of tasks, which every leader knows.
+    fn environment_seed(&self, target: LeaseTarget) -> Option<u32> {
+        match target {
+            LeaseTarget::Group(id) => {
+                let group = self.groups.get(id)?;
+                Some(environment_seed(false, &(self.job.spec.seed, group.set, group.position)))
+            }
+            LeaseTarget::Eval(slot) => Some(environment_seed(true, &slot)),
+            LeaseTarget::Caller => None,
         }
     }
 

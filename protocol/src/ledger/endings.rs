@@ -4,6 +4,7 @@ use super::Ledger;
 use super::state::failures::{CANNOT_BE_RUN, ENVIRONMENT_UNAVAILABLE, FailingShare, Failures};
 use super::state::groups::OpenGroup;
 use super::state::leases::{Lease, LeaseTarget};
+use crate::episode::AgentFailure;
 use crate::ids::{EpisodeId, GroupId, NodeId};
 use crate::mix::ParkedTask;
 use crate::planted::{self, Bug};
@@ -122,9 +123,28 @@ impl Ledger {
     /// Takes back an episode that cannot train because a volunteer's completion in it was lost. Returns when the
     /// episode was leased.
     pub fn handle_spoiled(&mut self, client: NodeId, episode: EpisodeId) -> Option<Timestamp> {
-        let since = self.leases.get_of(client, episode)?.since;
+        let since = self.leased_at(client, episode)?;
         self.keep_seed(episode);
         self.handle_abort(client, episode).then_some(since)
+    }
+
+    /// When `client` got its lease of a running episode.
+    #[must_use]
+    pub fn leased_at(&self, client: NodeId, episode: EpisodeId) -> Option<Timestamp> {
+        Some(self.leases.get_of(client, episode)?.since)
+    }
+
+    /// Counts an agent's failure beside the score of its step or evaluation, unless the model cannot have caused it. Call
+    /// it before [`Ledger::handle_agent_failure`], after which a repeated report is not counted.
+    pub fn count_failure(&mut self, client: NodeId, episode: EpisodeId, failure: AgentFailure) {
+        let lease = self.leases.get_of(client, episode).filter(|lease| !lease.has_failed);
+        let Some((lease, end)) = lease.zip(failure.end()) else { return };
+        let LeaseTarget::Eval(number) = lease.target else { return self.outcomes.count_training_failure(end) };
+        // An agent that has never ended an episode is broken, and the evaluation waits until it is repaired.
+        let has_agent_worked = self.counts.accepted > 0 || self.job.steps > 0;
+        if let Some(slot) = self.evaluation.as_mut().and_then(|evaluation| evaluation.slot_mut(number)) {
+            slot.count_failure(end, has_agent_worked);
+        }
     }
 
     /// Notes that the agent failed an episode, which its client will give back. Returns the task if it is parked for

@@ -24,7 +24,7 @@ impl Ledger {
         is_greedy: bool,
         number: u32,
     ) -> Admission {
-        let has_judges = self.has_judges();
+        let has_judges = self.has_judges() && !verified.rollout.needs_limit_reward();
         let Some(evaluation) = self.evaluation.as_mut().filter(|evaluation| evaluation.phase() == phase) else {
             return Admission::Ignored(Surplus::EvaluationOver);
         };
@@ -32,7 +32,7 @@ impl Ledger {
             return Admission::Invalid(format!("evaluation slot {number}, greedy {is_greedy}: not in the plan"));
         };
         // A leader of release 0.3.0 has other tasks in the same slots.
-        if slot.has_rollout() || slot.task.index != verified.rollout.task.index {
+        if slot.is_closed() || slot.task.index != verified.rollout.task.index {
             return Admission::Ignored(Surplus::EvaluationOver);
         }
         if verified.oldest_version().is_some_and(|oldest| oldest != self.version) {
@@ -57,7 +57,7 @@ impl Ledger {
         let evaluation = self.evaluation.as_ref().filter(|evaluation| evaluation.is_finished())?;
         let spec = &self.job.spec;
         let scores =
-            spec.tasks.iter().enumerate().map(|(number, set)| (set.name.clone(), evaluation.score(spec, number)));
+            spec.tasks.iter().enumerate().map(|(number, set)| (set.name.clone(), evaluation.score(&self.job, number)));
         Some(EvaluationCompleted {
             job: self.job.job,
             phase: evaluation.phase(),
@@ -68,7 +68,7 @@ impl Ledger {
 
     /// Ends the evaluation, whose scores are in the log now.
     pub fn handle_evaluated(&mut self, completed: EvaluationCompleted) {
-        self.job.evaluations.push(completed);
+        self.job.add_evaluation(completed);
         self.stops_early = self.job.stops_early();
         self.stragglers.note_trainer_idle(self.now);
         self.leases.retain_those_of_groups();

@@ -87,6 +87,7 @@ impl Ledger {
             }
             group.is_judged = true;
         });
+        self.give_limit_rewards(id);
     }
 
     fn score_evaluation_slot(&mut self, phase: EvalPhase, number: u32, scores: Option<Scores>) {

@@ -3,12 +3,14 @@
 //! Steps take the groups of a set in the order of its tasks, which all leaders share, and wait for them. If quick groups
 //! could overtake slow ones, long episodes would grow stale more often, and the model would learn to give up early.
 //! Only a group that has kept the trainer idle for the job's [straggler timeout](crate::job::JobSpec::straggler_timeout)
-//! is overtaken. It runs on, and trains if it ends before it is stale.
+//! is overtaken, and by default only if none of its agents is [reported as running](Ledger::note_running). It runs
+//! on, and trains if it ends before it is stale.
 
 use super::Ledger;
 use super::state::leases::Lease;
-use crate::ids::{GroupId, NodeId, PolicyVersion};
+use crate::ids::{EpisodeId, GroupId, NodeId, PolicyVersion};
 use crate::planted::{self, Bug};
+use std::time::Duration;
 
 /// A task is parked once so many of its groups were given up while all their agents still ran.
 const TIMED_OUT_GROUPS_MAX: u32 = 3;
@@ -97,6 +99,26 @@ impl Ledger {
         self.lineage.back(self.version, slack)
     }
 
+    /// Notes that the agent of an invited client still runs: it gets tokens, waits for the model or uses a tool.
+    /// `time_limit` is the client's own limit, which leaves out the waits for the model.
+    pub fn note_running(&mut self, client: NodeId, episode: EpisodeId, time_limit: Duration) {
+        let Some(lease) = self.leases.get_of(client, episode) else { return };
+        let Some(set) = lease.set.filter(|_| self.job.spec.straggler_timeout_s.is_none()) else { return };
+        let limit = self.stragglers.running_limit(set) + time_limit;
+        // A report holds for a while, so that a long episode survives a short outage. That while grows with the episode's
+        // age, or agents that keep failing at once would hold up their step.
+        let holds_for = (2 * self.now.since(lease.since)).min(self.job.spec.straggler_timeout());
+        let until = (self.now + holds_for).min(lease.since + limit);
+        if let Some(id) = lease.group() {
+            self.groups.update(id, |group| {
+                // The group has time for one more run of an episode that was lost, and not for endless retries.
+                let latest = group.begun_at.unwrap_or(self.now) + 2 * limit;
+                group.awaited_until = group.awaited_until.max(until.min(latest));
+            });
+        }
+        self.leases.await_until(episode, until);
+    }
+
     /// Stops waiting for the groups that are past the straggler timeout, and makes room for groups to stand in for them.
     pub(super) fn mark_overdue_groups(&mut self) {
         // Until an episode has ended, nothing says that another group would be quicker.
@@ -114,7 +136,10 @@ impl Ledger {
         let mut overdue = self.next_step().awaited;
         overdue.retain(|id| {
             let group = &self.groups[*id];
-            group.begun_at.is_some_and(|begun_at| self.stragglers.is_group_overdue(self.now, group.set, begun_at))
+            self.now >= group.awaited_until
+                && group
+                    .begun_at
+                    .is_some_and(|begun_at| self.stragglers.is_group_overdue(self.now, group.set, begun_at))
         });
         for id in &overdue {
             self.groups.update(*id, |group| group.is_overdue = true);
@@ -136,7 +161,11 @@ impl Ledger {
             // The task gets a new group, or slow tasks would train less often than others.
             self.orders[group.set].give_back(group.position, timed_out_groups);
         } else {
-            self.park(group, timed_out_groups, "none of its episodes ended within `straggler_timeout_s`");
+            self.park(
+                group,
+                timed_out_groups,
+                "none of its episodes ended in time; `straggler_timeout_s` sets how long steps wait",
+            );
         }
     }
 

@@ -9,6 +9,7 @@ use super::claims::{CLAIM_MAX, Claimant};
 use super::state::leases::{Lease, LeaseTarget};
 use crate::assignment::{Assignment, HeldLease};
 use crate::collection::CollectionRule;
+use crate::episode::AgentFailure;
 use crate::ids::{EpisodeId, NodeId};
 use crate::planted::{self, Bug};
 use crate::time::Timestamp;
@@ -111,6 +112,7 @@ impl Ledger {
         let lease = self.leases.get(first)?;
         let target = lease.target;
         let shared_seed = lease.seed.filter(|_| !self.needs_new_seed(now, lease));
+        let timed_out_on = (shared_seed.is_none() && !self.stragglers.is_abandoned(now, lease)).then_some(lease.client);
         if let Some(former_second) = lease.other_run {
             self.release(former_second);
         }
@@ -123,6 +125,9 @@ impl Ledger {
         self.leases.pair(first, second.episode, shared_seed);
         second.seed = shared_seed.unwrap_or(second.seed);
         self.counts.hedged += 1;
+        if let Some(client) = timed_out_on {
+            self.count_failure(client, first, AgentFailure::Timeout);
+        }
         Some(second)
     }
 

@@ -5,7 +5,9 @@ use crate::sampling::GREEDY_BELOW;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A setting that keeps the rewards of a group from differing.
+use std::collections::BTreeMap;
+
+/// What keeps the rewards of a group from differing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EqualRewardsCause {
@@ -17,6 +19,14 @@ pub enum EqualRewardsCause {
     MaxTokens,
     /// In most episodes, a completion reached the end of the model's context.
     FullContext,
+    /// Every episode reached the job's `pass_reward`.
+    AllSolved,
+    /// No episode reached it, although the model tried different things.
+    NeverSolved,
+    /// The model repeated the same completions on the tasks that it did not solve.
+    NoExploration,
+    /// Some tasks were always solved, and the others never.
+    SolvedOrNever,
     /// A cause that only newer releases know.
     #[serde(other)]
     Newer,
@@ -30,6 +40,30 @@ impl EqualRewardsCause {
         let causes: Vec<Self> = groups.iter().filter_map(|group| Self::of_group(group, context_len)).collect();
         let is_common = |cause: &Self| 2 * causes.iter().filter(|other| *other == cause).count() > groups.len();
         [Self::Greedy, Self::FixedSeed, Self::MaxTokens, Self::FullContext].into_iter().find(is_common)
+    }
+
+    /// Refines the cause that [`EqualRewardsCause::of`] found in the settings, by how the policy did in `groups`.
+    #[must_use]
+    pub fn with_policy(of_settings: Option<Self>, groups: &[Vec<&Rollout>], pass_reward: f32) -> Option<Self> {
+        let is_played = |rollout: &&&Rollout| !rollout.unscored && !rollout.turns.is_empty();
+        let is_solved = |group: &&Vec<&Rollout>| group.iter().filter_map(|r| r.score()).all(|it| it >= pass_reward);
+        let compared = groups.iter().filter(|group| group.iter().filter(is_played).count() > 1);
+        let (solved, unsolved): (Vec<_>, Vec<_>) = compared.partition(is_solved);
+        let repetitive = || unsolved.iter().filter(|group| is_repetitive(group)).count();
+        match of_settings {
+            Some(Self::Greedy | Self::FixedSeed) => of_settings,
+            _ if solved.is_empty() && unsolved.is_empty() => of_settings,
+            _ if unsolved.is_empty() => Some(Self::AllSolved),
+            Some(_) => of_settings,
+            None if 2 * repetitive() > unsolved.len() => Some(Self::NoExploration),
+            None if solved.is_empty() => Some(Self::NeverSolved),
+            None => Some(Self::SolvedOrNever),
+        }
+    }
+
+    /// Whether it lies in the policy and not in a setting. Release 0.4.0 knows no such cause.
+    pub(super) fn is_of_policy(self) -> bool {
+        matches!(self, Self::AllSolved | Self::NeverSolved | Self::NoExploration | Self::SolvedOrNever)
     }
 
     fn of_group(group: &[&Rollout], context_len: usize) -> Option<Self> {
@@ -72,9 +106,39 @@ impl EqualRewardsCause {
             Self::FullContext => {
                 "most episodes filled the model's context: shorten the prompts, or use a model with a longer context"
             }
+            Self::AllSolved => {
+                "the model solves all of these tasks, since every reward reached `evaluate.pass_reward`: add harder \
+                 tasks, or stop the job"
+            }
+            Self::NeverSolved => {
+                "the model tries different answers but never solves these tasks: check the reward function and the \
+                 episode limits, add easier tasks, reward partial progress, or start warm from `transcripts`"
+            }
+            Self::NoExploration => {
+                "the policy no longer explores, and repeats the same failing answers: raise `sampling.temperature`, or \
+                 train an earlier version with a lower `trainer.learning_rate`"
+            }
+            Self::SolvedOrNever => {
+                "the model always solves some of these tasks and never the others: add tasks in between, raise \
+                 `group_size`, or set `draw_by_difficulty`"
+            }
             Self::Newer => "the leader found a cause that this release does not know: update it",
         }
     }
+}
+
+/// Whether at least three quarters of a group's episodes have the same completions.
+fn is_repetitive(group: &[&Rollout]) -> bool {
+    let mut counts = BTreeMap::<Vec<u32>, usize>::new();
+    for rollout in group {
+        let mut sampled = Vec::new();
+        for timeline in rollout.timelines.one_by_one() {
+            let tokens = timeline.tokens.iter().zip(&timeline.loss_mask);
+            sampled.extend(tokens.filter_map(|(token, is_sampled)| is_sampled.then_some(*token)));
+        }
+        *counts.entry(sampled).or_default() += 1;
+    }
+    counts.values().any(|equal| 4 * equal >= 3 * group.len())
 }
 
 /// The seed of an episode's first completion, if its receipt has one.

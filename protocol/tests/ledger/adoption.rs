@@ -115,6 +115,7 @@ fn a_task_that_the_jobs_order_has_not_come_to_is_not_adopted() {
         evaluations: Vec::new(),
         end: None,
         difficulties: Vec::new(),
+        lowest_rewards: Default::default(),
     };
     let mut old = Ledger::new(job.clone(), Term(3), PolicyVersion(0), tasks());
     let given = old.handle_claim(Timestamp(0), ALICE, 8, 0, &[]).assignments;

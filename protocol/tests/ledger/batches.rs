@@ -157,8 +157,9 @@ fn an_evaluation_comes_first_and_its_scores_have_intervals() {
     let done = l.finished_evaluation().unwrap();
     let score = &done.scores["a"];
     assert_eq!((score.samples, score.greedy_samples), (4, 2));
-    // python: 1.96 * numpy.std([1,0,1,0], ddof=1) / 2 -> 0.5658
-    assert!((score.mean - 0.5).abs() < 1e-9 && (score.ci95 - 0.5658).abs() < 1e-3);
+    assert_eq!(given[3].task, given[0].task);
+    // The tasks' means are 0.5, 0 and 1. python: scipy.stats.t.ppf(0.975, 4) * scipy.stats.sem([0.5, 0, 1, 0, 1]) -> 0.6208
+    assert!((score.mean - 0.5).abs() < 1e-9 && (score.ci95 - 0.6208).abs() < 2e-3, "{score:?}");
     assert_eq!(score.pass_at, [(1, 0.5)].into(), "three tasks, of which the first was tried twice");
     l.handle_evaluated(done);
     assert!(matches!(claim(&mut l, ALICE, 1)[0].purpose, Purpose::Train));
@@ -218,6 +219,7 @@ fn an_evaluation_has_the_completion_lengths_and_metrics_of_its_sampled_episodes_
             let mut v = rollout(&a, 1.0);
             v.rollout.metrics.insert("format_ok".into(), if is_greedy { 1.0 } else { 0.25 });
             v.rollout.turns.push(Turn {
+                grammar: None,
                 timeline: 0,
                 prompt_len: 1,
                 completion_len: if is_greedy { 30 } else { 10 },

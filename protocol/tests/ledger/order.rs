@@ -25,8 +25,17 @@ impl Job {
     fn new(mut spec: JobSpec, tasks: &[u32]) -> Self {
         spec.tasks.truncate(tasks.len());
         let (job, at, sets) = (JobId([9; 16]), Timestamp(0), Vec::new());
-        let state =
-            JobState { job, sets, spec, at, steps: 0, evaluations: Vec::new(), end: None, difficulties: Vec::new() };
+        let state = JobState {
+            job,
+            sets,
+            spec,
+            at,
+            steps: 0,
+            evaluations: Vec::new(),
+            end: None,
+            difficulties: Vec::new(),
+            lowest_rewards: Default::default(),
+        };
         Self { state, tasks: tasks.to_vec(), term: 0, trained: Vec::new() }
     }
 

@@ -41,6 +41,7 @@ fn each_set_has_its_scheduled_share_however_slow_or_broken_it_is() {
         evaluations: Vec::new(),
         end: None,
         difficulties: Vec::new(),
+        lowest_rewards: Default::default(),
     };
     let mut l = Ledger::new(job, Term(3), PolicyVersion(0), tasks);
     let mut running: Vec<(u64, Assignment)> = Vec::new();

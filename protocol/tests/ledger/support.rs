@@ -65,6 +65,7 @@ pub(crate) fn ledger_of_long_tasks(spec: JobSpec, len_bytes: u32) -> Ledger {
         evaluations: Vec::new(),
         end: None,
         difficulties: Vec::new(),
+        lowest_rewards: Default::default(),
     };
     Ledger::new(job, Term(3), PolicyVersion(0), vec![tasks("a"), tasks("b")])
 }

@@ -286,13 +286,18 @@ impl Agent {
             oldest_version: Default::default(),
             can_move: false,
             images: plan.images.clone(),
+            is_buffered: !part.assignment.seed.is_multiple_of(3),
         };
         let started = Instant::now();
         let mut generation = self.client.generate(request).await.ok()?;
         let mut completion = Completion::default();
         let (finish, receipt) = loop {
-            match generation.next().await? {
-                Ok(CompletionEvent::Tokens(tokens)) => {
+            let event = generation.next().await?;
+            if matches!(event, Ok(CompletionEvent::Restart(_))) {
+                completion = Completion::default();
+            }
+            match event {
+                Ok(CompletionEvent::Tokens(tokens) | CompletionEvent::Restart(tokens)) => {
                     for t in tokens {
                         completion.tokens.push(t.id);
                         completion.logprobs.push(t.logprob);
@@ -322,6 +327,10 @@ impl Agent {
     async fn end(self) -> Outcome {
         let core = self.client.core().clone();
         let mut rollouts: Vec<Rollout> = self.parts.iter().map(|part| self.record(part)).collect();
+        // The client adds these when it seals, and the checkers need the ids before that.
+        for rollout in &mut rollouts {
+            rollout.excluded_calls = self.client.lease(rollout.episode).map(|it| it.excluded_calls).unwrap_or_default();
+        }
         // Forging is the client's choice, so another run with the same seed may be honest.
         let mut of_run = ChaCha8Rng::from_seed(Hash::of(&self.parts[0].assignment.episode.0).0);
         if of_run.random_bool(self.job.forged) {

@@ -109,6 +109,7 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
         optimizer_state_paced: false,
         straggler_timeout_s: job.straggler_timeout_s.or((job.agent_hang > 0.0).then_some(1)),
         draw_by_difficulty: false,
+        episode: Default::default(),
         supervised: false,
         teacher: None,
         datasets: Vec::new(),

@@ -97,15 +97,15 @@ impl EpisodeHost for Host {
             books.refuse_ends -= 1;
             return Err(EndRefused::NotNow("no holder for the rollout".into()));
         }
-        if report.reward == Reward::Turns(vec![]) {
+        if report.outcome.reward == Reward::Turns(vec![]) {
             return Err(EndRefused::Never("one number for each turn".into()));
         }
-        if report.reward.value() < 0.0 {
+        if report.outcome.reward.value() < 0.0 {
             return Err(EndRefused::Over("the lease was lost".into()));
         }
         assert!(books.open.remove(&episode), "{episode} is not open");
         books.outputs.insert(episode, report.output);
-        books.ended.insert(episode, (report.reward, report.metrics));
+        books.ended.insert(episode, (report.outcome.reward, report.metrics));
         Ok(())
     }
 
@@ -130,6 +130,7 @@ pub(crate) fn episode(n: u8) -> EpisodeStart {
         api_key: KEY.into(),
         model: "tiny".into(),
         seed: 7,
+        environment_seed: 0,
         set: "sums".into(),
         task_id: format!("t-{n}"),
         purpose: EpisodePurpose::Train,

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use starling_gateway::text::TranscriptMessage;
 use starling_protocol::assignment::Purpose;
 use starling_protocol::deployment::BundleId;
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::Rollout;
 use starling_protocol::{JobId, PolicyVersion, RolloutId, TaskRef, Timestamp};
@@ -36,6 +37,8 @@ pub struct RolloutEntry {
     /// Whether the episode ended without a score, so that `reward` does not count.
     #[serde(default)]
     pub unscored: bool,
+    /// How the episode ended; null if a node of an older release ran it.
+    pub end: Option<EpisodeEnd>,
     pub turns: usize,
     pub purpose: Purpose,
     pub agent: String,
@@ -49,8 +52,8 @@ impl RolloutEntry {
     #[must_use]
     pub fn new(id: RolloutId, rollout: Rollout, consumed_by: Option<PolicyVersion>) -> Self {
         let (reward, turns) = (rollout.reward.value(), rollout.turns.len());
-        let Rollout { task, purpose, agent, bundle, started, unscored, .. } = rollout;
-        Self { id, task, reward, unscored, turns, purpose, agent, bundle, started, consumed_by }
+        let Rollout { task, purpose, agent, bundle, started, unscored, end, .. } = rollout;
+        Self { id, task, reward, unscored, end, turns, purpose, agent, bundle, started, consumed_by }
     }
 }
 
@@ -107,6 +110,9 @@ pub struct TrainingUse {
     /// this node does not store all rollouts that they depend on.
     #[serde(default)]
     pub advantages: Option<Vec<f32>>,
+    /// Whether the episode was masked, and so got no gradient.
+    #[serde(default)]
+    pub masked: bool,
 }
 
 /// The judges' scores of a rollout.

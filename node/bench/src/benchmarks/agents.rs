@@ -64,6 +64,7 @@ impl EpisodeHost for Host {
                 api_key: "none".into(),
                 model: "none".into(),
                 seed: n,
+                environment_seed: 0,
                 set: "none".into(),
                 task_id: "none".into(),
                 purpose: EpisodePurpose::Train,

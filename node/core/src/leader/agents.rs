@@ -3,6 +3,7 @@
 use super::{Leader, OpenJob};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::deployment::{BundleId, DeploymentsReport, Failure, Offer, Trials, Verdict, Withdrawal};
+use starling_protocol::episode::AgentFailure;
 use starling_protocol::mix::ParkedTask;
 use starling_protocol::{EpisodeId, NodeId, Timestamp};
 
@@ -20,6 +21,7 @@ impl Leader {
         (now, node): (Timestamp, NodeId),
         episode: EpisodeId,
         bundle: Option<BundleId>,
+        failure: AgentFailure,
         cause: &str,
     ) {
         let Some(state) =
@@ -27,6 +29,7 @@ impl Leader {
         else {
             return;
         };
+        open.ledger.count_failure(node, episode, failure);
         if let Some(parked) = open.ledger.handle_agent_failure(node, episode, cause) {
             let ParkedTask { set, task, failures, .. } = parked;
             tracing::warn!(model = %self.model, set, task, failures, %cause, "a task is parked: agents go on failing it");

@@ -22,6 +22,7 @@ pub(super) struct Claim {
     pub(super) stocked: u32,
     pub(super) running: Vec<SignedLease>,
     pub(super) deployed: bool,
+    pub(super) time_limit_s: Option<u32>,
 }
 
 impl Leader {
@@ -103,6 +104,8 @@ impl Leader {
             (false, false) => None,
         };
         let want = if held_back.is_some() { 0 } else { claim.want as usize };
+        let outside_block = claim.running.iter().rev().skip(claim.stocked as usize);
+        let begun: Vec<EpisodeId> = outside_block.map(|lease| lease.held.episode).collect();
         let (running, mut revoked) = self.renewable(&open.ledger, from, claim.running);
         let ClaimReply { assignments, revoked: lost, wait } = match self.slots_of_stranger(state, from) {
             Some(slots) => open.ledger.handle_untrusted_claim(now, from, slots, want, &running),
@@ -118,6 +121,13 @@ impl Leader {
             }
         };
         running.iter().for_each(|lease| open.ledger.note_seed(lease.held.episode, lease.seed));
+        if let Some(seconds) = claim.time_limit_s
+            && self.context.services.groups.level_for(&self.model, from) >= Level::Invited
+        {
+            for episode in begun {
+                open.ledger.note_running(from, episode, Duration::from_secs(seconds.into()));
+            }
+        }
         revoked.extend(lost);
         let wait = held_back.or(wait);
         if !matches!(wait, Some(WaitReason::TasksOfCallers | WaitReason::EvaluationOfInvited)) {
@@ -136,13 +146,17 @@ impl Leader {
     ) -> LeaderReply {
         match open {
             Some(open) if self.slots_of_stranger(state, from).is_none() => {
+                if let Some(refusal) = self.refuse_outdated(open, from, &[]) {
+                    return refusal;
+                }
                 self.note_claimed();
                 let given = open.ledger.handle_group_claim(now, from);
                 let (assignments, wait) = given.map_or_else(|why| (Vec::new(), Some(why)), |given| (given, None));
                 LeaderReply::Assigned { assignments, revoked: Vec::new(), wait, retry_ms: 0, agents: None }
             }
             open => {
-                let one = Claim { want: 1, ahead: 0, stocked: 0, running: Vec::new(), deployed: false };
+                let one =
+                    Claim { want: 1, ahead: 0, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
                 self.on_claim((now, from), state, open, one)
             }
         }
@@ -158,6 +172,11 @@ impl Leader {
         let Some(open) = open.filter(|open| open.ledger.job().spec.has_callers_tasks()) else {
             return (Vec::new(), Some(self.why_no_callers()));
         };
+        match self.refuse_outdated(open, from, &[]) {
+            Some(LeaderReply::Assigned { wait, .. }) => return (Vec::new(), wait),
+            Some(_) => return (Vec::new(), Some(WaitReason::Newer)),
+            None => {}
+        }
         self.note_claimed();
         let reply = match self.slots_of_stranger(state, from) {
             Some(slots) => open.ledger.handle_untrusted_claim(now, from, slots, 1, &[]),

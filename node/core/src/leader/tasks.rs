@@ -4,10 +4,11 @@ use super::errors::TermError;
 use super::{Leader, OpenJob};
 use crate::task_sets::{Span, TaskReadError};
 use starling_protocol::assignment::{Assignment, SignedLease};
+use starling_protocol::episode::EpisodeSpec;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LoadedTasks, TaskPlace};
 use starling_protocol::task::{TASK_LINE_INLINE_BYTES_MAX, TaskLine};
-use starling_protocol::wire::{JobAsk, LeaderReply, WaitReason};
+use starling_protocol::wire::{AGENTS_REVISION, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::{EpisodeId, NodeId};
 use std::sync::Arc;
 
@@ -94,11 +95,17 @@ impl Leader {
         }
     }
 
-    /// The reply to a client that may not be able to fetch the job's long lines; `None` if it can, or there are none.
+    /// The reply to a client that may be too old for the job's budgets or long tasks; `None` if it is not.
     pub(super) fn refuse_outdated(&self, open: &OpenJob, from: NodeId, running: &[SignedLease]) -> Option<LeaderReply> {
-        if !open.ledger.has_long_tasks() || open.ledger.job().spec.supervised {
+        let spec = &open.ledger.job().spec;
+        let (needed, feature) = if spec.episode != EpisodeSpec::default() {
+            (AGENTS_REVISION, "has an `[episode]` table, which this node's release cannot enforce".to_owned())
+        } else if open.ledger.has_long_tasks() && !spec.supervised {
+            let kib = TASK_LINE_INLINE_BYTES_MAX >> 10;
+            (1, format!("has tasks of more than {kib} KiB, which this node's release cannot fetch"))
+        } else {
             return None;
-        }
+        };
         let nothing = |revoked, wait| LeaderReply::Assigned {
             assignments: Vec::new(),
             revoked,
@@ -107,20 +114,15 @@ impl Leader {
             agents: None,
         };
         match self.context.services.membership.of_record(from, |record| record.revision) {
-            Some(1..) => None,
+            Some(revision) if revision >= needed => None,
             // Its record is on its way.
             None => Some(nothing(Vec::new(), WaitReason::LeaderStarting)),
             // What it runs is of a former job.
-            Some(0) if !running.is_empty() => {
+            Some(_) if !running.is_empty() => {
                 Some(nothing(running.iter().map(|lease| lease.held.episode).collect(), WaitReason::Newer))
             }
             // Its release shows the text of a refusal, but not that of a new reason to wait.
-            Some(0) => Some(LeaderReply::Refused(format!(
-                "{}: job {} has tasks of more than {} KiB, which this node's release cannot fetch: update it",
-                self.model,
-                open.ledger.job().spec.name,
-                TASK_LINE_INLINE_BYTES_MAX >> 10
-            ))),
+            Some(_) => Some(LeaderReply::Refused(format!("{}: job {} {feature}: update it", self.model, spec.name))),
         }
     }
 

@@ -3,6 +3,7 @@
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::{EvalScore, StepMetrics};
 use starling_protocol::ledger::{EvaluationProgress, FailedEpisode, FailingShare, Failures, Ledger, Straggler, gist};
+use starling_protocol::step::EpisodeStats;
 use starling_protocol::words::{Quotes, and_time_left, count};
 use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
         message += &format!("; {}", share_of(share, quotes));
     }
     if let Some(Straggler { set, task, client, is_overdue }) = ledger.longest_straggler() {
-        let what = if is_overdue { "after `straggler_timeout_s`, steps go on without" } else { "the step waits for" };
+        let what = if is_overdue { "steps no longer wait for" } else { "the step waits for" };
         let task = if quotes == Quotes::Shown { format!(" of task {set}/{task}") } else { String::new() };
         message += &format!("; {what} a long episode{task} on client {}", client.short());
     }
@@ -82,7 +83,7 @@ pub(super) fn step(m: &StepMetrics) -> String {
     let forks = (!m.fork_causes.is_empty()).then(|| format!(", forks: {}", by_name(&m.fork_causes, u64::to_string)));
     format!(
         "reward {}, loss {loss:.4}, gradient {gradient:.3}, mismatch KL {:.2e}, entropy {entropy:.3}, clipped {:.1} %, \
-         masked {:.1} %, staleness {:.2}, {}{}{}{}",
+         masked {:.1} %, staleness {:.2}, {}{}{}{}{}",
         by_name(&m.reward, |reward| format!("{reward:.3}")),
         m.mismatch_kl,
         100.0 * m.clip_fraction,
@@ -92,6 +93,7 @@ pub(super) fn step(m: &StepMetrics) -> String {
         m.teacher_kl.map(|kl| format!(", KL from the teacher {kl:.3}")).unwrap_or_default(),
         forks.unwrap_or_default(),
         m.of_volunteers().map(|tokens| format!(", volunteers: {tokens}")).unwrap_or_default(),
+        m.episode_stats.as_ref().and_then(EpisodeStats::remark).map(|ends| format!("; {ends}")).unwrap_or_default(),
     )
 }
 
@@ -100,7 +102,7 @@ pub(super) fn scores(scores: &BTreeMap<String, EvalScore>) -> String {
     by_name(scores, |s| {
         let sampled = (s.samples > 0).then(|| format!("{:.3} ± {:.3}", s.mean, s.ci95));
         let greedy = (s.greedy_samples > 0).then(|| format!("{:.3} greedy", s.greedy_mean));
-        sampled.into_iter().chain(greedy).chain(s.token_means()).collect::<Vec<_>>().join(" and ")
+        sampled.into_iter().chain(greedy).chain(s.remarks()).collect::<Vec<_>>().join(" and ")
     })
 }
 

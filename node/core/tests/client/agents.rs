@@ -7,6 +7,7 @@ use starling_core::client::{Claimed, Client, ClientConfig};
 use starling_core::models::LeaderError;
 use starling_protocol::control::{ControlEntry, ModelState};
 use starling_protocol::deployment::{Bundle, BundleId, Change, Order, SignedOrder};
+use starling_protocol::episode::AgentFailure;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::{EpisodeId, NodeId, Timestamp};
 use std::sync::Arc;
@@ -95,7 +96,13 @@ async fn the_next_leader_offers_the_same_agent_and_withdraws_it_when_it_fails() 
         let claimed = claim(&world, 1, &[]).await;
         for episode in claimed.assignments.iter().filter(|e| e.bundle == Some(b)) {
             failed += 1;
-            world.as_client(world.client.agent_failed(episode.episode, "Traceback: no such tool".into())).await;
+            world
+                .as_client(world.client.agent_failed(
+                    episode.episode,
+                    AgentFailure::Error,
+                    "Traceback: no such tool".into(),
+                ))
+                .await;
             world.as_client(world.client.abort(episode, "it failed".into())).await;
         }
         sleep(Duration::from_millis(50)).await;

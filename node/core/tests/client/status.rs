@@ -3,6 +3,7 @@
 use super::leases::submit_of;
 use super::world::{SERVERS, World};
 use crate::common::model;
+use starling_protocol::episode::AgentFailure;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -17,7 +18,9 @@ async fn every_node_has_the_leaders_word_on_failures_or_a_reason_in_time() {
             None => sleep(Duration::from_millis(10)).await,
         }
     };
-    world.as_client(world.client.agent_failed(episode, "agent exited with exit code 7".into())).await;
+    world
+        .as_client(world.client.agent_failed(episode, AgentFailure::Error, "agent exited with exit code 7".into()))
+        .await;
     sleep(Duration::from_millis(100)).await;
     let leader = world.leader().unwrap();
     for node in world.nodes.values() {

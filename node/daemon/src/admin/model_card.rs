@@ -124,7 +124,7 @@ fn figures(score: &EvalScore) -> String {
     let sampled = format!("mean reward {:.3} ± {:.3} of {}", score.mean, score.ci95, count(score.samples, "episode"));
     let greedy = format!("greedy {:.3} of {}", score.greedy_mean, count(score.greedy_samples, "episode"));
     let figures = [(score.samples > 0).then_some(sampled), (score.greedy_samples > 0).then_some(greedy)];
-    figures.into_iter().flatten().chain(score.token_means()).collect::<Vec<_>>().join(", ")
+    figures.into_iter().flatten().chain(score.remarks()).collect::<Vec<_>>().join(", ")
 }
 
 /// A user's text as Markdown that shows it.

@@ -6,7 +6,7 @@ use starling_protocol::RolloutId;
 use starling_protocol::advantage::AdvantageRule;
 use starling_protocol::credit::{Credit, credits, teaches};
 use starling_protocol::job::JobSpec;
-use starling_protocol::judge::{Judging, Scores};
+use starling_protocol::judge::Scores;
 use starling_protocol::rollout::{Rollout, read_rollout};
 use starling_protocol::step::StepCommitted;
 use starling_storage::{Store, StoreError, consumed, rollouts, steps};
@@ -22,10 +22,11 @@ pub(crate) fn use_of(
     let step = steps::step(store, &rollout.model, version)?;
     let state = node.core.groups().state(&rollout.model).map(|state| state.get());
     let job = state.as_ref().and_then(|state| state.jobs.iter().find(|job| job.job == rollout.job));
-    let unknown = TrainingUse { version, teaches: None, advantages: None };
+    let masked = job.is_some_and(|job| job.spec.episode.masks(rollout));
+    let unknown = TrainingUse { version, teaches: None, advantages: None, masked };
     let (Some(step), Some(job)) = (step, job) else { return Ok((Some(unknown), None)) };
     let judging = &job.spec.judging;
-    let judged = scores_of(&step, id).map(|scores| JudgeScores {
+    let judged = scores_of(&step, id).filter(|_| !rollout.needs_limit_reward()).map(|scores| JudgeScores {
         reward: judging.reward(&rollout.reward, scores),
         scores: judging.judges.iter().map(|j| j.name.clone()).zip(scores.iter().copied()).collect(),
     });
@@ -34,7 +35,7 @@ pub(crate) fn use_of(
     let place = step.consumed.iter().position(|consumed| *consumed == id).filter(|_| !job.spec.has_callers_tasks());
     let Some(place) = place.filter(|_| size > 0) else { return Ok((Some(unknown), judged)) };
     let read = |ids: &[RolloutId]| -> Result<Option<Vec<Rollout>>, StoreError> {
-        ids.iter().map(|id| trained_as(store, &step, *id, judging)).collect()
+        ids.iter().map(|id| trained_as(store, &step, *id, &job.spec)).collect()
     };
     let group = read(step.consumed.chunks(size).nth(place / size).unwrap_or_default())?;
     let Some(group) = group.filter(|group| group.len() == size) else { return Ok((Some(unknown), judged)) };
@@ -47,7 +48,7 @@ pub(crate) fn use_of(
             read(&step.consumed)?.and_then(|batch| advantages(&job.spec, &batch, place))
         }
     };
-    Ok((Some(TrainingUse { version, teaches, advantages }), judged))
+    Ok((Some(TrainingUse { version, teaches, advantages, masked }), judged))
 }
 
 /// The rule for a rollout's advantages, with the name of its task set if that has a rule of its own.
@@ -83,13 +84,16 @@ fn trained_as(
     store: &dyn Store,
     step: &StepCommitted,
     id: RolloutId,
-    judging: &Judging,
+    spec: &JobSpec,
 ) -> Result<Option<Rollout>, StoreError> {
     let Some(mut rollout) = rollouts::get_rollout(store, id)?.and_then(|bytes| read_rollout(&bytes).ok()) else {
         return Ok(None);
     };
-    if let Some(scores) = scores_of(step, id) {
-        (rollout.reward, rollout.unscored) = (judging.reward(&rollout.reward, scores), false);
+    if rollout.needs_limit_reward() {
+        rollout.reward = spec.episode.limit_reward_of(&rollout.task.set, &step.metrics.lowest_rewards).into();
+        rollout.unscored = false;
+    } else if let Some(scores) = scores_of(step, id) {
+        (rollout.reward, rollout.unscored) = (spec.judging.reward(&rollout.reward, scores), false);
     }
     Ok(Some(rollout))
 }

@@ -76,7 +76,7 @@ impl Page {
         let format = Backend::chat_format(&*self.node.backend, &rollout.model).await;
         let messages = format.map(|format| format.transcript(&rollout.timelines, &rollout.turns)).unwrap_or_default();
         let trained = self.node.core.trained(&rollout.model, vec![id]).await.ok().and_then(|found| found[0]);
-        let trained = trained.map(|version| TrainingUse { version, teaches: None, advantages: None });
+        let trained = trained.map(|version| TrainingUse { version, teaches: None, advantages: None, masked: false });
         let causes = fork_causes(&rollout);
         Ok(shortened(json!({
             "id": id, "rollout": rollout, "fork_causes": causes, "messages": messages, "trained": trained, "judged": null,

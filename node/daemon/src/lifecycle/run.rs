@@ -177,6 +177,7 @@ async fn start(
     let config = ClientConfig {
         agents_from: settings.agents_from.clone(),
         trusts_strangers: settings.trusts_strangers,
+        time_limit: settings.agent.as_ref().map(|runner| runner.time_limit).unwrap_or_default(),
         ..ClientConfig::default()
     };
     let arrivals = Arrivals::new(&settings.bring);

@@ -6,7 +6,7 @@ use crate::node::Node;
 use starling_core::consensus::LeaderView;
 use starling_protocol::control::{EvalScore, JobState, ModelState, StepMetrics};
 use starling_protocol::ledger::LedgerCounts;
-use starling_protocol::step::RolloutStats;
+use starling_protocol::step::{EpisodeStats, RolloutStats};
 use starling_protocol::volunteers::{Contribution, VolunteerStatus};
 use starling_protocol::{ModelName, Timestamp};
 use std::sync::Arc;
@@ -151,6 +151,8 @@ fn show_newest(page: &mut Part<'_>, led: &[Led]) {
     let newest = led.iter().filter_map(|led| Some((&led.model, led.totals.newest.as_ref()?)));
     let stats = newest.clone().filter_map(|(model, step)| Some((labels(model), step.metrics.rollout_stats.as_ref()?)));
     show_stats(page, ("", "step"), &stats.collect::<Vec<_>>());
+    let ends = newest.clone().flat_map(|(model, step)| by_end(labels(model), step.metrics.episode_stats.as_ref()));
+    page.gauges("episode_end_ratio", "Share of the newest step's episodes with each end", ends);
     let rewards = newest.flat_map(|(model, step)| {
         step.metrics.reward.iter().map(move |(set, reward)| (with(model, "set", set), *reward))
     });
@@ -162,8 +164,15 @@ fn show_newest(page: &mut Part<'_>, led: &[Led]) {
     let with_episodes = scores.clone().filter(|(_, score)| score.samples > 0 || score.greedy_samples > 0);
     let heldout = with_episodes.map(|(labels, score)| (labels, mean(score)));
     page.gauges("heldout_reward", "Mean reward of the newest evaluation", heldout);
+    let ends = scores.clone().flat_map(|(labels, score)| by_end(labels, score.episode_stats.as_ref()));
+    page.gauges("heldout_episode_end_ratio", "Share of the newest evaluation's episodes with each end", ends);
     let stats = scores.filter_map(|(labels, score)| Some((labels, score.rollout_stats.as_ref()?)));
     show_stats(page, ("heldout_", "evaluation"), &stats.collect::<Vec<_>>());
+}
+
+fn by_end(labels: Labels, stats: Option<&EpisodeStats>) -> impl Iterator<Item = (Labels, f64)> {
+    let shares = stats.into_iter().flat_map(EpisodeStats::end_shares);
+    shares.map(move |(end, share)| ([labels.clone(), vec![("end", end.name().to_owned())]].concat(), share))
 }
 
 /// The means over the rollouts of the newest step or evaluation. Agents choose the names, so those are labels.

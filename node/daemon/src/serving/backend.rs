@@ -14,6 +14,7 @@ use starling_gateway::{
     Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
 };
 use starling_protocol::assignment::Assignment;
+use starling_protocol::episode::AgentFailure;
 use starling_protocol::image::Image;
 use starling_protocol::rollout::Rollout;
 use starling_protocol::wire::{Generate, Scores};
@@ -229,6 +230,11 @@ impl Backend for NodeBackend {
 
     fn outdated_readers(&self, model: &ModelName) -> Vec<NodeId> {
         self.client.outdated_readers(model)
+    }
+
+    async fn agent_failed(&self, episode: EpisodeId, failure: AgentFailure, cause: &str) {
+        self.episodes.fails(episode);
+        self.client.agent_failed(episode, failure, cause.to_owned()).await;
     }
 
     async fn abort(&self, assignment: &Assignment, cause: String) {

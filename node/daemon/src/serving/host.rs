@@ -5,6 +5,7 @@ use crate::serving::bundles::Bundles;
 use async_trait::async_trait;
 use starling_agents::{AbortCause, ClaimOutcome, EndRefused, EpisodeHost, EpisodeReport, EpisodeStart};
 use starling_gateway::{EndError, Gateway, SealError};
+use starling_protocol::episode::AgentFailure;
 use starling_protocol::{EpisodeId, ModelName};
 use std::sync::Arc;
 
@@ -81,6 +82,10 @@ impl EpisodeHost for GatewayHost {
         self.gateway.awaits_model(episode)
     }
 
+    fn ends_without_reward(&self, episode: EpisodeId) -> bool {
+        self.gateway.ends_without_reward(episode)
+    }
+
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
         let refused = |e: EndError| match e {
             EndError::Seal(SealError::Storage(_)) => EndRefused::NotNow(e.to_string()),
@@ -95,13 +100,14 @@ impl EpisodeHost for GatewayHost {
             | EndError::Seal(SealError::Invalid(_)) => EndRefused::Never(e.to_string()),
         };
         self.gateway.note_output(episode, report.output);
-        self.gateway.end(episode, report.reward, report.metrics).await.map(drop).map_err(refused)
+        self.gateway.end(episode, report.outcome, report.metrics).await.map(drop).map_err(refused)
     }
 
     async fn abort(&self, episode: EpisodeId, cause: AbortCause) {
         if cause.blames_agent() {
-            self.backend.episodes().fails(episode);
-            self.backend.client().agent_failed(episode, cause.to_string()).await;
+            let is_timeout = matches!(cause, AbortCause::TimeLimit { .. });
+            let failure = if is_timeout { AgentFailure::Timeout } else { AgentFailure::Error };
+            self.gateway.report_failure(episode, failure, &cause.to_string()).await;
         }
         if let Err(e) = self.gateway.abort(episode, cause.to_string()).await {
             tracing::debug!(episode = %episode.short(), error = %e, "nothing to abort");

@@ -4,7 +4,6 @@ use super::{bearer, hash, unauthorized};
 use crate::api::ApiError;
 use crate::api::fields::parse;
 use crate::backend::ClaimRequest;
-use crate::ending::Outcome;
 use crate::episode::{Episode, EpisodeOptions, KEY_PREFIX, Stage};
 use crate::gateway::{EpisodeHandle, EpisodeInfo, Gateway, info};
 use axum::Json;
@@ -14,6 +13,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use starling_protocol::episode::{AgentFailure, EpisodeEnd, EpisodeOutcome};
 use starling_protocol::reward::Reward;
 use starling_protocol::{EpisodeId, JobId, ModelName};
 use std::collections::BTreeMap;
@@ -90,11 +90,16 @@ pub(super) async fn begin(
     let mut lease = json!({
         "episode": a.episode, "api_key": handle.key.0, "base_url": base_url(&headers, handle), "model": a.model,
         "job": a.job, "task_id": a.task.id, "task_set": a.task.set, "seed": a.seed, "purpose": a.purpose,
-        "policy_version": a.policy_version, "sampling": a.sampling,
+        "policy_version": a.policy_version, "sampling": a.sampling, "environment_seed": a.environment_seed(),
         "lease_expires_ms": a.lease_expires, "lease_ttl_ms": a.lease_ttl_ms,
     });
     if begin.group == Some(true) {
-        let own = |EpisodeHandle { assignment, key, .. }: &EpisodeHandle| json!({ "episode": assignment.episode, "api_key": key.0, "seed": assignment.seed });
+        let own = |EpisodeHandle { assignment, key, .. }: &EpisodeHandle| {
+            json!({
+                "episode": assignment.episode, "api_key": key.0, "seed": assignment.seed,
+                "environment_seed": assignment.environment_seed(),
+            })
+        };
         lease["rest_of_group"] = handles[1..].iter().map(own).collect();
     }
     Ok(Json(Begun { lease, task }))
@@ -122,6 +127,8 @@ fn own(gateway: &Gateway, id: &str, headers: &HeaderMap) -> Result<Arc<Episode>,
 struct End {
     reward: Reward,
     unscored: Option<bool>,
+    mask: Option<bool>,
+    end: Option<String>,
     metrics: Option<BTreeMap<String, Metric>>,
     task_id: Option<String>,
 }
@@ -150,7 +157,13 @@ pub(super) async fn end(
     let body = gateway.body(body).await?;
     let end: End = parse(&body)?;
     let metrics = end.metrics.into_iter().flatten().map(|(name, Metric(value))| (name, value)).collect();
-    let outcome = Outcome { reward: end.reward, unscored: end.unscored.unwrap_or(false) };
+    let reported = end.end.as_deref().map(EpisodeEnd::reported).transpose();
+    let outcome = EpisodeOutcome {
+        reward: end.reward,
+        unscored: end.unscored.unwrap_or(false),
+        masked: end.mask.unwrap_or(false),
+        end: reported.map_err(|expected| ApiError::invalid("end", expected).with_value(&headers, &body))?,
+    };
     let rollout = gateway.end_task(episode.id(), outcome, metrics, end.task_id.as_deref()).await?;
     Ok(Json(json!({ "episode": episode.id(), "rollout": rollout })))
 }
@@ -159,6 +172,8 @@ pub(super) async fn end(
 #[serde(deny_unknown_fields)]
 struct Abort {
     cause: Option<String>,
+    agent_failed: Option<bool>,
+    task_id: Option<String>,
 }
 
 pub(super) async fn abort(
@@ -170,7 +185,18 @@ pub(super) async fn abort(
     let episode = own(&gateway, &id, &headers)?;
     let body = gateway.body(body).await?;
     let abort: Abort = parse(&body)?;
-    gateway.abort(episode.id(), short_cause(abort.cause)).await?;
+    let id = episode.id();
+    let cause = short_cause(abort.cause);
+    if abort.agent_failed == Some(true) && episode.state().stage == Stage::Open {
+        if let Some(end) = episode.reached_limit() {
+            gateway.note_output(id, cause);
+            let rollout =
+                gateway.end_task(id, EpisodeOutcome::UNSCORED, BTreeMap::new(), abort.task_id.as_deref()).await?;
+            return Ok(Json(json!({ "episode": id, "state": "ended", "end": end, "rollout": rollout })));
+        }
+        gateway.report_failure(id, AgentFailure::Error, &cause).await;
+    }
+    gateway.abort(id, cause).await?;
     Ok(Json(json!({ "episode": episode.id(), "state": "aborted" })))
 }
 
@@ -201,7 +227,12 @@ pub(super) async fn abort_of_worker(State(gateway): State<Gateway>, body: Body) 
 /// Lists episodes: with an episode's key that one, with the HTTP token, or where none is set, all of them.
 pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     let list: Vec<EpisodeInfo> = match bearer(&headers)? {
-        Some(key) if key.starts_with(KEY_PREFIX) => vec![info(&*gateway.by_key(key)?)],
+        Some(key) if key.starts_with(KEY_PREFIX) => {
+            let episode = gateway.by_key(key)?;
+            // This is how an agent shows that it still runs during a long tool call.
+            episode.state().last_activity = gateway.0.backend.now();
+            vec![info(&episode)]
+        }
         _ => gateway.episodes(),
     };
     Ok(Json(json!({ "object": "list", "data": list })))

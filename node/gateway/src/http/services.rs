@@ -1,4 +1,5 @@
 //! Calls of an episode to a role behind an outside service: they are passed on unchanged, and not recorded.
+//! Every call of an episode passes here, so this also notes those that fail through no fault of the agent.
 
 use crate::api::{ApiError, anthropic};
 use crate::call::{Caller, refuse_closed};
@@ -7,6 +8,7 @@ use crate::gateway::Gateway;
 use crate::role_bindings::RoleTarget;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
@@ -21,16 +23,21 @@ struct Named<'a> {
 }
 
 pub(super) async fn hand_on(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
-    let episode = match gateway.caller(request.headers()) {
-        Ok(Caller::Episode(episode, _)) if episode.roles.has_services() => episode,
-        _ => return next.run(request).await,
+    let Ok(Caller::Episode(episode, _)) = gateway.caller(request.headers()) else { return next.run(request).await };
+    let response = if episode.roles.has_services() {
+        let (path, headers) = (request.uri().path().to_owned(), request.headers().clone());
+        match hand_on_in(&gateway, &episode, request, next).await {
+            Ok(response) => response,
+            Err(e) if path.starts_with("/v1/messages") => anthropic::refuse(e, &headers),
+            Err(e) => e.into_response(),
+        }
+    } else {
+        next.run(request).await
     };
-    let (path, headers) = (request.uri().path().to_owned(), request.headers().clone());
-    match hand_on_in(&gateway, &episode, request, next).await {
-        Ok(response) => response,
-        Err(e) if path.starts_with("/v1/messages") => anthropic::refuse(e, &headers),
-        Err(e) => e.into_response(),
+    if response.status().is_server_error() || response.status() == StatusCode::TOO_MANY_REQUESTS {
+        episode.state().history.has_mesh_failed = true;
     }
+    response
 }
 
 async fn hand_on_in(

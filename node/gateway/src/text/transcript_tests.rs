@@ -28,6 +28,7 @@ fn sampled(
                 temperature: 1.0,
                 duration_ms: 1,
                 receipt: None,
+                grammar: None,
                 fork_cause: None,
                 agent: "main".into(),
             });

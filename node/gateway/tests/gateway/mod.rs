@@ -5,6 +5,7 @@ mod chat;
 mod claude_code;
 mod completions;
 mod cycle;
+mod ends;
 mod images;
 mod limits;
 mod long_episodes;

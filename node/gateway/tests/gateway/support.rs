@@ -16,6 +16,7 @@ use starling_gateway::{
     ModelInfo, SealError,
 };
 use starling_protocol::assignment::{Assignment, Purpose};
+use starling_protocol::episode::{AgentFailure, EpisodeBudget};
 use starling_protocol::image::Image;
 use starling_protocol::job::Sampling;
 use starling_protocol::rollout::{Rollout, TurnReceipt, VerifiedRollout, verify_rollout};
@@ -50,6 +51,8 @@ pub(crate) enum Script {
     RefuseGrammar(&'static str),
     /// Samples the first tokens, loses that server, and samples the others at the next one.
     Continued(Vec<u32>, Vec<u32>),
+    /// Samples the first tokens, takes them back, and samples the others.
+    Restarted(Vec<u32>, Vec<u32>),
 }
 
 pub(crate) struct Node {
@@ -68,6 +71,8 @@ pub(crate) struct Node {
     pub(crate) unscored: Mutex<Option<BackendError>>,
     pub(crate) wait: Mutex<Option<String>>,
     pub(crate) has_teacher: Mutex<bool>,
+    pub(crate) budget: Mutex<EpisodeBudget>,
+    pub(crate) failures: Mutex<Vec<AgentFailure>>,
     /// Why models cannot be asked for yet that are on their way.
     pub(crate) not_yet: Mutex<Option<String>>,
     /// What its clock is ahead of the machine's.
@@ -111,10 +116,11 @@ impl Backend for Node {
         if let Some(reason) = self.wait.lock().clone() {
             return Err(ClaimError::Wait(reason));
         }
-        self.null
-            .claim(filter)
-            .await
-            .map(|assignment| Assignment { has_teacher: *self.has_teacher.lock(), ..assignment })
+        self.null.claim(filter).await.map(|assignment| Assignment {
+            has_teacher: *self.has_teacher.lock(),
+            budget: *self.budget.lock(),
+            ..assignment
+        })
     }
     async fn group_size(&self, model: &ModelName) -> Result<usize, ClaimError> {
         if let Some(reason) = self.wait.lock().clone() {
@@ -151,7 +157,9 @@ impl Backend for Node {
                                 .for_each(|t| t.forced = u8::try_from(t.id).is_ok_and(|b| !b.is_ascii_alphanumeric()));
                             CompletionEvent::Tokens(tokens)
                         }
-                        other @ (CompletionEvent::Progress(_) | CompletionEvent::End { .. }) => other,
+                        other @ (CompletionEvent::Progress(_)
+                        | CompletionEvent::Restart(_)
+                        | CompletionEvent::End { .. }) => other,
                     })
                 });
                 Ok(GenerateStream::new(events, |_| {}))
@@ -203,9 +211,16 @@ impl Backend for Node {
                         let receipt = receipt.map(|r| TurnReceipt { unreceipted_len, earlier: Vec::new(), ..r });
                         Ok(CompletionEvent::End { finish, receipt })
                     }
-                    other @ (CompletionEvent::Tokens(_) | CompletionEvent::Progress(_)) => Ok(other),
+                    other @ (CompletionEvent::Tokens(_)
+                    | CompletionEvent::Restart(_)
+                    | CompletionEvent::Progress(_)) => Ok(other),
                 });
                 Ok(GenerateStream::new(futures::stream::iter(frames).chain(continued), |_| {}))
+            }
+            Script::Restarted(dropped, tokens) => {
+                self.answers.lock().push_back(tokens);
+                let frames: Vec<_> = dropped.iter().map(frame).chain([Ok(CompletionEvent::Restart(vec![]))]).collect();
+                Ok(GenerateStream::new(futures::stream::iter(frames).chain(self.null.generate(request).await?), |_| {}))
             }
             Script::Fail(tokens, retryable) => {
                 let mut frames: Vec<_> = tokens.iter().map(frame).collect();
@@ -242,6 +257,9 @@ impl Backend for Node {
     }
     fn outdated_readers(&self, _: &ModelName) -> Vec<NodeId> {
         self.outdated.lock().clone()
+    }
+    async fn agent_failed(&self, _: EpisodeId, failure: AgentFailure, _: &str) {
+        self.failures.lock().push(failure);
     }
     async fn abort(&self, _: &Assignment, cause: String) {
         self.aborted.lock().push(cause);
@@ -336,6 +354,8 @@ impl World {
             unscored: Mutex::default(),
             wait: Mutex::default(),
             has_teacher: Mutex::default(),
+            budget: Mutex::default(),
+            failures: Mutex::default(),
             not_yet: Mutex::default(),
             passed: Mutex::default(),
             message: AtomicUsize::new(0),

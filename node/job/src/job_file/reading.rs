@@ -192,6 +192,7 @@ impl JobFile {
             staleness_max: self.staleness_max.unwrap_or_else(|| self.default_staleness()),
             straggler_timeout_s: self.straggler_timeout_s,
             draw_by_difficulty: self.draw_by_difficulty,
+            episode: self.episode.spec()?,
             replication: self.replication,
             lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),
             optimizer_state_every: self.optimizer_state_every.unwrap_or(1),

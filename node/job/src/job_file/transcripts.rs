@@ -77,6 +77,7 @@ impl TranscriptsTable {
             roles: Roles::new(),
             judging: Judging::default(),
             draw_by_difficulty: false,
+            episode: Default::default(),
             teacher: None,
             strangers: Strangers::Off,
             datasets: Vec::new(),

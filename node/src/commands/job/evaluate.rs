@@ -38,6 +38,15 @@ pub struct Evaluation {
     /// The minimum reward that counts as a pass for pass@k.
     #[arg(long, default_value_t = 1.0)]
     pass_reward: f32,
+    /// The most turns of an episode, as `episode.max_turns` in a job file [default: no limit].
+    #[arg(long)]
+    max_turns: Option<u32>,
+    /// The most sampled tokens of an episode, as `episode.max_tokens` in a job file [default: no limit].
+    #[arg(long)]
+    max_episode_tokens: Option<u32>,
+    /// The reward of an episode that reaches a limit and gets none from its agent [default: the lowest reward, at most 0].
+    #[arg(long, allow_negative_numbers = true)]
+    limit_reward: Option<f32>,
 }
 
 /// `job evaluate`: submits a job without steps and waits for its scores. The version stays while it runs: jobs of a
@@ -46,12 +55,15 @@ pub struct Evaluation {
 /// # Errors
 /// [`starling_api::BadInput`] for the tasks, or the node's refusal.
 pub async fn evaluate(client: &AdminClient, asked: Evaluation, json: bool) -> anyhow::Result<()> {
-    let Evaluation { tasks, model: ModelVersion { model, version }, samples, greedy, pass_reward } = asked;
+    let Evaluation { tasks, model: ModelVersion { model, version }, samples, greedy, pass_reward, .. } = asked;
     // The name of a dropped model stays taken.
     let copy = |_| format!("evaluation-{}", starling_api::wall_clock().0).parse();
     let copy: Option<ModelName> = version.as_ref().map(copy).transpose()?;
     let source = TaskSource::Path { path: tasks, subset: None, split: None };
-    let file = JobFile::evaluation(copy.clone().unwrap_or(model.clone()), source, samples, greedy, pass_reward);
+    let mut file = JobFile::evaluation(copy.clone().unwrap_or(model.clone()), source, samples, greedy, pass_reward);
+    file.episode.max_turns = asked.max_turns;
+    file.episode.max_tokens = asked.max_episode_tokens;
+    file.episode.limit_reward = asked.limit_reward;
     let read = uploading(client, async |upload| file.read_tasks(Path::new("."), Some(upload)).await);
     let submission = read.await?.submission;
     let evaluation = match copy {

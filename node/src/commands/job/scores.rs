@@ -17,8 +17,10 @@ pub(super) fn brief(evaluations: &[EvaluationCompleted]) -> String {
     let shown = |score: &EvalScore| {
         let sampled = (score.samples > 0).then(|| format!("{} ± {}", show(score.mean), show(score.ci95)));
         let greedy = (score.greedy_samples > 0).then(|| format!("greedy {}", show(score.greedy_mean)));
-        let figures = [sampled, greedy, truncated(score.rollout_stats.as_ref())].into_iter().flatten();
-        figures.chain(score.token_means()).collect::<Vec<_>>().join(", ")
+        let figures = [sampled, greedy, truncated(score.episode_stats.as_ref(), score.rollout_stats.as_ref())]
+            .into_iter()
+            .flatten();
+        figures.chain(score.remarks()).collect::<Vec<_>>().join(", ")
     };
     let of_set = |(set, score): (&String, &EvalScore)| {
         let before = first.scores.get(set).filter(|_| evaluations.len() > 1);
@@ -40,8 +42,9 @@ pub(super) fn scores(evaluation: &EvaluationCompleted) -> String {
             figures.push(format!("greedy {:.3} of {}", score.greedy_mean, score.greedy_samples));
         }
         figures.extend(score.pass_at.iter().map(|(k, chance)| format!("pass@{k} {chance:.3}")));
-        figures.extend(score.token_means());
-        figures.extend(truncated(score.rollout_stats.as_ref()));
+        figures.extend(score.pass_all.range(2..).map(|(k, chance)| format!("pass^{k} {chance:.3}")));
+        figures.extend(score.remarks());
+        figures.extend(truncated(score.episode_stats.as_ref(), score.rollout_stats.as_ref()));
         lines.push(format!("{set}: {}", figures.join(", ")));
     }
     lines.join("\n")

@@ -3,11 +3,12 @@
 use super::tasks::{TaskPlace, TaskSets};
 use crate::assignment::EvalPhase;
 use crate::control::{EvalScore, JobState};
+use crate::episode::EpisodeEnd;
 use crate::ids::EpisodeId;
-use crate::job::JobSpec;
 use crate::reward::Reward;
 use crate::rollout::Rollout;
-use crate::step::{RolloutFigures, RolloutStats};
+use crate::statistics::{confidence_95, mean, standard_error};
+use crate::step::{EndCounts, EpisodeStats, EpisodeSummary, RolloutFigures, RolloutStats, rewards_of};
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +16,8 @@ use std::time::Duration;
 /// Most names in each table of a set's [`RolloutStats`]: fewer than a step has, because all evaluations stay in the
 /// model's state and travel with each status.
 const EVAL_NAMES_MAX: usize = 16;
+/// A slot is given up after so many failures of its agent, since a greedy episode fails in the same way every time.
+const FAILURES_MAX: u64 = 12;
 
 /// How far the running evaluation has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +41,8 @@ enum SlotState {
     Scored(f32),
     /// The rollout has come in without a reward.
     Unscored,
+    /// The agent has failed too often.
+    GivenUp,
 }
 
 /// One episode in the plan of an evaluation.
@@ -50,6 +55,8 @@ pub(crate) struct EvalSlot {
     state: SlotState,
     /// The figures of the last rollout that came in for the slot.
     figures: RolloutFigures,
+    summary: Option<EpisodeSummary>,
+    failures: EndCounts,
 }
 
 impl EvalSlot {
@@ -61,16 +68,35 @@ impl EvalSlot {
         if let SlotState::Running(episode) = self.state { Some(episode) } else { None }
     }
 
-    pub(crate) fn has_rollout(&self) -> bool {
+    /// Whether it takes no rollout any more.
+    pub(crate) fn is_closed(&self) -> bool {
         !matches!(self.state, SlotState::Free | SlotState::Running(_))
     }
 
     fn is_finished(&self) -> bool {
-        matches!(self.state, SlotState::Scored(_) | SlotState::Unscored)
+        matches!(self.state, SlotState::Scored(_) | SlotState::Unscored | SlotState::GivenUp)
     }
 
     fn reward(&self) -> Option<f32> {
         if let SlotState::Scored(reward) = self.state { Some(reward) } else { None }
+    }
+
+    /// The slot's episode with its final reward.
+    fn episode(&self, limit_reward: f32) -> Option<EpisodeSummary> {
+        let mut episode = self.summary?;
+        episode.reward = if episode.has_limit_reward { Some(limit_reward) } else { self.reward() };
+        Some(episode)
+    }
+
+    pub(crate) fn has_had_attempt(&self, attempt: u32) -> bool {
+        attempt < self.attempts
+    }
+
+    pub(crate) fn count_failure(&mut self, end: EpisodeEnd, may_give_up: bool) {
+        *self.failures.entry(end).or_default() += 1;
+        if may_give_up && !self.is_closed() && self.failures.values().sum::<u64>() >= FAILURES_MAX {
+            self.state = SlotState::GivenUp;
+        }
     }
 
     /// Notes a new run of the slot, and returns its attempt number.
@@ -159,6 +185,8 @@ impl Evaluation {
                     attempts: 0,
                     state: SlotState::Free,
                     figures: RolloutFigures::default(),
+                    summary: None,
+                    failures: EndCounts::new(),
                 }));
             }
         }
@@ -193,6 +221,7 @@ impl Evaluation {
         self.first_rollout_at.get_or_insert(now);
         let slot = &mut self.slots[number];
         slot.figures = rollout.into();
+        slot.summary = Some(rollout.into());
         slot.state = if has_judges {
             SlotState::Judging(rollout.reward.clone())
         } else if rollout.unscored {
@@ -216,52 +245,82 @@ impl Evaluation {
     }
 
     /// The score of the job's set with this number.
-    pub(crate) fn score(&self, spec: &JobSpec, set: usize) -> EvalScore {
-        let slots =
-            |is_greedy: bool| self.slots.iter().filter(move |it| it.task.set == set && it.is_greedy == is_greedy);
-        let rewards = |is_greedy: bool| slots(is_greedy).filter_map(EvalSlot::reward).map(f64::from).collect();
-        let sampled: Vec<f64> = rewards(false);
-        let greedy: Vec<f64> = rewards(true);
-        let has_only_greedy = spec.evaluate.samples == 0;
-        EvalScore {
-            samples: u32::try_from(sampled.len()).unwrap_or(u32::MAX),
-            mean: mean(&sampled),
-            ci95: 1.96 * standard_error(&sampled),
-            greedy_samples: u32::try_from(greedy.len()).unwrap_or(u32::MAX),
-            greedy_mean: mean(&greedy),
-            pass_at: pass_at(&passes_by_task(slots(false), spec.evaluate.pass_reward)),
+    pub(crate) fn score(&self, job: &JobState, set: usize) -> EvalScore {
+        let settings = &job.spec.evaluate;
+        let of_set = || self.slots.iter().filter(|slot| slot.task.set == set);
+        let slots = |is_greedy: bool| of_set().filter(move |slot| slot.is_greedy == is_greedy);
+        let lowest_so_far = job.limit_reward(&job.spec.tasks[set].name);
+        let lowest = of_set().filter_map(EvalSlot::reward).fold(lowest_so_far, f32::min);
+        let limit_reward = job.spec.episode.limit_reward.unwrap_or(lowest);
+        let sampled = TaskResults::of(slots(false), limit_reward);
+        let greedy = TaskResults::of(slots(true), limit_reward);
+        let has_only_greedy = settings.samples == 0;
+        let task_means = sampled.task_means();
+        // A single task, such as a game whose levels follow from the seed, has no spread but that of its episodes.
+        let spread = if let [episodes] = &sampled.rewards[..] { episodes } else { &task_means };
+        let passes = sampled.passes(settings.pass_reward);
+        let mut score = EvalScore {
+            samples: sampled.scored(),
+            mean: mean(&task_means),
+            ci95: confidence_95(spread),
+            greedy_samples: greedy.scored(),
+            greedy_mean: mean(&greedy.task_means()),
+            pass_at: pass_at(&passes),
+            pass_all: pass_all(&passes),
             rollout_stats: Some(RolloutStats::of(slots(has_only_greedy).map(|slot| &slot.figures), EVAL_NAMES_MAX)),
-            loss: None,
-            teacher_kl: None,
+            ..EvalScore::default()
+        };
+        if !job.spec.supervised {
+            score.stderr = Some(standard_error(spread));
+            score.limit_reward = Some(limit_reward);
+            score.greedy_episode_stats = (!has_only_greedy && settings.greedy > 0).then(|| greedy.stats.clone());
+            score.episode_stats = Some(if has_only_greedy { greedy.stats } else { sampled.stats });
         }
+        score
     }
 }
 
-fn mean(values: &[f64]) -> f64 {
-    if values.is_empty() { 0.0 } else { values.iter().sum::<f64>() / values.len() as f64 }
+/// The results of a set's sampled episodes, or of its greedy ones.
+struct TaskResults {
+    /// The rewards of each task that has any. Episodes of one task are not independent, so scores count tasks.
+    rewards: Vec<Vec<f64>>,
+    stats: EpisodeStats,
 }
 
-/// The standard error of the mean; 0 for fewer than two values.
-fn standard_error(values: &[f64]) -> f64 {
-    if values.len() < 2 {
-        return 0.0;
+impl TaskResults {
+    fn of<'a>(slots: impl Iterator<Item = &'a EvalSlot>, limit_reward: f32) -> Self {
+        let mut by_task = BTreeMap::<u32, Vec<EpisodeSummary>>::new();
+        let mut failures = EndCounts::new();
+        for slot in slots {
+            by_task.entry(slot.task.index).or_default().extend(slot.episode(limit_reward));
+            for (end, count) in &slot.failures {
+                *failures.entry(*end).or_default() += count;
+            }
+        }
+        let tasks: Vec<_> = by_task.into_values().collect();
+        let rewards = tasks.iter().map(|episodes| rewards_of(episodes)).filter(|rewards| !rewards.is_empty());
+        Self { rewards: rewards.collect(), stats: EpisodeStats::of(&tasks, failures) }
     }
-    let count = values.len() as f64;
-    let mean = mean(values);
-    let variance = values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0);
-    (variance / count).sqrt()
+
+    fn scored(&self) -> u32 {
+        u32::try_from(self.stats.episodes - self.stats.unscored).unwrap_or(u32::MAX)
+    }
+
+    fn task_means(&self) -> Vec<f64> {
+        self.rewards.iter().map(|rewards| mean(rewards)).collect()
+    }
+
+    /// For each task, the number of its scored episodes and the number of those that reached `pass_reward`.
+    fn passes(&self, pass_reward: f32) -> Vec<(u32, u32)> {
+        let add = |(tried, passed), reward: &f64| (tried + 1, passed + u32::from(*reward >= pass_reward.into()));
+        self.rewards.iter().map(|rewards| rewards.iter().fold((0, 0), add)).collect()
+    }
 }
 
-/// For each task, the number of its scored episodes and the number of those that reached `pass_reward`.
-fn passes_by_task<'a>(slots: impl Iterator<Item = &'a EvalSlot>, pass_reward: f32) -> Vec<(u32, u32)> {
-    let mut tasks = BTreeMap::<u32, (u32, u32)>::new();
-    for slot in slots {
-        let Some(reward) = slot.reward() else { continue };
-        let (tried, passed) = tasks.entry(slot.task.index).or_default();
-        *tried += 1;
-        *passed += u32::from(reward >= pass_reward);
-    }
-    tasks.into_values().collect()
+/// pass^k, which is `C(c, k)/C(n, k)`: all of k episodes pass unless one of them fails.
+fn pass_all(tasks: &[(u32, u32)]) -> BTreeMap<u32, f64> {
+    let failed: Vec<_> = tasks.iter().map(|(tried, passed)| (*tried, tried - passed)).collect();
+    pass_at(&failed).into_iter().map(|(k, one_fails)| (k, 1.0 - one_fails)).collect()
 }
 
 /// pass@k from `(tried, passed)` of each task, for each power of two up to the smallest `tried`: the unbiased estimate

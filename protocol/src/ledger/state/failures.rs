@@ -1,8 +1,10 @@
 //! Failed episodes, for the status: an agent that fails all of them is reported from the first on, and one that fails
 //! now and then only as a share. A job whose episodes fail must not look like one that waits.
 
+use crate::episode::EpisodeEnd;
 use crate::ids::{NodeId, TaskRef};
 use crate::ledger::gist::gist;
+use crate::step::EndCounts;
 use crate::time::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -71,9 +73,19 @@ pub(crate) struct EpisodeOutcomes {
     /// Failures since the last accepted episode.
     in_a_row: u64,
     newest: Option<FailedEpisode>,
+    /// The failures of training episodes that no step has reported yet.
+    training_failures: EndCounts,
 }
 
 impl EpisodeOutcomes {
+    pub(crate) fn count_training_failure(&mut self, end: EpisodeEnd) {
+        *self.training_failures.entry(end).or_default() += 1;
+    }
+
+    pub(crate) fn take_training_failures(&mut self) -> EndCounts {
+        std::mem::take(&mut self.training_failures)
+    }
+
     pub(crate) fn note_accepted(&mut self) {
         let failed = usize::try_from(self.in_a_row).map_or(RECENT_MAX, |n| n.min(RECENT_MAX));
         self.in_a_row = 0;

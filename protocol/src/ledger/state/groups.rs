@@ -11,6 +11,7 @@ use crate::job::JobSpec;
 use crate::judge::Scores;
 use crate::planted::{self, Bug};
 use crate::rollout::{Rollout, VerifiedRollout};
+use crate::step::EpisodeSummary;
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,6 +54,8 @@ pub(crate) struct OpenGroup {
     pub(crate) begun_at: Option<Timestamp>,
     /// The time from `begun_at` to its newest rollout.
     pub(crate) took: Duration,
+    /// The latest [`Lease::awaited_until`](super::leases::Lease::awaited_until) of its episodes.
+    pub(crate) awaited_until: Timestamp,
     /// Whether steps no longer wait for it.
     pub(crate) is_overdue: bool,
     /// Seeds of episodes that were lost with a node. Long episodes are lost more often, so these seeds run again.
@@ -66,6 +69,8 @@ pub(crate) struct OpenGroup {
     /// Runs whose episode's other run delivered its rollout first.
     pub(crate) outrun: BTreeSet<EpisodeId>,
     pub(crate) rollouts: BTreeMap<RolloutId, AcceptedRollout>,
+    /// The rollouts that get the job's `limit_reward`.
+    pub(crate) limit_rewarded: BTreeSet<RolloutId>,
     pub(crate) is_judged: bool,
     /// Whether a former leader opened it.
     pub(crate) is_adopted: bool,
@@ -82,6 +87,7 @@ impl OpenGroup {
             oldest_version,
             begun_at: None,
             took: Duration::ZERO,
+            awaited_until: Timestamp::default(),
             is_overdue: false,
             lost_seeds: Vec::new(),
             attempts: 0,
@@ -89,6 +95,7 @@ impl OpenGroup {
             running: BTreeSet::new(),
             outrun: BTreeSet::new(),
             rollouts: BTreeMap::new(),
+            limit_rewarded: BTreeSet::new(),
             is_judged: false,
             is_adopted: false,
         }
@@ -101,6 +108,15 @@ impl OpenGroup {
     /// The records of its accepted episodes.
     pub(crate) fn records(&self) -> Vec<&Rollout> {
         self.rollouts.values().map(|accepted| &accepted.rollout).collect()
+    }
+
+    pub(crate) fn summaries(&self) -> Vec<EpisodeSummary> {
+        let summary = |accepted: &AcceptedRollout| {
+            let mut summary = EpisodeSummary::from(&accepted.rollout);
+            summary.has_limit_reward = self.limit_rewarded.contains(&accepted.id);
+            summary
+        };
+        self.rollouts.values().map(summary).collect()
     }
 
     /// The number of slots that have a rollout or a running episode.

@@ -38,6 +38,9 @@ pub(crate) struct Lease {
     /// When the lease was given, or taken over from a former leader.
     pub(crate) since: Timestamp,
     pub(crate) renewed_at: Timestamp,
+    /// Until this time the episode is neither given up nor run again for its length, because its agent was reported as
+    /// running.
+    pub(crate) awaited_until: Timestamp,
     /// The episode's seed. That of an adopted lease is known only once its client has shown it.
     pub(crate) seed: Option<u64>,
     /// Whether the episode was late and got a second run, even if that run has ended since.
@@ -63,6 +66,7 @@ impl Lease {
             set,
             since: now,
             renewed_at: now,
+            awaited_until: Timestamp::default(),
             seed: None,
             was_hedged: false,
             other_run: None,
@@ -181,6 +185,10 @@ impl Leases {
 
     pub(crate) fn renew(&mut self, episode: EpisodeId, now: Timestamp) {
         self.table.update(&episode, |lease| lease.renewed_at = now);
+    }
+
+    pub(crate) fn await_until(&mut self, episode: EpisodeId, until: Timestamp) {
+        self.table.update(&episode, |lease| lease.awaited_until = until);
     }
 
     /// Sets the seed of a lease whose seed is not known yet.

@@ -14,6 +14,12 @@ const LATE_MIN: Duration = Duration::from_secs(3);
 const SILENT_AFTER: Duration = Duration::from_secs(7);
 /// The episode of a client that is not silent gets a second run after so many times the usual length.
 const USUAL_LENGTHS_MAX: u32 = 10;
+/// A running agent is waited for until it has taken so many times as long as the longest recent episode of its set.
+const LONGEST_LENGTHS_MAX: u32 = 4;
+/// It is waited for at least this long, since a job's first long episode comes before any measurement of one.
+const RUNNING_LIMIT_MIN: Duration = Duration::from_secs(3600);
+/// The longest length is forgotten by this factor with each episode, so it halves in 700 episodes.
+const LONGEST_DECAY: f64 = 0.999;
 
 /// The length of a task set's episodes: mean and mean deviation, smoothed as in RFC 6298 §2.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,11 +27,13 @@ struct EpisodeLength {
     /// 0 until the first episode has ended.
     mean_s: f64,
     deviation_s: f64,
+    longest: Duration,
 }
 
 impl EpisodeLength {
     fn sample(&mut self, took: Duration) {
         let took_s = took.as_secs_f64();
+        self.longest = took.max(self.longest.mul_f64(LONGEST_DECAY));
         if self.mean_s > 0.0 {
             self.deviation_s += ((took_s - self.mean_s).abs() - self.deviation_s) / 4.0;
             self.mean_s += (took_s - self.mean_s) / 8.0;
@@ -86,6 +94,11 @@ impl Stragglers {
         self.lengths.get(set?)?.mean_plus(0.0)
     }
 
+    /// The longest time for which an episode of this set is waited for while its agent runs.
+    pub(crate) fn running_limit(&self, set: usize) -> Duration {
+        self.lengths[set].longest.saturating_mul(LONGEST_LENGTHS_MAX).max(RUNNING_LIMIT_MIN)
+    }
+
     fn late_after(&self, lease: &Lease) -> Option<Duration> {
         Some(self.lengths.get(lease.set?)?.mean_plus(4.0)?.max(LATE_MIN))
     }
@@ -112,7 +125,8 @@ impl Stragglers {
 
     /// Whether the episode has been late for the job's whole straggler timeout.
     pub(crate) fn has_timed_out(&self, now: Timestamp, lease: &Lease) -> bool {
-        now.since(lease.since) >= self.late_after(lease).unwrap_or_default() + self.timeout
+        now >= lease.awaited_until
+            && now.since(lease.since) >= self.late_after(lease).unwrap_or_default() + self.timeout
     }
 
     /// Whether a second run is likely to end sooner than this one. If a client still renews a late episode, the episode
@@ -123,6 +137,10 @@ impl Stragglers {
         let may_not_have_begun = lease.is_untrusted() || client_leases_ahead;
         let is_silent = now.since(lease.renewed_at) >= late_after.min(SILENT_AFTER);
         let usual_length = self.usual_length(lease.set).unwrap_or_default();
+        // A second run of a long episode may be a short one, which would then train in its place.
+        if now < lease.awaited_until {
+            return self.is_abandoned(now, lease);
+        }
         may_not_have_begun || is_silent || age >= usual_length.saturating_mul(USUAL_LENGTHS_MAX)
     }
 

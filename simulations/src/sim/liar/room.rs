@@ -27,7 +27,8 @@ impl Liar {
     pub(super) async fn hoard(&mut self, model: &ModelName) {
         let of_model = self.leases.iter().filter(|a| a.model == *model);
         let running: Vec<SignedLease> = of_model.filter_map(Assignment::signed_lease).collect();
-        let claim = JobAsk::Claim { want: CLAIMED, ahead: CLAIMED, stocked: 0, running, deployed: false };
+        let claim =
+            JobAsk::Claim { want: CLAIMED, ahead: CLAIMED, stocked: 0, running, deployed: false, time_limit_s: None };
         if let Ok(LeaderReply::Assigned { assignments, revoked, .. }) =
             self.core.ask_leader(model, Ask::Job(claim)).await
         {

@@ -14,7 +14,7 @@ use starling_protocol::NodeId;
 use starling_protocol::control::{Applied, ControlEntry, StepCommitted, StepMetrics};
 use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::step::UnusedEpisodes;
+use starling_protocol::step::{EqualRewardsCause, UnusedEpisodes};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use tokio::time::{Instant, timeout};
@@ -65,7 +65,7 @@ impl JobRun<'_> {
         let consumed = t.batch.consumed();
         let mut metrics =
             StepMetrics { train_ms, replicate_ms: millis(replicating), ..self.metrics(&t, &stepped.report) };
-        self.add_use_of_pool(&mut metrics);
+        self.add_figures_of_ledger(&mut metrics);
         self.warnings.observe(&self.leader.model, &t, &mut metrics);
         let of_volunteers = metrics.volunteers.clone();
         // I2, I3: the log takes the step only if `parent` is still the current version and no step consumed these
@@ -131,19 +131,29 @@ impl JobRun<'_> {
             collect_ms: t.collect_ms,
             ..metrics_of(&t.batch, report, self.limits.context_len)
         };
+        let uninformative = t.batch.groups.iter().filter(|group| group.advantages.is_none());
+        let uninformative: Vec<Vec<_>> =
+            uninformative.map(|group| group.rollouts.iter().map(|accepted| &accepted.rollout).collect()).collect();
+        metrics.equal_rewards_cause =
+            EqualRewardsCause::with_policy(metrics.equal_rewards_cause, &uninformative, self.spec.evaluate.pass_reward);
         if let Some(prepared) = &t.prepared {
             self.source.amend_metrics(prepared, &mut metrics);
         }
         metrics
     }
 
-    /// Adds what limits the job, and the episodes that went unused since the last call.
-    fn add_use_of_pool(&mut self, metrics: &mut StepMetrics) {
-        let of_ledger = self.leader.with_ledger(|l| (l.bottleneck(), l.counts().clone()));
-        let Some((bottleneck, counts)) = of_ledger.filter(|_| !self.spec.supervised) else { return };
-        (metrics.bottleneck, metrics.unused) =
-            (bottleneck, Some(UnusedEpisodes::between(&self.logged_counts, &counts)));
-        self.logged_counts = counts;
+    /// Adds what limits the job, how the episodes ended, and which ones went unused since the last call.
+    fn add_figures_of_ledger(&mut self, metrics: &mut StepMetrics) {
+        if self.spec.supervised {
+            return;
+        }
+        self.leader.with_ledger(|ledger| {
+            metrics.bottleneck = ledger.bottleneck();
+            metrics.episode_stats = Some(ledger.take_episode_stats());
+            metrics.lowest_rewards.clone_from(ledger.lowest_rewards_of_batch());
+            metrics.unused = Some(UnusedEpisodes::between(&self.logged_counts, ledger.counts()));
+            self.logged_counts = ledger.counts().clone();
+        });
     }
 
     /// Has a second node hold new weights. Waits, and reports it, while a live holder exists but none takes them.

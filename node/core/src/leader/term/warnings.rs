@@ -1,10 +1,13 @@
 //! What the last steps give reason to warn of, for the log and the status.
 
+mod idle;
+
 use super::{Attempt, Training};
-use crate::leader::batch::{Idle, lacks_tempered_logprobs};
+use crate::leader::batch::lacks_tempered_logprobs;
+use idle::Idle;
 use starling_protocol::ModelName;
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
-use starling_protocol::step::{StepImages, StepMetrics};
+use starling_protocol::step::{RewardDrop, RewardWatch, StepGrammar, StepImages, StepMetrics};
 
 pub(super) struct StepWarnings {
     mismatch_limit: f64,
@@ -16,6 +19,8 @@ pub(super) struct StepWarnings {
     left_out: Vec<String>,
     /// The reasons why the last steps trained nothing, if they did not.
     idle: Option<Idle>,
+    rewards: RewardWatch,
+    reward_drop: Option<RewardDrop>,
     /// Whether the log has the warning that completions of older releases train at temperature 1.
     warned_of_temperature: bool,
 }
@@ -23,7 +28,16 @@ pub(super) struct StepWarnings {
 impl StepWarnings {
     pub(super) fn new(mismatch_limit: f64) -> Self {
         let mismatch = MismatchWatch::new(mismatch_limit);
-        Self { mismatch_limit, mismatch, alarm: None, left_out: Vec::new(), idle: None, warned_of_temperature: false }
+        Self {
+            mismatch_limit,
+            mismatch,
+            alarm: None,
+            left_out: Vec::new(),
+            idle: None,
+            rewards: RewardWatch::default(),
+            reward_drop: None,
+            warned_of_temperature: false,
+        }
     }
 
     /// Logs what is wrong with a step, and sets the alarm in its metrics.
@@ -54,8 +68,14 @@ impl StepWarnings {
             }
             self.idle = idle;
         }
+        metrics.reward_drop = self.rewards.observe(&metrics.reward);
+        if let Some(dropped) = metrics.reward_drop.as_ref().filter(|_| self.reward_drop.is_none()) {
+            tracing::warn!(%model, %version, "{dropped}");
+        }
+        self.reward_drop.clone_from(&metrics.reward_drop);
+        let of_grammars = metrics.grammar.as_ref().and_then(StepGrammar::warning);
         let of_images = metrics.images.as_ref().and_then(StepImages::warning);
-        self.left_out = metrics.left_out.iter().map(ToString::to_string).chain(of_images).collect();
+        self.left_out = metrics.left_out.iter().map(ToString::to_string).chain(of_images).chain(of_grammars).collect();
         for left_out in &self.left_out {
             tracing::warn!(%model, %version, "{left_out}");
         }
@@ -63,6 +83,7 @@ impl StepWarnings {
 
     pub(super) fn notices(&self) -> impl Iterator<Item = String> {
         let left_out = self.left_out.iter().map(|left_out| format!("last step: {left_out}"));
-        self.idle.iter().map(ToString::to_string).chain(self.alarm.clone()).chain(left_out)
+        let dropped = self.reward_drop.iter().map(ToString::to_string);
+        self.idle.iter().map(ToString::to_string).chain(self.alarm.clone()).chain(dropped).chain(left_out)
     }
 }

@@ -34,7 +34,9 @@ export function learns(set, job, steps) {
     .filter((/** @type {any} */ s) => s?.samples);
   if (scores.length >= 2) {
     const [first, last] = [scores[0], scores[scores.length - 1]];
-    return compare(set, "held-out reward", first.mean, last.mean, Math.hypot(first.ci95, last.ci95));
+    const verdict = compare(set, "held-out reward", first.mean, last.mean, Math.hypot(first.ci95, last.ci95));
+    const ends = unusualEnds(last.episode_stats);
+    return ends ? { ...verdict, why: `${verdict.why}; ${ends}` } : verdict;
   }
   const rewards = steps.map((step) => step.metrics?.reward?.[set]).filter((reward) => typeof reward === "number");
   if (rewards.length < 10) {
@@ -147,4 +149,29 @@ export function apart(views) {
     return { ...one, by: [...one.by], errors: [...one.errors], isAlone: others > 1 && one.by.size === others };
   });
   return all.sort((a, b) => b.by.length - a.by.length);
+}
+
+/** What the episodes with each unusual end did. @type {Record<string, string>} */
+export const ENDS = {
+  max_turns: "reached the turn limit",
+  max_tokens: "reached the token limit",
+  context: "overflowed the context",
+  prompt_too_long: "had an overlong first prompt",
+  timeout: "timed out",
+  error: "failed with an agent error",
+};
+
+/** The number of episodes with those that failed and were retried. @param {any} stats */
+export function runs(stats) {
+  return stats.episodes + (stats.ends.error ?? 0) + (stats.ends.timeout ?? 0);
+}
+
+/** The limits, errors and missing rewards that stand beside a score; empty if there are none. @param {any} stats */
+export function unusualEnds(stats) {
+  if (!stats) return "";
+  const all = [...Object.entries(ENDS).map(([end, what]) => [stats.ends[end], what]), [stats.unscored, "got no score"]];
+  return all
+    .filter(([episodes]) => episodes)
+    .map(([episodes, what], i) => (i ? `${episodes} ${what}` : `${episodes} of ${count(runs(stats), "episode")} ${what}`))
+    .join(", ");
 }

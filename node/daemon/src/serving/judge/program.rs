@@ -74,6 +74,7 @@ impl ProgramJudge {
             api_key: self.at.api_key.clone(),
             model: model.to_owned(),
             seed: 0,
+            environment_seed: 0,
             set: SET.into(),
             task_id: id.to_owned(),
             purpose: EpisodePurpose::Eval,
@@ -134,7 +135,7 @@ impl EpisodeHost for ProgramJudge {
     }
 
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
-        self.tell(episode, Ok(f64::from(report.reward.value())));
+        self.tell(episode, Ok(f64::from(report.outcome.reward.value())));
         Ok(())
     }
 

@@ -75,6 +75,7 @@ impl<'a> MessageRequest<'a> {
         let (output_field, output) = self.output(&mut ignored_fields)?;
         let (thinking, thoughts) = thoughts::read(self.thinking.take(), &mut ignored_fields)?;
         let mut settings = Settings {
+            is_streamed: self.stream.unwrap_or(false),
             temperature: fields::temperature(self.temperature, 1)?,
             top_p: fields::top_p(self.top_p)?,
             top_k: fields::top_k(self.top_k)?,

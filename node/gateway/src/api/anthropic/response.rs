@@ -128,7 +128,7 @@ pub(super) fn stop<'a>(call: &Call, answer: &'a CompletionReader) -> (Option<&'s
     let reason = answer.finish().map(|finish| match finish {
         FinishReason::Stop if stop_sequence.is_some() => "stop_sequence",
         FinishReason::Stop => "end_turn",
-        FinishReason::Length if call.shortened => "model_context_window_exceeded",
+        FinishReason::Length if call.shortened_by.is_some() => "model_context_window_exceeded",
         FinishReason::Length => "max_tokens",
         FinishReason::ToolCalls => "tool_use",
     });

@@ -152,6 +152,7 @@ impl<'a> ChatRequest<'a> {
         let response_format = self.response_format.take();
         let output = response_format.map(|f| output("response_format", f, Nesting::Inner)).transpose()?;
         Ok(Settings {
+            is_streamed: self.stream.unwrap_or(false),
             temperature: fields::temperature(self.temperature, 2)?,
             top_p: fields::top_p(self.top_p)?,
             top_k: fields::top_k(self.top_k)?,

@@ -176,6 +176,7 @@ impl<'a> CompletionRequest<'a> {
         let stream = self.stream.unwrap_or(false);
         let include_usage = StreamOptions::check(self.stream_options, stream)?;
         let settings = Settings {
+            is_streamed: self.stream.unwrap_or(false),
             temperature: fields::temperature(self.temperature, 2)?,
             top_p: fields::top_p(self.top_p)?,
             top_k: fields::top_k(self.top_k)?,

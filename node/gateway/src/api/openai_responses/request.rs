@@ -144,6 +144,7 @@ impl<'a> ResponseRequest<'a> {
         let raw_tools = self.tools.unwrap_or_else(|| json!([]));
         let Tools { list: tools, strict, names } = tools::read(raw_tools.clone(), &tool_choice, &mut ignored_fields)?;
         let mut settings = Settings {
+            is_streamed: self.stream.unwrap_or(false),
             temperature: fields::temperature(self.temperature, 2)?,
             top_p: fields::top_p(self.top_p)?,
             top_k: fields::top_k(self.top_k)?,

@@ -5,6 +5,7 @@ use crate::report::notes::truncated;
 use crate::report::series::{Sample, Scale, bins, parts, show, show_seconds};
 use starling_api::step_notices::{alarm, warnings};
 use starling_api::terminal::{Colour, Terminal, plain};
+use starling_protocol::step::EpisodeStats;
 use std::collections::BTreeMap;
 
 /// Blocks of the small curve behind a reward.
@@ -68,7 +69,10 @@ impl Lines {
         let seconds = |ms: u64| show_seconds(ms as f64 / 1000.0);
         let times = format!("collect {}  train {}", seconds(step.metrics.collect_ms), seconds(step.metrics.train_ms));
         parts.push(Part::new(times, Colour::Soft));
-        parts.extend(truncated(step.metrics.rollout_stats.as_ref()).map(|message| Part::new(message, Colour::Look)));
+        let episodes = step.metrics.episode_stats.as_ref();
+        let remarks =
+            [truncated(episodes, step.metrics.rollout_stats.as_ref()), episodes.and_then(EpisodeStats::remark)];
+        parts.extend(remarks.into_iter().flatten().map(|message| Part::new(message, Colour::Look)));
         parts.extend(
             warnings(&step.metrics, history.group_size).into_iter().map(|message| Part::new(message, Colour::Look)),
         );

@@ -1,7 +1,7 @@
 // What did the model see and say, and what trained?
 
 import { h } from "../dom.js";
-import { sentence } from "../facts.js";
+import { ENDS, sentence } from "../facts.js";
 import { clock, count, figure, short, took, version } from "../format.js";
 import { steps } from "../history.js";
 import { empty, facts, headline, kept, prose, section, sign } from "../parts.js";
@@ -26,7 +26,7 @@ function view(view) {
   return [
     headline({
       tone: "calm",
-      text: `${r.task.id} ended with reward ${figure(r.reward)}.`,
+      text: ending(r),
       why: `${count(r.turns.length, "call")} to ${r.model}, ${took(r.ended - r.started)}, ${clock(r.started)}`,
     }),
     truncation(r.turns),
@@ -76,6 +76,14 @@ function advantages(values) {
   return h("p", { key: "advantage" }, `${name}: ${signed}.`, h("span", { class: "soft" }, meaning));
 }
 
+/** How an episode ended, as a sentence. @param {any} rollout */
+function ending({ task, end, unscored, reward }) {
+  const isAtLimit = ["max_turns", "max_tokens", "context"].includes(end);
+  const missing = isAtLimit ? "with the job's limit_reward" : "without a score";
+  const cause = ENDS[end] ? `${ENDS[end]}, and ` : "";
+  return `${task.id} ${cause}ended ${unscored ? missing : `with reward ${figure(reward)}`}.`;
+}
+
 /**
  * What became of the episode, and whether its sampled tokens moved the model: `null` while that is open.
  * @param {import("../parts.js").View} view @param {any} told
@@ -86,9 +94,10 @@ function trained(view, { rollout: r, trained }) {
     return { tone: "calm", text: "Nothing: it was an evaluation, which trains nothing.", moved: false };
   const sampled = (r.timelines ?? []).flatMap((/** @type {any} */ t) => t.loss_mask).filter(Boolean).length;
   const tokens = r.timelines ? count(sampled, "sampled token") : "its sampled tokens";
-  if (!trained) return { tone: "calm", text: `Nothing so far: no step has taken ${tokens} yet.`, moved: null };
+  if (!trained) return { tone: "calm", text: "Nothing so far: no step has trained on this episode yet.", moved: null };
   const step = steps(r.model, trained.version, trained.version, view.redraw).find((s) => s.version === trained.version);
   const which = `the step to version ${version(trained.version)}${step ? `, at ${clock(step.at)}` : ""}`;
+  if (trained.masked) return { tone: "calm", text: `Nothing: ${which}, took it, but it was masked.`, moved: false };
   if (trained.teaches === false) {
     const text = `Nothing: ${which}, took it, but all rewards of its group were equal, so there was nothing to learn.`;
     return { tone: "calm", text, moved: false };

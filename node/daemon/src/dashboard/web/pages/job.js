@@ -3,7 +3,7 @@
 import { chart } from "../chart.js";
 import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
-import { alarms, falls, learns, phases, progress, sentence } from "../facts.js";
+import { alarms, falls, learns, phases, progress, sentence, ENDS, runs } from "../facts.js";
 import { count, short, span, took } from "../format.js";
 import { lacking, steps } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
@@ -215,17 +215,29 @@ const HEALTH = [
   ["loss", "Loss", "Not very informative by itself in reinforcement learning."],
 ];
 
+/** A step's figures of whole episodes, each with its title. @param {any} stats @param {string[]} ends */
+function episodeMeans(stats, ends) {
+  if (!stats) return [];
+  return [
+    ["Turns per episode", stats.turns_mean],
+    ["Standard deviation of the rewards in a group", stats.group_reward_std],
+    ...ends.map((end) => [`Share of episodes that ${ENDS[end]}`, (stats.ends[end] ?? 0) / runs(stats)]),
+  ];
+}
+
 /** Curves of the completions' lengths, of the agent's metrics and of the parts of its rewards. @param {any[]} own */
 function means(own) {
   const x = own.map((_, i) => i + 1);
   /** @type {Map<string, (number | null)[]>} */
   const all = new Map();
+  const ends = Object.keys(ENDS).filter((end) => own.some(({ metrics }) => metrics?.episode_stats?.ends[end]));
   own.forEach(({ metrics }, step) => {
     const stats = metrics?.rollout_stats;
     if (!stats) return;
     const named = [
       ["Completion length in tokens", stats.completion_length_mean],
       ["Share of truncated completions", stats.truncated_fraction],
+      ...episodeMeans(metrics.episode_stats, ends),
       ...(typeof metrics.teacher_kl === "number" ? [["KL divergence from the teacher", metrics.teacher_kl]] : []),
       ...Object.entries(stats.metrics).map(([name, mean]) => [`Metric ${name}`, mean]),
       ...Object.entries(stats.agent_rewards).map(([name, mean]) => [`Reward of agent ${name}`, mean]),

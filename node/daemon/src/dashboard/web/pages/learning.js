@@ -2,7 +2,7 @@
 
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
-import { mean } from "../facts.js";
+import { mean, unusualEnds } from "../facts.js";
 import { short } from "../format.js";
 import { steps } from "../history.js";
 import { empty } from "../parts.js";
@@ -147,6 +147,7 @@ export function scores(job, sets) {
       score?.greedy_samples && !score.samples && `greedy ${score.greedy_mean.toFixed(3)}`,
       typeof score?.loss === "number" && `loss ${score.loss.toFixed(3)}`,
       typeof score?.teacher_kl === "number" && `KL from the teacher ${score.teacher_kl.toFixed(3)}`,
+      unusualEnds(score?.episode_stats),
     ]
       .filter(Boolean)
       .join(", ") || "not measured";

@@ -1,0 +1,199 @@
+//! Episodes that reach a limit or fail count in steps, in scores and in the choice of the best version.
+
+use super::support::{ALICE, claim, ledger, next_ledger, renew, rollout, spec};
+use starling_protocol::assignment::Assignment;
+use starling_protocol::credit::Credit;
+use starling_protocol::episode::{AgentFailure, EpisodeEnd};
+use starling_protocol::job::{EvaluateSpec, JobSpec};
+use starling_protocol::ledger::{Admission, Ledger};
+use starling_protocol::reward::Reward;
+use starling_protocol::rollout::VerifiedRollout;
+use starling_protocol::step::EvalScore;
+use std::collections::BTreeSet;
+
+/// Steps of one group of two episodes of the set `b`.
+fn small() -> JobSpec {
+    let mut spec = JobSpec { steps: 20, groups_per_step: 1, group_size: 2, staleness_max: 0, ..spec() };
+    spec.tasks[0].weight = 0.0.into();
+    spec
+}
+
+/// Evaluates four episodes of each of the three held-out tasks, after every step.
+fn evaluated() -> JobSpec {
+    let evaluate = EvaluateSpec { at_start: true, every: 1, samples: 12, pass_reward: 1.0, ..EvaluateSpec::default() };
+    JobSpec { evaluate, ..small() }
+}
+
+fn unscored(assignment: &Assignment, end: EpisodeEnd) -> VerifiedRollout {
+    let mut verified = rollout(assignment, 0.0);
+    verified.rollout.unscored = true;
+    verified.rollout.end = Some(end);
+    verified
+}
+
+fn fail(ledger: &mut Ledger, assignment: &Assignment, failure: AgentFailure) {
+    // A client repeats a report whose reply was lost.
+    for _ in 0..2 {
+        ledger.count_failure(ALICE, assignment.episode, failure);
+        ledger.handle_agent_failure(ALICE, assignment.episode, "it failed");
+    }
+    assert!(ledger.handle_abort(ALICE, assignment.episode));
+}
+
+/// Runs the evaluation that is due, and returns the score of the set `b`.
+fn evaluate(
+    ledger: &mut Ledger,
+    mut run: impl FnMut(&Assignment) -> Result<VerifiedRollout, AgentFailure>,
+) -> EvalScore {
+    while let Some(assignment) = claim(ledger, ALICE, 1).pop() {
+        match run(&assignment) {
+            Ok(verified) => assert_eq!(ledger.handle_rollout(verified), Admission::Accepted),
+            Err(failure) => fail(ledger, &assignment, failure),
+        }
+    }
+    let completed = ledger.finished_evaluation().expect("every slot is closed");
+    ledger.handle_evaluated(completed.clone());
+    completed.scores["b"].clone()
+}
+
+fn train(ledger: &mut Ledger, reward: f32) -> Vec<Assignment> {
+    let given = claim(ledger, ALICE, 2);
+    for assignment in &given {
+        ledger.handle_rollout(rollout(assignment, reward));
+    }
+    let batch = ledger.take_batch().expect("a whole group");
+    ledger.handle_committed(batch.next, &batch.consumed());
+    given
+}
+
+#[test]
+fn an_overflow_trains_with_the_lowest_reward_so_far_unless_the_job_sets_one() {
+    for (limit_reward, earlier, expected) in [(None, 0.5, 0.0), (None, -3.0, -3.0), (Some(-1.0), -3.0, -1.0)] {
+        let mut spec = small();
+        spec.episode.limit_reward = limit_reward;
+        let mut ledger = ledger(spec);
+        train(&mut ledger, earlier);
+        let given = claim(&mut ledger, ALICE, 2);
+        fail(&mut ledger, &given[1], AgentFailure::Timeout);
+        let retry = claim(&mut ledger, ALICE, 1);
+        ledger.handle_rollout(unscored(&given[0], EpisodeEnd::Context));
+        ledger.handle_rollout(rollout(&retry[0], 1.0));
+        let group = ledger.take_batch().unwrap().groups.remove(0);
+        let at = group.rollouts.iter().position(|it| it.rollout.episode == given[0].episode).unwrap();
+        assert_eq!(group.rollouts[at].rollout.score(), Some(expected));
+        assert!(matches!(group.advantages.unwrap()[at], Credit::Episode(..0.0)));
+        let remark = ledger.take_episode_stats().remark().unwrap();
+        assert_eq!(remark, "1 of 3 episodes overflowed the context, 1 timed out");
+    }
+}
+
+#[test]
+fn a_masked_end_keeps_its_reward_in_the_baseline() {
+    let mut spec = small();
+    spec.episode.mask = vec![EpisodeEnd::MaxTurns];
+    let mut ledger = ledger(spec);
+    let given = claim(&mut ledger, ALICE, 2);
+    ledger.handle_rollout(unscored(&given[0], EpisodeEnd::MaxTurns));
+    ledger.handle_rollout(rollout(&given[1], 1.0));
+    let group = ledger.take_batch().unwrap().groups.remove(0);
+    assert!(group.advantages.is_some());
+    assert!(group.rollouts.iter().all(|it| it.rollout.masked == (it.rollout.episode == given[0].episode)));
+}
+
+#[test]
+fn a_number_is_compared_with_a_list() {
+    let mut ledger = ledger(small());
+    let given = claim(&mut ledger, ALICE, 2);
+    let mut listed = rollout(&given[0], 1.0);
+    listed.rollout.reward = Reward::Turns(vec![0.0, 1.0]);
+    ledger.handle_rollout(listed);
+    ledger.handle_rollout(rollout(&given[1], -1.0));
+    let group = ledger.take_batch().unwrap().groups.remove(0);
+    for (accepted, credit) in group.rollouts.iter().zip(group.advantages.unwrap()) {
+        let Credit::Turns(advantages) = credit else { panic!("{credit:?}") };
+        assert!(advantages[0] * accepted.rollout.reward.value() > 0.0);
+    }
+}
+
+#[test]
+fn a_score_counts_overflows_but_no_overlong_prompts_or_outages() {
+    let score = evaluate(&mut ledger(evaluated()), |it| match (it.task.index, it.attempt) {
+        (_, 0) => Err(AgentFailure::Infrastructure),
+        (0, _) => Ok(rollout(it, 1.0)),
+        (1, _) => Ok(unscored(it, EpisodeEnd::Context)),
+        _ => Ok(unscored(it, EpisodeEnd::PromptTooLong)),
+    });
+    assert_eq!((score.samples, score.mean, score.stderr), (8, 0.5, Some(0.5)));
+    let remark = "4 of 12 episodes overflowed the context, 4 had an overlong first prompt, 4 got no score";
+    assert_eq!(score.remarks().collect::<String>(), remark);
+}
+
+#[test]
+fn pass_all_is_the_chance_that_every_one_of_k_episodes_passes() {
+    let mut tried = BTreeSet::new();
+    let score = evaluate(&mut ledger(evaluated()), |it| Ok(rollout(it, f32::from(!tried.insert(it.task.id.clone())))));
+    // C(3, k) / C(4, k)
+    assert_eq!(score.pass_all, [(1, 0.75), (2, 0.5), (4, 0.0)].into());
+}
+
+#[test]
+fn a_version_does_not_win_by_crashing_its_agent() {
+    let mut ledger = ledger(evaluated());
+    evaluate(&mut ledger, |it| Ok(rollout(it, 0.6)));
+    train(&mut ledger, 1.0);
+    let score =
+        evaluate(&mut ledger, |it| if it.attempt == 0 { Err(AgentFailure::Error) } else { Ok(rollout(it, 1.0)) });
+    assert_eq!((score.mean, score.episode_stats.unwrap().errors()), (1.0, 12));
+    assert_eq!(ledger.job().best_evaluation().unwrap().version.steps(), 0);
+}
+
+#[test]
+fn versions_are_compared_with_one_limit_reward() {
+    let run = |reward| {
+        move |it: &Assignment| {
+            Ok(if it.task.index == 0 { unscored(it, EpisodeEnd::MaxTurns) } else { rollout(it, reward) })
+        }
+    };
+    let mut ledger = ledger(evaluated());
+    let first = evaluate(&mut ledger, run(0.5));
+    train(&mut ledger, -9.0);
+    let second = evaluate(&mut ledger, run(0.6));
+    assert!(second.mean < first.mean);
+    assert_eq!(ledger.job().best_evaluation().unwrap().version.steps(), 1);
+}
+
+#[test]
+fn an_evaluation_ends_although_one_task_always_crashes_the_agent() {
+    let run = |it: &Assignment| if it.task.index == 2 { Err(AgentFailure::Error) } else { Ok(rollout(it, 1.0)) };
+    let score = evaluate(&mut ledger(evaluated()), run);
+    assert_eq!((score.samples, score.episode_stats.unwrap().errors()), (8, 48));
+}
+
+#[test]
+fn a_renewal_that_crosses_an_abort_does_not_block_an_evaluation() {
+    let mut ledger = ledger(evaluated());
+    let given = claim(&mut ledger, ALICE, 100);
+    fail(&mut ledger, &given[0], AgentFailure::Error);
+    assert_eq!(renew(&mut ledger, 0, ALICE, &[&given[0]]), [given[0].episode]);
+    assert_eq!(claim(&mut ledger, ALICE, 1)[0].purpose, given[0].purpose);
+}
+
+#[test]
+fn a_group_shares_an_environment_seed_and_evaluations_repeat_theirs() {
+    let first_seed = |mut ledger| claim(&mut ledger, ALICE, 1)[0].environment_seed();
+    assert_eq!(first_seed(ledger(small())), first_seed(next_ledger(small())));
+    let mut ledger = ledger(evaluated());
+    let mut of_groups = BTreeSet::new();
+    let mut of_evaluations = BTreeSet::new();
+    for _ in 0..12 {
+        evaluate(&mut ledger, |it| {
+            of_evaluations.insert(it.environment_seed());
+            Ok(rollout(it, 1.0))
+        });
+        let group = train(&mut ledger, 1.0);
+        assert_ne!(group[0].seed, group[1].seed);
+        of_groups.extend(group.iter().map(Assignment::environment_seed));
+    }
+    assert_eq!((of_groups.len(), of_evaluations.len()), (12, 24));
+    assert!(of_groups.last() < of_evaluations.first());
+}
