@@ -70,6 +70,8 @@ def with_ends(score: str, ends: dict[str, int], unscored: int) -> str:
     remarks = []
     if ends.keys() - {"done"}:
         remarks.append("ends: " + ", ".join(f"{count} {end}" for end, count in ends.items()))
-    if unscored:
-        remarks.append(f"{unscored} unscored")
+    # Overlong prompts are unscored too, and are already among the ends.
+    others = unscored - ends.get("prompt_too_long", 0)
+    if others > 0:
+        remarks.append(f"{others} unscored")
     return f"{score} ({'; '.join(remarks)})" if remarks else score

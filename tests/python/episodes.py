@@ -71,12 +71,12 @@ class Environments(Case):
 
     def test_turn_limits_keep_the_rewards_and_token_limits_give_the_limit_reward(self):
         for task, limits, sampling, reward, end in [
-            ({}, {"max_turns": 2}, ROOMY, 3, "max_turns"),
+            ({"top": 9}, {"max_turns": 2}, ROOMY, 3, "max_turns"),
             ({"top": 2}, {"max_turns": 2}, ROOMY, 3, "done"),
             ({"limit": 2}, {}, ROOMY, 3, "max_turns"),
-            ({}, {"max_tokens": 16}, ROOMY, -7, "max_tokens"),
+            ({"top": 9}, {"max_tokens": 16}, ROOMY, -7, "max_tokens"),
             ({"observation": "1" * 600}, {}, ROOMY, -7, "context"),
-            ({}, {}, {"max_tokens": 3}, -7, "max_tokens"),
+            ({"top": 9}, {}, {"max_tokens": 3}, -7, "max_tokens"),
         ]:
             with self.subTest(end=end, limits=limits):
                 (step,) = self.train(tasks=[task], environment=Stairs, sampling=sampling, episode={**limits, "limit_reward": -7})
