@@ -4,6 +4,12 @@
 //! place in its grammar. Neither compiling nor masks run on an engine's thread: a mask is made on threads of its own,
 //! while the model computes the logits that it will meet (`infer/scheduler.rs`).
 
+mod mask;
+mod replay;
+
+pub use mask::{MaskTable, TokenMask};
+pub use replay::{ConstrainedCompletion, ReplayLimits, ReplayReport, replay};
+
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -120,6 +126,10 @@ impl Grammars {
         self.known.lock().iter().any(|(text, _)| text == grammar)
     }
 
+    fn forget(&self, grammar: &str) {
+        self.known.lock().retain(|(text, _)| text != grammar);
+    }
+
     /// A matcher at the grammar's beginning. Matchers of one grammar share the states of its lexer.
     fn matcher(&self, grammar: &str) -> Result<Matcher, EngineError> {
         let known = || self.known.lock();
@@ -201,8 +211,7 @@ impl Constraint {
     #[must_use]
     pub fn forces(&self, token: u32) -> bool {
         let Ok(Allowed { tokens, forced }) = &self.next else { return false };
-        let bytes = self.env.tok_trie().token(token);
-        (!bytes.is_empty() && forced.starts_with(bytes)) || tokens.num_set() == 1
+        is_prefix(&self.env, token, forced) || tokens.num_set() == 1
     }
 
     /// Moves behind `token` and finds the tokens that may follow there.
@@ -226,21 +235,37 @@ impl Constraint {
     }
 
     fn allowed(&mut self) -> Result<Allowed, String> {
-        // A copy is asked: the question makes a matcher go on as if it had read that text, and then it knows no special
-        // token in it.
-        let forced = self.matcher.clone().compute_ff_bytes();
-        let mut tokens = self.matcher.compute_mask_or_eos().map_err(|e| e.to_string())?;
-        let ends = tokens.is_allowed(self.end);
-        tokens.disallow_token(self.end);
-        // A token that ends answers does so anywhere.
-        for &id in self.stop_ids.iter().filter(|id| **id < self.end) {
-            tokens.set(id as usize, ends);
-        }
-        if tokens.is_zero() {
-            return Err("no token of the vocabulary may follow".into());
-        }
-        Ok(Allowed { tokens, forced })
+        let forced = forced_text(&self.matcher);
+        Ok(Allowed { tokens: allowed_tokens(&mut self.matcher, self.end, &self.stop_ids)?, forced })
     }
+}
+
+/// See [`Allowed::forced`].
+fn forced_text(matcher: &Matcher) -> Vec<u8> {
+    // A copy is asked: the question makes a matcher go on as if it had read that text, and then it knows no special
+    // token in it.
+    matcher.clone().compute_ff_bytes()
+}
+
+/// Whether `text` begins with the bytes of `token`.
+fn is_prefix(env: &TokEnv, token: u32, text: &[u8]) -> bool {
+    let bytes = env.tok_trie().token(token);
+    !bytes.is_empty() && text.starts_with(bytes)
+}
+
+/// See [`Allowed::tokens`], and [`Grammars::end`].
+fn allowed_tokens(matcher: &mut Matcher, end: u32, stop_ids: &[u32]) -> Result<SimpleVob, String> {
+    let mut tokens = matcher.compute_mask_or_eos().map_err(|e| e.to_string())?;
+    let ends = tokens.is_allowed(end);
+    tokens.disallow_token(end);
+    // A token that ends answers does so anywhere.
+    for &id in stop_ids.iter().filter(|id| **id < end) {
+        tokens.set(id as usize, ends);
+    }
+    if tokens.is_zero() {
+        return Err("no token of the vocabulary may follow".into());
+    }
+    Ok(tokens)
 }
 
 #[cfg(test)]

@@ -16,7 +16,9 @@ mod weight_format;
 mod weights;
 
 pub use error::{ComputeError, EngineError, GpuError, TrainError};
-pub use grammar::{Constraint, Grammars};
+pub use grammar::{
+    ConstrainedCompletion, Constraint, Grammars, MaskTable, ReplayLimits, ReplayReport, TokenMask, replay,
+};
 pub use inference::{
     FinishReason, GenerateRequest, InferenceStats, SampledToken, ScoreRequest, ScoreSink, TokenScores, TokenSink,
     check_token_ids,

@@ -5,6 +5,7 @@
 
 use candle_core::{D, DType, Result, Tensor};
 use starling_checkpoint::{Architecture, LlamaConfig};
+use starling_compute::MaskTable;
 
 use crate::device_model::DeviceWeights;
 use crate::kernels::attention::AttentionShape;
@@ -145,7 +146,7 @@ pub(crate) fn repeat_heads(x: &Tensor, shape: AttentionShape) -> Result<Tensor> 
 
 /// `[rows, 3]`: the [score](starling_compute::train::driver::TokenScore) of each target under `softmax(scale · x · Wᵀ)`.
 pub(crate) fn linear_logprob(x: &Tensor, w: &Tensor, targets: &[Target]) -> Result<Tensor> {
-    let logits = x.matmul(&w.t()?)?;
+    let logits = masked(x.matmul(&w.t()?)?, targets)?;
     let max = logits.max_keepdim(D::Minus1)?.detach();
     let scales = Tensor::from_iter(targets.iter().map(|t| t.scale), x.device())?.to_dtype(logits.dtype())?;
     let centred = logits.broadcast_sub(&max)?.broadcast_mul(&scales.unsqueeze(1)?)?;
@@ -163,6 +164,20 @@ pub(crate) fn linear_logprob(x: &Tensor, w: &Tensor, targets: &[Target]) -> Resu
     let margins = targets.iter().enumerate().map(margin).collect::<Result<Vec<f32>>>()?;
     let margins = Tensor::from_vec(margins, (targets.len(), 1), x.device())?;
     Tensor::cat(&[logprob.to_dtype(DType::F32)?, log_sum.sub(&mean)?.to_dtype(DType::F32)?, margins], 1)
+}
+
+/// Adds the bias of each target's mask to its row of logits.
+fn masked(logits: Tensor, targets: &[Target]) -> Result<Tensor> {
+    let table: MaskTable<'_> = targets.iter().map(|target| target.mask.as_ref()).collect();
+    if table.masks.is_empty() {
+        return Ok(logits);
+    }
+    let vocab = logits.dim(1)?;
+    // The last row is for the targets without a mask.
+    let biases = table.masks.iter().flat_map(|mask| mask.bias(vocab)).chain(vec![0.0; vocab]);
+    let biases = Tensor::from_iter(biases, logits.device())?.reshape(((), vocab))?.to_dtype(logits.dtype())?;
+    let rows = table.rows.iter().map(|mask| index(mask.unwrap_or(table.masks.len()))).collect::<Result<Vec<_>>>()?;
+    logits.add(&biases.index_select(&Tensor::new(rows, logits.device())?, 0)?)
 }
 
 /// A row index in the type that candle takes.

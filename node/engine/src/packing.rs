@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use starling_compute::train::batch::used;
 use starling_compute::train::driver::TokenScore;
+use starling_compute::{Sample, TokenMask};
 use starling_protocol::draw::Noise;
 
-use crate::kernels::logprob::logprob_entropy;
+use crate::kernels::logprob::{logprob_entropy, logprob_entropy_grad};
 
 /// Consecutive rows of a packed batch that one sequence added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,33 +38,46 @@ impl Segment {
 }
 
 /// A token whose log-probability is asked for.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Target {
     pub(crate) id: u32,
     /// The factor of the logits that predict it: one over the temperature.
     pub(crate) scale: f32,
     /// The noise with which it must have been drawn, if that is checked.
     pub(crate) noise: Option<Noise>,
+    /// The tokens over which the softmax is taken, if not all.
+    pub(crate) mask: Option<TokenMask>,
 }
 
 impl Target {
     /// A row with a NaN or infinite logit comes out as NaN.
-    pub(crate) fn score(self, logits: &[f32]) -> TokenScore {
-        let (logprob, entropy) = logprob_entropy(logits, self.id as usize, self.scale);
-        TokenScore {
-            logprob,
-            entropy,
-            margin: self.noise.map_or(0.0, |noise| noise.margin(logits, self.scale, self.id)),
+    pub(crate) fn score(&self, logits: &[f32]) -> TokenScore {
+        let (logprob, entropy) = match &self.mask {
+            Some(mask) => mask.logprob_entropy(logits, self.id as usize, self.scale),
+            None => logprob_entropy(logits, self.id as usize, self.scale),
+        };
+        let margin = self.noise.map_or(0.0, |noise| match &self.mask {
+            Some(mask) => noise.margin(&mask.apply(logits), self.scale, self.id),
+            None => noise.margin(logits, self.scale, self.id),
+        });
+        TokenScore { logprob, entropy, margin }
+    }
+
+    /// Replaces the logits with their gradient, given the gradients `g` of the log-probability and of the entropy.
+    pub(crate) fn gradient(&self, logits: &mut [f32], g: [f32; 2]) {
+        match &self.mask {
+            Some(mask) => mask.logprob_entropy_grad(logits, self.id as usize, self.scale, g),
+            None => logprob_entropy_grad(logits, self.id as usize, self.scale, g),
         }
     }
 
-    /// As `Target` of `row.wgsl`.
-    pub(crate) fn to_words(self) -> [u32; 4] {
+    /// As `Target` of `row.wgsl`, whose logits are masked already.
+    pub(crate) fn to_words(&self) -> [u32; 4] {
         [self.id, self.scale.to_bits(), self.noise.map_or(0, |noise| noise.key), u32::from(self.noise.is_some())]
     }
 
     pub(crate) fn from_words([id, scale, key, is_checked]: [u32; 4]) -> Self {
-        Self { id, scale: f32::from_bits(scale), noise: (is_checked != 0).then_some(Noise { key }) }
+        Self { id, scale: f32::from_bits(scale), noise: (is_checked != 0).then_some(Noise { key }), mask: None }
     }
 }
 
@@ -90,7 +104,7 @@ impl PackedSequences {
     pub(crate) fn new<'a>(sequences: impl IntoIterator<Item = (&'a [u32], &'a [bool])>) -> Self {
         let mut packer = Packer::new(false);
         for (tokens, wanted) in sequences {
-            packer.push(tokens, wanted, &[], &[]);
+            packer.push(&Sample { tokens: tokens.to_vec(), loss_mask: wanted.to_vec(), ..Sample::default() });
         }
         packer.finish()
     }
@@ -136,11 +150,12 @@ impl Packer {
         (used.len() - shared, shared)
     }
 
-    /// Adds a sequence: `wanted[t]` asks for the log-probability of token `t` (t > 0) given those before, at
-    /// `temperatures[t]`, or at 1 if that list is empty, and for its margin if it has one of `noises`.
+    /// Adds a sequence. The scores of its trained tokens are wanted.
     ///
     /// The last wanted token, and all after it, predict no wanted token and are left out.
-    pub(crate) fn push(&mut self, tokens: &[u32], wanted: &[bool], temperatures: &[f32], noises: &[Option<Noise>]) {
+    pub(crate) fn push(&mut self, sample: &Sample) {
+        let Sample { tokens, loss_mask: wanted, temperatures, .. } = sample;
+        let noises = sample.noises();
         let used = used(wanted);
         if used == 0 {
             return;
@@ -154,7 +169,8 @@ impl Packer {
         for t in (1..=used).filter(|t| wanted[*t]) {
             self.packed.rows.push(u32::try_from(path[t - 1]).unwrap_or(u32::MAX));
             let scale = temperatures.get(t).map_or(1.0, |t| t.recip());
-            self.targets.push(Target { id: tokens[t], scale, noise: noises.get(t).copied().flatten() });
+            let noise = noises.get(t).copied().flatten();
+            self.targets.push(Target { id: tokens[t], scale, noise, mask: sample.mask(t).cloned() });
         }
         if !rows.is_empty() {
             if self.share {
@@ -195,7 +211,7 @@ mod tests {
         assert_eq!(p.tokens, [5, 6, 2, 3]);
         assert_eq!(p.offsets().unwrap(), [0, 2, 4]);
         assert_eq!(p.rows, [1, 2, 3]);
-        assert_eq!(*p.targets, [7, 3, 4].map(|id| Target { id, scale: 1.0, noise: None }));
+        assert_eq!(*p.targets, [7, 3, 4].map(|id| Target { id, scale: 1.0, noise: None, mask: None }));
     }
 
     /// A trunk, a fork from it, a fork from the fork, one that is all shared, and one that shares nothing.
@@ -214,7 +230,7 @@ mod tests {
         for s in sequences {
             let wanted: Vec<bool> = (0..s.len()).map(|t| t > 1).collect();
             costs.push(packer.cost(s, &wanted).0);
-            packer.push(s, &wanted, &[], &[]);
+            packer.push(&Sample { tokens: s.to_vec(), loss_mask: wanted, ..Sample::default() });
         }
         let p = packer.finish();
         assert_eq!(costs, [5, 2, 2, 0, 2, 2]);
@@ -226,7 +242,7 @@ mod tests {
         let mut at = p.rows.iter().zip(p.targets.iter());
         for s in sequences {
             for t in 2..s.len() {
-                let (&row, &target) = at.next().unwrap();
+                let (&row, target) = at.next().unwrap();
                 assert_eq!(target.id, s[t]);
                 let segment = p.segments.iter().find(|x| x.rows.contains(&(row as usize))).unwrap();
                 let path: Vec<u32> = segment.path().take_while(|r| *r != row as usize).map(|r| p.tokens[r]).collect();

@@ -8,7 +8,7 @@ use starling_protocol::image::ImageSpan;
 
 use super::driver::SampleLimits;
 use super::loss::TokenTerm;
-use crate::TrainError;
+use crate::{ConstrainedCompletion, TokenMask, TrainError};
 
 /// One token sequence to train on: a prompt with its answer, or a timeline of several turns.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -18,8 +18,8 @@ pub struct Sample {
     /// Same length as `tokens`; true = this token was sampled and trains. The first token has no context and cannot
     /// train.
     pub loss_mask: Vec<bool>,
-    /// Same length as `tokens`: natural-log probability under the sampling policy, at the token's temperature; 0 where
-    /// `loss_mask` is false.
+    /// Same length as `tokens`: natural-log probability under the sampling policy, at the token's temperature and
+    /// under its mask. It is read only where `loss_mask` is true.
     pub behaviour_logprobs: Vec<f32>,
     /// Same length as `tokens`: the loss divides the logits that predict the token by this, under every policy. Empty: 1.
     pub temperatures: Vec<f32>,
@@ -36,6 +36,11 @@ pub struct Sample {
     pub checked: Vec<CheckedTokens>,
     /// The tokens that stand for images, ascending.
     pub images: Vec<ImageSpan>,
+    /// Completions whose grammar is still to be [replayed](crate::replay). Trainers do not read them.
+    pub constrained: Vec<ConstrainedCompletion>,
+    /// Same length as `tokens`: the softmax that predicts the token is taken over these tokens only, under every policy.
+    /// Empty, or `None`: over the whole vocabulary.
+    pub masks: Vec<Option<TokenMask>>,
 }
 
 /// Tokens of a sample that an untrusted server claims to have drawn.
@@ -46,6 +51,8 @@ pub struct CheckedTokens {
     pub seed: u64,
     /// Position of the first one in its completion.
     pub position: u32,
+    /// As [`starling_protocol::volunteers::TokenCheck::is_vouched`].
+    pub is_vouched: bool,
 }
 
 impl Sample {
@@ -54,12 +61,18 @@ impl Sample {
         self.loss_mask.iter().enumerate().filter(|(_, trains)| **trains).map(|(t, _)| t)
     }
 
-    /// For each token that is checked, its server and its noise. Empty if none is.
-    pub(super) fn claims(&self) -> Vec<Option<(NodeId, Noise)>> {
+    /// The mask under which the token with this index was drawn.
+    #[must_use]
+    pub fn mask(&self, token: usize) -> Option<&TokenMask> {
+        self.masks.get(token)?.as_ref()
+    }
+
+    /// For each token that is checked, its part of `checked` and its noise. Empty if none is.
+    pub(super) fn claims(&self) -> Vec<Option<(&CheckedTokens, Noise)>> {
         let mut claims = vec![None; if self.checked.is_empty() { 0 } else { self.tokens.len() }];
-        for CheckedTokens { tokens, server, seed, position } in &self.checked {
+        for part @ CheckedTokens { tokens, seed, position, .. } in &self.checked {
             for (claim, position) in claims.iter_mut().take(tokens.end).skip(tokens.start).zip(*position..) {
-                *claim = Some((*server, Noise::at(*seed, position)));
+                *claim = Some((part, Noise::at(*seed, position)));
             }
         }
         claims
@@ -98,6 +111,12 @@ pub(crate) fn check_samples(limits: SampleLimits, batch: &[Sample], has_behaviou
         }
         if let Some(t) = s.temperatures.iter().find(|t| !(t.is_normal() && **t > 0.0)) {
             return wrong("temperatures", "finite values above 0".into(), t.to_string());
+        }
+        if !s.masks.is_empty() && s.masks.len() != len {
+            return wrong("masks", format!("none, or {len} entries"), s.masks.len().to_string());
+        }
+        if let Some(t) = s.trained().find(|t| s.mask(*t).is_some_and(|mask| !mask.allows(s.tokens[*t]))) {
+            return wrong("masks", format!("a mask that allows token {t}"), format!("one without id {}", s.tokens[t]));
         }
         let goes_on = sample > 0 && s.episode.is_some() && batch[sample - 1].episode == s.episode;
         if let Some(episode) = s.episode.filter(|e| !goes_on && !seen.insert(*e)) {

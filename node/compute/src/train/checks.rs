@@ -10,7 +10,7 @@ use starling_protocol::planted::{self, Bug};
 use starling_protocol::volunteers::{TokenCheck, is_refused};
 
 use super::driver::{Policy, TokenScore, TrainableModel};
-use crate::{Sample, TrainError};
+use crate::{CheckedTokens, Sample, TrainError};
 
 /// The trained tokens of a sample that are checked.
 fn checked(sample: &Sample) -> impl Iterator<Item = usize> {
@@ -27,10 +27,12 @@ pub(super) fn findings(sample: &Sample, margins: &[f32], former: usize) -> Vec<T
     let (claims, is_refused) = (sample.claims(), is_refused(margins.iter().copied()));
     let mut found: Vec<TokenCheck> = Vec::new();
     for (t, margin) in checked(sample).zip(margins) {
-        let (Some((server, _)), is_conclusive) = (claims[t], staleness(sample, t) <= former) else { continue };
-        match found.last_mut().filter(|last| (last.server, last.is_conclusive) == (server, is_conclusive)) {
+        let Some((&CheckedTokens { server, is_vouched, .. }, _)) = claims[t] else { continue };
+        let is_conclusive = staleness(sample, t) <= former;
+        let kind = (server, is_conclusive, is_vouched);
+        match found.last_mut().filter(|last| (last.server, last.is_conclusive, last.is_vouched) == kind) {
             Some(last) => last.margins.push(*margin),
-            None => found.push(TokenCheck { server, margins: vec![*margin], is_refused, is_conclusive }),
+            None => found.push(TokenCheck { server, margins: vec![*margin], is_refused, is_conclusive, is_vouched }),
         }
     }
     found

@@ -72,7 +72,7 @@ pub trait TrainableModel {
     fn apply_gradient(&mut self, update: &Update) -> Result<(), TrainError>;
 }
 
-/// What a pass finds for a token, in nats and at the token's temperature.
+/// What a pass finds for a token, in nats, at the token's temperature and under its mask.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct TokenScore {
     pub logprob: f32,

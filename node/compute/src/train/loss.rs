@@ -127,8 +127,9 @@ impl Ratios {
 /// KL divergence of `π` from `μ` over two outcomes, that the token is drawn and that another one is, from `ln μ`, `ln π` and
 /// `ln k = ln π − ln μ`. Its mean is at most the divergence over the whole vocabulary.
 ///
-/// The usual estimate `k − 1 − ln k` holds for tokens drawn from `μ` alone. Under a grammar tokens are drawn that `μ` finds very
-/// unlikely: once training makes one a hundred times likelier, that estimate is 94 nats, and the policy has hardly moved.
+/// The usual estimate `k − 1 − ln k` holds for tokens drawn from `μ` alone. Where a grammar's mask is not known, tokens
+/// are drawn that `μ` finds very unlikely: once training makes one a hundred times likelier, that estimate is 94
+/// nats, and the policy has hardly moved.
 fn divergence(behaviour: f32, trained: f32, log_k: f32) -> f64 {
     let drawn = f64::from(behaviour).exp();
     let other = -f64::from(behaviour).exp_m1();

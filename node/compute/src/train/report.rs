@@ -1,6 +1,6 @@
 //! The result of a step.
 
-use starling_protocol::step::{LeftOutSamples, StepImages};
+use starling_protocol::step::{LeftOutSamples, StepGrammar, StepImages};
 use starling_protocol::volunteers::TokenCheck;
 
 /// Figures of one step.
@@ -45,4 +45,6 @@ pub struct StepReport {
     pub images: Option<StepImages>,
     /// What the check found of the tokens in [`crate::Sample::checked`].
     pub checks: Vec<TokenCheck>,
+    /// [`crate::ReplayReport::figures`], which the leader adds.
+    pub grammar: StepGrammar,
 }

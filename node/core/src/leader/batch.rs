@@ -1,8 +1,11 @@
 //! From rollouts to training samples, and to the figures of a step.
 
-use std::collections::BTreeMap;
+mod grammar;
 
-use starling_compute::{Sample, StepReport};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use starling_compute::{CheckedTokens, Sample, StepReport};
 use starling_protocol::PolicyVersion;
 use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::control::StepMetrics;
@@ -12,17 +15,17 @@ use starling_protocol::image::spans_before;
 use starling_protocol::judge::Judging;
 use starling_protocol::ledger::{AcceptedRollout, TrainingBatch};
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::rollout::Rollout;
+use starling_protocol::rollout::{Rollout, Turn};
 use starling_protocol::sampling::is_tempered;
 use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, StepEngines, most_frequent};
 use starling_protocol::timeline::fork_causes;
-use starling_protocol::words::count;
 
-use super::volunteers::{Unproven, checked_tokens};
+use super::volunteers::Unproven;
 
 /// The batch as the engine takes it: one sample per timeline, each with its episode's number and its tokens'
-/// advantages. Groups without advantages and timelines without trained tokens carry no gradient and are left out; so
-/// are, for the supervised objective, rollouts that are not better than their group. The tokens of `volunteers` are checked.
+/// advantages. Groups without advantages, masked rollouts and timelines without trained tokens carry no gradient and are
+/// left out; so are, for the supervised objective, rollouts that are not better than their group.
+/// The tokens of `volunteers` are checked.
 pub(super) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec, volunteers: &Unproven) -> Vec<Sample> {
     let only_better = algorithm.objective == Objective::Supervised;
     let of_episode = |(episode, (accepted, credit)): (u64, (&AcceptedRollout, &Credit))| {
@@ -39,20 +42,29 @@ pub(super) fn samples_of_rollout(
     (episode, version): (u64, u64),
     volunteers: &Unproven,
 ) -> Vec<Sample> {
+    let sources: Vec<Arc<str>> = rollout.grammars.iter().map(|grammar| Arc::from(&*grammar.source)).collect();
     let mut samples = Vec::new();
     for (i, t) in rollout.timelines.one_by_one().enumerate() {
         let (advantage, token_advantages) = advantages(rollout, i, t.tokens.len(), credit);
         let mut loss_mask = t.loss_mask.clone();
+        let mut constrained: Vec<_> =
+            turns_in(rollout, i).filter_map(|turn| grammar::completion_of(rollout, turn, &sources)).collect();
         if only_better {
             let better = |at: usize| token_advantages.get(at).copied().unwrap_or(advantage) > 0.0;
             loss_mask.iter_mut().enumerate().for_each(|(at, trains)| *trains &= better(at));
+            constrained.retain(|completion| better(completion.tokens.end - 1));
+        }
+        // Under a grammar the replay decides which tokens train, whatever their server marked as forced.
+        let mut may_train = loss_mask.clone();
+        for completion in &constrained {
+            may_train[completion.tokens.clone()][completion.context_len..].fill(true);
         }
         // Tokens behind the last trained one have no gradient.
-        let Some(last) = loss_mask.iter().rposition(|trains| *trains) else { continue };
+        let Some(last) = may_train.iter().rposition(|trains| *trains) else { continue };
         let len = last + 1;
         loss_mask.truncate(len);
         let behind = |v: &PolicyVersion| u32::try_from(version.saturating_sub(v.steps())).unwrap_or(u32::MAX);
-        let staleness = t.policy_versions.iter().zip(&loss_mask).map(|(v, m)| if *m { behind(v) } else { 0 });
+        let staleness = t.policy_versions.iter().zip(&may_train[..len]).map(|(v, m)| if *m { behind(v) } else { 0 });
         let (mut behaviour_logprobs, mut temperatures) = behaviour(rollout, i, t.behaviour_logprobs.clone());
         let mut checked = Vec::new();
         for (tokens, temperature) in
@@ -76,18 +88,39 @@ pub(super) fn samples_of_rollout(
             episode: Some(episode),
             checked,
             images: spans_before(&t.images, len).to_vec(),
+            constrained,
+            masks: Vec::new(),
         });
     }
     samples
+}
+
+fn turns_in(rollout: &Rollout, timeline: usize) -> impl Iterator<Item = &Turn> {
+    rollout.turns.iter().filter(move |turn| turn.timeline as usize == timeline)
+}
+
+/// The parts of a timeline that `volunteers` sampled or that a client vouched for, each with its temperature.
+fn checked_tokens<'a>(
+    rollout: &'a Rollout,
+    timeline: usize,
+    volunteers: &'a Unproven,
+) -> impl Iterator<Item = (CheckedTokens, f32)> + 'a {
+    turns_in(rollout, timeline).flat_map(|turn| {
+        turn.parts().filter_map(|(tokens, receipt)| {
+            let server = receipt.server();
+            let is_vouched = receipt.vouched_for.is_some();
+            let position = u32::try_from(tokens.start - turn.prompt_len as usize).unwrap_or(u32::MAX);
+            let checked = CheckedTokens { tokens, server, seed: receipt.draw.seed, position, is_vouched };
+            (is_vouched || volunteers.contains(&server)).then_some((checked, receipt.draw.temperature))
+        })
+    })
 }
 
 /// The behaviour logprob of each token of a timeline, and the temperature at which it holds. The loss takes every policy
 /// at that temperature, so that no ratio compares two.
 fn behaviour(rollout: &Rollout, timeline: usize, mut logprobs: Vec<f32>) -> (Vec<f32>, Vec<f32>) {
     let mut temperatures = vec![1.0; logprobs.len()];
-    for (span, receipt) in
-        rollout.turns.iter().filter(|turn| turn.timeline as usize == timeline).flat_map(|turn| turn.parts())
-    {
+    for (span, receipt) in turns_in(rollout, timeline).flat_map(Turn::parts) {
         let Some((temperature, tempered)) = receipt.tempered() else { continue };
         for (at, logprob) in span.zip(tempered) {
             (logprobs[at], temperatures[at]) = (*logprob, temperature);
@@ -99,7 +132,9 @@ fn behaviour(rollout: &Rollout, timeline: usize, mut logprobs: Vec<f32>) -> (Vec
 /// Whether a completion trains at temperature 1 only because its server or gateway runs an older release.
 pub(crate) fn lacks_tempered_logprobs(batch: &TrainingBatch) -> bool {
     let mut turns = scored(batch).flat_map(|(r, _)| &r.rollout.turns);
-    turns.any(|turn| is_tempered(turn.temperature) && turn.parts().any(|(_, receipt)| receipt.tempered.is_none()))
+    turns.any(|turn| {
+        is_tempered(turn.temperature) && turn.parts().any(|(_, it)| it.tempered.is_none() && it.vouched_for.is_none())
+    })
 }
 
 /// The advantage of all trained tokens of a timeline, or of each.
@@ -117,9 +152,10 @@ fn advantages(rollout: &Rollout, timeline: usize, len: usize, credit: &Credit) -
     (0.0, of_tokens)
 }
 
-/// The rollouts that have advantages, each with its own.
+/// The rollouts that train, each with its advantages.
 pub(super) fn scored(batch: &TrainingBatch) -> impl Iterator<Item = (&AcceptedRollout, &Credit)> {
-    batch.groups.iter().flat_map(|g| g.rollouts.iter().zip(g.advantages.iter().flatten()))
+    let with_advantages = batch.groups.iter().flat_map(|g| g.rollouts.iter().zip(g.advantages.iter().flatten()));
+    with_advantages.filter(|(accepted, _)| !accepted.rollout.masked)
 }
 
 /// The mean score of each judge.
@@ -201,6 +237,7 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         equal_rewards_cause: EqualRewardsCause::of(&uninformative, context_len),
         left_out: r.left_out,
         images: r.images.clone(),
+        grammar: grammar::figures_of(batch, &r.grammar),
         ..StepMetrics::default()
     }
 }
@@ -217,65 +254,6 @@ pub(super) fn engines_of(batch: &TrainingBatch, trainer: &str) -> StepEngines {
         }
     }
     StepEngines { trainer: trainer.to_owned(), samplers: most_frequent(samplers, NAMES_MAX, |count| *count) }
-}
-
-/// The reasons why steps in a row trained nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Idle {
-    why: Why,
-    steps: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Why {
-    NoCalls,
-    EqualRewards { groups: usize, cause: Option<EqualRewardsCause> },
-}
-
-impl Idle {
-    /// The reasons after a step on so many groups; `before` is those of the step before.
-    pub(crate) fn of(step: &StepMetrics, groups: usize, before: Option<Self>) -> Option<Self> {
-        let why = if step.trained_tokens > 0 {
-            return None;
-        } else if step.timelines == 0 {
-            Why::NoCalls
-        } else if step.groups_uninformative == groups as u64 {
-            Why::EqualRewards { groups, cause: step.equal_rewards_cause }
-        } else {
-            return None;
-        };
-        let is_same = |before: &Self| std::mem::discriminant(&before.why) == std::mem::discriminant(&why);
-        let steps = before.filter(is_same).map_or(0, |before| before.steps) + 1;
-        Some(Self { why, steps })
-    }
-
-    /// Whether the reason is worth a line in the log: it is new, or has come twice.
-    pub(crate) fn is_news(&self) -> bool {
-        self.steps <= 2
-    }
-}
-
-impl std::fmt::Display for Idle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.why {
-            Why::NoCalls => f.write_str("the last step trained nothing: the agent never asked the model"),
-            Why::EqualRewards { groups, cause } => {
-                write!(f, "{groups} of {} had equal rewards: nothing to learn from", count(groups, "group"))?;
-                if let Some(cause) = cause {
-                    return write!(f, "; {}", cause.advice());
-                }
-                if self.steps < 2 {
-                    return Ok(());
-                }
-                write!(
-                    f,
-                    ", for {} steps in a row; mostly the tasks are too hard or too easy for the model, or the reward is the same \
-                     whatever it answers",
-                    self.steps
-                )
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,10 +1,15 @@
 use super::*;
+use starling_compute::{Grammars, ReplayLimits, replay};
+use starling_fixtures::grammar::{END, tokenizer};
 use starling_protocol::algorithm::Preset;
 use starling_protocol::assignment::Purpose;
 use starling_protocol::credit::credits;
 use starling_protocol::ledger::RolloutGroup;
 use starling_protocol::reward::Reward;
-use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, TemperedLogprobs, Timeline, Turn, TurnReceipt};
+use starling_protocol::rollout::{
+    Draw, FinishReason, Grammar, GrammarPosition, MaskedLogprobs, Receipt, Rollout, SignedPart, TemperedLogprobs,
+    Timeline, Turn, TurnReceipt,
+};
 use starling_protocol::signed::Signature;
 use starling_protocol::{EpisodeId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, TaskRef, Term, Timestamp};
 
@@ -30,6 +35,7 @@ fn turn(timeline: u32, prompt_len: u32, completion_len: u32) -> Turn {
         receipt: None,
         fork_cause: None,
         agent: "main".into(),
+        grammar: None,
     }
 }
 
@@ -39,6 +45,8 @@ fn signed(turn: Turn, seed: u64, tempered: Option<Vec<f32>>) -> Turn {
         signature: Signature { signer: NodeId([0; 32]), bytes: vec![] },
         draw: Draw { seed, temperature: turn.temperature, ..Draw::default() },
         tempered: tempered.map(|logprobs| Box::new(TemperedLogprobs { logprobs, signature: vec![] })),
+        masked: None,
+        vouched_for: None,
     };
     Turn { receipt: Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt }), ..turn }
 }
@@ -65,6 +73,10 @@ fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> Ac
         ended: Timestamp(1),
         lease_seed: 0,
         unscored: false,
+        end: None,
+        masked: false,
+        grammars: Vec::new(),
+        excluded_calls: Default::default(),
         lease: None,
     };
     AcceptedRollout { id: Hash::of(&[n]), rollout, scores: Vec::new(), oldest_version: PolicyVersion(3) }
@@ -169,23 +181,6 @@ fn metrics_count_what_merging_saved_and_how_old_tokens_are() {
     assert_eq!(m.episodes, BTreeMap::from([("s".to_owned(), 5)]));
 }
 
-#[test]
-fn a_step_that_trained_nothing_has_a_reason() {
-    let after = |before: Option<&Idle>, trained_tokens, timelines, groups_uninformative| {
-        let step = StepMetrics { trained_tokens, timelines, groups_uninformative, ..StepMetrics::default() };
-        Idle::of(&step, 4, before.cloned())
-    };
-    let silent = after(None, 0, 0, 0).expect("nothing trained");
-    assert_eq!(silent.to_string(), "the last step trained nothing: the agent never asked the model");
-    let first = after(Some(&silent), 0, 8, 4).expect("nothing trained");
-    assert_eq!(first.to_string(), "4 of 4 groups had equal rewards: nothing to learn from");
-    let second = after(Some(&first), 0, 8, 4).expect("nothing trained");
-    let hint = "for 2 steps in a row; mostly the tasks are too hard or too easy";
-    assert!(second.to_string().contains(hint) && second.is_news(), "{second}");
-    assert!(!after(Some(&second), 0, 8, 4).expect("nothing trained").is_news(), "the log has said it");
-    assert_eq!(after(Some(&second), 7, 8, 3), None);
-}
-
 fn metrics(groups: Vec<Vec<AcceptedRollout>>) -> StepMetrics {
     metrics_of(&batch_of(Preset::Grpo.spec(24).advantage, groups), &StepReport::default(), 64)
 }
@@ -269,10 +264,60 @@ fn equal_rewards_are_traced_to_the_setting_that_causes_them() {
     ];
     for (group, advice) in cases {
         let step = metrics(vec![group.clone(), group.clone(), plain()]);
-        let told = Idle::of(&step, 3, None).expect("nothing trained").to_string();
-        assert!(told.starts_with("3 of 3 groups had equal rewards") && told.contains(advice), "{told}");
+        let told = step.equal_rewards_cause.expect("most groups share a cause").advice();
+        assert!(told.contains(advice), "{told}");
         assert_eq!(metrics(vec![group, plain()]).equal_rewards_cause, None, "half of the groups are not most");
     }
     let few_cut = group(&|n| if n > 1 { cut(3) } else { turn(0, 3, 2) });
     assert_eq!(metrics(vec![few_cut]).equal_rewards_cause, None);
+}
+
+#[test]
+fn a_masked_rollout_gives_no_sample_and_stays_in_the_baseline() {
+    let algorithm = Preset::DrGrpo.spec(24);
+    let mut group: Vec<_> =
+        (0..2).map(|n| rollout(n, n.into(), vec![timeline(5, 2, 5)], vec![turn(0, 3, 2)])).collect();
+    group[0].rollout.masked = true;
+    let samples = samples_of(&batch_of(algorithm.advantage, vec![group]), &algorithm, &Unproven::new());
+    assert_eq!(samples.iter().map(|sample| sample.advantage).collect::<Vec<_>>(), [0.5]);
+}
+
+/// One token each is from a server that was lost, one of release 0.4.0, a current one, and a volunteer for which the
+/// client vouches. The last is `n`, whose text is forced.
+#[test]
+fn a_grammar_is_replayed_across_the_servers_of_a_completion() {
+    let grammar = Grammar { source: r#"start: /[ab][cd][ef]/ "name""#.into(), stop_token_ids: vec![END] };
+    let old = signed(turn(0, 1, 4), 9, None).receipt.unwrap().receipt;
+    let start = GrammarPosition { grammar: grammar.id(), drawn: 2 };
+    let masked = Some(Box::new(MaskedLogprobs { start, logprobs: vec![-0.25], signature: vec![] }));
+    let earlier = [old.clone(), Receipt { masked, ..old.clone() }].map(|receipt| SignedPart { len: 1, receipt }).into();
+    let server = NodeId([7; 32]);
+    let receipt =
+        Some(TurnReceipt { unreceipted_len: 1, earlier, receipt: Receipt { vouched_for: Some(server), ..old } });
+    let moved = Turn { grammar: Some(0), receipt, ..turn(0, 1, 4) };
+    let mut timeline = Timeline { tokens: b"?acen".map(u32::from).into(), ..timeline(5, 3, 4) };
+    timeline.loss_mask[4] = false;
+    let episode = |n: u8| {
+        let mut accepted = rollout(n, n.into(), vec![timeline.clone()], vec![moved.clone()]);
+        accepted.rollout.grammars = vec![grammar.clone()];
+        accepted
+    };
+    let algorithm = Preset::Grpo.spec(24);
+    let batch = batch_of(algorithm.advantage, vec![vec![episode(0), episode(1)]]);
+    let mut samples = samples_of(&batch, &algorithm, &Unproven::new());
+    let limits = ReplayLimits { mask_bytes: usize::MAX, is_out_of_time: &|| false };
+    let report = replay(Some(&Grammars::new(tokenizer().as_bytes()).unwrap()), &mut samples, limits);
+
+    let sample = &samples[0];
+    assert_eq!(sample.loss_mask, [false, false, true, true, true]);
+    assert_eq!(sample.behaviour_logprobs, [0.0, 0.0, -1.0, -0.25, 0.0]);
+    assert_eq!(sample.staleness, [0, 0, 1, 1, 1]);
+    assert_eq!(sample.checked, [CheckedTokens { tokens: 4..5, server, seed: 9, position: 3, is_vouched: true }]);
+    let allowed = |at| sample.mask(at).map(|mask| (0..300).filter(|token| mask.allows(*token)).collect::<Vec<_>>());
+    assert_eq!([2, 3, 4].map(allowed), [None, Some(vec![101, 102]), Some(vec![110, 260, 261])]);
+    let report = StepReport { grammar: report.figures, ..StepReport::default() };
+    let figures = metrics_of(&batch, &report, 64).grammar.unwrap();
+    assert_eq!((figures.completions, figures.masked_tokens, figures.unmasked_tokens), (2, 4, 2));
+    assert!((figures.allowed_probability.unwrap() - (-0.75f64).exp()).abs() < 1e-9);
+    assert_eq!(samples_of(&batch, &Preset::Supervised.spec(24), &Unproven::new()).len(), 1);
 }

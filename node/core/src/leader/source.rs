@@ -6,7 +6,7 @@ use super::{Leader, images, teacher, transcripts};
 use crate::task_sets::TaskReadError;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_compute::Sample;
+use starling_compute::{ReplayReport, Sample};
 use starling_protocol::ModelName;
 use starling_protocol::control::{EvaluationCompleted, StepMetrics};
 use starling_protocol::image::Images;
@@ -16,7 +16,7 @@ use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::Rollout;
 use starling_protocol::step::EvalScore;
 
-/// Samples that are being read or scored.
+/// Samples that are being read, scored or masked.
 pub(super) type PendingSamples = BoxFuture<'static, Result<PreparedSamples, TaskReadError>>;
 /// Yields a task set's name, and a mean over some of its held-out tokens.
 pub(super) type PendingMean = BoxFuture<'static, Result<(String, TokenMean), TaskReadError>>;
@@ -24,12 +24,13 @@ pub(super) type PendingMean = BoxFuture<'static, Result<(String, TokenMean), Tas
 /// What a step needs beside its batch.
 #[derive(Debug, Default)]
 pub(super) struct PreparedSamples {
-    /// Those of transcripts, or those that a teacher has scored; `None` if the batch's rollouts give them.
+    /// Those of transcripts, those that a teacher has scored, or those with masks; `None` if the batch's rollouts give them.
     pub(super) samples: Option<Vec<Sample>>,
     pub(super) images: Images,
     pub(super) teacher_kl: Option<f64>,
     /// The share of the samples that the teacher did not score.
     pub(super) unscored: f64,
+    pub(super) replayed: ReplayReport,
 }
 
 pub(super) trait BatchSource: Send + Sync {

@@ -102,7 +102,8 @@ fn add_term(sample: &mut Sample, logprobs: &[f32], weight: f32) -> TokenMean {
     let advantage = |at: usize| {
         let own = sample.token_advantages.get(at).copied().unwrap_or(sample.advantage);
         let term = weight * (logprobs[at].max(LOGPROB_MIN) - sample.behaviour_logprobs[at]);
-        if sample.loss_mask[at] { (own + term).clamp(-ADVANTAGE_MAX, ADVANTAGE_MAX) } else { 0.0 }
+        // A token whose text a grammar forced gets no term, but may still train under its mask.
+        if sample.loss_mask[at] { (own + term).clamp(-ADVANTAGE_MAX, ADVANTAGE_MAX) } else { own }
     };
     sample.token_advantages = (0..sample.tokens.len()).map(advantage).collect();
     reverse_kl(sample, logprobs)
@@ -122,9 +123,9 @@ mod tests {
             ..Sample::default()
         };
         let kl = add_term(&mut sample, &[0.0, -0.5, -9.0, -2.5], 0.5);
-        assert_eq!(sample.token_advantages, [0.0, 1.25, 0.0, 0.0]);
+        assert_eq!(sample.token_advantages, [1.0, 1.25, 1.0, 0.0]);
         assert_eq!(kl.get(), Some(0.75));
         add_term(&mut sample, &[0.0, -1.0, 0.0, f32::NEG_INFINITY], 1e6);
-        assert_eq!(sample.token_advantages, [0.0, 1.25, 0.0, -ADVANTAGE_MAX], "advantages of turns stay");
+        assert_eq!(sample.token_advantages, [1.0, 1.25, 1.0, -ADVANTAGE_MAX], "advantages of turns stay");
     }
 }

@@ -6,7 +6,6 @@ use super::adapters::{AdapterScratch, GradientSink};
 use super::forward::{Tape, logit_rows, sized};
 use super::model::QkvExtra;
 use crate::kernels::attention::PackedAttention;
-use crate::kernels::logprob::logprob_entropy_grad;
 use crate::kernels::matmul::{Lhs, Packed};
 use crate::kernels::{elementwise, norm};
 use crate::packing::PackedSequences;
@@ -98,8 +97,7 @@ impl CpuModel {
                 logits
             };
             par::chunks_mut(logits, vocab, |i, row| {
-                let (target, g) = (batch.targets[first + i], g.as_chunks::<2>().0[first + i]);
-                logprob_entropy_grad(row, target.id as usize, target.scale, g);
+                batch.targets[first + i].gradient(row, g.as_chunks::<2>().0[first + i]);
             });
             let d_picked = &mut d_picked[first * h..(first + here) * h];
             self.head.mul_back(logits, &mut s.weight, d_picked, false);

@@ -105,8 +105,9 @@ fn numbers(len: usize, end: usize) -> Vec<u32> {
 /// Tokens below `vocab`, each with one over a temperature; each second one is checked.
 pub(super) fn targets(rows: usize, vocab: usize) -> Vec<u32> {
     let scales = [1.0f32, 1.25, 0.75].into_iter().cycle();
-    let target = |(row, (id, scale))| Target { id, scale, noise: (row % 2 == 0).then(|| Noise::at(2, row)) };
-    (0..).zip(numbers(rows, vocab).into_iter().zip(scales)).map(target).flat_map(Target::to_words).collect()
+    let target =
+        |(row, (id, scale))| Target { id, scale, noise: (row % 2 == 0).then(|| Noise::at(2, row)), mask: None };
+    (0..).zip(numbers(rows, vocab).into_iter().zip(scales)).map(target).flat_map(|it| it.to_words()).collect()
 }
 
 fn paths(sequences: &[(usize, usize)], shape: AttentionShape) -> Paths {

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use starling_compute::GpuError;
 use starling_compute::train::driver::TokenScore;
+use starling_compute::{GpuError, MaskTable};
 use starling_protocol::job::WeightDtype;
 
 use super::Gpu;
@@ -14,11 +14,13 @@ use super::layer::{Activations, Lists, fit, list};
 use super::model::GpuModel;
 use super::ops::{Layout, Op, Table, place_words};
 use super::paths::Paths;
-use super::train_back::Back;
+use super::train_back::{Back, gather_lists};
 use crate::packing::{PackedSequences, Target};
 
 /// Most logits at a time: 128 MiB of them.
 pub(super) const LOGITS_MAX: usize = 32 << 20;
+/// Most masks on the GPU at a time, each as a row of biases: 5 MB for a vocabulary of 152,000.
+const MASKS_AT_ONCE: usize = 8;
 
 /// A model that is trained or asked for log-probabilities.
 pub(crate) struct GpuPass<'a, G: Gpu> {
@@ -45,6 +47,9 @@ pub(super) struct Head<M> {
     pub(super) picked: M,
     pub(super) normed: M,
     pub(super) logits: M,
+    /// The biases of some masks, and the lists that add them to rows of `logits`.
+    biases: M,
+    bias_lists: M,
     /// The scores `[rows, 3]`, then the gradients of log-probability and entropy `[rows, 2]`.
     pub(super) out: M,
 }
@@ -75,6 +80,8 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
                 picked: none()?,
                 normed: none()?,
                 logits: none()?,
+                biases: none()?,
+                bias_lists: none()?,
                 out: none()?,
             },
             back: Back::new(gpu)?,
@@ -141,12 +148,12 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
         Op::Rows { table, ids: &self.lists.places, rows, out }
     }
 
-    /// Leaves the logits of some rows after the last layer in `head.logits`.
+    /// Leaves the masked logits of some rows after the last layer in `head.logits`.
     pub(super) fn logits(&mut self, rows: &[u32], targets: &[Target]) -> Result<(), GpuError> {
         let (gpu, model, head) = (self.gpu, &self.model, &mut self.head);
         let (n, width) = (rows.len(), model.hidden);
         list(gpu, &mut head.rows, rows)?;
-        list(gpu, &mut head.targets, &targets.iter().flat_map(|t| t.to_words()).collect::<Vec<_>>())?;
+        list(gpu, &mut head.targets, &targets.iter().flat_map(Target::to_words).collect::<Vec<_>>())?;
         fit(gpu, &mut head.picked, n * width)?;
         fit(gpu, &mut head.normed, n * width)?;
         fit(gpu, &mut head.logits, n * model.vocab)?;
@@ -158,6 +165,25 @@ impl<'a, G: Gpu> GpuPass<'a, G> {
             model.normed(&head.picked, model.norm(), n, &head.normed),
         ];
         model.head().product(&head.normed, None, n, false, &head.logits, &mut ops);
-        gpu.run(&ops)
+        gpu.run(&ops)?;
+        self.mask_logits(targets)
+    }
+
+    fn mask_logits(&mut self, targets: &[Target]) -> Result<(), GpuError> {
+        let table: MaskTable<'_> = targets.iter().map(|target| target.mask.as_ref()).collect();
+        let width = self.model.vocab;
+        let head = &mut self.head;
+        for (chunk, masks) in table.masks.chunks(MASKS_AT_ONCE).enumerate() {
+            let biases: Vec<u32> = masks.iter().flat_map(|mask| mask.bias(width)).map(f32::to_bits).collect();
+            let (lists, count) = gather_lists((0..).zip(&table.rows).filter_map(|(row, mask)| {
+                let mask = mask.filter(|mask| mask / MASKS_AT_ONCE == chunk)?;
+                Some((word(mask % MASKS_AT_ONCE), row))
+            }));
+            list(self.gpu, &mut head.biases, &biases)?;
+            list(self.gpu, &mut head.bias_lists, &lists)?;
+            let out = Table { data: &head.logits, first: 0, rows: targets.len(), width, layout: Layout::Rows };
+            self.gpu.run(&[Op::Gather { x: &head.biases, lists: &head.bias_lists, count, out }])?;
+        }
+        Ok(())
     }
 }

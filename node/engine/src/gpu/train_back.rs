@@ -56,7 +56,7 @@ impl<M> Back<M> {
 }
 
 /// The lists of [`Op::Gather`] that add each row to its target, and the number of targets.
-fn gather_lists(rows: impl Iterator<Item = (u32, u32)>) -> (Vec<u32>, usize) {
+pub(super) fn gather_lists(rows: impl Iterator<Item = (u32, u32)>) -> (Vec<u32>, usize) {
     let mut lists = BTreeMap::<u32, Vec<u32>>::new();
     rows.for_each(|(row, target)| lists.entry(target).or_default().push(row));
     let mut words = Vec::new();

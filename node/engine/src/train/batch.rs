@@ -64,7 +64,7 @@ pub(crate) fn micro_batches(
             let packed = std::mem::replace(&mut packer, Packer::new(share)).finish();
             out.push(MicroBatch { packed, terms: std::mem::take(&mut packed_terms) });
         }
-        packer.push(&s.tokens, &s.loss_mask, &s.temperatures, &s.noises());
+        packer.push(s);
         packed_terms.extend_from_slice(terms);
     }
     if packer.tokens() > 0 {

@@ -19,7 +19,7 @@ const PROMPT: [u32; 3] = [1, 5, 2];
 const LEN: usize = 23;
 const TEMPERATURE: f32 = 0.8;
 
-struct Collect(mpsc::Sender<SampledToken>);
+pub(super) struct Collect(pub(super) mpsc::Sender<SampledToken>);
 
 impl TokenSink for Collect {
     fn token(&mut self, token: SampledToken) -> bool {
@@ -59,7 +59,7 @@ fn sampled(weights: &Weights, device: &ComputeDevice, staleness: u32) -> Vec<Sam
 fn claimed(batch: &[Sample], liar: Option<u64>) -> Vec<Sample> {
     let claim = |(seed, sample): (u64, &Sample)| {
         let (server, seed) = (NodeId([7; 32]), if liar == Some(seed) { 99 } else { seed });
-        let checked = vec![CheckedTokens { tokens: PROMPT.len()..LEN, server, seed, position: 0 }];
+        let checked = vec![CheckedTokens { tokens: PROMPT.len()..LEN, server, seed, position: 0, is_vouched: false }];
         Sample { checked, behaviour_logprobs: vec![-0.01; LEN], ..sample.clone() }
     };
     (0..).zip(batch).map(claim).collect()

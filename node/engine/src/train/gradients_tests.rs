@@ -6,8 +6,8 @@ use crate::testing::{self, moved, varied_weights};
 use crate::train::batch::{TokenLimits, micro_batches};
 use crate::weights::Weights;
 use starling_checkpoint::examples::{tiny_config, tiny_configs};
-use starling_compute::Sample;
 use starling_compute::train::batch::terms;
+use starling_compute::{Sample, TokenMask};
 use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
@@ -27,7 +27,18 @@ fn samples() -> Vec<Sample> {
                 ..Sample::default()
             }
         })
+        .map(with_masks)
         .collect()
+}
+
+/// Gives every second token a mask of its own, so that a pass has more masks than a GPU takes at once.
+fn with_masks(sample: Sample) -> Sample {
+    let mask = |(at, token): (u32, &u32)| {
+        let mut words = [0xf7b5_ad6f_u32.rotate_left(at); 2];
+        words[*token as usize / 32] |= 1 << (token % 32);
+        at.is_multiple_of(2).then(|| TokenMask::new(&words))
+    };
+    Sample { masks: (0..).zip(&sample.tokens).map(mask).collect(), ..sample }
 }
 
 /// Own kernels against candle's autograd over composed operators: 1e-5 of a parameter's largest gradient is some
@@ -188,7 +199,7 @@ fn forest() -> Vec<Sample> {
             ..Sample::default()
         }
     };
-    tails.into_iter().enumerate().map(sample).collect()
+    tails.into_iter().enumerate().map(sample).map(with_masks).collect()
 }
 
 /// Each token's forward pass is the same sum of the same terms; gradients are other orders of sums of some dozens of

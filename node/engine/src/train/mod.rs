@@ -7,6 +7,8 @@ mod budget_tests;
 mod check_tests;
 mod dtype;
 pub(crate) mod gradients;
+#[cfg(test)]
+mod grammar_tests;
 pub(crate) mod lora;
 pub(crate) mod optim;
 mod passes;

@@ -77,8 +77,13 @@ fn the_gradients_of_a_minibatchs_parts_add_up_to_its_own() {
 
 #[test]
 fn tokens_of_the_current_weights_are_checked_without_a_further_pass() {
-    let checked =
-        vec![starling_compute::CheckedTokens { tokens: 2..9, server: Default::default(), seed: 1, position: 0 }];
+    let checked = vec![starling_compute::CheckedTokens {
+        tokens: 2..9,
+        server: Default::default(),
+        seed: 1,
+        position: 0,
+        is_vouched: false,
+    }];
     let (tokens, loss_mask) = ((0..9).map(|t| (t, t > 1))).unzip();
     let batch = [Sample { tokens, loss_mask, behaviour_logprobs: vec![0.0; 9], checked, ..Sample::default() }];
     let weights = Weights::random(&tiny_config(), &Device::Cpu, 3).unwrap();

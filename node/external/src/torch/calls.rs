@@ -101,6 +101,10 @@ pub(super) struct PassSamples<'a> {
     pub(super) temperatures: Vec<f32>,
     /// For each target that is checked, the key of its noise.
     pub(super) keys: Vec<Option<u32>>,
+    /// The distinct masks of the targets, each as [`starling_compute::TokenMask::words`].
+    pub(super) masks: Vec<&'a [u32]>,
+    /// For each target that has a mask, its index in `masks`.
+    pub(super) mask_indexes: Vec<Option<usize>>,
     /// Images by the index of their first token among the padded rows.
     pub(super) images: BTreeMap<usize, Hash>,
 }

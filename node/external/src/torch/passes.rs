@@ -3,8 +3,8 @@
 use super::calls::{Activations, PassSamples};
 use super::prefix_tree::PrefixTree;
 use crate::plan::offloading_saves;
-use starling_compute::Sample;
 use starling_compute::train::driver::TokenScore;
+use starling_compute::{MaskTable, Sample, TokenMask};
 use starling_protocol::image::{ImageSpan, spans_before};
 use std::cmp::Reverse;
 
@@ -242,6 +242,7 @@ impl Pass {
 
     fn message<'a>(&self, batch: &'a [Sample]) -> PassSamples<'a> {
         let (mut message, mut tree, mut before) = (PassSamples::default(), PrefixTree::default(), None);
+        let mut masks = Vec::new();
         for (row, sample) in self.samples.iter().map(|(i, _)| &batch[*i]).enumerate() {
             let common = before.replace(sample).map_or(0, |before| common_len(before, sample));
             let path = self.is_packed().then(|| tree.add(computed(sample), common));
@@ -254,8 +255,12 @@ impl Pass {
                 message.places.push(place(t - 1));
                 message.targets.push(sample.tokens[t]);
                 message.temperatures.push(sample.temperatures.get(t).copied().unwrap_or(1.0));
+                masks.push(sample.mask(t));
             }
         }
+        let table = MaskTable::from_iter(masks);
+        message.masks = table.masks.into_iter().map(TokenMask::words).collect();
+        message.mask_indexes = table.rows;
         if self.is_packed() {
             let (row, shape) = tree.finish();
             (message.rows, message.tree) = (vec![row.into()], shape);

@@ -1,15 +1,24 @@
 //! PyTorch checks volunteers' tokens as the built-in trainer does.
 
 use super::*;
-use starling_compute::{CheckedTokens, StepReport};
+use starling_compute::{CheckedTokens, StepReport, TokenMask};
 use starling_protocol::NodeId;
 
 /// A batch whose tokens nobody drew, so that all of them have margins.
 fn claimed(seed: u32, staleness: u32) -> Vec<Sample> {
     let claim = |sample: Sample| {
         let len = sample.tokens.len();
-        let checked = vec![CheckedTokens { tokens: 6..len, server: NodeId([1; 32]), seed: u64::MAX - 5, position: 2 }];
-        Sample { checked, staleness: vec![staleness; len], episode: None, ..sample }
+        let checked = vec![CheckedTokens {
+            tokens: 6..len,
+            server: NodeId([1; 32]),
+            seed: u64::MAX - 5,
+            position: 2,
+            is_vouched: false,
+        }];
+        // The mask is shorter than the vocabulary, and allows the ids of the token's parity.
+        let mask = |token: &u32| (!token.is_multiple_of(3)).then(|| TokenMask::new(&[0x5555_5555 << (token % 2); 4]));
+        let masks = sample.tokens.iter().map(mask).collect();
+        Sample { checked, masks, staleness: vec![staleness; len], episode: None, ..sample }
     };
     batch(seed).into_iter().filter(|sample| sample.tokens.len() > 6).map(claim).collect()
 }

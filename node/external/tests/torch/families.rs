@@ -5,13 +5,13 @@ use starling_checkpoint::lora::{MergePrecision, merge_files, peft_adapter};
 use starling_external::Probe;
 use std::process::Command;
 
-fn output(mut command: Command) -> Vec<u8> {
+pub(super) fn output(mut command: Command) -> Vec<u8> {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     output.stdout
 }
 
-fn save(directory: PathBuf, config_json: &[u8], files: &Files) -> PathBuf {
+pub(super) fn save(directory: PathBuf, config_json: &[u8], files: &Files) -> PathBuf {
     std::fs::create_dir(&directory).unwrap();
     std::fs::write(directory.join("config.json"), config_json).unwrap();
     files.iter().for_each(|(name, bytes)| std::fs::write(directory.join(name), bytes).unwrap());

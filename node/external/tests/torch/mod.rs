@@ -3,6 +3,7 @@
 mod checks;
 mod failures;
 mod families;
+mod grammar;
 mod int4;
 mod packing;
 mod parity;

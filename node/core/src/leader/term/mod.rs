@@ -2,6 +2,7 @@
 
 mod commit;
 mod progress;
+mod replay;
 mod warnings;
 
 use super::batch::samples_of;
@@ -20,6 +21,7 @@ use crate::runtime::{NodeScope, Stopped};
 use crate::watch;
 use futures::FutureExt;
 use parking_lot::Mutex;
+use replay::Replayer;
 use starling_checkpoint::ModelShape;
 use starling_compute::{ComputeError, StepInput, Stepped, TrainerHealth};
 use starling_protocol::control::{ControlEntry, EvaluationCompleted, JobEnd, JobState, ModelState};
@@ -206,6 +208,7 @@ struct JobRun<'a> {
     /// ever consumes those of evaluations and those that came too late.
     settled: HashSet<RolloutId>,
     scorer: Scorer,
+    replayer: Arc<Replayer>,
     held_out: HeldOutMeans,
     /// Whether an evaluation may have found a best version that is not pinned yet.
     may_lack_pin: bool,
@@ -224,11 +227,13 @@ enum Attempt {
     Skip,
 }
 
-/// A batch that waits for its transcripts, its teacher or its images.
+/// A batch that waits for its transcripts, its teacher, its images or its masks.
 struct Preparing {
     batch: TrainingBatch,
     /// Never locked: the lock makes the run of a job one that threads may share.
     samples: Mutex<PendingSamples>,
+    /// Whether only the masks are missing.
+    is_replaying: bool,
     collect_ms: u64,
     since: Instant,
 }
@@ -287,6 +292,7 @@ impl<'a> JobRun<'a> {
             intake: Intake::new(context.services.rollouts.clone(), leader.model.clone()),
             settled: HashSet::new(),
             scorer,
+            replayer: Arc::new(Replayer::new(leader.clone(), state)),
             held_out: HeldOutMeans::default(),
             may_lack_pin: true,
             preparing: None,
@@ -377,7 +383,11 @@ impl<'a> JobRun<'a> {
                 stepped = trained => {
                     let training = self.training.take().ok_or(TermError::NoStep)?;
                     match stepped? {
-                        Ok(stepped) => {
+                        Ok(mut stepped) => {
+                            if let Some(PreparedSamples { replayed, .. }) = &training.prepared {
+                                stepped.report.checks.extend_from_slice(&replayed.refused);
+                                stepped.report.grammar = replayed.figures.clone();
+                            }
                             self.commit(training, stepped).await?;
                             self.leader.hand_on(true).await?;
                         }
@@ -501,9 +511,11 @@ impl<'a> JobRun<'a> {
         let (collect_ms, since) = (millis(self.collecting_since), Instant::now());
         let Some((batch, samples)) = self.source.take_batch(self.leader) else { return };
         let Some(samples) = samples else { return self.train(batch, None, Attempt::First, (collect_ms, since)) };
-        self.preparing = Some(Preparing { batch, samples: Mutex::new(samples), collect_ms, since });
+        self.preparing =
+            Some(Preparing { batch, samples: Mutex::new(samples), is_replaying: false, collect_ms, since });
     }
 
+    /// Hands a batch to the trainer. One with grammars comes here a second time, once these are replayed.
     fn train(
         &mut self,
         batch: TrainingBatch,
@@ -520,6 +532,14 @@ impl<'a> JobRun<'a> {
             (_, Some(samples)) => samples.clone(),
             (_, None) => samples_of(&batch, &spec.trainer.algorithm, &volunteers),
         };
+        if samples.iter().any(|sample| !sample.constrained.is_empty()) {
+            let masked = self.replayer.clone().replay(samples).map(|(samples, replayed)| {
+                Ok(PreparedSamples { samples: Some(samples), replayed, ..prepared.unwrap_or_default() })
+            });
+            let samples = Mutex::new(masked.boxed());
+            self.preparing = Some(Preparing { batch, samples, is_replaying: true, collect_ms, since });
+            return;
+        }
         let done = trainer.step(StepInput {
             samples,
             images: prepared.as_ref().map(|it| it.images.clone()).unwrap_or_default(),

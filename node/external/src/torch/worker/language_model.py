@@ -21,6 +21,8 @@ from prefix_tree import PrefixTree
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 # Logits that are computed at a time: 256 MiB in f32.
 CHUNK_LOGITS = 1 << 26
+# The logit of a token that a grammar does not allow. Minus infinity would make the entropy NaN.
+MASKED_LOGIT = -1e9
 # Names of the layers that choose or weigh experts.
 ROUTERS = {"gate", "router", "shared_expert_gate"}
 # The layers of families such as Phi-3 that compute several of the usual ones at once.
@@ -46,6 +48,8 @@ class Pass:
         keys: list[int | None],
         tree: dict[str, list[int]] | None = None,
         images: ImageInputs | None = None,
+        masks: Sequence[list[int]] = (),
+        mask_indexes: Sequence[int | None] = (),
     ) -> None:
         width = max(map(len, rows))
         self.tokens = torch.tensor([row + row[-1:] * (width - len(row)) for row in rows], device=device)
@@ -54,6 +58,24 @@ class Pass:
         self.temperatures = torch.tensor(temperatures, dtype=torch.float32, device=device)
         self.keys, self.images = keys, images
         self.tree = PrefixTree(device, **tree) if tree else None
+        # Bit `t % 8` of byte `t // 8` allows token `t`. The masks stay in host memory, as a pass may have many.
+        self.masks = [torch.tensor(words, dtype=torch.int64).to(torch.int32).view(torch.uint8) for words in masks]
+        self.mask_indexes = mask_indexes
+
+    def mask(self, chunk: slice, logits: torch.Tensor) -> None:
+        """Masks the logits of a chunk's targets in place."""
+        masked = [(row, self.masks[index]) for row, index in enumerate(self.mask_indexes[chunk]) if index is not None]
+        if not masked:
+            return
+        rows, vocab_size = logits.shape
+        packed = torch.full((rows, (vocab_size + 7) // 8), 255, dtype=torch.uint8)
+        for row, mask in masked:
+            # A model may have more or fewer logits than its tokenizer has tokens.
+            packed[row] = torch.nn.functional.pad(mask, (0, packed.shape[1] - len(mask)))
+        bits = torch.tensor([1 << bit for bit in range(8)], dtype=torch.uint8, device=logits.device)
+        is_masked = (packed.to(logits.device)[:, :, None] & bits).flatten(1)[:, :vocab_size] == 0
+        # A token with probability 0 gets no gradient anyway, so autograd need not keep the mask.
+        logits.detach().masked_fill_(is_masked, MASKED_LOGIT)
 
 
 def targets_of(layer: str, matches_fused: bool = True) -> set[str]:
@@ -195,9 +217,11 @@ class LanguageModel:
         return [slice(start, start + rows) for start in range(0, len(batch.targets), rows)]
 
     def _logprobs(self, batch: Pass, chunk: slice, states: torch.Tensor) -> torch.Tensor:
-        """Those of the whole vocabulary for a chunk's tokens, at their temperatures."""
+        """Those of the whole vocabulary for a chunk's tokens, at their temperatures and under their masks."""
         logits = self._head(states) if self.has_own_head else states
-        return (logits.float() / batch.temperatures[chunk, None]).log_softmax(-1)
+        logits = logits.float() / batch.temperatures[chunk, None]
+        batch.mask(chunk, logits)
+        return logits.log_softmax(-1)
 
     def _rows(self, batch: Pass, chunk: slice, logprobs: torch.Tensor) -> torch.Tensor:
         """Log-probability and entropy of a chunk's tokens."""

@@ -35,13 +35,17 @@ def with_noise(logits: Tensor, keys: Tensor) -> Tensor:
 
 
 @triton.jit
+def _is_allowed(row: tl.tuple, tokens: tl.tensor) -> tl.tensor:
+    _, masks, has_mask, _, vocab_size = row
+    return (tl.load(masks + tokens // 32, (tokens < vocab_size) & has_mask, -1) >> (tokens % 32)) & 1 != 0
+
+
+@triton.jit
 def _allowed(row: tl.tuple, tokens: tl.tensor) -> tl.tensor:
     """The tempered scores of `tokens`, and -inf where they are masked or NaN."""
-    scores, masks, has_mask, temperature, vocab_size = row
-    exists = tokens < vocab_size
-    is_allowed = (tl.load(masks + tokens // 32, exists & has_mask, -1) >> (tokens % 32)) & 1 != 0
-    values = tl.load(scores + tokens, exists, float("-inf")) / temperature
-    return tl.where(is_allowed & (values > float("-inf")), tl.minimum(values, 1e30), float("-inf"))
+    scores, _, _, temperature, vocab_size = row
+    values = tl.load(scores + tokens, tokens < vocab_size, float("-inf")) / temperature
+    return tl.where(_is_allowed(row, tokens) & (values > float("-inf")), tl.minimum(values, 1e30), float("-inf"))
 
 
 @triton.jit
@@ -100,6 +104,7 @@ def _draw(
     # Each lane keeps its own results, so that the loops have no reductions.
     lanes = tl.arange(0, BLOCK)
     largest = tl.full([BLOCK], float("-inf"), tl.float32)
+    largest_allowed = largest
     best_scores, best_logits, best_tokens = largest, largest, tl.zeros([BLOCK], tl.int32)
     for start in range(0, vocab_size, BLOCK):
         tokens = start + lanes
@@ -112,24 +117,31 @@ def _draw(
         best_logits = tl.where(wins, values, best_logits)
         best_tokens = tl.where(wins, tokens, best_tokens)
         largest = tl.maximum(largest, values)
+        largest_allowed = tl.maximum(largest_allowed, tl.where(_is_allowed(row, tokens), values, float("-inf")))
     token = tl.min(tl.where(best_scores == tl.max(best_scores), best_tokens, vocab_size))
     peak = tl.max(largest)
-    below_peak = peak - tl.max(tl.where(best_tokens == token, best_logits, float("-inf")))
+    allowed_peak = tl.max(largest_allowed)
+    logit = tl.max(tl.where(best_tokens == token, best_logits, float("-inf")))
+    below_peak = peak - logit
 
+    masked_sums = tl.zeros([BLOCK], tl.float32)
     sums, tempered_sums = tl.zeros([BLOCK], tl.float32), tl.zeros([BLOCK], tl.float32)
     for start in range(0, vocab_size, BLOCK):
         tokens = start + lanes
         exists = tokens < vocab_size
-        values = tl.load(logits + tokens, exists, float("-inf")) - peak
-        sums += tl.exp(values)
-        tempered_sums += tl.exp(values / temperature)
+        values = tl.load(logits + tokens, exists, float("-inf"))
+        sums += tl.exp(values - peak)
+        tempered_sums += tl.exp((values - peak) / temperature)
+        masked_sums += tl.exp((tl.where(_is_allowed(row, tokens), values, float("-inf")) - allowed_peak) / temperature)
         tl.store(logits + tokens, float("-inf"), exists)
     plain, tempered = below_peak + tl.log(tl.sum(sums)), below_peak / temperature + tl.log(tl.sum(tempered_sums))
+    masked = (allowed_peak - logit) / temperature + tl.log(tl.sum(masked_sums))
     tl.debug_barrier()
     # Unlike `minimum`, the comparisons keep a NaN, of which the node must hear.
     tl.store(logits + token, 0.0)
     tl.store(logits + tl.where(token > 0, 0, 1), -OFFSET - tl.where(plain > NUMBER_MAX, NUMBER_MAX, plain))
     tl.store(logits + tl.where(token > 1, 1, 2), -OFFSET - tl.where(tempered > NUMBER_MAX, NUMBER_MAX, tempered))
+    tl.store(logits + tl.where(token > 2, 2, 3), -OFFSET - tl.where(masked > NUMBER_MAX, NUMBER_MAX, masked))
 
 
 def draw(logits: Tensor, scores: Tensor, masks: Tensor, table: Tensor, offset: float, number_max: float) -> None:
