@@ -2,22 +2,28 @@
 //!
 //! `Rollout` ─seal▶ `SealedRollout` (bytes, id) ─verify▶ [`VerifiedRollout`]. Only the last one is trained on.
 
+mod grammar;
 mod receipt;
 mod timelines;
 mod tree;
 
-pub use receipt::{Draw, MOVES_MAX, Receipt, Sampled, SignedPart, TemperedLogprobs, TurnReceipt};
+pub use grammar::{Grammar, GrammarPosition};
+pub use receipt::{Draw, MOVES_MAX, MaskedLogprobs, Receipt, Sampled, SignedPart, TemperedLogprobs, TurnReceipt};
 pub use timelines::Timelines;
 
 use crate::assignment::{Assignment, Lease, Purpose};
 use crate::codec::{DecodeError, bare, decode, encode};
 use crate::collection::{CALLERS_SET, no_task};
+use crate::episode::EpisodeEnd;
 use crate::ids::{BundleId, EpisodeId, GroupId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
 use crate::image::{self, EPISODE_IMAGES_LEN_BYTES_MAX, ImageId, ImageSpan};
 use crate::planted::{self, Bug};
 use crate::reward::Reward;
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
+use crate::volunteers::ExcludedCalls;
+use crate::wire::GRAMMAR_LEN_BYTES_MAX;
+use grammar::STOP_TOKENS_MAX;
 use receipt::is_logprob;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -73,11 +79,12 @@ pub struct Timeline {
     /// Token ids, prompt and answers in order.
     pub tokens: Vec<u32>,
     /// Same length; true where the token trains: it was sampled in this episode, and a receipt covers it. A token that
-    /// several timelines share is true in one of them only; one that a grammar forced is true in none.
+    /// several timelines share is true in one of them only; one whose text a grammar forced is true in none, and trains
+    /// only if the leader's replay finds that the mask left a choice of tokens.
     pub loss_mask: Vec<bool>,
     /// Same length; natural logarithm of the probability under the weights that sampled the token, at
-    /// temperature 1 and without truncation; 0 where the mask is false. A turn's [`Receipt::tempered`] takes their place
-    /// in training.
+    /// temperature 1 and without truncation; 0 where the mask is false. A receipt's masked or tempered logprobs take
+    /// their place in training.
     pub behaviour_logprobs: Vec<f32>,
     /// Same length; the version that sampled the token, 0 where the mask is false.
     pub policy_versions: Vec<PolicyVersion>,
@@ -122,6 +129,9 @@ pub struct Turn {
     pub fork_cause: Option<String>,
     /// Name of the agent that called; [`crate::reward::MAIN_AGENT`] unless its key named another.
     pub agent: String,
+    /// The index of the completion's grammar in the rollout's `grammars`. Null without a grammar, and from a gateway of
+    /// release 0.4.0 or older.
+    pub grammar: Option<u32>,
 }
 
 impl Turn {
@@ -194,6 +204,19 @@ pub struct Rollout {
     /// of release 0.3.0 train on `reward` all the same, and judges add their scores to it.
     #[serde(default)]
     pub unscored: bool,
+    /// How the episode ended; null from a gateway of release 0.4.0 or older. An unscored episode that ended at a limit
+    /// gets the job's `limit_reward`.
+    #[serde(default)]
+    pub end: Option<EpisodeEnd>,
+    /// Whether its tokens get no gradient. Its reward still counts in means and in the baseline of its group.
+    #[serde(default)]
+    pub masked: bool,
+    /// The distinct grammars of its turns.
+    #[serde(default)]
+    pub grammars: Vec<Grammar>,
+    /// Its calls that volunteers were not allowed to take.
+    #[serde(default)]
+    pub excluded_calls: ExcludedCalls,
 }
 
 /// Why a rollout is refused. Permanent; the gateway that sealed it is at fault.
@@ -379,10 +402,10 @@ impl VerifiedRollout {
         self.rollout.lease.as_ref().map(|lease| lease.signer)
     }
 
-    /// The oldest version that sampled a trained token; `None` when no token trains.
+    /// The oldest version that sampled a token which may train; `None` without such a token.
     #[must_use]
     pub fn oldest_version(&self) -> Option<PolicyVersion> {
-        self.rollout.timelines.trained_versions().min()
+        self.rollout.trainable_versions().first().copied()
     }
 }
 
@@ -391,6 +414,39 @@ impl Rollout {
     #[must_use]
     pub fn score(&self) -> Option<f32> {
         (!self.unscored).then(|| self.reward.value())
+    }
+
+    /// How the episode ended. Older gateways do not say it, but their last turn shows a truncation.
+    #[must_use]
+    pub fn end(&self) -> EpisodeEnd {
+        let is_truncated = self.turns.last().is_some_and(|turn| turn.finish == FinishReason::Length);
+        self.end.unwrap_or(if is_truncated { EpisodeEnd::Truncated } else { EpisodeEnd::Done })
+    }
+
+    /// Whether the policy ran into a limit and the agent gave no reward.
+    #[must_use]
+    pub fn needs_limit_reward(&self) -> bool {
+        self.unscored && self.end.is_some_and(EpisodeEnd::is_limit)
+    }
+
+    /// The versions of the tokens that may train. Under a grammar the leader's replay decides that, and not the loss mask.
+    #[must_use]
+    pub fn trainable_versions(&self) -> BTreeSet<PolicyVersion> {
+        let mut versions = BTreeSet::new();
+        versions.extend(self.timelines.trained_versions());
+        if !self.grammars.is_empty() {
+            for (i, timeline) in self.timelines.one_by_one().enumerate() {
+                let spans = self.turns_of(i).filter_map(|(_, turn)| turn.grammar.map(|_| turn.receipted()));
+                versions.extend(spans.filter_map(|span| timeline.policy_versions.get(span)).flatten());
+            }
+        }
+        versions
+    }
+
+    /// The grammar under which one of its turns was sampled.
+    #[must_use]
+    pub fn grammar_of(&self, turn: &Turn) -> Option<&Grammar> {
+        self.grammars.get(turn.grammar? as usize)
     }
 
     /// An empty record for `assignment`, to be filled by the gateway.
@@ -417,6 +473,10 @@ impl Rollout {
             ended: now,
             lease_seed: assignment.seed,
             unscored: false,
+            end: None,
+            masked: false,
+            grammars: Vec::new(),
+            excluded_calls: ExcludedCalls::default(),
             lease: assignment.signature.clone(),
         }
     }
@@ -546,6 +606,7 @@ impl Rollout {
                 }
             }
         }
+        self.check_grammars()?;
         for (i, t) in self.timelines.one_by_one().enumerate() {
             let n = t.tokens.len();
             if t.loss_mask.len() != n || t.behaviour_logprobs.len() != n || t.policy_versions.len() != n {
@@ -569,6 +630,37 @@ impl Rollout {
             ..=EPISODE_IMAGES_LEN_BYTES_MAX => Ok(()),
             got => Err(self.field("timelines", "at most 256 MiB of images", got)),
         }
+    }
+
+    fn check_grammars(&self) -> Result<(), RolloutError> {
+        if self.grammars.len() > self.turns.len() {
+            return Err(self.field("grammars", "at most one for each turn", self.grammars.len()));
+        }
+        for (i, Grammar { source, stop_token_ids }) in self.grammars.iter().enumerate() {
+            if source.len() > GRAMMAR_LEN_BYTES_MAX {
+                return Err(self.field(format!("grammars[{i}].source"), "at most 256 KiB", source.len()));
+            }
+            if stop_token_ids.len() > STOP_TOKENS_MAX {
+                return Err(self.field(format!("grammars[{i}].stop_token_ids"), "at most 1024", stop_token_ids.len()));
+            }
+        }
+        let ids: Vec<_> = self.grammars.iter().map(Grammar::id).collect();
+        for (i, turn) in self.turns.iter().enumerate() {
+            let wrong = |expected, got| Err(self.field(format!("turns[{i}].grammar"), expected, got));
+            if let Some(index) = turn.grammar.filter(|index| *index as usize >= ids.len()) {
+                return wrong("an index into `grammars`", index.to_string());
+            }
+            for (span, receipt) in turn.parts() {
+                let drawn = span.start - turn.prompt_len as usize;
+                let named = turn.grammar.map(|index| GrammarPosition { grammar: ids[index as usize], drawn });
+                // I5: under other masks than the server's, the ratio would compare two different distributions.
+                if receipt.masked.as_ref().is_some_and(|masked| Some(masked.start) != named) {
+                    let got = turn.grammar.map_or("none".into(), |index| format!("{index} at token {drawn}"));
+                    return wrong("the grammar and the position that the server signed for", got);
+                }
+            }
+        }
+        Ok(())
     }
 
     fn check_images(&self, i: usize, t: &Timeline) -> Result<(), RolloutError> {
@@ -631,8 +723,9 @@ impl Rollout {
                         true => signature.verifies(verifier, Domain::Receipt, &sampled.former_body()),
                         false => receipt.covers(verifier, episode, &sampled),
                     };
+                    let may_sign = receipt.vouched_for.is_none() || signature.signer == self.gateway;
                     // I5: a gateway could claim tokens, logprobs or versions that no server sampled.
-                    if !covers {
+                    if !covers || !may_sign {
                         return Err(RolloutError::BadReceipt { episode, turn: i, signer: signature.signer });
                     }
                 }

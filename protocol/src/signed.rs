@@ -51,6 +51,10 @@ pub enum Domain {
     ImageReceipt,
     /// The log-probabilities at the sampling temperature that go with a receipt.
     TemperedLogprobs,
+    /// The log-probabilities under a grammar's mask that go with a receipt.
+    MaskedLogprobs,
+    /// A client's receipt for tokens whose server did not sign.
+    VouchedTokens,
     /// A node record.
     NodeRecord,
     /// A deployer's order to the clients of a model.
@@ -73,6 +77,8 @@ impl Domain {
             Self::Receipt => b"starling/receipt/1\0",
             Self::ImageReceipt => b"starling/image-receipt/1\0",
             Self::TemperedLogprobs => b"starling/tempered-logprobs/1\0",
+            Self::MaskedLogprobs => b"starling/masked-logprobs/1\0",
+            Self::VouchedTokens => b"starling/vouched-tokens/1\0",
             Self::NodeRecord => b"starling/node-record/1\0",
             Self::AgentOrder => b"starling/agent-order/1\0",
             Self::Lease => b"starling/lease/1\0",

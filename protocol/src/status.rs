@@ -11,7 +11,7 @@ use crate::manifest::{DeltaManifest, Layout, Manifest};
 use crate::pin::Pins;
 use crate::record::Fitness;
 use crate::time::Timestamp;
-use crate::volunteers::VolunteerStatus;
+use crate::volunteers::{ExcludedCalls, VolunteerStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -71,6 +71,10 @@ pub struct ModelStatus {
     /// The volunteers of a job with `strangers = "checked"`. The leader knows all, and a volunteer itself.
     #[serde(default)]
     pub volunteers: Vec<VolunteerStatus>,
+    /// The calls of the running job that volunteers may not take. The leader and its volunteers know those of all
+    /// clients, and any other node its own.
+    #[serde(default)]
+    pub excluded_calls: ExcludedCalls,
 }
 
 /// What a running job lacks so that its next step comes.

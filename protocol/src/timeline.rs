@@ -30,7 +30,7 @@ pub(crate) use tokens::common_len;
 
 use crate::ids::{Hash, PolicyVersion};
 use crate::image::{ImageSpan, spans_before};
-use crate::rollout::{FinishReason, Rollout, TurnReceipt};
+use crate::rollout::{FinishReason, Grammar, Rollout, TurnReceipt};
 use conversation::{Conversations, KnownPrefix};
 use images::ImageKeys;
 use std::collections::BTreeMap;
@@ -92,8 +92,10 @@ pub struct Completion {
     pub logprobs: Vec<f32>,
     /// Policy version of each token.
     pub versions: Vec<PolicyVersion>,
-    /// Indices of tokens that a grammar forced: they do not train.
+    /// Indices of tokens whose text a grammar forced: their loss mask is false.
     pub forced: Vec<u32>,
+    /// The grammar that the tokens were sampled under.
+    pub grammar: Option<Grammar>,
 }
 
 /// Fields of a [`crate::rollout::Turn`] that the tree stores and does not read.
@@ -122,6 +124,8 @@ struct Call {
     logprobs: Vec<f32>,
     versions: Vec<PolicyVersion>,
     forced: Vec<u32>,
+    /// An index into the tree's grammars.
+    grammar: Option<usize>,
     info: TurnInfo,
     /// Cause of a new timeline at the time of recording, if it needed one.
     fork_cause: Option<String>,
@@ -153,6 +157,8 @@ pub struct TimelineTree {
     tokens: TokenTree,
     images: ImageKeys,
     calls: Vec<Call>,
+    grammars: Vec<Grammar>,
+    extra_len_bytes: usize,
     leaves: usize,
     leaf_tokens: usize,
     tree_tokens: usize,
@@ -208,7 +214,7 @@ impl TimelineTree {
         assistant: &CanonicalMessage<'_>,
         info: TurnInfo,
     ) -> usize {
-        let Completion { tokens, logprobs, versions, forced } = completion;
+        let Completion { tokens, logprobs, versions, forced, grammar } = completion;
         let n = tokens.len();
         assert!(
             logprobs.len() == n && versions.len() == n,
@@ -236,8 +242,24 @@ impl TimelineTree {
         let at = plan.at.unwrap_or_else(|| self.conversations.root(plan.tools_hash));
         self.conversations.record(at, &plan.new_messages, Arc::new(assistant.owned()), index);
         let forks = left_in_prompt || left_in_answer;
-        self.calls.push(Call { prompt, end, logprobs, versions, forced, info, fork_cause, forks });
+        let grammar = grammar.map(|grammar| self.insert_grammar(grammar));
+        self.extra_len_bytes += info.receipt.as_ref().map_or(0, TurnReceipt::extra_len_bytes);
+        self.calls.push(Call { prompt, end, logprobs, versions, forced, grammar, info, fork_cause, forks });
         index
+    }
+
+    fn insert_grammar(&mut self, grammar: Grammar) -> usize {
+        self.grammars.iter().position(|known| *known == grammar).unwrap_or_else(|| {
+            self.extra_len_bytes += grammar.len_bytes();
+            self.grammars.push(grammar);
+            self.grammars.len() - 1
+        })
+    }
+
+    /// The distinct grammars of all calls.
+    #[must_use]
+    pub fn grammars(&self) -> &[Grammar] {
+        &self.grammars
     }
 
     /// Number of recorded calls.
@@ -277,12 +299,10 @@ impl TimelineTree {
         self.calls.iter().map(|call| call.end.len).sum()
     }
 
-    /// Number of tempered logprobs in the receipts of all calls.
+    /// Upper bound of the bytes that the rollout needs for grammars, and for [receipts](TurnReceipt::extra_len_bytes).
     #[must_use]
-    pub fn tempered_tokens(&self) -> usize {
-        let receipts = self.calls.iter().flat_map(|call| &call.info.receipt).flat_map(TurnReceipt::all);
-        let tempered = receipts.filter_map(|receipt| receipt.tempered.as_ref());
-        tempered.map(|tempered| tempered.logprobs.len()).sum()
+    pub fn extra_len_bytes(&self) -> usize {
+        self.extra_len_bytes
     }
 
     /// The place at which a conversation departs from all known ones, in words.

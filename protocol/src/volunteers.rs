@@ -4,14 +4,14 @@
 //! its margins are [small](is_refused). That alone protects the model; the leader's [`Pool`] only keeps liars from
 //! wasting episodes.
 
+mod excluded;
 mod pool;
 
+pub use excluded::{ExcludedCalls, Exclusion};
 pub use pool::Pool;
 
 use crate::ids::{NodeId, PolicyVersion};
-use crate::penalties::Penalties;
 use crate::time::Timestamp;
-use crate::wire::Generate;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,23 +41,10 @@ pub fn is_refused(margins: impl IntoIterator<Item = f32>) -> bool {
     })
 }
 
-/// Whether the trainer can repeat the draws of a request. Truncation depends on the last bits of a device's logits, and a
-/// receipt does not cover penalties, biases and grammars.
-#[must_use]
-pub fn is_checkable(request: &Generate) -> bool {
-    request.temperature >= TEMPERATURE_MIN
-        && request.top_p >= 1.0
-        && request.top_k == 0
-        && request.min_p <= 0.0
-        && request.penalties == Penalties::default()
-        && request.logit_bias.is_empty()
-        && request.grammar.is_none()
-}
-
 /// What the trainer found of consecutive tokens of one volunteer in one timeline.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TokenCheck {
-    /// The volunteer that signed for them.
+    /// The volunteer that sampled them.
     pub server: NodeId,
     /// The margin of each.
     pub margins: Vec<f32>,
@@ -65,6 +52,8 @@ pub struct TokenCheck {
     pub is_refused: bool,
     /// Whether the trainer had the weights that sampled them. If not, the margins may be due to staleness.
     pub is_conclusive: bool,
+    /// Whether the client signed for them in the server's place. They then earn no credit.
+    pub is_vouched: bool,
 }
 
 /// The tokens of a volunteer. Those that are neither trained nor refused were in timelines that needed no gradient,

@@ -18,7 +18,7 @@ use crate::manifest::{DeltaManifest, Manifest};
 use crate::next_release;
 use crate::penalties::Penalties;
 use crate::record::SignedRecord;
-use crate::rollout::{Draw, FinishReason, Receipt};
+use crate::rollout::{Draw, FinishReason, Grammar, GrammarPosition, Receipt};
 use serde::{Deserialize, Serialize};
 
 /// Version of the messages, a part of every protocol's and topic's name. Nodes of different versions do not understand
@@ -26,7 +26,12 @@ use serde::{Deserialize, Serialize};
 pub const WIRE_VERSION: u32 = 8;
 /// Number of the newest addition to the messages that nodes ask for before they use it, as leaders do before they put
 /// something new into a model's log. See `docs/internals/development.md`.
-pub const WIRE_REVISION: u32 = 2;
+pub const WIRE_REVISION: u32 = 3;
+
+/// The revision that knows the ends and budgets of episodes, training under a grammar, and tokens that a client vouches
+/// for.
+pub const AGENTS_REVISION: u32 = 3;
+
 /// The revision from which on leaders answer [`JobAsk::ClaimGroup`], and give unscored episodes no advantage.
 pub const GROUP_CLAIM_REVISION: u32 = 2;
 /// The revision that knows [`BlobCall::Offer`], completions with several receipts, a staleness above 4, and the
@@ -273,9 +278,25 @@ pub struct Generate {
     pub can_move: bool,
     /// The images of the prompt. The server fetches those that it lacks from the caller.
     pub images: Vec<ImageSpan>,
+    /// Whether the agent reads nothing before the completion ends, so that tokens can be drawn again. Servers are not
+    /// told.
+    #[serde(skip)]
+    pub is_buffered: bool,
 }
 
 impl Generate {
+    /// The grammar as a rollout stores it.
+    #[must_use]
+    pub fn stored_grammar(&self) -> Option<Grammar> {
+        Some(Grammar { source: self.grammar.clone()?, stop_token_ids: self.stop_token_ids.clone() })
+    }
+
+    /// The position in the grammar after `sampled` tokens for this request.
+    #[must_use]
+    pub fn grammar_position(&self, sampled: usize) -> Option<GrammarPosition> {
+        Some(GrammarPosition { grammar: self.stored_grammar()?.id(), drawn: self.drawn as usize + sampled })
+    }
+
     /// How a server of this numeric class draws the answer, for its receipt.
     #[must_use]
     pub fn draw(&self, numeric_class: String) -> Draw {
@@ -310,7 +331,7 @@ pub struct TokenFrame {
     pub logprob: f32,
     /// Version whose weights sampled it.
     pub version: PolicyVersion,
-    /// Whether the grammar left the model no other text here; such tokens do not train.
+    /// Whether the grammar left the model no other text here.
     pub forced: bool,
     /// The most likely tokens under the unmodified distribution, best first.
     pub top: Vec<(u32, f32)>,

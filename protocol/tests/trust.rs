@@ -6,8 +6,8 @@ use starling_protocol::assignment::{EvalPhase, Lease, Purpose};
 use starling_protocol::codec::{bare, decode, encode};
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::{
-    Draw, ENVELOPE_MAGIC, FinishReason, Receipt, Rollout, RolloutError, Sampled, SealedRollout, TREE_REVISION,
-    Timeline, Turn, TurnReceipt, VerifiedRollout, verify_rollout,
+    Draw, ENVELOPE_MAGIC, FinishReason, Grammar, GrammarPosition, Receipt, Rollout, RolloutError, Sampled,
+    SealedRollout, TREE_REVISION, Timeline, Turn, TurnReceipt, VerifiedRollout, verify_rollout,
 };
 use starling_protocol::roster::{Distrust, Level, Strangers};
 use starling_protocol::signed::{Domain, Signature};
@@ -43,6 +43,7 @@ fn turn(receipt: Receipt) -> Turn {
         duration_ms: 1,
         receipt: Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt }),
         fork_cause: None,
+        grammar: None,
         agent: "main".into(),
     }
 }
@@ -90,6 +91,10 @@ fn episode() -> Rollout {
         ended: Timestamp(2),
         lease_seed: 11,
         unscored: false,
+        end: None,
+        masked: false,
+        grammars: Vec::new(),
+        excluded_calls: Default::default(),
         lease: None,
     };
     rollout.lease = Some(lease(&rollout, LEADER));
@@ -125,6 +130,8 @@ fn former_envelope(mut rollout: Rollout) -> Vec<u8> {
         let signer = TestKey(receipt.signature.signer);
         let body = with_sampled(&rollout.model, |sampled| sampled.former_body());
         *receipt = Receipt {
+            masked: None,
+            vouched_for: None,
             signature: Signature::new(&signer, Domain::Receipt, &body),
             draw: Draw::default(),
             tempered: None,
@@ -219,14 +226,88 @@ fn tempered_logprobs_count_only_as_their_server_signed_them() {
     }
 }
 
+/// [`episode`] under a grammar, by a server that began after `drawn` tokens and found `logprobs` under the masks.
+fn masked(drawn: usize, logprobs: &[f32]) -> Rollout {
+    let mut rollout = tempered(0.6, &[-0.25, -0.125]);
+    let Rollout { model, episode, .. } = rollout.clone();
+    rollout.grammars = vec![Grammar { source: "start: /[ab]/".into(), stop_token_ids: vec![8] }];
+    rollout.turns[0].grammar = Some(0);
+    let start = GrammarPosition { grammar: rollout.grammars[0].id(), drawn };
+    with_sampled(&model, |sampled| receipt_of(&mut rollout).sign_masked(&SERVER, episode, sampled, start, logprobs));
+    rollout
+}
+
 #[test]
-fn a_receipt_still_verifies_after_an_older_release_dropped_its_tempered_logprobs() {
+fn masked_logprobs_count_only_for_the_grammar_that_their_server_signed_for() {
+    let honest = masked(0, &[-0.125, 0.0]);
+    assert_eq!(receipt_of(&mut verified(&honest).unwrap().rollout).masked(), Some((0.6, [-0.125, 0.0].as_slice())));
+    let changed = |change: fn(&mut Rollout)| {
+        let mut rollout = honest.clone();
+        change(&mut rollout);
+        rollout
+    };
+    for rollout in [
+        changed(|it| it.grammars[0].source.push('+')),
+        changed(|it| it.grammars[0].stop_token_ids.push(9)),
+        changed(|it| it.turns[0].grammar = None),
+        changed(|it| it.turns[0].grammar = Some(1)),
+        masked(1, &[-0.125, 0.0]),
+    ] {
+        let error = rollout.seal(&GATEWAY).unwrap_err();
+        assert!(matches!(&error, RolloutError::Field { field, .. } if field == "turns[0].grammar"), "{error}");
+    }
+    for rollout in [
+        changed(|it| receipt_of(it).masked.as_mut().unwrap().logprobs[0] = -0.5),
+        changed(|it| {
+            it.grammars[0].source.push('+');
+            receipt_of(it).masked.as_mut().unwrap().start.grammar = it.grammars[0].id();
+        }),
+        masked(0, &[-0.125]),
+        masked(0, &[-0.125, f32::NAN]),
+    ] {
+        let got = verified(&rollout);
+        assert!(matches!(got, Err(RolloutError::BadReceipt { turn: 0, .. })), "{got:?}");
+    }
+}
+
+#[test]
+fn tokens_that_are_marked_as_forced_count_for_the_staleness() {
+    let mut rollout = masked(0, &[-0.125, 0.0]);
+    rollout.timelines = vec![Timeline { loss_mask: vec![false; 4], ..timeline() }].into();
+    assert_eq!(verified(&rollout).unwrap().oldest_version(), Some(PolicyVersion(1)));
+}
+
+#[test]
+fn only_the_gateway_vouches_for_tokens_and_only_where_they_are_checked() {
+    let vouched_by = |signer: TestKey| {
+        let mut rollout = episode();
+        let draw = Draw { temperature: 1.0, ..Draw::default() };
+        let receipt = with_sampled(&rollout.model, |it| Receipt::vouch(&signer, SERVER.0, rollout.episode, draw, it));
+        rollout.turns = vec![turn(receipt)];
+        rollout
+    };
+    let honest = verified(&vouched_by(GATEWAY)).unwrap();
+    let levels = |server| [(GATEWAY, Level::Invited), (SERVER, server)];
+    let unchecked = Err(Distrust::Unchecked { turn: 0, server: SERVER.0 });
+    assert_eq!(vouched(Strangers::Checked, &honest, levels(Level::Stranger)), Ok(()));
+    assert_eq!(vouched(Strangers::Checked, &honest, levels(Level::ShutOut)), unchecked);
+    assert_eq!(vouched(Strangers::Trusted, &honest, levels(Level::Invited)), unchecked);
+    // Release 0.4.0 does not see the mark, and must not take the client for the server.
+    let mut unmarked = vouched_by(GATEWAY);
+    receipt_of(&mut unmarked).vouched_for = None;
+    for rollout in [unmarked, vouched_by(SERVER)] {
+        assert!(matches!(verified(&rollout), Err(RolloutError::BadReceipt { turn: 0, .. })));
+    }
+}
+
+#[test]
+fn a_receipt_still_verifies_after_an_older_release_dropped_its_tempered_and_masked_logprobs() {
     #[derive(serde::Serialize, serde::Deserialize)]
     struct OlderReceipt {
         signature: Signature,
         draw: Draw,
     }
-    let mut rollout = tempered(0.6, &[-0.25, -0.125]);
+    let mut rollout = masked(0, &[-0.125, 0.0]);
     let (older,): (OlderReceipt,) = decode("receipt", &encode(&(&*receipt_of(&mut rollout),)), 1000).unwrap();
     let body = with_sampled(&rollout.model, |sampled| sampled.body(rollout.episode, &older.draw));
     assert!(older.signature.verifies(&GATEWAY, Domain::Receipt, &body));

@@ -36,7 +36,7 @@ for change in [{"key": 1}, {"mask_row": -1}, {"top_k": 0}, {"top_p": 1}, {"min_p
 torch.manual_seed(0)
 random.seed(0)
 starling_draw.CHUNK_LOGITS, starling_kernels.BLOCK = 20_000, block
-for vocab_size in [3, 264, 5000]:
+for vocab_size in [4, 264, 5000]:
     logits, scores = 3 * torch.randn(2, 40, vocab_size)
     logits[3, 1], logits[4, 1:], scores[5], scores[6, :2] = math.nan, -math.inf, 1.0, -math.inf
     masks = torch.randint(-(2**31), 2**31, (4, -(-vocab_size // 32)), dtype=torch.int32) | 4

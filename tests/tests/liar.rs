@@ -186,6 +186,7 @@ impl Liar {
         let episode = EpisodeId([n; 16]);
         let receipt = Receipt::new(&self.key, episode, Draw::default(), &sampled);
         let turn = Turn {
+            grammar: None,
             timeline: 0,
             prompt_len: 8,
             completion_len: 8,
@@ -217,6 +218,10 @@ impl Liar {
             ended: now(),
             lease_seed: 0,
             unscored: false,
+            end: None,
+            masked: false,
+            grammars: Vec::new(),
+            excluded_calls: Default::default(),
             lease: None,
         };
         Ok(rollout.seal(&self.key)?)
@@ -280,6 +285,7 @@ impl Liar {
             wants_progress: false,
             oldest_version: Default::default(),
             can_move: false,
+            is_buffered: false,
             images: Vec::new(),
         };
         stream.send.send(encode(&request).into()).await?;
@@ -335,7 +341,8 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
             other => bail!("{said}: {other:?}"),
         }
     }
-    let claim = JobAsk::Claim { want: 64, ahead: 64, stocked: 0, running: Vec::new(), deployed: false };
+    let claim =
+        JobAsk::Claim { want: 64, ahead: 64, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
     match liar.ask(&servers, Ask::Job(claim)).await? {
         Some(LeaderReply::Assigned { assignments, wait: Some(WaitReason::NoStrangers), .. })
             if assignments.is_empty() => {}

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! logits ─▶ bias, penalties ─▶ grammar ─▶ temperature ─▶ min-p, top-k, top-p ─▶ draw
-//!    └──▶ log-probabilities over the whole vocabulary: at temperature 1 for the API, at the request's for the trainer
+//!    ├──▶ log-probabilities over the whole vocabulary: at temperature 1 for the API, at the request's for the trainer
+//!    └──▶ grammar ─▶ temperature ─▶ the log-probability among the allowed tokens, for the trainer
 //! ```
 
 use std::collections::{HashMap, HashSet};
@@ -14,7 +15,7 @@ use starling_protocol::penalties::Penalties;
 
 use crate::simd::logprob::{log_sum_exp, logprob_entropy};
 use crate::simd::math::{exp, max_or_nan};
-use crate::{GREEDY_BELOW, SamplingParams, simd_fn};
+use crate::{GREEDY_BELOW, SamplingParams, TokenMask, simd_fn};
 
 /// A drawn token, without the policy version.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -22,6 +23,7 @@ pub struct Draw {
     pub id: u32,
     pub logprob: f32,
     pub sampling_logprob: f32,
+    pub masked_logprob: Option<f32>,
     pub top: Vec<(u32, f32)>,
 }
 
@@ -134,7 +136,9 @@ impl Sampler {
             1.0 | ..GREEDY_BELOW => logprob,
             temperature => logprob_entropy(logits, index, temperature.recip()).0,
         };
-        Some(Draw { id: id(index), logprob, sampling_logprob, top: self.top(logits) })
+        let scale = if self.params.is_greedy() { 1.0 } else { self.params.temperature.recip() };
+        let masked_logprob = allowed.map(|words| TokenMask::new(words).logprob_entropy(logits, index, scale).0);
+        Some(Draw { id: id(index), logprob, sampling_logprob, masked_logprob, top: self.top(logits) })
     }
 
     /// Fills `out` with the logits, bias and penalties added, and [`BARRED`] where a token is not allowed.

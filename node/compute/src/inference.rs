@@ -23,6 +23,8 @@ pub struct SampledToken {
     pub logprob: f32,
     /// The same at the request's temperature, which the trainer compares with; at temperature 1 if greedy.
     pub sampling_logprob: f32,
+    /// The same among the tokens that the grammar allows; `None` without a grammar.
+    pub masked_logprob: Option<f32>,
     /// Version of the weights that produced it.
     pub policy_version: u64,
     /// Whether the grammar left no choice of text: see [`Constraint::forces`].

@@ -26,7 +26,7 @@ use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::{Fitness, HostedModel, UnservedModel};
 use starling_protocol::signed::Signer;
-use starling_protocol::volunteers::VolunteerStatus;
+use starling_protocol::volunteers::{ExcludedCalls, VolunteerStatus};
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -102,7 +102,7 @@ pub struct Hosting {
     failed: watch::Sender<u64>,
     places: strangers::UntrustedPermits,
     /// What the leader of each model last said of this node as a volunteer.
-    as_volunteer: Mutex<BTreeMap<ModelName, VolunteerStatus>>,
+    as_volunteer: Mutex<BTreeMap<ModelName, (VolunteerStatus, ExcludedCalls)>>,
     mirror: Option<Arc<dyn Mirror>>,
     /// The models for which the mirror was asked.
     mirrored: Mutex<BTreeSet<ModelName>>,

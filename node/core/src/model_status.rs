@@ -36,15 +36,17 @@ impl NodeCore {
     /// A model's status, as this node sees it.
     #[must_use]
     pub fn model_status(&self, model: &ModelName) -> ModelStatus {
+        let own_excluded = || self.client()?.excluded_calls(model);
         let (Some(view), Some(state)) = (self.groups().leadership(model), self.groups().state(model)) else {
             let known = self.models().get(model);
             let (leader, term) = known.as_ref().and_then(|a| a.leader).unzip();
-            let volunteers = self.hosting().as_volunteer(model).into_iter().collect();
+            let (as_volunteer, excluded) = self.hosting().as_volunteer(model).unzip();
             return ModelStatus {
                 version: known.map(|a| a.version),
                 term,
                 leader,
-                volunteers,
+                volunteers: as_volunteer.into_iter().collect(),
+                excluded_calls: excluded.or_else(own_excluded).unwrap_or_default(),
                 ..ModelStatus::default()
             };
         };
@@ -74,6 +76,7 @@ impl NodeCore {
             servers: state.servers.clone(),
             layout: state.layout,
             pins: state.pins.clone(),
+            excluded_calls: leader.as_ref().and_then(|l| l.excluded_calls()).or_else(own_excluded).unwrap_or_default(),
             volunteers: leader.filter(|_| view.is_self).map(|l| l.volunteers()).unwrap_or_default(),
         }
     }

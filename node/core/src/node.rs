@@ -349,6 +349,11 @@ impl NodeCore {
         self.context.trainers.try_write().is_err()
     }
 
+    /// This node's client, if it has one.
+    pub(crate) fn client(&self) -> Option<crate::client::Client> {
+        self.context.client.get()?.upgrade()
+    }
+
     /// Sets the client through which leaders ask servers for log-probabilities; later calls have no effect.
     pub(crate) fn scored_by(&self, client: crate::client::WeakClient) {
         let _ = self.context.client.set(client);

@@ -21,3 +21,4 @@ mod permissions;
 mod rosters;
 mod strangers;
 mod transfers;
+mod volunteers;

@@ -76,9 +76,12 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Action::Score => {
             (Service::Scoring, encode(&ScoringCall::Score { model: model(), tokens: vec![1, 2], from: 0, top: 0 }))
         }
-        Action::ReportVolunteer => {
-            ask(Ask::Job(JobAsk::VolunteerFailed { server: id(7), fault: Fault::Stream, spoiled: None }))
-        }
+        Action::ReportVolunteer => ask(Ask::Job(JobAsk::VolunteerFailed {
+            server: id(7),
+            fault: Fault::Stream,
+            spoiled: None,
+            continued: None,
+        })),
         Action::ListRollouts => rollouts(RolloutCall::List { job: JOB, after: None, limit: 1 }),
         Action::ListChunks => blobs(BlobCall::Have(Vec::new())),
         Action::PlaceChunks => blobs(BlobCall::Hold { manifests: Vec::new(), from, delta: None }),

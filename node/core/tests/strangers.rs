@@ -12,6 +12,7 @@ use starling_core::client::{Claimed, Client, ClientConfig, CompletionEvent, Gene
 use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{ControlEntry, JobEnd};
+use starling_protocol::episode::AgentFailure;
 use starling_protocol::job::{EvaluateSpec, JobSpec, Sampling};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::penalties::Penalties;
@@ -168,7 +169,7 @@ async fn a_stranger_reads_its_own_rollouts_alone_and_has_nobody_hold_anything() 
 /// Invited servers 1 to 3 and the stranger, a server too, with a model and a job that takes strangers' work or not.
 pub(crate) struct Training {
     pub(crate) world: World,
-    controls: BTreeMap<u8, Arc<Control>>,
+    pub(crate) controls: BTreeMap<u8, Arc<Control>>,
 }
 
 impl Training {
@@ -187,7 +188,7 @@ impl Training {
         world.start(id(99), Role::Client).await;
         world.settle().await;
         let creator = world.core(id(1));
-        let files = [("config.json", "{}"), ("tokenizer.json", "{}")];
+        let files = [("config.json", "{}"), ("tokenizer.json", compute::TOKENIZER)];
         let files = files.map(|(name, text)| (name.to_owned(), text.as_bytes().to_vec())).into();
         world.as_node(id(1), create_model(&creator, &model(), b"weights".to_vec(), files)).await.unwrap();
         let lines = b"{\"id\":\"a\"}\n{\"id\":\"b\"}\n".to_vec();
@@ -278,6 +279,7 @@ pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) 
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        is_buffered: false,
         images: Vec::new(),
     }
 }
@@ -476,24 +478,10 @@ async fn a_volunteer_on_trial_gets_the_plain_calls_of_some_episodes_and_no_lease
     ] {
         assert!(!is_asked(uncheckable.clone()).await, "{uncheckable:?}");
     }
-    // Before its first token the volunteer's failure costs nothing. After it, it is waited for, and then the episode
-    // runs again.
+    // Before its first token the volunteer's failure costs nothing.
     let control = &training.controls[&STRANGER];
     control.busy.store(true, Ordering::Relaxed);
     assert!(!is_asked(plain.clone()).await && client.lease(plain.episode).is_some());
-    control.busy.store(false, Ordering::Relaxed);
-    // An episode does not return to a volunteer that it has left as too slow, so each stall needs its own.
-    for (episode, seconds, goes_on) in [(tried[0], 10, true), (tried[1], 20, false)] {
-        let plain = request(Some(episode), 0, 4);
-        let stalls = async {
-            sleep(Duration::from_millis(120)).await;
-            control.silent.store(true, Ordering::Relaxed);
-            sleep(seconds * SECOND).await;
-            control.silent.store(false, Ordering::Relaxed);
-        };
-        assert!(tokio::join!(is_asked(plain.clone()), stalls).0);
-        assert_eq!(client.lease(plain.episode).is_some(), goes_on);
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -507,7 +495,7 @@ async fn a_volunteer_on_trial_that_makes_agents_fail_is_suspended_and_the_agent_
     let tried = episodes.iter().find(|a| a.seed % 10 == 0).unwrap();
     assert_eq!(training.answer(&client, request(Some(tried), 0, 4)).await, Ok(4));
     for _ in 0..20 {
-        world.as_node(id(99), client.agent_failed(tried.episode, "exit code 1".into())).await;
+        world.as_node(id(99), client.agent_failed(tried.episode, AgentFailure::Error, "exit code 1".into())).await;
     }
     let status = world.as_node(id(99), core.status_at_leader(&model())).await.unwrap();
     assert_eq!(status.volunteers[0].suspension.map(|it| it.fault), Some(Fault::Agent));

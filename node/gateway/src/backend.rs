@@ -7,6 +7,7 @@ use futures::Stream;
 use futures::stream::BoxStream;
 use starling_protocol::assignment::Assignment;
 pub use starling_protocol::completion::CompletionEvent;
+use starling_protocol::episode::AgentFailure;
 use starling_protocol::image::Image;
 use starling_protocol::rollout::Rollout;
 pub use starling_protocol::rollout::SealError;
@@ -146,6 +147,9 @@ pub trait Backend: Send + Sync + 'static {
     fn outdated_readers(&self, _model: &ModelName) -> Vec<NodeId> {
         Vec::new()
     }
+    /// Tells the leader that the agent failed an episode, which is given back next.
+    async fn agent_failed(&self, _episode: EpisodeId, _failure: AgentFailure, _cause: &str) {}
+
     /// Gives back an episode that will not end here.
     async fn abort(&self, assignment: &Assignment, cause: String);
     /// Whether the episode's lease still belongs to this node.

@@ -182,6 +182,8 @@ impl Backend for NullBackend {
             task_len_bytes: 0,
             oldest_version: Default::default(),
             has_teacher: false,
+            budget: Default::default(),
+            environment_seed: None,
         })
     }
 
@@ -308,7 +310,10 @@ impl Stream for NullFrames {
             images: &this.request.images,
         };
         let draw = this.request.draw(String::new());
-        let receipt = Receipt::with_tempered(&*this.signer, this.request.episode, draw, &sampled, &logprobs);
+        let mut receipt = Receipt::with_tempered(&*this.signer, this.request.episode, draw, &sampled, &logprobs);
+        if let Some(start) = this.request.grammar_position(0) {
+            receipt.sign_masked(&*this.signer, this.request.episode, &sampled, start, &logprobs);
+        }
         let receipt = Some(TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt });
         Poll::Ready(Some(Ok(CompletionEvent::End { finish, receipt })))
     }

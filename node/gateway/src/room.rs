@@ -7,15 +7,17 @@
 use crate::api::ApiError;
 use axum::http::StatusCode;
 use starling_protocol::NodeId;
-use starling_protocol::rollout::{CALL_TOKENS_MAX, TIMELINE_TOKENS_MAX, TIMELINES_MAX, TURNS_MAX};
+use starling_protocol::rollout::{
+    CALL_TOKENS_MAX, Grammar, MOVES_MAX, MaskedLogprobs, TIMELINE_TOKENS_MAX, TIMELINES_MAX, TURNS_MAX,
+};
 use starling_protocol::sampling::is_tempered;
 use starling_protocol::timeline::TimelineTree;
 use std::ops::{Add, Sub};
 
 /// Most tokens that a rollout stores: 3 MiB / (5 bytes id and mask + 4 logprob + 2 version).
 const STORED_TOKENS_MAX: usize = 280_000;
-/// Bytes of a token in a rollout, and of a sampled one whose receipt has a tempered logprob too.
-const TOKEN_LEN_BYTES: (usize, usize) = (11, 15);
+/// Bytes of a token in a rollout. Grammars and the logprobs in receipts count as so many tokens as have their size.
+const TOKEN_LEN_BYTES: usize = 11;
 
 /// Room in the sealed rollout that running calls may need.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -65,9 +67,23 @@ pub(crate) struct Need {
     pub(crate) continues: bool,
     pub(crate) max_tokens: u32,
     pub(crate) temperature: f32,
+    pub(crate) grammar: Option<Grammar>,
 }
 
 impl Need {
+    /// Bytes of a sampled token, with its tempered and masked logprobs.
+    fn sampled_len_bytes(&self) -> usize {
+        let logprobs = usize::from(is_tempered(self.temperature)) + usize::from(self.grammar.is_some());
+        TOKEN_LEN_BYTES + logprobs * size_of::<f32>()
+    }
+
+    /// Bytes that the grammar adds to `tree`, however short the answers are.
+    fn grammar_len_bytes(&self, tree: &TimelineTree) -> usize {
+        let Some(grammar) = &self.grammar else { return 0 };
+        let signatures = self.answers * (MOVES_MAX + 1) * MaskedLogprobs::FIXED_LEN_BYTES;
+        signatures + if tree.grammars().contains(grammar) { 0 } else { grammar.len_bytes() }
+    }
+
     /// The length that each answer may have beside the calls of `tree` and the `reserved` ones, and the room for them.
     /// `outdated` names the readers that know no trees.
     pub(crate) fn fit(
@@ -77,7 +93,10 @@ impl Need {
         outdated: impl FnOnce() -> Vec<NodeId>,
     ) -> Result<(u32, Reserved), ApiError> {
         let refuse = |what: String| {
-            let message = format!("the episode would have {what}: its rollout could not be stored");
+            let mut message = format!("the episode would have {what}: its rollout could not be stored");
+            if self.grammar.is_some() || !tree.grammars().is_empty() {
+                message += &format!("; each distinct grammar counts as one token for {TOKEN_LEN_BYTES} of its bytes");
+            }
             Err(ApiError::new(StatusCode::BAD_REQUEST, "episode_too_long", message))
         };
         let Self { answers: n, prompt_len, new_prompt_len, continues, .. } = *self;
@@ -88,15 +107,15 @@ impl Need {
                 "{turns} completions (at most {TURNS_MAX}) and {leaves} timelines (at most {TIMELINES_MAX})"
             ));
         }
-        let (plain, tempered) = TOKEN_LEN_BYTES;
-        let sampled = if is_tempered(self.temperature) { tempered } else { plain };
-        let of_receipts = (tree.tempered_tokens() * (tempered - plain)).div_ceil(plain);
-        let room_beside = |stored: usize| STORED_TOKENS_MAX.saturating_sub(stored) * plain / sampled / n;
+        let sampled = self.sampled_len_bytes();
+        let of_grammar = self.grammar_len_bytes(tree).div_ceil(TOKEN_LEN_BYTES);
+        let extra = tree.extra_len_bytes().div_ceil(TOKEN_LEN_BYTES) + of_grammar;
+        let room_beside = |stored: usize| STORED_TOKENS_MAX.saturating_sub(stored) * TOKEN_LEN_BYTES / sampled / n;
         let whole_prompts = new_timelines * prompt_len + if continues { new_prompt_len } else { 0 };
-        let whole = tree.leaf_tokens() + of_receipts + reserved.whole + whole_prompts;
+        let whole = tree.leaf_tokens() + extra + reserved.whole + whole_prompts;
         let mut room = room_beside(whole);
         if room < self.max_tokens as usize {
-            let stored = tree.tree_tokens() + of_receipts + reserved.tree + new_prompt_len;
+            let stored = tree.tree_tokens() + extra + reserved.tree + new_prompt_len;
             // Any running call may turn out to begin a timeline.
             let coming = reserved.calls + n * prompt_len;
             let (expanded, calls) = (tree.leaf_tokens() + coming, tree.call_tokens() + coming);
@@ -121,7 +140,7 @@ impl Need {
             }
         }
         let max_tokens = self.max_tokens.min(u32::try_from(room).unwrap_or(u32::MAX));
-        let completions = (n * max_tokens as usize * sampled).div_ceil(plain);
+        let completions = (n * max_tokens as usize * sampled).div_ceil(TOKEN_LEN_BYTES) + of_grammar;
         let reserved = Reserved {
             answers: n,
             whole: whole_prompts + completions,

@@ -62,10 +62,18 @@ impl Sequence {
         let Self { mut tokens, work } = self;
         let work = match work {
             Work::Generate { mut sampling, mut constraint, mut sink } => {
-                for Draw { id, logprob, sampling_logprob, top } in draws {
+                for Draw { id, logprob, sampling_logprob, masked_logprob, top } in draws {
                     let forced = constraint.as_ref().is_some_and(|constraint| constraint.forces(id));
-                    sink.token(SampledToken { id, logprob, sampling_logprob, policy_version, forced, top })
-                        .then_some(())?;
+                    sink.token(SampledToken {
+                        id,
+                        logprob,
+                        sampling_logprob,
+                        masked_logprob,
+                        policy_version,
+                        forced,
+                        top,
+                    })
+                    .then_some(())?;
                     tokens.push(id);
                     (sampling.drawn, sampling.max_tokens) = (sampling.drawn.wrapping_add(1), sampling.max_tokens - 1);
                     let end = match &mut constraint {

@@ -72,7 +72,7 @@ fn evaluate((output, logits): (Output, &[f32])) -> Option<Draw> {
         Output::Score { token, top } => {
             let logprob = Some(logprob_entropy(logits, token as usize, 1.0).0).filter(|it| it.is_finite())?;
             let top = Sampler::new(SamplingParams { top_logprobs: top, ..SamplingParams::default() }, &[]).top(logits);
-            Some(Draw { id: token, logprob, sampling_logprob: logprob, top })
+            Some(Draw { id: token, logprob, sampling_logprob: logprob, masked_logprob: None, top })
         }
     }
 }

@@ -66,6 +66,7 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
         rows.extend(
             volunteers(&view.volunteers, status.node, wall_clock()).into_iter().map(|text| ("volunteer", text)),
         );
+        rows.extend(view.excluded_calls.describe().map(|text| ("excluded", text)));
     }
     if let Some(a) = &status.agents {
         rows.push((

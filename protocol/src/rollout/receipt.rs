@@ -1,5 +1,6 @@
 //! Receipts: a server's signature over the tokens that it sampled.
 
+use super::GrammarPosition;
 use crate::codec::encode;
 use crate::ids::{EpisodeId, Hash, ModelName, NodeId, PolicyVersion};
 use crate::image::ImageSpan;
@@ -32,6 +33,36 @@ pub struct Receipt {
     /// The behaviour logprobs at the temperature of `draw`. `None` at temperature 1, for a greedy completion, and if the
     /// server or the gateway runs a release that does not know them: the tokens then train at temperature 1.
     pub tempered: Option<Box<TemperedLogprobs>>,
+    /// The behaviour logprobs under the turn's grammar. `None` without a grammar, and if the server or the gateway runs
+    /// release 0.4.0 or older: the tokens then train unmasked.
+    pub masked: Option<Box<MaskedLogprobs>>,
+    /// The server that sent the tokens, if it was lost before it signed and the client has signed in its place. Such
+    /// tokens train only after the trainer has checked them, and earn the server no credit.
+    pub vouched_for: Option<NodeId>,
+}
+
+/// Behaviour logprobs under a grammar. Like the tempered ones, they have a signature of their own.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct MaskedLogprobs {
+    /// The grammar, and the position of the first token in it.
+    pub start: GrammarPosition,
+    /// For each token that the receipt covers, the natural logarithm of its probability among the allowed tokens, at the
+    /// sampling temperature (1 if greedy), without penalties or truncation.
+    pub logprobs: Vec<f32>,
+    /// The signature of the receipt's signer over these and all that the receipt covers.
+    #[serde(with = "serde_bytes")]
+    #[schemars(with = "Vec<u8>")]
+    pub signature: Vec<u8>,
+}
+
+impl MaskedLogprobs {
+    /// An upper bound of the size without the logprobs: a hash, a signature, and some lengths.
+    pub const FIXED_LEN_BYTES: usize = 128;
+
+    /// The bytes that are signed for `logprobs` in a receipt with the body `of_receipt`.
+    fn message(of_receipt: &[u8], start: GrammarPosition, logprobs: &[f32]) -> Vec<u8> {
+        Domain::MaskedLogprobs.message(&encode(&(Hash::of(of_receipt), start.grammar, start.drawn, logprobs)))
+    }
 }
 
 /// Behaviour logprobs at the sampling temperature. They have a signature of their own, because older releases drop them
@@ -64,8 +95,43 @@ impl Receipt {
     #[must_use]
     pub fn new(signer: &dyn Signer, episode: EpisodeId, draw: Draw, sampled: &Sampled<'_>) -> Self {
         let signature = Signature::new(signer, sampled.domain(), &sampled.body(episode, &draw));
-        Self { signature, draw, tempered: None }
+        Self { signature, draw, tempered: None, masked: None, vouched_for: None }
     }
+
+    /// Signs as the `client` that got these tokens from `server`. The signature has its own domain, so that a leader of
+    /// an older release refuses the tokens instead of training on them unchecked.
+    #[must_use]
+    pub fn vouch(client: &dyn Signer, server: NodeId, episode: EpisodeId, draw: Draw, sampled: &Sampled<'_>) -> Self {
+        let signature = Signature::new(client, Domain::VouchedTokens, &sampled.body(episode, &draw));
+        Self { signature, draw, tempered: None, masked: None, vouched_for: Some(server) }
+    }
+
+    /// The server that sampled the tokens.
+    #[must_use]
+    pub fn server(&self) -> NodeId {
+        self.vouched_for.unwrap_or(self.signature.signer)
+    }
+
+    /// Signs also for the tokens' `logprobs` under a grammar.
+    pub fn sign_masked(
+        &mut self,
+        signer: &dyn Signer,
+        episode: EpisodeId,
+        sampled: &Sampled<'_>,
+        start: GrammarPosition,
+        logprobs: &[f32],
+    ) {
+        let signature = signer.sign(&MaskedLogprobs::message(&sampled.body(episode, &self.draw), start, logprobs));
+        self.masked = Some(Box::new(MaskedLogprobs { start, logprobs: logprobs.to_vec(), signature }));
+    }
+
+    /// The temperature at which the tokens train under their grammar, and their behaviour logprobs under it.
+    #[must_use]
+    pub fn masked(&self) -> Option<(f32, &[f32])> {
+        let temperature = if is_tempered(self.draw.temperature) { self.draw.temperature } else { 1.0 };
+        Some((temperature, &self.masked.as_ref()?.logprobs))
+    }
+
     /// As [`Receipt::new`], and with the tokens' `logprobs` at the temperature of `draw` if the trainer needs those.
     #[must_use]
     pub fn with_tempered(
@@ -89,17 +155,24 @@ impl Receipt {
     pub fn tempered(&self) -> Option<(f32, &[f32])> {
         Some((self.draw.temperature, &self.tempered.as_ref()?.logprobs))
     }
-    /// Whether the signer signed for this, in this episode, and for tempered logprobs that a trainer can use.
+    /// Whether the signer signed for this, in this episode, and for tempered and masked logprobs that a trainer can use.
     #[must_use]
     pub fn covers(&self, verifier: &dyn Verifier, episode: EpisodeId, sampled: &Sampled<'_>) -> bool {
         let body = sampled.body(episode, &self.draw);
-        let is_sound = |TemperedLogprobs { logprobs, signature }: &TemperedLogprobs| {
-            is_tempered(self.draw.temperature)
-                && logprobs.len() == sampled.tokens.len()
+        let is_sound = |logprobs: &[f32], message: Vec<u8>, signature: &[u8]| {
+            logprobs.len() == sampled.tokens.len()
                 && logprobs.iter().all(|l| is_logprob(*l))
-                && verifier.verify(self.signature.signer, &TemperedLogprobs::message(&body, logprobs), signature)
+                && verifier.verify(self.signature.signer, &message, signature)
         };
-        self.signature.verifies(verifier, sampled.domain(), &body) && self.tempered.as_deref().is_none_or(is_sound)
+        let domain = if self.vouched_for.is_some() { Domain::VouchedTokens } else { sampled.domain() };
+        self.signature.verifies(verifier, domain, &body)
+            && self.tempered.as_deref().is_none_or(|TemperedLogprobs { logprobs, signature }| {
+                is_tempered(self.draw.temperature)
+                    && is_sound(logprobs, TemperedLogprobs::message(&body, logprobs), signature)
+            })
+            && self.masked.as_deref().is_none_or(|MaskedLogprobs { start, logprobs, signature }| {
+                is_sound(logprobs, MaskedLogprobs::message(&body, *start, logprobs), signature)
+            })
     }
 }
 
@@ -134,6 +207,17 @@ impl TurnReceipt {
     #[must_use]
     pub fn signer(&self) -> NodeId {
         self.receipt.signature.signer
+    }
+
+    /// An upper bound of the bytes that it takes beyond a single receipt without logprobs.
+    #[must_use]
+    pub fn extra_len_bytes(&self) -> usize {
+        let last = &self.receipt;
+        let tempered = last.tempered().map_or(0, |(_, logprobs)| size_of_val(logprobs));
+        let masked = last.masked().map_or(0, |(_, logprobs)| MaskedLogprobs::FIXED_LEN_BYTES + size_of_val(logprobs));
+        // Within a list, a part and its receipt have their lengths before them.
+        let earlier: usize = self.earlier.iter().map(|part| encode(part).len() + 16).sum();
+        tempered + masked + earlier
     }
 
     /// The receipts of all parts.

@@ -83,6 +83,14 @@ pub enum Distrust {
         /// What that node is.
         level: Level,
     },
+    /// The client vouches for tokens that the trainer will not check.
+    #[error("turn {turn}: {server} did not sign for its tokens, and the job does not check them")]
+    Unchecked {
+        /// Place among the rollout's turns, from 0.
+        turn: usize,
+        /// The server that sent the tokens.
+        server: NodeId,
+    },
     /// A stranger vouches for itself.
     #[error("turn {turn}: {signer} is a stranger and signed for tokens of its own episode")]
     OwnReceipt {
@@ -128,12 +136,16 @@ impl Strangers {
             r.turns.iter().enumerate().flat_map(|(i, t)| t.parts().map(move |(_, receipt)| (i, receipt)))
         {
             receipts += 1;
-            let (signer, temperature) = (receipt.signature.signer, receipt.draw.temperature);
+            let signer = receipt.server();
             let level = level_of(signer);
             let is_checked = self == Self::Checked
-                && level == Level::Stranger
+                && level >= Level::Stranger
                 && r.purpose == Purpose::Train
-                && (TEMPERATURE_MIN..f32::INFINITY).contains(&temperature);
+                && (TEMPERATURE_MIN..f32::INFINITY).contains(&receipt.draw.temperature);
+            // I5: no server has signed for these tokens, so only the trainer's check can admit them.
+            if receipt.vouched_for.is_some() && !is_checked {
+                return Err(Distrust::Unchecked { turn, server: signer });
+            }
             // I5: any key can sign for tokens that no model ever sampled. Receipts of former releases can be used
             // again for other episodes, so theirs count only from servers that gave none to strangers.
             if !(counts(level) || is_checked) || v.is_of_former_release && level < Level::Invited {

@@ -28,10 +28,11 @@ impl Call {
 }
 
 impl TimelineTree {
-    /// Gives `rollout` the [timelines and turns](TimelineTree::timelines).
+    /// Gives `rollout` the [timelines and turns](TimelineTree::timelines), and their grammars.
     pub fn fill(&self, rollout: &mut Rollout) {
         let (timelines, turns) = self.timelines();
         (rollout.timelines, rollout.turns) = (timelines.into(), turns);
+        rollout.grammars.clone_from(&self.grammars);
     }
 
     /// The timelines and turns for a rollout. The tree is kept, so that a seal that failed can be tried again.
@@ -90,6 +91,7 @@ impl TimelineTree {
             duration_ms: call.info.duration_ms,
             receipt: call.info.receipt.clone(),
             agent: call.info.agent.clone(),
+            grammar: call.grammar.map(narrow),
             // A call that did not branch off, and whose place was free, continued a timeline, whatever it looked like
             // when recorded.
             fork_cause: (call.forks || alone)

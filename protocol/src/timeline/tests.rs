@@ -79,6 +79,8 @@ fn assignment() -> Assignment {
         task_len_bytes: 0,
         oldest_version: Default::default(),
         has_teacher: false,
+        budget: Default::default(),
+        environment_seed: None,
     }
 }
 

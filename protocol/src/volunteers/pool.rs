@@ -72,6 +72,10 @@ impl Pool {
 
     /// Takes what the trainer found. Returns whether that suspends the volunteer.
     pub fn handle_check(&mut self, now: Timestamp, check: &TokenCheck) -> bool {
+        // Unsigned tokens can count against a volunteer, but never for it. They may also be an invited server's.
+        if check.is_vouched && !(check.is_refused && self.0.contains_key(&check.server)) {
+            return false;
+        }
         let volunteer = self.entry(check.server, now);
         if !check.is_conclusive || volunteer.status.suspension.is_some() {
             return false;

@@ -19,7 +19,13 @@ fn nodes(numbers: impl IntoIterator<Item = u16>) -> BTreeSet<NodeId> {
 }
 
 fn check(n: u16, margins: Vec<f32>) -> TokenCheck {
-    TokenCheck { server: node(n), is_refused: is_refused(margins.iter().copied()), margins, is_conclusive: true }
+    TokenCheck {
+        server: node(n),
+        is_refused: is_refused(margins.iter().copied()),
+        margins,
+        is_conclusive: true,
+        is_vouched: false,
+    }
 }
 
 fn states(pool: &Pool) -> Vec<VolunteerState> {
@@ -104,4 +110,15 @@ fn a_departure_is_one_fault_for_all_episodes_that_ran_then() {
     let broken = [(10, 1), (10, 2), (11, 9), (12, 11)]
         .map(|(now, leased)| pool.note_departure(at(now), node(1), Some(at(leased))));
     assert_eq!(broken, [true, false, false, true]);
+}
+
+#[test]
+fn vouched_tokens_can_suspend_a_volunteer_but_do_not_shorten_its_trial() {
+    let mut pool = Pool::default();
+    pool.update(at(0), &nodes([1]));
+    let vouched = |n, margins| TokenCheck { is_vouched: true, ..check(n, margins) };
+    assert!(!pool.handle_check(at(1), &vouched(1, vec![0.0; 2000])));
+    assert!(!pool.handle_check(at(1), &vouched(2, vec![30.0])), "an invited server is no volunteer");
+    assert_eq!(pool.statuses().map(|it| it.trial_tokens_left).collect::<Vec<_>>(), [TRIAL_TOKENS]);
+    assert!(pool.handle_check(at(1), &vouched(1, vec![30.0])));
 }

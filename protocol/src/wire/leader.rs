@@ -5,6 +5,7 @@ use crate::codec::Verbatim;
 use crate::collection::CollectionStatus;
 use crate::control::ControlEntry;
 use crate::deployment::{BundleId, Offer};
+use crate::episode::AgentFailure;
 use crate::ids::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId, Term};
 use crate::lineage::{Branch, Lineage};
 use crate::status::ModelStatus;
@@ -79,6 +80,9 @@ pub enum JobAsk {
         running: Vec<SignedLease>,
         /// Whether the new episodes are to run deployed agents. Then there are none while no agent is deployed.
         deployed: bool,
+        /// The caller's `--time-limit` in seconds, or 0 if it starts no agents. A caller that sends this lists its block
+        /// last in `running`, and so reports a running agent for each other lease. Release 0.4.0 does not send it.
+        time_limit_s: Option<u32>,
     },
     /// Give me one episode whose task I bring.
     ClaimForTask,
@@ -107,6 +111,8 @@ pub enum JobAsk {
         bundle: Option<BundleId>,
         /// The cause in words, with the end of the agent's standard error.
         cause: String,
+        /// Whether the failure counts against the model, and as what.
+        failure: AgentFailure,
     },
     /// Send me a part of the task's line of an episode that I have leased, and renew that lease.
     TaskLine {
@@ -125,6 +131,8 @@ pub enum JobAsk {
         fault: Fault,
         /// The episode that the caller gives up, because its agent has read tokens that no receipt covers.
         spoiled: Option<EpisodeId>,
+        /// The episode, if it goes on with another server.
+        continued: Option<EpisodeId>,
     },
     /// Give me all episodes of one group. Only the first assignment has the task's line. An untrusted node gets a single
     /// episode.

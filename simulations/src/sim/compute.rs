@@ -341,6 +341,7 @@ impl Draws {
             id,
             logprob,
             sampling_logprob: logprob,
+            masked_logprob: None,
             policy_version: version.0,
             forced: false,
             top: Vec::new(),

@@ -666,6 +666,10 @@ fn audit_finds_episodes_that_ended_for_one_model_only(store: SharedStore) {
             ended: Timestamp(1),
             lease_seed: 0,
             unscored: false,
+            end: None,
+            masked: false,
+            grammars: Vec::new(),
+            excluded_calls: Default::default(),
             lease: None,
         };
         let sealed = rollout.seal(&Nobody).unwrap();

@@ -229,6 +229,7 @@ impl ScoreSink for Lying<(Vec<u32>, Box<dyn TokenSink>)> {
                 id,
                 logprob,
                 sampling_logprob: logprob,
+                masked_logprob: None,
                 policy_version,
                 forced: false,
                 top: Vec::new(),

@@ -1,5 +1,6 @@
 //! Jobs with `strangers = "checked"` on real processes: honest volunteers train the model, and liars do not.
 
+mod episodes;
 mod home_links;
 mod liar;
 
@@ -109,12 +110,10 @@ async fn liars_are_named_and_suspended_while_an_honest_volunteer_trains_the_mode
         };
         ensure!(of_client.lines().any(is_named), "{of_client}");
     }
+    // The agent does not stream, so the completions that the liars broke were drawn again.
     let model = pool.model().await?;
     let ledger = &model["ledger"];
-    ensure!(
-        ledger["aborted"].as_u64() >= Some(7) && ledger["rollouts_invalid"] == 0 && ledger["failures"].is_null(),
-        "{ledger}"
-    );
+    ensure!(ledger["aborted"] == 0 && ledger["rollouts_invalid"] == 0 && ledger["failures"].is_null(), "{ledger}");
 
     pool.mesh[0].cli_json(&["job", "stop", &job]).await?;
     let steps = pool.steps().await?;
@@ -127,7 +126,6 @@ async fn liars_are_named_and_suspended_while_an_honest_volunteer_trains_the_mode
     let report = pool.mesh.root().join("report");
     let summary = pool.mesh[0].cli_json(&["job", "report", &job, "--out", &report.display().to_string()]).await?;
     let page = std::fs::read_to_string(report.join("index.html"))?;
-    ensure!(summary["unused"]["aborted"].as_u64() > Some(0) && page.contains("given back by clients"), "{summary}");
     ensure!(summary["bottleneck"].is_string() && page.contains("The speed is limited by"), "{summary}");
     let http = reqwest::Client::builder().no_proxy().build()?;
     for (i, name) in [(0, "starling_volunteer_tokens_total"), (2, "starling_own_volunteer_tokens_total")] {

@@ -7,7 +7,7 @@ use starling_protocol::deployment::DeploymentsReport;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
 use starling_protocol::status::{Activity, JobStatus, LedgerStatus, ModelStatus};
-use starling_protocol::volunteers::VolunteerStatus;
+use starling_protocol::volunteers::{ExcludedCalls, VolunteerStatus};
 use starling_protocol::{Branch, JobId, ModelName, NodeId, PolicyVersion, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -37,7 +37,8 @@ pub struct ModelEntry {
 #[serde(try_from = "Value")]
 pub struct ModelView {
     pub model: ModelName,
-    /// Whether the node is in the model's Raft group. Otherwise only `version`, `term`, `leader` and `volunteers` follow.
+    /// Whether the node is in the model's Raft group. Otherwise only `version`, `term`, `leader`, `volunteers` and
+    /// `excluded_calls` follow.
     pub member: bool,
     /// The newest committed version that the node knows.
     pub version: Option<PolicyVersion>,
@@ -46,6 +47,10 @@ pub struct ModelView {
     /// The servers of a job with `strangers = "checked"` that have no invitation. The leader knows all, and a volunteer itself.
     #[serde(default)]
     pub volunteers: Vec<VolunteerStatus>,
+    /// The calls of the running job that volunteers were not allowed to take, by reason. The leader and its volunteers
+    /// count the ended episodes of all clients in this term, and any other node its own calls.
+    #[serde(default)]
+    pub excluded_calls: ExcludedCalls,
     #[serde(flatten)]
     pub replica: Option<Replica>,
 }
@@ -65,10 +70,12 @@ impl TryFrom<Value> for ModelView {
             leader: Option<NodeId>,
             #[serde(default)]
             volunteers: Vec<VolunteerStatus>,
+            #[serde(default)]
+            excluded_calls: ExcludedCalls,
         }
-        let Common { model, member, version, term, leader, volunteers } = Common::deserialize(&view)?;
+        let Common { model, member, version, term, leader, volunteers, excluded_calls } = Common::deserialize(&view)?;
         let replica = member.then(|| Replica::deserialize(&view)).transpose()?;
-        Ok(Self { model, member, version, term, leader, volunteers, replica })
+        Ok(Self { model, member, version, term, leader, volunteers, excluded_calls, replica })
     }
 }
 
@@ -108,7 +115,7 @@ impl ModelView {
     /// The status without the manifests of weights and files, which have one hash for each MiB.
     #[must_use]
     pub fn new(model: ModelName, status: ModelStatus) -> Self {
-        let ModelStatus { member, version, term, leader, .. } = status;
+        let ModelStatus { member, version, term, leader, volunteers, excluded_calls, .. } = status;
         let replica = member.then_some(Replica {
             line: status.lineage.branch,
             forks: status.lineage.forks,
@@ -126,7 +133,7 @@ impl ModelView {
             jobs: status.jobs,
             pins: status.pins.iter().map(|(name, pin)| (name.clone(), pin.version)).collect(),
         });
-        Self { model, member, version, term, leader, volunteers: status.volunteers, replica }
+        Self { model, member, version, term, leader, volunteers, excluded_calls, replica }
     }
 
     /// The node's replica, if the node is the leader.

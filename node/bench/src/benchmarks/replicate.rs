@@ -195,6 +195,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
     episode[4..8].copy_from_slice(&i.to_be_bytes());
     let episode = EpisodeId(episode);
     let turn = Turn {
+        grammar: None,
         timeline: 0,
         prompt_len: u32::try_from(prompt)?,
         completion_len: u32::try_from(tokens - prompt)?,
@@ -231,6 +232,10 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         ended: now,
         lease_seed: 0,
         unscored: false,
+        end: None,
+        masked: false,
+        grammars: Vec::new(),
+        excluded_calls: Default::default(),
         lease: None,
     };
     Ok(rollout.seal(signer)?)

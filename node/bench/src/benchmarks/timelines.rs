@@ -141,6 +141,7 @@ fn record(calls: &[Arriving<'_>]) -> TimelineTree {
         std::hint::black_box(&prompt);
         let n = call.sampled.len();
         let completion = Completion {
+            grammar: None,
             tokens: call.sampled.clone(),
             logprobs: vec![-0.5; n],
             versions: vec![PolicyVersion(1); n],
@@ -154,7 +155,13 @@ fn record(calls: &[Arriving<'_>]) -> TimelineTree {
             receipt: Some(TurnReceipt {
                 unreceipted_len: 0,
                 earlier: Vec::new(),
-                receipt: Receipt { signature, draw: Default::default(), tempered: None },
+                receipt: Receipt {
+                    signature,
+                    draw: Default::default(),
+                    tempered: None,
+                    masked: None,
+                    vouched_for: None,
+                },
             }),
             agent: "main".into(),
         };

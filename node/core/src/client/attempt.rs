@@ -90,20 +90,21 @@ impl Attempt {
         self.send = Some(send);
     }
 
-    /// Whether its loss costs the episode: the agent has read tokens that only this volunteer's receipt can cover.
-    pub(super) fn is_irreplaceable(&self) -> bool {
+    /// Whether it is a volunteer's with unsigned tokens. Giving it up counts against the volunteer, and may cost the
+    /// episode.
+    pub(super) fn is_costly_to_lose(&self) -> bool {
         self.has_begun && self.as_volunteer.is_some()
     }
 
     /// How long its receipt is waited for behind the last token.
     pub(super) fn receipt_limit(&self) -> Duration {
-        if self.is_irreplaceable() { VOLUNTEER_SILENCE } else { RECEIPT_LIMIT }
+        if self.is_costly_to_lose() { VOLUNTEER_SILENCE } else { RECEIPT_LIMIT }
     }
 
-    /// Notes a sign of life, after which the server may be silent for `usual`, or longer if it cannot be replaced.
+    /// Notes a sign of life, after which the server may be silent for `usual`, or longer if it is costly to lose.
     pub(super) fn heard(&mut self, now: Instant, usual: Duration) {
         self.quiet_since = now;
-        self.hedge_at = now + if self.is_irreplaceable() { usual.max(VOLUNTEER_SILENCE) } else { usual };
+        self.hedge_at = now + if self.is_costly_to_lose() { usual.max(VOLUNTEER_SILENCE) } else { usual };
     }
 
     /// Whether the server has the request.

@@ -5,8 +5,8 @@
 //! ([`Generate::drawn`]), so the next server samples the tokens that the lost one would have sampled.
 //!
 //! A server signs a receipt for the tokens that it sampled when its attempt ends. The tokens of a lost server have no
-//! receipt, so they are context and do not train. If that server is a [volunteer](super::volunteers), the episode is
-//! run again.
+//! receipt, so they are context and do not train. Those of a [volunteer](super::volunteers) are drawn again, or the
+//! client vouches for them.
 //!
 //! | module | its part |
 //! |---|---|
@@ -15,6 +15,7 @@
 //! | `failover` | lost and silent servers, and the wait for a server |
 //! | `placement` | the choice of a server, and moves to a faster one |
 //! | `output` | the tokens and receipts so far |
+//! | `unsigned` | a lost volunteer's tokens |
 
 mod error;
 mod failover;
@@ -22,6 +23,7 @@ mod frames;
 mod output;
 mod placement;
 mod state;
+mod unsigned;
 
 pub use error::GenerationError;
 
@@ -41,6 +43,7 @@ use state::{State, StateEvent, Which};
 use std::fmt;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until};
+use unsigned::Redraws;
 
 /// One completion, from its request to its last token. Dropping it cancels the completion on its servers.
 pub struct Generation {
@@ -51,6 +54,7 @@ pub struct Generation {
     state: State,
     output: Output,
     losses: Losses,
+    redraws: Redraws,
     move_timer: MoveTimer,
     /// The time of the last token or report of progress, or of the start.
     progress_at: Instant,
@@ -79,6 +83,7 @@ impl fmt::Debug for Generation {
 impl Generation {
     pub(super) fn new(inner: Arc<Inner>, mut request: Generate) -> Self {
         inner.apply_lease(&mut request);
+        inner.count_if_excluded(&request);
         let stats = inner.servers.lock().entry(request.model.clone()).or_default().clone();
         Self {
             stats,
@@ -86,6 +91,7 @@ impl Generation {
             state: State::Seeking,
             output: Output::default(),
             losses: Losses::default(),
+            redraws: Redraws::default(),
             move_timer: MoveTimer::new(Instant::now()),
             progress_at: Instant::now(),
             progress_limit: ProgressLimit::new(inner.config.progress_max),
@@ -119,7 +125,7 @@ impl Generation {
         }
         let event = self.next_event().await;
         match &event {
-            Ok(CompletionEvent::Tokens(_)) => self.is_caller_busy = true,
+            Ok(CompletionEvent::Tokens(_) | CompletionEvent::Restart(_)) => self.is_caller_busy = true,
             // A report of progress from one attempt must not restart the deadline of the other.
             Ok(CompletionEvent::Progress(_)) => {}
             Ok(CompletionEvent::End { .. }) => self.finish(),
@@ -130,6 +136,7 @@ impl Generation {
 
     /// Ends the completion after its first `keep` tokens, all of which the caller has read. One more event comes: the
     /// end, with a receipt for exactly those tokens, or for none if their server is gone. After the end it does nothing.
+    /// A buffered completion may [restart](CompletionEvent::Restart) instead.
     pub fn stop(&mut self, keep: u32) {
         if self.state.stop((keep as usize).min(self.output.len())) {
             // An end that came before the stop may cover more tokens.
@@ -149,6 +156,9 @@ impl Generation {
     /// Waits until one thing happens, and returns it if it concerns the caller. Cancel-safe, because nothing changes
     /// before an awaited future is ready.
     async fn advance(&mut self) -> Result<Option<CompletionEvent>, GenerationError> {
+        if std::mem::take(&mut self.redraws.is_unreported) {
+            return Ok(Some(CompletionEvent::Restart(self.output.tokens().to_vec())));
+        }
         if self.move_timer.take_server_heard() {
             self.move_if_worthwhile();
         }

@@ -7,6 +7,7 @@ use crate::watch::{self};
 use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::BundleId;
+use starling_protocol::volunteers::{ExcludedCalls, Exclusion};
 use starling_protocol::{EpisodeId, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -38,8 +39,10 @@ pub struct Lease {
     pub volunteers: BTreeSet<NodeId>,
     /// The server of the newest completion, which has the episode's prefix in its KV cache.
     pub server: Option<NodeId>,
-    /// Whether a completion has moved from the volunteer on trial to a faster server.
+    /// Whether a completion has left a slow volunteer on trial, or lost a volunteer.
     pub has_moved: bool,
+    /// Its calls that volunteers were not allowed to take. The leader reads them in the rollout.
+    pub excluded_calls: ExcludedCalls,
 }
 
 impl Lease {
@@ -92,6 +95,7 @@ impl Leases {
                     volunteers: BTreeSet::new(),
                     server: None,
                     has_moved: false,
+                    excluded_calls: ExcludedCalls::default(),
                 },
             );
         }
@@ -130,6 +134,10 @@ impl Leases {
             lease.server = Some(server);
             lease.volunteers.extend(is_volunteer.then_some(server));
         });
+    }
+
+    pub(super) fn note_excluded(&self, episode: EpisodeId, reason: Exclusion) {
+        self.held.lock().entry(episode).and_modify(|lease| lease.excluded_calls.add(reason, 1));
     }
 
     pub(super) fn note_moved(&self, episode: EpisodeId) {

@@ -41,10 +41,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::{Bundle, BundleId};
+use starling_protocol::episode::AgentFailure;
 use starling_protocol::node_status::ClientCounts;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError, TREE_REVISION};
+use starling_protocol::volunteers::ExcludedCalls;
 use starling_protocol::wire::{Ask, Generate, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::words::count;
 use starling_protocol::{EpisodeId, JobId, ModelName, NodeId, RolloutId};
@@ -84,6 +86,8 @@ pub struct ClientConfig {
     pub agents_from: Vec<NodeId>,
     /// Whether agents without a sandbox get completions of untrusted servers. Default false.
     pub trusts_strangers: bool,
+    /// The time limit of the agents that this node starts; steps wait at least this long for one. Default zero.
+    pub time_limit: Duration,
 }
 
 impl Default for ClientConfig {
@@ -95,6 +99,7 @@ impl Default for ClientConfig {
             progress_max: Duration::from_secs(3600),
             agents_from: Vec::new(),
             trusts_strangers: false,
+            time_limit: Duration::ZERO,
         }
     }
 }
@@ -125,6 +130,8 @@ struct Inner {
     servers: Mutex<BTreeMap<ModelName, ServerStats>>,
     slow_servers: SlowPeers,
     counts: Mutex<BTreeMap<ModelName, ClientCounts>>,
+    /// Of one job for each model.
+    excluded_calls: Mutex<BTreeMap<(ModelName, JobId), ExcludedCalls>>,
     /// Why the newest claim brought too few episodes, by model; `None`: its leader did not answer.
     held_back: Mutex<BTreeMap<ModelName, Option<WaitReason>>>,
     /// Why completions wait, each reason with the number of completions that have it.
@@ -139,7 +146,7 @@ struct Inner {
 
 starling_send_sync::checked_send_sync!(
     Inner: core, config, leases, blocks, agents, servers, slow_servers, counts, held_back, waits, requests, scorers,
-    expansions, scoring_load, last_line
+    expansions, scoring_load, last_line, excluded_calls
 );
 
 impl Inner {
@@ -188,6 +195,7 @@ impl Client {
             servers: Mutex::default(),
             slow_servers: SlowPeers::default(),
             counts: Mutex::default(),
+            excluded_calls: Mutex::default(),
             held_back: Mutex::default(),
             waits: Mutex::default(),
             requests: Mutex::default(),
@@ -300,14 +308,15 @@ impl Client {
             let held = lease.assignment.signed_lease();
             by_model.entry(lease.assignment.model).or_default().extend(held);
         }
+        // Episodes that begin now are renewed too: their leases may have been given a while ago.
+        for a in &taken {
+            by_model.entry(a.model.clone()).or_default().extend(a.signed_lease());
+        }
+        // The block comes last, so that the leader knows which episodes have a running agent.
         let mut stocked: BTreeMap<ModelName, u32> = BTreeMap::new();
         for a in inner.blocks.lock().held() {
             by_model.entry(a.model.clone()).or_default().extend(a.signed_lease());
             *stocked.entry(a.model.clone()).or_default() += 1;
-        }
-        // Episodes that begin now are renewed too: their leases may have been given a while ago.
-        for a in &taken {
-            by_model.entry(a.model.clone()).or_default().extend(a.signed_lease());
         }
         for a in inner.core.models().list() {
             if a.running_job.is_some() && (models.is_empty() || models.contains(&a.model)) {
@@ -353,6 +362,7 @@ impl Client {
                 stocked: stocked.get(&model).copied().unwrap_or(0),
                 running: running.clone(),
                 deployed,
+                time_limit_s: Some(u32::try_from(inner.config.time_limit.as_secs()).unwrap_or(u32::MAX)),
             };
             let asked = self.clone().ask(model.clone(), claim, left, running);
             // Episodes from the block should begin now, not when a leader that is away has answered.
@@ -519,12 +529,13 @@ impl Client {
     ///
     /// # Errors
     /// [`SealError`]; then none is acknowledged.
-    pub async fn seal_together(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError> {
+    pub async fn seal_together(&self, mut rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError> {
         let core = &self.0.core;
         let mut replication = 1;
         let mut ended = Vec::with_capacity(rollouts.len());
-        for r in &rollouts {
+        for r in &mut rollouts {
             let lease = self.lease(r.episode).ok_or(SealError::LeaseLost(r.episode))?;
+            r.excluded_calls = lease.excluded_calls;
             replication = replication.max(usize::from(lease.assignment.replication));
             let revision = if self.outdated_readers(&r.model).is_empty() { TREE_REVISION } else { 0 };
             ended.push(Ended { model: r.model.clone(), job: r.job, sealed: r.seal_for(&**core.signer(), revision)? });
@@ -557,13 +568,13 @@ impl Client {
     }
 
     /// Tells the leader that the agent failed an episode, before the episode is given up.
-    pub async fn agent_failed(&self, episode: EpisodeId, cause: String) {
+    pub async fn agent_failed(&self, episode: EpisodeId, failure: AgentFailure, cause: String) {
         let Some(Lease { assignment, volunteers, .. }) = self.lease(episode) else { return };
         let (bundle, model) = (assignment.bundle, assignment.model);
         if self.0.blame_volunteers(&model, &volunteers).await {
             return;
         }
-        let ask = Ask::Job(JobAsk::AgentFailed { episode, bundle, cause });
+        let ask = Ask::Job(JobAsk::AgentFailed { episode, bundle, cause, failure });
         if let Err(e) = self.0.core.ask_leader(&model, ask).await {
             tracing::debug!(%model, error = %e, "the leader did not hear of an agent's failure");
         }

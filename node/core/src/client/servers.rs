@@ -1,12 +1,12 @@
 //! The servers that may take a completion.
 
-use super::{Inner, Lease};
+use super::{Client, Inner, Lease};
 use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::roster::Level;
-use starling_protocol::volunteers::{Volunteers, is_checkable};
+use starling_protocol::volunteers::{ExcludedCalls, Exclusion, Volunteers};
 use starling_protocol::wire::{Generate, ModelAnnouncement};
 use starling_protocol::{EpisodeId, ModelName, NodeId};
 
@@ -43,31 +43,27 @@ impl Inner {
                 ..PermittedServers::default()
             };
         }
-        let (mut others, mut untrusted): (Vec<_>, Vec<_>) = core
-            .models()
-            .servers_of(model)
-            .into_iter()
-            .filter(is_able)
-            .partition(|server| invited.has_for(model, *server));
-        // I5: no leader believes an untrusted node's receipts for its own episodes.
-        untrusted.retain(|server| *server != core.node() && invited.level_for(model, *server) == Level::Stranger);
-        let open = (!untrusted.is_empty()).then(|| self.open_to_untrusted_servers(model, request.episode)).flatten();
-        let Some((announced, episode_seed)) = open else {
+        let mut others = core.models().servers_of(model);
+        let mut untrusted = self.untrusted_among(model, &others);
+        others.retain(|server| is_able(server) && invited.has_for(model, *server));
+        let open = (!untrusted.is_empty()).then(|| self.open_episode(request)).flatten();
+        let open =
+            open.filter(|(announced, lease)| self.retain_able(request, announced, lease, &mut untrusted).is_ok());
+        let Some((announced, lease)) = open else {
             return PermittedServers { others, ..PermittedServers::default() };
         };
         if announced.trusts_strangers {
             others.append(&mut untrusted);
             return PermittedServers { others, ..PermittedServers::default() };
         }
-        let may_ask = is_checkable(request) || planted::has(Bug::AskVolunteersAnything);
-        let Some(list) = announced.volunteers.filter(|_| may_ask) else {
+        let Some(list) = announced.volunteers else {
             return PermittedServers { others, ..PermittedServers::default() };
         };
         others.extend(untrusted.iter().filter(|server| list.accepted.contains(server)));
         if others.is_empty() {
             others.extend(untrusted.iter().filter(|server| list.on_trial.contains(server)));
         }
-        let on_trial = list.trial_for(episode_seed).filter(|server| untrusted.contains(server));
+        let on_trial = list.trial_for(lease.assignment.seed).filter(|server| untrusted.contains(server));
         PermittedServers { on_trial, others, volunteers: Some(list) }
     }
 
@@ -77,22 +73,87 @@ impl Inner {
         !self.core.invited().of_holders(restarts).is_empty()
     }
 
-    /// The model's announcement and the episode's seed, if untrusted servers may read the prompts of `episode` and write its
-    /// completions. They get the training episodes of a job that trusts or checks them, and no call of an application, an
-    /// evaluation, a judge or another job.
-    fn open_to_untrusted_servers(&self, model: &ModelName, episode: EpisodeId) -> Option<(ModelAnnouncement, u64)> {
-        let open = |a: &Assignment| {
-            self.core.models().get(&a.model).filter(|m| m.strangers().may_serve() && m.running_job == Some(a.job))
-        };
-        let Lease { assignment: a, is_sandboxed, .. } = self.leases.get(episode)?;
+    fn untrusted_among(&self, model: &ModelName, servers: &[NodeId]) -> Vec<NodeId> {
+        let invited = self.core.invited();
+        let is_untrusted =
+            |server: NodeId| !invited.has_for(model, server) && invited.level_for(model, server) == Level::Stranger;
+        // I5: no leader believes an untrusted node's receipts for its own episodes.
+        servers.iter().copied().filter(|server| *server != self.core.node() && is_untrusted(*server)).collect()
+    }
+
+    /// The model's announcement, if the assignment's job runs and trusts or checks untrusted servers.
+    fn open_job(&self, assignment: &Assignment) -> Option<ModelAnnouncement> {
+        let announced = self.core.models().get(&assignment.model)?;
+        (announced.strangers().may_serve() && announced.running_job == Some(assignment.job)).then_some(announced)
+    }
+
+    /// The model's announcement and the episode's lease, if `request` is of a training episode of such a job. Untrusted
+    /// servers get no call of an application, an evaluation, a judge or another job.
+    fn open_episode(&self, request: &Generate) -> Option<(ModelAnnouncement, Lease)> {
+        let trains = |it: &Assignment| it.model == request.model && it.purpose == Purpose::Train;
+        let lease = self.leases.get(request.episode).filter(|lease| trains(&lease.assignment))?;
+        Some((self.open_job(&lease.assignment)?, lease))
+    }
+
+    /// Keeps the `untrusted` servers that can take `request`, or says why none may.
+    fn retain_able(
+        &self,
+        request: &Generate,
+        announced: &ModelAnnouncement,
+        lease: &Lease,
+        untrusted: &mut Vec<NodeId>,
+    ) -> Result<(), Exclusion> {
+        let model = &request.model;
+        // A completion makes the agent run tools.
+        if !lease.is_sandboxed && !self.config.trusts_strangers {
+            return Err(Exclusion::NoSandbox);
+        }
         // The episode may be this model's part in an episode of another model's job.
         let is_closed_partner = |other: &Assignment| {
-            other.roles.values().any(|role| *role == RoleSpec::Learns(model.clone())) && open(other).is_none()
+            other.roles.values().any(|role| *role == RoleSpec::Learns(model.clone())) && self.open_job(other).is_none()
         };
-        // A completion makes the agent run tools.
-        let is_contained = is_sandboxed || self.config.trusts_strangers;
-        let is_open =
-            is_contained && a.model == *model && a.purpose == Purpose::Train && !self.leases.any(is_closed_partner);
-        Some((open(&a).filter(|_| is_open)?, a.seed))
+        if self.leases.any(is_closed_partner) {
+            return Err(Exclusion::OtherJob);
+        }
+        if !request.images.is_empty() {
+            retain_or(untrusted, |server| self.takes_images(model, *server), Exclusion::Images)?;
+        }
+        if announced.trusts_strangers || planted::has(Bug::AskVolunteersAnything) {
+            return Ok(());
+        }
+        match Exclusion::of_sampling(request) {
+            Some(reason) => Err(reason),
+            None if request.grammar.is_none() => Ok(()),
+            None if !self.are_voters_updated(model) => Err(Exclusion::OutdatedVoter),
+            None => retain_or(untrusted, |server| self.is_updated(*server), Exclusion::OutdatedVolunteers),
+        }
     }
+
+    /// Counts a call that the volunteers of its job may not take.
+    pub(super) fn count_if_excluded(&self, request: &Generate) {
+        let model = &request.model;
+        let Some((announced, lease)) = self.open_episode(request).filter(|(it, _)| it.checks_strangers) else { return };
+        let mut untrusted = self.untrusted_among(model, &self.core.models().servers_of(model));
+        let Err(reason) = self.retain_able(request, &announced, &lease, &mut untrusted) else { return };
+        self.leases.note_excluded(request.episode, reason);
+        let job = lease.assignment.job;
+        let mut excluded = self.excluded_calls.lock();
+        excluded.retain(|(of_model, of_job), _| of_model != model || *of_job == job);
+        excluded.entry((model.clone(), job)).or_default().add(reason, 1);
+    }
+}
+
+impl Client {
+    /// This node's calls in the running job of `model` that volunteers were not allowed to take.
+    pub(crate) fn excluded_calls(&self, model: &ModelName) -> Option<ExcludedCalls> {
+        let job = self.0.core.models().get(model)?.running_job?;
+        self.0.excluded_calls.lock().get(&(model.clone(), job)).cloned()
+    }
+}
+
+/// Keeps the servers that are able. Fails with `reason` if that removes the last one.
+fn retain_or(servers: &mut Vec<NodeId>, is_able: impl Fn(&NodeId) -> bool, reason: Exclusion) -> Result<(), Exclusion> {
+    let had_any = !servers.is_empty();
+    servers.retain(is_able);
+    if had_any && servers.is_empty() { Err(reason) } else { Ok(()) }
 }

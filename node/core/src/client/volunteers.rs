@@ -3,7 +3,7 @@
 use super::Inner;
 use crate::runtime::spawn;
 use starling_protocol::volunteers::{Fault, Volunteers};
-use starling_protocol::wire::{Ask, Generate, JobAsk, TokenFrame};
+use starling_protocol::wire::{AGENTS_REVISION, Ask, Generate, JobAsk, TokenFrame};
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use std::collections::BTreeSet;
 
@@ -28,8 +28,8 @@ pub(super) fn check_frames(
         let mut ids = frame.top.iter().map(|(id, _)| *id).chain([frame.id]);
         let is_known =
             frame.top.len() <= usize::from(request.top_logprobs) && ids.all(|id| u64::from(id) < list.vocab_size);
-        // A forced token would not train, and so stay unchecked in the context of those that do.
-        if !is_known || frame.forced || has_stopped {
+        // A forced token does not train, and only the leader's replay of a grammar shows whether it was forced.
+        if !is_known || (frame.forced && request.grammar.is_none()) || has_stopped {
             return Err(Unusable::Fault(Fault::Token));
         }
         if before.is_none_or(|(_, version)| frame.version < version) && list.is_stale(frame.version, newest) {
@@ -41,17 +41,28 @@ pub(super) fn check_frames(
 }
 
 impl Inner {
+    /// Whether `node` is known to sign and check tokens under a grammar, and to check vouched ones.
+    pub(super) fn is_updated(&self, node: NodeId) -> bool {
+        self.core.membership().of_record(node, |record| record.revision >= AGENTS_REVISION) == Some(true)
+    }
+
+    /// Whether that holds for every node that may lead `model`.
+    pub(super) fn are_voters_updated(&self, model: &ModelName) -> bool {
+        self.core.models().get(model).is_some_and(|announced| announced.voters.iter().all(|it| self.is_updated(*it)))
+    }
+
     /// Names a volunteer in this node's status and to the leader. If its tokens have reached the agent without a receipt,
     /// nobody can check them: the episode `is_spoiled`, and loses its lease so that it is run again.
     pub(super) fn report_volunteer(&self, request: &Generate, server: NodeId, fault: Fault, is_spoiled: bool) {
         let (core, model, spoiled) = (self.core.clone(), request.model.clone(), is_spoiled.then_some(request.episode));
+        let continued = (!is_spoiled).then_some(request.episode);
         let then = if is_spoiled { ", and the episode is run again" } else { "" };
         tracing::warn!(%model, volunteer = %server.short(), "a volunteer failed: {fault}{then}");
         core.invited().note(server, &format!("generate for {model}"), &fault.to_string());
         self.leases.note(&[], &[], spoiled.as_slice());
         drop(spawn(async move {
             if let Err(error) =
-                core.ask_leader(&model, Ask::Job(JobAsk::VolunteerFailed { server, fault, spoiled })).await
+                core.ask_leader(&model, Ask::Job(JobAsk::VolunteerFailed { server, fault, spoiled, continued })).await
             {
                 tracing::debug!(%model, %error, "the leader did not hear of a volunteer's fault");
             }
@@ -72,7 +83,7 @@ impl Inner {
     /// the failure then counts against neither the task nor the agent, or any new key could have them parked or withdrawn.
     pub(super) async fn blame_volunteers(&self, model: &ModelName, volunteers: &BTreeSet<NodeId>) -> bool {
         for &server in volunteers {
-            let ask = Ask::Job(JobAsk::VolunteerFailed { server, fault: Fault::Agent, spoiled: None });
+            let ask = Ask::Job(JobAsk::VolunteerFailed { server, fault: Fault::Agent, spoiled: None, continued: None });
             if let Err(error) = self.core.ask_leader(model, ask).await {
                 tracing::debug!(%model, %error, "the leader did not hear of a volunteer's fault");
             }

@@ -10,7 +10,7 @@ use crate::watch;
 use starling_protocol::control::{ModelState, Reference};
 use starling_protocol::roster::Level;
 use starling_protocol::status::ModelStatus;
-use starling_protocol::volunteers::{VolunteerState, VolunteerStatus};
+use starling_protocol::volunteers::{ExcludedCalls, VolunteerState, VolunteerStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{JobId, ModelName, Timestamp};
 use std::sync::Arc;
@@ -56,15 +56,15 @@ async fn until_changed(services: &Services, model: &ModelName, present: Option<D
 }
 
 impl Hosting {
-    /// This node's state and tokens as a volunteer for `model`.
-    pub(crate) fn as_volunteer(&self, model: &ModelName) -> Option<VolunteerStatus> {
-        self.as_volunteer.lock().get(model).copied()
+    /// This node's state and tokens as a volunteer for `model`, and the calls that volunteers could not take.
+    pub(crate) fn as_volunteer(&self, model: &ModelName) -> Option<(VolunteerStatus, ExcludedCalls)> {
+        self.as_volunteer.lock().get(model).cloned()
     }
 
-    fn note_as_volunteer(&self, model: &ModelName, status: VolunteerStatus, now: Timestamp) {
-        let before = self.as_volunteer.lock().insert(model.clone(), status);
+    fn note_as_volunteer(&self, model: &ModelName, status: VolunteerStatus, excluded: ExcludedCalls, now: Timestamp) {
+        let before = self.as_volunteer.lock().insert(model.clone(), (status, excluded));
         match status.state {
-            same if before.is_some_and(|before| before.state == same) => {}
+            same if before.is_some_and(|(before, _)| before.state == same) => {}
             VolunteerState::Suspended => tracing::error!(%model, "this volunteer is {}", status.describe(now)),
             _ => tracing::info!(%model, "this volunteer is {}", status.describe(now)),
         }
@@ -137,7 +137,7 @@ async fn ask_for_versions(
             Err(LeaderError::Refused(why)) => return tracing::info!(%model, why, "the model is closed to this server"),
             Ok(LeaderReply::Status(status)) => {
                 if let Some(own) = status.volunteers.iter().find(|volunteer| volunteer.node == services.node()) {
-                    hosting.note_as_volunteer(model, *own, (services.clock)());
+                    hosting.note_as_volunteer(model, *own, status.excluded_calls.clone(), (services.clock)());
                 }
                 let state = Arc::new(state_of(model, *status));
                 // I8: the member that replied may lag. A lesser branch counts once the greater one has died out.

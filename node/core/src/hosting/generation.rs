@@ -9,7 +9,7 @@ use starling_compute::{
 };
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::image::{ImageSpan, check_spans};
-use starling_protocol::rollout::{Draw, FinishReason, Receipt, Sampled};
+use starling_protocol::rollout::{Draw, FinishReason, GrammarPosition, Receipt, Sampled};
 use starling_protocol::roster::Level;
 use starling_protocol::signed::Signer;
 use starling_protocol::wire::{Delay, Generate, GenerateControl, GenerateFrame, TokenFrame};
@@ -61,7 +61,7 @@ impl Hosting {
         }
         let hosted = self.get(&req.model).ok_or_else(|| refuse(true, self.not_served(&req.model)))?;
         let constraint = hosted.constraints.of(&req, &self.blobs).await?;
-        let draw = req.draw(hosted.engine.numeric_class().to_owned());
+        let mut turn = TurnSoFar::new(&req, hosted.engine.numeric_class());
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
         let (delays, mut delayed) = mpsc::channel(1);
         let sampling = SamplingParams {
@@ -80,7 +80,7 @@ impl Hosting {
                 && services.groups.level_for(&req.model, services.node()) < Level::Invited,
         };
         let (request, sink) =
-            (GenerateRequest { prompt: req.prompt.clone(), sampling, constraint }, Box::new(Sink { tokens, delays }));
+            (GenerateRequest { prompt: req.prompt, sampling, constraint }, Box::new(Sink { tokens, delays }));
         let queued = match hosted.engine.vision() {
             _ if images.is_empty() => hosted.engine.generate(request, sink),
             Some(vision) => vision.generate_with(request, images, sink),
@@ -88,7 +88,6 @@ impl Hosting {
         };
         queued.map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
         drop(hosted);
-        let mut turn = TurnSoFar::new(req.model, req.episode, req.prompt, req.images, draw);
         let mut paused = pin!(until_paused(self.paused.receiver()));
         let mut last_frame = Instant::now();
         loop {
@@ -259,13 +258,26 @@ struct TurnSoFar {
     tokens: Vec<u32>,
     logprobs: Vec<f32>,
     tempered: Vec<f32>,
+    grammar: Option<GrammarPosition>,
+    masked: Vec<f32>,
     versions: Vec<PolicyVersion>,
 }
 
 impl TurnSoFar {
-    fn new(model: ModelName, episode: EpisodeId, prompt: Vec<u32>, images: Vec<ImageSpan>, draw: Draw) -> Self {
-        let (tokens, logprobs, tempered, versions) = Default::default();
-        Self { model, episode, draw, prompt, images, tokens, logprobs, tempered, versions }
+    fn new(request: &Generate, numeric_class: &str) -> Self {
+        Self {
+            model: request.model.clone(),
+            episode: request.episode,
+            draw: request.draw(numeric_class.to_owned()),
+            prompt: request.prompt.clone(),
+            images: request.images.clone(),
+            tokens: Vec::new(),
+            logprobs: Vec::new(),
+            tempered: Vec::new(),
+            grammar: request.grammar_position(0),
+            masked: Vec::new(),
+            versions: Vec::new(),
+        }
     }
 
     fn push(&mut self, t: SampledToken) -> TokenFrame {
@@ -273,6 +285,7 @@ impl TurnSoFar {
         self.tokens.push(t.id);
         self.logprobs.push(t.logprob);
         self.tempered.push(t.sampling_logprob);
+        self.masked.extend(t.masked_logprob);
         self.versions.push(version);
         TokenFrame { id: t.id, logprob: t.logprob, version, forced: t.forced, top: t.top }
     }
@@ -292,6 +305,11 @@ impl TurnSoFar {
             logprobs: &self.logprobs[..n],
             versions: &self.versions[..n],
         };
-        Receipt::with_tempered(signer, self.episode, self.draw.clone(), &sampled, &self.tempered[..n])
+        let mut receipt =
+            Receipt::with_tempered(signer, self.episode, self.draw.clone(), &sampled, &self.tempered[..n]);
+        if let Some((start, logprobs)) = self.grammar.zip(self.masked.get(..n)) {
+            receipt.sign_masked(signer, self.episode, &sampled, start, logprobs);
+        }
+        receipt
     }
 }

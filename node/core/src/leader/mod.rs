@@ -48,7 +48,7 @@ use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
 use starling_protocol::roster::Strangers;
 use starling_protocol::status::{Activity, Blocker};
-use starling_protocol::volunteers::{Fault, Pool};
+use starling_protocol::volunteers::{ExcludedCalls, Fault, Pool};
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
 use tokio::sync::{Notify, RwLock, mpsc};
@@ -134,11 +134,13 @@ pub struct Leader {
     awaits_judge: AtomicBool,
     /// The volunteers of a job that checks them.
     pool: Mutex<Pool>,
+    /// The sum over the rollouts of the running job in this term.
+    excluded_calls: Mutex<ExcludedCalls>,
 }
 
 starling_send_sync::checked_send_sync!(
     Leader: model, context, open, intake, activity, progress, tasks, trainer, opened, claimed, announced, copying,
-    skipped, awaits_judge, pool
+    skipped, awaits_judge, pool, excluded_calls
 );
 
 impl std::fmt::Debug for Leader {
@@ -169,6 +171,7 @@ impl Leader {
             skipped: AtomicBool::new(false),
             awaits_judge: AtomicBool::new(false),
             pool: Mutex::default(),
+            excluded_calls: Mutex::default(),
         });
         spawn(term::lead_always(leader.clone(), queue));
         leader
@@ -294,8 +297,8 @@ impl Leader {
         let runs = |o: &&mut OpenJob| state.running_job().is_some_and(|j| j.job == o.ledger.job().job);
         let open = open.as_mut().filter(|o| o.term == view.term).filter(runs);
         Some(match ask {
-            JobAsk::Claim { want, ahead, stocked, running, deployed } => {
-                let claim = Claim { want, ahead, stocked, running, deployed };
+            JobAsk::Claim { want, ahead, stocked, running, deployed, time_limit_s } => {
+                let claim = Claim { want, ahead, stocked, running, deployed, time_limit_s };
                 self.on_claim((now, from), &state, open, claim)
             }
             JobAsk::Announce { rollouts } => {
@@ -333,12 +336,15 @@ impl Leader {
                 }
                 LeaderReply::Done
             }
-            JobAsk::VolunteerFailed { server, fault, spoiled } => {
+            JobAsk::VolunteerFailed { server, fault, spoiled, continued } => {
                 // An agent that fails every episode says nothing about any server.
                 if fault == Fault::Agent && open.as_ref().is_none_or(|o| o.ledger.failures().is_some()) {
                     return Some(LeaderReply::Done);
                 }
-                let leased = open.zip(spoiled).and_then(|(o, episode)| o.ledger.handle_spoiled(from, episode));
+                let leased = open.and_then(|o| match spoiled {
+                    Some(episode) => o.ledger.handle_spoiled(from, episode),
+                    None => o.ledger.leased_at(from, continued?),
+                });
                 let is_new = || fault != Fault::Stream || self.pool.lock().note_departure(now, server, leased);
                 if state.strangers() == Strangers::Checked && is_new() {
                     self.note_fault(server, fault);
@@ -346,9 +352,9 @@ impl Leader {
                 LeaderReply::Done
             }
             JobAsk::TaskLine { .. } => return None,
-            JobAsk::AgentFailed { episode, bundle, cause } => {
+            JobAsk::AgentFailed { episode, bundle, cause, failure } => {
                 if let Some(o) = open {
-                    self.on_agent_failed(o, (now, from), episode, bundle, &cause);
+                    self.on_agent_failed(o, (now, from), episode, bundle, failure, &cause);
                 }
                 LeaderReply::Done
             }

@@ -3,12 +3,11 @@
 use super::Leader;
 use super::errors::TermError;
 use crate::runtime::blocking;
-use starling_compute::CheckedTokens;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::ledger::{Ledger, TrainingBatch};
-use starling_protocol::rollout::Rollout;
+use starling_protocol::rollout::{Receipt, Rollout};
 use starling_protocol::roster::{Level, Strangers};
-use starling_protocol::volunteers::{Contribution, Fault, TokenCheck, VolunteerStatus, Volunteers};
+use starling_protocol::volunteers::{Contribution, ExcludedCalls, Fault, TokenCheck, VolunteerStatus, Volunteers};
 use starling_protocol::{Lineage, NodeId, PolicyVersion};
 use starling_storage::{StoreError, steps};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,31 +16,19 @@ use std::ops::Range;
 /// The nodes of a batch whose tokens are checked.
 pub(super) type Unproven = BTreeSet<NodeId>;
 
-/// The server of each part of a completion, with the part's timeline and tokens.
-fn signers(rollout: &Rollout) -> impl Iterator<Item = (NodeId, usize, Range<usize>)> {
-    rollout
-        .turns
-        .iter()
-        .flat_map(|turn| turn.parts().map(|(span, receipt)| (receipt.signature.signer, turn.timeline as usize, span)))
+/// The receipt of each part of a completion, with the part's timeline and tokens.
+fn receipts(rollout: &Rollout) -> impl Iterator<Item = (&Receipt, usize, Range<usize>)> {
+    rollout.turns.iter().flat_map(|turn| turn.parts().map(|(span, receipt)| (receipt, turn.timeline as usize, span)))
 }
 
-fn parts(batch: &TrainingBatch) -> impl Iterator<Item = (NodeId, usize, Range<usize>)> {
-    batch.groups.iter().flat_map(|group| &group.rollouts).flat_map(|accepted| signers(&accepted.rollout))
+/// The server and the number of tokens of each part that a server has signed for itself. Only these earn credit.
+fn signed_parts(rollout: &Rollout) -> impl Iterator<Item = (NodeId, usize)> {
+    let signed = receipts(rollout).filter(|(receipt, ..)| receipt.vouched_for.is_none());
+    signed.map(|(receipt, _, span)| (receipt.server(), span.len()))
 }
 
-/// The completions of `volunteers` in a timeline, each with its temperature.
-pub(super) fn checked_tokens<'a>(
-    rollout: &'a Rollout,
-    timeline: usize,
-    volunteers: &'a Unproven,
-) -> impl Iterator<Item = (CheckedTokens, f32)> + 'a {
-    rollout.turns.iter().filter(move |turn| turn.timeline as usize == timeline).flat_map(|turn| {
-        turn.parts().filter(|(_, receipt)| volunteers.contains(&receipt.signature.signer)).map(|(tokens, receipt)| {
-            let (server, draw) = (receipt.signature.signer, &receipt.draw);
-            let position = u32::try_from(tokens.start - turn.prompt_len as usize).unwrap_or(u32::MAX);
-            (CheckedTokens { tokens, server, seed: draw.seed, position }, draw.temperature)
-        })
-    })
+fn rollouts(batch: &TrainingBatch) -> impl Iterator<Item = &Rollout> {
+    batch.groups.iter().flat_map(|group| &group.rollouts).map(|accepted| &accepted.rollout)
 }
 
 /// What each of `volunteers` gave to a step, and what the trainer made of it.
@@ -51,10 +38,10 @@ pub(super) fn contributions(
     checks: &[TokenCheck],
 ) -> BTreeMap<NodeId, Contribution> {
     let mut all = BTreeMap::<NodeId, Contribution>::new();
-    for (server, _, span) in parts(batch).filter(|(server, ..)| volunteers.contains(server)) {
-        all.entry(server).or_default().given += span.len() as u64;
+    for (server, len) in rollouts(batch).flat_map(signed_parts).filter(|(server, _)| volunteers.contains(server)) {
+        all.entry(server).or_default().given += len as u64;
     }
-    for check in checks {
+    for check in checks.iter().filter(|check| !check.is_vouched) {
         let tokens = all.entry(check.server).or_default();
         *(if check.is_refused { &mut tokens.refused } else { &mut tokens.trained }) += check.margins.len() as u64;
     }
@@ -68,13 +55,14 @@ impl Leader {
 
     /// The servers of `batch` that are not invited now, if `strangers` checks them.
     pub(super) fn unproven(&self, strangers: Strangers, batch: &TrainingBatch) -> Unproven {
-        let servers: Unproven =
-            parts(batch).map(|(server, ..)| server).filter(|_| strangers == Strangers::Checked).collect();
+        let checked = rollouts(batch).filter(|_| strangers == Strangers::Checked);
+        let servers: Unproven = checked.flat_map(receipts).map(|(receipt, ..)| receipt.server()).collect();
         servers.into_iter().filter(|server| self.is_volunteer(*server)).collect()
     }
 
     /// Takes the list of the former leader over, and adds up the job's steps so far.
     pub(super) async fn begin_with_volunteers(&self, state: &ModelState, job: &JobState) -> Result<(), TermError> {
+        *self.excluded_calls.lock() = ExcludedCalls::default();
         if job.spec.strangers != Strangers::Checked {
             *self.pool.lock() = Default::default();
             return Ok(());
@@ -128,8 +116,17 @@ impl Leader {
     }
 
     pub(super) fn note_ended(&self, rollout: &Rollout) {
+        for (reason, calls) in &rollout.excluded_calls.0 {
+            self.excluded_calls.lock().add(*reason, *calls);
+        }
         let mut pool = self.pool.lock();
-        signers(rollout).for_each(|(server, ..)| pool.handle_ended(server));
+        signed_parts(rollout).for_each(|(server, _)| pool.handle_ended(server));
+    }
+
+    /// The calls that volunteers were not allowed to take, while this node leads a job that checks them.
+    pub(crate) fn excluded_calls(&self) -> Option<ExcludedCalls> {
+        let is_checked = self.with_ledger(|ledger| ledger.job().spec.strangers == Strangers::Checked)?;
+        is_checked.then(|| self.excluded_calls.lock().clone())
     }
 
     fn warn_of_suspension(&self, server: NodeId, fault: Fault) {
@@ -140,10 +137,10 @@ impl Leader {
     pub(super) fn with_false_version(&self, rollout: &Rollout, lineage: &Lineage) -> Option<NodeId> {
         let newest = self.with_ledger(|ledger: &mut Ledger| ledger.version())?;
         let is_false = |version: &PolicyVersion| !lineage.contains(*version) || *version > newest;
-        rollout.timelines.trained_versions().find(is_false)?;
+        rollout.trainable_versions().into_iter().find(is_false)?;
         rollout.timelines.one_by_one().enumerate().find_map(|(i, timeline)| {
-            let mut own = signers(rollout).filter(|(server, of, _)| *of == i && self.is_volunteer(*server));
-            Some(own.find(|(.., span)| timeline.policy_versions[span.clone()].iter().any(is_false))?.0)
+            let mut own = receipts(rollout).filter(|(receipt, of, _)| *of == i && self.is_volunteer(receipt.server()));
+            Some(own.find(|(.., span)| timeline.policy_versions[span.clone()].iter().any(is_false))?.0.server())
         })
     }
 

@@ -20,6 +20,12 @@ use tokio::time::sleep;
 /// Time of a token.
 pub(crate) const STEP: Duration = Duration::from_millis(50);
 
+/// A vocabulary of three letters, and the end as token 3.
+pub(crate) const TOKENIZER: &str = r#"{
+    "decoder": { "type": "ByteLevel" }, "model": { "vocab": { "a": 0, "b": 1, "c": 2 } },
+    "added_tokens": [{ "id": 3, "content": "<end>", "special": true }]
+}"#;
+
 /// Faults that a test may cause on a node's devices.
 #[derive(Debug, Default)]
 pub(crate) struct Control {
@@ -108,6 +114,7 @@ impl Engine for FakeEngine {
         let version = self.version.load(Ordering::Relaxed);
         let GenerateRequest { prompt, sampling, constraint } = request;
         let SamplingParams { seed, drawn, max_tokens, stop_token_ids, top_logprobs, .. } = sampling;
+        let masked_logprob = constraint.is_some().then_some(-0.125);
         let ids = match constraint {
             None => sampled(&prompt, seed, drawn, max_tokens as usize),
             Some(constraint) => bound(constraint, seed, drawn, &stop_token_ids),
@@ -136,6 +143,7 @@ impl Engine for FakeEngine {
                     id,
                     logprob: -0.5,
                     sampling_logprob: -0.25,
+                    masked_logprob,
                     policy_version: version,
                     forced: false,
                     top,

@@ -9,4 +9,4 @@ mod progress;
 mod scoring;
 mod status;
 mod stop;
-mod world;
+pub(crate) mod world;

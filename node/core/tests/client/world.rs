@@ -1,6 +1,6 @@
 //! Three servers of one model and a client.
 
-use super::compute::{Control, FakeCompute};
+use super::compute::{Control, FakeCompute, TOKENIZER};
 use crate::common::create_model;
 use crate::common::{TestKey, id, invitation, model, record};
 use starling_core::client::{Client, ClientConfig, CompletionEvent, Generation};
@@ -29,12 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) const SERVERS: [u8; 3] = [1, 2, 3];
 pub(crate) const CLIENT: u8 = 9;
-
-/// A vocabulary of three letters, and the end as token 3.
-const TOKENIZER: &str = r#"{
-    "decoder": { "type": "ByteLevel" }, "model": { "vocab": { "a": 0, "b": 1, "c": 2 } },
-    "added_tokens": [{ "id": 3, "content": "<end>", "special": true }]
-}"#;
 
 pub(crate) struct Node {
     pub(crate) scope: NodeScope,
@@ -120,14 +114,7 @@ impl World {
 
     pub(crate) async fn generate(&self, request: Generate) -> ReceivedCompletion {
         let generation = self.as_client(self.client.generate(request.clone())).await.unwrap();
-        ReceivedCompletion {
-            generation,
-            request,
-            frames: Vec::new(),
-            delays: Vec::new(),
-            end: None,
-            longest_pause: Duration::ZERO,
-        }
+        ReceivedCompletion::new(generation, request)
     }
 
     /// Servers that work on a sequence now or did, ascending.
@@ -201,6 +188,7 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        is_buffered: false,
         images: Vec::new(),
     }
 }
@@ -217,18 +205,28 @@ pub(crate) struct ReceivedCompletion {
 }
 
 impl ReceivedCompletion {
+    pub(crate) fn new(generation: Generation, request: Generate) -> Self {
+        Self { generation, request, frames: Vec::new(), delays: Vec::new(), end: None, longest_pause: Duration::ZERO }
+    }
+
     pub(crate) fn ids(&self) -> Vec<u32> {
         self.frames.iter().map(|t| t.id).collect()
     }
 
     /// Reads until there are `n` tokens, or the end.
     pub(crate) async fn read(&mut self, world: &World, n: usize) {
+        world.as_client(self.receive(n)).await;
+    }
+
+    /// The same within the client's process.
+    pub(crate) async fn receive(&mut self, n: usize) {
         while self.frames.len() < n && self.end.is_none() {
             let asked = Instant::now();
-            let event = world.as_client(self.generation.next()).await.unwrap();
+            let event = self.generation.next().await.unwrap();
             self.longest_pause = self.longest_pause.max(asked.elapsed());
             match event.unwrap() {
                 CompletionEvent::Tokens(tokens) => self.frames.extend(tokens),
+                CompletionEvent::Restart(tokens) => self.frames = tokens,
                 CompletionEvent::Progress(delay) => self.delays.push(delay),
                 CompletionEvent::End { finish, receipt } => self.end = Some((finish, receipt)),
             }
@@ -265,6 +263,8 @@ impl ReceivedCompletion {
             task_len_bytes: 0,
             oldest_version: Default::default(),
             has_teacher: false,
+            budget: Default::default(),
+            environment_seed: None,
         };
         let rollout = self.rollout(&assignment, keep);
         let sealed = rollout.seal(&TestKey(id(CLIENT))).unwrap();
@@ -281,6 +281,7 @@ impl ReceivedCompletion {
             logprobs: kept.iter().map(|t| t.logprob).collect(),
             versions: kept.iter().map(|t| t.version).collect(),
             forced: Vec::new(),
+            grammar: self.request.stored_grammar(),
         };
         let mut tree = TimelineTree::default();
         let message = CanonicalMessage::default();

@@ -77,6 +77,7 @@ pub(crate) fn seal_with(n: u32, key: TestKey, image: Option<ImageId>) -> SealedR
     let mut episode = [0; 16];
     episode[..4].copy_from_slice(&n.to_be_bytes());
     let turn = Turn {
+        grammar: None,
         timeline: 0,
         prompt_len: 2,
         completion_len: 2,
@@ -112,6 +113,10 @@ pub(crate) fn seal_with(n: u32, key: TestKey, image: Option<ImageId>) -> SealedR
         ended: Timestamp(2),
         lease_seed: 0,
         unscored: false,
+        end: None,
+        masked: false,
+        grammars: Vec::new(),
+        excluded_calls: Default::default(),
         lease: None,
     };
     rollout.seal(&key).unwrap()

@@ -151,6 +151,7 @@ fn seal_with_first_token(
     let receipt = Receipt::new(&key, assignment.episode, Draw::default(), &sampled);
     let receipt = TurnReceipt { unreceipted_len: 0, earlier: Vec::new(), receipt };
     let turn = Turn {
+        grammar: None,
         timeline: 0,
         prompt_len: 2,
         completion_len: 2,
@@ -195,7 +196,8 @@ async fn lease(w: &World, count: usize) -> Vec<Assignment> {
     let mut given: Vec<Assignment> = Vec::new();
     for _ in 0..600 {
         let want = u32::try_from(count - given.len()).unwrap();
-        let claim = JobAsk::Claim { want, ahead: 0, stocked: 0, running: Vec::new(), deployed: false };
+        let claim =
+            JobAsk::Claim { want, ahead: 0, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
         if let Ok(LeaderReply::Assigned { assignments, .. }) =
             w.as_node(id(99), client.ask_leader(&model(), Ask::Job(claim))).await
         {

@@ -12,9 +12,8 @@ pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
     let should_vote = core.has(Role::Server) || core.has(Role::Witness);
     for model in core.models().list().into_iter().map(|a| a.model) {
         if core.is_volunteer(&model) {
-            facts.push(format!(
-                "this node is a volunteer for {model}: it generates tokens, and the trainer checks each"
-            ));
+            facts
+                .push(format!("this node is a volunteer for {model}: the trainer checks each token that it generates"));
         } else if let Some(why) = core.why_unauthorized(&model) {
             let message = format!("this node is not authorized for {model}: {why}");
             if should_vote { lacks.push(message) } else { facts.push(message) }

@@ -172,7 +172,7 @@ impl<G: Gpu> GpuRunner<G> {
                 let [id, logprob, sampling_logprob] = words.map(f32::from_bits);
                 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "ids are below 2^24")]
                 let id = id as u32;
-                Draw { id, logprob, sampling_logprob, top: Vec::new() }
+                Draw { id, logprob, sampling_logprob, masked_logprob: None, top: Vec::new() }
             }));
         }
         Ok(out)

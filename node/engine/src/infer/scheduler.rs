@@ -533,8 +533,8 @@ fn hand_out(r: &mut Running, drawn: Result<Drawn, EngineError>, policy_version: 
     r.tokens.push(draw.id);
     r.generated += 1;
     let stop = r.sampler.params().stop_token_ids.contains(&draw.id);
-    let Draw { id, logprob, sampling_logprob, top } = draw;
-    let token = SampledToken { id, logprob, sampling_logprob, policy_version, forced, top };
+    let Draw { id, logprob, sampling_logprob, masked_logprob, top } = draw;
+    let token = SampledToken { id, logprob, sampling_logprob, masked_logprob, policy_version, forced, top };
     // A panic of a sink counts as a caller that is gone; the engine serves the others.
     let listening = catch_unwind(AssertUnwindSafe(|| r.sink.token(token))).unwrap_or(false);
     if !listening {

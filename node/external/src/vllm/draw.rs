@@ -2,7 +2,7 @@
 //!
 //! vLLM reports one log-probability of a token, after all that the request does to the logits. That is the right one
 //! for a plain request, which is greedy and does nothing to them. All others are drawn by `starling_sampling.py`,
-//! and the head of `starling_draw.py` says how it reports both log-probabilities.
+//! and the head of `starling_draw.py` says how it reports their log-probabilities.
 
 use super::client::Logprob;
 use serde::Serialize;
@@ -88,7 +88,7 @@ pub(super) struct Draws {
 /// What vLLM reports of a token.
 #[derive(Debug)]
 pub(super) enum Draw {
-    Token { logprob: f32, sampling_logprob: f32, top: Vec<(u32, f32)> },
+    Token { logprob: f32, sampling_logprob: f32, masked_logprob: f32, top: Vec<(u32, f32)> },
     NotFinite,
     Malformed,
 }
@@ -108,7 +108,7 @@ impl Draws {
         if sampling.stop_token_ids.len() > STOP_TOKENS_MAX {
             return Err(wrong("stop_token_ids", "at most 128 tokens with vLLM", sampling.stop_token_ids.len()));
         }
-        if 3 + 2 * usize::from(sampling.top_logprobs) > vocab_size {
+        if report_len(sampling.top_logprobs) > vocab_size {
             return Err(wrong("top_logprobs", "less than half the vocabulary with vLLM", sampling.top_logprobs.into()));
         }
         let is_greedy = sampling.is_greedy();
@@ -145,7 +145,7 @@ impl Draws {
             top_logprobs,
             grammar,
         };
-        Params { logprobs: 3 + 2 * logprobs, extra_args: Some(settings), ..plain }
+        Params { logprobs: report_len(top_logprobs), extra_args: Some(settings), ..plain }
     }
 
     pub(super) fn read(&self, token: &Logprob) -> Draw {
@@ -158,7 +158,8 @@ impl Draws {
         }
         if self.is_plain {
             let top = likeliest(token.top_logprobs.iter().map(|t| (t.token_id, t.logprob)), wanted);
-            return Draw::Token { logprob: token.logprob, sampling_logprob: token.logprob, top };
+            let logprob = token.logprob;
+            return Draw::Token { logprob, sampling_logprob: logprob, masked_logprob: logprob, top };
         }
         let number = |index: usize| {
             let column = index + usize::from(index >= token.token_id as usize);
@@ -167,12 +168,17 @@ impl Draws {
         };
         let read = || {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an id that f32 holds exactly")]
-            let pair = |i| Some(((-number(2 + 2 * i)? * ID_DIVISOR).round() as u32, number(3 + 2 * i)?));
+            let pair = |i| Some(((-number(3 + 2 * i)? * ID_DIVISOR).round() as u32, number(4 + 2 * i)?));
             let top = (0..wanted).map(pair).collect::<Option<_>>()?;
-            Some(Draw::Token { logprob: number(0)?, sampling_logprob: number(1)?, top })
+            Some(Draw::Token { logprob: number(0)?, sampling_logprob: number(1)?, masked_logprob: number(2)?, top })
         };
         read().unwrap_or(Draw::Malformed)
     }
+}
+
+/// The columns of a report: the token, its three log-probabilities, and two for each alternative.
+pub(super) fn report_len(top_logprobs: u8) -> usize {
+    4 + 2 * usize::from(top_logprobs)
 }
 
 pub(super) fn is_finite(logprob: f32) -> bool {

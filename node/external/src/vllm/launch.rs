@@ -131,7 +131,7 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
         "--logits-processors=starling_sampling:Sampling".into(),
         "--logprobs-mode=processed_logprobs".into(),
         // The longest report of a draw. vLLM reserves memory for so many at each token of a pass.
-        format!("--max-logprobs={}", model.shape().vocab_size.min(3 + 2 * usize::from(u8::MAX))),
+        format!("--max-logprobs={}", model.shape().vocab_size.min(super::draw::report_len(u8::MAX))),
         "--enable-prompt-tokens-details".into(),
         "--disable-uvicorn-access-log".into(),
     ];

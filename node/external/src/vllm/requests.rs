@@ -284,8 +284,10 @@ impl Requests {
             }
             let Some(choice) = output.choices.pop() else { continue };
             for token in choice.logprobs.iter().flat_map(|logprobs| &logprobs.content) {
-                let (logprob, sampling_logprob, top) = match draws.read(token) {
-                    Draw::Token { logprob, sampling_logprob, top } => (logprob, sampling_logprob, top),
+                let (logprob, sampling_logprob, masked_logprob, top) = match draws.read(token) {
+                    Draw::Token { logprob, sampling_logprob, masked_logprob, top } => {
+                        (logprob, sampling_logprob, masked_logprob, top)
+                    }
                     Draw::NotFinite => return Err(Break::Request(EngineError::NonFiniteLogits { policy_version })),
                     Draw::Malformed => return Err(malformed("a token with its log-probabilities").into()),
                 };
@@ -300,7 +302,8 @@ impl Requests {
                 self.server.heard();
                 self.generated_tokens.fetch_add(1, Relaxed);
                 *caller.stage.lock() = Stage::Decoding;
-                let token = SampledToken { id, logprob, sampling_logprob, policy_version, forced, top };
+                let masked_logprob = constraint.is_some().then_some(masked_logprob);
+                let token = SampledToken { id, logprob, sampling_logprob, masked_logprob, policy_version, forced, top };
                 if !caller.with(|sink| sink.token(token)) {
                     return Err(Break::CallerGone);
                 }

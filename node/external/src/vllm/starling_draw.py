@@ -81,25 +81,30 @@ def columns(tokens: Tensor, count: int) -> Tensor:
 
 
 def draw_unfused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[Row], top_logprobs: Sequence[int] = ()) -> None:
-    """The numbers are the token's two log-probabilities, and then as many pairs of id and log-probability as `top_logprobs` has."""
+    """The numbers are the token's three log-probabilities, and then as many pairs of id and log-probability as `top_logprobs` has."""
     device, vocab_size = logits.device, logits.shape[1]
     for chunk in chunks(len(rows), vocab_size):
         index, score_rows, _, keys, is_greedy = upload([row[:5] for row in rows[chunk]], device, torch.int64).unbind(1)
         temperatures = upload([row.temperature for row in rows[chunk]], device)[:, None]
         own = scores[score_rows].div_(temperatures).nan_to_num_(nan=0.0, posinf=1e30, neginf=-math.inf)
-        forbid(own, masks, [row.mask_row for row in rows[chunk]])
+        mask_rows = [row.mask_row for row in rows[chunk]]
+        forbid(own, masks, mask_rows)
         truncate(own, rows[chunk])
         tokens = torch.where(is_greedy != 0, own.argmax(dim=1), starling_noise.draw(own, keys))[:, None]
         del own
         raw = logits[index]
         tempered, logprobs = torch.log_softmax(raw / temperatures, dim=1).gather(1, tokens), torch.log_softmax(raw, dim=1)
-        numbers = [-logprobs.gather(1, tokens), -tempered]
+        masked = tempered
+        if max(mask_rows) >= 0:
+            forbid(raw.div_(temperatures), masks, mask_rows)
+            masked = torch.log_softmax(raw, dim=1).gather(1, tokens)
+        numbers = [-logprobs.gather(1, tokens), -tempered, -masked]
         if most := max(top_logprobs[chunk], default=0):
             top = logprobs.topk(most, dim=1)
             numbers.append(torch.stack((top.indices / ID_DIVISOR, -top.values), dim=2).flatten(1))
         report = torch.cat([torch.zeros_like(tempered), -OFFSET - torch.cat(numbers, dim=1).clamp_(max=NUMBER_MAX)], dim=1)
         if most:
-            widths = 3 + 2 * upload(top_logprobs[chunk], device, torch.int64)[:, None]
+            widths = 4 + 2 * upload(top_logprobs[chunk], device, torch.int64)[:, None]
             report.masked_fill_(torch.arange(report.shape[1], device=device) >= widths, -math.inf)
         logits.index_copy_(0, index, raw.fill_(-math.inf).scatter_(1, columns(tokens, report.shape[1]), report))
 
@@ -134,9 +139,11 @@ def draws_rightly(draw: Draw, device: torch.device) -> bool:
         own[token], own[0] = 0, rival
     found, tokens = logits.to(device, copy=True), torch.tensor(winners)[:, None]
     draw(found, found, masks.to(device), rows)
-    numbers = [(logits.double() / temperature).log_softmax(1).gather(1, tokens).float() - OFFSET for temperature in (1, 0.5)]
+    masked = logits / 0.5
+    forbid(masked, masks, [row.mask_row for row in rows])
+    numbers = [scaled.double().log_softmax(1).gather(1, tokens).float() - OFFSET for scaled in (logits, logits / 0.5, masked)]
     report = torch.cat([torch.zeros_like(numbers[0]), *numbers], dim=1)
-    expected = torch.full_like(logits, -math.inf).scatter_(1, columns(tokens, 3), report)
+    expected = torch.full_like(logits, -math.inf).scatter_(1, columns(tokens, 4), report)
     return torch.allclose(found.cpu(), expected, rtol=0, atol=1e-3)
 
 

@@ -1,7 +1,7 @@
 """A logits processor for `vllm serve --logprobs-mode processed_logprobs`, which draws tokens as Starling defines it.
 
-vLLM reports one log-probability of a token. Starling needs two, both over the whole vocabulary and before any bias,
-penalty, grammar or truncation: at temperature 1, and at the request's. And its draw must be one that
+vLLM reports one log-probability of a token. Starling needs three, all before any bias, penalty or truncation: at
+temperature 1, at the request's, and at the request's among the tokens that its grammar allows. And its draw must be one that
 a trainer can repeat. So every request asks vLLM for greedy decoding, and one that wants more has its settings in
 `extra_args`. This processor applies them, and `starling_draw.py` draws the token and reports it.
 
@@ -78,7 +78,7 @@ class Sampling(LogitsProcessor):
         A request cannot do that itself: vLLM's route streams log-probabilities only if `logprobs` is set, and has read it by now.
         """
         if sampling_params.extra_args and not sampling_params.extra_args["top_logprobs"]:
-            sampling_params.logprobs, sampling_params.logprob_token_ids = None, [0, 1, 2]
+            sampling_params.logprobs, sampling_params.logprob_token_ids = None, [0, 1, 2, 3]
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         self.requests.pop(req_idx, None)

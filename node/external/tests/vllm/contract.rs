@@ -158,6 +158,7 @@ fn both_logprobs_are_over_the_whole_vocabulary(engine: &dyn Engine, version: &Ve
         let (tokens, end) = stream.rest();
         assert_eq!((tokens.len(), end.unwrap()), (8, FinishReason::Length));
         assert!(tokens.iter().all(|token| token.top.len() == usize::from(sampling.top_logprobs) && !token.forced));
+        assert!(tokens.iter().all(|token| token.masked_logprob.is_none()));
         version.assert_drew(&prompt, &tokens, if sampling.is_greedy() { 1.0 } else { sampling.temperature });
     }
 }
@@ -236,31 +237,41 @@ fn sequences_are_scored(engine: &dyn Engine, version: &Version) {
     assert!(matches!(engine.score(&[1; 513], 1), Err(EngineError::TooLong { limit: 512, .. })));
 }
 
-fn a_grammar_is_followed_and_leaves_the_logprobs_alone(engine: &dyn Engine, version: &Version) {
+fn a_grammar_is_followed_and_adds_the_logprob_under_its_mask(engine: &dyn Engine, version: &Version) {
     let (prompt, grammars) = (text("say "), Grammars::new(&embedded("tokenizer.json")).unwrap());
     // The stop token is not the model's own end.
-    let start = |begun: &[u32], temperature| {
+    let start = |begun: &[u32], sampling| {
         let constraint = grammars.constrain(r#"start: "n=" /[0-9]{3}/ <|call|>"#, begun, &[261]).unwrap();
-        let sampling = SamplingParams {
-            stop_token_ids: vec![261],
-            drawn: begun.len().try_into().unwrap(),
-            ..seeded(9, temperature)
-        };
+        let sampling = SamplingParams { stop_token_ids: vec![261], drawn: begun.len().try_into().unwrap(), ..sampling };
         engine.start(GenerateRequest {
             constraint: Some(constraint),
             ..request(&[&prompt, begun].concat(), 20, sampling)
         })
     };
-    let completions = [1.0, 0.7].map(|t| (start(&[], t), t)).map(|(stream, temperature)| {
+    let shaped = SamplingParams { top_k: 3, logit_bias: vec![(55, 4.0)], top_logprobs: 2, ..seeded(9, 1.5) };
+    let cases = [seeded(9, 1.0), seeded(9, 0.7), seeded(9, 0.0), shaped];
+    let completions = cases.map(|sampling| (start(&[], sampling.clone()), sampling)).map(|(stream, sampling)| {
         let (tokens, end) = stream.rest();
         let drawn = ids(&tokens);
         assert_eq!((&drawn[..2], &drawn[5..], end.unwrap()), (&text("n=")[..], &[262, 261][..], FinishReason::Stop));
         assert!(drawn[2..5].iter().all(|id| text("0123456789").contains(id)));
         assert_eq!(tokens.iter().map(|t| t.forced).collect::<Vec<_>>(), [true, true, false, false, false, true, true]);
+        let temperature = if sampling.is_greedy() { 1.0 } else { sampling.temperature };
         version.assert_drew(&prompt, &tokens, temperature);
+        let reference = version.built_in();
+        for (at, token) in tokens.iter().enumerate() {
+            let tempered = |id: u32| {
+                let scores = Engine::score(&reference, &[&prompt, &drawn[..at], &[id]].concat(), 1).unwrap();
+                f64::from(scores.logprobs[prompt.len() + at] / temperature)
+            };
+            let allowed = if token.forced { vec![token.id] } else { text("0123456789") };
+            let expected = tempered(token.id) - allowed.into_iter().map(|id| tempered(id).exp()).sum::<f64>().ln();
+            let error = f64::from(token.masked_logprob.unwrap()) - expected;
+            assert!(error.abs() < tolerance().into(), "{token:?} at {at}: expected {expected}");
+        }
         drawn
     });
-    assert_eq!(ids(&start(&completions[1][..3], 0.7).tokens()), completions[1][3..]);
+    assert_eq!(ids(&start(&completions[1][..3], seeded(9, 0.7)).tokens()), completions[1][3..]);
 }
 
 /// The prompt is longer than a block of the prefix cache, which must not serve it to the next version.
@@ -293,7 +304,7 @@ fn contract(engine: &dyn Engine, python: &Python, first: &Version) -> Version {
     a_seed_gives_the_same_tokens_in_every_engine_and_after_a_cut(engine, first);
     completions_end_at_stop_tokens_and_at_the_context(engine);
     sequences_are_scored(engine, first);
-    a_grammar_is_followed_and_leaves_the_logprobs_alone(engine, first);
+    a_grammar_is_followed_and_adds_the_logprob_under_its_mask(engine, first);
     let (weak, strong, other) =
         (first.with_adapters(2, 0.02), first.with_adapters(3, 0.05), Version::new(python, 5, 0.9));
     let renumbered = Version { number: 4, ..strong.clone() };

@@ -46,7 +46,13 @@ pub(super) fn claimed(sequences: Vec<Vec<u32>>, first_seed: u64) -> Vec<Sample> 
         Sample {
             loss_mask: (0..tokens.len()).map(|t| completion.contains(&t)).collect(),
             behaviour_logprobs: vec![0.0; tokens.len()],
-            checked: vec![CheckedTokens { tokens: completion, server: NodeId::default(), seed, position: 0 }],
+            checked: vec![CheckedTokens {
+                tokens: completion,
+                server: NodeId::default(),
+                seed,
+                position: 0,
+                is_vouched: false,
+            }],
             tokens,
             ..Sample::default()
         }

@@ -1,6 +1,6 @@
 //! Fields of a chat request, and their effect on the answer.
 
-use super::support::{END, Script, World, bytes, calc, code, request, say, user};
+use super::support::{END, MODEL, Script, World, bytes, calc, code, request, say, user};
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
 use starling_protocol::assignment::{EvalPhase, Purpose};
@@ -318,6 +318,36 @@ async fn what_a_lost_server_streamed_is_recorded_and_not_trained_on() {
     assert_eq!(timeline.tokens[at..at + 4], [97, 98, 99, END]);
     assert_eq!(timeline.loss_mask[at..at + 4], [false, false, true, true]);
     assert_eq!(turn.receipt.as_ref().unwrap().unreceipted_len, 2);
+}
+
+#[tokio::test]
+async fn tokens_that_are_drawn_again_leave_no_trace_even_after_a_stop_string() {
+    let world = World::new();
+    let agent = world.begin().await;
+    world.script([Script::Restarted(vec![97, 98], vec![99, END])]);
+    let answer = agent.ask(json!([user("q")]), json!({ "stop": "b" })).await;
+    assert_eq!((content(&answer), &answer["usage"]["completion_tokens"]), ("c", &json!(2)));
+    let rollout = agent.done().await.rollout;
+    assert_eq!(rollout.timelines[0].tokens[rollout.turns[0].prompt_len as usize..], [99, END]);
+}
+
+#[tokio::test]
+async fn no_api_lets_streamed_tokens_be_drawn_again() {
+    let world = World::new();
+    for (path, mut body) in [
+        ("/v1/chat/completions", json!({ "messages": [user("q")] })),
+        ("/v1/completions", json!({ "prompt": "q" })),
+        ("/v1/responses", json!({ "input": "q" })),
+        ("/v1/messages", json!({ "messages": [user("q")], "max_tokens": 9 })),
+    ] {
+        body["model"] = json!(MODEL);
+        for stream in [false, true] {
+            body["stream"] = json!(stream);
+            world.script([say("a")]);
+            let (status, _, text) = world.post(path, &[], &body).await;
+            assert_eq!((status.as_u16(), world.last_request().is_buffered), (200, !stream), "{path}: {text}");
+        }
+    }
 }
 
 #[tokio::test]

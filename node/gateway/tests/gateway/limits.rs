@@ -270,3 +270,25 @@ async fn tempered_completions_get_the_room_that_their_rollout_has() {
         assert_eq!(tempered, (temperature < 1.0).then_some((temperature, 1000)));
     }
 }
+
+#[tokio::test]
+async fn each_distinct_grammar_is_stored_once_and_takes_room_in_the_rollout() {
+    let world = World::new();
+    let agent = world.begin().await;
+    let call = async |nth: u32| {
+        let schema = json!({ "enum": [nth, "x".repeat(240_000)] });
+        let format = json!({ "type": "json_schema", "json_schema": { "name": "n", "strict": true, "schema": schema } });
+        world.script([say("1")]);
+        agent.chat(request(json!([user("q")]), json!({ "response_format": format }))).await
+    };
+    // 280,000 tokens of 11 bytes hold twelve such grammars.
+    for nth in 0..12 {
+        assert_eq!(call(nth).await.0, 200);
+    }
+    assert_eq!(call(3).await.0, 200);
+    let sent = world.last_request().stored_grammar();
+    assert_eq!(code(&call(12).await.1), "episode_too_long");
+    let rollout = agent.done().await.rollout;
+    assert!(rollout.turns.iter().map(|turn| turn.grammar.unwrap()).eq((0..12).chain([3])));
+    assert_eq!((rollout.grammars.len(), rollout.grammar_of(&rollout.turns[12])), (12, sent.as_ref()));
+}

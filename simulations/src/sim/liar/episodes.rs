@@ -94,7 +94,8 @@ impl Liar {
 
     /// An episode that the model's leader leases to this node.
     async fn lease(&mut self, model: &ModelName) -> Option<Assignment> {
-        let claim = JobAsk::Claim { want: 1, ahead: 0, stocked: 0, running: Vec::new(), deployed: false };
+        let claim =
+            JobAsk::Claim { want: 1, ahead: 0, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
         match self.core.ask_leader(model, Ask::Job(claim)).await {
             Ok(LeaderReply::Assigned { mut assignments, .. }) => assignments.pop(),
             _ => None,
@@ -130,6 +131,8 @@ impl Liar {
             task_len_bytes: 0,
             oldest_version: Default::default(),
             has_teacher: false,
+            budget: Default::default(),
+            environment_seed: None,
         })
     }
 
@@ -212,6 +215,7 @@ fn request(episode: &Assignment) -> Generate {
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        is_buffered: false,
         images: Vec::new(),
     }
 }
@@ -230,6 +234,7 @@ fn record(episode: &Assignment, gateway: NodeId, answer: Completion) -> Rollout 
     };
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let turn = Turn {
+        grammar: None,
         timeline: 0,
         prompt_len: count(before),
         completion_len: count(tokens.len()),

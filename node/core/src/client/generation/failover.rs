@@ -51,13 +51,14 @@ impl Generation {
         self.inner.count(&self.request.model, |counts| counts.servers_lost += 1);
     }
 
-    /// Counts a failure against the attempt's server. A volunteer is also reported to the leader if it was dishonest,
-    /// or if the episode is lost with it.
+    /// Counts a failure against the server of a removed attempt, and deals with its unsigned tokens. A volunteer is also
+    /// reported to the leader if it was dishonest, or had begun.
     pub(super) fn note_failure(&mut self, attempt: &Attempt, fault: Option<Fault>) {
         self.losses.note_failure(attempt.server);
-        if attempt.is_irreplaceable() || (attempt.as_volunteer.is_some() && fault.is_some()) {
-            let fault = fault.unwrap_or(Fault::Stream);
-            self.inner.report_volunteer(&self.request, attempt.server, fault, attempt.has_begun);
+        let is_spoiled = !self.settle_unsigned(attempt, fault);
+        if attempt.as_volunteer.is_some() && (attempt.has_begun || fault.is_some()) {
+            self.inner.leases.note_moved(self.request.episode);
+            self.inner.report_volunteer(&self.request, attempt.server, fault.unwrap_or(Fault::Stream), is_spoiled);
         }
     }
 
@@ -142,6 +143,10 @@ impl Generation {
             if waited >= self.state[Which::Primary].receipt_limit() {
                 self.lose(Which::Primary, Loss::new("no receipt came after the last token".into()));
             }
+            return Ok(());
+        }
+        if self.would_redraw(&self.state[Which::Primary]) {
+            self.lose(Which::Primary, Loss::new(format!("{} was silent for {waited:?}", silent.short())));
             return Ok(());
         }
         if let Some(hedge) = self.state.attempt(Which::Hedge) {

@@ -6,7 +6,7 @@ use crate::client::attempt::AttemptEvent;
 use crate::client::volunteers::{Unusable, check_frames};
 use starling_protocol::PolicyVersion;
 use starling_protocol::completion::CompletionEvent;
-use starling_protocol::rollout::{FinishReason, Receipt};
+use starling_protocol::rollout::{FinishReason, Receipt, Sampled};
 use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::{Delay, GenerateFrame, TokenFrame};
 use tokio::time::Instant;
@@ -71,7 +71,13 @@ impl Generation {
             GenerateFrame::Failed { retryable: false, reason } if is_refusal_final => {
                 return Err(GenerationError::Refused(reason));
             }
-            GenerateFrame::GrammarRefused(reason) if is_refusal_final => return Err(GenerationError::Grammar(reason)),
+            GenerateFrame::GrammarRefused(reason) if is_refusal_final => {
+                // The tokens so far may have left the grammar, and no step will check them now.
+                if let Some(volunteer) = self.output.first_volunteer() {
+                    self.inner.report_volunteer(&self.request, volunteer, Fault::Stream, true);
+                }
+                return Err(GenerationError::Grammar(reason));
+            }
             GenerateFrame::ImageRefused(reason) if is_refusal_final => return Err(GenerationError::Image(reason)),
             GenerateFrame::Failed { reason, .. }
             | GenerateFrame::GrammarRefused(reason)
@@ -106,7 +112,7 @@ impl Generation {
         // A server that trains or loads may take minutes, so it is hedged as if it were silent. A completion that can
         // move does that instead, which keeps its tokens.
         let will_move = self.request.can_move && (attempt.has_begun || delay == Delay::Training);
-        let is_worth_waiting = !is_held || will_move || attempt.is_irreplaceable();
+        let is_worth_waiting = !is_held || will_move || attempt.is_costly_to_lose();
         if attempt.progress_limit.believes(delay, context_len) && is_worth_waiting {
             self.stats.note_silence(server, true, now - attempt.quiet_since);
             attempt.heard(now, self.stats.silence_max(server, true));
@@ -129,7 +135,7 @@ impl Generation {
         self.stats.note_tokens(attempt.server, frames.len(), first.version, model_version);
         attempt.stream.resume();
         self.move_timer.note_server_heard();
-        self.output.push(&frames, attempt.as_volunteer.is_some());
+        self.output.push(&frames, attempt.as_volunteer.is_some().then_some(attempt.server));
         Ok(Some(CompletionEvent::Tokens(frames)))
     }
 
@@ -210,10 +216,18 @@ impl Generation {
     fn accept_receipt(&mut self, which: Which, len: usize, receipt: Receipt) -> Result<(), Loss> {
         let server = self.state[which].server;
         let tokens = self.state[which].first_token..len;
+        let signed_start = receipt.masked.as_ref().map(|masked| masked.start);
+        // Invited servers of release 0.4.0 sign for no grammar. Volunteers of that release are not asked.
+        let is_grammar_right = signed_start == self.request.grammar_position(tokens.start)
+            || (signed_start.is_none() && self.state[which].as_volunteer.is_none());
+        let covers =
+            |sampled: &Sampled<'_>| receipt.covers(&**self.inner.core.verifier(), self.request.episode, sampled);
         let is_valid = receipt.signature.signer == server
+            && receipt.vouched_for.is_none()
+            && is_grammar_right
             && receipt.draw.numeric_class.len() <= CLASS_LEN_BYTES_MAX
             && receipt.draw == self.request.draw(receipt.draw.numeric_class.clone())
-            && self.output.is_covered_by(&receipt, &**self.inner.core.verifier(), &self.request, tokens.clone());
+            && self.output.with_sampled(&self.request, tokens.clone(), covers);
         if !is_valid {
             tracing::warn!(server = %server.short(), "a server's receipt does not verify");
             return Err(Loss::by_fault(Fault::Receipt, format!("{}'s receipt does not verify", server.short())));

@@ -1,19 +1,16 @@
 //! The tokens of a completion so far, and the receipts that cover them.
 
-use starling_protocol::PolicyVersion;
 use starling_protocol::rollout::{Receipt, Sampled, SignedPart, TurnReceipt};
-use starling_protocol::signed::Verifier;
 use starling_protocol::wire::{Generate, TokenFrame};
+use starling_protocol::{NodeId, PolicyVersion};
 use std::ops::Range;
 
 /// What all attempts of a completion have sampled.
 #[derive(Default)]
 pub(super) struct Output {
-    tokens: Vec<u32>,
-    logprobs: Vec<f32>,
-    versions: Vec<PolicyVersion>,
-    /// The position of the first token of a volunteer whose tokens must be checked.
-    first_volunteer_token: Option<usize>,
+    tokens: Vec<TokenFrame>,
+    /// The position of the first token of a volunteer whose tokens must be checked, and that volunteer.
+    first_volunteer: Option<(usize, NodeId)>,
     /// The tokens that `signed_parts` cover, one after the other.
     signed: Range<usize>,
     signed_parts: Vec<SignedPart>,
@@ -26,47 +23,58 @@ impl Output {
 
     /// The last token, and the version that sampled it.
     pub(super) fn last(&self) -> Option<(u32, PolicyVersion)> {
-        self.tokens.last().copied().zip(self.versions.last().copied())
+        self.tokens.last().map(|token| (token.id, token.version))
     }
 
     /// The prompt of `request`, followed by the first `len` tokens.
     pub(super) fn context(&self, request: &Generate, len: usize) -> Vec<u32> {
-        request.prompt.iter().chain(&self.tokens[..len]).copied().collect()
+        request.prompt.iter().copied().chain(self.tokens[..len].iter().map(|token| token.id)).collect()
     }
 
-    pub(super) fn push(&mut self, frames: &[TokenFrame], is_of_volunteer: bool) {
-        if is_of_volunteer {
-            self.first_volunteer_token.get_or_insert(self.tokens.len());
+    pub(super) fn tokens(&self) -> &[TokenFrame] {
+        &self.tokens
+    }
+
+    pub(super) fn push(&mut self, frames: &[TokenFrame], volunteer: Option<NodeId>) {
+        if let Some(volunteer) = volunteer {
+            self.first_volunteer.get_or_insert((self.tokens.len(), volunteer));
         }
-        for frame in frames {
-            self.tokens.push(frame.id);
-            self.logprobs.push(frame.logprob);
-            self.versions.push(frame.version);
-        }
+        self.tokens.extend_from_slice(frames);
+    }
+
+    /// Drops the tokens behind the first `len`, which no receipt may cover.
+    pub(super) fn truncate(&mut self, len: usize) {
+        self.tokens.truncate(len);
+        self.first_volunteer.take_if(|(first, _)| *first >= len);
+    }
+
+    pub(super) fn first_volunteer(&self) -> Option<NodeId> {
+        self.first_volunteer.map(|(_, volunteer)| volunteer)
     }
 
     /// Whether a volunteer sampled one of the first `len` tokens.
     pub(super) fn has_volunteer_tokens_before(&self, len: usize) -> bool {
-        self.first_volunteer_token.is_some_and(|first| first < len)
+        self.first_volunteer.is_some_and(|(first, _)| first < len)
     }
 
-    /// Whether the receipt's signature is valid for these `tokens`, and for all that came before them.
-    pub(super) fn is_covered_by(
+    /// Calls `action` with what a receipt for the tokens in `span` covers.
+    pub(super) fn with_sampled<T>(
         &self,
-        receipt: &Receipt,
-        verifier: &dyn Verifier,
         request: &Generate,
-        tokens: Range<usize>,
-    ) -> bool {
-        let sampled = Sampled {
+        span: Range<usize>,
+        action: impl FnOnce(&Sampled<'_>) -> T,
+    ) -> T {
+        let prompt = self.context(request, span.start);
+        let (tokens, logprobs, versions): (Vec<_>, Vec<_>, Vec<_>) =
+            self.tokens[span].iter().map(|token| (token.id, token.logprob, token.version)).collect();
+        action(&Sampled {
             model: &request.model,
-            prompt: &self.context(request, tokens.start),
+            prompt: &prompt,
             images: &request.images,
-            tokens: &self.tokens[tokens.clone()],
-            logprobs: &self.logprobs[tokens.clone()],
-            versions: &self.versions[tokens],
-        };
-        receipt.covers(verifier, request.episode, &sampled)
+            tokens: &tokens,
+            logprobs: &logprobs,
+            versions: &versions,
+        })
     }
 
     /// Adds the receipt for `tokens`. If unsigned tokens lie before them, the earlier receipts no longer count.

@@ -81,8 +81,7 @@ impl Inner {
         if branch == Some(lease.assignment.term.mark()) && !planted::has(Bug::SampleWithAnyVersion) {
             request.oldest_version = lease.assignment.oldest_version;
         }
-        // Only its server knows when a grammar is complete.
-        request.can_move = request.grammar.is_none() && self.readers_below(&request.model, POOL_REVISION).is_empty();
+        request.can_move = self.readers_below(&request.model, POOL_REVISION).is_empty();
     }
 
     pub(super) fn newest_version(&self, request: &Generate) -> PolicyVersion {
@@ -95,7 +94,7 @@ impl Generation {
     pub(super) fn choose_server(&self) -> Option<Target> {
         let permitted = self.inner.permitted_servers(&self.request);
         let lease = self.inner.leases.get(self.request.episode);
-        // An episode that has left a slow volunteer on trial does not go back there.
+        // An episode that has left a slow or failing volunteer on trial does not go back there.
         let has_moved = lease.as_ref().is_some_and(|lease| lease.has_moved);
         let may_try =
             |server: &NodeId| !has_moved && !self.has_attempt_at(*server) && self.losses.failures_of(*server) == 0;

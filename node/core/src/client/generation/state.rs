@@ -13,7 +13,7 @@
 //! ```
 //!
 //! `Stopping` waits for the server's receipt, and is skipped if the server has sampled none of the kept tokens. Every
-//! state becomes `Finished` when the caller gets the end or an error.
+//! state becomes `Finished` when the caller gets the end or an error, and `Seeking` when tokens are drawn again.
 
 use super::placement::Destination;
 use crate::client::attempt::{Attempt, AttemptEvent, SendingStop};
@@ -150,6 +150,11 @@ impl State {
             Self::Stopping(_) | Self::Moving { .. } => *self = Self::Stopped { keep },
         }
         true
+    }
+
+    /// Forgets a stop or a move, because the tokens at which it was decided are drawn again.
+    pub(super) fn restart(&mut self) {
+        *self = Self::Seeking;
     }
 
     /// Stops the completion at its server after `keep` tokens, so that it goes on at `destination`.

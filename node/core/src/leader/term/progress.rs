@@ -21,7 +21,7 @@ impl JobRun<'_> {
             .notices()
             .chain(self.trainer_notice())
             .chain(self.scoring_notice())
-            .chain(self.images_notice())
+            .chain(self.preparing_notice())
             .chain(self.scorer.trouble())
             .map(|notice| format!("; {notice}"))
             .collect();
@@ -45,7 +45,10 @@ impl JobRun<'_> {
         }
     }
 
-    fn images_notice(&self) -> Option<String> {
+    fn preparing_notice(&self) -> Option<String> {
+        if self.preparing.as_ref()?.is_replaying {
+            return Some("replaying the grammars of its batch".into());
+        }
         let mut rollouts = self.preparing.as_ref()?.batch.groups.iter().flat_map(|group| &group.rollouts);
         rollouts.any(|it| !it.rollout.timelines.images().is_empty()).then(|| "fetching the images of its batch".into())
     }
@@ -53,7 +56,8 @@ impl JobRun<'_> {
     /// The model whose log-probabilities the job waits for, if it waits for any.
     fn scoring_notice(&self) -> Option<String> {
         let teacher = self.source.scoring_model();
-        let waits = self.held_out.is_waiting() || (teacher.is_some() && self.preparing.is_some());
+        let waits = self.held_out.is_waiting()
+            || (teacher.is_some() && self.preparing.as_ref().is_some_and(|it| !it.is_replaying));
         let model = waits.then(|| teacher.unwrap_or(&self.leader.model))?;
         let invited = &self.leader.context.services.invited;
         let servers = self.leader.context.services.models.servers_of(model);
