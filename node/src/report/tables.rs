@@ -82,7 +82,7 @@ pub(super) fn held_out(history: &JobHistory) -> Option<String> {
     for (index, evaluation) in [(0, first)].into_iter().chain(last.map(|last| (history.evaluations.len() - 1, last))) {
         for (set, score) in &evaluation.scores {
             for remark in score.remarks_on_ends() {
-                let _ = write!(html, "<p>{}, {}: {remark}.</p>", escape(set), at(history, index));
+                let _ = write!(html, "<p class=\"ends\">{}, {}: {remark}.</p>", escape(set), at(history, index));
             }
         }
     }

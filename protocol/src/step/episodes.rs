@@ -127,9 +127,11 @@ impl EpisodeStats {
     #[must_use]
     pub fn remark(&self) -> Option<String> {
         let unusual = self.ends.iter().filter(|(end, _)| !matches!(end, EpisodeEnd::Done | EpisodeEnd::Truncated));
+        // An overlong first prompt gets no score either, and has a clause of its own.
+        let unscored = self.unscored.saturating_sub(self.ended(EpisodeEnd::PromptTooLong));
         let mut clauses = unusual
             .map(|(end, episodes)| (*episodes, end.in_words()))
-            .chain((self.unscored > 0).then_some((self.unscored, "got no score")));
+            .chain((unscored > 0).then_some((unscored, "got no score")));
         let (episodes, what) = clauses.next()?;
         let others: String = clauses.map(|(episodes, what)| format!(", {episodes} {what}")).collect();
         Some(format!("{episodes} of {} {what}{others}", count(self.runs(), "episode")))

@@ -124,7 +124,7 @@ fn a_score_counts_overflows_but_no_overlong_prompts_or_outages() {
         _ => Ok(unscored(it, EpisodeEnd::PromptTooLong)),
     });
     assert_eq!((score.samples, score.mean, score.stderr), (8, 0.5, Some(0.5)));
-    let remark = "4 of 12 episodes overflowed the context, 4 had an overlong first prompt, 4 got no score";
+    let remark = "4 of 12 episodes overflowed the context, 4 had an overlong first prompt";
     assert_eq!(score.remarks().collect::<String>(), remark);
 }
 

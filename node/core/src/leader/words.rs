@@ -46,6 +46,9 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
         let what = if is_overdue { "steps no longer wait for" } else { "the step waits for" };
         let task = if quotes == Quotes::Shown { format!(" of task {set}/{task}") } else { String::new() };
         message += &format!("; {what} a long episode{task} on client {}", client.short());
+        if is_overdue {
+            message += " (the job's straggler_timeout_s sets how long they wait)";
+        }
     }
     if let given_up @ 1.. = ledger.counts().given_up {
         message += &format!("; {} given up as too late", count(given_up, "episode"));

@@ -169,7 +169,9 @@ export function runs(stats) {
 /** The limits, errors and missing rewards that stand beside a score; empty if there are none. @param {any} stats */
 export function unusualEnds(stats) {
   if (!stats) return "";
-  const all = [...Object.entries(ENDS).map(([end, what]) => [stats.ends[end], what]), [stats.unscored, "got no score"]];
+  // An overlong first prompt gets no score either, and has a clause of its own.
+  const unscored = Math.max(0, stats.unscored - (stats.ends.prompt_too_long ?? 0));
+  const all = [...Object.entries(ENDS).map(([end, what]) => [stats.ends[end], what]), [unscored, "got no score"]];
   return all
     .filter(([episodes]) => episodes)
     .map(([episodes, what], i) => (i ? `${episodes} ${what}` : `${episodes} of ${count(runs(stats), "episode")} ${what}`))

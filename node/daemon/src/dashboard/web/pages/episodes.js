@@ -1,6 +1,7 @@
 // What do good and bad episodes have in common?
 
 import { h } from "../dom.js";
+import { ENDS } from "../facts.js";
 import { clock, count, figure, short, version } from "../format.js";
 import { empty, headline, section } from "../parts.js";
 import { get } from "../session.js";
@@ -13,6 +14,7 @@ export const episodes = { title: "Episodes", paths: () => ["jobs"], view };
 const MOST = 2000;
 /** The more a circle is filled, the better the reward, from the set's lowest to its highest. */
 const FILLS = ["○", "◔", "◑", "◕", "●"];
+const UNSCORED = "◌";
 
 /** @param {import("../parts.js").View} view */
 function view(view) {
@@ -54,7 +56,7 @@ function view(view) {
     return [headline({ tone: "calm", text: title }), chosen, empty(text)];
   }
   const groups = grouped(rollouts);
-  const taught = groups.filter((group) => group.low !== group.high).length;
+  const taught = groups.filter((group) => group.low < group.high).length;
   const most = own
     ? `${count(rollouts.length, "episode")} that this node ran`
     : `${rollouts.length === MOST ? `The first ${count(MOST, "episode")} by id` : count(rollouts.length, "episode")} on this node`;
@@ -77,7 +79,8 @@ function view(view) {
     h(
       "p",
       { class: "soft", key: "legend" },
-      `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest.`,
+      `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest. ` +
+        `${UNSCORED} got no reward from its agent, and is left out of this page's means.`,
     ),
   ];
 }
@@ -112,7 +115,7 @@ function grouped(rollouts) {
     groups.set(key, group);
   }
   for (const group of groups.values()) {
-    const rewards = group.list.map((r) => r.reward);
+    const rewards = group.list.filter((r) => !r.unscored).map((r) => r.reward);
     group.list.sort((a, b) => a.reward - b.reward || a.started - b.started);
     group.low = Math.min(...rewards);
     group.high = Math.max(...rewards);
@@ -126,7 +129,7 @@ function newest(group) {
   return Math.max(...group.list.map((r) => r.started));
 }
 
-const KINDS = { all: "all", mixed: "rewards differ", low: "all at the lowest", high: "all at the highest" };
+const KINDS = { all: "all", mixed: "rewards differ", low: "all at the lowest", high: "all at the highest", unscored: "none" };
 
 /** @param {import("../parts.js").View} view @param {any[]} groups */
 function filters(view, groups) {
@@ -161,7 +164,8 @@ function filters(view, groups) {
 function fits({ state }, group) {
   const is = (/** @type {string} */ name, /** @type {string} */ value) =>
     !state[name] || state[name] === "all" || state[name] === value;
-  const kind = group.low !== group.high ? "mixed" : group.high > 0 ? "high" : "low";
+  const level = group.high > 0 ? "high" : "low";
+  const kind = group.low < group.high ? "mixed" : group.low === group.high ? level : "unscored";
   return (
     is("set", group.task.set) &&
     is("kind", kind) &&
@@ -180,11 +184,12 @@ function rows(view, job, groups) {
   const dot = (/** @type {any} */ r) => {
     const [low, high] = ranges.get(r.task.set) ?? [0, 1];
     const share = high > low ? (r.reward - low) / (high - low) : r.reward > 0 ? 1 : 0;
-    const said = `reward ${figure(r.reward)}, ${count(r.turns, "turn")}, ${clock(r.started)}`;
+    const reward = r.unscored ? "no reward from its agent" : `reward ${figure(r.reward)}`;
+    const said = [reward, ENDS[r.end], count(r.turns, "turn"), clock(r.started)].filter(Boolean).join(", ");
     return h(
       "a",
       { key: r.id, class: "dot", href: `#/episode/${r.id}`, title: said, "aria-label": said },
-      FILLS[Math.round(share * 4)],
+      r.unscored ? UNSCORED : FILLS[Math.round(share * 4)],
     );
   };
   return table(view, {

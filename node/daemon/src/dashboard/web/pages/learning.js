@@ -147,17 +147,17 @@ export function scores(job, sets) {
       score?.greedy_samples && !score.samples && `greedy ${score.greedy_mean.toFixed(3)}`,
       typeof score?.loss === "number" && `loss ${score.loss.toFixed(3)}`,
       typeof score?.teacher_kl === "number" && `KL from the teacher ${score.teacher_kl.toFixed(3)}`,
-      unusualEnds(score?.episode_stats),
     ]
       .filter(Boolean)
       .join(", ") || "not measured";
+  const ends = (/** @type {any} */ score) => h("div", { class: "soft wraps" }, unusualEnds(score?.episode_stats));
   const best = evaluations.length > 1 && evaluations.find((/** @type {any} */ e) => e.version === job.best);
   const row = (/** @type {any} */ e) =>
     h(
       "tr",
       { key: JSON.stringify(e.phase) },
       h("th", { scope: "row" }, phase(e.phase) + (e === best ? " (best)" : "")),
-      sets.map((set) => h("td", { key: set, class: "right", "data-label": set }, cell(e.scores[set]))),
+      sets.map((set) => h("td", { key: set, class: "right", "data-label": set }, cell(e.scores[set]), ends(e.scores[set]))),
     );
   return h(
     "table",
