@@ -23,7 +23,7 @@ notebook() {
   local venv="$target/venv-notebook"
   environment "$venv" tests/python/requirements-notebook.txt || return
   # TRL's reward functions need none of its dependencies.
-  "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps trl==1.20.0 || return
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps trl==1.21.0 || return
   PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/notebook.py
 }
 # TRL and Optuna lie beside the engine's PyTorch, and not in its environment, which stays as users get it.
@@ -33,7 +33,7 @@ with_trl() {
   python="$(scripts/engine_cpu.sh)" || return
   if [ ! -d "$packages/trl" ]; then
     local install=("$python" -m pip install --quiet --disable-pip-version-check --target "$packages")
-    "${install[@]}" optuna==5.1.0 datasets==5.2.0 && "${install[@]}" --no-deps trl==1.20.0 || return
+    "${install[@]}" optuna==5.1.0 datasets==5.2.0 && "${install[@]}" --no-deps trl==1.21.0 || return
   fi
   PATH="$target/release:$PATH" "$python" "$@"
 }
@@ -45,7 +45,10 @@ learning() {
     --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/learning" || return
   with_trl tests/learning/staleness.py --model "$target/models/SmolLM2-135M-Instruct" --banking77 "$BANKING77"
 }
-comparisons() { PYTHONPATH="$target/recipes/site-packages" with_trl tests/python/comparisons.py; }
+comparisons() (
+  export PYTHONPATH="$target/recipes/site-packages"
+  with_trl tests/python/comparisons.py && with_trl tests/python/tool_comparisons.py
+)
 recipes() { recipe Recipes && ignored pins; }
 bfcl() {
   with_trl -m pip install --quiet --disable-pip-version-check --target "$target/recipes/site-packages" --upgrade --no-deps \
@@ -174,7 +177,7 @@ subject() {
     conformance) echo node/gateway tests/conformance scripts/conformance.sh docs/reference/compatibility.md ;;
     environments) echo examples/environments examples/agents examples/helpers node/agents scripts/environments.sh ;;
     notebook) echo "${python[@]}" tests/python/{notebook.py,requirements-notebook.txt} ;;
-    comparisons) echo "${python[@]}" "${learning[@]}" node/job node/checkpoint node/gateway/src/{text,supervised.rs} tests/python/comparisons.py ;;
+    comparisons) echo "${python[@]}" "${learning[@]}" node/job node/checkpoint node/gateway/src/{text,supervised.rs} tests/python/{,tool_}comparisons.py ;;
     recipes) echo "${python[@]}" "${learning[@]}" examples/python tests/python/recipes.py tests/tests/pins.rs ;;
     bfcl) echo "${learning[@]}" examples/python/bfcl.py examples/environments/bfcl node/gateway/src/text ;;
     exports) echo node/checkpoint node/daemon/src/admin/export.rs tests/python/{recipes,servers}.py ;;

@@ -21,7 +21,7 @@ environment() {
 trl_templates() {
   export STARLING_TEST_TRL_TEMPLATES="$1/trl/chat_templates"
   [ -d "$STARLING_TEST_TRL_TEMPLATES" ] ||
-    "$STARLING_TEST_PYTHON_ENGINE" -m pip install --quiet --disable-pip-version-check --no-deps --target "$1" trl==1.20.0
+    "$STARLING_TEST_PYTHON_ENGINE" -m pip install --quiet --disable-pip-version-check --no-deps --target "$1" trl==1.21.0
 }
 
 # llama_cpp TARGET: has the built program install llama.cpp below TARGET, once, and names it to the tests.

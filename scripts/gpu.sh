@@ -11,7 +11,7 @@ if command -v nvidia-smi >/dev/null; then
   python="$target/gpu/engine/env/bin/python"
   # An environment that uv has made lacks pip.
   "$python" -m pip --version >/dev/null 2>&1 || "$python" -m ensurepip >/dev/null
-  "$python" -m pip install --quiet --disable-pip-version-check --constraint node/external/requirements.txt trl==1.20.0
+  "$python" -m pip install --quiet --disable-pip-version-check --constraint node/external/requirements.txt trl==1.21.0
 fi
 "${starling[@]}" bench gpu --report "$target/gpu/starling-gpu.json" "$@"
 # Half of a 4-bit base's scales are negative, with which Marlin's kernels must agree with the trainer.

@@ -24,7 +24,7 @@ These types are in `starling.settings`.
 """
 SECTIONS = {
     "Training": "train preview attach copy_model drop_model TaskSet Job Step Evaluation Preview",
-    "Agents": "run Episode Message Result Environment",
+    "Agents": "run Episode Message Result Environment Tool ToolRun",
     "Studies": "study Study Trial Conclusion",
     "Exceptions": "Error EpisodeError BudgetExceeded ModelError Unavailable",
 }

@@ -14,29 +14,49 @@ it and a dict of metrics, which are numbers or booleans; or a `Result`. After an
 reached a limit; `starling.Unavailable` says that the environment is to blame. What `solve` prints is kept with the episode.
 
 `starling.run(environment=Game)` needs no `solve`: the model plays a class with `reset` and `step` (see `Environment`).
+`episode.use_tools(messages, [function])` lets the model call Python functions until it answers.
 
 OpenAI's and Anthropic's SDKs, and coding agents like Claude Code, find the episode's model in their environment.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import dataclasses
+import enum
+import functools
+import inspect
+import io
 import json
 import os
+import re
 import sys
+import threading
 import time
 import traceback
+import types
+import typing
 import urllib.error
 import urllib.request
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, Protocol
+
+if typing.TYPE_CHECKING:
+    import asyncio
+    from concurrent.futures import Future
 
 # An answer may wait for a server; the node ends what takes too long by itself.
 _ANSWER_TIME_MAX_S = 3600
 _TRIES = 4
 _TOKEN_LIMIT_CODES = ("episode_max_tokens", "episode_too_long", "context_length_exceeded")
+_TOOL_TEXT_MAX = 1_000_000
+_TOOL_IMAGE_BYTES_MAX = 16 << 20
+# A step reports a limited number of metrics, and the reward functions need some of them.
+_TOOLS_WITH_METRICS_MAX = 24
+# Threads for `asyncio.to_thread`, whose default of a few would limit the concurrent episodes. They start on demand.
+_THREADS_MAX = 1024
 
 
 class Unavailable(Exception):
@@ -98,6 +118,54 @@ class Environment(Protocol):
 
 
 @dataclasses.dataclass(frozen=True)
+class Tool:
+    """A function with a definition of your own, for tools that have no type hints and docstring, such as those of an MCP server."""
+
+    function: Callable[..., Any]
+    """An ordinary or `async` function, which gets the model's arguments as keyword arguments."""
+    definition: dict[str, Any]
+    """Its `name`, its `description`, and the JSON schema of its `parameters`. With `"strict": True`, a grammar enforces that schema."""
+
+    @staticmethod
+    def of(function: Callable[..., Any]) -> Tool:
+        """Derives the definition from the type hints and the Google-style docstring, as `transformers` does."""
+        if not callable(function) or not hasattr(function, "__name__"):
+            raise TypeError(f"tools: expected a function with a name, or a `starling.Tool`, got {function!r:.80}")
+        try:
+            return Tool(function, _tool_definition(function))
+        except (TypeError, NameError, ValueError) as error:
+            raise TypeError(f"the tool {function.__name__}: {error}") from None
+
+    @staticmethod
+    def of_methods(environment: object) -> list[Tool]:
+        """The public methods of an object, except `reset` and `get_reward`, in alphabetical order."""
+        names = [name for name, _ in inspect.getmembers(type(environment), inspect.isfunction)]
+        return [Tool.of(getattr(environment, name)) for name in names if not name.startswith("_") and name not in ("reset", "get_reward")]
+
+    @property
+    def schema(self) -> dict[str, Any]:
+        """The entry for the `tools` of a request or of a transcript."""
+        return {"type": "function", "function": self.definition}
+
+
+@dataclasses.dataclass
+class ToolRun:
+    """What `Episode.use_tools` returns."""
+
+    messages: list[dict[str, Any]]
+    """The model's messages and the tools' results. Append them to the conversation to continue it."""
+    metrics: dict[str, float]
+    """The numbers of calls and of failed calls, in total and for each tool."""
+    end: Literal["max_turns", "max_tokens", "context", "truncated"] | None = None
+    """The limit that stopped the loop, or `None` if the model answered without a call."""
+
+    @property
+    def answer(self) -> str:
+        """The text of the model's final answer; empty if a limit came first."""
+        return "" if self.end else self.messages[-1]["content"] or ""
+
+
+@dataclasses.dataclass(frozen=True)
 class Episode:
     """One run of an agent: its task, and what an SDK needs to call the model."""
 
@@ -147,6 +215,24 @@ class Episode:
         message = Message(choice["message"])
         message.finish_reason = choice.get("finish_reason", "")
         return message
+
+    def use_tools(
+        self,
+        messages: list[dict],
+        tools: Sequence[Callable[..., Any] | Tool],
+        *,
+        max_tool_calling_iterations: int | None = None,
+        tool_timeout: float | None = None,
+        **fields: Any,
+    ) -> ToolRun:
+        """Requests completions and runs their tool calls, until the model answers without a call or reaches a limit.
+
+        An unknown tool, invalid arguments and an exception become the call's result, and so does a call that takes longer than
+        `tool_timeout` seconds. `fields` are other fields of the requests; a `tool_choice` applies only to the first one.
+        """
+        loop = _ToolLoop(_tools_by_name(tools), max_tool_calling_iterations, tool_timeout)
+        later_fields = {name: value for name, value in fields.items() if name != "tool_choice"}
+        return loop.run(lambda added: self.chat([*messages, *added], tools=loop.schemas, **(later_fields if added else fields)))
 
     def play(self, environment: Environment) -> Result:
         """Lets the model act in `environment` until that ends or the job's `episode.max_turns` is reached, and then closes it.
@@ -219,6 +305,261 @@ def _environment_agent(environment: Callable[[], Environment]) -> Callable[[Epis
     if not callable(environment):
         raise TypeError(f"environment: expected a class or a function that makes one for each episode, got {environment!r:.80}")
     return lambda episode: episode.play(environment())
+
+
+_JSON_TYPES = {
+    str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null", list: "array", tuple: "array", dict: "object",
+}
+
+
+def _tool_definition(function: Callable[..., Any]) -> dict[str, Any]:
+    docstring = inspect.getdoc(function)
+    if not docstring:
+        raise TypeError("expected a docstring that says what it does, got none")
+    description, *rest = re.split(r"(Args|Returns|Raises):", docstring)
+    sections = {title: text for title, text in zip(rest[::2], rest[1::2]) if text.lstrip(" ").startswith("\n")}
+    descriptions = _argument_descriptions(sections.get("Args", ""))
+    hints = typing.get_type_hints(function)
+    parameters: dict[str, Any] = {"type": "object", "properties": {}}
+    for name, parameter in inspect.signature(function).parameters.items():
+        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            raise TypeError(f"parameter `{name}`: expected one that can be passed by its name, got a {parameter.kind.description} one")
+        if name not in hints:
+            raise TypeError(f"parameter `{name}`: expected a type hint, got none")
+        if name not in descriptions:
+            raise TypeError(f"parameter `{name}`: expected a line `{name}: …` under `Args:` in the docstring, got none")
+        schema = _hint_schema(name, hints[name])
+        text, *choices = re.split(r"(?i)\(choices:(.*)\)$", descriptions[name].strip())
+        if choices:
+            schema["enum"] = [choice.strip() if isinstance(choice, str) else choice for choice in json.loads(choices[0])]
+        parameters["properties"][name] = {**schema, "description": text.strip()}
+        if parameter.default is parameter.empty:
+            parameters.setdefault("required", []).append(name)
+    definition: dict[str, Any] = {"name": function.__name__, "description": description.strip(), "parameters": parameters}
+    # The result needs no type and no description.
+    with contextlib.suppress(KeyError, TypeError):
+        definition["return"] = _hint_schema("return", hints["return"])
+        definition["return"]["description"] = sections["Returns"].strip()
+    return definition
+
+
+def _argument_descriptions(section: str) -> dict[str, str]:
+    descriptions: dict[str, str] = {}
+    name = ""
+    indent = len(section)
+    for line in filter(str.strip, section.splitlines()):
+        entry = re.match(r"(\s*)(\w+)\s*(?:\(.*?\))?:(.*)", line)
+        if entry and len(entry[1]) <= indent:
+            indent = len(entry[1])
+            name = entry[2]
+            descriptions[name] = entry[3].strip()
+        elif name:
+            descriptions[name] += " " + line.strip()
+    return descriptions
+
+
+def _hint_schema(name: str, hint: Any) -> dict[str, Any]:
+    kind = typing.get_origin(hint) or hint
+    arguments = typing.get_args(hint)
+    if hint is Any:
+        return {}
+    if kind is Literal or isinstance(hint, enum.EnumMeta):
+        values = list(arguments) or [member.value for member in kind]
+        names = list({_hint_schema(name, type(value))["type"]: None for value in values})
+        return {"type": names[0] if len(names) == 1 else names, "enum": values}
+    if kind in (typing.Union, getattr(types, "UnionType", typing.Union)):
+        schema = _union_schema([_hint_schema(name, argument) for argument in arguments if argument is not type(None)])
+        return {**schema, "nullable": True} if type(None) in arguments else schema
+    if kind not in _JSON_TYPES:
+        expected = "str, int, float, bool, a Literal, an Enum, or a list, tuple, dict or union of these"
+        raise TypeError(f"parameter `{name}`: expected {expected}, got {hint!r}")
+    schema = {"type": _JSON_TYPES[kind]}
+    parts = [_hint_schema(name, argument) for argument in arguments if argument is not ...]
+    if parts and kind is tuple and ... not in arguments:
+        schema["prefixItems"] = parts
+    elif parts:
+        schema["additionalProperties" if kind is dict else "items"] = parts[-1]
+    return schema
+
+
+def _union_schema(parts: list[dict[str, Any]]) -> dict[str, Any]:
+    if all(part == parts[0] for part in parts):
+        return parts[0]
+    if all(list(part) == ["type"] for part in parts):
+        return {"type": sorted({part["type"] for part in parts})}
+    return {"anyOf": parts}
+
+
+def _tools_by_name(tools: Sequence[Callable[..., Any] | Tool]) -> dict[str, Tool]:
+    if not isinstance(tools, (list, tuple)):
+        raise TypeError(f"tools: expected a list of functions, got {tools!r:.80}")
+    by_name: dict[str, Tool] = {}
+    for given in tools:
+        tool = given if isinstance(given, Tool) else Tool.of(given)
+        if by_name.setdefault(tool.definition["name"], tool) is not tool:
+            raise ValueError(f"tools: expected different names, got {tool.definition['name']} twice")
+    return by_name
+
+
+class _ToolLoop:
+    """Alternates completions and tool calls in one conversation."""
+
+    def __init__(self, tools: dict[str, Tool], iterations_max: int | None, timeout: float | None) -> None:
+        self.schemas = [tool.schema for tool in tools.values()]
+        self.has_abandoned_call = False
+        self._tools = tools
+        self._iterations_max = iterations_max
+        self._timeout = timeout
+        own = [f"tools/{name}/{what}" for name in list(tools)[:_TOOLS_WITH_METRICS_MAX] for what in ("calls", "failures")]
+        self._metrics = dict.fromkeys(["tools/calls", "tools/failures", "tools/unknown", *own], 0.0)
+
+    def run(self, chat: Callable[[list[dict[str, Any]]], Message]) -> ToolRun:
+        """`chat` gets the messages that follow the prompt."""
+        messages: list[dict[str, Any]] = []
+        answer = chat(messages)
+        iterations = 0
+        while True:
+            messages.append(answer)
+            if answer.finish_reason == "length":
+                return ToolRun(messages, self._metrics, "truncated")
+            if not answer.get("tool_calls"):
+                return ToolRun(messages, self._metrics)
+            if iterations == self._iterations_max:
+                return ToolRun(messages, self._metrics, "max_turns")
+            iterations += 1
+            # All calls start before the first result is awaited, so that `async` tools run concurrently.
+            started = [self._start(call["function"]) for call in answer["tool_calls"]]
+            results = [self._result(call, *running) for call, running in zip(answer["tool_calls"], started)]
+            try:
+                answer = chat([*messages, *results])
+            except Exception as error:
+                code = getattr(error, "code", None)
+                if code == "episode_max_turns":
+                    return ToolRun([*messages, *results], self._metrics, "max_turns")
+                # As in TRL, the episode is scored without the results that did not fit.
+                if code in _TOKEN_LIMIT_CODES or getattr(error, "status", None) == 413:
+                    return ToolRun(messages, self._metrics, "max_tokens" if code in _TOKEN_LIMIT_CODES[:2] else "context")
+                raise
+            messages += results
+
+    def execute(self, name: str, call: Callable[[], None]) -> None:
+        """Runs an ordinary function that has no timeout."""
+        call()
+
+    def report(self, name: str, error: BaseException) -> None:
+        print(f"the call of {name} failed with {type(error).__name__}: {error!s:.300}", file=sys.stderr)
+
+    def _start(self, function: dict[str, str]) -> tuple[Future[Any], float]:
+        """Runs an ordinary function, or starts an `async` one. Returns its outcome and the time of its start."""
+        from concurrent.futures import Future
+
+        def call() -> None:
+            try:
+                if function["name"] not in self._tools:
+                    raise ValueError(f"Tool {function['name']} not found.")
+                outcome.set_result(self._tools[function["name"]].function(**_call_arguments(function["arguments"])))
+            except (Exception, SystemExit) as error:  # The model's own code may call `exit`.
+                outcome.set_exception(error)
+
+        outcome: Future[Any] = Future()
+        began = time.monotonic()
+        if self._timeout is None:
+            self.execute(function["name"], call)
+        else:
+            thread = threading.Thread(target=call, name="starling-tool", daemon=True)
+            thread.start()
+            thread.join(self._timeout)
+        if outcome.done() and not outcome.exception() and inspect.isawaitable(outcome.result()):
+            return _in_event_loop(outcome.result(), self._timeout), began
+        return outcome, began
+
+    def _result(self, call: dict[str, Any], outcome: Future[Any], began: float) -> dict[str, Any]:
+        from concurrent.futures import wait
+
+        name = call["function"]["name"]
+        counted = ["tools/calls", f"tools/{name}/calls" if name in self._tools else "tools/unknown"]
+        try:
+            left = None if self._timeout is None else max(0, began + self._timeout - time.monotonic())
+            if outcome.cancelled() or not wait([outcome], left).done:
+                self.has_abandoned_call = True
+                raise TimeoutError(f"Tool {name} did not return within {self._timeout} seconds.")
+            content = _tool_content(outcome.result())
+        except Unavailable:
+            raise
+        except (Exception, SystemExit) as error:
+            self.report(name, error)
+            counted += ["tools/failures", f"tools/{name}/failures"]
+            content = str({"error": str(error)[:_TOOL_TEXT_MAX]})
+        for metric in self._metrics.keys() & counted:
+            self._metrics[metric] += 1
+        return {"role": "tool", "name": name, "content": content, "tool_call_id": call["id"]}
+
+
+def _call_arguments(text: str) -> dict[str, Any]:
+    with contextlib.suppress(ValueError, RecursionError):
+        if isinstance(arguments := json.loads(text or "{}"), dict):
+            return arguments
+    raise ValueError(f"Expected the arguments as a JSON object, got {text:.200}")
+
+
+def _tool_content(result: Any) -> str | list[dict[str, Any]]:
+    """A list of text and image parts stays a list, and any other result becomes its `str`."""
+    parts = result if isinstance(result, list) else []
+    if not parts or not all(isinstance(part, dict) and part.get("type") in part.keys() & {"text", "image"} for part in parts):
+        return _tool_text(result)
+    return [_tool_image(part["image"]) if part["type"] == "image" else {"type": "text", "text": _tool_text(part["text"])} for part in parts]
+
+
+def _tool_text(result: Any) -> str:
+    text = str(result)
+    if len(text) > _TOOL_TEXT_MAX:
+        raise ValueError(f"Expected a result of at most {_TOOL_TEXT_MAX} characters, got {len(text)}.")
+    # File names and the output of programs may have lone surrogates, which are not valid in JSON.
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _tool_image(image: Any) -> dict[str, Any]:
+    if not hasattr(image, "convert"):
+        raise TypeError(f"Expected a PIL image in the result, got {type(image).__name__}.")
+    file = io.BytesIO()
+    image.convert("RGB").save(file, "PNG")
+    if file.tell() > _TOOL_IMAGE_BYTES_MAX:
+        raise ValueError(f"Expected an image of at most {_TOOL_IMAGE_BYTES_MAX} bytes as PNG, got {file.tell()}.")
+    return {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"}}
+
+
+_event_loop_lock = threading.Lock()
+
+
+@functools.cache
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """A notebook's own loop is blocked while a cell runs. One loop serves all episodes, as async clients are bound to their first."""
+    # An agent may start once for each episode, and most do not need these modules.
+    import asyncio
+    from concurrent.futures import ThreadPoolExecutor
+
+    loop = asyncio.new_event_loop()
+    loop.set_default_executor(ThreadPoolExecutor(_THREADS_MAX))
+    threading.Thread(target=loop.run_forever, name="starling-asyncio", daemon=True).start()
+    return loop
+
+
+def _in_event_loop(awaitable: Any, timeout: float | None = None) -> Future[Any]:
+    """Starts `awaitable`, and cancels it after `timeout` seconds."""
+    import asyncio
+
+    async def result() -> Any:
+        try:
+            return await awaitable
+        except SystemExit as error:  # It would end the loop, which all episodes share.
+            raise RuntimeError(f"exit({error.code!r})") from error
+
+    with _event_loop_lock:
+        loop = _event_loop()
+    future = asyncio.run_coroutine_threadsafe(result(), loop)
+    if timeout is not None:
+        loop.call_soon_threadsafe(loop.call_later, timeout, future.cancel)
+    return future
 
 
 def _post(request: urllib.request.Request) -> bytes:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import json
 import random
 import re
 from typing import Any
 
 import starling
 
-PARAMETERS = {"type": "object", "properties": {"item": {"type": "string"}}, "required": ["item"]}
-TOOLS = [{"type": "function", "function": {"name": "stock", "description": "Units of an item in stock.", "parameters": PARAMETERS}}]
 QUESTIONS = [
     "How many {} are in stock?",
     "Do we have any {} left?",
@@ -22,45 +19,37 @@ QUESTIONS = [
 KINDS = ["red", "blue", "green", "small", "large", "old", "cheap", "wooden", "steel", "paper"]
 TRAINED = ["cups", "chairs", "lamps", "boxes", "pens", "hats", "spoons", "clocks", "bags", "plates", "ropes", "nails"]
 HELD_OUT = ["bowls", "desks", "keys", "shoes", "mirrors", "baskets", "hammers", "bottles"]
-TURNS_MAX = 3
+UNITS = {f"{kind} {thing}": random.Random(kind + thing).randrange(2, 500) for kind in KINDS for thing in TRAINED + HELD_OUT}
+
+
+def stock(item: str) -> str:
+    """Units of an item in stock.
+
+    Args:
+        item: Its name.
+    """
+    return str(UNITS.get(item, "unknown item"))
+
+
+def correct(completions: list[list[dict[str, Any]]], item: list[str], **kwargs: Any) -> list[float]:
+    """The reward is 1 for an answer whose only number is the right one, which only the tool knows."""
+    return [float(re.findall(r"\d+", messages[-1]["content"]) == [str(UNITS[name])]) for messages, name in zip(completions, item)]
 
 
 def tasks(things: list[str], seed: int) -> list[dict[str, Any]]:
-    draw = random.Random(seed)
     items = [f"{kind} {thing}" for kind in KINDS for thing in things]
-    rows = [{"question": question.format(item), "item": item, "units": draw.randrange(2, 500)} for item in items for question in QUESTIONS]
-    return draw.sample(rows, len(rows))
-
-
-def stock(task: dict[str, Any], arguments: str) -> str:
-    try:
-        return str(task["units"]) if json.loads(arguments)["item"] == task["item"] else "unknown item"
-    except (ValueError, TypeError, KeyError):
-        return "expected an item"
-
-
-def solve(episode: starling.Episode) -> float:
-    """The reward is 1 for an answer whose only number is the right one, which only the tool knows."""
-    messages = [{"role": "user", "content": episode.task["question"]}]
-    for _ in range(TURNS_MAX):
-        reply = episode.chat(messages, tools=TOOLS)
-        if not reply.get("tool_calls"):
-            return float(re.findall(r"\d+", reply["content"] or "") == [str(episode.task["units"])])
-        messages.append(reply)
-        for call in reply["tool_calls"]:
-            messages.append({"role": "tool", "tool_call_id": call["id"], "content": stock(episode.task, call["function"]["arguments"])})
-    return 0.0
+    rows = [{"prompt": [{"role": "user", "content": question.format(item)}], "item": item} for item in items for question in QUESTIONS]
+    return random.Random(seed).sample(rows, len(rows))
 
 
 def transcript(task: dict[str, Any]) -> dict[str, Any]:
     call = {"type": "function", "function": {"name": "stock", "arguments": {"item": task["item"]}}}
-    messages = [
-        {"role": "user", "content": task["question"]},
+    completion = [
         {"role": "assistant", "tool_calls": [call]},
-        {"role": "tool", "content": str(task["units"])},
-        {"role": "assistant", "content": f"We have {task['units']}."},
+        {"role": "tool", "content": stock(task["item"])},
+        {"role": "assistant", "content": f"We have {stock(task['item'])}."},
     ]
-    return {"messages": messages, "tools": TOOLS}
+    return {"messages": task["prompt"] + completion, "tools": [starling.Tool.of(stock).schema]}
 
 
 def main() -> None:
@@ -73,7 +62,8 @@ def main() -> None:
     parser.add_argument("--out", default="trained-stock")
     options = parser.parse_args()
     train, heldout = tasks(TRAINED, options.seed), tasks(HELD_OUT, 0)
-    common: dict[str, Any] = {"tasks": train, "heldout": heldout, "agent": solve, "seed": options.seed, "sampling": {"max_tokens": 24}}
+    common: dict[str, Any] = {"tasks": train, "heldout": heldout, "seed": options.seed, "sampling": {"max_tokens": 24}}
+    common.update(tools=[stock], reward=correct, max_tool_calling_iterations=2)
     model = {"name": f"stock-{options.seed}", "path": options.model}
 
     before = starling.train(model=model, steps=0, evaluate={"at_start": True, "samples": options.episodes}, **common)

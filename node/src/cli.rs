@@ -119,7 +119,7 @@ pub enum Command {
     /// List models, move them to specific servers, or drop them.
     #[command(subcommand)]
     Model(ModelCommand),
-    /// List and show rollouts in this node's store.
+    /// List, show and export rollouts.
     #[command(subcommand)]
     Rollout(RolloutCommand),
     /// Inspect, check, upgrade or garbage-collect this node's store.
@@ -519,6 +519,9 @@ pub enum RolloutCommand {
         #[arg(long, default_value_t = 50)]
         limit: u32,
     },
+    /// Write a job's episodes as JSON lines, from all nodes that store them.
+    #[command(after_help = "Example:\n  starling rollout export sums --min-reward 1 --out best.jsonl")]
+    Export(crate::commands::rollout_export::RolloutExportArgs),
     /// Show one rollout with its task, reward, turns and messages.
     #[command(after_help = "Example:\n  starling rollout show 0a1b2c3d")]
     Show {

@@ -21,8 +21,8 @@ use starling_node::cli::{
 };
 use starling_node::commands::model::ModelVersion;
 use starling_node::commands::{
-    agent, checkpoint, dashboard, doctor, engine, group, job, member, model, node, rollout, shell, sim, status, store,
-    top,
+    agent, checkpoint, dashboard, doctor, engine, group, job, member, model, node, rollout, rollout_export, shell, sim,
+    status, store, top,
 };
 use starling_node::demo;
 use std::ffi::OsStr;
@@ -180,6 +180,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Model(command) => on_models(&client()?, command, json).await?,
         Command::Group(GroupCommand::Reopen { model }) => group::reopen(&client()?, &model, json).await?,
         Command::Rollout(RolloutCommand::List { job, limit }) => rollout::list(&client()?, &job, limit, json).await?,
+        Command::Rollout(RolloutCommand::Export(args)) => rollout_export::export(&client()?, &args, json).await?,
         Command::Rollout(RolloutCommand::Show { id }) => rollout::show(&client()?, &id, json).await?,
         Command::Checkpoint(CheckpointCommand::Export {
             model,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
-from ._agent import Environment, Episode, Message, ModelError, Result, Unavailable, run
+from ._agent import Environment, Episode, Message, ModelError, Result, Tool, ToolRun, Unavailable, run
 
-__all__ = ["Environment", "Episode", "Message", "ModelError", "Result", "Unavailable", "run"]
+__all__ = ["Environment", "Episode", "Message", "ModelError", "Result", "Tool", "ToolRun", "Unavailable", "run"]
 __all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
 __all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
 __all__ += ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import functools
 import inspect
 import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
+from concurrent.futures import CancelledError, Future, wait
 from typing import Any, TypeVar
+
+from ._agent import _in_event_loop
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
-
-# Threads for `asyncio.to_thread`, whose default of a few would limit the concurrent episodes. They start on demand.
-_THREADS_MAX = 1024
 
 
 class Calls:
@@ -36,15 +33,7 @@ class Calls:
 
     def awaited(self, value: Any) -> Any:
         """The result of an awaitable, or any other value as it is."""
-
-        async def result() -> Any:
-            return await value
-
-        if not inspect.isawaitable(value):
-            return value
-        with _loop_lock:
-            loop = _loop()
-        return self._result(asyncio.run_coroutine_threadsafe(result(), loop))
+        return self._result(_in_event_loop(value)) if inspect.isawaitable(value) else value
 
     def each(self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Calls `function` on a thread for each item. Unlike those of an executor, these threads do not delay an exit."""
@@ -80,15 +69,3 @@ class Calls:
                 future.cancel()
                 raise CancelledError
         return future.result()
-
-
-_loop_lock = threading.Lock()
-
-
-@functools.cache
-def _loop() -> asyncio.AbstractEventLoop:
-    """A notebook's own loop is blocked while a cell iterates. One loop serves all jobs, as async clients are bound to their first."""
-    loop = asyncio.new_event_loop()
-    loop.set_default_executor(ThreadPoolExecutor(_THREADS_MAX))
-    threading.Thread(target=loop.run_forever, name="starling-asyncio", daemon=True).start()
-    return loop

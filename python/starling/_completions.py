@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from . import _images
-from ._agent import Episode
+from ._agent import Episode, Message, ToolRun
 from ._errors import Error, Notices
 from ._node import Node, Refused
 
@@ -21,51 +21,81 @@ class BadPrompt(Error):
 
 @dataclasses.dataclass(frozen=True)
 class Completion:
-    """`value` is a text for a text, and a list with one message for a conversation."""
+    """`value` is a text for a text, and a list of messages for a conversation."""
 
-    value: str | list[dict[str, str]]
+    value: str | list[dict[str, Any]]
     ids: list[int]
-    # The prompt with the images that the model has seen, if it has seen any.
-    prompt_with_images: list[Any] | None
+    # As the model has seen it, so with its images.
+    prompt: str | list[Any]
+    tool_run: ToolRun | None = None
+    environment: Any = None
+
+
+class Conversation:
+    """Requests the completions that follow one prompt, and collects their tokens."""
+
+    def __init__(self, node: Node, episode: Episode, notices: Notices, prompt: list[Any], **fields: Any) -> None:
+        self._node = node
+        self._episode = episode
+        self._notices = notices
+        self._fields = fields
+        self._given_prompt = prompt
+        self._images = _images.of_task(episode.task)
+        self._tokens: list[int] = []
+        # The tokens after the prompt, with those of tool results.
+        self.ids: list[int] = []
+        try:
+            self.prompt = _images.placed(prompt, self._images)
+        except ValueError as error:
+            raise BadPrompt(str(error)) from None
+
+    def chat(self, added: list[dict[str, Any]]) -> Message:
+        messages = [_as_openai(message) for message in [*self.prompt, *added]]
+        try:
+            response = _post(self._node, self._episode, "/v1/chat/completions", messages=messages, return_token_ids=True, **self._fields)
+        except Refused as error:
+            if added or error.status not in (400, 413):
+                raise
+            # Released scripts train text-only models on datasets that have images too.
+            if not self._images or error.code != "unsupported_parameter" or _images.has_parts(self._given_prompt):
+                raise BadPrompt(str(error)) from None
+            self._notices.add(f"the model gets the prompts without their images: {error}", "no images")
+            self._images = []
+            self.prompt = self._given_prompt
+            return self.chat(added)
+        (choice,) = response["choices"]
+        tokens = response["prompt_token_ids"] + choice["token_ids"]
+        continues = added and tokens[: len(self._tokens)] == self._tokens
+        self.ids += tokens[len(self._tokens) :] if continues else choice["token_ids"]
+        self._tokens = tokens
+        message = Message(choice["message"])
+        message.finish_reason = choice["finish_reason"]
+        return message
+
+
+def _post(node: Node, episode: Episode, path: str, **fields: Any) -> Any:
+    return node.request(path, {"model": episode.model, **fields}, episode.api_key)
 
 
 def complete(node: Node, episode: Episode, notices: Notices) -> Completion:
-    def post(path: str, **fields: Any) -> Any:
-        return node.request(path, {"model": episode.model, **fields}, episode.api_key)
+    def text_of(ids: list[int]) -> str:
+        # The response's own text is parsed into reasoning and content, and cannot be put together again.
+        return _post(node, episode, "/detokenize", tokens=ids, skip_special_tokens=True)["prompt"]
 
-    def chat(prompt: list[Any], images: list[Any]) -> tuple[Any, list[Any] | None]:
-        try:
-            messages = _images.placed(prompt, images)
-        except ValueError as error:
-            raise BadPrompt(str(error)) from None
-        try:
-            response = post("/v1/chat/completions", messages=[_as_openai(message) for message in messages], return_token_ids=True)
-        except Refused as error:
-            # Released scripts train text-only models on datasets that have images too.
-            if not images or error.code != "unsupported_parameter" or _images.has_parts(prompt):
-                raise
-            notices.add(f"the model gets the prompts without their images: {error}", "no images")
-            return chat(prompt, [])
-        return response, messages if _images.has_parts(messages) else None
-
-    prompt, with_images = episode.task.get("prompt"), None
-    if _images.names_files(episode.task):
-        notices.add("paths and URLs in the columns `image` and `images` are not opened: give the rows PIL images")
+    prompt = episode.task.get("prompt")
+    if isinstance(prompt, list):
+        conversation = Conversation(node, episode, notices, prompt)
+        conversation.chat([])
+        return Completion([{"role": "assistant", "content": text_of(conversation.ids)}], conversation.ids, conversation.prompt)
+    if not isinstance(prompt, str):
+        raise BadPrompt(f"expected a column `prompt` with a text or a list of messages, got {prompt!r:.80} among {list(episode.task)}")
     try:
-        if isinstance(prompt, str):
-            response = post("/v1/completions", prompt=prompt, return_token_ids=True)
-        elif isinstance(prompt, list):
-            response, with_images = chat(prompt, _images.of_task(episode.task))
-        else:
-            raise BadPrompt(f"expected a column `prompt` with a text or a list of messages, got {prompt!r:.80} among {list(episode.task)}")
+        ids = _post(node, episode, "/v1/completions", prompt=prompt, return_token_ids=True)["choices"][0]["token_ids"]
     except Refused as error:
         if error.status in (400, 413):
             raise BadPrompt(str(error)) from None
         raise
-    ids = response["choices"][0]["token_ids"]
-    # The response's own text is parsed into reasoning and content, and cannot be put together again.
-    text = post("/detokenize", tokens=ids, skip_special_tokens=True)["prompt"]
-    return Completion(text if isinstance(prompt, str) else [{"role": "assistant", "content": text}], ids, with_images)
+    return Completion(text_of(ids), ids, prompt)
 
 
 def _as_openai(message: Any) -> Any:

@@ -78,6 +78,13 @@ def as_openai(part: Any) -> Any:
     return {"type": "image_url", "image_url": {"url": url}}
 
 
+def from_openai(part: dict[str, Any]) -> dict[str, Any]:
+    """A content part with a PIL image in place of a data URL."""
+    if part["type"] != "image_url":
+        return part
+    return {"type": "image", "image": decoded({"bytes": part["image_url"]["url"].partition(",")[2]})}
+
+
 def decoded(value: Any) -> Any:
     """`value` with PIL images, which reward functions expect."""
     if isinstance(value, list):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -10,16 +11,16 @@ import re
 import threading
 import types
 from collections.abc import Callable, Sequence
-from concurrent.futures import CancelledError
 from typing import Any
 
 from . import _images
-from ._agent import Episode, Result, Unavailable
+from ._agent import Episode, Result
 from ._calls import Calls
 from ._completions import BadPrompt, Completion, complete
 from ._errors import EpisodeError, Notices
 from ._node import Node
 from ._solver import task_name
+from ._tool_use import ToolUse, call_of_user
 
 RewardFunction = Callable[..., Any]
 
@@ -42,7 +43,13 @@ class _Score:
 
 
 class Rewards:
-    def __init__(self, functions: RewardFunction | Sequence[RewardFunction], weights: Sequence[float] | None, concurrency: int) -> None:
+    def __init__(
+        self,
+        functions: RewardFunction | Sequence[RewardFunction],
+        weights: Sequence[float] | None,
+        concurrency: int,
+        tool_use: ToolUse | None = None,
+    ) -> None:
         listed = list(functions) if isinstance(functions, (list, tuple)) else [functions]
         weights = [1.0] * len(listed) if weights is None else weights
         if len(weights) != len(listed):
@@ -54,40 +61,57 @@ class Rewards:
             name = _name(function)
             is_taken = any(other.name == name for other in self._functions)
             self._functions.append(_Function(f"{name}_{index}" if is_taken else name, function, weight))
+        self._tool_use = tool_use
+        self._rewarding_classes = tool_use.rewarding_classes() if tool_use else []
         # The part of transformers' `TrainerState` that schedules of rewards read.
         self.state = types.SimpleNamespace(global_step=0, max_steps=0)
         # Completions that wait for their group hold no slot, and leave room for as many that are sampled.
-        self.takes_groups, self.open_max = bool(listed), 2 * concurrency
+        self.takes_groups, self.open_max = bool(listed or self._rewarding_classes), 2 * concurrency
         self._sampling, self._scoring = threading.Semaphore(concurrency), threading.Semaphore(concurrency)
         self._notices, self._skipped = Notices(), Notices()
 
     def solve(self, node: Node, calls: Calls, episodes: list[Episode]) -> list[Any]:
         """For each episode the weighted sum of the rewards, and each of them as a metric."""
+        with contextlib.ExitStack() as after_scoring:
+            return self._solve(node, calls, episodes, after_scoring)
 
+    def _solve(self, node: Node, calls: Calls, episodes: list[Episode], after_scoring: contextlib.ExitStack) -> list[Any]:
         def sample(episode: Episode) -> Completion:
             with self._sampling:
+                if self._tool_use:
+                    return self._tool_use.complete(node, calls, episode, after_scoring)
                 return complete(node, episode, self._notices)
 
         first = episodes[0]
+        if _images.names_files(first.task):
+            self._notices.add("paths and URLs in the columns `image` and `images` are not opened: give the rows PIL images")
         try:
             completions = calls.each(sample, episodes)
         except BadPrompt as error:
             self._skipped.add(f"{task_name(first)} is skipped: {error}")
             return [Result(None, {"unscored": True})] * len(episodes)
-        if not self._functions:
-            return [0.0] * len(episodes)
+        if not self.takes_groups:
+            return [_with_tool_run(Result(0.0), completion) for completion in completions]
         if len(episodes) == 1 and first.purpose == "train":
             self._notices.add(
                 "reward functions are called with one completion at a time, because this node has no invitation, or the job's "
                 "leader runs release 0.3.0, which also counts None as 0"
             )
-        prompt = completions[0].prompt_with_images
-        task = _images.decoded({**first.task, "prompt": prompt}) if prompt else first.task
-        by_function = [self._scores(calls, function, task, completions) for function in self._functions]
-        return [self._result(first, scores) for scores in zip(*by_function)]
+        task = first.task
+        if isinstance(completions[0].prompt, list) and _images.has_parts(completions[0].prompt):
+            task = _images.decoded(task)
+            completions = [dataclasses.replace(completion, prompt=_images.decoded(completion.prompt)) for completion in completions]
+        functions = list(self._functions)
+        by_function = [self._scores(calls, function, task, completions) for function in functions]
+        kind = type(completions[0].environment)
+        if kind in self._rewarding_classes:
+            functions.append(_Function(kind.__name__, kind.get_reward, 1.0))
+            by_function.append(calls.each(functools.partial(_environment_score, calls), completions))
+        results = [self._result(first, functions, [scores[index] for scores in by_function]) for index in range(len(completions))]
+        return list(map(_with_tool_run, results, completions))
 
-    def _result(self, episode: Episode, scores: Sequence[_Score]) -> Result:
-        given = [(function, score.reward) for function, score in zip(self._functions, scores) if not math.isnan(score.reward)]
+    def _result(self, episode: Episode, functions: Sequence[_Function], scores: Sequence[_Score]) -> Result:
+        given = [(function, score.reward) for function, score in zip(functions, scores) if not math.isnan(score.reward)]
         metrics = {name: value for score in scores for name, value in score.logged.items()}
         metrics.update({function.name: reward for function, reward in given}, unscored=not given)
         if given:
@@ -117,20 +141,28 @@ class Rewards:
 
     def _call(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
         logged: dict[str, float] = {}
-        row = {**{name: value for name, value in task.items() if name not in ("prompt", "completion")}, "prompts": task["prompt"]}
+        row = {name: value for name, value in task.items() if name not in ("prompt", "completion")}
         # A function may change its arguments, and then be called again.
-        rows = [copy.deepcopy({**row, "completions": completion.value, "completion_ids": completion.ids}) for completion in completions]
+        rows = [copy.deepcopy({**row, "prompts": it.prompt, "completions": it.value, "completion_ids": it.ids}) for it in completions]
         arguments: dict[str, Any] = {name: [row[name] for row in rows] for name in rows[0]}
         # There is no table of completions to which `log_extra` could add a column.
         arguments.update(trainer_state=self.state, log_metric=logged.__setitem__, log_extra=lambda column, values: None)
-        try:
-            with self._scoring:
-                result = calls.awaited(calls.in_caller(functools.partial(function.call, **arguments)))
-        except (Unavailable, CancelledError):
-            raise
-        except Exception as error:
-            raise EpisodeError(f"the reward function {function.name} raised {type(error).__name__}: {error}") from error
+        if completions[0].environment is not None:
+            arguments["environments"] = [completion.environment for completion in completions]
+        with self._scoring:
+            result = call_of_user(calls, f"the reward function {function.name}", functools.partial(function.call, **arguments))
         return [_Score(reward, logged) for reward in _rewards(function.name, result, len(completions))]
+
+
+def _environment_score(calls: Calls, completion: Completion) -> _Score:
+    name = f"{type(completion.environment).__name__}.get_reward"
+    (reward,) = _rewards(name, [call_of_user(calls, name, completion.environment.get_reward)], 1)
+    return _Score(reward, {})
+
+
+def _with_tool_run(result: Result, completion: Completion) -> Result:
+    run = completion.tool_run
+    return result if run is None else dataclasses.replace(result, metrics={**result.metrics, **run.metrics}, end=result.end or run.end)
 
 
 def _name(function: Any) -> str:

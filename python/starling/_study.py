@@ -44,8 +44,8 @@ def study(
     """
     if seeds not in T_QUANTILES:
         raise ValueError(f"seeds: expected {min(T_QUANTILES)} to {max(T_QUANTILES)}, got {seeds}")
-    if sum(keys.get(key) is not None for key in ("reward", "agent", "environment")) != 1:
-        raise TypeError("expected exactly one of `reward`, `agent` and `environment`")
+    if sum(keys.get(key) is not None for key in ("reward", "agent", "environment")) != 1 and keys.get("environment_factory") is None:
+        raise TypeError("expected exactly one of `reward`, `agent` and `environment`, or `environment_factory`")
     for key in keys.keys() & {"name", "roles", "transcripts"}:
         raise TypeError(f"{key}: expected none, as a study names its jobs, and trains only copies of `model` on `tasks`")
     # Rows may come from a generator, and each job reads them.

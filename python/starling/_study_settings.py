@@ -12,8 +12,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ._agent import Tool
 from ._errors import Error
 from ._rows import write_rows
+from ._training import TOOL_ARGUMENTS
 
 SETS = ("tasks", "heldout", "test")
 _TUNABLE = ("algorithm", "collection", "draw_by_difficulty", "group_size", "groups_per_step", "staleness_max", "steps", "trainer")
@@ -35,7 +37,7 @@ def dotted(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 def checked_changes(changes: Mapping[str, Any]) -> dict[str, Any]:
     """`changes` as the journal has them, so that equal ones compare equal after a restart."""
     for key in dotted(changes):
-        if key.split(".")[0] in _OF_SCORES:
+        if key.split(".")[0] in (*_OF_SCORES, *TOOL_ARGUMENTS):
             raise Error(f"{key}: a trial cannot change the reward, the evaluation or the seed, or its score could not be compared")
         if key.split(".")[0] not in _TUNABLE:
             raise Error(f"{key}: unknown key; a trial can change {', '.join(_TUNABLE)}")
@@ -91,6 +93,8 @@ def _row_hashes(name: str, source: Any) -> list[str]:
 def _described(value: Any) -> Any:
     if isinstance(value, functools.partial):
         return [value.func, value.args, value.keywords]
+    if isinstance(value, Tool):
+        return [value.function, value.definition]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import os
 import tempfile
 import time
@@ -19,6 +20,7 @@ from ._metrics import Evaluation, Step
 from ._node import Node
 from ._rewards import RewardFunction, Rewards
 from ._solver import Agent, AgentSolver, Solver
+from ._tool_use import EMPTY_PROMPT, EnvironmentFactory, Tools, ToolUse
 from .settings import JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
 
 __all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
@@ -26,8 +28,10 @@ __all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
 
 # A node that has just started needs a moment to hear of the mesh's jobs.
 _JOB_KNOWN_WITHIN_S = 10
+_TOOLS_NEED_REWARD = "with tools, expected `reward`, or an `environment_factory` whose class has `get_reward`, got neither"
 # The arguments of `train` and `attach` that say how this process runs episodes. They are not a part of the job.
-SOLVER_ARGUMENTS = ("reward", "reward_weights", "agent", "environment", "concurrency")
+TOOL_ARGUMENTS = ("tools", "environment_factory", "max_tool_calling_iterations", "tool_timeout")
+SOLVER_ARGUMENTS = ("reward", "reward_weights", "agent", "environment", "concurrency", *TOOL_ARGUMENTS)
 
 
 def train(
@@ -42,6 +46,10 @@ def train(
     reward_weights: Sequence[float] | None = None,
     agent: Agent | None = None,
     environment: Callable[[], Environment] | None = None,
+    tools: Tools | None = None,
+    environment_factory: EnvironmentFactory | None = None,
+    max_tool_calling_iterations: int | None = None,
+    tool_timeout: float | None = None,
     concurrency: int = 32,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
@@ -62,21 +70,33 @@ def train(
         reward_weights: The weight of each reward function.
         agent: In place of `reward`, a function or coroutine function that takes an `Episode` and returns its reward.
         environment: In place of `agent`, a class or function that makes an `Environment` for each episode.
+        tools: Functions that the model may call before `reward` scores the conversation, as in TRL.
+        environment_factory: A class whose public methods are tools, or a dict of such classes, as in TRL. Its `reset` may
+            give the prompt in place of `tasks`, and its `get_reward` may take the place of `reward`.
+        max_tool_calling_iterations: The most turns of an episode whose tool calls are run.
+        tool_timeout: The seconds after which a tool call is abandoned. With it, ordinary functions run on concurrent threads.
         concurrency: The most episodes of an agent, or completions, that run at once.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: The job's other settings, such as `group_size=4` or `trainer={"lora": {"rank": 16}}`.
     """
     agent = _agent_of(agent, environment, reward)
-    has_reward = agent is not None or reward not in (None, [], ())
+    tool_use = _tool_use(tools, environment_factory, max_tool_calling_iterations, tool_timeout, agent)
+    if tasks is None and callable(environment_factory):
+        tasks = [{"prompt": EMPTY_PROMPT}]
+    has_reward = agent is not None or reward not in (None, [], ()) or bool(tool_use and tool_use.rewarding_classes())
+    if tool_use and tasks is None:
+        raise TypeError("with `tools` or several environments, expected `tasks`, got none")
+    if tool_use and not has_reward and teacher is None:
+        raise TypeError(_TOOLS_NEED_REWARD)
     if tasks is None and (transcripts is None or has_reward):
         raise TypeError("expected `tasks`, or `transcripts` without a reward, an agent or an environment")
     if tasks is not None and not has_reward and teacher is None:
         raise TypeError("expected `reward`, `agent`, `environment` or `teacher`, got none of them")
-    solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency)
+    solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency, tool_use)
     table = model_table(model)
     settings = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
-    needs_prompt = agent is None
+    needs_prompt = agent is None and environment_factory is None
     with _job_files(table, tasks, heldout, transcripts, settings, needs_prompt) as files:
         node = Node(data, node_options)
         # The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C.
@@ -117,13 +137,23 @@ def preview(
 
     It takes the arguments of `train`, submits nothing and loads no weights.
     """
+    factory = keys.get("environment_factory")
+    tool_use = _tool_use(keys.get("tools"), factory, keys.get("max_tool_calling_iterations"), keys.get("tool_timeout"), keys.get("agent"))
+    if tasks is None and callable(factory):
+        tasks = [{"prompt": EMPTY_PROMPT}]
     if tasks is None and transcripts is None:
         raise TypeError("expected `tasks` or `transcripts`, got neither")
     of_file = {key: value for key, value in keys.items() if key not in ("teacher", *SOLVER_ARGUMENTS)}
-    needs_prompt = bool(keys.get("reward"))
+    needs_prompt = bool(keys.get("reward")) and factory is None
     with _job_files(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, needs_prompt) as files:
-        shown = _run_on_job(Node(data, node_options), ["preview", f"--rows={rows}"], files, needs_prompt)
-    return Preview(shown["sets"], shown["text"])
+        command = ["preview", f"--rows={rows}"]
+        if tool_use:
+            schemas = files.job.with_name("tool-schemas.json")
+            schemas.write_text(json.dumps(tool_use.schemas))
+            command.append(f"--tools={schemas}")
+        shown = _run_on_job(Node(data, node_options), command, files, needs_prompt)
+    remark = "" if factory is None else "\n\nThese prompts have the tools of all environments, and lack the text that `reset` returns."
+    return Preview(shown["sets"], shown["text"] + remark)
 
 
 def attach(
@@ -133,6 +163,10 @@ def attach(
     reward_weights: Sequence[float] | None = None,
     agent: Agent | None = None,
     environment: Callable[[], Environment] | None = None,
+    tools: Tools | None = None,
+    environment_factory: EnvironmentFactory | None = None,
+    max_tool_calling_iterations: int | None = None,
+    tool_timeout: float | None = None,
     concurrency: int = 32,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
@@ -142,7 +176,9 @@ def attach(
     Without `reward`, `agent` or `environment`, iterating only watches the episodes of other clients. `reward=[]` samples completions
     for a job that learns from its teacher only.
     """
-    solver = _solver(reward, reward_weights, _agent_of(agent, environment, reward), concurrency)
+    agent = _agent_of(agent, environment, reward)
+    tool_use = _tool_use(tools, environment_factory, max_tool_calling_iterations, tool_timeout, agent)
+    solver = _solver(reward, reward_weights, agent, concurrency, tool_use)
     if isinstance(job, Job):
         data, job = data or job._node.data, job.id
     node = Node(data, node_options)
@@ -178,13 +214,33 @@ def _agent_of(agent: Agent | None, environment: Callable[[], Environment] | None
     return _environment_agent(environment)
 
 
+def _tool_use(
+    tools: Tools | None, factory: EnvironmentFactory | None, iterations_max: int | None, timeout: float | None, agent: Agent | None
+) -> ToolUse | None:
+    if not tools and factory is None:
+        if iterations_max is not None or timeout is not None:
+            raise TypeError("with `max_tool_calling_iterations` or `tool_timeout`, expected `tools` or `environment_factory`, got neither")
+        return None
+    if agent is not None:
+        raise TypeError("expected `tools` and `environment_factory` without `agent` or `environment`; an agent calls `episode.use_tools`")
+    return ToolUse(tools or [], factory, iterations_max, timeout)
+
+
 def _solver(
-    reward: RewardFunction | Sequence[RewardFunction] | None, weights: Sequence[float] | None, agent: Agent | None, concurrency: int
+    reward: RewardFunction | Sequence[RewardFunction] | None,
+    weights: Sequence[float] | None,
+    agent: Agent | None,
+    concurrency: int,
+    tool_use: ToolUse | None,
 ) -> Solver | None:
     if concurrency < 1:
         raise ValueError(f"concurrency: expected at least 1, got {concurrency}")
+    if tool_use and reward is None:
+        if not tool_use.rewarding_classes():
+            raise TypeError(_TOOLS_NEED_REWARD)
+        reward = []
     if agent is None:
-        return None if reward is None else Rewards(reward, weights, concurrency)
+        return None if reward is None else Rewards(reward, weights, concurrency, tool_use)
     if reward is not None or weights is not None:
         raise TypeError("expected either `agent` or `reward` with its weights, got both")
     if not callable(agent):

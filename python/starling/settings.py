@@ -433,6 +433,10 @@ class _EpisodeArguments(TypedDict, total=False):
     reward_weights: Optional[Sequence[float]]
     agent: Optional[Callable[..., Any]]
     environment: Optional[Callable[[], Any]]
+    tools: Optional[Sequence[Any]]
+    environment_factory: Union[Callable[[], Any], Mapping[str, Callable[[], Any]], None]
+    max_tool_calling_iterations: Optional[int]
+    tool_timeout: Optional[float]
     concurrency: int
 
 

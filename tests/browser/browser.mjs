@@ -19,6 +19,7 @@ export const PAGES = [
   `job/${FACTS.model}/${FACTS.job}`,
   "episodes",
   `episode/${FACTS.rollout}`,
+  `group/${FACTS.rollout}`,
   "model",
   `model/${FACTS.model}`,
   `agents/${FACTS.model}`,

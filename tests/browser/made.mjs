@@ -41,7 +41,7 @@ function through({ source, args }) {
 /** Adds the markup to every text and every name that nodes did not make up themselves. */
 const WITH_MARKUP = `
   const own = new Set(["id", "job", "model", "node", "leader", "tone", "reason", "standing", "role", "purpose", "phase",
-    "finish", "bundle", "peer", "line", "intake", "end", "by", "gateway", "episode", "self", "level", "set"]);
+    "finish", "bundle", "peer", "line", "intake", "end", "by", "gateway", "episode", "self", "level", "set", "group"]);
   const named = new Set(["reward", "scores", "metrics", "judges", "fork_causes", "aborted"]);
   const mark = (value, key) => {
     if (typeof value === "string") return own.has(key) && !(key === "id" && value.length < 32) ? value : value + args;

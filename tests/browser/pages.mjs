@@ -109,6 +109,17 @@ await run({
     ensure(!other.faults.length, other.faults);
     await other.context.close();
   },
+  async "a group is shown side by side, and can be filtered"() {
+    const { rollouts } = await admin(`rollouts?job=${job}&limit=2000`);
+    const first = rollouts.find((r) => r.consumed_by !== null);
+    await show(page, `group/${first.id}`);
+    const columns = page.locator(".side-by-side article");
+    await columns.nth(1).waitFor();
+    const titles = await columns.locator("h2").allInnerTexts();
+    await page.locator(".filters select").first().selectOption({ index: 1 });
+    await columns.nth(titles.filter((title) => title === titles[0]).length).waitFor({ state: "detached" });
+    ensure((await columns.locator("h2").first().innerText()) === titles[0], titles);
+  },
   async "an episode shows its conversation and its tokens"() {
     await show(page, `episode/${rollout}`);
     const told = await admin(`rollouts/${rollout}`);

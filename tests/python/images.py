@@ -18,6 +18,7 @@ import tempfile
 import time
 import unittest
 import urllib.request
+from unittest import mock
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "python"))
 
@@ -27,7 +28,7 @@ import tiny_vision_models
 import torch
 import transformers
 from PIL import Image, ImageOps
-from starling import _node
+from starling import _completions, _node
 
 # The trainer then sees the negative of images that are 99 pixels wide, fails to read those of 98, and logs its log-probabilities.
 PLANTED = """
@@ -233,6 +234,7 @@ class Tiny(Case):
         self.assertNotIn("is restarted", self.server.log.read_text())
         self.server.command("job", "stop", self.job)
         self.trains_on_rows()
+        self.trains_on_images_of_tools()
         self.trains_through_agentjet()
 
     def takes_bad_input(self, placeholder):
@@ -268,6 +270,27 @@ class Tiny(Case):
         metrics = self.server.request(f"/starling/v1/steps/m?from={step.version}")["steps"][0]["metrics"]
         self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64)}, 3))
         self.assertLess(metrics["mismatch_kl"], 1e-4)
+
+    def trains_on_images_of_tools(self):
+        def look():
+            """Looks."""
+            return [{"type": "image", "image": Image.open(io.BytesIO(picture(7)))}]
+
+        def reward(completions, **_):
+            sizes.extend(messages[1]["content"][0]["image"].size for messages in completions)
+            return range(len(completions))
+
+        def post(*arguments, real=_completions._post, **fields):
+            is_first = len(fields["messages"]) == 1
+            more = {"tool_choice": "required", "parallel_tool_calls": False} if is_first else {"max_tokens": 2}
+            return real(*arguments, **fields, **more)
+
+        sizes = []
+        keys = dict(tasks=[{"prompt": [{"role": "user", "content": "What?"}]}], groups_per_step=1, group_size=2, data=self.server.data)
+        with mock.patch.object(_completions, "_post", post):
+            (step,) = starling.train(model="m", tools=[look], reward=reward, steps=1, **keys)
+        metrics = self.server.request(f"/starling/v1/steps/m?from={step.version}")["steps"][0]["metrics"]
+        self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64)}, 1))
 
     def trains_through_agentjet(self):
         client = agentjet_client.Client(json.loads((self.server.data / "node.json").read_text())["http"])

@@ -16,7 +16,7 @@ sys.path += [str(REPOSITORY / "python"), str(REPOSITORY / "examples/python")]
 
 import stock  # noqa: E402
 from servers import llama_server, post  # noqa: E402
-from starling import _node  # noqa: E402
+from starling import Tool, _node  # noqa: E402
 
 # The nodes end before this directory is removed, because exit handlers run in reverse order.
 TEMPORARY = tempfile.TemporaryDirectory()
@@ -62,8 +62,8 @@ class FourBits(unittest.TestCase):
         node, gguf = served("large", "hf://HuggingFaceTB/SmolLM2-1.7B-Instruct", "--cache-memory", "384MiB")
         node.command("checkpoint", "export", "m", "--dtype", "auto", "--out", str(ROOT / "stored"))
         stored = (ROOT / "stored/model.safetensors").stat().st_size
-        messages = [{"role": "user", "content": stock.tasks(stock.HELD_OUT, 0)[0]["question"]}]
-        body = {"model": "m", "messages": messages, "tools": stock.TOOLS, "temperature": 0, "max_tokens": 40}
+        messages = stock.tasks(stock.HELD_OUT, 0)[0]["prompt"]
+        body = {"model": "m", "messages": messages, "tools": [Tool.of(stock.stock).schema], "temperature": 0, "max_tokens": 40}
         ours = node.request("/v1/chat/completions", {**body, "return_token_ids": True}, timeout_s=900)
         resident = resident_bytes(ROOT / "large")
         print(f"stored in {stored / 1e9:.2f} GB; {resident / 2**30:.2f} GiB are resident; {ours['choices'][0]['message']}")

@@ -26,6 +26,7 @@ import transformers as hf  # noqa: E402
 from servers import post, server  # noqa: E402
 from starling import _node  # noqa: E402
 
+TOOLS = [starling.Tool.of(stock.stock).schema]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # The nodes end before this directory is removed, because exit handlers run in reverse order.
 TEMPORARY = tempfile.TemporaryDirectory()
@@ -77,7 +78,7 @@ class Recipes(unittest.TestCase):
         tokenizer = hf.AutoTokenizer.from_pretrained(job.export(ROOT / "sft-export"))
 
         def tokens(messages, is_prompt):
-            return tokenizer.apply_chat_template(messages, tools=stock.TOOLS, add_generation_prompt=is_prompt)["input_ids"]
+            return tokenizer.apply_chat_template(messages, tools=TOOLS, add_generation_prompt=is_prompt)["input_ids"]
 
         def masked(messages):
             # The line break after an answer's end token is the template's.
@@ -115,14 +116,14 @@ class Exports(unittest.TestCase):
         cls.node = _node.Node(ROOT / "exports", ["--model", f"stock={cls.EXPORT}"])
 
     def on_the_mesh(self, messages):
-        body = {"model": "stock", "messages": messages, "tools": stock.TOOLS, "temperature": 0, "max_tokens": 24, "return_token_ids": True}
+        body = {"model": "stock", "messages": messages, "tools": TOOLS, "temperature": 0, "max_tokens": 24, "return_token_ids": True}
         return self.node.insist("/v1/chat/completions", body)
 
     def check(self, program, chat):
         """`chat` gets a conversation and the gateway's tokens for it, and returns the assistant's message."""
         solved = 0
         for task in self.TASKS:
-            messages = [{"role": "user", "content": task["question"]}]
+            messages = list(task["prompt"])
             reply = chat(messages, self.on_the_mesh(messages)["prompt_token_ids"])
             self.assertEqual(len(reply.get("tool_calls", ())), 1, reply)
             (call,) = reply["tool_calls"]
@@ -130,9 +131,9 @@ class Exports(unittest.TestCase):
             arguments = call["function"]["arguments"]
             call = {"id": "1", "type": "function", "function": {"name": "stock", "arguments": arguments}}
             messages += [{"role": "assistant", "content": "", "tool_calls": [call]}]
-            messages += [{"role": "tool", "tool_call_id": "1", "content": stock.stock(task, arguments)}]
+            messages += [{"role": "tool", "tool_call_id": "1", "content": stock.stock(json.loads(arguments).get("item"))}]
             answer = chat(messages, self.on_the_mesh(messages)["prompt_token_ids"])["content"]
-            solved += re.findall(r"\d+", answer) == [str(task["units"])]
+            solved += re.findall(r"\d+", answer) == [stock.stock(task["item"])]
         print(f"{program}: calls its tool for all {len(self.TASKS)} questions, and answers {solved}")
         self.assertGreaterEqual(solved, 8)
 
@@ -140,7 +141,7 @@ class Exports(unittest.TestCase):
         tokenizer, model = hf.AutoTokenizer.from_pretrained(self.EXPORT), hf.AutoModelForCausalLM.from_pretrained(self.EXPORT)
 
         def chat(messages, expected):
-            prompt = tokenizer.apply_chat_template(messages, tools=stock.TOOLS, add_generation_prompt=True, return_tensors="pt")
+            prompt = tokenizer.apply_chat_template(messages, tools=TOOLS, add_generation_prompt=True, return_tensors="pt")
             self.assertEqual(prompt["input_ids"][0].tolist(), expected)
             text = tokenizer.decode(model.generate(**prompt, max_new_tokens=24)[0, len(expected) :], skip_special_tokens=True)
             if not text.startswith("{"):
@@ -152,7 +153,7 @@ class Exports(unittest.TestCase):
 
     def test_ollama_and_llama_cpp(self):
         def ask(address, messages):
-            body = {"model": "stock", "messages": messages, "tools": stock.TOOLS, "temperature": 0, "max_tokens": 40}
+            body = {"model": "stock", "messages": messages, "tools": TOOLS, "temperature": 0, "max_tokens": 40}
             return post(f"{address}/v1/chat/completions", body)["choices"][0]["message"]
 
         variables = {"OLLAMA_HOST": "127.0.0.1:{port}", "OLLAMA_MODELS": ROOT / "ollama", "OLLAMA_NO_CLOUD": 1, "HOME": ROOT}
@@ -170,7 +171,7 @@ class Exports(unittest.TestCase):
         with server(words, "/health") as address:
 
             def chat(messages, expected):
-                prompt = post(f"{address}/apply-template", {"messages": messages, "tools": stock.TOOLS})["prompt"]
+                prompt = post(f"{address}/apply-template", {"messages": messages, "tools": TOOLS})["prompt"]
                 self.assertEqual(post(f"{address}/tokenize", {"content": prompt, "add_special": True})["tokens"], expected, prompt)
                 return ask(address, messages)
 

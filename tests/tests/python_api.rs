@@ -45,6 +45,11 @@ async fn environments_train_and_every_episode_has_its_end() -> anyhow::Result<()
 }
 
 #[tokio::test]
+async fn tools_run_as_in_trl_and_episodes_are_exported() -> anyhow::Result<()> {
+    unittest("tools.py", &[]).await
+}
+
+#[tokio::test]
 async fn rows_models_and_exports_are_the_ones_that_were_named() -> anyhow::Result<()> {
     unittest("sources.py", &[]).await
 }

@@ -1,5 +1,6 @@
-"""An episode on an OpenEnv server, with one model call for each action. The reward is the sum of the server's rewards."""
+"""An episode on an OpenEnv server, with its actions or its MCP tools. The reward is the sum of the server's rewards."""
 
+import functools
 import json
 import socket
 import threading
@@ -34,8 +35,35 @@ def action_schema() -> dict[str, Any]:
     return schema
 
 
+def use_mcp_tools(episode: starling.Episode) -> tuple[float, dict[str, float]]:
+    def call(name: str, /, **arguments: Any) -> str:
+        if steps[-1].done:
+            raise ValueError("The episode is over.")
+        steps.append(env.step({"type": "call_tool", "tool_name": name, "arguments": arguments}))
+        observation = steps[-1].observation
+        if observation.get("error"):
+            raise ValueError(observation["error"]["message"])
+        result = observation["result"]
+        has_parts = isinstance(result, dict) and "content" in result
+        return "\n".join(part.get("text", f"[{part['type']}]") for part in result["content"]) if has_parts else json.dumps(result)
+
+    def as_tool(tool: dict[str, Any]) -> starling.Tool:
+        definition = {"name": tool["name"], "description": tool["description"], "parameters": tool["input_schema"]}
+        return starling.Tool(functools.partial(call, tool["name"]), definition)
+
+    with GenericEnvClient(base_url=url).sync() as env:
+        steps = [env.reset(**episode.task["reset"])]
+        tools = [as_tool(tool) for tool in env.step({"type": "list_tools"}).observation["tools"]]
+        prompt = episode.task.get("prompt") or [{"role": "user", "content": json.dumps(steps[0].observation)}]
+        used = episode.use_tools(prompt, tools, max_tool_calling_iterations=TURNS_MAX)
+    return sum(step.reward or 0.0 for step in steps[1:]), {**used.metrics, "done": steps[-1].done}
+
+
 def solve(episode: starling.Episode) -> tuple[float, dict[str, float]]:
     schema = action_schema()
+    # An MCP server publishes the action that calls any tool, or an action without fields.
+    if "tool_name" in schema["properties"] or not schema["properties"]:
+        return use_mcp_tools(episode)
     response_format = {"type": "json_schema", "json_schema": {"name": "action", "schema": schema}}
     messages = [{"role": "system", "content": f"Answer each observation with a JSON action: {json.dumps(schema['properties'])}"}]
     reward, turns = 0.0, 0

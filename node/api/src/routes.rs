@@ -4,6 +4,7 @@ use crate::checkpoint::CheckpointFiles;
 use crate::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
+use crate::types::episode_export::{EpisodePage, EpisodePageRequest};
 use crate::types::jobs::{
     JobChecked, JobList, JobStopped, StepList, StepsQuery, StoredChunk, Submission, SubmitReport,
 };
@@ -201,6 +202,8 @@ routes! {
     RESUME: POST "/resume", Route<(), PauseStatus>;
     /// The rollouts of a job in the node's store.
     ROLLOUTS: GET "/rollouts", Route<Query<RolloutsQuery>, RolloutList>;
+    /// The next episodes of a job, from all nodes that store them.
+    EXPORT_EPISODES: POST "/jobs/episodes", Route<Body<EpisodePageRequest>, EpisodePage>;
     /// One rollout with its messages.
     ROLLOUT: GET "/rollouts/{id}", Route<(), RolloutDetails, RolloutPrefix>;
     /// Creates a link to the dashboard, or revokes all links.

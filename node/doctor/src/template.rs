@@ -48,6 +48,11 @@ fn judge(model: &ModelName, format: Result<ChatFormat, FormatError>) -> Vec<Outc
                 let effect = "the node writes them itself, in a format that the model may not know";
                 Finding::new(Fault::TemplateTools, what, effect, REPLACE).saying(cause)
             }
+            TemplateProblem::ResponseTemplate(cause) => {
+                let what = format!("the response template of {model} cannot read its tool calls");
+                let remedy = "Correct `response_template` in `tokenizer_config.json`.";
+                Finding::new(Fault::TemplateTools, what, "agents will get its calls as text", remedy).saying(cause)
+            }
             TemplateProblem::UnreadableCalls { format, rendered } => {
                 let what = format!("the `{}` parser cannot read the tool calls of {model}", format.name());
                 let remedy =

@@ -4,7 +4,7 @@ use crate::api::ApiError;
 use crate::backend::GenerateStream;
 use crate::request::{Prompt, canonical_answer};
 use crate::settings::{Settings, tool_name};
-use crate::text::{ChatFormat, Detokenizer, Function, Piece, StopScanner, Thinking, ToolCallParser};
+use crate::text::{ChatFormat, Detokenizer, Function, Piece, PlainText, StopScanner, Thinking, ToolCallParser};
 use axum::http::StatusCode;
 use serde::Serialize;
 use serde_json::Value;
@@ -51,7 +51,7 @@ impl Parsing {
     /// A parser for one completion of the ids `prompt`.
     pub(crate) fn parser(&self, format: &ChatFormat, prompt: &[u32]) -> Box<dyn ToolCallParser> {
         let functions = Some(self.functions()).filter(|all| !all.is_empty());
-        format.parser(functions.as_deref(), self.thinking(format, prompt))
+        if self.is_chat { format.parser(functions.as_deref(), prompt) } else { Box::new(PlainText) }
     }
 }
 
@@ -231,6 +231,7 @@ impl CompletionReader {
                 self.token_ids.push(token.id);
             }
             if format.stop_ids().binary_search(&token.id).is_ok() {
+                self.parser.stop(&String::from_utf8_lossy(&format.token_bytes(token.id)));
                 self.end_logprob = self.logprobs.then(|| token_logprob(&format, &token));
                 continue;
             }

@@ -7,7 +7,9 @@ mod tools_as_text;
 pub(crate) use images::SentImage;
 
 use crate::settings::Settings;
-use crate::text::{ChatFormat, SHORT_ID_LEN, TemplateContext, TemplateValue, ThoughtTags, ToolSupport, complete_part};
+use crate::text::{
+    ChatFormat, SHORT_ID_LEN, TemplateContext, TemplateValue, ThoughtTags, ToolFormat, ToolSupport, complete_part,
+};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use starling_protocol::Hash;
@@ -132,10 +134,19 @@ impl<'a> Message<'a> {
             id: c.id.as_deref().map(id),
             function: TemplateFunction { name: c.name.to_string(), arguments: c.arguments.clone() },
         };
-        let (content, tool_calls) = match self.calls.len() > support.calls_max {
+        let (mut content, tool_calls) = match self.calls.len() > support.calls_max {
             true => (Cow::Owned(self.text_with_calls(format.tool_format())), Vec::new()),
             false => (Cow::Borrowed(&*self.text), self.calls.iter().map(call).collect()),
         };
+        let mut thinking = reasoning_content.filter(|_| format.reads_thinking_key).map(str::to_owned);
+        // The template of gpt-oss renders either of them as the reasoning before a call, and refuses to get both.
+        if let Some(thinking) = &mut thinking
+            && format.tool_format() == ToolFormat::Harmony
+            && !tool_calls.is_empty()
+            && !content.is_empty()
+        {
+            thinking.extend(["\n\n", &std::mem::take(&mut content)]);
+        }
         format.template_value(TemplateMessage {
             role: self.role.name(),
             content: if self.images.is_empty() {
@@ -144,6 +155,7 @@ impl<'a> Message<'a> {
                 TemplateContent::Parts(self.parts())
             },
             reasoning_content,
+            thinking,
             name: self.name.as_deref(),
             tool_calls,
             tool_call_id: self.tool_call_id.as_deref().map(id),
@@ -266,6 +278,8 @@ struct TemplateMessage<'a> {
     content: TemplateContent<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_content: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    thinking: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<&'a str>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -86,8 +86,12 @@ pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, Transcr
 ///
 /// # Errors
 /// [`TranscriptError`]
-pub fn tokenize_prompt(format: &ChatFormat, line: &str) -> Result<TokenizedRow, TranscriptError> {
-    let Row { content, mut notes, unused_columns } = Row::read_prompt(line, format.image_token().is_some())?;
+pub fn tokenize_prompt(
+    format: &ChatFormat,
+    line: &str,
+    tools: &[serde_json::Value],
+) -> Result<TokenizedRow, TranscriptError> {
+    let Row { content, mut notes, unused_columns } = Row::read_prompt(line, format.image_token().is_some(), tools)?;
     let tokens = match content {
         Content::Text { prompt, .. } => encode_text(format, &prompt)?,
         Content::Chat { body, .. } => {

@@ -2,6 +2,7 @@
 //! program is that process too, so it has a `main` of its own.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use serde_json::json;
 use starling_gateway::text::{
     ChatFormat, FormatError, ModelFiles, RenderProgram, TemplateContext, TemplateValue, byte_model,
 };
@@ -16,11 +17,15 @@ fn main() {
     }
     conversations_are_printed_as_here();
     a_template_that_asks_for_all_memory_ends_its_own_process();
+    a_response_template_runs_in_that_process();
     eprintln!("templates in a process of their own: ok");
 }
 
 fn format(template: &str, apart: bool) -> Result<ChatFormat, FormatError> {
-    let (tokenizer, config) = (byte_model::tokenizer_json(), byte_model::tokenizer_config_json());
+    let tokenizer = byte_model::tokenizer_json();
+    let calls = json!({ "open": "CALL", "close": "<|end|>", "content": "json" });
+    let response = json!({ "start_anchor": "<|assistant|>", "fields": { "tool_calls": calls } });
+    let config = json!({ "eos_token": "<|end|>", "response_template": response }).to_string();
     let files = ModelFiles {
         tokenizer: tokenizer.as_bytes(),
         tokenizer_config: Some(config.as_bytes()),
@@ -39,6 +44,13 @@ fn format(template: &str, apart: bool) -> Result<ChatFormat, FormatError> {
 
 fn message(role: &str, content: &str) -> TemplateValue {
     TemplateValue::from_iter([("role", TemplateValue::from(role)), ("content", content.into())])
+}
+
+fn a_response_template_runs_in_that_process() {
+    let template = "{{ tools }}{% for m in messages %}<|{{ m.role }}|>{{ m.content }}\
+                    {% for c in m.tool_calls %}CALL{{ c.function | tojson }}{% endfor %}<|end|>{% endfor %}";
+    let format = format(template, true).unwrap();
+    assert_eq!((format.tool_format().name(), format.problems()), ("response-template", &[][..]));
 }
 
 fn conversations_are_printed_as_here() {

@@ -12,6 +12,7 @@ pub mod member;
 pub mod model;
 pub mod node;
 pub mod rollout;
+pub mod rollout_export;
 pub mod shell;
 pub mod sim;
 pub mod status;

@@ -3,6 +3,7 @@
 pub mod agents;
 pub mod dashboard;
 pub mod doctor;
+pub mod episode_export;
 pub mod jobs;
 pub mod members;
 pub mod models;

@@ -11,6 +11,9 @@ pub struct PreviewRequest {
     pub submission: Submission,
     /// The number of rows to show of each set, at most 1000.
     pub rows: usize,
+    /// Tools in the form of OpenAI's chat completions, with which the tasks' prompts are rendered.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tools: Vec<serde_json::Value>,
 }
 
 /// The transcripts and the tasks of a job.

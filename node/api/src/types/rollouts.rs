@@ -8,7 +8,7 @@ use starling_protocol::deployment::BundleId;
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::Rollout;
-use starling_protocol::{JobId, PolicyVersion, RolloutId, TaskRef, Timestamp};
+use starling_protocol::{GroupId, JobId, PolicyVersion, RolloutId, TaskRef, Timestamp};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -40,6 +40,11 @@ pub struct RolloutEntry {
     /// How the episode ended; null if a node of an older release ran it.
     pub end: Option<EpisodeEnd>,
     pub turns: usize,
+    /// The group in which its reward is compared.
+    #[serde(default)]
+    pub group: GroupId,
+    /// The metric `tools/failures`: the number of tool calls that failed, if the agent reports it.
+    pub tool_failures: Option<f32>,
     pub purpose: Purpose,
     pub agent: String,
     pub bundle: Option<BundleId>,
@@ -52,8 +57,23 @@ impl RolloutEntry {
     #[must_use]
     pub fn new(id: RolloutId, rollout: Rollout, consumed_by: Option<PolicyVersion>) -> Self {
         let (reward, turns) = (rollout.reward.value(), rollout.turns.len());
-        let Rollout { task, purpose, agent, bundle, started, unscored, end, .. } = rollout;
-        Self { id, task, reward, unscored, end, turns, purpose, agent, bundle, started, consumed_by }
+        let tool_failures = rollout.metrics.get("tools/failures").copied();
+        let Rollout { task, group, purpose, agent, bundle, started, unscored, end, .. } = rollout;
+        Self {
+            id,
+            task,
+            reward,
+            unscored,
+            end,
+            turns,
+            group,
+            tool_failures,
+            purpose,
+            agent,
+            bundle,
+            started,
+            consumed_by,
+        }
     }
 }
 
@@ -86,6 +106,9 @@ pub struct RolloutDetails {
     pub id: RolloutId,
     pub len_bytes: usize,
     pub rollout: Rollout,
+    /// The reward as one number, with the judges' scores if there are any.
+    #[serde(default)]
+    pub total_reward: f32,
     /// The number of turns that started a new timeline, by cause.
     pub fork_causes: BTreeMap<String, u64>,
     /// The text of each timeline.
@@ -113,6 +136,9 @@ pub struct TrainingUse {
     /// Whether the episode was masked, and so got no gradient.
     #[serde(default)]
     pub masked: bool,
+    /// The rollouts of its group, if this node knows them.
+    #[serde(default)]
+    pub group: Vec<RolloutId>,
 }
 
 /// The judges' scores of a rollout.

@@ -12,6 +12,7 @@ mod image_cache;
 mod images;
 mod link;
 mod put;
+mod search;
 mod serve;
 mod strangers;
 

@@ -1,6 +1,7 @@
 //! The handlers of the control routes, behind the admin token. [`starling_api::routes`] declares the routes.
 
 mod agents;
+mod episode_export;
 mod export;
 mod export_gguf;
 pub(crate) mod jobs;
@@ -70,6 +71,7 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::PAUSE, async |node, (), request| pause::pause(&node, &request))
         .add(routes::RESUME, async |node, (), ()| pause::resume(&node))
         .add(routes::ROLLOUTS, |node, (), query| rollouts::list(node, query))
+        .add(routes::EXPORT_EPISODES, |node, (), request| episode_export::page(node, request))
         .add(routes::ROLLOUT, |node, id, ()| rollouts::show(node, id))
 }
 

@@ -44,7 +44,18 @@ pub(crate) async fn show(node: Node, id: RolloutPrefix) -> Result<RolloutDetails
         messages = format.transcript(&rollout.timelines, &rollout.turns);
     }
     let fork_causes = fork_causes(&rollout);
-    Ok(RolloutDetails { id, len_bytes: bytes.len(), rollout, fork_causes, texts, messages, trained, judged })
+    let total_reward = judged.as_ref().map_or(&rollout.reward, |judged| &judged.reward).value();
+    Ok(RolloutDetails {
+        id,
+        len_bytes: bytes.len(),
+        rollout,
+        total_reward,
+        fork_causes,
+        texts,
+        messages,
+        trained,
+        judged,
+    })
 }
 
 /// The rollout whose id begins with `digits`.

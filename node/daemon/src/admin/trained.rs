@@ -23,7 +23,7 @@ pub(crate) fn use_of(
     let state = node.core.groups().state(&rollout.model).map(|state| state.get());
     let job = state.as_ref().and_then(|state| state.jobs.iter().find(|job| job.job == rollout.job));
     let masked = job.is_some_and(|job| job.spec.episode.masks(rollout));
-    let unknown = TrainingUse { version, teaches: None, advantages: None, masked };
+    let mut unknown = TrainingUse { version, teaches: None, advantages: None, masked, group: Vec::new() };
     let (Some(step), Some(job)) = (step, job) else { return Ok((Some(unknown), None)) };
     let judging = &job.spec.judging;
     let judged = scores_of(&step, id).filter(|_| !rollout.needs_limit_reward()).map(|scores| JudgeScores {
@@ -37,7 +37,8 @@ pub(crate) fn use_of(
     let read = |ids: &[RolloutId]| -> Result<Option<Vec<Rollout>>, StoreError> {
         ids.iter().map(|id| trained_as(store, &step, *id, &job.spec)).collect()
     };
-    let group = read(step.consumed.chunks(size).nth(place / size).unwrap_or_default())?;
+    unknown.group = step.consumed.chunks(size).nth(place / size).unwrap_or_default().to_vec();
+    let group = read(&unknown.group)?;
     let Some(group) = group.filter(|group| group.len() == size) else { return Ok((Some(unknown), judged)) };
     let teaches = Some(teaches(&group.iter().collect::<Vec<_>>()));
     let advantages = match rule_of(&job.spec, rollout).1 {
@@ -48,7 +49,7 @@ pub(crate) fn use_of(
             read(&step.consumed)?.and_then(|batch| advantages(&job.spec, &batch, place))
         }
     };
-    Ok((Some(TrainingUse { version, teaches, advantages, masked }), judged))
+    Ok((Some(TrainingUse { teaches, advantages, ..unknown }), judged))
 }
 
 /// The rule for a rollout's advantages, with the name of its task set if that has a rule of its own.
@@ -89,11 +90,16 @@ fn trained_as(
     let Some(mut rollout) = rollouts::get_rollout(store, id)?.and_then(|bytes| read_rollout(&bytes).ok()) else {
         return Ok(None);
     };
+    set_trained_reward(&mut rollout, id, step, spec);
+    Ok(Some(rollout))
+}
+
+/// Gives a rollout the reward with which `step` trained on it.
+pub(super) fn set_trained_reward(rollout: &mut Rollout, id: RolloutId, step: &StepCommitted, spec: &JobSpec) {
     if rollout.needs_limit_reward() {
         rollout.reward = spec.episode.limit_reward_of(&rollout.task.set, &step.metrics.lowest_rewards).into();
         rollout.unscored = false;
     } else if let Some(scores) = scores_of(step, id) {
         (rollout.reward, rollout.unscored) = (spec.judging.reward(&rollout.reward, scores), false);
     }
-    Ok(Some(rollout))
 }

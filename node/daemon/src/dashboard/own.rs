@@ -57,7 +57,7 @@ impl Page {
         Ok(shortened(json!({ "job": job, "own": true, "rollouts": list.collect::<Vec<_>>() })))
     }
 
-    /// An episode that this node holds, or ran itself.
+    /// An episode that this node holds or ran itself, or that a holder lets it read.
     pub(super) async fn episode(&self, id: RolloutId) -> Result<Rollout, AdminError> {
         let store = self.node.core.store();
         if let Some(bytes) = rollouts::get_rollout(&**store, id).map_err(AdminError::failed)? {
@@ -66,6 +66,11 @@ impl Page {
         let own = acknowledged::promise(&**store, id).map_err(AdminError::failed)?;
         let missing =
             || AdminError::missing(format!("rollout {id} is not in this node's store, and no replica is available"));
+        let core = &self.node.core;
+        if own.is_none() && core.invited().has(core.node()) {
+            let mut found = core.rollouts().search(&[id], &mut core.invited().holders()).await;
+            return Ok(found.pop().ok_or_else(missing)?.rollout);
+        }
         let found = self.fetch(own.into_iter().collect()).await;
         Ok(found.into_iter().next().ok_or_else(missing)?.1)
     }
@@ -76,10 +81,17 @@ impl Page {
         let format = Backend::chat_format(&*self.node.backend, &rollout.model).await;
         let messages = format.map(|format| format.transcript(&rollout.timelines, &rollout.turns)).unwrap_or_default();
         let trained = self.node.core.trained(&rollout.model, vec![id]).await.ok().and_then(|found| found[0]);
-        let trained = trained.map(|version| TrainingUse { version, teaches: None, advantages: None, masked: false });
+        let trained = trained.map(|version| TrainingUse {
+            version,
+            teaches: None,
+            advantages: None,
+            masked: false,
+            group: Vec::new(),
+        });
         let causes = fork_causes(&rollout);
         Ok(shortened(json!({
             "id": id, "rollout": rollout, "fork_causes": causes, "messages": messages, "trained": trained, "judged": null,
+            "total_reward": rollout.reward.value(),
         })))
     }
 

@@ -5,17 +5,21 @@ use super::job_models::JobModel;
 use super::tokenizer::{Rows, SetTokenizer};
 use crate::error::AdminError;
 use crate::node::Node;
+use crate::serving::model_files;
 use starling_api::types::jobs::Submission;
 use starling_api::types::preview::{Preview, PreviewRequest, RowPreview, SetPreview, TokenSpan};
 use starling_core::runtime::blocking;
-use starling_gateway::text::ChatFormat;
+use starling_gateway::text::{ChatFormat, TemplateProblem};
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use starling_protocol::task::TaskIndexer;
 use starling_protocol::transcript::TokenSequence;
 use starling_storage::Durability;
 use starling_storage::blobs::put_blob;
+use std::time::Duration;
 
 const PREVIEWED_MAX: usize = 1000;
+/// A submission waits no longer for a model's files if it needs them only for warnings.
+const TEMPLATE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A submission with tokens in place of its transcripts.
 pub(super) struct Tokenized {
@@ -29,11 +33,13 @@ pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized,
     store_files(node, &mut s).await?;
     let (mut warnings, mut unlike_trl, checks_prompts) = (Vec::new(), Vec::new(), s.check_prompts);
     if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts {
+        let warnings = check_template(node, &s).await.unwrap_or_default();
         return Ok(Tokenized { submission: s, warnings, notes: Vec::new() });
     }
     let (files, node) = (JobModel::trained(&s).small_files(node).await?, node.clone());
     let work = move || {
         let tokenizer = SetTokenizer::new(node, &files)?;
+        warnings.extend(template_warnings(&tokenizer.format));
         for (name, file, is_supervised) in
             files_of(&mut s).filter(|(.., is_supervised)| *is_supervised || checks_prompts)
         {
@@ -54,10 +60,31 @@ pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized,
     blocking(work).await.map_err(AdminError::failed)?
 }
 
+/// The warnings about the model's chat template; `None` if its files cannot be read, which the import reports.
+async fn check_template(node: &Node, submission: &Submission) -> Option<Vec<String>> {
+    let model = JobModel::trained(submission);
+    let files = tokio::time::timeout(TEMPLATE_WAIT_MAX, model.small_files(node)).await.ok()?.ok()?;
+    blocking(move || model_files::chat_format(&files).ok().as_ref().map(template_warnings)).await.ok()?
+}
+
+fn template_warnings(format: &ChatFormat) -> Vec<String> {
+    let warning = |problem: &TemplateProblem| {
+        let effect = match problem {
+            TemplateProblem::Prompt(_) => "chat requests will be refused",
+            TemplateProblem::Tools(_) | TemplateProblem::Calls(_) => "it gets tools in a format that it may not know",
+            TemplateProblem::UnreadableCalls { .. } | TemplateProblem::ResponseTemplate(_) => {
+                "its tool calls cannot be parsed, and will be taken for ordinary text"
+            }
+        };
+        format!("model: {effect}, because {problem}")
+    };
+    format.problems().iter().map(warning).collect()
+}
+
 /// `POST /jobs/preview`. The collector deletes the rows, which no job names.
 pub(crate) async fn preview(
     node: Node,
-    PreviewRequest { mut submission, rows }: PreviewRequest,
+    PreviewRequest { mut submission, rows, tools }: PreviewRequest,
 ) -> Result<Preview, AdminError> {
     if rows > PREVIEWED_MAX {
         return Err(AdminError::bad(format!("rows: expected at most {PREVIEWED_MAX}, got {rows}")));
@@ -69,7 +96,8 @@ pub(crate) async fn preview(
     }
     let files = model.small_files(&node).await?;
     let work = move || {
-        let tokenizer = SetTokenizer::new(node, &files)?;
+        let mut tokenizer = SetTokenizer::new(node, &files)?;
+        tokenizer.tools = tools;
         let tasks = if submission.check_prompts { Rows::Prompts } else { Rows::Tasks };
         let sets = files_of(&mut submission).map(|(name, file, is_supervised)| {
             let mut first_rows = Vec::new();

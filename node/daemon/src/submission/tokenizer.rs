@@ -41,6 +41,8 @@ pub(super) enum Rows {
 pub(super) struct SetTokenizer {
     pub(super) node: Node,
     pub(super) format: ChatFormat,
+    /// The tools that prompts are rendered with.
+    pub(super) tools: Vec<serde_json::Value>,
     pool: rayon::ThreadPool,
 }
 
@@ -49,7 +51,7 @@ impl SetTokenizer {
         let format = model_files::chat_format(files).map_err(|e| AdminError::bad(format!("model: {e}")))?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let pool = starling_machine::threads::pool(cores, NICENESS, "tokenizer").map_err(AdminError::failed)?;
-        Ok(Self { node, format, pool })
+        Ok(Self { node, format, tools: Vec::new(), pool })
     }
 
     /// Hands each usable row of `file` to `take`, in order. Refuses a set without any.
@@ -105,16 +107,15 @@ impl SetTokenizer {
     fn row(&self, rows: Rows, line: &str) -> anyhow::Result<(TokenizedRow, usize)> {
         let mut row = match rows {
             Rows::Transcripts => tokenize(&self.format, line)?,
-            Rows::Prompts | Rows::SomePrompts | Rows::Tasks => {
-                tokenize_prompt(&self.format, line).unwrap_or_else(|error| match error {
+            Rows::Prompts | Rows::SomePrompts | Rows::Tasks => tokenize_prompt(&self.format, line, &self.tools)
+                .unwrap_or_else(|error| match error {
                     TranscriptError::NoPrompt(unused_columns) if rows == Rows::Tasks => {
                         TokenizedRow { unused_columns, ..TokenizedRow::default() }
                     }
                     other => {
                         TokenizedRow { notes: [Note::Skipped(other.to_string())].into(), ..TokenizedRow::default() }
                     }
-                })
-            }
+                }),
         };
         let (tokens, context) = (row.sequences.iter().map(|it| it.tokens.len()).sum(), self.format.context_len());
         if rows != Rows::Transcripts && tokens >= context {

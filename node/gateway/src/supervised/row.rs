@@ -160,11 +160,11 @@ impl Row {
         Ok(Self { content: Content::Chat { body: body.to_string(), answers }, notes, unused_columns: columns.names() })
     }
 
-    /// Reads the `prompt` of a task, which is all that the model gets where reward functions score it.
+    /// Reads the `prompt` of a task, which the model gets with `tools` where reward functions score it.
     ///
     /// # Errors
     /// [`TranscriptError`] if it is neither a text nor a list of messages.
-    pub fn read_prompt(line: &str, takes_images: bool) -> Result<Self, TranscriptError> {
+    pub fn read_prompt(line: &str, takes_images: bool, tools: &[Value]) -> Result<Self, TranscriptError> {
         let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
         let images = takes_images.then(|| image_column(line)).flatten();
         let images =
@@ -181,7 +181,8 @@ impl Row {
                 for (at, message) in messages.iter_mut().enumerate() {
                     as_openai(at, message, &Value::Null, &mut notes)?;
                 }
-                Content::Chat { body: json!({ "model": "", "messages": messages }).to_string(), answers: Vec::new() }
+                let body = json!({ "model": "", "messages": messages, "tools": tools });
+                Content::Chat { body: body.to_string(), answers: Vec::new() }
             }
             _ => return Err(TranscriptError::NoPrompt(columns.names())),
         };

@@ -108,7 +108,10 @@ impl<'a> Turns<'a> {
                 self.notes.extend((stop + 1 < answer.len()).then_some(Note::UnlikeTrl(Difference::AfterStopToken)));
                 answer.truncate(stop + 1);
             }
-            None => answer.extend(format.stop_ids().first()),
+            None => {
+                let after_calls = format.result_opening().filter(|_| !message.calls.is_empty());
+                answer.extend(after_calls.or(format.stop_ids().first().copied()));
+            }
         }
         Ok(answer)
     }

@@ -3,7 +3,7 @@
 //! They are written in llguidance's dialect of Lark, in which `%json` is a schema. The serving node compiles them.
 
 use super::enforceable::enforceable;
-use super::tools::{CALL_CLOSE, CALL_OPEN, CALL_TOKEN, MISTRAL_TAG, ThoughtTags, gemma};
+use super::tools::{CALL_CLOSE, CALL_OPEN, CALL_TOKEN, MISTRAL_ARGUMENTS, MISTRAL_TAG, ThoughtTags, gemma};
 use super::{ChatFormat, Thinking, ToolFormat};
 use serde_json::{Map, Value, json};
 use starling_protocol::wire::GRAMMAR_LEN_BYTES_MAX;
@@ -51,6 +51,22 @@ pub(super) struct Rules(String);
 impl Rules {
     pub(super) fn add(&mut self, name: &str, body: &str) {
         let _ = writeln!(self.0, "{name}: {body}");
+    }
+
+    /// Adds the rules `call`, which is `opens` and the rule `body`, and `mixed`, for calls within text.
+    pub(super) fn add_call_and_mixed(&mut self, opens: &str, one_call: bool) {
+        self.add("call", &format!("{opens} body"));
+        let times = if one_call { "?" } else { "*" };
+        if opens.is_empty() {
+            self.add("PLAIN", r"/([^\s{\[](?s:.*))?/");
+            self.add("mixed", "calls | PLAIN");
+        } else if opens.starts_with('<') {
+            // A special token is never part of a text; a tag that is text ends the text before it.
+            self.add("mixed", &format!("TEXT (call TEXT){times}"));
+        } else {
+            self.add("opening[lazy]", &format!("TEXT {opens}"));
+            self.add("mixed", &format!("(opening body){times} TEXT"));
+        }
     }
 
     /// Refuses the grammar if it has grown too long.
@@ -156,7 +172,9 @@ impl ChatFormat {
             self.calls(form, &mut rules)?;
         }
         if let Some(output) = form.output {
-            rules.add("output", &format!("%json {}", spaced(asked(&output.schema, output.strict), output.strict)));
+            let header = self.tool_format.headers().map(|it| self.spelled(it.answer) + " ").unwrap_or_default();
+            let schema = spaced(asked(&output.schema, output.strict), output.strict);
+            rules.add("output", &format!("{header}%json {schema}"));
         }
         let answer = match (form.functions.is_empty(), form.output) {
             _ if form.must_call => "calls",
@@ -177,7 +195,10 @@ impl ChatFormat {
             Thinking::Sampled => {
                 let (name, body) = lazy(format!("{opens} TEXT {closes}"));
                 rules.add(name, &body);
-                rules.add("start", "(thoughts GAP?)? answer");
+                rules.add(
+                    "start",
+                    if self.thought_tags.is_message { "thoughts? answer" } else { "(thoughts GAP?)? answer" },
+                );
             }
             Thinking::Opened => {
                 let (name, body) = lazy(format!("TEXT {closes}"));
@@ -214,6 +235,12 @@ impl ChatFormat {
     /// Adds the rules `calls`, for calls alone, and `mixed`, for calls within text.
     fn calls(&self, form: &Form<'_>, rules: &mut Rules) -> Result<(), String> {
         let format = self.tool_format();
+        if let Some(headers) = format.headers() {
+            return self.channel_calls(headers, form, rules);
+        }
+        if let Some(list) = format.call_list() {
+            return self.pythonic_calls(list, form, rules);
+        }
         // The opening of a call is separate from its body, since the rule for text contains it.
         let opens = match (format.dialect(), format) {
             (Some(dialect), _) => {
@@ -222,6 +249,7 @@ impl ChatFormat {
             }
             (None, ToolFormat::Hermes) => self.spelled(CALL_OPEN),
             (None, ToolFormat::StarlingByte) => self.spelled(CALL_TOKEN),
+            (None, ToolFormat::MistralArgs) => self.spelled(MISTRAL_TAG),
             (None, ToolFormat::Gemma4) => {
                 self.gemma_values(rules);
                 self.spelled(gemma::OPEN)
@@ -249,6 +277,9 @@ impl ChatFormat {
                 (None, ToolFormat::Mistral) => {
                     format!(r#"{} /, "id": "[a-zA-Z0-9]{{9}}"/? "}}""#, object("arguments"))
                 }
+                (None, ToolFormat::MistralArgs) => {
+                    format!("{} {} {}", literal(function.name), self.spelled(MISTRAL_ARGUMENTS), arguments())
+                }
                 (None, ToolFormat::Llama3) => format!(r#"{} "}}""#, object("parameters")),
                 (None, _) => format!(r#"{} "}}""#, object("arguments")),
             };
@@ -263,24 +294,15 @@ impl ChatFormat {
                 &format!(r#"{} "[" call {more} "]""#, self.spelled(MISTRAL_TAG))
             }
             _ if form.one_call => "call",
-            ToolFormat::Hermes | ToolFormat::QwenXml | ToolFormat::MiniCpmXml => r#"call ("\n" call)*"#,
-            ToolFormat::StarlingByte | ToolFormat::Gemma4 => "call+",
+            ToolFormat::Hermes | ToolFormat::QwenXml | ToolFormat::MiniCpmXml | ToolFormat::Glm45 => {
+                r#"call ("\n" call)*"#
+            }
+            ToolFormat::StarlingByte | ToolFormat::Gemma4 | ToolFormat::Glm47 | ToolFormat::MistralArgs => "call+",
             ToolFormat::Llama3 => r#"call ("; " call)*"#,
-            ToolFormat::Json => r#"call | "[" call (", " call)* "]""#,
+            _ => r#"call | "[" call (", " call)* "]""#,
         };
-        rules.add("call", &format!("{opens} body"));
         rules.add("calls", several);
-        let times = if form.one_call { "?" } else { "*" };
-        if opens.is_empty() {
-            rules.add("PLAIN", r"/([^\s{\[](?s:.*))?/");
-            rules.add("mixed", "calls | PLAIN");
-        } else if opens.starts_with('<') {
-            // A special token is never part of a text; a tag that is text ends the text before it.
-            rules.add("mixed", &format!("TEXT (call TEXT){times}"));
-        } else {
-            rules.add("opening[lazy]", &format!("TEXT {opens}"));
-            rules.add("mixed", &format!("(opening body){times} TEXT"));
-        }
+        rules.add_call_and_mixed(&opens, form.one_call);
         Ok(())
     }
 }

@@ -93,7 +93,9 @@ impl Model {
     }
 
     fn read(&self, ids: &[u32], form: &Form<'_>) -> Vec<Piece> {
-        let (mut parser, mut out) = (self.format.parser(Some(&form.functions), form.thoughts), Vec::new());
+        let mut parser =
+            form.thoughts.around(self.format.thought_tags, self.format.tool_format.parser(&form.functions));
+        let mut out = Vec::new();
         for id in ids {
             match self.format.special(*id) {
                 Some(special) => parser.special(special, &mut out),
@@ -177,6 +179,18 @@ fn forced_calls_are_found_again_in_every_format() {
         ("minicpm5", model(MINICPM, &[])),
         ("minicpm5, special tags", model(MINICPM, &MINICPM_TOKENS)),
         ("gemma4", model(GEMMA, &[])),
+        ("glm45", model("</arg_key>\n", &[])),
+        (
+            "glm47",
+            model(
+                "<arg_key>",
+                &["<tool_call>", "</tool_call>", "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"],
+            ),
+        ),
+        ("lfm2", model("<|tool_call_start|>", &["<|tool_call_start|>", "<|tool_call_end|>"])),
+        ("olmo3", model("<function_calls>", &[])),
+        ("mistral-args", model("[ARGS]", &["[TOOL_CALLS]", "[ARGS]"])),
+        ("muse", model("<atem:invoke name=\"", &["<|start|>", "<|message|>", "<|eom|>"])),
         ("gemma4, thinking, special tags", model("<|channel> <|tool_call>call:", &GEMMA_TOKENS)),
         ("qwen3-xml, thinking, special tags", model("<think> <function=", &["<think>", "</think>"])),
         ("qwen3-xml, thinking, added tags", model_with_added("<think> <function=", &QWEN_TOKENS, false)),

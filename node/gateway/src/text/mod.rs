@@ -2,6 +2,7 @@
 
 mod begin;
 pub mod byte_model;
+mod channel_grammar;
 mod detokenize;
 mod enforceable;
 mod gemma_grammar;
@@ -9,6 +10,8 @@ mod grammar;
 mod jinja2;
 mod probe;
 mod python;
+mod pythonic_grammar;
+mod response_template;
 mod stop;
 mod suffix;
 mod template;
@@ -39,14 +42,18 @@ pub use tools::{
 pub use transcript::{TranscriptCall, TranscriptMessage};
 
 use detokenize::ByteTable;
+use response_template::{ParsedResponse, REASONING_FIELDS, Response};
 use serde_json::Value;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, OnceLock};
 use template::{ChatTemplate, TemplateSource};
 use template_worker::Apart;
 use thinking::Switch;
 use tokenizer::added_tokens;
 use tokenizers::Tokenizer;
+use tools::channels::{CallBody, ChannelFormat};
+use tools::described::DescribedFormat;
 
 /// A model's files, as bytes of its Hugging Face folder.
 #[derive(Clone, Copy, Debug, Default)]
@@ -88,20 +95,38 @@ pub enum FormatError {
     Encode(String),
 }
 
+impl FormatError {
+    /// The template's own message, where there is one.
+    fn reason(self) -> String {
+        if let Self::Render(reason) = self { reason } else { self.to_string() }
+    }
+}
+
 /// The place where a template is rendered.
 #[derive(Debug)]
 enum Template {
     /// The model has no template, as base models.
     None,
-    Here(ChatTemplate),
-    Apart(Apart),
+    Here(Box<ChatTemplate>),
+    Apart(Box<Apart>),
+}
+
+impl Template {
+    fn parse(&self, response: &Response) -> Result<ParsedResponse, FormatError> {
+        match self {
+            Self::None => Err(FormatError::NoTemplate),
+            Self::Here(template) => template.parse(response),
+            Self::Apart(template) => template.parse(response),
+        }
+    }
 }
 
 /// The conversion between messages and token ids for one model. Built once for a model, shared by all calls.
 #[derive(Debug)]
 pub struct ChatFormat {
     tokenizer: Tokenizer,
-    template: Template,
+    template: Arc<Template>,
+    has_response_template: bool,
     bytes: Option<ByteTable>,
     /// Special tokens and their text.
     specials: BTreeMap<u32, String>,
@@ -111,6 +136,8 @@ pub struct ChatFormat {
     /// Tokens by their names in `tokenizer_config.json`: `bos_token` and the like.
     named_tokens: Vec<(String, String)>,
     stop_ids: Vec<u32>,
+    /// Whether the template ends an answer with a token. GLM stops at the token of the next message's role instead.
+    has_end_token: bool,
     context_len: usize,
     tool_format: ToolFormat,
     /// What the template renders of tool use in requests with tools, and in those without: a model may have a
@@ -123,6 +150,9 @@ pub struct ChatFormat {
     problems: Vec<TemplateProblem>,
     prints_tool_call_id: bool,
     prints_name: bool,
+    /// Whether the template expects a message's reasoning under the key `thinking`.
+    pub(crate) reads_thinking_key: bool,
+    openings: OnceLock<Vec<transcript::Opening>>,
     /// Variables that the template reads.
     reads: HashSet<String>,
     vision: Option<vision::Vision>,
@@ -176,6 +206,7 @@ impl ChatFormat {
         let source = tool_prelude::without_prelude(source);
         let prints_tool_call_id = source.contains("tool_call_id");
         let prints_name = source.contains("message.name") || source.contains("message['name']");
+        let reads_thinking_key = !source.contains("reasoning_content") && source.contains("thinking");
         let special_tokens: Vec<_> = SPECIAL_TOKENS
             .into_iter()
             .filter_map(|name| Some((name.to_owned(), token_text(name)?.to_owned())))
@@ -187,7 +218,7 @@ impl ChatFormat {
         let described = ToolFormat::marked_in(shown).filter(|format| *format != ToolFormat::StarlingByte);
         let tool_format = configured.or(described).unwrap_or(ToolFormat::Json);
         let has = |tags: &ThoughtTags| source.contains(tags.open) || shown.contains(tags.open);
-        let thought_tags = [ThoughtTags::THINK, ThoughtTags::CHANNEL].into_iter().find(has);
+        let thought_tags = ThoughtTags::ALL.into_iter().find(has);
         let context_len = [&config, &config["text_config"]]
             .iter()
             .find_map(|c| c["max_position_embeddings"].as_u64())
@@ -207,23 +238,33 @@ impl ChatFormat {
         let tags = added_tokens(&tokenizer, |t| t.special || (t.content.starts_with('<') && t.content.ends_with('>')));
         let bytes = is_byte_level(&tokenizer_json["decoder"]).then(|| ByteTable::new(&tokenizer));
         let named_tokens = special_tokens.clone();
-        let source = TemplateSource { text: source, with_tools, special_tokens };
+        let mut response = tokenizer_config["response_template"].clone();
+        let has_response_template = !response.is_null();
+        // Reasoning between known tags is streamed before the response template gets the rest.
+        if let Some(Value::Object(fields)) =
+            response.get_mut("fields").filter(|_| thought_tags.is_some_and(|tags| !tags.is_message))
+        {
+            fields.retain(|name, _| !REASONING_FIELDS.contains(&name.as_str()));
+        }
+        let source = TemplateSource { text: source, with_tools, special_tokens, response };
         // The template is compiled here in any case, so that its mistakes are reported at once.
         let compiled = ChatTemplate::compile(&source)?;
         let reads = compiled.reads();
         let template = match program {
             _ if !has_template => Template::None,
-            Some(program) => Template::Apart(Apart::new(program, source)),
-            None => Template::Here(compiled),
+            Some(program) => Template::Apart(Box::new(Apart::new(program, source))),
+            None => Template::Here(Box::new(compiled)),
         };
         let mut format = Self {
             tokenizer,
-            template,
+            template: Arc::new(template),
+            has_response_template,
             bytes,
             specials,
             tags,
             named_tokens,
             stop_ids,
+            has_end_token: false,
             context_len,
             tool_format,
             with_tools: ToolSupport::default(),
@@ -234,6 +275,8 @@ impl ChatFormat {
             problems: Vec::new(),
             prints_tool_call_id,
             prints_name,
+            reads_thinking_key,
+            openings: OnceLock::new(),
             reads,
             vision: None,
         };
@@ -241,6 +284,7 @@ impl ChatFormat {
             format.vision = files.image_token.and_then(|token| format.probe_vision(token));
             let end = format.find_end()?;
             format.stop_ids.extend(end);
+            format.has_end_token = end.is_some();
             format.switches = format.find_switches();
             format.probe_tools(configured.is_some());
             format.stop_ids.extend(format.result_opening());
@@ -265,7 +309,7 @@ impl ChatFormat {
         gen_prompt: bool,
     ) -> Result<String, FormatError> {
         let messages = &self.with_parts(messages);
-        match &self.template {
+        match &*self.template {
             Template::None => Err(FormatError::NoTemplate),
             Template::Here(template) => template.render(messages, context, gen_prompt),
             Template::Apart(template) => template.render(messages, context, gen_prompt),
@@ -366,7 +410,7 @@ impl ChatFormat {
     /// Whether the model takes conversations.
     #[must_use]
     pub fn has_template(&self) -> bool {
-        !matches!(self.template, Template::None)
+        !matches!(*self.template, Template::None)
     }
 
     /// What the template renders of tool use, in a request with or without tools.
@@ -380,11 +424,28 @@ impl ChatFormat {
         &self.problems
     }
 
-    /// A parser for one completion, which begins as `thinking` says. Without `functions` it looks for no calls.
+    /// A parser for one completion of the conversation `prompt`. Without `functions` it looks for no calls.
     #[must_use]
-    pub fn parser(&self, functions: Option<&[Function<'_>]>, thinking: Thinking) -> Box<dyn ToolCallParser> {
-        let answer = functions.map_or_else(|| Box::new(PlainText) as _, |all| self.tool_format.parser(all));
-        thinking.around(self.thought_tags, answer)
+    pub fn parser(&self, functions: Option<&[Function<'_>]>, prompt: &[u32]) -> Box<dyn ToolCallParser> {
+        self.parser_of(self.tool_format, functions, prompt)
+    }
+
+    fn parser_of(
+        &self,
+        format: ToolFormat,
+        functions: Option<&[Function<'_>]>,
+        prompt: &[u32],
+    ) -> Box<dyn ToolCallParser> {
+        let has_known_tags = self.thinks && !self.thought_tags.is_message;
+        let described = |prompt_end| Box::new(DescribedFormat::new(Arc::clone(&self.template), functions, prompt_end));
+        let answer: Box<dyn ToolCallParser> = match (format, functions) {
+            (ToolFormat::ResponseTemplate, _) if !has_known_tags => described(self.end_of(prompt)),
+            (ToolFormat::ResponseTemplate, Some(_)) => described(String::new()),
+            (_, Some(functions)) => format.parser(functions),
+            (_, None) if format.headers().is_some() => Box::new(ChannelFormat::new(CallBody::Text)),
+            (_, None) => Box::new(PlainText),
+        };
+        self.thinking_after(prompt).around(self.thought_tags, answer)
     }
 }
 

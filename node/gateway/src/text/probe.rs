@@ -1,8 +1,11 @@
 //! What a chat template does, found by rendering sample conversations when the model is loaded.
 
+use super::response_template::Response;
 use super::suffix::MARK;
 use super::thinking::{FLAGS, Switch};
-use super::{ChatFormat, FormatError, Function, TemplateContext, TemplateValue, Thinking, ToolFormat};
+use super::{
+    ChatFormat, FormatError, Function, TemplateContext, TemplateValue, Thinking, ToolFormat, TranscriptMessage,
+};
 use serde_json::{Value, json};
 
 /// A defect of a template that still lets its model load.
@@ -20,6 +23,9 @@ pub enum TemplateProblem {
     /// The model's calls reach agents as text.
     #[error("the chat template renders tool calls that the `{}` parser cannot read: {rendered}", format.name())]
     UnreadableCalls { format: ToolFormat, rendered: String },
+    /// The model's calls reach agents as text.
+    #[error("the `response_template` of tokenizer_config.json cannot read the chat template's tool calls: {0}")]
+    ResponseTemplate(String),
 }
 
 /// The parts of tool use that a template renders. The node writes the others into the messages' text.
@@ -70,10 +76,6 @@ fn result(id: &str) -> Value {
     json!({ "role": "tool", "content": MARK, "tool_call_id": id })
 }
 
-fn reason(error: FormatError) -> String {
-    if let FormatError::Render(reason) = error { reason } else { error.to_string() }
-}
-
 impl ChatFormat {
     fn sample(&self, messages: &[Value], context: &TemplateContext, gen_prompt: bool) -> Result<String, FormatError> {
         let messages: Vec<_> = messages.iter().map(TemplateValue::from_serialize).collect();
@@ -86,7 +88,10 @@ impl ChatFormat {
         let Some((_, frame)) = text.rsplit_once(MARK) else {
             return Err(FormatError::Template("an assistant's content is not printed".into()));
         };
-        Ok(self.encode(frame)?.into_iter().find(|id| self.specials.contains_key(id)))
+        let frame = self.encode(frame)?;
+        // In a format that only a response template describes, an earlier token may end just one part of the answer.
+        let configured = frame.iter().find(|id| self.has_response_template && self.stop_ids.contains(id));
+        Ok(configured.or(frame.iter().find(|id| self.specials.contains_key(id))).copied())
     }
 
     /// Finds the variables that change the prompt when they turn reasoning off.
@@ -106,7 +111,7 @@ impl ChatFormat {
     pub(super) fn probe_tools(&mut self, configured: bool) {
         let plain = TemplateContext::default();
         if let Err(e) = self.sample(&[question()], &plain, true) {
-            self.problems.push(TemplateProblem::Prompt(reason(e)));
+            self.problems.push(TemplateProblem::Prompt(e.reason()));
         }
         let function = json!({ "name": FUNCTION, "description": "Forecasts the weather.", "parameters": parameters() });
         let tools = TemplateValue::from_serialize(json!([{ "type": "function", "function": function }]));
@@ -115,7 +120,7 @@ impl ChatFormat {
             Ok(prompt) => prompt.contains(FUNCTION),
             Err(e) => {
                 if self.problems.is_empty() {
-                    self.problems.push(TemplateProblem::Tools(reason(e)));
+                    self.problems.push(TemplateProblem::Tools(e.reason()));
                 }
                 false
             }
@@ -131,16 +136,24 @@ impl ChatFormat {
                 let unmarked = if rendered.contains("\"parameters\"") { ToolFormat::Llama3 } else { ToolFormat::Json };
                 let format =
                     if configured { self.tool_format } else { ToolFormat::marked_in(&rendered).unwrap_or(unmarked) };
-                readable = self.reads_call(format, &call);
+                readable = format != ToolFormat::ResponseTemplate && self.reads_call(format, &call);
+                // A built-in parser is preferred, because it streams and has grammars.
                 if readable {
                     self.tool_format = format;
+                } else if self.has_response_template && (!configured || format == ToolFormat::ResponseTemplate) {
+                    match self.check_response_template(context, id) {
+                        Ok(()) => {
+                            self.tool_format = ToolFormat::ResponseTemplate;
+                            readable = true;
+                        }
+                        Err(cause) => self.problems.push(TemplateProblem::ResponseTemplate(cause)),
+                    }
                 } else if definitions {
-                    let rendered = rendered[..rendered.floor_char_boundary(QUOTE_LEN_BYTES_MAX)].trim();
-                    let rendered = format!("{rendered:?}");
+                    let rendered = quoted(&rendered);
                     self.problems.push(TemplateProblem::UnreadableCalls { format: self.tool_format, rendered });
                 }
             }
-            Err(e) if definitions => self.problems.push(TemplateProblem::Calls(reason(e))),
+            Err(e) if definitions => self.problems.push(TemplateProblem::Calls(e.reason())),
             Ok(None) | Err(_) => {}
         }
         let system = self.sample(&[message("system", MARK), question()], &plain, true).is_ok_and(|p| p.contains(MARK));
@@ -182,9 +195,30 @@ impl ChatFormat {
     fn reads_call(&self, format: ToolFormat, ids: &[u32]) -> bool {
         let parameters = parameters();
         let function = Function { name: FUNCTION, parameters: Some(&parameters), strict: false };
-        let message = self.parse(Thinking::Sampled.around(self.thought_tags, format.parser(&[function])), ids);
-        let [call] = &message.tool_calls[..] else { return false };
-        let is_same = serde_json::from_str::<Value>(&call.arguments).is_ok_and(|read| read == arguments());
-        call.name == FUNCTION && is_same && message.content.trim().is_empty()
+        is_sample_call(&self.parse(Thinking::Sampled.around(self.thought_tags, format.parser(&[function])), ids))
     }
+
+    /// Checks that the response template finds the sample call in what the chat template renders.
+    fn check_response_template(&self, context: &TemplateContext, id: &str) -> Result<(), String> {
+        self.template.parse(&Response::default()).map_err(FormatError::reason)?;
+        let tokens = |messages: &[Value], is_prompt| self.encode(&self.sample(messages, context, is_prompt)?);
+        let prompt = tokens(&[question()], true).map_err(FormatError::reason)?;
+        let whole = tokens(&[question(), calls(id, 1)], false).map_err(FormatError::reason)?;
+        let (prompt, rest) = whole.split_at(prompt.iter().zip(&whole).take_while(|(a, b)| a == b).count());
+        let completion = rest.split_inclusive(|id| self.stop_ids.contains(id)).next().unwrap_or_default();
+        let parameters = parameters();
+        let function = Function { name: FUNCTION, parameters: Some(&parameters), strict: false };
+        let parser = self.parser_of(ToolFormat::ResponseTemplate, Some(&[function]), prompt);
+        if is_sample_call(&self.parse(parser, completion)) { Ok(()) } else { Err(quoted(&self.decode_all(completion))) }
+    }
+}
+
+fn quoted(rendered: &str) -> String {
+    format!("{:?}", rendered[..rendered.floor_char_boundary(QUOTE_LEN_BYTES_MAX)].trim())
+}
+
+fn is_sample_call(message: &TranscriptMessage) -> bool {
+    let [call] = &message.tool_calls[..] else { return false };
+    let is_same = serde_json::from_str::<Value>(&call.arguments).is_ok_and(|read| read == arguments());
+    call.name == FUNCTION && is_same && message.content.trim().is_empty()
 }

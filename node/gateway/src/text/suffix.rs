@@ -11,12 +11,13 @@ impl ChatFormat {
     /// Whether these tokens contain the end of thoughts.
     pub(crate) fn has_thoughts(&self, ids: &[u32]) -> bool {
         let text = || ids.iter().flat_map(|id| self.token_bytes(*id).into_owned()).collect::<Vec<u8>>();
-        self.thinks && String::from_utf8_lossy(&text()).contains(self.thought_tags.close)
+        let tags = self.thought_tags;
+        self.thinks && String::from_utf8_lossy(&text()).contains(if tags.is_message { tags.open } else { tags.close })
     }
 
-    /// The token with which the model asks for the results of its calls, if they are a part of its own turn.
-    pub(super) fn result_opening(&self) -> Option<u32> {
-        self.tokenizer.token_to_id(gemma::RESULT_OPEN).filter(|_| self.tool_format == ToolFormat::Gemma4)
+    /// The token with which the model asks for the results of its calls, if it is not the usual end of its turn.
+    pub(crate) fn result_opening(&self) -> Option<u32> {
+        self.tokenizer.token_to_id(self.tool_format.result_opening()?)
     }
 
     /// Renders the part after the first `known` messages, the last of which is an answer that ended with the sampled
@@ -33,10 +34,10 @@ impl ChatFormat {
         known: usize,
         last: Option<u32>,
     ) -> Result<Option<String>, FormatError> {
-        // Gemma 4's template prints results only beside their calls, and the answer's text after them, where it ends the
-        // turn. History has that text where it was sampled.
+        // Some templates print results only after their calls. They may drop the text beside the calls, or move it behind
+        // the results. History has that text where it was sampled.
         let keeps_calls = |message: &TemplateValue| {
-            self.tool_format == ToolFormat::Gemma4 && message.get_attr("tool_calls").is_ok_and(|calls| calls.is_true())
+            self.tool_format.results_need_calls() && message.get_attr("tool_calls").is_ok_and(|calls| calls.is_true())
         };
         let mut marked = messages.to_vec();
         for message in marked[..known].iter_mut().filter(|message| keeps_calls(message)) {
@@ -68,14 +69,24 @@ impl ChatFormat {
         if !output.ends_with(&text) || !(has_no_reasoning || output.contains(&thoughts)) {
             return Ok(None);
         }
-        let after_call = frame.split_once(gemma::CLOSE).filter(|_| keeps_calls(answer));
-        let frame = after_call.map_or(frame, |(_, frame)| frame);
+        let Some(frame) = (if keeps_calls(answer) { self.after_call(frame) } else { Some(frame) }) else {
+            return Ok(None);
+        };
         // Whichever end token was sampled takes the place of the template's, but results cannot do without their opening.
         let has_ended = last.is_some_and(|id| self.stop_ids.contains(&id));
         let after_end = |id: &u32| frame.trim_start().strip_prefix(&self.tokenizer.id_to_token(*id)?);
         let is_replaced = |id: &&u32| has_ended && (Some(**id) != self.result_opening() || Some(**id) == last);
         let rest = self.stop_ids.iter().filter(is_replaced).find_map(after_end);
         Ok(Some(rest.unwrap_or(frame).to_owned()))
+    }
+
+    /// The part of `text` after the call within whose arguments it begins.
+    fn after_call<'a>(&self, text: &'a str) -> Option<&'a str> {
+        if self.tool_format == ToolFormat::Gemma4 {
+            return Some(text.split_once(gemma::CLOSE)?.1);
+        }
+        let stops = self.stop_ids.iter().filter_map(|id| text.find(&self.tokenizer.id_to_token(*id)?));
+        Some(&text[stops.min()?..])
     }
 }
 

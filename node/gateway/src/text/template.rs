@@ -2,11 +2,13 @@
 
 use super::FormatError;
 use super::python::{self, JsonStyle};
+use super::response_template::{ParsedResponse, Response, ResponseTemplate};
 use minijinja::value::{Kwargs, Value};
 use minijinja::{Environment, Error, ErrorKind, context};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
+use std::sync::OnceLock;
 
 /// The source of a template.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -16,6 +18,8 @@ pub(super) struct TemplateSource {
     pub(super) with_tools: Option<String>,
     /// `bos_token`, `eos_token` and the like; one that the model lacks is undefined in the template.
     pub(super) special_tokens: Vec<(String, String)>,
+    /// The response template, or null.
+    pub(super) response: serde_json::Value,
 }
 
 /// A compiled chat template with its special tokens.
@@ -23,6 +27,9 @@ pub(super) struct TemplateSource {
 pub(super) struct ChatTemplate {
     env: Environment<'static>,
     has_tool_variant: bool,
+    response_source: serde_json::Value,
+    /// Compiled at its first use, which is never in the node's own process.
+    response: OnceLock<Result<ResponseTemplate, String>>,
 }
 
 /// Most instructions of one rendering. Real templates need some hundreds a message: this is enough for 10,000 messages,
@@ -85,7 +92,17 @@ impl ChatTemplate {
         if let Some(text) = &source.with_tools {
             env.add_template_owned(WITH_TOOLS, without_generation_marks(text)).map_err(bad)?;
         }
-        Ok(Self { env, has_tool_variant: source.with_tools.is_some() })
+        Ok(Self {
+            env,
+            has_tool_variant: source.with_tools.is_some(),
+            response_source: source.response.clone(),
+            response: OnceLock::new(),
+        })
+    }
+
+    pub(super) fn parse(&self, response: &Response) -> Result<ParsedResponse, FormatError> {
+        let template = self.response.get_or_init(|| ResponseTemplate::compile(&self.response_source));
+        template.as_ref().map_err(String::clone).and_then(|it| it.parse(response)).map_err(FormatError::Render)
     }
 
     /// Variables that the template's variants read without having set them.

@@ -5,7 +5,12 @@ use super::*;
 
 fn compile(text: &str, special_tokens: &[(&str, &str)]) -> Result<ChatTemplate, FormatError> {
     let special_tokens = special_tokens.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
-    ChatTemplate::compile(&TemplateSource { text: text.to_owned(), with_tools: None, special_tokens })
+    ChatTemplate::compile(&TemplateSource {
+        text: text.to_owned(),
+        with_tools: None,
+        special_tokens,
+        response: serde_json::Value::Null,
+    })
 }
 
 const GOLDENS: &str = include_str!("../../../../tests/goldens/chat.json");

@@ -1,13 +1,15 @@
-//! Chat templates rendered in processes of their own.
+//! Chat templates and response templates, run in processes of their own.
 //!
 //! A template comes with the model, from anybody, and a few lines of one can ask for all memory there is: doubling a
 //! text forty times is enough. So a node renders each template in a process of its own, which runs [`serve`] and ends
 //! when its parent closes its input. A harmful template breaks that process only.
 
 use super::FormatError;
+use super::response_template::{ParsedResponse, Response};
 use super::template::{ChatTemplate, TemplateContext, TemplateSource};
 use minijinja::Value;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_machine::child::Channel;
 use std::ffi::OsString;
@@ -30,12 +32,10 @@ static IDLE_MAX: LazyLock<usize> = LazyLock::new(|| std::thread::available_paral
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenderProgram(pub Vec<OsString>);
 
-/// A conversation to render.
 #[derive(Serialize, Deserialize)]
-struct RenderRequest {
-    messages: Vec<Value>,
-    context: TemplateContext,
-    gen_prompt: bool,
+enum Request {
+    Render { messages: Vec<Value>, context: TemplateContext, gen_prompt: bool },
+    Parse(Response),
 }
 
 /// A template with the processes that render it.
@@ -57,7 +57,14 @@ impl Apart {
         context: &TemplateContext,
         gen_prompt: bool,
     ) -> Result<String, FormatError> {
-        let asked = RenderRequest { messages: messages.to_vec(), context: context.clone(), gen_prompt };
+        self.run(&Request::Render { messages: messages.to_vec(), context: context.clone(), gen_prompt })
+    }
+
+    pub(super) fn parse(&self, response: &Response) -> Result<ParsedResponse, FormatError> {
+        self.run(&Request::Parse(response.clone()))
+    }
+
+    fn run<T: DeserializeOwned>(&self, request: &Request) -> Result<T, FormatError> {
         let idle = || self.idle.lock();
         let waiting = idle().pop();
         let was_waiting = waiting.is_some();
@@ -65,11 +72,11 @@ impl Apart {
             Some(process) => process,
             None => self.start()?,
         };
-        let mut message = process.render(&asked);
+        let mut message = process.run(request);
         // The process may have been ended while it was idle, for instance for want of memory.
         if was_waiting && message.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::WouldBlock) {
             process = self.start()?;
-            message = process.render(&asked);
+            message = process.run(request);
         }
         let text = message.map_err(|e| FormatError::Render(wrong(&e)))?;
         let mut idle = idle();
@@ -113,8 +120,8 @@ impl Process {
         Ok(process)
     }
 
-    fn render(&mut self, asked: &RenderRequest) -> io::Result<Result<String, String>> {
-        send(self.stream.get_mut(), asked)?;
+    fn run<T: DeserializeOwned>(&mut self, request: &Request) -> io::Result<Result<T, String>> {
+        send(self.stream.get_mut(), request)?;
         let mut answer = Vec::new();
         let mut message = self.read(&mut answer);
         if message.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
@@ -178,16 +185,17 @@ pub fn serve() -> io::Result<()> {
         if input.read_line(&mut line)? == 0 {
             return Ok(());
         }
-        let asked: RenderRequest = serde_json::from_str(&line)?;
-        let text = match &template {
-            Ok(template) => template.render(&asked.messages, &asked.context, asked.gen_prompt),
-            Err(e) => Err(e.clone()),
-        };
-        let message: Result<String, String> = text.map_err(|e| match e {
-            FormatError::Render(why) => why,
-            other => other.to_string(),
-        });
-        send(&mut output, &message)?;
+        let template = template.as_ref().map_err(FormatError::clone);
+        match serde_json::from_str(&line)? {
+            Request::Render { messages, context, gen_prompt } => {
+                let text = template.and_then(|template| template.render(&messages, &context, gen_prompt));
+                send(&mut output, &text.map_err(FormatError::reason))?;
+            }
+            Request::Parse(response) => {
+                let parsed = template.and_then(|template| template.parse(&response));
+                send(&mut output, &parsed.map_err(FormatError::reason))?;
+            }
+        }
         output.flush()?;
     }
 }

@@ -22,6 +22,8 @@ impl Thinking {
     pub(super) fn around(self, tags: ThoughtTags, parser: Box<dyn ToolCallParser>) -> Box<dyn ToolCallParser> {
         match self {
             Self::Never => parser,
+            // The parser of messages finds the reasoning among them.
+            _ if tags.is_message => parser,
             Self::Sampled => Box::new(Thoughts::new(tags, false, parser)),
             Self::Opened => Box::new(Thoughts::new(tags, true, parser)),
         }
@@ -52,8 +54,8 @@ impl Switch {
     }
 }
 
-/// Tokens at a prompt's end that are enough for a tag and the white space after it, even if each is one byte.
-const END_LEN: usize = 32;
+/// Tokens at a prompt's end that are enough for the opening of a message and a tag, even if each is one byte.
+const END_LEN: usize = 64;
 
 impl ChatFormat {
     /// Whether the model may reason, between `<think>` and `</think>` or tags of its own.
@@ -67,15 +69,20 @@ impl ChatFormat {
         self.thought_tags
     }
 
+    /// The text of a prompt's last tokens.
+    pub(super) fn end_of(&self, prompt: &[u32]) -> String {
+        self.decode_all(&prompt[prompt.len().saturating_sub(END_LEN)..])
+    }
+
     /// How the completion of this rendered conversation begins.
     #[must_use]
     pub fn thinking_after(&self, prompt: &[u32]) -> Thinking {
         if !self.thinks {
             return Thinking::Never;
         }
-        match self.decode_all(&prompt[prompt.len().saturating_sub(END_LEN)..]).trim_end() {
+        match self.end_of(prompt).trim_end() {
             end if self.thought_tags.before_opening(end).is_some() => Thinking::Opened,
-            end if end.ends_with(self.thought_tags.close) => Thinking::Never,
+            end if self.thought_tags.are_closed_in(end) => Thinking::Never,
             _ => Thinking::Sampled,
         }
     }
@@ -96,11 +103,16 @@ impl ChatFormat {
 }
 
 impl ThoughtTags {
+    /// Whether `prompt` ends with a closed reasoning block.
+    fn are_closed_in(self, prompt: &str) -> bool {
+        if self.is_message { self.before_empty_thinking(prompt).is_some() } else { prompt.ends_with(self.close) }
+    }
+
     /// Ends `prompt` with an empty reasoning block, which keeps a model from reasoning if its template has no switch.
     pub(crate) fn close_thinking(self, prompt: String) -> String {
-        let Self { open, label, close, line } = self;
+        let Self { open, label, close, line, .. } = self;
         match prompt.trim_end() {
-            end if end.ends_with(close) => prompt,
+            end if self.are_closed_in(end) => prompt,
             end if self.before_opening(end).is_some() => [&prompt, line, close, line, line].concat(),
             _ => [&prompt, open, label, line, line, close, line, line].concat(),
         }
@@ -116,7 +128,7 @@ impl ThoughtTags {
     /// What a model writes after `prompt` to give the answer that `whole` ends with. A template may open or close a
     /// reasoning block in prompts only, and may print no `reasoning` in `whole`.
     pub(crate) fn answer_after(self, prompt: &str, whole: &str, reasoning: &str) -> Option<String> {
-        let Self { open, label, close, line } = self;
+        let Self { open, label, close, line, .. } = self;
         if let Some(stem) = self.before_empty_thinking(prompt) {
             return after(whole, prompt).or_else(|| after(whole, stem)).map(str::to_owned);
         }

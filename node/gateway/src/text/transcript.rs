@@ -3,8 +3,8 @@
 //! What the model sampled is known exactly, from the turns. Who spoke in between is told by how the chat template opens a
 //! message of each role, which a few sample conversations show.
 
-use super::tools::{ThoughtTags, gemma};
-use super::{ChatFormat, Function, Piece, TemplateContext, TemplateValue, Thinking, ToolCallParser, ToolFormat};
+use super::tools::{ThoughtTags, channels, gemma};
+use super::{ChatFormat, Function, Piece, TemplateContext, TemplateValue, ToolCallParser, ToolFormat};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -61,7 +61,7 @@ enum Part {
 
 /// How a template opens the messages of a role.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Opening {
+pub(super) struct Opening {
     role: &'static str,
     parts: Vec<Part>,
     /// What it writes behind a message's text, before the token that ends it.
@@ -95,21 +95,23 @@ impl ChatFormat {
     /// The messages of each timeline of a rollout of this model.
     #[must_use]
     pub fn transcript(&self, timelines: &[Timeline], turns: &[Turn]) -> Vec<Vec<TranscriptMessage>> {
-        let openings = self.openings();
+        let openings = self.openings.get_or_init(|| self.openings());
         let of = |(i, timeline): (usize, &Timeline)| {
             let mut messages = Vec::new();
             let mut at = 0;
             for (turn, span) in sampled(timelines, turns, i) {
-                self.given(self.parts_with_images(timeline, at..span.start), &openings, &mut messages);
+                self.given(self.parts_with_images(timeline, at..span.start), openings, &mut messages);
                 // What opens an answer is nobody's message.
                 messages.pop_if(|m: &mut TranscriptMessage| m.turn.is_none() && m.role == "assistant" && m.is_bare());
-                let thinking = self.thinking_after(&timeline.tokens[..span.start]);
-                at = span.end;
+                let prompt = &timeline.tokens[..span.start];
+                let is_stopped = timeline.tokens[span.clone()].last().is_some_and(|id| self.stop_ids().contains(id));
+                let opens_next = is_stopped && !self.has_end_token && span.end < timeline.tokens.len();
+                at = span.end - usize::from(opens_next);
                 let finish = Some(turns[turn].finish);
-                let message = self.answer(&self.parts(&timeline.tokens[span]), thinking, finish);
+                let message = self.answer(&self.parts(&timeline.tokens[span]), prompt, finish);
                 messages.push(TranscriptMessage { turn: Some(turn), ..message });
             }
-            self.given(self.parts_with_images(timeline, at..timeline.tokens.len()), &openings, &mut messages);
+            self.given(self.parts_with_images(timeline, at..timeline.tokens.len()), openings, &mut messages);
             if openings.is_empty() {
                 // The model completes texts, which come from whoever asks it.
                 messages.iter_mut().filter(|m| m.role == TEMPLATE).for_each(|m| m.role = "user".into());
@@ -165,7 +167,7 @@ impl ChatFormat {
             openings.retain(|o| o.role != "system");
             openings.push(opening);
         }
-        if self.result_opening().is_some() {
+        if self.tool_format == ToolFormat::Gemma4 {
             // The opening of Gemma 4's results goes on with the function's name, which no sample can show.
             openings.push(Opening { role: "tool", parts: vec![Part::Text("response:".into())], close: String::new() });
         }
@@ -186,7 +188,8 @@ impl ChatFormat {
         let mut parts = self.parts(&self.encode(frame).ok()?);
         let ends = |part: &Part| matches!(part, Part::Special(id) if self.stop_ids().contains(id));
         let begins = |part: &Part| matches!(part, Part::Special(id) if self.begins_texts(*id));
-        let end = parts.iter().rposition(|part| ends(part) || begins(part)).map_or(0, |at| at + 1);
+        let last = parts.iter().rposition(|part| ends(part) || begins(part));
+        let end = last.map_or(0, |at| at + usize::from(self.has_end_token || begins(&parts[at])));
         parts.drain(..end);
         if let [Part::Text(space), _, ..] = &parts[..]
             && space.trim().is_empty()
@@ -203,6 +206,9 @@ impl ChatFormat {
 
     /// Adds the messages that the model was given in `parts`.
     fn given(&self, mut parts: Vec<Part>, openings: &[Opening], messages: &mut Vec<TranscriptMessage>) {
+        if self.tool_format.headers().is_some() {
+            return self.given_with_headers(&parts, messages);
+        }
         let (mut opened, mut own, mut may_begin, mut at) = (None, Vec::new(), true, 0);
         while at < parts.len() {
             let found = openings.iter().find_map(|o| Some((o, o.matches(&parts[at..], may_begin)?)));
@@ -227,10 +233,26 @@ impl ChatFormat {
         self.add_given(opened, own, messages);
     }
 
+    /// The same for a format in which a header names the author of each message.
+    fn given_with_headers(&self, parts: &[Part], messages: &mut Vec<TranscriptMessage>) {
+        let is = |part: &Part, token: &str| matches!(part, Part::Special(id) if self.special(*id) == Some(token));
+        for message in parts.split(|part| is(part, channels::START)) {
+            let body = message.iter().position(|part| is(part, channels::MESSAGE));
+            let (Some(Part::Text(author)), Some(body)) = (message.first(), body) else { continue };
+            let (role, own) = match author.split(' ').next() {
+                Some("assistant") => ("assistant", message),
+                Some("system" | "developer") => ("system", &message[body..]),
+                Some("user") => ("user", &message[body..]),
+                _ => ("tool", &message[body..]),
+            };
+            self.add_given(Some(&Opening { role, parts: Vec::new(), close: String::new() }), own.to_vec(), messages);
+        }
+    }
+
     fn add_given(&self, opened: Option<&Opening>, mut parts: Vec<Part>, messages: &mut Vec<TranscriptMessage>) {
         let (role, close) = opened.map_or((TEMPLATE, ""), |opened| (opened.role, opened.close.as_str()));
         if role == "assistant" {
-            messages.push(self.answer(&parts, self.thinking_after(&[]), None));
+            messages.push(self.answer(&parts, &[], None));
             return;
         }
         let is_quote = |part: &Part| matches!(part, Part::Special(id) if self.special(*id) == Some(gemma::QUOTE));
@@ -258,14 +280,14 @@ impl ChatFormat {
     }
 
     /// An answer with its thoughts and calls apart.
-    fn answer(&self, parts: &[Part], thinking: Thinking, finish: Option<FinishReason>) -> TranscriptMessage {
+    fn answer(&self, parts: &[Part], prompt: &[u32], finish: Option<FinishReason>) -> TranscriptMessage {
         // Some formats take only functions that were offered for calls. An answer that ended as a call is one of those.
         let names: Vec<_> = match finish {
             Some(FinishReason::ToolCalls) => parts.iter().flat_map(|part| called(part, self.tool_format())).collect(),
             _ => Vec::new(),
         };
         let functions: Vec<_> = names.iter().map(|name| Function { name, parameters: None, strict: false }).collect();
-        self.parse_parts(self.parser(Some(&functions), thinking), parts)
+        self.parse_parts(self.parser(Some(&functions), prompt), parts)
     }
 
     /// What `parser` finds in a whole completion.
@@ -279,7 +301,7 @@ impl ChatFormat {
             match part {
                 Part::Text(text) => parser.text(text, &mut pieces),
                 Part::Image(_) => parser.text(IMAGE, &mut pieces),
-                Part::Special(id) if self.stop_ids().contains(id) => {}
+                Part::Special(id) if self.stop_ids().contains(id) => parser.stop(self.special(*id).unwrap_or_default()),
                 Part::Special(id) => parser.special(self.special(*id).unwrap_or_default(), &mut pieces),
             }
         }

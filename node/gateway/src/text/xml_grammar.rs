@@ -2,8 +2,7 @@
 
 use super::grammar::{Rules, asked, literal, spaced};
 use super::tools::parameters::{ANNOTATIONS, Parameters, Spelling, choices, resolved};
-use super::tools::xml::{CDATA, Dialect, FUNCTION_CLOSE};
-use super::tools::{CALL_CLOSE, CALL_OPEN};
+use super::tools::xml::{CDATA, Dialect};
 use super::{ChatFormat, Function};
 use serde_json::{Value, json};
 
@@ -13,7 +12,44 @@ const ENFORCED: [&str; 4] = ["type", "properties", "required", "additionalProper
 impl Dialect {
     /// The text with which every call begins.
     pub(super) fn opening(&self) -> &'static str {
-        if self.wrapped { CALL_OPEN } else { "<function" }
+        self.wrapper.map_or(self.function.0.trim_end_matches(" name=\""), |(open, _)| open)
+    }
+}
+
+/// The parameters of a function, for formats that write them one by one and not as a JSON object.
+pub(super) struct Signature<'a> {
+    pub(super) root: &'a Value,
+    /// The name and the schema of each, and whether it is required.
+    pub(super) parameters: Vec<(&'a str, &'a Value, bool)>,
+    /// Whether parameters of any name may follow.
+    pub(super) is_open: bool,
+}
+
+impl<'a> Signature<'a> {
+    /// The error says why a strict schema cannot be enforced in this `syntax`.
+    pub(super) fn of(function: &Function<'a>, syntax: &str) -> Result<Self, String> {
+        let root = function.parameters.unwrap_or(&Value::Null);
+        let object = resolved(root, root);
+        let mut keywords = object.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
+        if let Some(key) = keywords.find(|k| function.strict && !ENFORCED.contains(k) && !ANNOTATIONS.contains(k)) {
+            return Err(format!(
+                "the model writes tool calls in {syntax}, so the schema of the strict tool {:?} may have only {} at its \
+                 top level, got {key}",
+                function.name,
+                ENFORCED.join(", ")
+            ));
+        }
+        let required: Vec<_> = object["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let properties = object["properties"].as_object();
+        let others = &object["additionalProperties"];
+        let described = properties.into_iter().flatten().map(|(name, schema)| (name.as_str(), schema));
+        let undescribed = required.iter().filter(|name| !properties.is_some_and(|all| all.contains_key(**name)));
+        let all = described.chain(undescribed.map(|name| (*name, others)));
+        Ok(Self {
+            root,
+            parameters: all.map(|(name, schema)| (name, schema, required.contains(&name))).collect(),
+            is_open: properties.is_none() && object.is_object() && !function.strict && *others != false,
+        })
     }
 }
 
@@ -35,31 +71,17 @@ impl ChatFormat {
 
     /// The rule for a call of `function` after [`Dialect::opening`], or why a strict schema cannot be enforced.
     pub(super) fn xml_call(&self, dialect: &Dialect, function: &Function<'_>) -> Result<String, String> {
-        let Dialect { function: (before, behind), parameter, parameter_close, line, .. } = dialect;
-        let root = function.parameters.unwrap_or(&Value::Null);
-        let object = resolved(root, root);
-        let mut keywords = object.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
-        if let Some(key) = keywords.find(|k| function.strict && !ENFORCED.contains(k) && !ANNOTATIONS.contains(k)) {
-            return Err(format!(
-                "the model writes tool calls in XML, so the schema of the strict tool {:?} may have only {} at its top \
-                 level, got {key}",
-                function.name,
-                ENFORCED.join(", ")
-            ));
-        }
+        let Dialect { function: (before, behind), parameter, parameter_close, line, padding, .. } = dialect;
+        let Signature { root, parameters, is_open } = Signature::of(function, "XML")?;
         let head = format!("{before}{}{behind}{line}", function.name);
         let mut rule = match head.strip_prefix(dialect.opening()) {
             Some(rest) => self.spelled(rest),
             None => self.spelled(&format!("{line}{head}")),
         };
-        let required: Vec<_> = object["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        let properties = object["properties"].as_object();
-        let described = properties.into_iter().flatten().map(|(name, schema)| (name.as_str(), schema));
-        let undescribed = required.iter().filter(|name| !properties.is_some_and(|all| all.contains_key(**name)));
         let spellings = Parameters::of(function);
         let line_feed = literal(line);
-        for (name, schema) in described.chain(undescribed.map(|name| (*name, &object["additionalProperties"]))) {
-            let close = format!("{line}{parameter_close}{line}");
+        for (name, schema, is_required) in parameters {
+            let close = format!("{padding}{parameter_close}{line}");
             let value = match (spellings.spelling(name), choices(schema, root)) {
                 (Spelling::Text, Some(values)) => {
                     let values: Vec<_> = values.iter().map(|value| self.spelled(&format!("{value}{close}"))).collect();
@@ -72,15 +94,17 @@ impl ChatFormat {
                     format!("%json {schema} {}", self.spelled(&close))
                 }
             };
-            let open = self.spelled(&format!("{}{name}{}{line}", parameter.0, parameter.1));
-            rule += &format!(" ({open} {value}){}", if required.contains(&name) { "" } else { "?" });
+            let open = self.spelled(&format!("{}{name}{}", parameter.0, dialect.before_value()));
+            rule += &format!(" ({open} {value}){}", if is_required { "" } else { "?" });
             Rules::check_len(rule.len())?;
         }
-        if properties.is_none() && object.is_object() && !function.strict && object["additionalProperties"] != false {
-            let (open, opened) = (self.spelled(parameter.0), literal(&format!("{}{line}", parameter.1)));
+        if is_open {
+            let open = self.spelled(parameter.0);
+            let opened = self.spelled(&dialect.before_value());
             rule += &format!(" ({open} /[A-Za-z0-9_.-]{{1,64}}/ {opened} bare {line_feed})*");
         }
-        let tail = if dialect.wrapped { format!("{FUNCTION_CLOSE}\n{CALL_CLOSE}") } else { FUNCTION_CLOSE.to_owned() };
+        let mut tail = dialect.function_close.to_owned();
+        tail.extend(dialect.wrapper.map(|(_, close)| format!("\n{close}")));
         Ok(format!("{rule} {}", self.spelled(&tail)))
     }
 }

@@ -197,7 +197,7 @@ async fn a_job_with_a_teacher_refuses_images() {
 fn rows_with_images_are_prompts_and_no_transcripts() {
     let (format, image) = (vision_format(), json!({ "bytes": "AAAA", "path": null }));
     let prompt =
-        tokenize_prompt(&format, &json!({ "prompt": [user("q")], "images": [image, image] }).to_string()).unwrap();
+        tokenize_prompt(&format, &json!({ "prompt": [user("q")], "images": [image, image] }).to_string(), &[]).unwrap();
     assert!(
         format.decode_all(&prompt.sequences[0].tokens).starts_with("user:<image><image>q")
             && prompt.unused_columns.is_empty()
@@ -205,7 +205,10 @@ fn rows_with_images_are_prompts_and_no_transcripts() {
     let (asked, answer) =
         (json!({ "role": "user", "content": [{ "type": "image" }] }), json!({ "role": "assistant", "content": "x" }));
     assert!(
-        tokenize_prompt(&format, &json!({ "prompt": [asked] }).to_string()).unwrap_err().to_string().contains("got 0")
+        tokenize_prompt(&format, &json!({ "prompt": [asked] }).to_string(), &[])
+            .unwrap_err()
+            .to_string()
+            .contains("got 0")
     );
     for row in [json!({ "messages": [asked, answer] }), json!({ "messages": [user("q"), answer], "image": image })] {
         assert!(

@@ -20,4 +20,5 @@ mod structured;
 mod support;
 mod templates;
 mod thinking;
+mod tool_calls;
 mod transcripts;

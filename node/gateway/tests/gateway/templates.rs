@@ -15,7 +15,7 @@ const RESPONSES: &str = "/v1/responses";
 const MESSAGES: &str = "/v1/messages";
 const RESULT_OPEN: &str = "<|tool_response>";
 
-fn goldens() -> PathBuf {
+pub(super) fn goldens() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/goldens")
 }
 
@@ -29,6 +29,10 @@ fn list(value: &Value) -> &[Value] {
 
 /// A model with a token for each byte and these special tokens, of which `</s>` and `<|eom_id|>` end a completion.
 pub(super) fn format(template: &str, specials: &[&str]) -> ChatFormat {
+    format_with(template, specials, &["<|eom_id|>"], &Value::Null)
+}
+
+pub(super) fn tokenizer(specials: &[&str]) -> String {
     let mut tokenizer: Value = serde_json::from_str(&byte_model::tokenizer_json()).unwrap();
     let added = specials.iter().zip(256..).map(|(special, id)| {
         let mut token = tokenizer["added_tokens"][0].clone();
@@ -36,12 +40,17 @@ pub(super) fn format(template: &str, specials: &[&str]) -> ChatFormat {
         token
     });
     tokenizer["added_tokens"] = added.collect();
-    let eom = specials.iter().position(|special| *special == "<|eom_id|>").map(|i| 256 + i);
+    tokenizer.to_string()
+}
+
+pub(super) fn format_with(template: &str, specials: &[&str], stops: &[&str], response_template: &Value) -> ChatFormat {
+    let stops: Vec<_> = specials.iter().zip(256..).filter(|(it, _)| stops.contains(it)).map(|(_, id)| id).collect();
+    let about = json!({ "bos_token": "<s>", "eos_token": "</s>", "response_template": response_template });
     ChatFormat::new(&ModelFiles {
-        tokenizer: tokenizer.to_string().as_bytes(),
-        tokenizer_config: Some(br#"{"bos_token": "<s>", "eos_token": "</s>"}"#),
+        tokenizer: tokenizer(specials).as_bytes(),
+        tokenizer_config: Some(about.to_string().as_bytes()),
         chat_template: Some(template.as_bytes()),
-        config: json!({ "max_position_embeddings": 8192, "eos_token_id": eom }).to_string().as_bytes(),
+        config: json!({ "max_position_embeddings": 8192, "eos_token_id": stops }).to_string().as_bytes(),
         generation_config: None,
         image_token: specials.iter().zip(256..).find(|(special, _)| **special == "<image>").map(|(_, id)| id),
     })
@@ -54,18 +63,18 @@ pub(super) fn own(name: &str) -> String {
     std::fs::read_to_string(goldens().join(format!("templates/{name}.jinja"))).unwrap()
 }
 
-struct Model {
-    world: World,
-    format: ChatFormat,
+pub(super) struct Model {
+    pub(super) world: World,
+    pub(super) format: ChatFormat,
 }
 
 /// The parts of a completion, in whichever API they came.
 #[derive(Debug, Default)]
-struct Reply {
-    reasoning: String,
-    content: String,
+pub(super) struct Reply {
+    pub(super) reasoning: String,
+    pub(super) content: String,
     id: String,
-    name: String,
+    pub(super) name: String,
     arguments: String,
 }
 
@@ -113,7 +122,7 @@ impl Reply {
 }
 
 /// The question with a tool in the API at `path`, followed by `call` and its result.
-fn request(path: &str, function: &Value, thinking: &Value, call: Option<&Reply>) -> Value {
+pub(super) fn request(path: &str, function: &Value, thinking: &Value, call: Option<&Reply>) -> Value {
     let mut messages = vec![user("Weather?")];
     if let Some(Reply { reasoning, id, name, arguments, .. }) = call {
         let reasoning = Some(reasoning).filter(|reasoning| !reasoning.is_empty());
@@ -157,13 +166,22 @@ fn request(path: &str, function: &Value, thinking: &Value, call: Option<&Reply>)
 
 impl Model {
     fn new(template: &str, specials: &[&str]) -> Self {
-        let served = format(template, specials);
-        let world = World::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), served);
-        Self { world, format: format(template, specials) }
+        Self::of(|| format(template, specials))
+    }
+
+    pub(super) fn of(format: impl Fn() -> ChatFormat) -> Self {
+        let world = World::with_format(GatewayConfig::default(), Purpose::Train, Sampling::default(), format());
+        Self { world, format: format() }
     }
 
     /// Lets the model answer with `completion`. Returns the prompt that it got, and the reply.
-    async fn ask(&self, path: &str, key: Option<&str>, mut body: Value, completion: &str) -> (String, Reply) {
+    pub(super) async fn ask(
+        &self,
+        path: &str,
+        key: Option<&str>,
+        mut body: Value,
+        completion: &str,
+    ) -> (String, Reply) {
         body["model"] = json!(MODEL);
         self.world.script([Script::Say(self.format.encode(completion).unwrap())]);
         let bearer = key.map(|key| format!("Bearer {key}"));

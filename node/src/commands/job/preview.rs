@@ -2,13 +2,14 @@
 
 use super::download::download_small_files;
 use super::submit::read;
+use anyhow::Context;
 use serde::Serialize;
 use starling_api::client::AdminClient;
 use starling_api::terminal::{Colour, Terminal, plain};
 use starling_api::types::preview::{Lengths, Preview, PreviewRequest, SetPreview, TokenSpan};
 use starling_api::{print, routes};
 use starling_protocol::words::count;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Of a longer span so many characters are shown at each end.
 const SHOWN_CHARS: usize = 1000;
@@ -24,6 +25,9 @@ pub struct PreviewArgs {
     /// Report tasks without a `prompt`, as `job submit --check-prompts` does.
     #[arg(long)]
     check_prompts: bool,
+    /// A JSON file with a list of tools in the form of OpenAI's chat completions, to show the tasks' prompts with.
+    #[arg(long, value_name = "FILE")]
+    tools: Option<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -34,14 +38,20 @@ struct Shown {
     text: String,
 }
 
+fn read_tools(file: &Path) -> anyhow::Result<Vec<serde_json::Value>> {
+    let text = std::fs::read_to_string(file).with_context(|| format!("--tools: cannot read {}", file.display()))?;
+    serde_json::from_str(text.trim_start_matches('\u{feff}')).context("--tools: expected a JSON list")
+}
+
 /// `job preview`.
 ///
 /// # Errors
 /// [`starling_api::BadInput`] for the file, or the node's refusal.
 pub async fn preview(client: &AdminClient, args: &PreviewArgs, json: bool) -> anyhow::Result<()> {
+    let tools = args.tools.as_deref().map(read_tools).transpose().map_err(starling_api::BadInput::wrap)?;
     let mut job = read(client, &args.file, args.check_prompts).await?;
     download_small_files(client, &mut job).await?;
-    let request = PreviewRequest { submission: job.submission, rows: args.rows };
+    let request = PreviewRequest { submission: job.submission, rows: args.rows, tools: tools.unwrap_or_default() };
     let preview = client.call_long(routes::PREVIEW_JOB, &request, || "it tokenizes the rows".into()).await?;
     let out = if json { Terminal::default() } else { Terminal::of_stdout() };
     let head = format!(

@@ -24,6 +24,7 @@ const PAGES = {
   job: async () => (await import("./pages/job.js")).job,
   episodes: async () => (await import("./pages/episodes.js")).episodes,
   episode: async () => (await import("./pages/episode.js")).episode,
+  group: async () => (await import("./pages/group.js")).group,
   agents: async () => (await import("./pages/agents.js")).agents,
   machine: async () => (await import("./pages/machine.js")).machine,
 };
@@ -32,7 +33,7 @@ const MENU = [
   ["now", "Now", []],
   ["mesh", "Mesh", []],
   ["jobs", "Jobs", ["job"]],
-  ["episodes", "Episodes", ["episode"]],
+  ["episodes", "Episodes", ["episode", "group"]],
   ["model", "Models", []],
   ["agents", "Agents", []],
   ["machine", "My machine", []],

@@ -1,11 +1,21 @@
-//! The calls of Starling's byte-level model.
+//! The calls of Starling's byte-level model, and those of Mistral's newer models.
 
 use super::object::{Object, Step};
-use super::{Gap, Piece, ToolCallParser, content};
+use super::{Gap, MISTRAL_TAG, Piece, ToolCallParser, content};
 
 /// The special token `<|call|>`, then `name{"argument":…}` up to the next call or the end of the answer.
-#[derive(Debug, Default)]
-pub struct EmbeddedFormat(State);
+#[derive(Debug)]
+pub struct EmbeddedFormat {
+    /// The special token that begins a call.
+    token: &'static str,
+    state: State,
+}
+
+impl Default for EmbeddedFormat {
+    fn default() -> Self {
+        Self { token: CALL_TOKEN, state: State::Text }
+    }
+}
 
 #[derive(Debug, Default)]
 enum State {
@@ -19,6 +29,8 @@ enum State {
 }
 
 pub(crate) const CALL_TOKEN: &str = "<|call|>";
+/// The special token between the name and the arguments in Mistral's calls.
+pub(crate) const MISTRAL_ARGUMENTS: &str = "[ARGS]";
 
 /// Whether `head` begins a call: a name, a brace, and a valid character after it; `None` while that is open.
 fn is_call(head: &str) -> Option<bool> {
@@ -29,9 +41,14 @@ fn is_call(head: &str) -> Option<bool> {
 }
 
 impl EmbeddedFormat {
+    /// A parser for `[TOOL_CALLS]name[ARGS]{…}`. It skips the second tag like any other special token.
+    pub(super) fn mistral() -> Self {
+        Self { token: MISTRAL_TAG, state: State::Text }
+    }
+
     /// Adds the arguments in `text` to `out`, and returns the text after them.
     fn arguments<'a>(&mut self, text: &'a str, out: &mut Vec<Piece>) -> &'a str {
-        let State::Arguments(object) = &mut self.0 else { return text };
+        let State::Arguments(object) = &mut self.state else { return text };
         let mut step = Step::Open;
         let mut len = 0;
         for byte in text.bytes() {
@@ -49,9 +66,9 @@ impl EmbeddedFormat {
             Step::Open => {}
             Step::Complete => {
                 out.push(Piece::CallEnd);
-                self.0 = State::Behind(Gap::default());
+                self.state = State::Behind(Gap::default());
             }
-            Step::Broken => self.0 = State::Text,
+            Step::Broken => self.state = State::Text,
         }
         rest
     }
@@ -59,21 +76,21 @@ impl EmbeddedFormat {
 
 impl ToolCallParser for EmbeddedFormat {
     fn text(&mut self, text: &str, out: &mut Vec<Piece>) {
-        match &mut self.0 {
+        match &mut self.state {
             State::Text => content(text, out),
             State::Head(head) => {
                 head.push_str(text);
                 match is_call(head) {
                     None => {}
                     Some(false) => {
-                        content(&format!("{CALL_TOKEN}{head}"), out);
-                        self.0 = State::Text;
+                        content(&format!("{}{head}", self.token), out);
+                        self.state = State::Text;
                     }
                     Some(true) => {
                         let head = std::mem::take(head);
                         let (name, arguments) = head.split_at(head.find('{').unwrap_or(0));
                         out.push(Piece::Call(name.to_owned()));
-                        self.0 = State::Arguments(Object::default());
+                        self.state = State::Arguments(Object::default());
                         let rest = self.arguments(arguments, out);
                         if !rest.is_empty() {
                             self.text(rest, out);
@@ -90,22 +107,22 @@ impl ToolCallParser for EmbeddedFormat {
             State::Behind(gap) => {
                 if let Some(text) = gap.push(text) {
                     content(&text, out);
-                    self.0 = State::Text;
+                    self.state = State::Text;
                 }
             }
         }
     }
 
     fn special(&mut self, token: &str, out: &mut Vec<Piece>) {
-        if token == CALL_TOKEN {
+        if token == self.token {
             self.finish(out);
-            self.0 = State::Head(String::new());
+            self.state = State::Head(String::new());
         }
     }
 
     fn finish(&mut self, out: &mut Vec<Piece>) {
-        if let State::Head(head) = std::mem::take(&mut self.0) {
-            content(&format!("{CALL_TOKEN}{head}"), out);
+        if let State::Head(head) = std::mem::take(&mut self.state) {
+            content(&format!("{}{head}", self.token), out);
         }
     }
 }

@@ -5,6 +5,8 @@
 //! tokens ─▶ stop strings ─▶ Thoughts (reasoning) ─▶ the parser of the model's ToolFormat ─▶ Piece…
 //! ```
 
+pub(super) mod channels;
+pub(super) mod described;
 mod embedded;
 mod format;
 pub(super) mod gemma;
@@ -12,13 +14,14 @@ mod hermes;
 mod json;
 mod object;
 pub(super) mod parameters;
+pub(super) mod pythonic;
 #[cfg(test)]
 mod tests;
 mod thoughts;
 pub(super) mod xml;
 
-pub(crate) use embedded::CALL_TOKEN;
 pub use embedded::EmbeddedFormat;
+pub(crate) use embedded::{CALL_TOKEN, MISTRAL_ARGUMENTS};
 pub use format::ToolFormat;
 pub use gemma::GemmaFormat;
 pub use hermes::HermesFormat;
@@ -52,6 +55,8 @@ pub trait ToolCallParser: Debug + Send {
     fn text(&mut self, text: &str, out: &mut Vec<Piece>);
     /// Takes a special token, other than the one that ends the answer.
     fn special(&mut self, token: &str, out: &mut Vec<Piece>);
+    /// Takes the stop token, if one ends the answer.
+    fn stop(&mut self, _token: &str) {}
     /// Takes the end of the answer.
     fn finish(&mut self, out: &mut Vec<Piece>);
     /// Whether the answer has only thoughts so far, with nothing that may close them.
@@ -64,6 +69,11 @@ fn content(text: &str, out: &mut Vec<Piece>) {
     if !text.is_empty() {
         out.push(Piece::Content(text.to_owned()));
     }
+}
+
+/// A call that has arrived as a whole.
+fn whole_call(name: String, arguments: String) -> [Piece; 3] {
+    [Piece::Call(name), Piece::Arguments(arguments), Piece::CallEnd]
 }
 
 /// White space that belongs to the answer only if other text follows it.

@@ -1,5 +1,6 @@
 //! The types of a tool's parameters, for formats that write every value as bare text.
 
+use super::pythonic::python_to_json;
 use crate::text::Function;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -153,40 +154,4 @@ fn spelling(schema: &Value, root: &Value, strict: bool) -> Spelling {
         types if !strict || (types == Types::OPTIONAL_STRING && !constrained) => Spelling::Literal(types),
         _ => Spelling::Json,
     }
-}
-
-/// Respells a Python literal as JSON, without checking its structure. Templates that print a value with `{{ value }}`
-/// teach their models `True`, `None` and `['a']`.
-fn python_to_json(text: &str) -> Option<String> {
-    let mut json = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let words = [("True", "true"), ("False", "false"), ("None", "null")];
-        if let Some((python, word)) = words.into_iter().find(|(python, _)| rest.starts_with(python)) {
-            json.push_str(word);
-            rest = &rest[python.len()..];
-            continue;
-        }
-        let mut characters = rest[first.len_utf8()..].chars();
-        if first == '\'' || first == '"' {
-            json.push('"');
-            loop {
-                match characters.next()? {
-                    c if c == first => break,
-                    '"' => json.push_str("\\\""),
-                    '\\' => match characters.next()? {
-                        '\'' => json.push('\''),
-                        'x' => json.push_str("\\u00"),
-                        c => json.extend(['\\', c]),
-                    },
-                    c => json.push(c),
-                }
-            }
-            json.push('"');
-        } else {
-            json.push(first);
-        }
-        rest = characters.as_str();
-    }
-    Some(json)
 }

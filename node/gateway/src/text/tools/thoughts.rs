@@ -38,13 +38,25 @@ pub struct ThoughtTags {
     pub(in crate::text) close: &'static str,
     /// The line break that templates put around the tags.
     pub(in crate::text) line: &'static str,
+    /// Whether the reasoning is a message of its own. Then `close` begins the next message, and may end any prompt.
+    pub(in crate::text) is_message: bool,
 }
 
 impl ThoughtTags {
     /// The tags of most models.
-    pub const THINK: Self = Self { open: "<think>", label: "", close: "</think>", line: "\n" };
+    pub const THINK: Self = Self { open: "<think>", label: "", close: "</think>", line: "\n", is_message: false };
     /// Gemma 4's.
-    pub const CHANNEL: Self = Self { open: "<|channel>", label: "thought\n", close: "<channel|>", line: "" };
+    pub const CHANNEL: Self =
+        Self { open: "<|channel>", label: "thought\n", close: "<channel|>", line: "", is_message: false };
+    const MISTRAL: Self = Self { open: "[THINK]", label: "", close: "[/THINK]", line: "", is_message: false };
+    pub(in crate::text) const HARMONY: Self =
+        Self::message("<|channel|>analysis<|message|>", "<|end|><|start|>assistant");
+    pub(in crate::text) const MUSE: Self = Self::message(" to=self<|message|>", "<|eom|><|start|>assistant");
+    pub(in crate::text) const ALL: [Self; 5] = [Self::HARMONY, Self::MUSE, Self::THINK, Self::CHANNEL, Self::MISTRAL];
+
+    const fn message(open: &'static str, close: &'static str) -> Self {
+        Self { open, label: "", close, line: "", is_message: true }
+    }
 
     /// The part of `text` before the opening tag at its end, if it has one.
     pub(in crate::text) fn before_opening(self, text: &str) -> Option<&str> {
@@ -141,6 +153,10 @@ impl ToolCallParser for Thoughts {
                 self.answer.special(token, out);
             }
         }
+    }
+
+    fn stop(&mut self, token: &str) {
+        self.answer.stop(token);
     }
 
     fn finish(&mut self, out: &mut Vec<Piece>) {

@@ -1,5 +1,5 @@
-//! Calls in XML, as Qwen3-Coder, Qwen3.5 and MiniCPM5 write them. It is not well-formed XML: nothing is escaped, and
-//! only the tool's schema says whether `3` is a number or a string.
+//! Calls in XML, as Qwen3-Coder, Qwen3.5, MiniCPM5, GLM and Muse write them. It is not well-formed XML: nothing is
+//! escaped, and only the tool's schema says whether `3` is a number or a string.
 
 use super::format::spaced;
 use super::parameters::{Parameters, Spelling};
@@ -12,14 +12,19 @@ use std::fmt::Write as _;
 /// The tags of one family of models.
 #[derive(Debug)]
 pub(in crate::text) struct Dialect {
-    /// Whether a call stands between `<tool_call>` and `</tool_call>`.
-    pub(in crate::text) wrapped: bool,
+    /// The tags around a function's own tags.
+    pub(in crate::text) wrapper: Option<(&'static str, &'static str)>,
     /// The text before and after a function's name.
     pub(in crate::text) function: (&'static str, &'static str),
+    pub(in crate::text) function_close: &'static str,
     /// The text before and after a parameter's name.
     pub(in crate::text) parameter: (&'static str, &'static str),
+    /// A further tag between a parameter's name and its value, or nothing.
+    pub(in crate::text) value_open: &'static str,
     pub(in crate::text) parameter_close: &'static str,
-    /// The white space between tags, and around a value.
+    /// The white space around a value.
+    pub(in crate::text) padding: &'static str,
+    /// The white space between tags.
     pub(in crate::text) line: &'static str,
     /// Whether a value may be a CDATA section.
     pub(in crate::text) cdata: bool,
@@ -28,8 +33,11 @@ pub(in crate::text) struct Dialect {
 }
 
 pub(super) const QWEN: Dialect = Dialect {
-    wrapped: true,
+    wrapper: Some((CALL_OPEN, CALL_CLOSE)),
     function: ("<function=", ">"),
+    function_close: "</function>",
+    value_open: "",
+    padding: "\n",
     parameter: ("<parameter=", ">"),
     parameter_close: "</parameter>",
     line: "\n",
@@ -38,8 +46,11 @@ pub(super) const QWEN: Dialect = Dialect {
 };
 
 pub(super) const MINICPM: Dialect = Dialect {
-    wrapped: false,
+    wrapper: None,
     function: ("<function name=\"", "\">"),
+    function_close: "</function>",
+    value_open: "",
+    padding: "",
     parameter: ("<param name=\"", "\">"),
     parameter_close: "</param>",
     line: "",
@@ -47,16 +58,55 @@ pub(super) const MINICPM: Dialect = Dialect {
     value_ends: &["</param>"],
 };
 
-pub(in crate::text) const FUNCTION_CLOSE: &str = "</function>";
+pub(super) const GLM47: Dialect = Dialect {
+    wrapper: None,
+    function: (CALL_OPEN, ""),
+    function_close: CALL_CLOSE,
+    value_open: "<arg_value>",
+    padding: "",
+    parameter: ("<arg_key>", "</arg_key>"),
+    parameter_close: "</arg_value>",
+    line: "",
+    cdata: false,
+    value_ends: &["</arg_value>"],
+};
+
+pub(super) const GLM45: Dialect = Dialect { line: "\n", ..GLM47 };
+
+pub(super) const MUSE: Dialect = Dialect {
+    wrapper: Some(("<atem:function_calls>", "</atem:function_calls>")),
+    function: ("<atem:invoke name=\"", "\">"),
+    function_close: "</atem:invoke>",
+    value_open: "",
+    padding: "",
+    parameter: ("<atem:parameter name=\"", "\">"),
+    parameter_close: "</atem:parameter>",
+    line: "\n",
+    cdata: false,
+    value_ends: &["</atem:parameter>"],
+};
+
 pub(in crate::text) const CDATA: (&str, &str) = ("<![CDATA[", "]]>");
 const CDATA_ENDS: &[&str] = &["]]></param>", "]]>\n</param>"];
 /// Longest name of a function or parameter, which bounds the text that is held back for a tag.
 pub(super) const NAME_LEN_BYTES_MAX: usize = 256;
 
 impl Dialect {
+    /// The text between a parameter's name and its value.
+    pub(in crate::text) fn before_value(&self) -> String {
+        let line = if self.value_open.is_empty() { "" } else { self.line };
+        [self.parameter.1, line, self.value_open, self.padding].concat()
+    }
+
+    /// The name of the parameter whose tags begin `text`, and the text after them.
+    fn parameter_name<'a>(&self, text: &'a str) -> Result<(&'a str, &'a str), Miss> {
+        let (name, rest) = named(text, self.parameter)?;
+        Ok((name, if self.value_open.is_empty() { rest } else { after(rest.trim_start(), self.value_open)? }))
+    }
+
     /// One call as the model would write it.
     pub(super) fn write(&self, name: &str, arguments: &Value) -> String {
-        let Self { function, parameter, parameter_close, line, .. } = self;
+        let Self { function, parameter, parameter_close, line, padding, .. } = self;
         let mut call = format!("{}{name}{}{line}", function.0, function.1);
         for (key, value) in arguments.as_object().into_iter().flatten() {
             let value = match value.as_str() {
@@ -64,10 +114,10 @@ impl Dialect {
                 Some(text) => text.to_owned(),
                 None => spaced(value),
             };
-            let _ = write!(call, "{}{key}{}{line}{value}{line}{parameter_close}{line}", parameter.0, parameter.1);
+            let _ = write!(call, "{}{key}{}{value}{padding}{parameter_close}{line}", parameter.0, self.before_value());
         }
-        call.push_str(FUNCTION_CLOSE);
-        if self.wrapped { format!("{CALL_OPEN}\n{call}\n{CALL_CLOSE}") } else { call }
+        call.push_str(self.function_close);
+        if let Some((open, close)) = self.wrapper { format!("{open}\n{call}\n{close}") } else { call }
     }
 }
 
@@ -117,8 +167,8 @@ enum State {
     /// After a parameter's opening tag.
     ValueStart(Spelling),
     Value(Spelling, &'static [&'static str]),
-    /// After a function, whose `</tool_call>` is still to come.
-    Wrapper,
+    /// After a function, whose wrapper's closing tag is still to come.
+    Wrapper(&'static str),
 }
 
 impl XmlFormat {
@@ -134,7 +184,7 @@ impl XmlFormat {
         Self::new(&MINICPM, functions)
     }
 
-    fn new(dialect: &'static Dialect, functions: &[Function<'_>]) -> Self {
+    pub(super) fn new(dialect: &'static Dialect, functions: &[Function<'_>]) -> Self {
         let functions = functions.iter().map(|f| (f.name.to_owned(), Parameters::of(f))).collect();
         let (held, state) = (String::new(), State::Text);
         Self { dialect, functions, held, state, called: None, has_arguments: false, gap: None }
@@ -142,11 +192,11 @@ impl XmlFormat {
 
     /// The name of the function whose call begins `text`, and the text from its first parameter on.
     fn head<'a>(&self, text: &'a str) -> Result<(&'a str, &'a str), Miss> {
-        let (text, bare) = match after(text, CALL_OPEN) {
-            _ if !self.dialect.wrapped => (text, false),
-            Ok(rest) => (rest.trim_start(), false),
-            Err(Miss::Incomplete) => return Err(Miss::Incomplete),
-            Err(Miss::Other) => (text, true),
+        let (text, bare) = match self.dialect.wrapper.map(|(open, _)| after(text, open)) {
+            None => (text, false),
+            Some(Ok(rest)) => (rest.trim_start(), false),
+            Some(Err(Miss::Incomplete)) => return Err(Miss::Incomplete),
+            Some(Err(Miss::Other)) => (text, true),
         };
         let (name, rest) = named(text, self.dialect.function)?;
         // Qwen3-Coder often omits `<tool_call>`. No grammar has checked such a call, so a strict tool does not get it.
@@ -154,8 +204,8 @@ impl XmlFormat {
             return Err(Miss::Other);
         }
         let rest = rest.trim_start();
-        match after(rest, FUNCTION_CLOSE) {
-            Err(Miss::Other) => named(rest, self.dialect.parameter).map(|_| (name, rest)),
+        match after(rest, self.dialect.function_close) {
+            Err(Miss::Other) => self.dialect.parameter_name(rest).map(|_| (name, rest)),
             closed => closed.map(|_| (name, rest)),
         }
     }
@@ -168,7 +218,7 @@ impl XmlFormat {
             State::ValueStart(spelling) => {
                 let (opening, ends) = match self.dialect {
                     Dialect { cdata: true, .. } => (CDATA.0, CDATA_ENDS),
-                    Dialect { line, value_ends, .. } => (*line, *value_ends),
+                    Dialect { padding, value_ends, .. } => (*padding, *value_ends),
                 };
                 let (rest, ends) = match after(text, opening) {
                     Ok(rest) => (rest, ends),
@@ -179,8 +229,8 @@ impl XmlFormat {
                 (rest, false)
             }
             State::Value(spelling, ends) => self.in_value(text, spelling, ends, out),
-            State::Wrapper => {
-                let rest = match after(text.trim_start(), CALL_CLOSE) {
+            State::Wrapper(close) => {
+                let rest = match after(text.trim_start(), close) {
                     Ok(rest) => rest,
                     Err(Miss::Other) => text,
                     Err(Miss::Incomplete) => return (text, true),
@@ -205,7 +255,7 @@ impl XmlFormat {
 
     fn in_function<'a>(&mut self, text: &'a str, out: &mut Vec<Piece>) -> (&'a str, bool) {
         let tag = text.trim_start();
-        match (named(tag, self.dialect.parameter), after(tag, FUNCTION_CLOSE)) {
+        match (self.dialect.parameter_name(tag), after(tag, self.dialect.function_close)) {
             (Ok((key, rest)), _) => {
                 let spelling = self.called.map_or(Spelling::UNKNOWN, |i| self.functions[i].1.spelling(key));
                 let comma = if std::mem::replace(&mut self.has_arguments, true) { ", " } else { "" };
@@ -216,8 +266,8 @@ impl XmlFormat {
             }
             (_, Ok(rest)) => {
                 out.push(Piece::Arguments("}".into()));
-                if self.dialect.wrapped {
-                    self.state = State::Wrapper;
+                if let Some((_, close)) = self.dialect.wrapper {
+                    self.state = State::Wrapper(close);
                 } else {
                     self.end_call(out);
                 }
@@ -280,9 +330,11 @@ impl ToolCallParser for XmlFormat {
 
     fn special(&mut self, token: &str, out: &mut Vec<Piece>) {
         // Tokenizers may have tags, or their beginnings such as `<param`, as special tokens.
-        let Dialect { function, parameter, parameter_close, .. } = self.dialect;
-        let tags = [CALL_OPEN, CALL_CLOSE, function.0, FUNCTION_CLOSE, parameter.0, parameter_close, CDATA.0, CDATA.1];
-        if tags.iter().any(|tag| tag.starts_with(token)) {
+        let Dialect { wrapper, function, function_close, parameter, value_open, parameter_close, .. } = *self.dialect;
+        let (open, close) = wrapper.unwrap_or((CALL_OPEN, CALL_CLOSE));
+        let of_call = [open, close, function.0, function_close];
+        let of_parameter = [parameter.0, parameter.1, value_open, parameter_close, CDATA.0, CDATA.1];
+        if of_call.iter().chain(&of_parameter).any(|tag| tag.starts_with(token)) {
             self.text(token, out);
         }
     }
@@ -291,7 +343,7 @@ impl ToolCallParser for XmlFormat {
         let held = std::mem::take(&mut self.held);
         match std::mem::replace(&mut self.state, State::Text) {
             State::Text => content_after(&mut self.gap, &held, out),
-            State::Wrapper => self.end_call(out),
+            State::Wrapper(_) => self.end_call(out),
             State::Function | State::ValueStart(_) | State::Value(..) => {}
         }
     }

@@ -30,6 +30,8 @@ function view(view) {
       why: `${count(r.turns.length, "call")} to ${r.model}, ${took(r.ended - r.started)}, ${clock(r.started)}`,
     }),
     truncation(r.turns),
+    told.trained?.group?.length > 1 &&
+      h("p", { key: "group" }, h("a", { href: `#/group/${id}` }, "Compare it with the other episodes of its group")),
     view.session.sees_texts && section("Task", task(taskOf(view, r, r))),
     section("What trained?", h("p", null, sign(use.tone), ` ${use.text}`), advantages(told.trained?.advantages)),
     (timelines.length !== 1 || !r.timelines) && section("Timelines", tree(view, told, chosen)),
@@ -38,7 +40,7 @@ function view(view) {
           section(
             "Conversation",
             timelines.length
-              ? talk(view, timelines[chosen], r.turns)
+              ? talk(view, id, timelines[chosen], r.turns)
               : empty("The agent made no call, or this node has no tokenizer of the model."),
           ),
           timelines.length > 0 && section("Tokens", tokens(view, id, chosen, r.turns, use.moved)),
@@ -53,7 +55,7 @@ function view(view) {
 }
 
 /** @param {import("../tasks.js").Task} task */
-function task({ fields, failed }) {
+export function task({ fields, failed }) {
   if (!fields) return empty(failed ? sentence(failed) : "Reading it …");
   if (!fields.length) return empty("The task has only an id.");
   return h("div", { class: "task" }, facts(fields.map(({ name, text }) => [name, text])));
@@ -201,11 +203,11 @@ function tree(view, told, chosen) {
   return h("ol", { class: "timelines" }, all.map(row));
 }
 
-/** @param {import("../parts.js").View} view @param {string} hash */
-function image(view, hash) {
+/** @param {import("../parts.js").View} view @param {string} id @param {string} hash */
+function image(view, id, hash) {
   const file = kept(view, `image ${hash}`, () => {
     const state = { url: "", note: "Reading the image …" };
-    dataUrl(`images/${view.args[0]}/${hash}`)
+    dataUrl(`images/${id}/${hash}`)
       .then((url) => Object.assign(state, { url }))
       .catch((error) => Object.assign(state, { note: sentence(error.message) }))
       .finally(view.redraw);
@@ -214,8 +216,8 @@ function image(view, hash) {
   return file.url ? h("img", { src: file.url, alt: `Image ${short(hash)} of this message` }) : empty(file.note);
 }
 
-/** @param {import("../parts.js").View} view @param {any[]} messages @param {any[]} turns */
-function talk(view, messages, turns) {
+/** @param {import("../parts.js").View} view @param {string} id @param {any[]} messages @param {any[]} turns */
+export function talk(view, id, messages, turns) {
   const one = (/** @type {any} */ m, /** @type {number} */ i) => {
     const isSampled = m.turn !== null;
     const who = isSampled ? "model" : m.role === "assistant" ? "assistant (given, not sampled)" : m.role;
@@ -225,7 +227,7 @@ function talk(view, messages, turns) {
       h("h3", null, who, isSampled && turns[m.turn]?.finish === "length" && " (truncated)"),
       m.reasoning && h("p", { class: "thoughts" }, m.reasoning),
       m.content && h("p", null, m.content),
-      (m.images ?? []).map((/** @type {string} */ hash) => image(view, hash)),
+      (m.images ?? []).map((/** @type {string} */ hash) => image(view, id, hash)),
       (m.tool_calls ?? []).map((/** @type {any} */ call, /** @type {number} */ n) =>
         h("pre", { key: `call ${n}`, tabindex: "0" }, `${call.name} ${call.arguments}`),
       ),

@@ -7,6 +7,7 @@ import { empty, headline, section } from "../parts.js";
 import { get } from "../session.js";
 import { table } from "../table.js";
 import { preview, taskOf } from "../tasks.js";
+import { choose, episodeFilters, isChosen, matches } from "./episode_filters.js";
 
 export const episodes = { title: "Episodes", paths: () => ["jobs"], view };
 
@@ -64,7 +65,7 @@ function view(view) {
     headline({
       tone: "calm",
       text: title,
-      why: `${most}, of ${count(groups.length, "task")}. On ${taught} of them rewards differ, so that they teach something.`,
+      why: `${most}, in ${count(groups.length, "group")}. In ${taught} of them rewards differ, so that they teach something.`,
     }),
     chosen,
     filters(view, groups),
@@ -79,7 +80,8 @@ function view(view) {
     h(
       "p",
       { class: "soft", key: "legend" },
-      `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest. ` +
+      `A task's link shows its group side by side. ` +
+        `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest. ` +
         `${UNSCORED} got no reward from its agent, and is left out of this page's means.`,
     ),
   ];
@@ -102,14 +104,14 @@ function load(view, job) {
   return /** @type {{ rollouts?: any[], failed?: string, own?: boolean }} */ (state);
 }
 
-/** Episodes by task, and by the version that trained on them: a group is compared with itself alone. @param {any[]} rollouts */
+/** Episodes by their group, or by their task in an evaluation. @param {any[]} rollouts */
 function grouped(rollouts) {
   /** @type {Map<string, { key: string, task: any, use: string, list: any[], low: number, high: number, mean: number }>} */
   const groups = new Map();
   for (const r of rollouts) {
     const use =
       r.consumed_by !== null ? `version ${version(r.consumed_by)}` : r.purpose !== "train" ? "evaluation" : "not yet";
-    const key = `${r.task.set} ${r.task.id} ${use}`;
+    const key = `${r.task.set} ${r.task.id} ${use} ${r.purpose === "train" ? r.group : JSON.stringify(r.purpose.eval?.phase)}`;
     const group = groups.get(key) ?? { key, task: r.task, use, list: [], low: 0, high: 0, mean: 0 };
     group.list.push(r);
     groups.set(key, group);
@@ -129,47 +131,33 @@ function newest(group) {
   return Math.max(...group.list.map((r) => r.started));
 }
 
-const KINDS = { all: "all", mixed: "rewards differ", low: "all at the lowest", high: "all at the highest", unscored: "none" };
+const KINDS = { mixed: "rewards differ", low: "all at the lowest", high: "all at the highest", unscored: "none" };
 
 /** @param {import("../parts.js").View} view @param {any[]} groups */
 function filters(view, groups) {
-  const choose = (/** @type {string} */ name, /** @type {string} */ label, /** @type {[string, string][]} */ options) =>
-    h(
-      "label",
-      { key: name },
-      h("span", null, label),
-      h(
-        "select",
-        {
-          onchange: (/** @type {any} */ event) => {
-            view.state[name] = event.target.value;
-            view.redraw();
-          },
-        },
-        options.map(([value, text]) => h("option", { value, key: value }, text)),
-      ),
-    );
-  const of = (/** @type {(r: any) => string} */ read) =>
-    [...new Set(groups.flatMap((group) => group.list.map(read)))].sort();
-  const all = (/** @type {string[]} */ values) =>
-    /** @type {[string, string][]} */ ([["all", "all"], ...values.map((v) => [v, v])]);
+  const episodes = groups.flatMap((group) => group.list);
+  const of = (/** @type {(r: any) => string} */ read) => [...new Set(episodes.map(read))].sort();
   return h("div", { class: "filters", key: "filters" }, [
-    choose("set", "Set", all(of((r) => r.task.set))),
-    choose("agent", "Agent", all(of((r) => r.agent))),
-    choose("kind", "Rewards", Object.entries(KINDS)),
+    choose(view, "set", "Set", of((r) => r.task.set)),
+    choose(view, "agent", "Agent", of((r) => r.agent)),
+    choose(view, "kind", "Rewards", Object.values(KINDS)),
+    episodeFilters(view, episodes),
   ]);
 }
 
+/** @param {import("../parts.js").View} view @param {any} episode */
+function isShown(view, episode) {
+  return isChosen(view, "agent", episode.agent) && matches(view, episode);
+}
+
 /** @param {import("../parts.js").View} view @param {any} group */
-function fits({ state }, group) {
-  const is = (/** @type {string} */ name, /** @type {string} */ value) =>
-    !state[name] || state[name] === "all" || state[name] === value;
+function fits(view, group) {
   const level = group.high > 0 ? "high" : "low";
   const kind = group.low < group.high ? "mixed" : group.low === group.high ? level : "unscored";
   return (
-    is("set", group.task.set) &&
-    is("kind", kind) &&
-    (is("agent", "") || group.list.some((/** @type {any} */ r) => is("agent", r.agent)))
+    isChosen(view, "set", group.task.set) &&
+    isChosen(view, "kind", KINDS[kind]) &&
+    group.list.some((/** @type {any} */ r) => isShown(view, r))
   );
 }
 
@@ -185,7 +173,8 @@ function rows(view, job, groups) {
     const [low, high] = ranges.get(r.task.set) ?? [0, 1];
     const share = high > low ? (r.reward - low) / (high - low) : r.reward > 0 ? 1 : 0;
     const reward = r.unscored ? "no reward from its agent" : `reward ${figure(r.reward)}`;
-    const said = [reward, ENDS[r.end], count(r.turns, "turn"), clock(r.started)].filter(Boolean).join(", ");
+    const errors = r.tool_failures && count(r.tool_failures, "tool error");
+    const said = [reward, ENDS[r.end], errors, count(r.turns, "turn"), clock(r.started)].filter(Boolean).join(", ");
     return h(
       "a",
       { key: r.id, class: "dot", href: `#/episode/${r.id}`, title: said, "aria-label": said },
@@ -201,7 +190,7 @@ function rows(view, job, groups) {
       {
         title: "Task",
         cell: (group) => [
-          group.task.id,
+          h("a", { href: `#/group/${group.list.map((/** @type {any} */ r) => r.id).join("/")}` }, group.task.id),
           h("span", { class: "soft" }, ` ${group.task.set}`),
           view.session.sees_texts && h("div", { class: "preview" }, preview(taskOf(view, job, group.list[0]))),
         ],
@@ -209,7 +198,7 @@ function rows(view, job, groups) {
       },
       {
         title: "Episodes",
-        cell: (group) => h("span", { class: "dots" }, group.list.map(dot)),
+        cell: (group) => h("span", { class: "dots" }, group.list.filter((/** @type {any} */ r) => isShown(view, r)).map(dot)),
         by: (group) => group.list.length,
       },
       { title: "Mean reward", cell: (group) => figure(group.mean), by: (group) => group.mean, right: true },
