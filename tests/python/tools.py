@@ -174,7 +174,7 @@ class Export(Scripted):
             others.append(subprocess.Popen([_node.program(), "--data", self.out / name, *join], stderr=subprocess.DEVNULL))
             self.addCleanup(others[-1].wait)
             self.addCleanup(others[-1].kill)
-        while len(first.command("member", "list")["members"]) < 3:
+        while len(first.command("status")["members"]) < 3:
             time.sleep(0.2)
         job = self.train(tasks=ROWS, reward=correct, steps=2, groups_per_step=20, data=first.data).wait()
         whole = first.command("rollout", "export", job.id, "--out", str(self.out / "whole.jsonl"))

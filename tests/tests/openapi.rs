@@ -172,6 +172,7 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         (&get, "/store", vec![], json!({})),
         (&get, "/rollouts", vec![("job", job.as_str()), ("limit", "5")], json!({})),
         (&get, "/rollouts/{id}", vec![("id", rollout.as_str())], json!({})),
+        (&post, "/jobs/episodes", vec![], json!({ "job": job })),
         (&post, "/jobs/{job}/stop", vec![("job", job.as_str())], json!({})),
         (&post, "/dashboard", vec![], json!({ "read_only": true })),
         (&get, "/pause", vec![], json!({})),

@@ -86,11 +86,7 @@ pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, Transcr
 ///
 /// # Errors
 /// [`TranscriptError`]
-pub fn tokenize_prompt(
-    format: &ChatFormat,
-    line: &str,
-    tools: &[serde_json::Value],
-) -> Result<TokenizedRow, TranscriptError> {
+pub fn tokenize_prompt(format: &ChatFormat, line: &str, tools: &[Value]) -> Result<TokenizedRow, TranscriptError> {
     let Row { content, mut notes, unused_columns } = Row::read_prompt(line, format.image_token().is_some(), tools)?;
     let tokens = match content {
         Content::Text { prompt, .. } => encode_text(format, &prompt)?,

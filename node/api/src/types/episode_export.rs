@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_protocol::episode::EpisodeEnd;
-use starling_protocol::{GroupId, JobId, NodeId, PolicyVersion, RolloutId};
+use starling_protocol::{JobId, NodeId, PolicyVersion, RolloutId};
 
 /// A request for the next episodes of a job.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -48,7 +48,8 @@ pub struct ExportedEpisode {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct EpisodeColumns {
     pub rollout: RolloutId,
-    pub group: GroupId,
+    /// Equal for the episodes of a group, and empty in an evaluation.
+    pub group: String,
     pub task_set: String,
     pub task_id: String,
     pub evaluation: bool,

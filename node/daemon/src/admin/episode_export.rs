@@ -119,12 +119,13 @@ async fn untrained(
 }
 
 fn exported(format: &ChatFormat, id: RolloutId, rollout: &Rollout, step: u64) -> ExportedEpisode {
+    let evaluation = rollout.purpose != Purpose::Train;
     let columns = EpisodeColumns {
         rollout: id,
-        group: rollout.group,
+        group: if evaluation { String::new() } else { format!("{}.{}", rollout.group.term.0, rollout.group.seq) },
         task_set: rollout.task.set.clone(),
         task_id: rollout.task.id.clone(),
-        evaluation: rollout.purpose != Purpose::Train,
+        evaluation,
         step,
         reward: (!rollout.unscored).then(|| rollout.reward.value()),
         end: rollout.end(),

@@ -42,6 +42,7 @@ const RULES: &[Rule] = &[
             "GET /starling/v1/store",
             "GET /starling/v1/rollouts",
             "GET /starling/v1/rollouts/{id}",
+            "POST /starling/v1/jobs/episodes",
         ],
     },
     // These act on the node itself. A ticket invites only if the node may, and a change of members counts by the key

@@ -371,6 +371,9 @@ fn strict_tools_bind_calls_and_leave_text_free() {
         model_with_added("<function=", &QWEN_TOKENS, false),
         model(GEMMA, &[]),
         model(GEMMA, &GEMMA_TOKENS),
+        model("<arg_key>", &[]),
+        model("<function_calls>", &[]),
+        model("[ARGS]", &["[TOOL_CALLS]", "[ARGS]"]),
     ];
     let schema = json!({ "type": "object", "properties": { "x": { "type": "boolean" } }, "required": ["x"], "additionalProperties": false });
     let strict = Function { name: "f", parameters: Some(&schema), strict: true };
@@ -412,6 +415,12 @@ fn strict_tools_bind_calls_and_leave_text_free() {
             ),
             ToolFormat::Llama3 => (r#"{"name": "f", "parameters": {"x": true}}"#, r#"{"name": "f", "parameters": {"y"#),
             ToolFormat::Json => (r#"{"name": "f", "arguments": {"x": true}}"#, r#"{"name": "g"#),
+            ToolFormat::Glm47 => {
+                ("hm <tool_call>f<arg_key>x</arg_key><arg_value>true</arg_value></tool_call>", "hm <tool_call>f</")
+            }
+            ToolFormat::Olmo3 => ("hm <function_calls>f(x=True)</function_calls>", "hm <function_calls>f(x='"),
+            ToolFormat::MistralArgs => (r#"hm[TOOL_CALLS]f[ARGS]{"x": true}"#, "hm[TOOL_CALLS]f[ARGS]{}"),
+            other => panic!("no sample of {other:?}"),
         };
         assert!(ends(good), "{format:?}");
         assert!(follow(bad).is_err(), "{format:?}: {bad}");

@@ -284,7 +284,7 @@ impl ChatFormat {
             format.vision = files.image_token.and_then(|token| format.probe_vision(token));
             let end = format.find_end()?;
             format.stop_ids.extend(end);
-            format.has_end_token = end.is_some();
+            format.has_end_token = end.is_some_and(|token| !format.opens_user_message(token));
             format.switches = format.find_switches();
             format.probe_tools(configured.is_some());
             format.stop_ids.extend(format.result_opening());

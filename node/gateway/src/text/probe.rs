@@ -94,6 +94,12 @@ impl ChatFormat {
         Ok(configured.or(frame.iter().find(|id| self.specials.contains_key(id))).copied())
     }
 
+    /// Whether `token` directly precedes the text of a user's message.
+    pub(super) fn opens_user_message(&self, token: u32) -> bool {
+        let text = self.sample(&[message("user", MARK)], &TemplateContext::default(), true).unwrap_or_default();
+        text.split_once(MARK).is_some_and(|(before, _)| before.trim_end().ends_with(&self.decode_all(&[token])))
+    }
+
     /// Finds the variables that change the prompt when they turn reasoning off.
     pub(super) fn find_switches(&self) -> Vec<Switch> {
         let prompt = |switch: Switch, on: bool| {

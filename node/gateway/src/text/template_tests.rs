@@ -9,7 +9,7 @@ fn compile(text: &str, special_tokens: &[(&str, &str)]) -> Result<ChatTemplate, 
         text: text.to_owned(),
         with_tools: None,
         special_tokens,
-        response: serde_json::Value::Null,
+        response: Value::Null,
     })
 }
 

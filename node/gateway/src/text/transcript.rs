@@ -185,6 +185,10 @@ impl ChatFormat {
             _ => String::new(),
         };
         let frame = before.rsplit_once(BEFORE).map_or(before, |(_, frame)| frame);
+        // An earlier answer may get an empty reasoning block, which a prompt does not end with.
+        let tags = self.thought_tags;
+        let without_block = tags.before_empty_thinking(frame).or(frame.strip_suffix(tags.close));
+        let frame = without_block.filter(|_| !self.has_end_token).map_or(frame, str::trim_end);
         let mut parts = self.parts(&self.encode(frame).ok()?);
         let ends = |part: &Part| matches!(part, Part::Special(id) if self.stop_ids().contains(id));
         let begins = |part: &Part| matches!(part, Part::Special(id) if self.begins_texts(*id));
@@ -246,6 +250,9 @@ impl ChatFormat {
                 _ => ("tool", &message[body..]),
             };
             self.add_given(Some(&Opening { role, parts: Vec::new(), close: String::new() }), own.to_vec(), messages);
+            if let Some(result) = messages.last_mut().filter(|_| role == "tool") {
+                result.content = channels::unwrapped_result(&result.content);
+            }
         }
     }
 

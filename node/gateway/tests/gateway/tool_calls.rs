@@ -89,9 +89,11 @@ impl Family {
         Self::load(&goldens().join(format!("call_templates/{name}.jinja")))
     }
 
+    /// The templates that read a message's calls.
     fn all_in(directory: &Path) -> impl Iterator<Item = Self> {
         let mut paths: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "jinja"));
+        paths.retain(|path| std::fs::read_to_string(path).unwrap().contains("tool_calls"));
         paths.sort();
         paths.into_iter().map(|path| Self::load(&path))
     }
@@ -119,7 +121,8 @@ impl Family {
         let (prompt, whole) = (prompt?, whole?);
         // A prompt may end in tags of reasoning that the finished conversation lacks.
         let mut stems = std::iter::once(prompt).chain(prompt.rmatch_indices('<').map(|(at, _)| &prompt[..at]));
-        let (prompt, completion) = stems.find_map(|stem| Some((stem, whole.strip_prefix(stem)?)))?;
+        let (stem, completion) = stems.find_map(|stem| Some((stem, whole.strip_prefix(stem)?)))?;
+        let prompt = if completion.starts_with("</think>") { prompt } else { stem };
         calls.iter().try_fold(completion, |rest, (name, _)| Some(rest.split_once(name)?.1))?;
         let last = if format.encode("<|observation|>").ok()?.len() == 1 { "<|observation|>" } else { "</s>" };
         let completion = format.encode(&[completion, last].concat()).ok()?;
@@ -243,7 +246,10 @@ impl Family {
             let mut transcript = format.transcript(&rollout.timelines, &rollout.turns).concat();
             transcript.retain(|message| message.role != "system");
             let roles: Vec<_> = transcript.iter().map(|message| &*message.role).collect();
-            if roles != ["user", "assistant", "tool", "assistant"] || transcript[1].tool_calls[0].name != call.name {
+            if roles != ["user", "assistant", "tool", "assistant"]
+                || transcript[1].tool_calls[0].name != call.name
+                || transcript[2].content != "Rain."
+            {
                 return Err(format!("the transcript is {transcript:?}"));
             }
         }

@@ -30,6 +30,12 @@ pub(in crate::text) const HARMONY: Headers = Headers {
 pub(in crate::text) const MUSE: Headers =
     Headers { answer: " to=user<|message|>", preamble: " to=commentary<|message|>", next: ThoughtTags::MUSE.close };
 
+/// A tool's result without the JSON quotes of gpt-oss's template, or the tags of Muse's.
+pub(in crate::text) fn unwrapped_result(text: &str) -> String {
+    let tagged = text.strip_suffix("\n</tool_output>").and_then(|rest| rest.split_once(">\n"));
+    serde_json::from_str(text).unwrap_or_else(|_no_string| tagged.map_or(text, |(_, result)| result).to_owned())
+}
+
 /// What a message to a function contains.
 #[derive(Debug)]
 pub(in crate::text) enum CallBody {

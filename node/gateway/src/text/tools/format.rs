@@ -92,6 +92,7 @@ impl ToolFormat {
             (xml::MINICPM.function.0, Self::MiniCpmXml),
             (xml::MUSE.function.0, Self::Muse),
             ("<|channel|>commentary", Self::Harmony),
+            (channels::TO_FUNCTION, Self::Harmony),
             ("</arg_key>\n", Self::Glm45),
             (xml::GLM47.parameter.0, Self::Glm47),
             (CALL_OPEN, Self::Hermes),

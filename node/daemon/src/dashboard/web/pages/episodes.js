@@ -111,7 +111,7 @@ function grouped(rollouts) {
   for (const r of rollouts) {
     const use =
       r.consumed_by !== null ? `version ${version(r.consumed_by)}` : r.purpose !== "train" ? "evaluation" : "not yet";
-    const key = `${r.task.set} ${r.task.id} ${use} ${r.purpose === "train" ? r.group : JSON.stringify(r.purpose.eval?.phase)}`;
+    const key = `${r.task.set} ${r.task.id} ${use} ${JSON.stringify(r.purpose.eval?.phase ?? r.group)}`;
     const group = groups.get(key) ?? { key, task: r.task, use, list: [], low: 0, high: 0, mean: 0 };
     group.list.push(r);
     groups.set(key, group);
