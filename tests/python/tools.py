@@ -180,6 +180,7 @@ class Export(Scripted):
         whole = first.command("rollout", "export", job.id, "--out", str(self.out / "whole.jsonl"))
         rows = [json.loads(line) for line in (self.out / "whole.jsonl").read_text().splitlines()]
         self.assertEqual((len({row["id"] for row in rows if row["step"]}), whole["deleted"]), (80, 0))
+        self.assertEqual(len({row["group"] for row in rows if row["step"]}), 40)
         for other in others:
             other.kill()
         local = sum(it["consumed_by"] is not None for it in first.command("rollout", "list", job.id, "--limit", "999")["rollouts"])

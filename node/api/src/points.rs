@@ -153,6 +153,8 @@ mod tests {
             rollout_stats: Some(RolloutStats::default()),
             equal_rewards_cause: Some(EqualRewardsCause::Greedy),
             engines: Some(starling_protocol::step::StepEngines::default()),
+            grammar: Some(Default::default()),
+            episode_stats: Some(Default::default()),
             teacher_kl: Some(0.5),
             bottleneck: Some(starling_protocol::ledger::Bottleneck::Training),
             images: Some(starling_protocol::step::StepImages { encoded: 3, ..Default::default() }),
@@ -160,12 +162,13 @@ mod tests {
             ..StepMetrics::default()
         };
         let (fields, tags) = (serde_json::to_value(&metrics).unwrap(), point(metrics).values);
-        for (name, _) in
-            fields.as_object().unwrap().iter().filter(|(_, value)| !value.is_object() && !value.is_string())
-        {
+        // `reward_drop` is a notice about the rewards, which have their own series.
+        let figures = fields.as_object().unwrap().iter().filter(|(name, _)| *name != "reward_drop");
+        for (name, _) in figures.filter(|(_, value)| !value.is_object() && !value.is_string()) {
             let tag = name.strip_suffix("_ms").map_or(format!("train/{name}"), |phase| format!("time/{phase}_seconds"));
             assert!(tags.contains_key(&tag), "{tag}");
         }
+        assert!(tags.contains_key("grammar/masked_tokens") && tags.contains_key("ends/error"), "{tags:?}");
         assert_eq!(tags.get("images/encoded").copied(), Some(3.0));
         for (cause, count) in fields["unused"].as_object().unwrap() {
             assert_eq!(tags.get(&format!("unused/{cause}")).copied(), count.as_f64(), "{cause}");

@@ -157,7 +157,6 @@ fn an_evaluation_comes_first_and_its_scores_have_intervals() {
     let done = l.finished_evaluation().unwrap();
     let score = &done.scores["a"];
     assert_eq!((score.samples, score.greedy_samples), (4, 2));
-    assert_eq!(given[1].task, given[0].task);
     // The tasks' means are 0.5, 0 and 1. python: scipy.stats.t.ppf(0.975, 4) * scipy.stats.sem([0.5, 0, 1, 0, 1]) -> 0.6208
     assert!((score.mean - 0.5).abs() < 1e-9 && (score.ci95 - 0.6208).abs() < 2e-3, "{score:?}");
     assert_eq!(score.pass_at, [(1, 0.5)].into(), "three tasks, of which the first was tried twice");

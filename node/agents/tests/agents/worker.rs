@@ -32,7 +32,7 @@ async fn one_process_serves_one_episode_after_another() {
         r#""task":{"id":"t-20","answer":"20"}"#.into(),
         r#""base_url":"http://127.0.0.1:10086/v1""#.into(),
         format!("\"api_key\":\"{KEY}\""),
-        r#""model":"tiny","seed":7,"set":"sums","task_id":"t-20","purpose":"train""#.into(),
+        r#""model":"tiny","seed":7,"environment_seed":0,"set":"sums","task_id":"t-20","purpose":"train""#.into(),
     ] {
         assert!(run.note("line").contains(&part), "{part} in {}", run.note("line"));
     }

@@ -8,7 +8,7 @@ use starling_protocol::deployment::BundleId;
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::Rollout;
-use starling_protocol::{GroupId, JobId, PolicyVersion, RolloutId, TaskRef, Timestamp};
+use starling_protocol::{JobId, PolicyVersion, RolloutId, TaskRef, Timestamp};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -40,9 +40,9 @@ pub struct RolloutEntry {
     /// How the episode ended; null if a node of an older release ran it.
     pub end: Option<EpisodeEnd>,
     pub turns: usize,
-    /// The group in which its reward is compared.
+    /// Equal for the episodes of a group, and empty in an evaluation.
     #[serde(default)]
-    pub group: GroupId,
+    pub group: String,
     /// The metric `tools/failures`: the number of tool calls that failed, if the agent reports it.
     pub tool_failures: Option<f32>,
     pub purpose: Purpose,
@@ -53,12 +53,22 @@ pub struct RolloutEntry {
     pub consumed_by: Option<PolicyVersion>,
 }
 
+/// A rollout's group as a text, because JavaScript and pandas would round its 64-bit number.
+#[must_use]
+pub fn group_name(rollout: &Rollout) -> String {
+    match rollout.purpose {
+        Purpose::Train => format!("{}-{}", rollout.group.term.0, rollout.group.seq),
+        Purpose::Eval { .. } => String::new(),
+    }
+}
+
 impl RolloutEntry {
     #[must_use]
     pub fn new(id: RolloutId, rollout: Rollout, consumed_by: Option<PolicyVersion>) -> Self {
         let (reward, turns) = (rollout.reward.value(), rollout.turns.len());
         let tool_failures = rollout.metrics.get("tools/failures").copied();
-        let Rollout { task, group, purpose, agent, bundle, started, unscored, end, .. } = rollout;
+        let group = group_name(&rollout);
+        let Rollout { task, purpose, agent, bundle, started, unscored, end, .. } = rollout;
         Self {
             id,
             task,

@@ -6,6 +6,7 @@ use crate::node::Node;
 use starling_api::types::episode_export::{
     EpisodeColumns, EpisodeCursor, EpisodePage, EpisodePageRequest, ExportedEpisode,
 };
+use starling_api::types::rollouts::group_name;
 use starling_core::runtime::blocking;
 use starling_gateway::Backend;
 use starling_gateway::text::ChatFormat;
@@ -122,7 +123,7 @@ fn exported(format: &ChatFormat, id: RolloutId, rollout: &Rollout, step: u64) ->
     let evaluation = rollout.purpose != Purpose::Train;
     let columns = EpisodeColumns {
         rollout: id,
-        group: if evaluation { String::new() } else { format!("{}.{}", rollout.group.term.0, rollout.group.seq) },
+        group: group_name(rollout),
         task_set: rollout.task.set.clone(),
         task_id: rollout.task.id.clone(),
         evaluation,

@@ -217,7 +217,8 @@ fn files_that_make_no_format_are_named() {
     assert!(fails(unnamed).starts_with("tokenizer_config.json: chat_template: expected one of the name \"default\""));
     let other = ModelFiles { tokenizer_config: Some(br#"{"tool_format": "xml"}"#), ..files };
     assert!(fails(other).contains(
-        "tool_format: expected one of hermes, llama3, json, mistral, qwen3-xml, minicpm5, gemma4, starling-byte, got \"xml\""
+        "tool_format: expected one of hermes, llama3, json, mistral, qwen3-xml, minicpm5, gemma4, glm45, glm47, lfm2, \
+         olmo3, mistral-args, harmony, muse, response-template, starling-byte, got \"xml\""
     ));
     assert!(fails(ModelFiles { chat_template: Some(b"{% if"), ..files }).starts_with("chat template: "));
 }
