@@ -480,7 +480,7 @@ class _ToolLoop:
         counted = ["tools/calls", f"tools/{name}/calls" if name in self._tools else "tools/unknown"]
         try:
             left = None if self._timeout is None else max(0, began + self._timeout - time.monotonic())
-            if outcome.cancelled() or not wait([outcome], left).done:
+            if not wait([outcome], left).done or outcome.cancelled():
                 self.has_abandoned_call = True
                 raise TimeoutError(f"Tool {name} did not return within {self._timeout} seconds.")
             content = _tool_content(outcome.result())
