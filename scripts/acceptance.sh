@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(conformance environments notebook comparisons recipes bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes timing large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes timing large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -17,6 +17,7 @@ ignored() {
   cargo test --release --locked -p starling-tests --test integration -- --ignored --nocapture --test-threads=1 "$1::"
 }
 
+slow() { scripts/test.sh --slow; }
 conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
 notebook() {
@@ -50,6 +51,12 @@ comparisons() (
   with_trl tests/python/comparisons.py && with_trl tests/python/tool_comparisons.py
 )
 recipes() { recipe Recipes && ignored pins; }
+babyai() {
+  local venv="$target/venv-babyai" pool="$target/babyai-pool"
+  environment "$venv" tests/python/requirements-babyai.txt && rm -rf "$pool" || return
+  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/babyai_pool.py "$pool" &&
+    cargo run --release --locked -p starling-storage --example audit -- "$pool"/*/store
+}
 bfcl() {
   with_trl -m pip install --quiet --disable-pip-version-check --target "$target/recipes/site-packages" --upgrade --no-deps \
     bfcl-eval==2026.3.23 && recipe Bfcl
@@ -174,6 +181,8 @@ subject() {
   local packaging=(packaging scripts/cross scripts/{cross,packages,platforms,rocksdb_unity}.sh Cargo.toml .cargo)
   local systems=("${packaging[@]}" node/machine tests/tests/platforms.rs tests/python/{smoke,windows}.py)
   case "$1" in
+    slow) echo "${mesh[@]}" "${external[@]}" simulations node/bench node/daemon/src/dashboard .config/nextest.toml ;;
+    babyai) echo "${learning[@]}" node/compute/src/grammar examples/python/babyai.py tests/python/babyai_pool.py ;;
     conformance) echo node/gateway tests/conformance scripts/conformance.sh docs/reference/compatibility.md ;;
     environments) echo examples/environments examples/agents examples/helpers node/agents scripts/environments.sh ;;
     notebook) echo "${python[@]}" tests/python/{notebook.py,requirements-notebook.txt} ;;

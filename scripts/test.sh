@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# All tests but those of scripts/acceptance.sh.
+# test.sh [--slow]: all tests but those of scripts/acceptance.sh, or only the slow ones that .config/nextest.toml lists.
+# With STARLING_TEST_VERIFY=1, scripts/verify.sh runs beside them.
 # The SDK tests run in virtual environments that this script makes, once, one a package.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -63,6 +64,16 @@ cargo build "${all[@]}"
 export STARLING_TEST_BIN="$target/release"
 llama_cpp "$target" || echo "test: could not install llama.cpp" >&2
 failed=0
+if [ "${1:-}" = --slow ]; then
+  run_tests "${all[@]}" --ignore-default-filter -E 'not binary(apart) and not default()' || failed=1
+  finish $failed
+fi
+verifying=
+if [ -n "${STARLING_TEST_VERIFY:-}" ]; then
+  # Many tests wait more than they compute. At the lowest priority, the lints take only the CPU time that they leave.
+  RUSTC_WRAPPER="$STARLING_RUSTC_WRAPPER" nice -n 19 scripts/verify.sh >"$target/verify.log" 2>&1 &
+  verifying=$!
+fi
 # `apart` has no harness, so nextest cannot list it.
 run_tests "${all[@]}" -E 'not binary(apart)' || failed=1
 cargo test "${all[@]}" --test apart || failed=1
@@ -73,5 +84,9 @@ if [ "$(scripts/checkers_checksum.sh)" != "$(cat simulations/tests/planted.sha25
 else
   note_skipped 'the checkers are unchanged since this last passed' 'the planted bugs'
 fi
-note_skipped '`make acceptance` runs them' 'the tests marked #[ignore], and the limits of time that need an idle machine'
+if [ -n "$verifying" ]; then
+  wait "$verifying" || failed=1
+  grep -vE '^ *(Checking|Compiling) ' "$target/verify.log"
+fi
+note_skipped '`make acceptance` runs them' 'the tests marked #[ignore], the slow ones of .config/nextest.toml, and the limits of time that need an idle machine'
 finish $failed

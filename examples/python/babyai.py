@@ -29,11 +29,13 @@ class Room:
     def reset(self, *, seed: int | None, options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         self.game = gymnasium.make(options["level"], disable_env_checker=True)
         observation, info = self.game.reset(seed=seed)
-        return f"{observation['mission']}\n{self.describe(observation['image'])}", info
+        # A room with a single object needs no mission. Otherwise every view repeats it, as a small model loses track of it.
+        self.mission = "" if options["level"] == LEVEL else f"{observation['mission']}\n"
+        return self.mission + self.describe(observation["image"]), info
 
     def step(self, action: str) -> tuple[str, float, bool, bool, dict[str, Any]]:
         observation, reward, terminated, truncated, info = self.game.step(MOVES.index(action))
-        return self.describe(observation["image"]), float(reward > 0), terminated, truncated, info
+        return self.mission + self.describe(observation["image"]), float(reward > 0), terminated, truncated, info
 
     def describe(self, view: Any) -> str:
         """A line such as `yellow key: 2 forward, 1 left` for each object in sight."""
@@ -97,7 +99,7 @@ def train(model: starling.settings.Model, options: argparse.Namespace) -> starli
         groups_per_step=4,
         # A single CPU gains nothing from sampling while it trains.
         staleness_max=0,
-        trainer={"lora": {"rank": 16}, "learning_rate": options.learning_rate},
+        trainer={"lora": {"rank": 32}, "learning_rate": options.learning_rate},
         **LIMITS,
     )
     began = time.monotonic()

@@ -7,9 +7,6 @@ use starling_simulations::{Scenario, replays, run, run_all};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Seeds of every scenario in this test; `make acceptance` runs more.
-const SEEDS: std::ops::RangeInclusive<u64> = 1..=2;
-
 /// The library, or the scenarios in `SIM_SCENARIOS`, separated by commas: for work on one of them.
 fn scenarios() -> Vec<Arc<Scenario>> {
     let only = std::env::var("SIM_SCENARIOS").ok();
@@ -19,8 +16,16 @@ fn scenarios() -> Vec<Arc<Scenario>> {
 
 #[test]
 fn every_scenario_keeps_every_promise() {
-    let scenarios = scenarios();
-    let plan: Vec<_> = SEEDS.flat_map(|seed| scenarios.iter().map(move |s| (Arc::clone(s), seed))).collect();
+    check_every_scenario(1);
+}
+
+#[test]
+fn every_scenario_keeps_every_promise_on_a_second_seed() {
+    check_every_scenario(2);
+}
+
+fn check_every_scenario(seed: u64) {
+    let plan: Vec<_> = scenarios().into_iter().map(|scenario| (scenario, seed)).collect();
     let outcomes = run_all(&plan, 2, |o| {
         for v in &o.violations {
             eprintln!("BROKEN: {}: {}", v.invariant, v.conflict);
@@ -38,7 +43,16 @@ fn every_scenario_keeps_every_promise() {
 
 #[test]
 fn a_seed_replays() {
-    for s in scenarios().iter().step_by(5) {
+    check_replays(1..20);
+}
+
+#[test]
+fn a_seed_of_a_large_scenario_replays() {
+    check_replays(20..usize::MAX);
+}
+
+fn check_replays(nodes: std::ops::Range<usize>) {
+    for s in scenarios().iter().filter(|s| nodes.contains(&s.node_names().len())).step_by(5) {
         let (first, second) = replays(s, 3);
         assert_eq!(first, second, "{} seed 3", s.name);
     }

@@ -52,7 +52,7 @@ job = starling.train(
     groups_per_step=4,
     strangers="checked",
     staleness_max=1,
-    trainer={"lora": {"rank": 16}},
+    trainer={"lora": {"rank": 32}},
     data=FOLDER / "leader",
     **babyai.LIMITS,
 )

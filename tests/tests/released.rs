@@ -332,11 +332,15 @@ fn before_entry(index: u64) -> impl Fn(&str, &[u8]) -> bool {
 #[test]
 fn the_flags_of_later_releases_are_taken() -> anyhow::Result<()> {
     let binary = starling_binary()?;
+    let mut tried = std::collections::BTreeSet::new();
     for commit in ["951351b", "3b7d51c", "87e6bf3"] {
         let commands = read_json(&release().with_file_name(commit).join("commands.json"))?;
         for (command, flags) in commands.as_object().context("commands")? {
             for (flag, takes_value) in flags.as_object().context("flags")? {
                 let flag = if takes_value == true { format!("{flag}=x") } else { flag.clone() };
+                if !tried.insert((command.clone(), flag.clone())) {
+                    continue;
+                }
                 let output = Command::new(&binary).args(command.split_whitespace()).args([&flag, "--help"]).output()?;
                 let error = String::from_utf8_lossy(&output.stderr);
                 ensure!(output.status.success() || error.contains("invalid value 'x'"), "{command} {flag}: {error}");
