@@ -4,6 +4,7 @@ use crate::commands::dashboard::DashboardArgs;
 use crate::commands::doctor::DoctorArgs;
 use crate::commands::job::{Evaluation, ExportArgs};
 use crate::commands::model::ModelVersion;
+use crate::commands::service::ServiceCommand;
 use crate::commands::shell::{CompletionsArgs, ManArgs};
 use clap::{Args, Parser, Subcommand};
 use starling_bench::benchmarks::BenchArgs;
@@ -90,6 +91,9 @@ pub enum Command {
     /// Run a node, or list the nodes of the mesh.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Start a node at every login, without administrator rights.
+    #[command(subcommand)]
+    Service(ServiceCommand),
     /// Install vLLM and PyTorch for NVIDIA GPUs, check them, or run a rank of another machine's trainer.
     #[command(subcommand)]
     Engine(EngineCommand),
@@ -563,6 +567,9 @@ pub enum CheckpointCommand {
         /// The format: safetensors, or gguf for llama.cpp, with the tokenizer and the chat template in the file.
         #[arg(long)]
         format: Option<starling_api::types::models::ExportFormat>,
+        /// List the volunteers that have a --name in the model card, ranked by their tokens that trained.
+        #[arg(long, conflicts_with = "base")]
+        thank_volunteers: bool,
     },
     /// Keep a version under a name, however many steps follow. A job that evaluates pins its best version by itself.
     #[command(after_help = "Example:\n  starling checkpoint pin starling-byte@40 before-dapo")]

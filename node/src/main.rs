@@ -20,6 +20,7 @@ use starling_node::cli::{
     ModelCommand, NodeCommand, OwnerCommand, RolloutCommand, StoreCommand,
 };
 use starling_node::commands::model::ModelVersion;
+use starling_node::commands::service::{self, ServiceCommand};
 use starling_node::commands::{
     agent, checkpoint, dashboard, doctor, engine, group, job, member, model, node, rollout, rollout_export, shell, sim,
     status, store, top,
@@ -137,6 +138,13 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
             run_node(&data()?, &args.run, Some(node::invitation(&args.ticket)?)).await?;
         }
         Command::Node(NodeCommand::Run(args)) => run_node(&data()?, &args, None).await?,
+        Command::Service(ServiceCommand::Install(args)) => service::install(&data()?, &args, json)?,
+        Command::Service(ServiceCommand::Uninstall) => service::uninstall(&data()?, json)?,
+        Command::Service(ServiceCommand::Run) => {
+            let data = DataDir::open(Some(&std::path::absolute(data()?.path())?))?;
+            let (args, ticket) = service::load(&data).map_err(BadInput::wrap)?;
+            Box::pin(run_node(&data, &args, ticket)).await?;
+        }
         Command::Node(NodeCommand::List) => node::list(&client()?, json).await?,
         Command::Node(NodeCommand::Drain) => node::drain(&client()?, json).await?,
         Command::Node(NodeCommand::Pause { length }) => {
@@ -191,13 +199,14 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
             base,
             dtype,
             format,
+            thank_volunteers,
         }) => {
             let part = match (adapter, base) {
                 (true, _) => ExportPart::Adapter,
                 (_, true) => ExportPart::Base,
                 _ => ExportPart::Model,
             };
-            let query = CheckpointQuery { part, version, dtype, format };
+            let query = CheckpointQuery { part, version, dtype, format, thank_volunteers };
             checkpoint::export_command(&client()?, &model, &out, query, !no_base, json).await?;
         }
         Command::Checkpoint(CheckpointCommand::Pin { model: ModelVersion { model, version }, name }) => {

@@ -11,6 +11,20 @@ use serde::{Deserialize, Serialize};
 /// Longest encoded record, so that gossip can carry it.
 pub const RECORD_LEN_BYTES_MAX: usize = 8 << 10;
 
+/// The most characters of [`NodeRecord::name`].
+pub const NAME_CHARS_MAX: usize = 40;
+
+/// Whether `name` is short and not blank, and has no character that is invisible or changes the text around it.
+#[must_use]
+pub fn is_valid_name(name: &str) -> bool {
+    let is_hidden = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}')
+            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+    };
+    !name.trim().is_empty() && name.chars().count() <= NAME_CHARS_MAX && !name.contains(is_hidden)
+}
+
 /// A node's part in the mesh. A node may have several roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -223,6 +237,9 @@ pub struct NodeRecord {
     /// Models that it is to serve, and does not.
     #[serde(default)]
     pub unserved: Vec<UnservedModel>,
+    /// The name that its operator has chosen, which is neither unique nor verified.
+    #[serde(default)]
+    pub name: Option<String>,
 }
 
 impl NodeRecord {
@@ -308,6 +325,8 @@ impl SignedRecord {
         if node != signer || !self.signature.verifies(verifier, Domain::NodeRecord, &self.body) {
             return Err(RecordError::BadSignature { node, signer });
         }
-        Ok(record?)
+        let mut record = record?;
+        record.name.take_if(|name| !is_valid_name(name));
+        Ok(record)
     }
 }

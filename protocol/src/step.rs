@@ -153,6 +153,9 @@ pub struct StepMetrics {
     pub lowest_rewards: BTreeMap<String, f32>,
     /// A task set whose reward stays far below its earlier best, if there is one.
     pub reward_drop: Option<RewardDrop>,
+    /// The names of those `volunteers` that have one; empty while a voter runs an older release.
+    #[serde(default)]
+    pub volunteer_names: BTreeMap<NodeId, String>,
 }
 
 impl StepMetrics {
@@ -171,6 +174,7 @@ impl StepMetrics {
             || self.episode_stats.is_some()
             || !self.lowest_rewards.is_empty()
             || self.reward_drop.is_some()
+            || !self.volunteer_names.is_empty()
             || self.equal_rewards_cause.is_some_and(EqualRewardsCause::is_of_policy)
     }
 
@@ -254,6 +258,7 @@ impl StepCommitted {
             self.metrics.episode_stats = None;
             self.metrics.lowest_rewards.clear();
             self.metrics.reward_drop = None;
+            self.metrics.volunteer_names.clear();
             self.metrics.equal_rewards_cause.take_if(|cause| cause.is_of_policy());
         } else if self.revision() == POOL_REVISION {
             (self.metrics.bottleneck, self.metrics.unused, self.metrics.images) = (None, None, None);

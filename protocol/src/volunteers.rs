@@ -10,7 +10,7 @@ mod pool;
 pub use excluded::{ExcludedCalls, Exclusion};
 pub use pool::Pool;
 
-use crate::ids::{NodeId, PolicyVersion};
+use crate::ids::{JobId, ModelName, NodeId, PolicyVersion};
 use crate::time::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -70,9 +70,9 @@ pub struct Contribution {
 
 impl std::ops::AddAssign for Contribution {
     fn add_assign(&mut self, more: Self) {
-        self.given += more.given;
-        self.trained += more.trained;
-        self.refused += more.refused;
+        self.given = self.given.saturating_add(more.given);
+        self.trained = self.trained.saturating_add(more.trained);
+        self.refused = self.refused.saturating_add(more.refused);
     }
 }
 
@@ -80,6 +80,40 @@ impl std::fmt::Display for Contribution {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} tokens given, {} trained, {} refused", self.given, self.trained, self.refused)
     }
+}
+
+/// A volunteer's tokens in one job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct JobCredit {
+    /// The model that the job trains.
+    pub model: ModelName,
+    /// The job's id.
+    pub job: JobId,
+    /// The job's name.
+    pub name: String,
+    /// The sum of the steps' `metrics.volunteers` for this volunteer.
+    pub tokens: Contribution,
+}
+
+impl JobCredit {
+    /// Adds these tokens to the job's entry in `totals`, or appends one.
+    pub fn add_to(self, totals: &mut Vec<Self>) {
+        match totals.iter_mut().rfind(|total| total.job == self.job && total.model == self.model) {
+            Some(total) => total.tokens += self.tokens,
+            None => totals.push(self),
+        }
+    }
+}
+
+/// A volunteer's tokens in consecutive steps of a model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreditPage {
+    /// The version that the first of the steps trained. A member that joined late lacks the steps before.
+    pub after: PolicyVersion,
+    /// The version that the last of the steps made.
+    pub until: PolicyVersion,
+    /// The jobs in which the volunteer has tokens.
+    pub jobs: Vec<JobCredit>,
 }
 
 /// What a volunteer did wrong.

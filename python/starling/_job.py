@@ -114,14 +114,17 @@ class Job:
         dtype: str | None = None,
         base: bool = True,
         format: str | None = None,
+        thank_volunteers: bool = False,
     ) -> Path:
         """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT. `format="gguf"` writes either for llama.cpp.
 
         `version` is `"best"`, a pin's name or a version's number. The default is the job's newest step.
         An adapter's base model is written beside it, unless the Hub has that model or you pass `base=False`.
+        With `thank_volunteers`, the model card lists the volunteers that have a name.
         """
         options = [*(["--adapter"] if adapter else []), *(["--dtype", dtype] if dtype else []), *(["--format", format] if format else [])]
         options += ["--no-base"] if adapter and not base else []
+        options += ["--thank-volunteers"] if thank_volunteers else []
         path = Path(folder).expanduser().absolute()
         self._node.command("checkpoint", "export", "--out", str(path), *options, "--", self._versioned(version))
         return path

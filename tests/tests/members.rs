@@ -178,7 +178,7 @@ async fn a_lost_owner_is_replaced_by_the_spare_key() -> anyhow::Result<()> {
     let (public, message) = run(&mesh[1], &["ticket", "--strangers"]).await?;
     ensure!(message.contains("which have no vote"), "{message}");
     let guest = mesh.add_with_ticket("guest", Role::Server, Some(public)).await?;
-    until_doing(&mesh[guest], &["came without an invitation"]).await?;
+    until_doing(&mesh[guest], &["this node is a volunteer, and waits for a job"]).await?;
     let (_, message) = run(&mesh[guest], &["ticket"]).await?;
     ensure!(message.contains("this node is not authorized, so it cannot invite"), "{message}");
     run(&mesh[1], &["member", "invite", &mesh[guest].id()[..8]]).await?;

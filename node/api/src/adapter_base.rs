@@ -35,6 +35,7 @@ pub async fn add<F: Future<Output = anyhow::Result<PolicyVersion>>>(
         version,
         dtype: Some(ExportDtype::Auto),
         format: asked.format,
+        thank_volunteers: false,
     };
     let failed = || format!("the adapter is in {}, but its base model could not be exported", out.display());
     if asked.format == Some(ExportFormat::Gguf) {

@@ -275,6 +275,14 @@ impl DataDir {
         self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes(), |path| File::create(path))
     }
 
+    /// As [`Self::write_json`], for a file that only this user may read.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn write_private_json(&self, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
+        self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes(), files::create_private)
+    }
+
     /// Writes the whole file or nothing: after a crash in the middle, or of the machine, the old file is there.
     fn write_whole(&self, name: &str, bytes: &[u8], create: fn(&Path) -> std::io::Result<File>) -> anyhow::Result<()> {
         // The temporary file has a fixed name, so that the next write replaces what a killed node left.

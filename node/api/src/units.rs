@@ -13,17 +13,14 @@ use std::time::Duration;
 /// # Errors
 /// Says what was expected and what came.
 pub fn parse_bytes(text: &str) -> anyhow::Result<u64> {
-    let units = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
-    let (number, shift) =
-        units.iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift))).unwrap_or((text, 0));
-    match number.trim().parse::<f64>() {
+    let binary = ["KiB", "MiB", "GiB", "TiB"].into_iter().zip((1..).map(|power| 1024_f64.powi(power)));
+    let decimal = ["KB", "MB", "GB", "TB"].into_iter().zip((1..).map(|power| 1000_f64.powi(power)));
+    let with_unit = binary.chain(decimal).find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)));
+    let (number, factor) = with_unit.unwrap_or((text, 1.0));
+    match number.trim().parse::<f64>().map(|number| number * factor) {
         // The number is small enough for an f64 to count exactly, so no digit is lost.
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "checked to be in range")]
-        Ok(n)
-            if n >= 0.0 && n * f64::from(1u32 << shift.min(30)) * f64::from(1u32 << (shift - shift.min(30))) < 9e15 =>
-        {
-            Ok((n * f64::from(1u32 << shift.min(30)) * f64::from(1u32 << (shift - shift.min(30)))) as u64)
-        }
+        Ok(bytes) if (0.0..9e15).contains(&bytes) => Ok(bytes as u64),
         _ => bail!("expected a size such as 512MiB, 20GiB or 1.5TiB, got {text:?}"),
     }
 }
@@ -166,7 +163,8 @@ mod tests {
         assert_eq!(parse_bytes("20GiB").unwrap(), 20 << 30);
         assert_eq!(parse_bytes("1.5 TiB").unwrap(), 3 << 39);
         assert_eq!(parse_bytes("7").unwrap(), 7);
-        for bad in ["", "GiB", "-1MiB", "20GB", "1e30", "nan", "inf"] {
+        assert_eq!(parse_bytes("200GB").unwrap(), 200_000_000_000);
+        for bad in ["", "GiB", "-1MiB", "20Gb", "1e30", "nan", "inf"] {
             let err = parse_bytes(bad).unwrap_err().to_string();
             assert!(err.starts_with("expected a size") && err.contains(bad), "{err}");
         }

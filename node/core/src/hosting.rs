@@ -103,6 +103,8 @@ pub struct Hosting {
     places: strangers::UntrustedPermits,
     /// What the leader of each model last said of this node as a volunteer.
     as_volunteer: Mutex<BTreeMap<ModelName, (VolunteerStatus, ExcludedCalls)>>,
+    /// Each thread that loads a base into an engine holds a clone.
+    loads: Arc<()>,
     mirror: Option<Arc<dyn Mirror>>,
     /// The models for which the mirror was asked.
     mirrored: Mutex<BTreeSet<ModelName>>,
@@ -138,6 +140,7 @@ impl Hosting {
             failed: watch::channel(0).0,
             places: strangers::UntrustedPermits::default(),
             as_volunteer: Mutex::default(),
+            loads: Arc::default(),
             mirror,
             mirrored: Mutex::default(),
         })
@@ -150,6 +153,12 @@ impl Hosting {
         if paused {
             self.change(BTreeMap::clear);
         }
+    }
+
+    /// Whether an engine is starting or loading another base, so that its memory changes.
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
+        Arc::strong_count(&self.loads) > 1
     }
 
     /// The served models and their versions, for the node record.
@@ -281,8 +290,9 @@ impl Hosting {
                 tracing::info!(%model, "the job computes in another precision, so the engine starts again");
                 self.change(|models| drop(models.remove(&model)));
             }
-            let mut unfit = None;
-            if let Some(weights) = now.weights.as_ref().filter(|_| is_mine) {
+            let mut unfit =
+                (!services.groups.may_serve(&model)).then(|| "--serve-models does not list this model".to_owned());
+            if let Some(weights) = now.weights.as_ref().filter(|_| is_mine && unfit.is_none()) {
                 let served = self.get(&model).map(|h| h.version);
                 let pause = self.troubles.lock().engine_pause(&model);
                 if let Some(pause) = pause {
@@ -290,7 +300,19 @@ impl Hosting {
                     continue;
                 }
                 if served != Some(now.version) {
-                    match self.load(&model, duty, &now, weights, services).await {
+                    let loaded = tokio::select! {
+                        biased;
+                        () = until_paused(self.paused.receiver()) => None,
+                        loaded = Box::pin(self.load(&model, duty, &now, weights, services)) => Some(loaded),
+                    };
+                    let Some(loaded) = loaded else {
+                        // The next engine plans with the memory that the abandoned one still holds.
+                        while self.is_loading() {
+                            tokio::time::sleep(LOOK_EVERY / 10).await;
+                        }
+                        continue;
+                    };
+                    match loaded {
                         // Former weights are the collector's to delete: a job may still need them.
                         Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
                         Err(e @ HostError::Unfit(_)) => unfit = Some(e.to_string()),
@@ -431,12 +453,17 @@ impl Hosting {
         let (compute, version) = (self.compute.clone(), state.version);
         let outlook = Outlook { may_train: duty == Duty::Member, lora_rank: trainer_of(state).lora.map(|it| it.rank) };
         let constraints = Arc::new(Constraints::new(state.files.get("tokenizer.json").cloned()));
-        let loaded = blocking(move || match hosted {
-            Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, base: opened.base, ..h }),
-            None => {
-                let engine = compute.start_engine(&files, &opened, version, outlook)?;
-                let (fitness, shortage) = (Fitness::Unknown, None);
-                Ok(Hosted { engine, config, base: opened.base, version, fitness, shortage, constraints })
+        let is_new_base = hosted.as_ref().is_none_or(|old| old.base.files_hash != opened.base.files_hash);
+        let loading = is_new_base.then(|| self.loads.clone());
+        let loaded = blocking(move || {
+            let _loading = loading;
+            match hosted {
+                Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, base: opened.base, ..h }),
+                None => {
+                    let engine = compute.start_engine(&files, &opened, version, outlook)?;
+                    let (fitness, shortage) = (Fitness::Unknown, None);
+                    Ok(Hosted { engine, config, base: opened.base, version, fitness, shortage, constraints })
+                }
             }
         })
         .await?

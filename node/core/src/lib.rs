@@ -8,6 +8,7 @@ pub mod blobs;
 pub mod client;
 pub mod consensus;
 mod constraints;
+mod credit;
 pub mod disk_health;
 mod dispatch;
 pub mod hosting;

@@ -345,7 +345,8 @@ impl NodeCore {
     }
 
     /// Whether a trainer has memory here.
-    pub(crate) fn is_training(&self) -> bool {
+    #[must_use]
+    pub fn is_training(&self) -> bool {
         self.context.trainers.try_write().is_err()
     }
 

@@ -39,7 +39,7 @@ impl NodeCore {
     /// Whether a model is in memory here, or trains.
     #[must_use]
     pub fn computes(&self) -> bool {
-        !self.hosting().list().is_empty() || self.is_training()
+        !self.hosting().list().is_empty() || self.hosting().is_loading() || self.is_training()
     }
 
     /// The reason why this node takes no episodes and no model calls, if there is one.

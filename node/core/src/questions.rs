@@ -207,6 +207,9 @@ impl NodeCore {
             }
             // Who has the id of a rollout has had the rollout: strangers may know what became of theirs.
             ModelsCall::Trained(rollouts) => reply.trained = self.consumed_here(rollouts).await.map_err(failed)?,
+            ModelsCall::Credit { model, after } => {
+                reply.credit = self.credit_of(from, model, after).await.map_err(failed)?
+            }
             ModelsCall::Unreached => {
                 reply.unreached = self.missed();
             }

@@ -67,6 +67,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         }
         Action::StoreRollouts => rollouts(RolloutCall::Put(Vec::new())),
         Action::ReadRollouts => rollouts(RolloutCall::Get(Vec::new())),
+        Action::AskCredit => question(ModelsCall::Credit { model: model(), after: Default::default() }),
         Action::AskTrained => question(ModelsCall::Trained(Vec::new())),
         Action::GiveBack => ask(Ask::Job(JobAsk::Abort { episodes: Vec::new() })),
         Action::ReadStatus => ask(Ask::Status),

@@ -4,6 +4,7 @@ pub mod admin;
 pub mod config;
 mod dashboard;
 mod error;
+pub mod guest;
 pub mod http;
 pub mod lifecycle;
 pub mod metrics;

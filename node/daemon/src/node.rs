@@ -1,6 +1,7 @@
 //! A running node as its HTTP handlers see it.
 
-use crate::lifecycle::pauses::Pauses;
+use crate::guest::credit::Credit;
+use crate::guest::pauses::Pauses;
 use crate::metrics::Metrics;
 use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
@@ -33,6 +34,8 @@ pub struct Node {
     pub bundles: Option<Arc<Bundles>>,
     /// When the node gives compute.
     pub pauses: Arc<Pauses>,
+    /// The node's tokens as a volunteer.
+    pub credit: Arc<Credit>,
     /// The mesh's id.
     pub network: Hash,
     /// Models of `--model` that are still on their way to the mesh.
@@ -46,7 +49,7 @@ pub struct Node {
 }
 
 starling_send_sync::checked_send_sync!(
-    Node: core, mesh, gateway, backend, runner, bundles, pauses, network, arrivals, tokenizing, waits, metrics
+    Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics
 );
 
 impl std::fmt::Debug for Node {

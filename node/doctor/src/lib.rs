@@ -10,6 +10,7 @@ mod device;
 mod dialling;
 mod disk;
 mod engine;
+pub mod guest;
 mod http;
 mod identity;
 pub mod job;
@@ -87,6 +88,7 @@ pub async fn check(target: &Target) -> Report {
         ("engine", aside(target, engine::look)),
         ("processor", aside(target, processor::look)),
         ("limits", aside(target, limits::look)),
+        ("sensors", aside(target, guest::sensors)),
         ("agent", agent::look(target).boxed()),
         ("services", services::look(target).boxed()),
         ("store", aside(target, store::look)),

@@ -5,6 +5,7 @@ mod cuda;
 mod devices;
 mod install;
 mod model_dir;
+mod nvml;
 mod parallelism;
 mod plan;
 mod python;
@@ -20,6 +21,7 @@ pub use install::{
     pinned_gpus, select,
 };
 pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_architecture, check_config};
+pub use nvml::{NvidiaMemory, WatchedNvidiaGpu};
 pub use parallelism::{Parallelism, ParallelismError, RemoteRanks, check_private};
 pub use plan::{Batch, Capacity, Plan, PlanInput, Sharing, usual_trainer};
 pub use python::{Placement, Python, caches};

@@ -4,10 +4,13 @@
 //! other crates.
 
 pub mod allocator;
+pub mod autostart;
+pub mod awake;
 mod capability;
 pub mod child;
 mod control_groups;
 mod cpu_check;
+pub mod engines;
 pub mod files;
 pub mod gpus;
 mod memory;
@@ -17,6 +20,7 @@ mod process;
 pub mod processes;
 pub mod programs;
 pub mod remedy;
+pub mod sensors;
 pub mod shutdown;
 pub mod system;
 pub mod terminal;

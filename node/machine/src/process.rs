@@ -1,6 +1,7 @@
 //! An engine's process, with the last lines that it wrote.
 
 use crate::child::GuardedChild;
+use crate::engines::{self, Registration};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read};
@@ -19,6 +20,7 @@ const WARNING: &str = "starling warns: ";
 #[derive(Debug)]
 pub struct Process {
     child: GuardedChild,
+    _registration: Registration,
     lines: Arc<Mutex<VecDeque<String>>>,
 }
 
@@ -58,7 +60,7 @@ impl Process {
         output: PipeReader,
         is_cause: fn(&str) -> bool,
     ) -> io::Result<Self> {
-        let (child, _) = GuardedChild::spawn(&mut command)?;
+        let (child, registration) = engines::spawn(&mut command)?;
         let lines = Arc::<Mutex<VecDeque<String>>>::default();
         let kept = lines.clone();
         std::thread::Builder::new().name(format!("{name}-output")).spawn(move || {
@@ -80,7 +82,7 @@ impl Process {
                 }
             }
         })?;
-        Ok(Self { child, lines })
+        Ok(Self { child, _registration: registration, lines })
     }
 
     #[must_use]

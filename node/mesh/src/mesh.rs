@@ -165,6 +165,20 @@ impl Mesh {
         self.shared.relay.report()
     }
 
+    /// The bytes that this node has passed on for others since its start. Each was received and sent.
+    #[must_use]
+    pub fn relayed_bytes(&self) -> u64 {
+        self.shared.relay.carried_bytes()
+    }
+
+    /// Stops or continues relaying. Members that are reached through this node lose their connection to it, which ends
+    /// their circuits and makes them look for another relay.
+    pub async fn suspend_relay(&self, is_suspended: bool) {
+        for member in self.shared.relay.set_suspended(is_suspended) {
+            self.disconnect(member, "this node has stopped relaying").await;
+        }
+    }
+
     /// The connection to each peer that new calls use.
     #[must_use]
     pub fn lines(&self) -> Vec<ConnectionReport> {

@@ -13,10 +13,11 @@ use starling_api::units::harmless;
 use starling_api::{BadInput, print};
 use starling_bootstrap::ticket::Ticket;
 use starling_daemon::config::args::RunArgs;
+use starling_daemon::guest::preview::TicketPreview;
 use starling_doctor::job::JobTrainer;
 use starling_doctor::target::Target;
 use starling_doctor::trial::Task;
-use starling_doctor::{bundle, job, scaling};
+use starling_doctor::{bundle, guest, job, scaling};
 use starling_external::Gpu;
 use starling_job::job_file::ReadJob;
 use std::io::ErrorKind;
@@ -74,7 +75,7 @@ pub struct DoctorArgs {
     /// Write an archive for a bug report. It contains no keys, addresses, names, or text from tasks and agents.
     #[arg(long, value_name = "FILE.zip")]
     pub report: Option<PathBuf>,
-    /// Before joining, test the addresses in this ticket or ticket file.
+    /// Before joining, test this ticket or ticket file, and show its models, their downloads and whether they fit.
     #[arg(long, value_name = "TICKET")]
     pub ticket: Option<String>,
     /// How the node is to be started: any option of `starling node run`. A running node has its own.
@@ -98,6 +99,9 @@ struct Facts<'a> {
     /// What is in the archive of `--report`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     archive: Vec<String>,
+    /// What joining with `--ticket` will do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ticket: Option<&'a TicketPreview>,
 }
 
 /// `doctor`: exit code 0 without a fault, 1 with some, 2 if it could not check.
@@ -119,7 +123,7 @@ pub async fn doctor(data: &DataDir, args: &DoctorArgs, json: bool) -> anyhow::Re
         job: args.job.clone(),
         report: args.report.clone(),
     };
-    let (report, archive) = match apart(asked).await {
+    let Findings { report, archive, preview, .. } = match apart(asked).await {
         Ok(found) => found,
         Err(e) => {
             eprintln!("starling: could not check: {}", harmless(&format!("{e:#}")));
@@ -127,12 +131,24 @@ pub async fn doctor(data: &DataDir, args: &DoctorArgs, json: bool) -> anyhow::Re
         }
     };
     let Report { findings, not_measured, fine, advice } = &report;
-    let facts = Facts { verdict: report.verdict(), findings, not_measured, fine, advice, archive: archive.clone() };
+    let facts = Facts {
+        verdict: report.verdict(),
+        findings,
+        not_measured,
+        fine,
+        advice,
+        archive: archive.clone(),
+        ticket: preview.as_ref(),
+    };
     print(json, &facts, || {
         let mut lines: Vec<String> = Vec::new();
         if let Some(file) = args.report.as_ref().filter(|_| !archive.is_empty()) {
             lines.push(format!("{} has, without keys, addresses and names:", file.display()));
             lines.extend(archive.iter().map(|line| format!("  {line}")));
+        }
+        if let Some(preview) = &preview {
+            lines.push("If you join with this ticket:".into());
+            lines.extend(preview.lines().iter().map(|line| format!("  {line}")));
         }
         lines.push(report.text(args.verbose, Terminal::of_stdout()));
         lines.join("\n")
@@ -167,7 +183,7 @@ struct Examination {
 
 /// Examines in a runtime of its own. Its threads log nothing, as parts of a node start and end there whose logs would
 /// read like faults, and nobody waits at the end for a file system that does not answer.
-async fn apart(asked: Examination) -> anyhow::Result<(Report, Vec<String>)> {
+async fn apart(asked: Examination) -> anyhow::Result<Findings> {
     let work = move || {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let silence = || std::mem::forget(tracing::subscriber::set_default(NoSubscriber::new()));
@@ -192,10 +208,13 @@ struct Findings {
     status: Option<Status>,
     /// Names that the user gave to models.
     models: Vec<String>,
+    /// What is in the archive of `--report`.
+    archive: Vec<String>,
+    preview: Option<TicketPreview>,
 }
 
 impl Examination {
-    async fn examine(self) -> anyhow::Result<(Report, Vec<String>)> {
+    async fn examine(self) -> anyhow::Result<Findings> {
         let read = async {
             match &self.job {
                 Some(file) => Some(timeout(JOB_LIMIT, job::read(file)).await),
@@ -213,22 +232,26 @@ impl Examination {
             Err(_late) => vec![Outcome::NotMeasured(format!("its tasks were not read within {JOB_LIMIT:?}"))],
         });
         found.report.add("job file", outcomes.unwrap_or_default());
-        let running = running.map(|running| bundle::Running { pid: running.pid, status: found.status });
-        let archive = match &self.report {
-            Some(file) => bundle::write(file, &found.report, running.as_ref(), found.models).await?,
+        let running = running.map(|running| bundle::Running { pid: running.pid, status: found.status.take() });
+        found.archive = match &self.report {
+            Some(file) => bundle::write(file, &found.report, running.as_ref(), found.models.clone()).await?,
             None => Vec::new(),
         };
-        Ok((found.report, archive))
+        Ok(found)
     }
 
     /// What the machine and the folder tell before a start.
     async fn of_machine(&self, task: Option<Task>, job: Option<Arc<JobTrainer>>) -> anyhow::Result<Findings> {
         let (target, refused) = self.before_start().await?;
         let target = Target { ticket: self.ticket.clone(), task, job, ..target };
-        let mut report = starling_doctor::check(&target).await;
+        let (mut report, mut preview) =
+            tokio::join!(starling_doctor::check(&target), Box::pin(guest::preview(&target)));
+        if let Some(preview) = &mut preview {
+            tokio::task::block_in_place(|| guest::check_fit(&target, preview));
+        }
         report.add("options", refused.into_iter().map(Outcome::Fault).collect());
         let models = target.settings.bring.iter().map(|(name, _)| name.to_string()).collect();
-        Ok(Findings { report, models, ..Findings::default() })
+        Ok(Findings { report, models, preview, ..Findings::default() })
     }
 
     /// What a running node finds. An agent that is given may be its next one, and is tried here.
@@ -255,7 +278,7 @@ impl Examination {
         };
         let mut report = examined.report;
         report.add("given agent", tried?);
-        Ok(Findings { report, offered, status, models: Vec::new() })
+        Ok(Findings { report, offered, status, ..Findings::default() })
     }
 
     async fn before_start(&self) -> anyhow::Result<(Target, Vec<Finding>)> {

@@ -13,6 +13,7 @@ pub mod model;
 pub mod node;
 pub mod rollout;
 pub mod rollout_export;
+pub mod service;
 pub mod shell;
 pub mod sim;
 pub mod status;

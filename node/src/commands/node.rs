@@ -111,7 +111,12 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
             // Each node words its own reasons.
             let printable = |text: String| format!("\n          {}", text.replace(char::is_control, " "));
             let models: String = served.chain(unserved).filter(|_| node.live).map(printable).collect();
-            format!("{id}  {}  {:<14} {addresses}  {device}{connection}{paused}{models}", state(node), roles(node))
+            let name = super::status::quoted_name(record.name.as_ref());
+            format!(
+                "{id}{name}  {}  {:<14} {addresses}  {device}{connection}{paused}{models}",
+                state(node),
+                roles(node)
+            )
         };
         let mut nodes: Vec<&NodeEntry> = list.nodes.iter().collect();
         // Nodes that are gone come after the live ones.
@@ -174,7 +179,9 @@ pub async fn pause(client: &AdminClient, length: Option<Duration>, json: bool) -
         status = client.fetch(routes::PAUSE_STATUS).await?;
     }
     let paused = status.paused.as_ref().map(describe_pause).unwrap_or_default();
-    print(json, &status, || format!("paused {paused}: the mesh computes nothing here"))
+    print(json, &status, || {
+        format!("paused {paused}: the mesh computes nothing here. `starling node resume` ends the pause")
+    })
 }
 
 /// `node resume`.
@@ -183,7 +190,13 @@ pub async fn pause(client: &AdminClient, length: Option<Duration>, json: bool) -
 /// When no node runs, or it cannot write that down.
 pub async fn resume(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     let status = client.fetch(routes::RESUME).await?;
-    print(json, &status, || "this machine contributes compute again".into())
+    print(json, &status, || match status.paused {
+        None => "this machine contributes compute again".into(),
+        Some(_) => {
+            "this node stays paused, because it has reached its traffic limit; restart it with a higher --traffic"
+                .into()
+        }
+    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `starling status`.
 
 use starling_api::client::AdminClient;
+use starling_api::types::machine::{MachineStatus, describe_reasons};
 use starling_api::types::models::{ModelQuery, ModelView};
 use starling_api::types::nodes::{ConnectionKind, describe_device, describe_pause};
 use starling_api::types::status::{RefusedRequest, RelayStatus, Status, StoreStatus};
@@ -49,6 +50,7 @@ pub async fn status(client: &AdminClient, json: bool) -> anyhow::Result<()> {
 /// The rows of the text, each with its label.
 fn rows(status: &Status) -> Vec<(&'static str, String)> {
     let mut rows = vec![("node", status.node.to_string())];
+    rows.extend(status.names.get(&status.node).map(|name| ("name", name.clone())));
     rows.extend(status.addresses.iter().map(|address| ("listening", address.clone())));
     rows.push(("device", describe_device(&status.device)));
     rows.extend(status.serving.iter().map(|hosted| ("serves", serving(hosted))));
@@ -60,12 +62,12 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
     rows.extend(connections.iter().take(PEERS_SHOWN).map(|to| ("peer", format!("{}, {to}", short(&to.peer)))));
     rows.extend(status.relays.iter().map(|relayed| ("relays", relays(relayed))));
     rows.push(("store", store(&status.store)));
-    rows.extend(status.paused.iter().map(|pause| ("paused", describe_pause(pause))));
+    let reasons = describe_reasons(&status.machine.pause_reasons);
+    rows.extend(status.paused.iter().map(|pause| ("paused", format!("{}, because {reasons}", describe_pause(pause)))));
+    rows.extend(machine(&status.machine));
     for view in &status.models {
         rows.extend(model(view));
-        rows.extend(
-            volunteers(&view.volunteers, status.node, wall_clock()).into_iter().map(|text| ("volunteer", text)),
-        );
+        rows.extend(volunteers(&view.volunteers, status, wall_clock()).into_iter().map(|text| ("volunteer", text)));
         rows.extend(view.excluded_calls.describe().map(|text| ("excluded", text)));
     }
     if let Some(a) = &status.agents {
@@ -81,6 +83,23 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
     rows.extend(doing(&status.doing, &status.waits, wall_clock()).into_iter().map(|text| ("now", text)));
     rows.extend(status.advice.iter().map(|advice| ("advice", advice.clone())));
     rows
+}
+
+fn machine(machine: &MachineStatus) -> Vec<(&'static str, String)> {
+    let mut rows = vec![("traffic", machine.traffic.to_string())];
+    rows.extend(machine.sensor_warnings.iter().map(|warning| ("sensor", warning.clone())));
+    if machine.stays_awake {
+        rows.push(("power", "the machine is kept awake while the node works".into()));
+    }
+    if !machine.credit.is_empty() {
+        rows.push(("credit", format!("{} in {}", machine.total_credit(), count(machine.credit.len() as u64, "job"))));
+    }
+    rows
+}
+
+/// A node's name, to follow its id. The quotes keep it from passing for the text around it.
+pub(super) fn quoted_name(name: Option<&String>) -> String {
+    name.map(|name| format!(" {}", serde_json::Value::from(name.as_str()))).unwrap_or_default()
 }
 
 /// A served model with its engine, and why the server does not train it.
@@ -125,10 +144,12 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
 }
 
 /// The suspended volunteers, and then those that gave most.
-fn volunteers(all: &[VolunteerStatus], own: NodeId, now: Timestamp) -> Vec<String> {
+fn volunteers(all: &[VolunteerStatus], status: &Status, now: Timestamp) -> Vec<String> {
     let mut sorted: Vec<_> = all.iter().collect();
     sorted.sort_by_key(|volunteer| (volunteer.suspension.is_none(), std::cmp::Reverse(volunteer.tokens.given)));
-    let name = |node: &NodeId| if *node == own { "this node".to_owned() } else { short(node) };
+    let name = |node: &NodeId| {
+        if *node == status.node { "this node".to_owned() } else { short(node) + &quoted_name(status.names.get(node)) }
+    };
     let lines = sorted.iter().take(VOLUNTEERS_SHOWN).map(|it| format!("{}, {}", name(&it.node), it.describe(now)));
     let others = all.len().saturating_sub(VOLUNTEERS_SHOWN);
     lines.chain((others > 0).then(|| format!("{others} more: `starling status --json`"))).collect()

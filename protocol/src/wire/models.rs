@@ -7,7 +7,7 @@ use crate::roster::{Roster, SignedDecision, Strangers};
 use crate::status::Blocker;
 use crate::step::StepSummary;
 use crate::time::Timestamp;
-use crate::volunteers::Volunteers;
+use crate::volunteers::{CreditPage, Volunteers};
 use serde::{Deserialize, Serialize};
 
 /// A model of the mesh with its group, as one member sees it.
@@ -82,6 +82,13 @@ pub enum ModelsCall {
     Unreached,
     /// A decision for the [interim roster](crate::roster::InterimRoster) of a mesh without a model.
     Decided(Box<SignedDecision>),
+    /// Which tokens have I given to the steps of a model? Release 0.4.0 does not know this call.
+    Credit {
+        /// The model whose steps are meant.
+        model: ModelName,
+        /// The last version whose step the caller has counted.
+        after: PolicyVersion,
+    },
 }
 
 /// Answer to a [`ModelsCall`]: the clock, and what was asked for.
@@ -105,6 +112,8 @@ pub struct ModelsReply {
     pub unreached: Vec<Unreached>,
     /// To [`ModelsCall::List`], while the mesh has no model: the decisions of the node's interim roster.
     pub decisions: Vec<SignedDecision>,
+    /// To [`ModelsCall::Credit`], if the node has later steps.
+    pub credit: Option<CreditPage>,
 }
 
 /// An address at which a node does not reach another.

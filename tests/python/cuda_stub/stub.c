@@ -37,9 +37,12 @@ static int shared_bytes(void) { return capability() == 90 ? 232448 : 101376; }
 
 /* Memory */
 
+/* The file in which the card's processes publish their memory. */
+static int file = -1;
+
 /* Publishes this process's memory, and returns that of the others. Each locks its entry, which so ends with its process. */
 static long long others_bytes(void) {
-  static int file = -1, own = -1;
+  static int own = -1;
   long long sum = 0, bytes;
   if (file < 0 && getenv("CUDA_STUB_USERS")) file = open(getenv("CUDA_STUB_USERS"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
   for (int i = 0; i < USERS_MAX && file >= 0; i++) {
@@ -301,4 +304,26 @@ int nvmlDeviceGetCudaComputeCapability(void *device, int *major, int *minor) {
 }
 int nvmlDeviceGetMemoryInfo(void *device, long long *memory) {
   return memory[0] = total_bytes(), memory[1] = free_bytes(), memory[2] = total_bytes() - free_bytes(), 0;
+}
+/* The structure begins with its version, and has the driver's reserve before the free bytes. */
+int nvmlDeviceGetMemoryInfo_v2(void *device, long long *memory) {
+  return memory[1] = total_bytes(), memory[2] = 0, memory[3] = free_bytes(), memory[4] = memory[1] - memory[3], 0;
+}
+struct process {
+  unsigned pid;
+  long long bytes;
+  unsigned instances[2];
+};
+int nvmlDeviceGetComputeRunningProcesses_v3(void *device, unsigned *count, struct process *processes) {
+  unsigned room = *count;
+  *count = 0;
+  others_bytes();
+  for (int i = 0; i < USERS_MAX && file >= 0; i++) {
+    long long bytes;
+    struct flock entry = {.l_type = F_WRLCK, .l_start = i * sizeof bytes, .l_len = sizeof bytes};
+    if (fcntl(file, F_GETLK, &entry) || entry.l_type == F_UNLCK || pread(file, &bytes, sizeof bytes, entry.l_start) <= 0) continue;
+    if (*count < room) processes[*count] = (struct process){entry.l_pid, bytes};
+    ++*count;
+  }
+  return *count > room ? 7 /* NVML_ERROR_INSUFFICIENT_SIZE */ : 0;
 }

@@ -5,6 +5,7 @@ pub mod dashboard;
 pub mod doctor;
 pub mod episode_export;
 pub mod jobs;
+pub mod machine;
 pub mod members;
 pub mod models;
 pub mod nodes;

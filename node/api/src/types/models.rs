@@ -267,6 +267,9 @@ pub struct CheckpointQuery {
     /// The format of the files. Default: `safetensors`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<ExportFormat>,
+    /// Whether the model card thanks the volunteers that have a name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub thank_volunteers: bool,
 }
 
 /// The format of an export.

@@ -99,11 +99,11 @@ pub enum PauseOverride {
     },
 }
 
-/// ``since 2026-06-01 18:30, until `starling node resume` ``.
+/// `since 2026-06-01 18:30, until 2026-06-01 22:00`, without the end if that is not known.
 #[must_use]
 pub fn describe_pause(pause: &Pause) -> String {
-    let until = pause.until.map_or_else(|| "`starling node resume`".to_owned(), show_time);
-    format!("since {}, until {until}", show_time(pause.since))
+    let until = pause.until.map(|until| format!(", until {}", show_time(until))).unwrap_or_default();
+    format!("since {}{until}", show_time(pause.since))
 }
 
 /// `cpu AMD EPYC 7B13, 23 GiB at 25 GB/s, 170 GFLOP/s`.

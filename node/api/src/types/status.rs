@@ -1,5 +1,6 @@
 //! The status of a node.
 
+use super::machine::MachineStatus;
 use super::models::ModelView;
 use super::nodes::{Connection, Reach};
 use super::waits::Wait;
@@ -61,6 +62,11 @@ pub struct Status {
     /// Peers that have delayed this node within the last ten minutes.
     #[serde(default)]
     pub slow_peers: Vec<SlowPeer>,
+    #[serde(default)]
+    pub machine: MachineStatus,
+    /// The names that live nodes have given themselves with `--name`.
+    #[serde(default)]
+    pub names: BTreeMap<NodeId, String>,
 }
 
 /// The resources of the node's process.

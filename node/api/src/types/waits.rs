@@ -76,7 +76,7 @@ impl Reason {
     #[must_use]
     pub fn remedy(self) -> Option<&'static str> {
         Some(match self {
-            Self::Paused => "`starling node resume` ends the pause.",
+            Self::Paused => "`starling node resume` ends the pause, unless the traffic limit causes it.",
             Self::NoModel | Self::NoJob => "`starling job submit FILE` starts a job.",
             Self::NoLeader => {
                 "Start the model's other servers again; if they are gone for good, `starling group reopen MODEL` \

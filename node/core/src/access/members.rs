@@ -10,7 +10,7 @@ use starling_protocol::roster::{
     Change, Credential, Decision, InterimRoster, Level, Roster, RosterError, SignedDecision,
 };
 use starling_protocol::signed::Signer;
-use starling_protocol::wire::ModelAnnouncement;
+
 use starling_protocol::wire::ModelsCall;
 use starling_protocol::{ModelName, NodeId, Timestamp};
 use std::sync::Arc;
@@ -115,17 +115,18 @@ impl NodeCore {
         why_stranger(&roster, self.node(), self.invitation(), now)
     }
 
-    /// Whether this node is a server that came without an invitation, and the running job of `model` checks such servers, or
-    /// the last one did.
+    /// Whether this node is a server that came without an invitation, and has got none for `model` since.
     #[must_use]
     pub fn is_volunteer(&self, model: &ModelName) -> bool {
-        let is_open = |a: ModelAnnouncement| {
-            a.checks_strangers || a.running_job.is_none() && self.hosting().as_volunteer(model).is_some()
-        };
         self.has(Role::Server)
             && self.invitation().is_none()
             && self.authorization().level_for(model, self.node()) == Level::Stranger
-            && self.models().get(model).is_some_and(is_open)
+    }
+
+    /// Whether this node is a server without an invitation for any model.
+    #[must_use]
+    pub fn is_uninvited_server(&self) -> bool {
+        self.has(Role::Server) && self.invitation().is_none() && !self.invited().has(self.node())
     }
 
     /// The invitation that this node's record shows: none once every model's roster has the node.

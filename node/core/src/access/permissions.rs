@@ -57,6 +57,7 @@ actions! {
     StoreRollouts: Participate, "store rollouts";
     ReadRollouts: Participate, "read rollouts";
     AskTrained: Participate, "ask which step trained on a rollout";
+    AskCredit: Participate, "ask for its own token counts";
     GiveBack: Participate, "give back its episodes of {}";
     ReadStatus: Serve, "read the status of {}";
     ReadChunks: Serve, "read weights and files";
@@ -137,6 +138,7 @@ impl Request {
                 (Action::ReadHistory, Some(model))
             }
             Self::Models(ModelsCall::Trained(_)) => (Action::AskTrained, None),
+            Self::Models(ModelsCall::Credit { model, .. }) => (Action::AskCredit, Some(model)),
             Self::Models(ModelsCall::Unreached) => (Action::ReadUnreached, None),
             Self::Models(ModelsCall::Decided(_)) => (Action::Decide, None),
         }

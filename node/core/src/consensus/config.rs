@@ -45,6 +45,8 @@ pub struct GroupConfig {
     pub generation_after: Option<Duration>,
     /// Whether this node votes but never leads.
     pub witness: bool,
+    /// The only models that this node serves and leads. If it is empty, the node takes all.
+    pub served_models: Vec<ModelName>,
 }
 
 impl Default for GroupConfig {
@@ -63,6 +65,7 @@ impl Default for GroupConfig {
             transfer_after: Duration::from_secs(10),
             generation_after: Some(Duration::from_secs(15 * 60)),
             witness: false,
+            served_models: Vec::new(),
         }
     }
 }

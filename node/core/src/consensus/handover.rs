@@ -84,6 +84,12 @@ impl Groups {
         self.is_chosen(node, &state.servers) && state.model.as_ref().is_none_or(is_invited)
     }
 
+    /// Whether this node's operator lets it serve `model`.
+    #[must_use]
+    pub fn may_serve(&self, model: &ModelName) -> bool {
+        self.config.served_models.is_empty() || self.config.served_models.contains(model)
+    }
+
     /// Whether a model that was moved to `chosen` is to be served by `node`.
     pub(crate) fn is_chosen(&self, node: NodeId, chosen: &BTreeSet<NodeId>) -> bool {
         chosen.is_empty() || chosen.contains(&node) || !chosen.iter().any(|n| self.membership.is_live(*n))

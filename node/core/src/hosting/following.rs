@@ -35,6 +35,7 @@ pub(super) enum Duty {
 fn duty(services: &Services, model: &ModelName, present: Option<Duty>) -> Option<Duty> {
     match services.groups.level_for(model, services.node()) {
         Level::Owner | Level::Invited => services.groups.state(model).map(|_| Duty::Member),
+        Level::Stranger if !services.groups.may_serve(model) => None,
         Level::Stranger => {
             let announced = services.models.get(model)?;
             // The next job may trust it too.
@@ -126,6 +127,8 @@ async fn ask_for_versions(
     versions: watch::Sender<Arc<ModelState>>,
 ) {
     loop {
+        // A paused server needs no versions, and each reply takes some KB of its traffic.
+        let _resumed = hosting.paused.receiver().wait_for(|is_paused| !is_paused).await.is_ok();
         let known = versions.get();
         let version = known.model.as_ref().map(|_| known.version);
         let mut reply = services.models.ask_leader(model, Ask::NextVersion { known: version }).await;

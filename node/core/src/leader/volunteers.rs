@@ -60,6 +60,11 @@ impl Leader {
         servers.into_iter().filter(|server| self.is_volunteer(*server)).collect()
     }
 
+    pub(super) fn names_of(&self, volunteers: &Unproven) -> BTreeMap<NodeId, String> {
+        let name = |node: NodeId| self.context.services.membership.of_record(node, |record| record.name.clone())?;
+        volunteers.iter().filter_map(|node| Some((*node, name(*node)?))).collect()
+    }
+
     /// Takes the list of the former leader over, and adds up the job's steps so far.
     pub(super) async fn begin_with_volunteers(&self, state: &ModelState, job: &JobState) -> Result<(), TermError> {
         *self.excluded_calls.lock() = ExcludedCalls::default();

@@ -29,7 +29,7 @@ use starling_protocol::{ModelName, NodeId, Timestamp};
 use starling_storage::Store;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use sweep::Sweep;
 use tokio::sync::Notify;
@@ -86,6 +86,7 @@ pub struct Maintenance {
     config: MaintenanceConfig,
     status: Mutex<MaintenanceStatus>,
     intake: Mutex<Intake>,
+    is_out_of_traffic: AtomicBool,
     headroom_bytes: AtomicU64,
     drain: Mutex<drain::Drain>,
     wake: Notify,
@@ -107,6 +108,7 @@ impl Maintenance {
             intake: Mutex::default(),
             headroom_bytes: AtomicU64::new(UNLIMITED),
             drain: Mutex::default(),
+            is_out_of_traffic: AtomicBool::new(false),
             wake: Notify::new(),
         });
         drop(spawn(this.clone().run(shutdown)));
@@ -122,7 +124,18 @@ impl Maintenance {
     /// Whether this node takes more to hold, for its record.
     #[must_use]
     pub fn intake(&self) -> Intake {
-        if self.is_draining() { Intake::Draining } else { *self.intake.lock() }
+        if self.is_draining() {
+            Intake::Draining
+        } else if self.is_out_of_traffic.load(Ordering::Relaxed) {
+            Intake::Full
+        } else {
+            *self.intake.lock()
+        }
+    }
+
+    /// A node that has reached its traffic limit reports itself as full, so that nobody sends it replicas.
+    pub fn set_out_of_traffic(&self, is_out: bool) {
+        self.is_out_of_traffic.store(is_out, Ordering::Relaxed);
     }
 
     /// Bytes that this node may still take, as of the last beat; `None` when nothing limits them.

@@ -21,9 +21,9 @@ use starling_compute::ModelWeights;
 use starling_core::NodeCore;
 use starling_core::runtime::blocking;
 use starling_gateway::text::ChatFormat;
-use starling_protocol::ModelName;
 use starling_protocol::files::FileSink;
 use starling_protocol::manifest::{Layout, Manifest};
+use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 use tokio::sync::mpsc;
@@ -33,7 +33,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Pieces that wait for a slow caller: 4 MiB for each download.
 const PIECES_WAITING: usize = 4;
 
-const CARD: &str = "README.md";
+pub(super) const CARD: &str = "README.md";
 
 type SmallFiles = BTreeMap<String, Vec<u8>>;
 
@@ -74,7 +74,7 @@ fn with_stop_tokens(files: &SmallFiles, format: &ChatFormat) -> Option<(String, 
 pub(super) async fn files(
     core: &NodeCore,
     model: &ModelName,
-    CheckpointQuery { part, version, dtype, format }: CheckpointQuery,
+    CheckpointQuery { part, version, dtype, format, thank_volunteers }: CheckpointQuery,
 ) -> Result<CheckpointFiles, AdminError> {
     let precision = match (dtype.unwrap_or_default(), part) {
         (ExportDtype::F32, _) => Precision::F32,
@@ -85,12 +85,22 @@ pub(super) async fn files(
         (ExportDtype::Auto, _) => Precision::Own,
     };
     let export = Version::named(core, model, version.as_deref()).await?;
+    let mut thanks = String::new();
+    if thank_volunteers {
+        if part == ExportPart::Base {
+            return Err(AdminError::bad("thank_volunteers: expected the part `model` or `adapter`, got `base`"));
+        }
+        let steps = core.steps(model, PolicyVersion::default()).await.map_err(AdminError::failed)?;
+        thanks = super::thanks::section(
+            steps.iter().filter(|step| step.version <= export.version).map(|step| &step.metrics),
+        );
+    }
     match part {
         _ if format == Some(ExportFormat::Gguf) => {
-            super::export_gguf::files(&export, part, version.is_some(), dtype).await
+            super::export_gguf::files(&export, part, version.is_some(), dtype, &thanks).await
         }
-        ExportPart::Model => export.merged(precision).await,
-        ExportPart::Adapter => export.adapter().await,
+        ExportPart::Model => export.merged(precision, &thanks).await,
+        ExportPart::Adapter => export.adapter(&thanks).await,
         ExportPart::Base => export.base(version.is_some(), precision).await,
     }
 }
@@ -127,11 +137,11 @@ impl Write for Pieces {
 }
 
 impl Version<'_> {
-    async fn merged(self, precision: Precision) -> Result<CheckpointFiles, AdminError> {
+    async fn merged(self, precision: Precision, thanks: &str) -> Result<CheckpointFiles, AdminError> {
         let (weights, mut files) = (self.open().await?, self.small_files().await?);
         let origin = StoredOrigin::take(&mut files);
         if self.version.steps() > 0 || origin.is_some() {
-            let card = self.card(&files, origin.as_ref(), None);
+            let card = self.card(&files, origin.as_ref(), None, "transformers", thanks);
             let base_card = files.insert(CARD.into(), card);
             files.extend(base_card.map(|card| (BASE_CARD.to_owned(), card)));
         }
@@ -144,9 +154,17 @@ impl Version<'_> {
         Ok(files)
     }
 
-    fn card(&self, files: &SmallFiles, origin: Option<&StoredOrigin>, adapter_on_origin: Option<bool>) -> Vec<u8> {
+    pub(super) fn card(
+        &self,
+        files: &SmallFiles,
+        origin: Option<&StoredOrigin>,
+        adapter_on_origin: Option<bool>,
+        library: &str,
+        thanks: &str,
+    ) -> Vec<u8> {
         let (model, version, base_card) = (self.model, self.version, files.get(CARD).map(Vec::as_slice));
-        Card { model, version, jobs: &self.status.jobs, origin, base_card, adapter_on_origin }.text().into_bytes()
+        let card = Card { model, version, library, jobs: &self.status.jobs, origin, base_card, adapter_on_origin };
+        (card.text() + thanks).into_bytes()
     }
 
     async fn base(self, is_named: bool, precision: Precision) -> Result<CheckpointFiles, AdminError> {
@@ -175,7 +193,7 @@ impl Version<'_> {
     }
 
     /// The adapters, as PEFT loads them.
-    async fn adapter(self) -> Result<CheckpointFiles, AdminError> {
+    async fn adapter(self, thanks: &str) -> Result<CheckpointFiles, AdminError> {
         let (model, asked) = (self.model, self.version);
         let none = || {
             let expected = "expected adapters (a job with `trainer.lora`)";
@@ -196,7 +214,7 @@ impl Version<'_> {
         let lies_on = self.delta.as_ref().map(|delta| delta.base.hash);
         let hub =
             origin.as_ref().filter(|origin| lies_on.is_some() && origin.weights == lies_on).map(|it| it.hub.clone());
-        let card = self.card(&small, origin.as_ref(), Some(hub.is_some()));
+        let card = self.card(&small, origin.as_ref(), Some(hub.is_some()), "peft", thanks);
         let prepare = move || -> anyhow::Result<_> {
             let Some(adapter) = lora::peft_adapter(&bytes, "")? else { return Ok(None) };
             let mut config: Value = serde_json::from_str(&adapter.config)?;

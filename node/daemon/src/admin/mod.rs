@@ -13,6 +13,7 @@ pub(crate) mod rollouts;
 mod router;
 pub(crate) mod status;
 mod store;
+mod thanks;
 mod trained;
 mod versions;
 

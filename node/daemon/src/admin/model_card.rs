@@ -16,6 +16,8 @@ pub(super) const BASE_CARD: &str = "BASE_MODEL.md";
 pub(super) struct Card<'a> {
     pub(super) model: &'a ModelName,
     pub(super) version: PolicyVersion,
+    /// The Hub's name of the library that loads the files.
+    pub(super) library: &'a str,
     /// All jobs of the model.
     pub(super) jobs: &'a [JobStatus],
     pub(super) origin: Option<&'a StoredOrigin>,
@@ -29,7 +31,7 @@ impl Card<'_> {
     /// `README.md`, with the metadata that the Hugging Face Hub reads.
     pub(super) fn text(&self) -> String {
         let (model, version, jobs) = (self.model, self.version, self.trained_by());
-        let library = if self.adapter_on_origin.is_some() { "peft" } else { "transformers" };
+        let library = self.library;
         let mut lines =
             vec!["---".to_owned(), format!("library_name: {library}"), "pipeline_tag: text-generation".into()];
         // The Hub and its users take this for the model on which an adapter is loaded.

@@ -42,6 +42,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     let is_only = core.membership().live_count() <= 1 && core.missed().is_empty();
     doing.extend(is_only.then(|| "this is the mesh's only node".to_owned()));
 
+    let with_name = |id| Some((id, core.membership().of_record(id, |record| record.name.clone())??));
     let connected = core.transport().connected();
     let unreachable = node.mesh.reachability().into_iter().filter(|report| !connected.contains(&report.peer));
     let unreachable =
@@ -58,6 +59,8 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
             store_memory_bytes: core.store().memory_bytes(),
         },
         paused: core.paused(),
+        machine: node.pauses.machine_status(node.credit.jobs()),
+        names: core.membership().live().into_iter().filter_map(with_name).collect(),
         device: core.device().clone(),
         gpu_unused: node.pauses.gpu_left().or_else(|| core.hosting().unused_gpu().map(|unused| unused.why)),
         addresses: core.transport().addresses(),

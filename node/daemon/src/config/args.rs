@@ -189,6 +189,34 @@ pub struct GivesArgs {
     /// replication, and the few messages that keep the mesh alive are never delayed. Default: no limit.
     #[arg(long, value_name = "MBIT")]
     pub upload: Option<String>,
+    /// Limit of the bytes sent and received in any 30 days, e.g. 200GB. At the limit the node pauses, and stops
+    /// relaying and transferring weights. Default: no limit.
+    #[arg(long, value_name = "SIZE")]
+    pub traffic: Option<String>,
+    /// Compute only after the keyboard and the mouse have been unused for this time, e.g. 3m.
+    #[arg(long, value_name = "TIME")]
+    pub when_idle: Option<String>,
+    /// Pause while a program of this name runs, e.g. game.exe. Can be repeated, or separated by commas.
+    #[arg(long, value_name = "PROGRAM", value_delimiter = ',')]
+    pub pause_for: Vec<String>,
+    /// What the node does while the machine runs on its battery; --on-battery alone means compute. Default: a server
+    /// without an invitation pauses, and all other nodes compute.
+    #[arg(long, value_enum, value_name = "WHAT", num_args = 0..=1, require_equals = true, default_missing_value = "compute")]
+    pub on_battery: Option<OnBattery>,
+    /// Server role: serve only these models, and those of --model. Default: all, including models that are added later.
+    #[arg(long, value_name = "MODELS", value_delimiter = ',')]
+    pub serve_models: Vec<String>,
+    /// A public name for this node, of at most 40 characters. Other nodes show it beside the node's id, and a pool's
+    /// owner may publish it in a model card.
+    #[arg(long)]
+    pub name: Option<String>,
+}
+
+/// What a node does on battery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum OnBattery {
+    Compute,
+    Pause,
 }
 
 /// What a client node runs, and within which bounds.

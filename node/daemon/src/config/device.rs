@@ -2,14 +2,17 @@
 
 use crate::config::llama_cpp;
 use crate::config::settings::RunSettings;
+use crate::guest::gpu_memory::GpuSensor;
 use crate::lifecycle::run::COMPUTE_NICE;
 use anyhow::{Context, anyhow};
 use starling_api::BadInput;
 use starling_api::types::nodes::describe_device;
 use starling_compute::{Compute, TrainerOptions, WeightFormat};
-use starling_engine::device::{self, Probe};
+use starling_engine::device::{self, Probe, WatchedGpu};
 use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, LocalCompute, SharedBases};
-use starling_external::{Driver, EngineChoice, ExternalCompute, ExternalOptions, VllmFlags, pinned_gpus};
+use starling_external::{
+    Driver, EngineChoice, ExternalCompute, ExternalOptions, VllmFlags, WatchedNvidiaGpu, pinned_gpus,
+};
 use starling_llama::WithLlama;
 use starling_machine::gpus::Hardware;
 use starling_protocol::record::{DeviceRecord, Role};
@@ -25,13 +28,30 @@ pub struct Opened {
     pub trainer_free_bytes: u64,
 }
 
-/// Chooses the engines, and opens their device. `directory` is that of the external engines.
-pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<(Opened, Arc<dyn Compute>)> {
+/// A node's engines with their device.
+pub struct Engines {
+    pub opened: Opened,
+    pub compute: Arc<dyn Compute>,
+    /// One for each GPU on which an engine computes.
+    pub(crate) gpu_sensors: Vec<GpuSensor>,
+}
+
+impl std::fmt::Debug for Engines {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Engines").field("opened", &self.opened).finish_non_exhaustive()
+    }
+}
+
+/// Chooses the engines, and opens their device. `directory` is that of the external engines. Blocks.
+///
+/// # Errors
+/// If the device or an engine that the settings name does not work.
+pub fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines> {
     let llama = match llama_cpp::find(settings, directory) {
         Err(error) if llama_cpp::is_required(settings) => return Err(BadInput::wrap(anyhow!("--engine: {error}"))),
         found => found.inspect_err(|error| tracing::warn!("llama.cpp is installed, but stays unused: {error}")),
     };
-    let (mut opened, training) = start_training_engine(settings, directory)?;
+    let Engines { mut opened, compute: training, mut gpu_sensors } = start_training_engine(settings, directory)?;
     let has_vllm = training.capabilities().takes_other_architectures;
     let Ok(Some((options, gpu))) = llama else {
         if llama.is_ok()
@@ -42,15 +62,21 @@ pub(crate) fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<
         {
             advise(&opened);
         }
-        return Ok((opened, training));
+        return Ok(Engines { opened, compute: training, gpu_sensors });
     };
+    if let Some(gpu) = gpu.as_ref().filter(|gpu| !opened.probe.record.name.contains(&gpu.name)) {
+        let index = if let DeviceChoice::Vulkan(index) = settings.device { Some(index) } else { None };
+        gpu_sensors
+            .push(WatchedGpu::find(&gpu.name, index).map_or(GpuSensor::Unknown(gpu.name.clone()), GpuSensor::LlamaCpp));
+    }
     if let Some(gpu) = gpu.as_ref().filter(|_| !has_vllm && opened.device.is_cpu()) {
         let name = format!("{} {}", gpu.backend, gpu.name);
         opened.probe.record = DeviceRecord { name, memory_bytes: gpu.total_bytes, ..DeviceRecord::default() };
     }
     // Each model's engine has a class of its own.
     opened.probe.record.numeric_class.clear();
-    Ok((opened, Arc::new(WithLlama::new(training, llama_cpp::preference(settings, has_vllm), options, gpu.as_ref()))))
+    let compute = Arc::new(WithLlama::new(training, llama_cpp::preference(settings, has_vllm), options, gpu.as_ref()));
+    Ok(Engines { opened, compute, gpu_sensors })
 }
 
 fn advise(opened: &Opened) {
@@ -61,7 +87,7 @@ fn advise(opened: &Opened) {
 }
 
 /// The built-in engine, or vLLM with PyTorch.
-fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Result<(Opened, Arc<dyn Compute>)> {
+fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines> {
     let choice = if settings.roles.contains(&Role::Server) { settings.engine_choice() } else { EngineChoice::Builtin };
     let selected = starling_external::select(choice, settings.engine_python.as_deref(), directory);
     let Some(mut installation) = selected.context("--engine").map_err(BadInput::wrap)? else {
@@ -70,7 +96,11 @@ fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Re
         }
         let opened = open(settings)?;
         let compute = Arc::new(compute(settings, &opened));
-        return Ok((opened, compute));
+        let sensor = match opened.device.tensors().is_cpu() {
+            true => GpuSensor::Builtin(opened.device.clone()),
+            false => GpuSensor::Unknown(opened.probe.record.name.clone()),
+        };
+        return Ok(Engines { opened, compute, gpu_sensors: vec![sensor] });
     };
     installation.gpus = settings.gpus.take(&installation.gpus).map_err(BadInput::wrap)?;
     installation.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -84,8 +114,12 @@ fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Re
         trainer: compute(settings, &opened).trainer,
         host_free_bytes: opened.trainer_free_bytes,
     };
+    let sensor = |gpu: &starling_external::Gpu| {
+        WatchedNvidiaGpu::find(gpu).map_or(GpuSensor::Unknown(gpu.name.clone()), GpuSensor::Nvidia)
+    };
+    let gpu_sensors = installation.gpus.iter().map(sensor).collect();
     let compute = ExternalCompute::new(options, installation, &mut opened.probe.record);
-    Ok((opened, Arc::new(compute)))
+    Ok(Engines { opened, compute: Arc::new(compute), gpu_sensors })
 }
 
 /// Opens the device that `--device` names and measures it. A node that hosts no models computes nothing: it only names

@@ -6,6 +6,7 @@ use super::refusal::Refused;
 use crate::config::external::External;
 use crate::config::hours::Hours;
 use crate::config::listening;
+use crate::guest::settings::GuestSettings;
 use crate::http::settings::HttpSettings;
 use crate::serving::judge::JudgeSettings;
 use crate::serving::services::Services;
@@ -94,6 +95,7 @@ pub struct RunSettings {
     pub upload: Option<u64>,
     /// The hours in which compute is given; `None`: always.
     pub hours: Option<Hours>,
+    pub guest: GuestSettings,
     /// Whether to find nodes on the local network.
     pub mdns: bool,
     pub stop_on_stdin_eof: bool,
@@ -165,6 +167,7 @@ impl RunSettings {
         let port_mapping = external.is_empty() && !args.no_port_mapping;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Ok(Self {
+            guest: GuestSettings::new(args, &roles)?,
             roles,
             listen,
             external,

@@ -30,7 +30,9 @@ pub(super) fn hidden(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
             let shown = |(key, value): (String, Value)| {
-                let value = if HIDDEN.contains(&key.as_str()) { Value::Null } else { hidden(value) };
+                // A volunteer's `tokens` are counts.
+                let is_count = key == "tokens" && value["given"].is_u64();
+                let value = if HIDDEN.contains(&key.as_str()) && !is_count { Value::Null } else { hidden(value) };
                 (key, value)
             };
             Value::Object(fields.into_iter().map(shown).collect())

@@ -1,11 +1,15 @@
 //! The mesh that a node belongs to: a ticket's, that of its last run, or one that it begins.
 
 use super::clocks::Clocks;
+use crate::config::settings::RunSettings;
+use crate::guest::preview::TicketPreview;
 use crate::node::Node;
 use anyhow::anyhow;
 use starling_api::data_dir::{DataDir, MeshFile};
+use starling_api::units::harmless;
 use starling_api::{BadInput, wall_clock};
 use starling_bootstrap::ticket::Ticket;
+use starling_compute::Compute;
 use starling_core::access::authorization::Invitation;
 use starling_machine::remedy::SET_CLOCK;
 use starling_mesh::Mesh;
@@ -36,6 +40,11 @@ impl Joining {
     /// When the data directory cannot be read.
     pub(crate) fn new(data: &DataDir, node: NodeId, ticket: Option<Ticket>) -> anyhow::Result<Self> {
         Ok(Self { node, ticket, known: data.mesh()? })
+    }
+
+    /// The ticket, unless this node has been in its mesh before.
+    pub(crate) fn first_ticket(&self) -> Option<Ticket> {
+        self.ticket.clone().filter(|_| self.known.is_none())
     }
 
     /// The mesh, supposing that the ticket has not expired.
@@ -146,6 +155,15 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, clocks: Clocks)
         }
     }
     Ok(MeshFile { nodes, ..mesh })
+}
+
+/// Says in the log what a server is about to do for the mesh of `ticket`.
+pub(super) async fn log_preview(mesh: &Mesh, ticket: &Ticket, settings: &RunSettings, compute: &dyn Compute) {
+    let Some(mut preview) = TicketPreview::read(mesh, ticket, settings, ASK_BEFORE_START).await else {
+        return tracing::info!("the mesh has not responded yet; `starling status` will show its models");
+    };
+    preview.check_fit(compute);
+    preview.lines().iter().for_each(|line| tracing::info!("{}", harmless(line)));
 }
 
 /// Says in the log why this node has no say for a model, whenever that changes: `starling join` shows it.

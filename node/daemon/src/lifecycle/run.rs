@@ -1,11 +1,13 @@
 //! A running node: store, identity, mesh, core, gateway, agents, HTTP; started in this order, ended in reverse.
 
-use crate::config::device::{self, Opened};
+use crate::config::device::{self, Engines, Opened};
 use crate::config::listening;
 use crate::config::settings::RunSettings;
-use crate::lifecycle::gpu_preemption::GpuMemory;
+use crate::guest::credit::Credit;
+use crate::guest::pauses::Pauses;
+use crate::guest::traffic::TrafficMeter;
+use crate::guest::watch::MachineWatch;
 use crate::lifecycle::joining::{Joining, tell_standing};
-use crate::lifecycle::pauses::Pauses;
 use crate::lifecycle::peers::{drop_the_gone, remember_peers};
 use crate::lifecycle::shutdown::Parts;
 use crate::lifecycle::{allocator, open_files, systemd};
@@ -123,7 +125,8 @@ async fn start(
         RocksOptions { quota_bytes: settings.store_quota_bytes, ..RocksOptions::within(settings.store_memory_bytes) };
     let folder = data.store();
     let store = tokio::task::spawn_blocking(move || RocksStore::open(folder, &options)).await?;
-    let metrics = Arc::new(Metrics::default());
+    let traffic = Arc::new(TrafficMeter::load(data, settings.guest.traffic_limit_bytes, wall_clock()));
+    let metrics = Arc::new(Metrics::new(traffic.clone()));
     let store = store.context("cannot open the store")?;
     let store: SharedStore = Arc::new(CountedStore::new(store, metrics.writes.clone()));
     let former = store.clone();
@@ -135,7 +138,8 @@ async fn start(
     // Only this process has the store open, so no running agent uses this folder.
     starling_agents::remove_leftovers(&data.path().join("scratch"));
     let (wanted, engine_directory) = (settings.clone(), data.engine());
-    let (device, compute) = tokio::task::spawn_blocking(move || device::start(&wanted, &engine_directory)).await??;
+    let Engines { opened: device, compute, gpu_sensors } =
+        tokio::task::spawn_blocking(move || device::start(&wanted, &engine_directory)).await??;
     tracing::info!("computes on {}", describe_device(&device.probe.record));
     let token = data.admin_token()?;
 
@@ -149,17 +153,24 @@ async fn start(
         config.listen = listen;
     }
     let mesh = listening::start(data, &settings.listen, &settings.external, config).await?;
+    let first_ticket = joining.first_ticket().filter(|_| settings.roles.contains(&Role::Server));
     let mesh_file = joining.finish(data, &mesh).await?;
+    if let Some(ticket) = first_ticket {
+        super::joining::log_preview(&mesh, &ticket, &settings, &*compute).await;
+    }
 
     let signer: Arc<Identity> = Arc::new(identity);
     let verifier = Arc::new(Ed25519Verifier);
-    let gpu = GpuMemory::new(device.device.clone());
-    let config = core_config(&settings, &mesh, super::joining::invitation(&mesh_file), (device, compute));
+
+    let config = core_config(&settings, &mesh, super::joining::invitation(&mesh_file), (device, compute), &traffic);
     let transport = Arc::new(CountedTransport::new(mesh.clone(), metrics.traffic.clone()));
     let core = NodeCore::start(config, transport, store, signer, verifier, shutdown.clone())
         .await
         .context("cannot start the node")?;
-    let pauses = Pauses::new(core.clone(), data.clone(), settings.hours.clone(), gpu)?;
+    let pauses = Pauses::new(core.clone(), data.clone(), settings.hours.clone(), traffic)?;
+    let watched = pauses.clone();
+    let guest = settings.guest.clone();
+    let machine = tokio::task::spawn_blocking(move || MachineWatch::new(watched, guest, gpu_sensors)).await?;
     let invited = core.invited().clone();
     mesh.set_invited(Arc::new(move |node| invited.has(node)));
     let logic = (Dispatch(core.clone()), core.node());
@@ -223,7 +234,8 @@ async fn start(
         backend: backend.clone(),
         runner: runner.clone(),
         bundles: bundles.clone(),
-        pauses: pauses.clone(),
+        pauses,
+        credit: Arc::new(Credit::load(data)),
         network: mesh_file.network,
         arrivals: arrivals.clone(),
         waits: Arc::default(),
@@ -261,7 +273,8 @@ async fn start(
     };
     systemd::ready();
     tokio::spawn(allocator::trim_now_and_then(shutdown.clone()));
-    tokio::spawn(pauses.watch(shutdown.clone()));
+    let machine = tokio::spawn(machine.run(node.clone(), shutdown.clone()));
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(node.credit.clone().follow(core.clone())));
     tokio::spawn(keep_episodes(node.clone(), shutdown.clone()));
     tokio::spawn(drop_the_gone(core.membership().events(), node.clone(), shutdown.clone()));
     tokio::spawn(metrics::follow_steps(node.clone(), shutdown.clone()));
@@ -279,7 +292,7 @@ async fn start(
         });
         tokio::spawn(run_agents(runner, host, core.pauses(), shutdown.clone()))
     });
-    Ok((Parts { shutdown, agents, served, core, mesh }, arrivals))
+    Ok((Parts { shutdown, agents, served, machine, core, mesh }, arrivals))
 }
 
 /// Says in the log every few seconds how far the store's upgrade is.
@@ -359,6 +372,7 @@ fn core_config(
     mesh: &Mesh,
     invitation: Invitation,
     (opened, compute): (Opened, Arc<dyn Compute>),
+    traffic: &Arc<TrafficMeter>,
 ) -> CoreConfig {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     CoreConfig {
@@ -368,6 +382,7 @@ fn core_config(
             roles: settings.roles.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             device: opened.probe.record,
+            name: settings.guest.name.clone(),
             cores: u32::try_from(cores).unwrap_or(u32::MAX),
             ..NodeRecord::default()
         },
@@ -377,10 +392,11 @@ fn core_config(
         groups: GroupConfig {
             witness: !settings.roles.contains(&Role::Server),
             generation_after: settings.generation_after,
+            served_models: settings.guest.served_models.clone(),
             ..GroupConfig::with_times(settings.heartbeat, settings.election_timeout)
         },
         compute,
-        mirror: settings.base_from_hub.then(|| Arc::new(HubMirror) as _),
+        mirror: settings.base_from_hub.then(|| Arc::new(HubMirror(traffic.clone())) as _),
         seed: rand::random(),
         clock: Arc::new(wall_clock),
     }

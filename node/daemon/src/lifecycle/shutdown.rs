@@ -32,6 +32,8 @@ pub(crate) struct Parts {
     pub(crate) agents: Option<JoinHandle<Result<(), RunError>>>,
     /// The HTTP ports.
     pub(crate) served: JoinHandle<()>,
+    /// The watch of the machine, which saves the traffic at its end.
+    pub(crate) machine: JoinHandle<()>,
     pub(crate) core: Arc<NodeCore>,
     pub(crate) mesh: Arc<Mesh>,
 }
@@ -43,6 +45,7 @@ impl Parts {
         tokio::join!(
             within("agents", AGENTS_LIMIT, OptionFuture::from(self.agents)),
             within("HTTP responses", ANSWERS_LIMIT, self.served),
+            within("saving the traffic", ANSWERS_LIMIT, self.machine),
             within("goodbyes", GOODBYES_LIMIT, self.core.membership().left()),
         );
         within("groups", GROUPS_LIMIT, self.core.groups().stop()).await;

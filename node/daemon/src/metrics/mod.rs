@@ -37,9 +37,10 @@ pub struct Metrics {
     steps: steps::Steps,
 }
 
-impl Default for Metrics {
-    fn default() -> Self {
-        let (traffic, writes, requests, steps) = Default::default();
+impl Metrics {
+    pub(crate) fn new(meter: Arc<crate::guest::traffic::TrafficMeter>) -> Self {
+        let traffic = Arc::new(network::Traffic::new(meter));
+        let (writes, requests, steps) = Default::default();
         Self { started: Instant::now(), traffic, writes, requests, steps }
     }
 }

@@ -1,5 +1,6 @@
 //! Bytes and calls between this node and its peers, counted around the transport.
 
+use crate::guest::traffic::{LIMIT_REACHED, TrafficMeter};
 use async_trait::async_trait;
 use bytes::Bytes;
 use prometheus_client::metrics::family::Family;
@@ -71,17 +72,27 @@ pub(crate) struct Traffic {
     sent: [AtomicU64; KINDS.len()],
     received: [AtomicU64; KINDS.len()],
     pub(super) calls: Calls,
-}
-
-impl Default for Traffic {
-    fn default() -> Self {
-        let calls: fn() -> Histogram = || Histogram::new([0.001, 0.005, 0.02, 0.1, 0.5, 2.0, 10.0, 60.0]);
-        Self { sent: Default::default(), received: Default::default(), calls: Family::new_with_constructor(calls) }
-    }
+    meter: Arc<TrafficMeter>,
 }
 
 impl Traffic {
+    pub(super) fn new(meter: Arc<TrafficMeter>) -> Self {
+        let calls: fn() -> Histogram = || Histogram::new([0.001, 0.005, 0.02, 0.1, 0.5, 2.0, 10.0, 60.0]);
+        Self {
+            sent: Default::default(),
+            received: Default::default(),
+            calls: Family::new_with_constructor(calls),
+            meter,
+        }
+    }
+
+    /// The small messages that keep a node in the mesh always pass.
+    fn refuses(&self, service: Service) -> bool {
+        service == Service::Blobs && self.meter.is_exhausted()
+    }
+
     fn add(&self, to: &[AtomicU64; KINDS.len()], kind: Kind, len: usize) {
+        self.meter.add(len as u64);
         let counters = KINDS.iter().zip(to).find(|((of, _), _)| *of == kind);
         if let Some((_, counter)) = counters {
             counter.fetch_add(len as u64, Ordering::Relaxed);
@@ -182,6 +193,9 @@ impl<T: Transport> Transport for Counted<Arc<T>> {
         if peer == self.local() {
             return self.inner.call(peer, service, body, limit).await;
         }
+        if self.traffic.refuses(service) {
+            return Err(CallError::Failed { peer, reason: LIMIT_REACHED.into() });
+        }
         let (kind, begun) = (Kind::from(service), Instant::now());
         self.traffic.sends(kind, body.len());
         let answer = self.inner.call(peer, service, body, limit).await;
@@ -217,6 +231,9 @@ impl<T: Inbound> Inbound for Counted<(T, NodeId)> {
             return logic.on_call(from, service, body).await;
         }
         self.traffic.receives(service.into(), body.len());
+        if self.traffic.refuses(service) {
+            return Err(InboundError::Unavailable(LIMIT_REACHED.into()));
+        }
         let answer = logic.on_call(from, service, body).await;
         self.traffic.sends(service.into(), answer.as_ref().map_or(0, Bytes::len));
         answer

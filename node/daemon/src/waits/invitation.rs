@@ -10,10 +10,20 @@ use starling_protocol::{ModelName, NodeId};
 pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
     let (core, mut lacks, mut facts) = (&node.core, Vec::new(), Vec::new());
     let should_vote = core.has(Role::Server) || core.has(Role::Witness);
-    for model in core.models().list().into_iter().map(|a| a.model) {
+    for announced in core.models().list() {
+        let strangers = announced.strangers();
+        let model = announced.model;
         if core.is_volunteer(&model) {
-            facts
-                .push(format!("this node is a volunteer for {model}: the trainer checks each token that it generates"));
+            facts.push(match strangers {
+                _ if !core.groups().may_serve(&model) => {
+                    format!("this node does not serve {model}, because --serve-models does not list it")
+                }
+                Strangers::Checked => {
+                    format!("this node is a volunteer for {model}: the trainer checks each token that it generates")
+                }
+                _ if strangers.may_serve() => format!("this node is a volunteer for {model}"),
+                _ => format!("this node is a volunteer, and waits for a job of {model} that takes volunteers"),
+            });
         } else if let Some(why) = core.why_unauthorized(&model) {
             let message = format!("this node is not authorized for {model}: {why}");
             if should_vote { lacks.push(message) } else { facts.push(message) }

@@ -6,6 +6,7 @@ use crate::node::Node;
 use crate::reach;
 use parking_lot::Mutex;
 use starling_agents::RunnerStats;
+use starling_api::types::machine::describe_reasons;
 use starling_api::types::nodes::describe_pause;
 use starling_api::types::waits::{self, Reason};
 use starling_core::NodeCore;
@@ -182,7 +183,11 @@ fn found(node: &Node) -> Vec<DetectedWait> {
     found.extend(holding(node));
     found.extend(models(node));
     found.extend(core.paused().map(|pause| {
-        let message = format!("this node is paused {}", describe_pause(&pause));
+        let message = format!(
+            "this node is paused {}, because {}",
+            describe_pause(&pause),
+            describe_reasons(&node.pauses.reasons())
+        );
         DetectedWait { since: Some(pause.since), ..DetectedWait::new(Reason::Paused, "", message) }.untold()
     }));
     found

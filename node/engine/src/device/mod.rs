@@ -3,6 +3,7 @@
 #[cfg_attr(not(feature = "cuda"), path = "no_cuda.rs")]
 mod cuda;
 mod measure;
+mod watched;
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -15,6 +16,8 @@ use starling_protocol::job::WeightDtype;
 use starling_protocol::lora::LoraSpec;
 use starling_protocol::record::DeviceRecord;
 use sysinfo::{CpuRefreshKind, RefreshKind, System};
+
+pub use watched::WatchedGpu;
 
 use crate::error::DeviceError;
 use crate::gpu::plan::{self, Trained};

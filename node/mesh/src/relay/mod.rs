@@ -80,6 +80,9 @@ pub(crate) struct Relay {
     relaying: Relaying,
     /// Whether this node can be dialled from outside, as far as it knows.
     is_open: AtomicBool,
+    is_suspended: AtomicBool,
+    /// The bytes that all circuits have passed on since the start.
+    carried_bytes: AtomicU64,
     pace: Pace,
     /// Locked while a circuit or reservation is admitted. `state` is not: the driver takes it under other locks, and
     /// the function takes the node's own.
@@ -98,7 +101,15 @@ impl Relay {
     pub(crate) fn new(relaying: Relaying) -> Self {
         let pace = Pace::new(relaying.bytes_per_s(0));
         let is_invited = Mutex::<IsInvited>::new(Arc::new(|_| false));
-        Self { relaying, is_open: AtomicBool::new(false), pace, is_invited, state: Mutex::default() }
+        Self {
+            relaying,
+            is_open: AtomicBool::new(false),
+            is_suspended: AtomicBool::new(false),
+            carried_bytes: AtomicU64::new(0),
+            pace,
+            is_invited,
+            state: Mutex::default(),
+        }
     }
 
     pub(crate) fn set_invited(&self, is_invited: IsInvited) {
@@ -122,7 +133,17 @@ impl Relay {
 
     /// Whether members may ask this node to relay.
     pub(crate) fn is_open(&self) -> bool {
-        self.is_open.load(Ordering::Relaxed)
+        self.is_open.load(Ordering::Relaxed) && !self.is_suspended.load(Ordering::Relaxed)
+    }
+
+    /// Stops or continues all relaying. Returns the members that need another relay because of that.
+    pub(crate) fn set_suspended(&self, is_suspended: bool) -> Vec<NodeId> {
+        self.is_suspended.store(is_suspended, Ordering::Relaxed);
+        self.lock().members.keys().copied().filter(|_| is_suspended).collect()
+    }
+
+    pub(crate) fn carried_bytes(&self) -> u64 {
+        self.carried_bytes.load(Ordering::Relaxed)
     }
 
     /// Notes whether this node can be dialled from outside; returns whether that changes what it offers.
@@ -270,6 +291,7 @@ async fn connect(shared: &Shared, from: NodeId, to: Option<Peer>, mut caller: St
         shared.upload.charge(len);
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         carried.fetch_add(len, Ordering::Relaxed);
+        shared.relay.carried_bytes.fetch_add(len, Ordering::Relaxed);
         of_caller.fetch_add(len, Ordering::Relaxed);
     };
     let ((caller_read, caller_write), (called_read, called_write)) = (caller.split(), called.split());

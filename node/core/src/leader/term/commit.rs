@@ -128,6 +128,7 @@ impl JobRun<'_> {
             engines: self.trainer.as_ref().map(|loaded| engines_of(&t.batch, loaded.trainer.name())),
             judges: judged_means(&t.batch, &self.spec.judging),
             volunteers: contributions(&t.batch, &t.volunteers, &report.checks),
+            volunteer_names: self.leader.names_of(&t.volunteers),
             collect_ms: t.collect_ms,
             ..metrics_of(&t.batch, report, self.limits.context_len)
         };

@@ -13,7 +13,7 @@ import { volunteers } from "./volunteers.js";
 
 export const job = {
   title: "Job",
-  paths: (/** @type {string[]} */ [model]) => ["jobs", `leader/${model}`, "now"],
+  paths: (/** @type {string[]} */ [model]) => ["jobs", `leader/${model}`, "now", "status"],
   view,
 };
 

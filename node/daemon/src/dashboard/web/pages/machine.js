@@ -6,7 +6,7 @@ import { sentence } from "../facts.js";
 import { bytes, clock, count, figure } from "../format.js";
 import { bar, empty, facts, headline, kept, section } from "../parts.js";
 import { get } from "../session.js";
-import { asVolunteer } from "./volunteers.js";
+import { asVolunteer, credit } from "./volunteers.js";
 
 export const machine = { title: "My machine", paths: () => ["status", "pause", "drain"], view };
 
@@ -23,7 +23,9 @@ function view(view) {
       : paused
         ? `This machine is paused${paused.until ? ` until ${clock(paused.until)}` : ""}.`
         : "This machine works for the mesh.";
-  const waits = [...(ending ?? []), ...(drain.draining ? drain.waits : [])];
+  const { pause_reasons, sensor_warnings, stays_awake, traffic } = status.machine;
+  const reasons = pause_reasons.map((/** @type {{ text: string }} */ reason) => reason.text);
+  const waits = [...reasons, ...sensor_warnings, ...(ending ?? []), ...(drain.draining ? drain.waits : [])];
   const { device, store } = status;
   const used = store.size_bytes;
   const whole = used + (store.headroom_bytes ?? 0);
@@ -41,17 +43,27 @@ function view(view) {
     section(
       "What it contributes",
       facts([
+        ["Name", status.names[status.node] ?? "none; --name sets one"],
         ["Device", device.name],
         ["Memory", bytes(device.memory_bytes)],
         ["Speed", `${speed(device.flops_per_s, "GFLOP/s")}, ${speed(device.bandwidth_bytes_per_s, "GB/s")}`],
         ["Disk", [bar(used, whole, "disk in use"), ` ${bytes(used)} used, ${bytes(store.headroom_bytes)} left`]],
         ["Serves", status.serving.map((/** @type {any} */ s) => s.model).join(", ") || "no model"],
         ["Relays for", status.relays ? count(status.relays.members.length, "node") : "nobody"],
+        ["Traffic in 30 days", usedTraffic(traffic)],
+        ["Keeps the machine awake", stays_awake ? "yes" : "no"],
       ]),
     ),
+    credit(view, status.machine.credit),
     section("Did it count?", facts(counted(view, status))),
     ...asVolunteer(status),
   ];
+}
+
+/** @param {{ bytes: number, limit_bytes: number | null }} traffic @returns {import("../dom.js").Child} */
+function usedTraffic({ bytes: used, limit_bytes: limit }) {
+  if (limit === null) return `${bytes(used)}, no limit`;
+  return [bar(Math.min(used, limit), limit, "traffic used"), ` ${bytes(used)} of ${bytes(limit)}`];
 }
 
 /** How long what the work came to is worth showing. */
@@ -82,7 +94,7 @@ function counted(view, { agents, client }) {
         ? `${agents.running} run, ${agents.ending} ended and not accepted yet`
         : "no episodes: this node runs no agents",
     ],
-    ["Tokens sampled for others", work.tokens ? count(work.tokens, "token") : "none since it started"],
+    ["Sampled since its models were loaded", count(work.tokens ?? 0, "token")],
     ["Completions requested here", client.generations],
   ];
 }
@@ -114,7 +126,7 @@ function actions(paused, drain) {
   const resume = () =>
     confirm({
       title: "Resume?",
-      effect: "This machine works for the mesh again.",
+      effect: "This machine works for the mesh again, unless it has reached its traffic limit.",
       button: "Resume",
       path: "resume",
       body: {},

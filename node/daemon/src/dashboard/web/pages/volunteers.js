@@ -35,23 +35,40 @@ function tokens(volunteer, kind) {
   return volunteer.tokens[kind].toLocaleString("en");
 }
 
+const TOKEN_COLUMNS = KINDS.map(([kind, title]) => ({
+  title,
+  cell: (/** @type {any} */ row) => tokens(row, kind),
+  by: (/** @type {any} */ row) => row.tokens[kind],
+  right: true,
+}));
+
+/** This node's tokens in all jobs. @param {import("../parts.js").View} view @param {any[]} jobs */
+export function credit(view, jobs) {
+  if (jobs.length === 0) return false;
+  const total = (/** @type {string} */ kind) => jobs.reduce((sum, job) => sum + job.tokens[kind], 0).toLocaleString("en");
+  /** @type {import("../table.js").Column<any>[]} */
+  const columns = [{ title: "Job", cell: (row) => `${row.name} (${row.model})`, by: (row) => row.name }, ...TOKEN_COLUMNS];
+  return section(
+    "Its tokens in all jobs",
+    facts(KINDS.map(([kind, title]) => /** @type {[string, string]} */ ([title, total(kind)]))),
+    table(view, { name: "credit", rows: [...jobs].reverse(), key: (row) => row.job, words: (row) => row.name, columns }),
+  );
+}
+
 /** A job's volunteers, as its leader reports them. @param {import("../parts.js").View} view @param {any[]} all */
 export function volunteers(view, all) {
+  const name = (/** @type {any} */ row) => view.told("status")?.names[row.node] ?? "";
   /** @type {import("../table.js").Column<any>[]} */
   const columns = [
     { title: "Server", cell: (row) => h("code", null, short(row.node)), by: (row) => row.node },
+    { title: "Name", cell: name, by: name },
     { title: "State", cell: state, by: (row) => row.state },
-    ...KINDS.map(([kind, title]) => ({
-      title,
-      cell: (/** @type {any} */ row) => tokens(row, kind),
-      by: (/** @type {any} */ row) => row.tokens[kind],
-      right: true,
-    })),
+    ...TOKEN_COLUMNS,
   ];
   const rows = [...all].sort((a, b) => b.tokens.given - a.tokens.given);
   return section(
     "What do volunteers give?",
-    table(view, { name: "volunteers", rows, key: (row) => row.node, words: (row) => `${row.node} ${row.state}`, columns }),
+    table(view, { name: "volunteers", rows, key: (row) => row.node, words: (row) => `${row.node} ${name(row)} ${row.state}`, columns }),
     h("p", { class: "soft", key: "rest" }, "Tokens that are neither trained nor refused were in groups with equal rewards."),
   );
 }
@@ -63,7 +80,7 @@ export function asVolunteer(status) {
       .filter((/** @type {any} */ own) => own.node === status.node)
       .map((/** @type {any} */ own) =>
         section(
-          `As a volunteer for ${model}`,
+          `In the latest job of ${model}`,
           facts([
             ["State", state(own)],
             ...KINDS.map(([kind, title]) => /** @type {[string, string]} */ ([title, tokens(own, kind)])),

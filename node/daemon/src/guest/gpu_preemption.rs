@@ -1,49 +1,16 @@
 //! A node is a guest on its machine's GPU: it leaves when another program needs the memory, and comes back when there is
 //! room again.
 
+use super::owner_activity::QUIET_TIME;
 use starling_api::units::show_time;
-use starling_engine::ComputeDevice;
+
 use starling_engine::device::MemoryBytes;
 use starling_protocol::Timestamp;
-use std::ffi::OsString;
-use std::time::Duration;
 
 /// Others get room when less than this is free. It is what the engine leaves free beside its models.
 const FREE_MIN: u64 = 512 << 20;
 /// Others' memory changes by this much without a new program.
 const OTHERS_GROW: u64 = 64 << 20;
-/// There has to be room for so long before the node comes back: programs free memory while they load.
-const ROOM_FOR: Duration = Duration::from_secs(30);
-/// A variable with a file that tests write: total, free and held bytes, in place of what the driver says.
-const TEST_MEMORY: &str = "STARLING_TEST_GPU_MEMORY";
-
-/// Where the memory of the node's GPU is read.
-#[derive(Debug)]
-pub struct GpuMemory {
-    device: ComputeDevice,
-    file: Option<OsString>,
-}
-
-impl GpuMemory {
-    #[must_use]
-    pub fn new(device: ComputeDevice) -> Self {
-        Self { device, file: std::env::var_os(TEST_MEMORY) }
-    }
-
-    fn read(&self) -> Option<MemoryBytes> {
-        let memory = self.device.gpu_memory()?;
-        let Some(file) = &self.file else { return Some(memory) };
-        let text = std::fs::read_to_string(file).unwrap_or_default();
-        let numbers: Vec<u64> = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        let &[total, free, held] = numbers.as_slice() else { return Some(memory) };
-        Some(MemoryBytes { total, free, held })
-    }
-
-    /// Gives back what the models of a paused node have left.
-    pub(crate) fn trim(&self) {
-        self.device.trim_gpu();
-    }
-}
 
 /// A time without the node on its GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,16 +31,8 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
-    /// Takes the memory's state in. Returns the time since which the GPU is others'.
-    pub(crate) fn look(&mut self, memory: &GpuMemory, now: Timestamp) -> Option<Timestamp> {
-        match memory.read() {
-            Some(memory) => self.decide(memory, now),
-            None => self.away = None,
-        }
-        self.away.map(|away| away.since)
-    }
-
-    fn decide(&mut self, memory: MemoryBytes, now: Timestamp) {
+    /// Takes in a reading of the GPU's memory.
+    pub(super) fn decide(&mut self, memory: MemoryBytes, now: Timestamp) {
         let MemoryBytes { total, free, held } = memory;
         let others = total.saturating_sub(free + held);
         let Some(away) = &mut self.away else {
@@ -89,7 +48,7 @@ impl Guest {
         // With less room than before a model still runs, and remembers fewer prompts.
         if free + held < FREE_MIN + away.held / 2 {
             away.room_since = None;
-        } else if now.since(*away.room_since.get_or_insert(now)) >= ROOM_FOR {
+        } else if now.since(*away.room_since.get_or_insert(now)) >= QUIET_TIME {
             tracing::info!(?memory, "the GPU has free memory again");
             self.stay(others);
         }
@@ -112,7 +71,7 @@ impl Guest {
         Some(format!(
             "another program needs its memory since {since}. This node is paused until enough memory has been free for \
              {} s, or until `starling node resume`",
-            ROOM_FOR.as_secs()
+            QUIET_TIME.as_secs()
         ))
     }
 }

@@ -1,25 +1,24 @@
-//! When this node gives compute: in the hours of `--hours`, as its operator says by hand, and not while another program
-//! needs its GPU.
+//! Merges all reasons for which a node gives no compute into one pause.
 
+use super::gpu_preemption::Guest;
+use super::owner_activity::OwnerActivity;
+use super::traffic::TrafficMeter;
 use crate::config::hours::Hours;
-use crate::lifecycle::allocator;
-use crate::lifecycle::gpu_preemption::{GpuMemory, Guest};
 use chrono::{DateTime, Local, TimeZone};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use starling_agents::Runner;
 use starling_api::data_dir::DataDir;
+use starling_api::types::machine::{MachineStatus, PauseCause, PauseReason, describe_reasons};
 use starling_api::types::nodes::PauseOverride;
 use starling_api::wall_clock;
 use starling_core::NodeCore;
 use starling_protocol::Timestamp;
 use starling_protocol::record::Pause;
+use starling_protocol::volunteers::JobCredit;
 use starling_protocol::words::count;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
-
-/// How often the hours are compared with the clock, which may jump: laptops sleep.
-const BEAT: Duration = Duration::from_secs(1);
 
 /// The pause that is due at `now`.
 fn due<Tz: TimeZone>(hours: Option<&Hours>, by_hand: Option<PauseOverride>, now: &DateTime<Tz>) -> Option<Pause> {
@@ -34,12 +33,23 @@ fn due<Tz: TimeZone>(hours: Option<&Hours>, by_hand: Option<PauseOverride>, now:
 
 /// Pauses this node and lets it go on.
 pub struct Pauses {
-    core: Arc<NodeCore>,
-    data: DataDir,
+    pub(super) core: Arc<NodeCore>,
+    pub(super) data: DataDir,
+    pub(super) traffic: Arc<TrafficMeter>,
     hours: Option<Hours>,
-    by_hand: Mutex<Option<PauseOverride>>,
-    gpu: Arc<GpuMemory>,
-    guest: Mutex<Guest>,
+    pub(super) state: Mutex<PauseState>,
+}
+
+/// What the operator and the sensors have said.
+#[derive(Debug, Default)]
+pub(super) struct PauseState {
+    by_hand: Option<PauseOverride>,
+    /// By the number of the GPU's sensor.
+    pub(super) gpus: BTreeMap<usize, Guest>,
+    pub(super) gpu_warnings: Vec<String>,
+    pub(super) activity: OwnerActivity,
+    pub(super) stays_awake: bool,
+    reasons: Vec<PauseReason>,
 }
 
 impl std::fmt::Debug for Pauses {
@@ -53,33 +63,69 @@ impl Pauses {
     ///
     /// # Errors
     /// When the operator's last word cannot be read.
-    pub fn new(core: Arc<NodeCore>, data: DataDir, hours: Option<Hours>, gpu: GpuMemory) -> anyhow::Result<Arc<Self>> {
-        let by_hand = Mutex::new(data.by_hand()?);
-        let pauses = Arc::new(Self { core, data, hours, by_hand, gpu: Arc::new(gpu), guest: Mutex::default() });
+    pub(crate) fn new(
+        core: Arc<NodeCore>,
+        data: DataDir,
+        hours: Option<Hours>,
+        traffic: Arc<TrafficMeter>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let state = Mutex::new(PauseState { by_hand: data.by_hand()?, ..PauseState::default() });
+        let pauses = Arc::new(Self { core, data, traffic, hours, state });
         pauses.follow();
         Ok(pauses)
     }
 
-    fn follow(&self) {
-        let by_hand = *self.by_hand.lock();
-        let left = self.guest().look(&self.gpu, wall_clock());
-        let due = due(self.hours.as_ref(), by_hand, &Local::now());
-        self.core.pause(due.or(left.map(|since| Pause { since, until: None })));
+    /// Pauses or resumes the node, as its state and the clock say.
+    pub(super) fn follow(&self) {
+        let mut state = self.state.lock();
+        let reason = |cause: PauseCause, text: &str| PauseReason { cause, text: text.to_owned() };
+        let scheduled = due(self.hours.as_ref(), state.by_hand, &Local::now());
+        let mut reasons =
+            Vec::from_iter(scheduled.map(|pause| match state.by_hand == Some(PauseOverride::Paused(pause)) {
+                true => reason(PauseCause::Command, "it was paused by hand"),
+                false => reason(PauseCause::Hours, "the time is outside its --hours"),
+            }));
+        if state.gpus.values().any(|gpu| gpu.message().is_some()) {
+            reasons.push(reason(PauseCause::GpuMemory, "another program needs the GPU's memory"));
+        }
+        reasons.extend(state.activity.reasons());
+        let is_out_of_traffic = self.traffic.is_exhausted();
+        if is_out_of_traffic {
+            reasons.push(reason(PauseCause::Traffic, "it has reached its traffic limit (--traffic)"));
+        }
+        if reasons != state.reasons && !reasons.is_empty() {
+            tracing::info!("this node pauses, because {}", describe_reasons(&reasons));
+        }
+        let since = self.core.paused().map_or_else(wall_clock, |pause| pause.since);
+        self.core.maintenance().set_out_of_traffic(is_out_of_traffic);
+        self.core.pause(scheduled.or(reasons.first().map(|_| Pause { since, until: None })));
+        state.reasons = reasons;
     }
 
-    fn guest(&self) -> MutexGuard<'_, Guest> {
-        self.guest.lock()
+    pub(crate) fn reasons(&self) -> Vec<PauseReason> {
+        self.state.lock().reasons.clone()
+    }
+
+    pub(crate) fn machine_status(&self, credit: Vec<JobCredit>) -> MachineStatus {
+        let state = self.state.lock();
+        MachineStatus {
+            pause_reasons: state.reasons.clone(),
+            sensor_warnings: [&state.gpu_warnings[..], &state.activity.warnings].concat(),
+            stays_awake: state.stays_awake,
+            traffic: self.traffic.status(),
+            credit,
+        }
     }
 
     /// Why this machine's GPU is left to others now, if it is so.
     #[must_use]
     pub fn gpu_left(&self) -> Option<String> {
-        self.guest().message()
+        self.state.lock().gpus.values().find_map(Guest::message)
     }
 
     fn say(&self, message: Option<PauseOverride>) -> anyhow::Result<()> {
         self.data.write_by_hand(message.as_ref())?;
-        *self.by_hand.lock() = message;
+        self.state.lock().by_hand = message;
         self.follow();
         Ok(())
     }
@@ -95,30 +141,15 @@ impl Pauses {
     }
 
     /// Ends a pause; outside the hours, compute is given until they end next. What other programs have of the GPU is
-    /// theirs from now on, and ends nothing.
+    /// theirs from now on, and ends nothing. Only the traffic limit cannot be overridden.
     ///
     /// # Errors
     /// When that cannot be written down; nothing changes then.
     pub fn resume(&self) -> anyhow::Result<()> {
-        self.guest().come_back();
+        self.state.lock().gpus.values_mut().for_each(Guest::come_back);
+        self.state.lock().activity.override_present();
         let by_hours = due(self.hours.as_ref(), None, &Local::now());
         self.say(by_hours.map(|pause| PauseOverride::Resumed { until: pause.until }))
-    }
-
-    /// Pauses and goes on by the clock until `shutdown`.
-    pub async fn watch(self: Arc<Self>, shutdown: CancellationToken) {
-        let mut was_free = false;
-        while shutdown.run_until_cancelled(tokio::time::sleep(BEAT)).await.is_some() {
-            self.follow();
-            let is_free = self.core.paused().is_some() && !self.core.computes();
-            if is_free && !was_free {
-                // The memory of models goes back to the machine at once.
-                allocator::trim_now().await;
-                let gpu = Arc::clone(&self.gpu);
-                let _panic = tokio::task::spawn_blocking(move || gpu.trim()).await;
-            }
-            was_free = is_free;
-        }
     }
 
     /// What still runs on this machine although the node is paused, in words.

@@ -1,0 +1,120 @@
+//! `starling service`: a node that starts when its user logs in.
+
+use crate::cli::{Cli, Command};
+use anyhow::{Context, anyhow, bail};
+use clap::{Arg, Args, Subcommand};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use starling_api::data_dir::DataDir;
+use starling_api::{BadInput, print};
+use starling_bootstrap::ticket::Ticket;
+use starling_daemon::config::args::RunArgs;
+use starling_daemon::config::settings::RunSettings;
+use starling_machine::autostart::{self, START_NOW, STOP_NOW};
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+const FILE: &str = "service.json";
+
+#[derive(Debug, Subcommand)]
+pub enum ServiceCommand {
+    /// Start a node whenever you log in. Takes the ticket and the options of `starling join`.
+    #[command(after_help = "Example:\n  starling service install ticket.txt --when-idle 3m --traffic 200GB")]
+    Install(Box<InstallArgs>),
+    /// Stop starting the node at login. Its data directory stays.
+    #[command(after_help = "Example:\n  starling service uninstall")]
+    Uninstall,
+    /// Run the installed node in this terminal, as the system does at login.
+    #[command(after_help = "Example:\n  starling service run")]
+    Run,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_args(hide_option))]
+pub struct InstallArgs {
+    /// A ticket, a file that contains one, or - for stdin. Without it, the node runs as with `starling node run`.
+    ticket: Option<String>,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+fn hide_option(arg: Arg) -> Arg {
+    let is_option = !arg.is_positional();
+    arg.hide(is_option)
+}
+
+/// The ticket and the options may be secrets, so they are in a private file and not in the system's entry.
+#[derive(Serialize, Deserialize)]
+struct SavedService {
+    /// The command line of `starling service install`.
+    words: Vec<String>,
+    /// The directory against which its relative paths are resolved.
+    directory: PathBuf,
+    /// The ticket's text, so that its file may be deleted.
+    ticket: Option<String>,
+}
+
+fn text(word: impl Into<OsString>) -> anyhow::Result<String> {
+    word.into().into_string().map_err(|word| BadInput::wrap(anyhow!("expected valid Unicode, got {}", word.display())))
+}
+
+/// `service install`.
+///
+/// # Errors
+/// [`BadInput`] for a ticket or an option with which the node would not start; nothing is written then.
+pub fn install(data: &DataDir, args: &InstallArgs, json: bool) -> anyhow::Result<()> {
+    RunSettings::new(&args.run, data.path()).map_err(BadInput::wrap)?;
+    let ticket = args.ticket.as_deref().map(super::node::invitation).transpose()?;
+    if ticket.as_ref().zip(data.mesh()?).is_some_and(|(ticket, mesh)| ticket.network != mesh.network) {
+        return Err(BadInput::wrap(anyhow!("ticket: this data directory belongs to another mesh: use another --data")));
+    }
+    let saved = SavedService {
+        words: std::env::args_os().map(text).collect::<anyhow::Result<_>>()?,
+        directory: std::env::current_dir()?,
+        ticket: ticket.map(|ticket| ticket.to_string()),
+    };
+    let program = text(std::env::current_exe()?)?;
+    let directory = std::path::absolute(data.path())?;
+    let command = [program.as_str(), "--data", &text(&directory)?, "service", "run"];
+    data.write_private_json(FILE, &saved)?;
+    let entry = autostart::install(&command, &directory.join("node.log")).context("cannot install the service")?;
+    print(json, &json!({ "file": entry }), || {
+        format!("The node will start at your next login, through {}.\nTo start it now, {START_NOW}.", entry.display())
+    })
+}
+
+/// `service uninstall`.
+///
+/// # Errors
+/// When a file cannot be removed.
+pub fn uninstall(data: &DataDir, json: bool) -> anyhow::Result<()> {
+    let entry = autostart::uninstall().context("cannot uninstall the service")?;
+    let saved = data.path().join(FILE);
+    if saved.exists() {
+        std::fs::remove_file(&saved).with_context(|| format!("cannot remove {}", saved.display()))?;
+    }
+    print(json, &json!({ "file": entry }), || match entry {
+        Some(_) => format!("The node no longer starts at login. To stop one that is running, {STOP_NOW}."),
+        None => "No service is installed for this user.".into(),
+    })
+}
+
+/// Enters the directory in which the service was installed, and returns its options and its ticket.
+///
+/// # Errors
+/// When no service is installed in `data`, or its file is damaged.
+pub fn load(data: &DataDir) -> anyhow::Result<(RunArgs, Option<Ticket>)> {
+    let path = data.path().join(FILE);
+    let unreadable = || format!("cannot read {}; run `starling service install`", path.display());
+    let bytes = std::fs::read(&path).with_context(unreadable)?;
+    let saved: SavedService = serde_json::from_slice(&bytes).with_context(unreadable)?;
+    let words: Vec<OsString> = saved.words.into_iter().map(OsString::from).collect();
+    let Command::Service(ServiceCommand::Install(args)) = Cli::from_words(&words).with_context(unreadable)?.command
+    else {
+        bail!(unreadable());
+    };
+    if let Err(error) = std::env::set_current_dir(&saved.directory) {
+        tracing::warn!("cannot enter {}, so relative paths will not be found: {error}", saved.directory.display());
+    }
+    Ok((args.run, saved.ticket.as_deref().map(Ticket::parse).transpose()?))
+}
