@@ -10,10 +10,11 @@ RUN apt-get update \
  && install -d -o 1000 /opt/starling
 
 USER 1000:1000
+# llama.cpp's release for ARM needs a newer glibc than Debian 12 has.
 # The engines stay in the image, and a new volume on /data gets only these links.
 RUN export HOME=/opt/starling STARLING_DATA=/opt/starling \
  && starling engine install \
- && starling engine install llama.cpp \
+ && { [ "$(uname -m)" != x86_64 ] || starling engine install llama.cpp; } \
  && mkdir -m 770 /data/engine \
  && ln -s /opt/starling/engine/env /opt/starling/engine/llama.cpp /data/engine/
 ENV NVIDIA_DRIVER_CAPABILITIES=all

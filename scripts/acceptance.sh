@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node int4 int4_recipes images browser publish homes timing large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -48,7 +48,9 @@ learning() {
 }
 comparisons() (
   export PYTHONPATH="$target/recipes/site-packages"
-  with_trl tests/python/comparisons.py && with_trl tests/python/tool_comparisons.py
+  with_trl tests/python/comparisons.py && with_trl tests/python/tool_comparisons.py &&
+    environment "$target/venv-inspect" tests/python/requirements-inspect.txt &&
+    PYTHONPATH='' PATH="$target/release:$PATH" "$target/venv-inspect/bin/python" tests/python/inspect_scores.py
 )
 recipes() { recipe Recipes && ignored pins; }
 babyai() {
@@ -67,6 +69,8 @@ exports() {
   for server in ollama llama.cpp; do
     [ -d "$target/recipes/$server" ] || micromamba create -q -y -p "$target/recipes/$server" -c conda-forge "$server=*=cpu*" || return
   done
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
+  PATH="$target/release:$PATH:$target/recipes/ollama/bin" python3 tests/python/ollama_gguf.py "$target/models/SmolLM2-135M-Instruct" || return
   PATH="$PATH:$target/recipes/ollama/bin:$target/recipes/llama.cpp/bin" recipe Exports
 }
 engines() {
@@ -104,15 +108,24 @@ engine_install() {
     --test-threads=1 torch::parity:: vllm::contract:: --skip llama_cpp && rm -r "$target/installed"
 }
 # These parts share an installation and the engines' compile caches, which stay in the target directory: 12 GiB.
-on_cuda_stub() {
+install_cuda_stub() {
   export STARLING_TEST_CUDA_STUB="$target/cuda-stub"
   "$target/release/starling" --data "$STARLING_TEST_CUDA_STUB/data" engine install &&
-    scripts/cuda_stub.sh "$STARLING_TEST_CUDA_STUB/data/engine/env/bin/python" "$STARLING_TEST_CUDA_STUB" &&
+    scripts/cuda_stub.sh "$STARLING_TEST_CUDA_STUB/data/engine/env/bin/python" "$STARLING_TEST_CUDA_STUB"
+}
+on_cuda_stub() {
+  install_cuda_stub &&
     cargo test --release --locked --workspace --test integration -- --ignored --nocapture --test-threads=1 "cuda_stub::$1::"
 }
 cuda_stub() { on_cuda_stub sampler; }
 cuda_stub_trainer() { on_cuda_stub trainer; }
 cuda_stub_node() { on_cuda_stub node; }
+cuda_cards() { install_cuda_stub && STARLING_TEST_CALM_S=120 PATH="$target/release:$PATH" python3 tests/python/cuda_cards.py; }
+guest() (
+  . scripts/vulkan.sh && vulkan "$target/vulkan" && llama_cpp "$target" &&
+    STARLING_TEST_CALM_S=120 PATH="$target/release:$PATH" python3 tests/python/guest.py LlamaCpp && ignored volunteers::guest
+)
+pairs() { PATH="$target/release:$PATH" "$(scripts/engine_cpu.sh)" tests/python/pairs.py Images; }
 with_small_models() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct SmolLM2-360M-Instruct && llama_cpp "$target" || return
   STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
@@ -189,12 +202,15 @@ subject() {
     comparisons) echo "${python[@]}" "${learning[@]}" node/job node/checkpoint node/gateway/src/{text,supervised.rs} tests/python/{,tool_}comparisons.py ;;
     recipes) echo "${python[@]}" "${learning[@]}" examples/python tests/python/recipes.py tests/tests/pins.rs ;;
     bfcl) echo "${learning[@]}" examples/python/bfcl.py examples/environments/bfcl node/gateway/src/text ;;
-    exports) echo node/checkpoint node/daemon/src/admin/export.rs tests/python/{recipes,servers}.py ;;
+    exports) echo node/checkpoint node/daemon/src/admin/export{,_gguf}.rs tests/python/{recipes,servers,ollama_gguf}.py ;;
     engines) echo "${external[@]}" node/gateway/src/text tests/tests/engines.rs ;;
     scaling) echo node/external tests/tests/scaling.rs ;;
     engine_install) echo "${external[@]}" tests/python/vllm_cpu_plugin ;;
     cuda_stub | cuda_stub_trainer) echo "${external[@]}" tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
     cuda_stub_node) echo node/external node/doctor node/bench/src/benchmarks/gpu tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
+    cuda_cards) echo node/external node/daemon/src/guest tests/python/cuda_{stub,cards.py} :!tests/python/cuda_stub/limits.json ;;
+    guest) echo node/daemon/src/guest node/llama node/machine tests/python/guest.py tests/tests/volunteers/guest.rs ;;
+    pairs) echo "${external[@]}" node/job tests/python/pairs.py ;;
     int4) echo "${external[@]}" node/llama tests/tests/int4.rs ;;
     int4_recipes) echo node/checkpoint node/llama tests/python/int4_recipes.py ;;
     images) echo node/external node/gateway/src/{api/images.rs,expansion.rs} node/core/src/*/images.rs tests/python/images.py ;;

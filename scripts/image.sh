@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/cross/toolchain.sh
 platform
-debian_packages mmdebstrap umoci debian-archive-keyring
+debian_packages mmdebstrap umoci skopeo debian-archive-keyring
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 tar -C "$work" --strip-components 1 -xf "$packages"/starling-*.tar.gz
@@ -27,4 +27,8 @@ umoci config "${image[@]}" --config.user 1000:1000 --config.workingdir /data --c
   --config.env STARLING_DATA=/data --config.env LANG=C.UTF-8
 umoci gc --layout "$work/oci"
 tar -C "$work/oci" -cf "$packages/starling-oci.tar" .
-ls -sh "$packages/starling-oci.tar"
+# Users need no skopeo for this one, whose older releases cannot talk to a current Docker daemon.
+rm -f "$packages/starling-docker.tar"
+skopeo copy --quiet "oci:$work/oci:starling" "docker-archive:$packages/starling-docker.tar:starling:latest"
+tar -xOf "$packages/starling-docker.tar" manifest.json | grep -q 'starling:latest'
+ls -sh "$packages"/starling-{oci,docker}.tar

@@ -37,9 +37,9 @@ fi
 # sandboxes. Without these programs such tests are skipped, or fail with STARLING_TEST_SKIP=never.
 # miniupnpd-nftables is the program alone, without a service.
 # The page of the mesh is tried in Chromium. For the doctor, QEMU plays an old processor, strace a slow disk, and OpenSSL
-# makes certificates.
-packages=(nftables iproute2 bubblewrap miniupnpd-nftables chromium qemu-user strace openssl)
-programs=(ip tc nft bwrap miniupnpd chromium qemu-x86_64 strace openssl)
+# makes certificates. systemd-analyze checks the unit of `starling service`.
+packages=(nftables iproute2 bubblewrap miniupnpd-nftables chromium qemu-user strace openssl systemd)
+programs=(ip tc nft bwrap miniupnpd chromium qemu-x86_64 strace openssl systemd-analyze)
 if ! type -P "${programs[@]}" >/dev/null &&
   command -v apt-get >/dev/null && [ "$(id -u)" -eq 0 ]; then
   { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${packages[@]}"; } >/dev/null ||

@@ -74,8 +74,7 @@ jobs:
       - name: The .deb and the image
         if: runner.os == 'Linux'
         run: |
-          sudo apt-get update && sudo apt-get install -y skopeo ./artifacts/*.deb
+          sudo apt-get update && sudo apt-get install -y ./artifacts/*.deb
           /usr/bin/starling --version
-          skopeo copy oci-archive:artifacts/starling-oci.tar docker-archive:docker.tar:starling:latest
-          docker load --input docker.tar
+          docker load --input artifacts/starling-docker.tar
           docker run --rm --init starling demo --steps 6

@@ -3,4 +3,5 @@
 pub mod cli;
 pub mod commands;
 pub mod demo;
+pub mod log_queue;
 mod report;

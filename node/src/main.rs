@@ -26,10 +26,12 @@ use starling_node::commands::{
     status, store, top,
 };
 use starling_node::demo;
+use starling_node::log_queue::{self, LogQueue};
 use std::ffi::OsStr;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
 #[global_allocator]
 static ALLOCATOR: allocator::HugePages = allocator::HugePages;
@@ -57,11 +59,17 @@ fn main() -> ExitCode {
     // Kademlia warns that it knows no peer, which is normal for a mesh's first node.
     let levels = "info,openraft=error,libp2p=warn,libp2p_kad::behaviour=error,quinn=warn,netlink_proto=warn";
     let usual = if quiet { "off" } else { levels };
+    let writer = match cli.command {
+        Command::Join(_) | Command::Node(NodeCommand::Run(_)) | Command::Service(ServiceCommand::Run) => {
+            BoxMakeWriter::new(LogQueue::default)
+        }
+        _ => BoxMakeWriter::new(std::io::stderr),
+    };
     tracing_subscriber::fmt()
         .with_env_filter(
             tracing_subscriber::EnvFilter::try_from_env("STARLING_LOG").unwrap_or_else(|_unset| usual.into()),
         )
-        .with_writer(std::io::stderr)
+        .with_writer(writer)
         .with_ansi(has_colours(std::io::stderr().is_terminal(), std::env::var_os("NO_COLOR").as_deref()))
         .init();
     if let Err(error) = raised {
@@ -74,6 +82,7 @@ fn main() -> ExitCode {
         };
     let result = runtime.block_on(Box::pin(execute(cli)));
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    log_queue::finish();
     exit(result.unwrap_or_else(|e| fail(&e, json_errors)))
 }
 

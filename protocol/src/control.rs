@@ -117,6 +117,13 @@ pub enum ControlEntry {
         /// `None` removes the pin.
         pin: Option<Box<PinnedVersion>>,
     },
+    /// The leader stops a job that no server could train.
+    JobFailed {
+        /// The job that ends.
+        job: JobId,
+        /// The cause in words.
+        cause: String,
+    },
     /// An entry that only newer releases know.
     #[serde(other)]
     Newer,
@@ -142,6 +149,7 @@ impl ControlEntry {
             Self::DecidedLate(_) | Self::ModelUpgraded | Self::VersionPinned { .. } => 1,
             Self::ModelCreated { weights, .. } => weights.layout().revision(),
             Self::JobSubmitted { spec, .. } => spec.revision(),
+            Self::JobFailed { .. } => crate::wire::AGENTS_REVISION,
             Self::StepCommitted(step) => step.revision(),
             Self::EvaluationCompleted(evaluation) => evaluation.revision(),
             _ => 0,
@@ -513,6 +521,7 @@ impl ModelState {
                     end: None,
                     difficulties: Vec::new(),
                     lowest_rewards: Default::default(),
+                    failure: None,
                 });
             }
             ControlEntry::StepCommitted(step) => return self.apply_step(log_term, step),
@@ -522,6 +531,13 @@ impl ModelState {
                     return Ok(Applied::Already);
                 }
                 job.add_evaluation(e.clone());
+            }
+            ControlEntry::JobFailed { job, cause } => {
+                let failed = self.job_mut(*job)?;
+                if failed.end.is_none() {
+                    failed.failure = Some(cause.clone());
+                }
+                return self.try_apply(log_term, &ControlEntry::JobEnded { job: *job, end: JobEnd::Stopped });
             }
             ControlEntry::JobEnded { job, end } => {
                 let job = self.job_mut(*job)?;

@@ -54,6 +54,9 @@ pub struct JobState {
     /// The lowest reward so far of each task set that has had a negative one.
     #[serde(default)]
     pub lowest_rewards: BTreeMap<String, f32>,
+    /// Why its leader has stopped it, if it has.
+    #[serde(default)]
+    pub failure: Option<String>,
 }
 
 impl JobState {

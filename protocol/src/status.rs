@@ -133,6 +133,9 @@ pub struct JobStatus {
     /// Null from a node of an older release, and on an untrusted node.
     #[serde(default)]
     pub settings: Option<JobSettings>,
+    /// Why the leader has stopped the job, if it could not be trained.
+    #[serde(default)]
+    pub failure: Option<String>,
 }
 
 /// The settings of a job that a model card names.
@@ -166,6 +169,7 @@ impl From<&JobState> for JobStatus {
             steps: job.steps,
             of: job.spec.steps,
             end: job.end.clone(),
+            failure: job.failure.clone(),
             evaluations: job.evaluations.clone(),
             at: job.at,
             callers: job.spec.has_callers_tasks(),

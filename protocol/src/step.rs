@@ -351,6 +351,8 @@ pub struct EvalScore {
     pub stderr: Option<f64>,
     /// The reward that an episode got if it reached a limit and its agent gave none.
     pub limit_reward: Option<f32>,
+    /// Half the width of the 95 % interval of `greedy_mean`.
+    pub greedy_ci95: Option<f64>,
 }
 
 impl EvalScore {
@@ -409,6 +411,7 @@ impl EvaluationCompleted {
             score.greedy_episode_stats = None;
             score.pass_all.clear();
             score.stderr = None;
+            score.greedy_ci95 = None;
             score.limit_reward = None;
             score.rollout_stats.take_if(|_| revision < AGENTS_REVISION);
         }

@@ -30,6 +30,7 @@ fn ledger_of(term: u64, spec: JobSpec) -> Ledger {
         steps: 0,
         evaluations: Vec::new(),
         end: None,
+        failure: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

@@ -107,6 +107,8 @@ def _as_openai(message: Any) -> Any:
         own.setdefault("reasoning_content", message["thinking"])
     if isinstance(own.get("content"), list):
         own["content"] = [_images.as_openai(part) for part in own["content"]]
+    if isinstance(own.get("role"), str):
+        own["role"] = own["role"].lower()
     if own.get("role") == "tool":
         own.setdefault("tool_call_id", "")
     if isinstance(own.get("tool_calls"), list):

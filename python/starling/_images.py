@@ -3,26 +3,107 @@
 from __future__ import annotations
 
 import base64
+import contextlib
+import copy
 import io
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 _PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
 _ENDINGS = (".png", ".jpg", ".jpeg", ".webp")
+# Pillow calls the JPEG files of many cameras MPO.
+_FORMATS = ("PNG", "JPEG", "MPO", "WEBP")
+_LEN_BYTES_MAX = 16 << 20
+_ORIENTATION = 0x0112
+_VERL_MARK = "<image>"
 
 
-def encoded(value: Any) -> dict[str, str] | None:
-    """The task's form of a PIL image, or of one that `datasets` has not decoded."""
+def undecoded(rows: Any) -> Iterable[Any]:
+    """The rows of a `datasets.Dataset` with the images' own files, which are far smaller than their decoded pixels."""
+    if not hasattr(rows, "cast_column") or getattr(rows, "format", {}).get("type") or not rows.features:
+        return rows
+    columns = []
+    for name, feature in copy.deepcopy(rows.features).items():
+        item = getattr(feature, "feature", feature)
+        if type(item).__name__ == "Image" and item.decode and item.mode is None:
+            columns.append((name, copy.deepcopy(item)))
+            item.decode = False
+            rows = rows.cast_column(name, feature)
+
+    def with_content(value: Any, feature: Any) -> Any:
+        if isinstance(value, list):
+            return [with_content(item, feature) for item in value]
+        if not value or value["bytes"] is not None:
+            return value
+        path = Path(value["path"])
+        return {**value, "bytes": path.read_bytes()} if path.is_file() else feature.decode_example(value)
+
+    def read() -> Iterator[Any]:
+        for row in rows:
+            yield {**row, **{name: with_content(row[name], feature) for name, feature in columns if name in row}}
+
+    return read() if columns else rows
+
+
+def encoded(value: Any, tell: Callable[[str], None]) -> dict[str, str] | None:
+    """The task's form of a PIL image, or of one that `datasets` has not decoded. `tell` hears of a loss of quality."""
     if isinstance(value, Mapping) and value.keys() == {"bytes", "path"} and isinstance(value["bytes"], bytes):
-        return {"bytes": base64.b64encode(value["bytes"]).decode()}
-    if "PIL.Image" not in sys.modules or not isinstance(value, sys.modules["PIL.Image"].Image):
+        file = value["bytes"]
+        image = _opened(file)
+        if image is not None and (image.format not in _FORMATS or len(file) > _LEN_BYTES_MAX):
+            with contextlib.suppress(OSError):
+                file = _new_file(_upright(image), tell)
+    elif "PIL.Image" in sys.modules and isinstance(value, sys.modules["PIL.Image"].Image):
+        # As in `datasets`, the EXIF orientation holds only for an image that comes straight from a file.
+        file = _own_file(value) or _new_file(_upright(value) if value.format else value, tell)
+    else:
         return None
-    # It may have been changed since its file was opened, and PNG loses nothing.
+    return {"bytes": base64.b64encode(file).decode()}
+
+
+def _opened(file: bytes) -> Any:
+    try:
+        from PIL import Image  # type: ignore[import-not-found]
+
+        return Image.open(io.BytesIO(file))
+    except (ImportError, OSError, ValueError):
+        return None
+
+
+def _upright(image: Any) -> Any:
+    from PIL import ImageOps
+
+    try:
+        return ImageOps.exif_transpose(image)
+    except Exception:  # Broken metadata raises errors of many types, and the engines ignore it too.
+        return image
+
+
+def _own_file(image: Any) -> bytes | None:
+    """The file that `image` was opened from, if the node takes that file and the image has not been changed since."""
+    if image.format not in _FORMATS:
+        return None
+    try:
+        file = image.fp.getvalue() if isinstance(image.fp, io.BytesIO) else Path(image.filename).read_bytes()
+    except (AttributeError, OSError, ValueError):
+        return None
+    original = _opened(file)
+    if original is None or len(file) > _LEN_BYTES_MAX:
+        return None
+    before, after = ((it.size, it.mode, it.tobytes(), it.getpalette(), it.getexif().get(_ORIENTATION)) for it in (original, image))
+    return file if before == after else None
+
+
+def _new_file(image: Any, tell: Callable[[str], None]) -> bytes:
     file = io.BytesIO()
-    (value if value.mode in _PNG_MODES else value.convert("RGB")).save(file, "PNG")
-    return {"bytes": base64.b64encode(file.getvalue()).decode()}
+    (image if image.mode in _PNG_MODES else image.convert("RGB")).save(file, "PNG", exif=b"")
+    if file.tell() > _LEN_BYTES_MAX:
+        tell("an image that exceeds 16 MiB as a PNG file is stored as a JPEG file of quality 95")
+        file = io.BytesIO()
+        image.convert("RGB").save(file, "JPEG", quality=95)
+    return file.getvalue()
 
 
 def _is_image(value: Any) -> bool:
@@ -44,11 +125,16 @@ def names_files(task: Mapping[str, Any]) -> bool:
 
 
 def placed(prompt: list[Any], images: list[Any]) -> list[Any]:
-    """The images go into the prompt's empty image parts, or else before the user's first text."""
+    """The images go into the prompt's empty image parts or verl's `<image>` marks, or else before the user's first text."""
     messages = [dict(message) if isinstance(message, dict) else message for message in prompt]
     own = [message for message in messages if isinstance(message, dict)]
-    first = next((message for message in own if message.get("role") == "user"), {})
-    if images and isinstance(first.get("content"), str):
+    first = next((message for message in own if str(message.get("role")).lower() == "user"), {})
+    marked = [message for message in own if isinstance(message.get("content"), str) and _VERL_MARK in message["content"]]
+    if sum(message["content"].count(_VERL_MARK) for message in marked) == len(images):
+        for message in marked:
+            parts = [part for text in message["content"].split(_VERL_MARK) for part in ({"type": "image"}, {"type": "text", "text": text})]
+            message["content"] = [part for part in parts[1:] if part.get("text") != ""]
+    elif images and isinstance(first.get("content"), str):
         first["content"] = [*[{"type": "image"}] * len(images), {"type": "text", "text": first["content"]}]
     empty = []
     for message in (message for message in own if isinstance(message.get("content"), list)):
@@ -86,14 +172,13 @@ def from_openai(part: dict[str, Any]) -> dict[str, Any]:
 
 
 def decoded(value: Any) -> Any:
-    """`value` with PIL images, which reward functions expect."""
+    """`value` with upright PIL images, which reward functions expect."""
     if isinstance(value, list):
         return [decoded(item) for item in value]
     if not _is_image(value):
         return {key: decoded(item) for key, item in value.items()} if isinstance(value, dict) else value
     try:
-        from PIL import Image  # type: ignore[import-not-found]
-
-        return Image.open(io.BytesIO(base64.b64decode(value["bytes"])))
-    except (ImportError, OSError, ValueError):
+        image = _opened(base64.b64decode(value["bytes"]))
+    except ValueError:
         return value
+    return value if image is None else _upright(image)

@@ -65,6 +65,8 @@ class Job:
                     for summary, flat in self._steps_after(self._yielded.version):
                         self._yielded = step_of(self._yielded.number + 1, summary, flat)
                         yield self._yielded
+                if entry.get("failure"):
+                    raise Error(f"job {self.name} has failed, because {entry['failure']}")
                 if episodes is not None and episodes.failure is not None:
                     raise episodes.failure
                 if entry["end"] is not None:

@@ -18,6 +18,8 @@ from .settings import Model, Source, TaskSetSettings, TeacherSettings, Transcrip
 
 _EMBEDDED_MODEL = "starling-byte"
 _HUB = "hf://"
+# The forms in which browsers, Ollama and llama.cpp name a model of the Hub.
+_HUB_MODEL = re.compile(r"(?P<host>hf://|(https://)?(hf|huggingface)\.co/)?(?P<repository>\w[\w.-]*/\w[\w.-]*)(?P<rest>[@:/?].*)?", re.ASCII)
 _HUB_NAME = re.compile(r"(?P<owner>\w[\w.-]*)/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
 _FILE_ENDINGS = (".jsonl", ".json", ".csv", ".tsv", ".parquet", ".txt", ".gz", ".gguf", ".safetensors")
 
@@ -52,6 +54,10 @@ def model_table(model: Model | Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(model, str) and not os.path.exists(model) and "/" not in model and not model.endswith(".gguf"):
         # Without `from`, a mistyped name would train a copy of the embedded model.
         return {"name": model, "from": "embedded" if model == _EMBEDDED_MODEL else "mesh"}
+    if isinstance(model, str) and (named := _HUB_MODEL.fullmatch(model)) and not os.path.exists(model.partition("/")[0]):
+        rest = named["rest"] or ""
+        if named["host"] or rest.startswith(":") or (rest.count("/") == 1 and rest.endswith(".gguf")):
+            return {"name": named["repository"], "path": _HUB + named["repository"] + rest}
     path = _location(model)
     if path.startswith(_HUB):
         return {"name": path.removeprefix(_HUB).partition("@")[0], "path": path}

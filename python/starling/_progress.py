@@ -112,8 +112,9 @@ class Progress:
         elif truncated := metrics.get("completions/truncated_fraction"):
             # Older releases count only completions.
             parts.append(f"{truncated:.0%} truncated")
-        if self._seconds and step.number < steps and not self._closed.is_set():
-            times = list(self._seconds) if len(self._seconds) > 1 else [self._entry["submitted"] / 1000, *self._seconds]
+        # The first step includes the start of the job, so it says nothing about the others.
+        if len(self._seconds) > 1 and step.number < steps and not self._closed.is_set():
+            times = list(self._seconds)
             left = max(times[-1] - times[0], 0) / (len(times) - 1) * (steps - step.number)
             parts.append(f"about {datetime.timedelta(seconds=round(min(left, 1e9)))} left")
         return ", ".join(parts)

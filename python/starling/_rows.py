@@ -16,6 +16,13 @@ from . import _images
 from ._errors import Notices
 
 
+def iterable(rows: Any) -> Iterable[Any]:
+    # Iterating over a DataFrame of pandas gives the names of its columns.
+    if hasattr(rows, "iloc") and hasattr(rows, "columns") and hasattr(rows, "to_dict"):
+        return rows.to_dict("records")
+    return _images.undecoded(rows)
+
+
 def write_rows(rows: Iterable[Any], file: Path, argument: str, needs_prompt: bool) -> None:
     notices = Notices()
 
@@ -26,11 +33,8 @@ def write_rows(rows: Iterable[Any], file: Path, argument: str, needs_prompt: boo
         except TypeError as error:
             raise ValueError(f"{place}: {error}") from None
 
-    # Iterating over a DataFrame of pandas gives the names of its columns.
-    if hasattr(rows, "iloc") and hasattr(rows, "columns") and hasattr(rows, "to_dict"):
-        rows = rows.to_dict("records")
     with file.open("w", encoding="utf-8") as lines:
-        for index, row in enumerate(rows):
+        for index, row in enumerate(iterable(rows)):
             if not isinstance(row, Mapping):
                 raise TypeError(f"{argument}, row {index}: expected a dict, got {row!r:.80}")
             if needs_prompt and "prompt" not in row:
@@ -50,7 +54,7 @@ def _plain(value: Any, tell: Callable[[str], None]) -> Any:
         return None
     if value is None or isinstance(value, (str, int, float)):
         return value
-    if image := _images.encoded(value):
+    if image := _images.encoded(value, tell):
         return image
     if isinstance(value, Mapping):
         return {str(key): _plain(item, tell) for key, item in value.items()}

@@ -13,6 +13,7 @@ from typing import Any
 
 from ._errors import BudgetExceeded, Error, notify
 from ._locks import lock
+from ._rows import iterable
 from ._study_jobs import Prune, StudyJobs, Trial, compared_scores
 from ._study_report import T_QUANTILES, Conclusion, concluded, report
 from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints
@@ -49,7 +50,8 @@ def study(
     for key in keys.keys() & {"name", "roles", "transcripts"}:
         raise TypeError(f"{key}: expected none, as a study names its jobs, and trains only copies of `model` on `tasks`")
     # Rows may come from a generator, and each job reads them.
-    sets = {name: it if isinstance(it, (str, os.PathLike, Mapping)) else list(it) for name, it in zip(SETS, (tasks, heldout, test))}
+    sources = zip(SETS, (tasks, heldout, test))
+    sets = {name: it if isinstance(it, (str, os.PathLike, Mapping)) else list(iterable(it)) for name, it in sources}
     settings = changed({"model": model, "steps": steps, **sets, **keys}, {"evaluate.at_end": True})
     return Study(Path(directory).expanduser().absolute(), settings, budget, seeds)
 

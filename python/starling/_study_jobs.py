@@ -72,7 +72,7 @@ def _record_score(trial: Trial, evaluation: Evaluation, score: Mapping[str, Any]
     if not math.isfinite(evaluation.reward):
         return
     trial.score = evaluation.reward
-    trial.margin = score["ci95"] or 0.0
+    trial.margin = score["ci95"] or score.get("greedy_ci95") or 0.0
     if stats := score.get("episode_stats"):
         trial.samples = stats["episodes"] - stats["unscored"]
         trial.limit_rewarded = stats["limit_rewarded"]

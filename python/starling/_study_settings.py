@@ -69,25 +69,48 @@ def episodes_max(settings: Mapping[str, Any]) -> int:
 
 def fingerprints(settings: Mapping[str, Any]) -> dict[str, str]:
     """A hash of each setting. Test tasks that also train or choose are refused."""
-    rows = {name: _row_hashes(name, settings[name]) for name in SETS}
+    hashes = {name: _row_hashes(name, settings[name]) for name in SETS}
+    rows = {name: of_bytes for name, (of_bytes, _) in hashes.items()}
+    values = {name: of_values for name, (_, of_values) in hashes.items()}
     for name in ("tasks", "heldout"):
-        if shared := len({*rows["test"]} & {*rows[name]}):
+        if shared := len(values["test"] & values[name]):
             raise Error(f"test: expected tasks that no trial sees, got {shared} that `{name}` has too")
     texts = {key: json.dumps(value, sort_keys=True, default=_described) for key, value in {**settings, **rows}.items()}
     return {key: _hash(text.encode()) for key, text in texts.items() if key not in _OF_MACHINE}
 
 
-def _row_hashes(name: str, source: Any) -> list[str]:
-    """Only the node reads other formats than JSON lines, so such a source counts as one row."""
+def _row_hashes(name: str, source: Any) -> tuple[list[str], set[str]]:
+    """The hashes of the rows as they are written, which journals keep, and of their values.
+
+    Only the node reads other formats than JSON lines, so such a source counts as one row.
+    """
     if isinstance(source, list):
         with tempfile.TemporaryDirectory(prefix="starling-") as directory:
             write_rows(source, Path(directory, "rows.jsonl"), name, False)
             return _row_hashes(name, Path(directory, "rows.jsonl"))
     if isinstance(source, Mapping) or not os.path.isfile(source):
-        return [str(source)]
+        return [str(source)], {str(source)}
     with open(source, "rb") as file:
         lines = [_hash(line.strip()) for line in file if line.strip()]
-    return lines if str(source).endswith(".jsonl") else [_hash("".join(lines).encode())]
+    of_bytes = lines if str(source).endswith(".jsonl") else [_hash("".join(lines).encode())]
+    try:
+        # `Dataset.to_json` writes JSON lines under any name.
+        with open(source, "rb") as file:
+            rows = (json.loads(line, parse_float=_number, object_hook=_without_nulls) for line in file if line.strip())
+            return of_bytes, {_hash(json.dumps(row, sort_keys=True).encode()) for row in rows}
+    except ValueError:
+        return of_bytes, set(of_bytes)
+
+
+def _number(text: str) -> float:
+    """pandas, and so `datasets`, writes ten decimals, and writes whole numbers as floats in a column that has gaps."""
+    number = round(float(text), 10)
+    return int(number) if number.is_integer() else number
+
+
+def _without_nulls(row: dict[str, Any]) -> dict[str, Any]:
+    """Tables give each row the keys of all others."""
+    return {key: value for key, value in row.items() if value is not None}
 
 
 def _described(value: Any) -> Any:

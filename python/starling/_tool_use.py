@@ -142,7 +142,7 @@ def _reset(environment: Any, row: dict[str, Any]) -> Any:
 def _with_observation(prompt: list[Any], observation: Any) -> list[Any]:
     def parts(content: Any) -> list[Any]:
         listed = [{"type": "text", "text": content}] if isinstance(content, str) else content
-        return [{**part, "image": image} if (image := _images.encoded(part.get("image"))) else part for part in listed]
+        return [{**part, "image": image} if (image := _images.encoded(part.get("image"), notify)) else part for part in listed]
 
     if observation is None:
         return prompt

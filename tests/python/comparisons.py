@@ -1,14 +1,16 @@
 """Starling against TRL, `datasets`, transformers and PEFT themselves, which must be importable. `starling` must be in PATH."""
 
+import base64
 import collections
 import itertools
 import json
 import pathlib
 import random
+import sys
 import unittest
 
 # It points the libraries to the stand-in for the Hub, so it comes before them.
-from journey import EMBEDDED, NODE, ROWS, Case, _node, chats, starling
+from journey import EMBEDDED, NODE, REPOSITORY, ROWS, Case, _node, chats, starling
 
 # isort: split
 import dataset_layouts
@@ -23,7 +25,7 @@ import trl
 from PIL import Image
 from scores import trained
 from sources import BASE_MODEL, write
-from starling import _images
+from starling import _images, _rows
 
 ON_CPU = {"use_cpu": True, "bf16": False, "report_to": []}
 datasets.disable_progress_bars()
@@ -270,6 +272,43 @@ class Exports(Case):
                     self.assertLess(max(differences[-len(exports) :]), 1e-3)
                 starling.drop_model(name, **NODE)
         print(f"{len(differences)} exports differ from the node by at most {max(differences):.1e} nats")
+
+
+class Photos(Case):
+    def test_the_model_and_the_reward_get_the_pixels_of_datasets(self):
+        sys.path.append(str(REPOSITORY / "node/external/src/torch/worker"))
+        from vision_tower import decode
+        from vllm.multimodal.media.image import ImageMediaIO
+
+        self.out.mkdir()
+        picture = Image.frombytes("RGB", (64, 32), random.Random(0).randbytes(64 * 32 * 3))
+        for orientation, ending in itertools.product(range(1, 9), ["jpg", "png", "webp", "tiff"]):
+            exif = Image.Exif()
+            exif[0x112] = orientation
+            file = self.out / f"{orientation}.{ending}"
+            picture.save(file, exif=exif)
+            dataset = datasets.Dataset.from_list([{"image": Image.open(file)}])
+            expected = dataset[0]["image"]
+            forms = [Image.open(file), expected, {"bytes": file.read_bytes(), "path": None}]
+            for rows in [dataset, dataset.to_iterable_dataset(), *([{"image": image}] for image in forms)]:
+                _rows.write_rows(rows, self.out / "rows.jsonl", "tasks", False)
+                image = json.loads((self.out / "rows.jsonl").read_text())["image"]
+                sent = base64.b64decode(image["bytes"])
+                self.assertTrue(rows is not dataset or ending == "tiff" or sent == file.read_bytes())
+                for seen in (_images.decoded(image), decode(sent, 10**6), ImageMediaIO().load_bytes(sent).media):
+                    self.assertTrue((seen.size, seen.tobytes()) == (expected.size, expected.tobytes()), (file.name, rows))
+
+        edited = Image.open(self.out / "1.jpg")
+        edited.putpixel((0, 0), (1, 2, 3))
+        self.assertEqual(_images.decoded(_images.encoded(edited, self.fail)).getpixel((0, 0)), (1, 2, 3))
+
+    def test_a_study_finds_shared_rows_in_data_frames_and_saved_datasets(self):
+        self.out.mkdir()
+        dataset = datasets.Dataset.from_list([{"prompt": "é/", "weight": 1 / 3}])
+        dataset.to_json(self.out / "test.json")
+        sets = {"tasks": dataset.to_pandas(), "heldout": ROWS, "test": self.out / "test.json"}
+        with self.assertRaisesRegex(starling.Error, "got 1 that `tasks` has too"):
+            starling.study(self.out, model="starling-byte", reward=len, steps=1, budget=1, **sets)
 
 
 if __name__ == "__main__":

@@ -42,6 +42,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         path = urllib.parse.unquote(urllib.parse.urlsplit(self.path).path)
         self.server.requests_with_token += "Authorization" in self.headers
+        if self.headers["Authorization"] == "Bearer expired":
+            return self.reply(401, b"{}", {"X-Error-Message": "OAuth token has expired"})
+        if self.headers["Authorization"] == "Bearer fine-grained":
+            return self.reply(403, b"{}", {"X-Error-Message": "Please enable access to public gated repositories"})
         found = API.fullmatch(path) or FILE.fullmatch(path)
         repository = found and self.server.repositories.get((found["kind"] or "models", found["name"]))
         if not repository:

@@ -261,14 +261,20 @@ class Tiny(Case):
         rows = [{"prompt": [{"role": "user", "content": "What?"}], "image": image}]
         rows.append({"prompt": [{"role": "user", "content": parts}], "images": [ImageOps.flip(image), {"bytes": picture(8), "path": None}]})
 
+        turned = Image.Exif()
+        turned[0x112] = 6
+        # Noise would take 34 MiB as a PNG file.
+        Image.frombytes("RGB", (4000, 3000), random.Random(0).randbytes(36_000_000)).save(self.root / "photo.jpg", exif=turned)
+        rows.append({"prompt": [{"role": "User", "content": "See <image> here"}], "image": Image.open(self.root / "photo.jpg")})
+
         def reward(prompts, **_):
             sizes.extend(part["image"].size for part in prompts[0][0]["content"] if part["type"] == "image")
             return range(len(prompts))
 
-        keys = dict(groups_per_step=2, group_size=2, sampling={"max_tokens": 2}, data=self.server.data)
+        keys = dict(groups_per_step=3, group_size=2, sampling={"max_tokens": 2}, data=self.server.data)
         (step,) = starling.train(model="m", tasks=rows, reward=reward, steps=1, **keys)
         metrics = self.server.request(f"/starling/v1/steps/m?from={step.version}")["steps"][0]["metrics"]
-        self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64)}, 3))
+        self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64), (3000, 4000)}, 4))
         self.assertLess(metrics["mismatch_kl"], 1e-4)
 
     def trains_on_images_of_tools(self):

@@ -1,9 +1,13 @@
 """Jobs on a 4-bit base of the embedded model, and their exports. `starling` must be in PATH."""
 
+import functools
+import hashlib
+import http.server
 import json
 import os
 import subprocess
 import tarfile
+import threading
 import unittest
 
 from journey import EMBEDDED, NODE, REPOSITORY, ROWS, Case, chats, command, correct, starling, weights
@@ -47,6 +51,9 @@ class FourBits(Case):
         adapter = warm.export(self.out / "adapter", version="warm", adapter=True)
         self.assertEqual(weights(adapter / "base"), weights(following.export(self.out / "later", adapter=True) / "base"))
         self.assertLess(5 * len(weights(adapter / "base")), len(EMBEDDED["model.safetensors"]))
+        config = json.loads((adapter / "base/config.json").read_text())
+        config["quantization_config"]["sparsity_config"] = {"format": "dense", "global_sparsity": 0.14}
+        (adapter / "base/config.json").write_text(json.dumps(config))
         merged = warm.export(self.out / "merged", version="warm")
         self.assertNotIn("quantization_config", json.loads((merged / "config.json").read_text()))
         for path in (adapter, merged):
@@ -75,6 +82,7 @@ class FourBits(Case):
             ({"path": self.publish(), "quantize": "nf4"}, {}, "nf4.*int4"),
             ({"path": configured("-experts", num_experts=8), "quantize": "int4"}, {}, "got a mixture of experts"),
             (configured("-awq", quantization_config={"quant_method": "awq"}), {}, "got the method AWQ; use .*int4"),
+            (configured("-mlx", quantization_config={"bits": 4, "group_size": 64}), {}, "got MLX's 4-bit format"),
             (configured("-phi", model_type="phi3"), on_llama_cpp, "expected a dense Llama.*got phi3, which vLLM serves"),
         ]:
             with self.subTest(why), self.assertRaisesRegex(starling.Error, why):
@@ -91,17 +99,27 @@ class FourBits(Case):
             link.type, link.linkname = tarfile.SYMTYPE, os.environ["STARLING_TEST_LLAMA_CPP"]
             archive.addfile(link)
 
-        def run(words, curl="exit 22"):
-            (self.out / "curl").write_text(f'#!/bin/sh\nwhile [ "$1" != --output ]; do shift; done\n{curl}\n')
-            (self.out / "curl").chmod(0o700)
-            environment = {**os.environ, "PATH": f"{self.out}:{os.environ['PATH']}", "STARLING_DATA": str(self.out / "node")}
-            done = subprocess.run(["starling", *words.split()], env=environment, capture_output=True, text=True, timeout=60, check=False)
+        mirror = http.server.HTTPServer(("127.0.0.1", 0), functools.partial(http.server.SimpleHTTPRequestHandler, directory=self.out))
+        threading.Thread(target=mirror.serve_forever, daemon=True).start()
+        whole = (self.out / "release").read_bytes()
+        file = self.out / "ggml-org/llama.cpp/releases/download/b9222/llama-b9222-bin-ubuntu-vulkan-x64.tar.gz"
+        listed = self.out / "repos/ggml-org/llama.cpp/releases/tags/b9222"
+        file.parent.mkdir(parents=True)
+        listed.parent.mkdir(parents=True)
+
+        def run(words, content=b""):
+            file.write_bytes(content)
+            environment = {"PATH": "", "STARLING_GITHUB_MIRROR": f"http://127.0.0.1:{mirror.server_port}"}
+            words = [_node.program(), "--data", self.out / "node", *words.split()]
+            done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=60, check=False)
             return f"{done.returncode} {done.stdout}{done.stderr}"
 
         install = "engine install llama.cpp --from github"
-        self.assertRegex(run(install, f'head -c 60 {self.out}/release >"$2"'), "(?s)^1.*from GitHub: tar ended")
+        self.assertRegex(run(install, whole[:60]), "(?s)^1.*is not verified.*from GitHub: cannot unpack")
+        listed.write_text(json.dumps({"assets": [{"name": file.name, "digest": f"sha256:{hashlib.sha256(whole).hexdigest()}"}]}))
+        self.assertRegex(run(install, whole + b"x"), "(?s)^1.*expected the hash sha256:")
         self.assertRegex(run("node run --role server --engine llama.cpp"), "(?s)^2.*run `starling engine install llama.cpp`")
-        for text in (run(install, f'cp {self.out}/release "$2"'), run(install), run("engine status")):
+        for text in (run(install, whole), run(install), run("engine status")):
             self.assertRegex(text, "^0.*llama.cpp b9222 computes on")
 
 

@@ -129,6 +129,32 @@ class HubNames(Case):
         stored = [file for folder in (NODE["data"], self.out) for file in folder.rglob("*") if file.is_file()]
         self.assertEqual([file for file in stored if file.exists() and TOKEN.encode() in file.read_bytes()], [])
 
+    def test_the_hub_explains_a_refused_token_and_public_models_need_none(self):
+        keys = {"tasks": ROWS, "reward": correct}
+        with mock.patch.dict(os.environ, HUGGING_FACE_HUB_TOKEN="fine-grained"):
+            self.assertRaisesRegex(starling.Error, "403 .*Please enable access", self.train, model=self.publish(), **keys)
+        with mock.patch.dict(os.environ, HF_TOKEN="expired"):
+            self.assertRaisesRegex(starling.Error, "OAuth token has expired", self.train, model=self.publish("-gated", True), **keys)
+            self.train(model=self.publish(), **keys).stop()
+
+    def test_gguf_models_are_named_as_in_ollama(self):
+        keys = {"tasks": ROWS, "reward": correct}
+        export = self.train(**keys).wait().export(self.out, format="gguf")
+        self.assertIn("library_name: gguf", (export / "README.md").read_text())
+        files = {"m-Q4_K_M.gguf": (export / "model.gguf").read_bytes(), "m-Q8_0.gguf": b"", "mmproj-Q4_K_M.gguf": b""}
+        forms = ["{}:q4_k_m", "hf.co/{}", "https://huggingface.co/{}/blob/main/m-Q4_K_M.gguf?download=true", "{}/m-Q4_K_M.gguf"]
+        for number, form in enumerate(forms):
+            name = f"org/GGUF-{number}"
+            HUB.repositories["models", name] = Repository(files)
+            job = self.train(model=form.format(name), **keys)
+            job.stop()
+            self.assertEqual((job.model, HUB.downloads[number:]), (name, [f"{name}/m-Q4_K_M.gguf"]))
+        for model, why in [
+            ({"path": f"{name}:Q5_0"}, "expected a GGUF file for Q5_0, got .*m-Q8_0.gguf"),
+            ({"path": export, "adapter": export / "model.gguf"}, "model.adapter: .*adapters in GGUF cannot be imported"),
+        ]:
+            self.assertRaisesRegex(starling.Error, why, self.train, model={"name": "refused", **model}, **keys)
+
     def test_bad_names_are_refused_before_the_weights(self):
         model, tokenizer = self.publish(), json.loads(EMBEDDED["tokenizer.json"])
         tokenizer["added_tokens"][0]["content"] = "<other>"
@@ -138,7 +164,7 @@ class HubNames(Case):
         for keys, message in [
             ({"model": "org/absent"}, "org/absent is neither a path on this machine nor a model of the Hugging Face Hub"),
             ({"model": {"name": "org/absent"}}, "org/absent is neither"),
-            ({"model": f"{model}@v9"}, "@v9 is neither"),
+            ({"model": f"{model}@v9"}, '@v9: expected a branch, a tag or a commit of this model, got "v9"'),
             ({"model": "org/pickled"}, "expected config.json and weights in safetensors, got .*pytorch_model.bin"),
             ({"model": remote}, "auto_map"),
             ({"model": model, "tasks": "org/absent"}, "org/absent is neither a path on this machine nor a dataset"),

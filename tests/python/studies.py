@@ -83,6 +83,9 @@ class Studies(Case):
             self.assertRaisesRegex(starling.Error, message, study.trial, changes, "why")
         self.assertEqual((copies(), study.results()), ([], []))
         self.assertRaisesRegex(starling.Error, "got 1 that `heldout` has too", self.study, test=SHUFFLED[39:50])
+        file = self.out / "test.json"
+        file.write_text('{"n":2.0,"gap":null,"prompt":"é\\/"}\n', encoding="utf-8")
+        self.assertRaisesRegex(starling.Error, "got 1 that `tasks` has too", self.study, tasks=[{"prompt": "é/", "n": 2}], test=file)
         self.assertEqual(study.conclude().verdict, "not shown")
         self.assertRaisesRegex(starling.Error, "is concluded", study.trial, {}, "why")
         for key, value in {"reward": lambda **_: [1], "heldout": SHUFFLED[:9], "budget": 999}.items():

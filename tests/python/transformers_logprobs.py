@@ -21,9 +21,11 @@ def load(directory):
         with warnings.catch_warnings():
             warnings.filterwarnings("error", message=".*missing adapter keys.*")
             return peft.PeftModel.from_pretrained(base, directory)
-    is_wrapper = "text_config" in json.loads((directory / "config.json").read_text())
-    kind = hf.AutoModelForImageTextToText if is_wrapper else hf.AutoModelForCausalLM
-    model, found = kind.from_pretrained(directory, dtype=torch.float32, output_loading_info=True)
+    config = json.loads((directory / "config.json").read_text())
+    # PEFT cannot put adapters on packed matrices.
+    options = {"quantization_config": hf.CompressedTensorsConfig(dequantize=True)} if "quantization_config" in config else {}
+    kind = hf.AutoModelForImageTextToText if "text_config" in config else hf.AutoModelForCausalLM
+    model, found = kind.from_pretrained(directory, dtype=torch.float32, output_loading_info=True, **options)
     assert not any(found.values()), found
     return model
 
@@ -34,4 +36,5 @@ def logprobs(model, tokens):
 
 
 hf.logging.disable_progress_bar()
-print(json.dumps([logprobs(load(Path(directory)), torch.tensor(json.loads(sys.argv[1]))) for directory in sys.argv[2:]]))
+if __name__ == "__main__":
+    print(json.dumps([logprobs(load(Path(directory)), torch.tensor(json.loads(sys.argv[1]))) for directory in sys.argv[2:]]))

@@ -97,3 +97,28 @@ async fn a_study_resumes_keeps_its_budget_and_confirms_its_winner() -> anyhow::R
 async fn every_command_of_the_skill_runs() -> anyhow::Result<()> {
     unittest("studies.py", &["Skill"]).await
 }
+
+#[tokio::test]
+async fn a_login_service_starts_and_a_blocked_log_holds_up_no_job() -> anyhow::Result<()> {
+    if std::process::Command::new("systemd-analyze").arg("--version").output().is_err() {
+        starling_fixtures::skip("systemd-analyze is not installed");
+        return unittest("guest.py", &["Log"]).await;
+    }
+    unittest("guest.py", &["Service", "Log"]).await
+}
+
+#[tokio::test]
+async fn llama_cpp_gets_a_smaller_cache_after_an_abort() -> anyhow::Result<()> {
+    match starling_fixtures::llama_cpp() {
+        Some(_) => unittest("guest.py", &["LlamaCpp.test_a_worker_that_aborts_gets_a_smaller_cache"]).await,
+        None => Ok(()),
+    }
+}
+
+#[tokio::test]
+async fn every_pair_of_features_trains_and_exports_or_is_refused() -> anyhow::Result<()> {
+    match starling_fixtures::llama_cpp().and(starling_fixtures::engine_python()) {
+        Some(python) => unittest_in(python, "pairs.py", &["Builtin"]).await,
+        None => Ok(()),
+    }
+}

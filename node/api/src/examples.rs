@@ -16,6 +16,7 @@ pub fn job(id: u8, name: &str) -> Job {
         steps: 3,
         of: 9,
         end: None,
+        failure: None,
         evaluation_metrics: Vec::new(),
         evaluations: Vec::new(),
         submitted: Timestamp(0),

@@ -121,3 +121,20 @@ pub enum CheckpointError {
     #[error("tensor operation failed")]
     Tensor(#[from] candle_core::Error),
 }
+
+impl CheckpointError {
+    /// Whether the files contradict themselves. A feature that only this engine lacks is no such defect.
+    #[must_use]
+    pub fn is_defect(&self) -> bool {
+        matches!(
+            self,
+            Self::Json { .. }
+                | Self::MissingTensor { .. }
+                | Self::Shape { .. }
+                | Self::NonFinite { .. }
+                | Self::Adapters { .. }
+                | Self::Safetensors(_)
+                | Self::SafetensorsFile { .. }
+        )
+    }
+}

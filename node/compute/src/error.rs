@@ -62,6 +62,22 @@ impl ComputeError {
         }
     }
 
+    /// Whether the model's own files are at fault, so that every server would fail.
+    #[must_use]
+    pub fn is_defect_of_model(&self) -> bool {
+        match self {
+            Self::NotBuilt(cause) => cause.is_defect_of_model(),
+            Self::TrainerLost(cause) | Self::External(cause) => {
+                cause.downcast_ref().is_some_and(Self::is_defect_of_model)
+                    || matches!(cause.downcast_ref(), Some(TrainError::Checkpoint(cause)) if cause.is_defect())
+            }
+            Self::Checkpoint { cause, .. }
+            | Self::Train { cause: TrainError::Checkpoint(cause), .. }
+            | Self::Engine(EngineError::Weights(cause)) => cause.is_defect(),
+            _ => false,
+        }
+    }
+
     pub fn checkpoint(part: &'static str) -> impl FnOnce(CheckpointError) -> Self {
         move |cause| Self::Checkpoint { part, cause }
     }

@@ -316,7 +316,7 @@ impl Hosting {
                         // Former weights are the collector's to delete: a job may still need them.
                         Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
                         Err(e @ HostError::Unfit(_)) => unfit = Some(e.to_string()),
-                        Err(HostError::Engine(why)) if self.capabilities().needs_supervision => {
+                        Err(HostError::Engine(why)) if served.is_none() || self.capabilities().needs_supervision => {
                             let _ended = self.models.lock().remove(&model);
                             self.troubles.lock().note_engine_failure(&model, &why.to_string());
                             self.change(|_| ());

@@ -232,6 +232,7 @@ mod tests {
             steps: 1,
             of: 2,
             end: None,
+            failure: None,
             evaluations: Vec::new(),
             at: Timestamp(0),
             callers: false,

@@ -10,7 +10,7 @@ use starling_external::{
     Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, SampleLimit, SetupError, Survey,
     check_architecture, check_config, is_installed, pinned_gpus,
 };
-use starling_protocol::job::TrainerSpec;
+use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_protocol::record::Role;
 
 fn choice(target: &Target) -> EngineChoice {
@@ -165,6 +165,16 @@ fn of_model(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) 
             None => plan.to_string(),
         }
     };
+    let has_adapters = target.trainer(model).is_some_and(|trainer| trainer.lora.is_some());
+    if has_adapters && !gpus.is_empty() && target.settings.engine_dtype == WeightDtype::F32 {
+        let what = "vLLM has no LoRA adapters in f32 on a GPU";
+        return Outcome::Fault(Finding::new(
+            Fault::Option,
+            what,
+            "this node cannot serve the job",
+            "Leave out --engine-dtype f32.",
+        ));
+    }
     match plan(target, model, gpus, host_free_bytes) {
         Ok(Plan { cannot_train: Some(shortage), .. }) => {
             Outcome::Fault(short(&format!("training {name} {how}"), &shortage, NEVER_TRAINS))

@@ -11,7 +11,7 @@ use starling_llama::{BUILD, Gpu, LlamaOptions, Plan};
 fn plan(target: &Target, (options, gpu): &(LlamaOptions, Option<Gpu>), model: &Model) -> Result<Plan, ComputeError> {
     let free_bytes = gpu.as_ref().map_or_else(|| starling_machine::memory().free_bytes, |gpu| gpu.free_bytes);
     let rank = target.trainer(model).and_then(|trainer| Some(trainer.lora.as_ref()?.rank));
-    options.plan(model.size(), gpu.is_some(), free_bytes, rank)
+    options.plan(model.size(), gpu.as_ref(), free_bytes, rank)
 }
 
 /// Whether it would serve a model for which the node's other engine may lack the memory or the family. Blocks.

@@ -121,6 +121,8 @@ impl Verdict {
             weights_len_bytes,
             dtype,
             is_on_gpu: true,
+            shares_memory: false,
+            aborts: 0,
             free_bytes,
             cache_bytes,
             lora_rank,

@@ -44,7 +44,7 @@ pub struct Gpu {
 }
 
 /// A version of CUDA.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
 pub struct CudaVersion {
     pub major: u32,
     pub minor: u32,

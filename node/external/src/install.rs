@@ -23,7 +23,7 @@ use std::time::Duration;
 const REQUIREMENTS: &str = include_str!("../requirements.txt");
 /// Without it, linear attention trains more slowly. An operator's own environment need not have it.
 const OPTIONAL: &str = "flash-linear-attention";
-/// What those wheels were built for.
+/// What PyTorch's wheel was built for. vLLM's is [`crate::WHEEL_CUDA`].
 const PINNED_CUDA: CudaVersion = CudaVersion { major: 13, minor: 0 };
 /// The Pythons that vLLM supports, the best tested first.
 const PYTHONS: [&str; 5] = ["python3.12", "python3.13", "python3.11", "python3.14", "python3"];

@@ -29,4 +29,6 @@ pub use sample_limit::SampleLimit;
 pub use starling_compute::Probe;
 pub use starling_machine::Process;
 pub use torch::{SmallerPasses, TorchStart, TorchTrainer, run_remote_rank};
-pub use vllm::{SamplerError, SamplerMemory, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmFlags, VllmSampler};
+pub use vllm::{
+    SamplerError, SamplerMemory, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmFlags, VllmSampler, WHEEL_CUDA,
+};

@@ -16,10 +16,10 @@ const CALLED: &str = "starlingcalled";
 const ARGUMENT: &str = "starlingargument";
 
 /// The `Modelfile` for a directory with the model. It has a template if the model's own puts fixed text around messages,
-/// tools and calls with JSON arguments; otherwise Ollama chooses one.
+/// tools and calls with JSON arguments; otherwise Ollama chooses one. `weights` has its `FROM` and `ADAPTER` lines.
 #[must_use]
-pub fn modelfile(format: &ChatFormat) -> String {
-    let mut file = String::from("# Import this directory with `ollama create NAME`.\nFROM .\n");
+pub fn modelfile(format: &ChatFormat, weights: &str) -> String {
+    let mut file = format!("# Import this directory with `ollama create NAME`.\n{weights}\n");
     let Some(template) = template(format) else { return file };
     let _ = writeln!(file, "TEMPLATE \"\"\"{template}\"\"\"");
     let stops = format.stop_ids().iter().filter_map(|id| format.special(*id));

@@ -26,6 +26,8 @@ pub struct HubName {
     owner: String,
     name: String,
     revision: Option<String>,
+    /// The quantization or the name of one of its GGUF files.
+    pub(crate) gguf: Option<String>,
 }
 
 impl HubName {
@@ -39,7 +41,38 @@ impl HubName {
             is_plain && part.len() <= 96 && part.starts_with(|c: char| c != '.' && c != '-') && !part.contains("..")
         };
         let is_name = is_word(owner) && is_word(name) && revision.is_none_or(|it| it.split('/').all(is_word));
-        is_name.then(|| Self { owner: owner.into(), name: name.into(), revision: revision.map(Into::into) })
+        is_name.then(|| Self { owner: owner.into(), name: name.into(), revision: revision.map(Into::into), gguf: None })
+    }
+
+    /// A model's name as [`Self::parse`], Ollama or llama.cpp take it, or the address of its page or of a GGUF file.
+    #[must_use]
+    pub fn of_model(text: &str) -> Option<Self> {
+        let rest = without_host(text).unwrap_or(text).split(['?', '#']).next()?.trim_end_matches('/');
+        let (path, tag) = rest.split_once(':').map_or((rest, None), |(path, tag)| (path, Some(tag)));
+        let (name, file) = match path.splitn(5, '/').collect::<Vec<_>>()[..] {
+            [_, name, ..] if name.contains('@') && !path.ends_with(".gguf") => (path.to_owned(), None),
+            [owner, name] | [owner, name, "tree", "main"] => (format!("{owner}/{name}"), None),
+            [owner, name, "tree", revision] => (format!("{owner}/{name}@{revision}"), None),
+            [owner, name, "blob" | "resolve", revision, file] => (format!("{owner}/{name}@{revision}"), Some(file)),
+            [owner, name, file] => (format!("{owner}/{name}"), Some(file)),
+            _ => return None,
+        };
+        let name = Self::parse(&name).filter(|_| file.is_none_or(|file| file.ends_with(".gguf")))?;
+        Some(Self { gguf: file.or(tag).map(str::to_owned), ..name })
+    }
+
+    /// As [`Self::in_path`], for the names of [`Self::of_model`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn of_model_in_path(path: &Path, base: &Path) -> anyhow::Result<Option<Self>> {
+        let text = path.to_string_lossy();
+        let is_meant =
+            |name: &Self| without_host(&text).is_some() || name.gguf.is_some() && !base.join(&name.owner).exists();
+        match Self::of_model(&text).filter(|name| is_meant(name) && !base.join(path).exists()) {
+            Some(name) => Ok(Some(name)),
+            None => Self::in_path(path, base),
+        }
     }
 
     /// The repository that a job's `path` means, if it means none of the files below `base`.
@@ -71,7 +104,8 @@ impl HubName {
 impl fmt::Display for HubName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.repository())?;
-        self.revision.as_ref().map_or(Ok(()), |revision| write!(f, "@{revision}"))
+        self.revision.as_ref().map_or(Ok(()), |revision| write!(f, "@{revision}"))?;
+        self.gguf.as_ref().map_or(Ok(()), |gguf| write!(f, ":{gguf}"))
     }
 }
 
@@ -88,6 +122,12 @@ impl fmt::Display for RepositoryKind {
             Self::Dataset => "dataset",
         })
     }
+}
+
+/// The rest of `text` if it begins with a name of the Hub itself.
+fn without_host(text: &str) -> Option<&str> {
+    let text = text.strip_prefix("https://").unwrap_or(text);
+    [SCHEME, "hf.co/", "huggingface.co/"].iter().find_map(|host| text.strip_prefix(host))
 }
 
 fn variable(name: &str) -> Option<String> {

@@ -1,6 +1,7 @@
 //! Job files and the task sets that they name, read into a submission.
 
 pub mod error;
+pub mod gguf_choice;
 pub mod http_client;
 pub mod hub;
 pub mod job_file;

@@ -1,5 +1,6 @@
 //! `model` of a job file: a name in the mesh, files on this machine, or repositories of the Hugging Face Hub.
 
+use crate::gguf_choice;
 use crate::hub::{HubName, RepositoryKind, Snapshot};
 use crate::text_or_table::text_or_table;
 use anyhow::{Context, bail, ensure};
@@ -51,7 +52,7 @@ pub struct HubParts {
 impl ModelChoice {
     /// A name on the Hub, which is also the name in the mesh, or a name in the mesh.
     pub(crate) fn of_text(text: &str) -> Result<Self, String> {
-        let (name, path) = match HubName::parse(text.trim_start_matches("hf://")) {
+        let (name, path) = match HubName::of_model(text) {
             Some(hub) => (hub.repository(), Some(text.into())),
             None if text.contains('/') => {
                 return Err(format!("expected a name, got the path {text:?}: write {{ name = …, path = {text:?} }}"));
@@ -91,7 +92,7 @@ impl ModelChoice {
         let (mut source, mut hub) =
             (ModelSource { from, quantize, image_processor, ..ModelSource::named(name) }, HubParts::default());
         let place = |key: &str, path: &Path, base: &Path| -> anyhow::Result<_> {
-            Ok(match HubName::in_path(path, base).with_context(|| format!("{field}.{key}"))? {
+            Ok(match HubName::of_model_in_path(path, base).with_context(|| format!("{field}.{key}"))? {
                 Some(name) => (None, Some(name)),
                 None => {
                     let found = canonicalize(base.join(path));
@@ -101,6 +102,12 @@ impl ModelChoice {
         };
         if let Some(adapter) = &adapter {
             (source.adapter, hub.adapter) = place("adapter", adapter, base)?;
+            let is_file = source.adapter.as_ref().is_some_and(|path| gguf_choice::file_in_directory(path).is_file());
+            ensure!(
+                !is_file && hub.adapter.as_ref().is_none_or(|name| name.gguf.is_none()),
+                "{field}.adapter: expected a PEFT directory with {ADAPTER_CONFIG}, got {}; adapters in GGUF cannot be imported",
+                adapter.display()
+            );
         }
         if let Some(path) = &path {
             ensure!(
@@ -128,6 +135,7 @@ impl ModelChoice {
                 )
             })?;
         }
+        source.path = source.path.as_deref().map(gguf_choice::file_in_directory);
         if let Some(path) = source.path.as_ref().filter(|path| !path.is_file() && !path.join(CONFIG).is_file()) {
             bail!(
                 "{field}.path {}: expected a Hugging Face directory with config.json, or a GGUF file",
@@ -144,7 +152,7 @@ impl ModelChoice {
 /// Why there is none, after the name of the `option` that gave it.
 pub async fn directory(path: &Path, option: &str) -> anyhow::Result<PathBuf> {
     let found = async {
-        let Some(name) = HubName::in_path(path, Path::new("."))? else { return Ok(canonicalize(path)?) };
+        let Some(name) = HubName::of_model_in_path(path, Path::new("."))? else { return Ok(canonicalize(path)?) };
         let (mut source, mut pending) =
             (ModelSource::named(ModelName::new(name.repository())?), PendingWeights::default());
         HubParts { weights: Some(name), adapter: None }.describe(&mut source, &mut pending).await?;
@@ -228,16 +236,25 @@ impl HubParts {
             }
         }
         let Some(model) = model else { return Ok(()) };
-        ensure!(
-            model.files.contains_key(CONFIG) && has_weights(&model),
-            "{}: expected {CONFIG} and weights in safetensors, got {:?}; a GGUF file must be downloaded first, and named \
-             by its path",
-            model.name,
-            model.files.keys().filter(|file| !file.starts_with('.')).take(8).collect::<Vec<_>>()
-        );
-        model.download(&small_files(&model)).await?;
-        let weights = weights_of(&model)?;
-        source.path = Some(model.dir.clone());
+        let names = || model.files.keys().map(String::as_str);
+        let weights = if model.name.gguf.is_some() || !has_weights(&model) && names().any(gguf_choice::is_model) {
+            let file =
+                gguf_choice::choose(names(), model.name.gguf.as_deref()).with_context(|| model.name.repository())?;
+            // The node checks a model by its configuration and tokenizer, which are in this file.
+            model.download(&[file.to_owned()]).await?;
+            source.path = Some(model.dir.join(file));
+            vec![file.to_owned()]
+        } else {
+            ensure!(
+                model.files.contains_key(CONFIG) && has_weights(&model),
+                "{}: expected {CONFIG} and weights in safetensors, got {:?}",
+                model.name,
+                names().filter(|file| !file.starts_with('.')).take(8).collect::<Vec<_>>()
+            );
+            model.download(&small_files(&model)).await?;
+            source.path = Some(model.dir.clone());
+            weights_of(&model)?
+        };
         source.hub = Some(HubOrigin {
             repository: model.name.repository(),
             revision: model.commit.clone(),

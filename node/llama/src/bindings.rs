@@ -3,6 +3,8 @@
 
 use crate::{BUILD, INSTALL_COMMAND};
 use libloading::Library;
+use starling_machine::Os;
+use starling_machine::c_runtime::remedy;
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::path::Path;
 
@@ -163,7 +165,7 @@ impl Api {
                 (api.ggml_backend_load_all_from_path)(c_path(directory)?.as_ptr());
             }
             if (api.ggml_backend_dev_by_type)(0).is_null() {
-                return Err("its CPU backend does not load; on Debian and Ubuntu, install libgomp1".into());
+                return Err(format!("its CPU backend does not load; {}", remedy(Os::CURRENT)));
             }
             (api.llama_backend_init)();
             Ok(api)

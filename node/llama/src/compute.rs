@@ -26,7 +26,7 @@ pub struct WithLlama {
     other: Arc<dyn Compute>,
     preference: Preference,
     options: LlamaOptions,
-    has_gpu: bool,
+    gpu: Option<Gpu>,
     /// Of llama.cpp's device, when the node started.
     free_bytes: u64,
     engines: Mutex<Vec<Weak<dyn Engine>>>,
@@ -43,7 +43,7 @@ impl WithLlama {
     #[must_use]
     pub fn new(other: Arc<dyn Compute>, preference: Preference, options: LlamaOptions, gpu: Option<&Gpu>) -> Self {
         let free_bytes = gpu.map_or_else(|| starling_machine::memory().free_bytes, |gpu| gpu.free_bytes);
-        Self { other, preference, options, has_gpu: gpu.is_some(), free_bytes, engines: Mutex::default() }
+        Self { other, preference, options, gpu: gpu.cloned(), free_bytes, engines: Mutex::default() }
     }
 
     /// Whether llama.cpp serves a model, and not the other engine.
@@ -51,9 +51,9 @@ impl WithLlama {
     /// # Errors
     /// If neither can.
     pub fn serves(&self, size: ModelSize<'_>, outlook: Outlook) -> Result<bool, ComputeError> {
-        let own = self.options.plan(size, self.has_gpu, self.free_bytes, outlook.lora_rank);
+        let own = self.options.plan(size, self.gpu.as_ref(), self.free_bytes, outlook.lora_rank);
         let is_int4 = ModelShape::from_json(size.config).is_ok_and(|shape| shape.is_int4);
-        let is_better = self.has_gpu && (is_int4 || !outlook.may_train && outlook.lora_rank.is_some());
+        let is_better = self.gpu.is_some() && (is_int4 || !outlook.may_train && outlook.lora_rank.is_some());
         match (self.preference, own, self.other.check_fit(size, None)) {
             (Preference::Always, own, _) => own.map(|_| true),
             (preference, own, Ok(())) => Ok(own.is_ok() && is_better && preference == Preference::BeforeBuiltin),
@@ -128,6 +128,6 @@ impl Compute for WithLlama {
     }
 
     fn unused_gpu(&self) -> Option<UnusedGpu> {
-        self.other.unused_gpu().filter(|_| !self.has_gpu)
+        self.other.unused_gpu().filter(|_| self.gpu.is_none())
     }
 }

@@ -1,19 +1,18 @@
-//! The installation of the pinned build into the node's data directory, with programs that every system has.
+//! The installation of the pinned build into the node's data directory.
 
 use crate::{BUILD, LlamaError, Runtime};
-use std::env::consts::{ARCH, OS};
+use starling_machine::{Os, c_runtime};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// It is written last, so a directory without it is unfinished.
 const STAMP: &str = "starling-build.txt";
-const RELEASES: &str = "https://github.com/ggml-org/llama.cpp/releases/download";
 
 /// Where a build comes from. Both have Vulkan, or Metal on a Mac.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// The makers' release, through curl and tar.
+    /// The makers' release.
     Github,
     /// Through micromamba, mamba or conda. It takes 1 GB, and is much slower on a CPU, as it uses no AVX.
     CondaForge,
@@ -65,11 +64,13 @@ pub fn install(engine_directory: &Path, sources: &[Source]) -> Result<PathBuf, L
     drop(fs::remove_dir_all(&prefix));
     for source in sources {
         let (name, fetched) = match source {
-            Source::Github => ("GitHub", from_github(&prefix)),
+            Source::Github => ("GitHub", crate::release::fetch(&prefix).map_err(|error| format!("{error:#}"))),
             Source::CondaForge => ("conda-forge", from_conda_forge(&prefix)),
         };
         let library = fetched.and_then(|()| library_in(&prefix).ok_or("expected libllama in it, got none".into()));
-        match library.and_then(|library| tested(library).map_err(|error| error.to_string())) {
+        let with_remedy =
+            |error| format!("{error}; if that does not name the cause, {}", c_runtime::remedy(Os::CURRENT));
+        match library.and_then(|library| tested(library).map_err(with_remedy)) {
             Ok(library) => {
                 failures.iter().for_each(|failure| tracing::warn!("llama.cpp was not installed {failure}"));
                 fs::write(prefix.join(STAMP), BUILD.to_string())?;
@@ -89,23 +90,6 @@ fn run(command: &mut Command) -> Result<(), String> {
         Ok(status) => Err(format!("{program} ended with {status}")),
         Err(error) => Err(format!("cannot run {program}: {error}")),
     }
-}
-
-fn from_github(prefix: &Path) -> Result<(), String> {
-    let system = match (OS, ARCH) {
-        ("linux", "x86_64") => "ubuntu-vulkan-x64.tar.gz",
-        ("linux", "aarch64") => "ubuntu-vulkan-arm64.tar.gz",
-        ("windows", "x86_64") => "win-vulkan-x64.zip",
-        ("macos", "aarch64") => "macos-arm64.tar.gz",
-        _ => return Err(format!("there is no build for {OS} on {ARCH}")),
-    };
-    fs::create_dir_all(prefix).map_err(|error| error.to_string())?;
-    let options =
-        ["--fail", "--location", "--proto", "=https", "--retry", "3", "--connect-timeout", "30", "--speed-time", "60"];
-    let address = format!("{RELEASES}/b{BUILD}/llama-b{BUILD}-bin-{system}");
-    run(Command::new("curl").args(options).args(["--progress-bar", "--output", system, &address]).current_dir(prefix))?;
-    run(Command::new("tar").args(["--no-same-owner", "-xf", system]).current_dir(prefix))?;
-    fs::remove_file(prefix.join(system)).map_err(|error| error.to_string())
 }
 
 fn from_conda_forge(prefix: &Path) -> Result<(), String> {

@@ -9,6 +9,7 @@ mod link;
 mod messages;
 mod model;
 mod plan;
+mod release;
 mod sampler;
 mod scheduler;
 mod self_test;

@@ -30,6 +30,8 @@ pub struct Gpu {
     pub name: String,
     pub total_bytes: u64,
     pub free_bytes: u64,
+    /// Whether its memory is the machine's main memory, as with integrated GPUs and Macs.
+    pub shares_memory: bool,
 }
 
 impl std::fmt::Display for Gpu {

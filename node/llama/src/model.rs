@@ -3,6 +3,7 @@
 use crate::bindings::{Api, Batch, Handle, TYPE_F32, c_path, owned};
 use crate::messages::{Chunk, Edit, Gpu, Sizes};
 use starling_compute::memory::LEAST_TOKENS;
+use starling_machine::Os;
 use std::path::Path;
 use std::ptr::{null, null_mut};
 
@@ -20,7 +21,19 @@ pub(crate) fn best_gpu(api: &Api) -> Option<(Handle, Gpu)> {
             (api.ggml_backend_dev_memory)(device, &raw mut free, &raw mut total);
             let backend = owned((api.ggml_backend_dev_name)(device)).trim_end_matches(char::is_numeric).to_lowercase();
             let name = owned((api.ggml_backend_dev_description)(device));
-            (device, Gpu { backend, name, total_bytes: total as u64, free_bytes: free as u64 })
+            let shares_memory = kind(device) == INTEGRATED_GPU || Os::CURRENT == Os::MacOs;
+            // For such a GPU, ggml does not subtract the main memory that other programs use.
+            let limit_bytes = if shares_memory { starling_machine::memory().free_bytes } else { u64::MAX };
+            (
+                device,
+                Gpu {
+                    backend,
+                    name,
+                    total_bytes: total as u64,
+                    free_bytes: limit_bytes.min(free as u64),
+                    shares_memory,
+                },
+            )
         };
         let gpus = devices.filter(|device| [DISCRETE_GPU, INTEGRATED_GPU].contains(&kind(*device))).map(describe);
         gpus.max_by_key(|(device, gpu)| (kind(*device) == DISCRETE_GPU, gpu.total_bytes))

@@ -15,6 +15,10 @@ const GPU_TOKENS_MAX: u64 = 64 * 2048;
 const CPU_TOKENS: std::ops::RangeInclusive<u64> = 4096..=32_768;
 /// The driver's own buffers and pipelines.
 const MARGIN_BYTES: u64 = 256 << 20;
+/// What a KV cache of more than [`USEFUL_GPU_TOKENS`] leaves free beside the margin: new adapters make llama.cpp allocate
+/// again, and ggml counts a heap as free that it cannot use.
+const HEADROOM_BYTES: u64 = 768 << 20;
+const USEFUL_GPU_TOKENS: u64 = 8192;
 
 /// A model on a device. A peer chooses the shape, so the arithmetic is wide.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +27,10 @@ pub struct PlanInput<'a> {
     pub weights_len_bytes: u64,
     pub dtype: WeightDtype,
     pub is_on_gpu: bool,
+    /// Whether the GPU's memory is the main memory, which other programs and the trainer need too.
+    pub shares_memory: bool,
+    /// How often a worker has aborted, which it does when an allocation fails. Each time takes a quarter of the KV cache.
+    pub aborts: u32,
     pub free_bytes: u64,
     /// `--cache-memory`.
     pub cache_bytes: Option<u64>,
@@ -78,14 +86,22 @@ impl Plan {
             narrow(4 * pass_tokens as u128 * (vocab + 4 * hidden + 2 * mlp) + adapters + states) + MARGIN_BYTES;
         let token_bytes = narrow(value_bytes * shape.cached_values_per_token.max(1) as u128);
         // The attention mask has a column for each token of the cache.
-        let fitting = free_bytes.saturating_sub(weights_bytes + buffers) / (token_bytes + 6 * pass_tokens as u64);
+        let fitting_in =
+            |bytes: u64| bytes.saturating_sub(weights_bytes + buffers) / (token_bytes + 6 * pass_tokens as u64);
+        let fitting = fitting_in(free_bytes);
         let wanted = match input.cache_bytes {
             Some(bytes) => bytes / token_bytes,
+            None if input.shares_memory => fitting_in(free_bytes / 2)
+                .min((slots * shape.context_len) as u64)
+                .clamp(LEAST_GPU_TOKENS, *CPU_TOKENS.end()),
             None if is_on_gpu => {
-                fitting.min((slots * shape.context_len) as u64).clamp(LEAST_GPU_TOKENS, GPU_TOKENS_MAX)
+                let leaving_room =
+                    fitting_in(free_bytes.saturating_sub(HEADROOM_BYTES)).max(fitting.min(USEFUL_GPU_TOKENS));
+                leaving_room.min((slots * shape.context_len) as u64).clamp(LEAST_GPU_TOKENS, GPU_TOKENS_MAX)
             }
             None => (shape.context_len as u64).clamp(*CPU_TOKENS.start(), *CPU_TOKENS.end()).min(fitting / 2),
         };
+        let wanted = (0..input.aborts).fold(wanted, |tokens, _| (tokens / 4 * 3).max(tokens.min(LEAST_GPU_TOKENS)));
         let tokens = (wanted / CACHE_STEP * CACHE_STEP).max(LEAST_TOKENS as u64);
         let kv_cache_bytes = narrow(u128::from(tokens) * u128::from(token_bytes));
         let buffers = buffers + narrow(u128::from(tokens) * 6 * pass_tokens as u128);
@@ -113,5 +129,35 @@ impl fmt::Display for Plan {
             "llama.cpp takes {all} (weights {weights}, KV cache {cache}) for contexts of up to {} tokens",
             self.context_len
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plan_leaves_room_on_a_card_and_half_of_shared_memory() {
+        let shape =
+            ModelShape::from_json(include_bytes!("../../../tests/python/cuda_stub/models/qwen3-0.6b.json")).unwrap();
+        let input = PlanInput {
+            shape: &shape,
+            weights_len_bytes: 1 << 29,
+            dtype: WeightDtype::Bf16,
+            is_on_gpu: true,
+            shares_memory: false,
+            aborts: 0,
+            free_bytes: 11_000_000_000,
+            cache_bytes: None,
+            lora_rank: 16,
+        };
+        let on_card = Plan::new(input).unwrap();
+        assert_eq!((input.free_bytes - on_card.bytes + MARGIN_BYTES) >> 30, 1);
+        for free_bytes in [4_000_000_000, 11_000_000_000] {
+            assert!(Plan::new(PlanInput { shares_memory: true, free_bytes, ..input }).unwrap().bytes <= free_bytes / 2);
+        }
+        assert!(
+            Plan::new(PlanInput { aborts: 1, ..input }).unwrap().kv_cache_bytes <= on_card.kv_cache_bytes * 76 / 100
+        );
     }
 }

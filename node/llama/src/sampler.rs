@@ -17,6 +17,7 @@ use starling_protocol::job::WeightDtype;
 use starling_protocol::{Hash, PolicyVersion};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Sender, channel, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,8 @@ pub struct LlamaOptions {
     /// With f32, the KV cache and weights that are stored in f32 keep that precision.
     pub dtype: WeightDtype,
     pub cache_bytes: Option<u64>,
+    /// See [`PlanInput::aborts`].
+    pub aborts: Arc<AtomicU32>,
 }
 
 impl LlamaOptions {
@@ -42,7 +45,7 @@ impl LlamaOptions {
     pub fn plan(
         &self,
         size: ModelSize<'_>,
-        is_on_gpu: bool,
+        gpu: Option<&Gpu>,
         free_bytes: u64,
         lora_rank: Option<u32>,
     ) -> Result<Plan, ComputeError> {
@@ -50,7 +53,9 @@ impl LlamaOptions {
             shape: &GgufFamily::of(size.config).map_err(LlamaError::from)?.shape,
             weights_len_bytes: size.weights_len_bytes,
             dtype: self.dtype,
-            is_on_gpu,
+            is_on_gpu: gpu.is_some(),
+            shares_memory: gpu.is_some_and(|gpu| gpu.shares_memory),
+            aborts: self.aborts.load(Ordering::Relaxed),
             free_bytes: free_bytes.saturating_sub(size.others_bytes),
             cache_bytes: self.cache_bytes,
             lora_rank: lora_rank.unwrap_or(usual_lora().rank),
@@ -115,7 +120,7 @@ impl LlamaSampler {
         let family = GgufFamily::of(size.config).map_err(LlamaError::from)?;
         let (link, gpu) = Link::open(&options.runtime, kernels)?;
         let free_bytes = gpu.as_ref().map_or_else(|| starling_machine::memory().free_bytes, |gpu| gpu.free_bytes);
-        let plan = options.plan(size, gpu.is_some(), free_bytes, lora_rank)?;
+        let plan = options.plan(size, gpu.as_ref(), free_bytes, lora_rank)?;
         let (backend, device) = gpu.as_ref().map_or(("cpu", "the CPU"), |gpu| (&gpu.backend, &gpu.name));
         tracing::info!("starting llama.cpp on {device}: {plan}");
         let (process, is_f32) = (link.process.clone(), options.dtype == WeightDtype::F32);
@@ -197,6 +202,9 @@ impl LlamaSampler {
 
 impl Drop for LlamaSampler {
     fn drop(&mut self) {
+        if self.process.has_aborted() {
+            self.options.aborts.fetch_add(1, Ordering::Relaxed);
+        }
         self.process.kill();
     }
 }

@@ -19,6 +19,9 @@ use std::time::{Duration, Instant};
 const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// A request waits for a running one to compute their common prefix if that saves so many tokens.
 const SHARED_TOKENS_MIN: usize = 16;
+/// Attention spans all used cells of the KV cache, so cached prefixes slow every pass. They may take half of the cache,
+/// or so many tokens if that is more.
+const IDLE_TOKENS: usize = 32_768;
 
 pub(crate) enum Command {
     Run(Sequence),
@@ -97,6 +100,7 @@ impl Scheduler {
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     self.admit();
+                    self.slots.limit_idle(IDLE_TOKENS.max(self.sizes.cache_tokens / 2));
                     self.pass()?;
                     if reported.elapsed() >= REPORT_EVERY {
                         self.report();

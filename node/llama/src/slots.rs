@@ -64,6 +64,11 @@ impl Slots {
         (self.slots[slot].is_taken, self.slots[slot].released_at) = (false, self.releases);
     }
 
+    /// Evicts idle slots until they hold at most `tokens` together.
+    pub(crate) fn limit_idle(&mut self, tokens: usize) {
+        while self.idle().map(|slot| self.len(slot)).sum::<usize>() > tokens && self.evict() {}
+    }
+
     /// Empties the slot that has been idle longest, if there is one.
     pub(crate) fn evict(&mut self) -> bool {
         let oldest = self.idle().filter(|slot| self.len(*slot) > 0).min_by_key(|slot| self.slots[*slot].released_at);
@@ -75,5 +80,22 @@ impl Slots {
             self.slots[slot].tokens.truncate(len);
             self.edits.push(Edit::Truncate { slot, len });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_idle_prefixes_go_beyond_the_limit_and_running_ones_stay() {
+        let mut slots = Slots::new(4, false);
+        for token in 0..4 {
+            let slot = slots.take(&[token]).unwrap();
+            slots.extend(slot, &[token; 100]);
+        }
+        (1..4).for_each(|slot| slots.release(slot));
+        slots.limit_idle(250);
+        assert_eq!([0, 1, 2, 3].map(|slot| slots.len(slot)), [100, 0, 100, 100]);
     }
 }

@@ -6,6 +6,7 @@
 pub mod allocator;
 pub mod autostart;
 pub mod awake;
+pub mod c_runtime;
 mod capability;
 pub mod child;
 mod control_groups;

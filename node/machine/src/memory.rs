@@ -26,7 +26,14 @@ impl Memory {
 pub fn memory() -> Memory {
     let mut system = System::new();
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
-    let machine = Memory { total_bytes: system.total_memory(), free_bytes: system.available_memory() };
+    let total_bytes = system.total_memory();
+    // On macOS, sysinfo counts other programs' active pages as available.
+    let free_bytes = if cfg!(target_os = "macos") {
+        total_bytes.saturating_sub(system.used_memory())
+    } else {
+        system.available_memory()
+    };
+    let machine = Memory { total_bytes, free_bytes };
     cfg!(target_os = "linux")
         .then(|| control_groups::limits(Path::new("/")))
         .into_iter()

@@ -96,6 +96,17 @@ impl Process {
         self.child.exit_status()
     }
 
+    /// Whether it has ended by calling `abort`.
+    #[must_use]
+    pub fn has_aborted(&self) -> bool {
+        let Some(status) = self.exit_status() else { return false };
+        #[cfg(unix)]
+        return std::os::unix::process::ExitStatusExt::signal(&status) == Some(libc::SIGABRT);
+        // The C runtime's own code, and that of its fast failure.
+        #[cfg(windows)]
+        return matches!(status.code().map(i32::cast_unsigned), Some(3 | 0xC000_0409));
+    }
+
     /// Kills it and all processes that it started.
     pub fn kill(&self) {
         self.child.tree().kill();

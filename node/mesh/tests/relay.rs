@@ -117,6 +117,21 @@ async fn hidden_members_find_each_other_over_each_transport() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relayed_bytes_are_counted_and_stop_with_the_relay() {
+    let relay = relay_with(Relaying::Share, Over::Tcp).await;
+    let called = hidden(2, &relay).await;
+    let caller = hidden(3, &relay).await;
+    caller.mesh.add_addresses(called.id(), &called.mesh.addresses());
+    let call = |limit| caller.mesh.call(called.id(), Service::Blobs, Bytes::from(vec![7; 100_000]), limit);
+    call(LIMIT).await.unwrap();
+    until("both directions are counted", || relay.mesh.relayed_bytes() >= 200_000).await;
+    relay.mesh.suspend_relay(true).await;
+    until("the circuit has ended", || relay.mesh.relayed().is_none()).await;
+    let before = relay.mesh.relayed_bytes();
+    assert!(call(Duration::from_secs(1)).await.is_err() && relay.mesh.relayed_bytes() == before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_not_to_relay_offers_nothing() {
     let relay = relay_with(Relaying::Off, Over::Tcp).await;
     let node = start_hidden(2, &relay).await;

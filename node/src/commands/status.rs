@@ -219,7 +219,11 @@ fn jobs(all: &[JobStatus]) -> Vec<String> {
     let states = std::iter::once("running").chain(std::iter::repeat("waiting"));
     let open: Vec<_> =
         all.iter().filter(|job| job.end.is_none()).zip(states).map(|(job, state)| line(job, state)).collect();
-    let newest = || all.last().and_then(|job| Some(line(job, &job.end.as_ref()?.to_string())));
+    let end = |job: &JobStatus| match &job.failure {
+        Some(cause) => Some(format!("failed, because {cause}")),
+        None => job.end.as_ref().map(ToString::to_string),
+    };
+    let newest = || all.last().and_then(|job| Some(line(job, &end(job)?)));
     if open.is_empty() { newest().into_iter().collect() } else { open }
 }
 
@@ -269,6 +273,7 @@ mod tests {
             steps: 1,
             of,
             end,
+            failure: None,
             evaluations: Vec::new(),
             at: Timestamp(0),
             callers: false,

@@ -35,7 +35,7 @@ pub(super) fn held_out(history: &JobHistory, set: &str) -> Vec<HeldOut> {
         let score = e.scores.get(set)?;
         match (score.samples, score.greedy_samples) {
             (0, 0) => None,
-            (0, _) => Some(HeldOut { step, mean: score.greedy_mean, ci95: 0.0 }),
+            (0, _) => Some(HeldOut { step, mean: score.greedy_mean, ci95: score.greedy_ci95.unwrap_or_default() }),
             _ => Some(HeldOut { step, mean: score.mean, ci95: score.ci95 }),
         }
     };

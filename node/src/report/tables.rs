@@ -102,7 +102,11 @@ fn at(history: &JobHistory, index: usize) -> String {
 /// The difference of two scores, if it is larger than chance among the samples explains.
 fn change(before: &EvalScore, after: &EvalScore) -> String {
     let (by, chance) = match before.samples.min(after.samples) {
-        0 => (after.greedy_mean - before.greedy_mean, 0.0),
+        0 => match before.greedy_ci95.zip(after.greedy_ci95) {
+            Some((first, last)) => (after.greedy_mean - before.greedy_mean, first.hypot(last)),
+            // Older releases have stored no interval.
+            None => return show(after.greedy_mean - before.greedy_mean),
+        },
         _ => (after.mean - before.mean, before.ci95.hypot(after.ci95)),
     };
     let shown = show(by.abs());

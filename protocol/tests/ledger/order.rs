@@ -33,6 +33,7 @@ impl Job {
             steps: 0,
             evaluations: Vec::new(),
             end: None,
+            failure: None,
             difficulties: Vec::new(),
             lowest_rewards: Default::default(),
         };

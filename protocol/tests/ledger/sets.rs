@@ -40,6 +40,7 @@ fn each_set_has_its_scheduled_share_however_slow_or_broken_it_is() {
         steps: 0,
         evaluations: Vec::new(),
         end: None,
+        failure: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

@@ -64,6 +64,7 @@ pub(crate) fn ledger_of_long_tasks(spec: JobSpec, len_bytes: u32) -> Ledger {
         steps: 0,
         evaluations: Vec::new(),
         end: None,
+        failure: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

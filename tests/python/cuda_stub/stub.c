@@ -32,8 +32,9 @@ static int setting(const char *name, int otherwise) {
   return text ? atoi(text) : otherwise;
 }
 static int capability(void) { return setting("CUDA_STUB_CAPABILITY", 89); }
+static int driver_version(void) { return setting("CUDA_STUB_DRIVER", 13020); }
 static long long total_bytes(void) { return (long long)setting("CUDA_STUB_MIB", 24 << 10) << 20; }
-static int shared_bytes(void) { return capability() == 90 ? 232448 : 101376; }
+static int shared_bytes(void) { return capability() == 75 ? 65536 : capability() == 90 || capability() == 100 ? 232448 : 101376; }
 
 /* Memory */
 
@@ -216,10 +217,10 @@ ANSWERS(nvmlDeviceGetCount_v2, 1)
 ANSWERS(cudaGetDevice, 0)
 ANSWERS(cuDeviceGet, 0)
 ANSWERS(cuCtxGetDevice, 0)
-ANSWERS(cudaDriverGetVersion, CUDA_VERSION)
+ANSWERS(cudaDriverGetVersion, driver_version())
 ANSWERS(cudaRuntimeGetVersion, CUDA_VERSION)
-ANSWERS(cuDriverGetVersion, CUDA_VERSION)
-ANSWERS(nvmlSystemGetCudaDriverVersion_v2, CUDA_VERSION)
+ANSWERS(cuDriverGetVersion, driver_version())
+ANSWERS(nvmlSystemGetCudaDriverVersion_v2, driver_version())
 ANSWERS(ncclGetVersion, 23007)
 ANSWERS(cudaOccupancyMaxActiveBlocksPerMultiprocessor, 2)
 ANSWERS(cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags, 2)

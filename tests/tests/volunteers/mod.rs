@@ -1,6 +1,7 @@
 //! Jobs with `strangers = "checked"` on real processes: honest volunteers train the model, and liars do not.
 
 mod episodes;
+mod guest;
 mod home_links;
 mod liar;
 

@@ -117,6 +117,9 @@ pub struct Job {
     pub of: u64,
     /// Null while the job is running or queued.
     pub end: Option<JobEnd>,
+    /// Why the leader has stopped the job, if it could not be trained.
+    #[serde(default)]
+    pub failure: Option<String>,
     pub evaluations: Vec<EvaluationCompleted>,
     /// For each evaluation, its metrics under the tags of `starling job export`.
     #[serde(default)]
@@ -143,6 +146,7 @@ impl Job {
             steps: job.steps,
             of: job.of,
             end: job.end.clone(),
+            failure: job.failure.clone(),
             evaluations: job.evaluations.clone(),
             evaluation_metrics: job.evaluations.iter().map(|it| Point::of_evaluation(it, 0, 0.0).values).collect(),
             submitted: job.at,

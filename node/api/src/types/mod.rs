@@ -70,6 +70,7 @@ mod tests {
             steps,
             of,
             end,
+            failure: None,
             evaluations,
             at,
             callers: false,

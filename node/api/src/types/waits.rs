@@ -93,7 +93,8 @@ impl Reason {
                 "Run `starling join TICKET --role client --agent COMMAND` on any machine to add a client."
             }
             Self::NoServer => {
-                "Run `starling join TICKET --role server` on a machine with enough memory to serve the model."
+                "`starling node list` shows why a server does not serve the model, and `starling join TICKET --role \
+                 server` adds a server."
             }
             Self::NoHolder | Self::FewCopies => "`starling node list` shows which servers are gone: start one of them.",
             Self::AgentsFail => "`starling agent status` and `starling status` show the newest failure in full.",

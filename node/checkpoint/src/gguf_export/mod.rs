@@ -31,6 +31,14 @@ pub enum GgufPrecision {
     Compact,
 }
 
+/// llama.cpp's number for the type of most matrices. Ollama quantizes only files that state it.
+fn file_type(tensors: &[Tensor]) -> u32 {
+    let matrices =
+        |encoding: Encoding| tensors.iter().filter(|it| it.encoding == encoding && it.shape().len() == 2).count();
+    let types = [(Encoding::F32, 0), (Encoding::F16, 1), (Encoding::Q4_0, 2), (Encoding::Bf16, 32)];
+    types.into_iter().max_by_key(|(encoding, _)| matrices(*encoding)).map_or(0, |(_, number)| number)
+}
+
 impl GgufFile {
     /// The model with `adapters` merged. Without [a tokenizer](Self::with_tokenizer), llama.cpp takes only token ids.
     ///
@@ -60,6 +68,7 @@ impl GgufFile {
             tensors.push(Tensor { name, encoding, content: Content::Stored(Box::new(source)) });
         }
         let (mut metadata, rope_factors) = hyperparameters::of(family, &tensors)?;
+        metadata.insert("general.file_type".into(), json!(file_type(&tensors)));
         metadata.insert("tokenizer.ggml.model".into(), json!("none"));
         let factors =
             |values| Tensor { name: ROPE_FACTORS.into(), encoding: Encoding::F32, content: Content::Vector(values) };

@@ -33,6 +33,9 @@ fn other_format(section: &Value) -> Option<String> {
     if section["load_in_4bit"] == true {
         return Some(format!("{} of bitsandbytes", name(&section["bnb_4bit_quant_type"])));
     }
+    if section["quant_method"].is_null() && section["bits"].is_u64() {
+        return Some(format!("MLX's {}-bit format", section["bits"]));
+    }
     if section["quant_method"] != "compressed-tensors" {
         return Some(format!("the method {}", name(&section["quant_method"])));
     }
@@ -49,8 +52,9 @@ fn other_format(section: &Value) -> Option<String> {
         };
         Some(other.to_owned())
     };
-    let extra =
-        ["kv_cache_scheme", "sparsity_config", "transform_config"].into_iter().find(|key| is_set(&section[key]));
+    // A sparsity of the format `dense` is only a statistic.
+    let changes_weights = |key: &&str| is_set(&section[key]) && section[key]["format"] != "dense";
+    let extra = ["kv_cache_scheme", "sparsity_config", "transform_config"].into_iter().find(changes_weights);
     let mut groups = section["config_groups"].as_object().into_iter().flat_map(Map::values);
     let format = (section["format"] != "pack-quantized").then(|| format!("the format {}", section["format"]));
     groups.find_map(of_group).or(extra.map(|key| format!("a `{key}`"))).or(format)

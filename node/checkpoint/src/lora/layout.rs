@@ -74,15 +74,25 @@ impl AdapterLayout {
         former.finish().map(|()| values)
     }
 
-    /// The values in published adapters.
+    /// The values in published adapters. Those from PEFT describe themselves as `all-linear` whichever matrices they
+    /// adapt, and get zeros for the others.
     ///
     /// # Errors
     /// `Adapters` or `Safetensors` if they are broken, or have another layout.
     pub fn read(&self, bytes: &[u8]) -> Result<Vec<Vec<f32>>, CheckpointError> {
         let mut published = Published::read(bytes)?;
         check_spec(Some(&self.spec), &published.description.lora)?;
-        let values =
-            self.tensors().iter().map(|(name, shape)| published.take(name, shape)).collect::<Result<_, _>>()?;
+        let mut values = Vec::new();
+        for factors in self.tensors().chunks(2) {
+            let is_unadapted = self.spec.is_all_linear() && factors.iter().all(|(name, _)| !published.has(name));
+            for (name, shape) in factors {
+                values.push(if is_unadapted {
+                    vec![0.0; shape.iter().product()]
+                } else {
+                    published.take(name, shape)?
+                });
+            }
+        }
         published.finish().map(|()| values)
     }
 

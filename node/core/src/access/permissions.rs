@@ -178,6 +178,7 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::StepCommitted(_)
             | ControlEntry::EvaluationCompleted(_)
             | ControlEntry::OptimizerStateKept { .. }
+            | ControlEntry::JobFailed { .. }
             | ControlEntry::AgentWithdrawn { .. }
             | ControlEntry::AgentPromoted { .. }
             | ControlEntry::RosterFounded { .. }

@@ -32,6 +32,7 @@ impl fmt::Display for LogPayload {
             }
             ControlEntry::VersionPinned { name, pin: None } => write!(f, "{name} unpinned"),
             ControlEntry::Newer => f.write_str("an entry of a newer release"),
+            ControlEntry::JobFailed { job, cause } => write!(f, "job {job} failed: {cause}"),
             ControlEntry::JobEnded { job, end } => write!(f, "job {job} ended: {end:?}"),
             ControlEntry::AgentOrdered(signed) => write!(f, "deployments changed by {}", signed.by()),
             ControlEntry::AgentWithdrawn { bundle, .. } => write!(f, "agent {bundle} withdrawn"),

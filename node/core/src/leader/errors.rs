@@ -42,6 +42,8 @@ pub(super) enum TermError {
     TrainerStart(ComputeError),
     #[error("the trainer fails: {0}")]
     TrainerFails(ComputeError),
+    #[error("a 4-bit base cannot be fully fine-tuned: set `trainer.lora`")]
+    FullTrainingOfInt4,
     #[error("the trainer's thread ended")]
     TrainerEnded,
     #[error("no step was running")]

@@ -34,10 +34,7 @@ pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec)
     let (config, compute) = (load_config(leader, state).await?, &leader.context.compute);
     // The submitting node refuses this, unless the configuration has not reached it in time.
     if job.steps > 0 && job.trainer.lora.is_none() && ModelShape::from_json(&config).is_ok_and(|shape| shape.is_int4) {
-        return Ok(Some(format!(
-            "job {} cannot fully fine-tune a 4-bit base: stop it, and set `trainer.lora`",
-            job.name
-        )));
+        return Err(TermError::FullTrainingOfInt4);
     }
     let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
     let size = leader.context.hosting.size_of(&leader.model, &config, base.map_or(0, |base| base.len_bytes));

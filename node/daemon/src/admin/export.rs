@@ -254,7 +254,7 @@ impl Version<'_> {
         let prepare = move || -> anyhow::Result<CheckpointFiles> {
             if let Some(format) = add_tools(&mut files) {
                 files.extend(with_stop_tokens(&files, &format));
-                files.insert("Modelfile".into(), starling_gateway::modelfile(&format).into_bytes());
+                files.insert("Modelfile".into(), starling_gateway::modelfile(&format, "FROM .").into_bytes());
             }
             let config = files.remove("config.json").context("the model has no config.json")?;
             // Weights that former releases have stored are exported byte for byte as they export them.

@@ -40,7 +40,16 @@ pub fn find(settings: &RunSettings, directory: &Path) -> Result<Option<(LlamaOpt
     };
     let runtime = Runtime { device, threads: settings.threads, nice: COMPUTE_NICE, ..Runtime::new(library) };
     let (gpu, dtype, cache_bytes) = (runtime.gpu()?, settings.engine_dtype, settings.cache_bytes);
-    Ok(Some((LlamaOptions { runtime, engine_directory: directory.to_owned(), dtype, cache_bytes }, gpu)))
+    Ok(Some((
+        LlamaOptions {
+            runtime,
+            engine_directory: directory.to_owned(),
+            dtype,
+            cache_bytes,
+            aborts: Default::default(),
+        },
+        gpu,
+    )))
 }
 
 #[must_use]

@@ -303,7 +303,7 @@ pub(crate) fn model_source(text: &str) -> anyhow::Result<(ModelName, PathBuf)> {
     };
     let name = name.unwrap_or_else(of_path);
     let name = name.with_context(|| format!("--model {text}: put a name before the path, NAME={}", path.display()))?;
-    Ok((name, found))
+    Ok((name, starling_job::gguf_choice::file_in_directory(&found)))
 }
 
 #[cfg(test)]

@@ -108,9 +108,7 @@ impl MachineWatch {
             self = watch;
             if has_become_free {
                 allocator::trim_now().await;
-            }
-            // Engines that serve end with their models. One that is still starting has no owner yet.
-            engines::set_allowed(node.core.paused().is_none() || !node.core.hosting().is_loading());
+            }self.pauses.cancel_engine_starts();
         }
         let _cancelled = spawn_blocking(move || self.pauses.traffic.save(&self.pauses.data, wall_clock())).await;
     }

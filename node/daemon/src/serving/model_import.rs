@@ -54,6 +54,8 @@ pub(crate) struct NewModel {
     pub(crate) small_files: BTreeMap<String, Vec<u8>>,
     origin: Option<HubOrigin>,
     has_adapter: bool,
+    /// Whether the weights were converted from a GGUF file, and so are not those of `origin`.
+    is_gguf: bool,
     /// Set for a 4-bit base.
     pub(crate) quantization: Option<QuantizationError>,
     /// The files of a 4-bit base that has been stored with its adapter, in place of `weights`. They are open, so the
@@ -129,11 +131,20 @@ impl NewModel {
     }
 
     fn new(weights: FilesWriter, layout: Layout, small_files: BTreeMap<String, Vec<u8>>) -> Self {
-        Self { weights, layout, small_files, origin: None, has_adapter: false, quantization: None, stored: None }
+        Self {
+            weights,
+            layout,
+            small_files,
+            origin: None,
+            is_gguf: false,
+            has_adapter: false,
+            quantization: None,
+            stored: None,
+        }
     }
 
-    pub(crate) fn with_origin(self, origin: Option<HubOrigin>) -> Self {
-        Self { origin, ..self }
+    pub(crate) fn with_origin(self, origin: Option<HubOrigin>, is_gguf: bool) -> Self {
+        Self { origin, is_gguf, ..self }
     }
 
     pub(crate) fn with_source(mut self, source: Option<StoredSource>) -> Self {
@@ -179,7 +190,7 @@ impl NewModel {
             Some(stored) => stored.manifest.clone(),
             None => core.blobs().finish(self.weights, self.layout).await.map_err(|e| e.to_string())?,
         };
-        let is_unchanged = !self.has_adapter && self.quantization.is_none();
+        let is_unchanged = !self.has_adapter && !self.is_gguf && self.quantization.is_none();
         if let Some(hub) = self.origin {
             StoredOrigin { hub, weights: is_unchanged.then_some(weights.hash) }.add_to(&mut self.small_files);
         }

@@ -114,7 +114,8 @@ impl<'a> JobModel<'a> {
             ImportError::Refused(e) => AdminError::bad(format!("{field}.{key}: {e:#}")),
             ImportError::Failed(e) => AdminError::failed(format!("{e:#}")),
         };
-        let mut new = new.map_err(|e| refused("path", e))?.with_origin(self.source.hub.clone());
+        let is_gguf = self.source.path.as_ref().is_some_and(|path| path.is_file());
+        let mut new = new.map_err(|e| refused("path", e))?.with_origin(self.source.hub.clone(), is_gguf);
         notes.extend(new.quantization.iter().map(|error| format!("{field}: {error}")));
         if let Some((adapter, dir)) = adapter.zip(self.source.adapter.as_ref()) {
             new = new.with_files_of(dir).await.map_err(|e| refused("adapter", e))?;

@@ -141,6 +141,11 @@ impl Compute for ExternalCompute {
         let plan = self.plan_for(size, None, outlook.may_train)??;
         tracing::info!("starting vLLM: {plan}");
         let processes = plan.samplers.iter().map(Devices::processes).sum();
+        let is_int4 = ModelShape::from_json(size.config).is_ok_and(|shape| shape.is_int4);
+        // Replicas share their flags, because their completions have one numeric class.
+        let is_used = |gpu: &&crate::Gpu| plan.samplers.iter().any(|devices| devices.gpus().contains(&gpu.index));
+        let gpus: Vec<_> = self.installation.gpus.iter().filter(is_used).collect();
+        let flags = self.options.vllm_flags.for_gpus(&gpus, self.installation.driver, self.options.dtype, is_int4);
         let options = |devices: &Devices| SamplerOptions {
             python: self.installation.python.clone(),
             placement: self.placement(devices.clone(), processes),
@@ -149,7 +154,7 @@ impl Compute for ExternalCompute {
             batch: plan.batch,
             max_lora_rank: outlook.lora_rank.unwrap_or(USUAL_LORA_RANK),
             sleeps: !devices.is_cpu() && outlook.may_train,
-            flags: self.options.vllm_flags.clone(),
+            flags: flags.clone(),
         };
         let replicas: Vec<_> = plan.samplers.iter().map(options).collect();
         Ok(self

@@ -1,7 +1,7 @@
 //! The choice between the built-in engine and vLLM.
 
 use super::{Environment, SetupError, Versions, installed_python, is_installed};
-use crate::{CudaError, CudaVersion, Driver, Gpu, Python};
+use crate::{CudaError, CudaVersion, Driver, Gpu, Python, WHEEL_CUDA};
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
@@ -29,6 +29,8 @@ pub struct Installation {
     pub python: Python,
     /// The GPUs that the engines can use; empty: they use the CPU.
     pub gpus: Vec<Gpu>,
+    /// The newest CUDA that their driver supports.
+    pub driver: CudaVersion,
     /// Sentences for the operator.
     pub warnings: Vec<String>,
     pub versions: Versions,
@@ -68,10 +70,12 @@ pub(super) fn select_with(
     if !is_required && (choice != EngineChoice::Auto || !is_installed(directory)) {
         return Ok(None);
     }
-    match Survey::new(python, directory, &driver()) {
+    let driver = driver();
+    match Survey::new(python, directory, &driver) {
         Ok(Survey { environment: Environment { program, versions, architectures, .. }, gpus, warnings }) => {
             Ok(Some(Installation {
                 python: Python::new(program, directory)?.knowing(&gpus),
+                driver: driver.map_or(WHEEL_CUDA, |driver| driver.cuda),
                 gpus,
                 warnings,
                 versions,
@@ -121,7 +125,13 @@ impl Survey {
             Err(error) => return Err(error),
         };
         for gpu in gpus.iter().filter(|gpu| gpu.compute_capability < COMPUTE_CAPABILITY_BF16) {
-            warnings.push(format!("{gpu} cannot compute in bf16, so it needs --engine-dtype f32"));
+            warnings.push(format!("{gpu} has no bf16, so vLLM samples in f16, and PyTorch emulates bf16 slowly; Gemma needs --engine-dtype f32"));
+        }
+        if driver.as_ref().is_ok_and(|driver| driver.cuda < WHEEL_CUDA)
+            && gpus.iter().any(|gpu| gpu.compute_capability.0 > 8)
+        {
+            warnings
+                .push("some of vLLM's kernels for this GPU need NVIDIA's driver 595, so slower ones are used".into());
         }
         if !gpus.is_empty() && !environment.can_compile {
             let remedy = "install them (Debian and Ubuntu: gcc and python3-dev)";

@@ -45,8 +45,9 @@ impl Capacity {
             };
             (1..=STEPS_MAX).rev().map(|steps| steps * STEP).find(fits).unwrap_or(0)
         };
-        let lora = usual_trainer();
-        Self { served: largest(None), lora: largest(Some(&lora)), full: largest(Some(&TrainerSpec::default())) }
+        // vLLM has no adapters in f32.
+        let lora = if dtype == WeightDtype::F32 { 0 } else { largest(Some(&usual_trainer())) };
+        Self { served: largest(None), lora, full: largest(Some(&TrainerSpec::default())) }
     }
 }
 

@@ -1,6 +1,8 @@
 //! The operator's own flags for `vllm serve`.
 
 use super::SamplerError;
+use crate::{CudaVersion, Gpu};
+use starling_protocol::job::WeightDtype;
 
 /// The node's checks, its plan or the isolation of vLLM depend on these.
 const RESERVED: [&str; 17] = [
@@ -44,6 +46,12 @@ impl VllmFlags {
             return Err(SamplerError::refused("--vllm-flag", expected, format_args!("{flag:?}")));
         }
         Ok(Self(flags.to_vec()))
+    }
+
+    /// These flags behind those that `gpus` need, so that the operator's choice holds.
+    pub(crate) fn for_gpus(&self, gpus: &[&Gpu], driver: CudaVersion, dtype: WeightDtype, is_int4: bool) -> Self {
+        let needed = super::kernels::flags(gpus, driver, dtype, is_int4);
+        Self(needed.into_iter().map(String::from).chain(self.0.clone()).collect())
     }
 
     pub(super) fn exclude_images(&self) -> bool {

@@ -9,6 +9,7 @@ mod draw;
 mod error;
 mod flags;
 mod images;
+mod kernels;
 mod launch;
 mod loader;
 mod requests;
@@ -16,6 +17,7 @@ mod server;
 
 pub use error::SamplerError;
 pub use flags::VllmFlags;
+pub use kernels::WHEEL_CUDA;
 
 use crate::{Batch, ModelDir, Placement, Python};
 use client::Client;
@@ -230,7 +232,7 @@ impl VllmSampler {
             vocabulary,
             options.image_token(&weights.base),
         );
-        let (numeric_class, context_len) = (numeric_class(&release, &options.placement), options.context_len);
+        let (numeric_class, context_len) = (numeric_class(&release, &options), options.context_len);
         let loader = Loader::start(server, handle.clone(), options, timeouts.load, files.to_owned(), (first, version))?;
         Ok(Self {
             owner,
@@ -399,9 +401,13 @@ async fn listening(server: &Server, limit: Duration) -> Result<String, SamplerEr
     }
 }
 
-fn numeric_class(release: &str, placement: &Placement) -> String {
+fn numeric_class(release: &str, SamplerOptions { placement, flags, .. }: &SamplerOptions) -> String {
     let minor = release.split('.').take(2).collect::<Vec<_>>().join(".");
     let device = if placement.devices.is_cpu() { "cpu" } else { "cuda" };
-    let dtype = if placement.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
+    let dtype = match placement.dtype {
+        _ if flags.0.iter().any(|flag| flag == kernels::FLOAT16) => "f16",
+        WeightDtype::Bf16 => "bf16",
+        WeightDtype::F32 => "f32",
+    };
     format!("vllm-{minor}-{device}-{dtype}")
 }

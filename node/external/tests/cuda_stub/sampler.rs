@@ -30,6 +30,7 @@ impl Card {
         let installation = Installation {
             python: self.python.clone(),
             gpus: vec![gpu],
+            driver: starling_external::WHEEL_CUDA,
             warnings: Vec::new(),
             versions: Versions { python, vllm, torch, transformers, peft },
             architectures: Vec::new(),

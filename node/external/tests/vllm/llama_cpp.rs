@@ -20,7 +20,13 @@ pub(super) fn options(directory: &Path) -> Option<LlamaOptions> {
     let device = vulkan_tolerance().map_or(DeviceChoice::Cpu, |_| DeviceChoice::Vulkan(0));
     let runtime =
         Runtime { program: crate::common::starling(), device, ..Runtime::new(starling_fixtures::llama_cpp()?) };
-    Some(LlamaOptions { runtime, engine_directory: directory.into(), dtype: WeightDtype::F32, cache_bytes: None })
+    Some(LlamaOptions {
+        runtime,
+        engine_directory: directory.into(),
+        dtype: WeightDtype::F32,
+        cache_bytes: None,
+        aborts: Default::default(),
+    })
 }
 
 fn stored(files: &NamedFiles) -> ModelWeights {

@@ -74,7 +74,7 @@ pub(crate) fn refusal(field: &str, why: impl std::fmt::Display) -> ApiError {
     ApiError::field("invalid_image", field.to_owned(), format!("`{field}`: {why}"))
 }
 
-fn decode(field: &str, text: &str) -> Result<Arc<Image>, ApiError> {
+pub(crate) fn decode(field: &str, text: &str) -> Result<Arc<Image>, ApiError> {
     // The `base64` program breaks lines, and some encoders leave the padding out.
     let digits: String = text.trim_end().trim_end_matches('=').lines().collect();
     let bytes = data_encoding::BASE64_NOPAD.decode(digits.as_bytes());

@@ -73,7 +73,8 @@ fn rename(message: &mut Map<String, Value>, notes: &mut Notes) {
         converts(notes, "lists in `content`");
     }
     let written = message.get("role").and_then(Value::as_str).unwrap_or_default().to_owned();
-    let role = match written.as_str() {
+    let lowercase = written.to_lowercase();
+    let role = match lowercase.as_str() {
         "human" => "user",
         "gpt" | "chatgpt" | "model" | "function_call" => "assistant",
         "observation" | "function" | "ipython" => "tool",
@@ -87,7 +88,7 @@ fn rename(message: &mut Map<String, Value>, notes: &mut Notes) {
     if role == "tool" {
         message.entry("tool_call_id").or_insert("".into());
     }
-    let key = if written == "function_call" { "content" } else { "function_call" };
+    let key = if lowercase == "function_call" { "content" } else { "function_call" };
     if !message.contains_key("tool_calls")
         && let Some(calls) = message.shift_remove(key).map(decoded)
     {

@@ -13,6 +13,7 @@ pub enum Note {
     Truncated(usize),
     /// This part of the row is not among its tokens.
     NotRendered(&'static str),
+    ImagesNotCounted,
     QuotesStopToken,
     InvalidArguments,
     ArgumentsEncodedTwice,
@@ -48,6 +49,9 @@ impl fmt::Display for Note {
             }
             Self::Truncated(context) => write!(f, "the model's context of {context} tokens cuts off the transcript"),
             Self::NotRendered(part) => write!(f, "the model's chat template drops or changes {part}"),
+            Self::ImagesNotCounted => f.write_str(
+                "the token counts lack the tokens of images, which the model's processor makes during the episode",
+            ),
             Self::QuotesStopToken => {
                 f.write_str("an answer contains a stop token, and teaches the model to stop there")
             }

@@ -2,10 +2,14 @@
 
 use super::messages::{as_openai, tools_of};
 use super::{Difference, Note, TranscriptError};
+use crate::api::images;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use starling_protocol::task_line::columns;
 use std::collections::BTreeSet;
+
+/// verl's datasets have this text where an image goes.
+const VERL_MARK: &str = "<image>";
 
 /// A row, as far as it can be read without a model.
 #[derive(Debug)]
@@ -38,6 +42,21 @@ impl<'a> Columns<'a> {
         Ok(Self(all))
     }
 
+    /// Spreadsheets often capitalize their headings. Those of a row that has a known form as it is stay as they are.
+    fn lowercase_if_unknown(&mut self) {
+        let has_form = |has: &dyn Fn(&str) -> bool| {
+            has("messages")
+                || has("conversations")
+                || has("prompt") && has("completion")
+                || has("instruction") && has("output")
+        };
+        if !has_form(&|name| self.has(name))
+            && has_form(&|name| self.0.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)))
+        {
+            self.0.iter_mut().for_each(|(name, _)| name.make_ascii_lowercase());
+        }
+    }
+
     fn has(&self, name: &str) -> bool {
         self.0.iter().any(|(own, _)| own == name)
     }
@@ -62,7 +81,11 @@ impl<'a> Columns<'a> {
     }
 
     fn names(&self) -> Vec<String> {
-        self.0.iter().filter(|(_, value)| value.get() != "\"\"").map(|(name, _)| name.clone()).collect()
+        self.0
+            .iter()
+            .filter(|(_, value)| !["\"\"", "[]"].contains(&value.get()))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 }
 
@@ -87,6 +110,10 @@ fn messages_in(value: Value) -> Result<Vec<Value>, Value> {
     }
 }
 
+fn has_role(message: &Value, role: &str) -> bool {
+    ["role", "from"].iter().any(|key| message[key].as_str().is_some_and(|written| written.eq_ignore_ascii_case(role)))
+}
+
 fn message(role: &str, content: &str) -> Value {
     json!({ "role": role, "content": content })
 }
@@ -99,6 +126,7 @@ impl Row {
     /// [`TranscriptError`] for a row in no such form, or without an assistant's message.
     pub fn read(line: &str) -> Result<Self, TranscriptError> {
         let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
+        columns.lowercase_if_unknown();
         let mut differs = |difference| notes.insert(Note::UnlikeTrl(difference));
         let (mut messages, mut given) = if let Some(name) = columns.first_of(&["messages", "conversations"]) {
             let messages = messages_in(columns.take(name)?);
@@ -133,7 +161,7 @@ impl Row {
         if messages.len() > given + 1 {
             differs(Difference::AssistantOnly);
         }
-        let has_system = messages.first().is_some_and(|first| first["role"] == "system" || first["from"] == "system");
+        let has_system = messages.first().is_some_and(|first| has_role(first, "system"));
         if let Some(name) = columns.first_of(&["system", "system_prompt"]).filter(|_| !has_system) {
             differs(Difference::Reads(name));
             messages.insert(0, message("system", &columns.text(name)?));
@@ -167,8 +195,7 @@ impl Row {
     pub fn read_prompt(line: &str, takes_images: bool, tools: &[Value]) -> Result<Self, TranscriptError> {
         let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
         let images = takes_images.then(|| image_column(line)).flatten();
-        let images =
-            images.map(|name| columns.take(name)).transpose()?.map_or(0, |it| it.as_array().map_or(1, Vec::len));
+        let images = images.map(|name| check_images(name, &columns.take(name)?)).transpose()?.unwrap_or(0);
         let content = match columns.take("prompt")? {
             prompt @ Value::String(_) if images > 0 => {
                 return Err(TranscriptError::value("prompt", "messages in a row with images", &prompt));
@@ -187,6 +214,7 @@ impl Row {
             _ => return Err(TranscriptError::NoPrompt(columns.names())),
         };
         notes.retain(|note| matches!(note, Note::UnusedKey(_)));
+        notes.extend((images > 0).then_some(Note::ImagesNotCounted));
         Ok(Self { content, notes, unused_columns: columns.names() })
     }
 }
@@ -198,10 +226,29 @@ pub(super) fn image_column(line: &str) -> Option<&'static str> {
     ["images", "image"].into_iter().find(|name| columns.take(name).is_ok_and(is_image))
 }
 
+/// Checks the files in a column as the API will, and returns their number.
+fn check_images(name: &str, column: &Value) -> Result<usize, TranscriptError> {
+    let files = column.as_array().map_or(std::slice::from_ref(column), Vec::as_slice);
+    for text in files.iter().filter_map(|file| file["bytes"].as_str()) {
+        images::decode(name, text).map_err(|error| TranscriptError::Refused(error.message))?;
+    }
+    Ok(files.len())
+}
+
 /// Gives `count` images their parts, as `_images.py` of the Python package does.
 fn place_images(messages: &mut [Value], count: usize) -> Result<(), TranscriptError> {
-    let first = messages.iter_mut().find(|message| message["role"] == "user").map(|message| &mut message["content"]);
-    if let Some(content) = first.filter(|content| content.is_string() && count > 0) {
+    let marks = |message: &Value| message["content"].as_str().map_or(0, |text| text.matches(VERL_MARK).count());
+    if messages.iter().map(marks).sum::<usize>() == count {
+        for message in messages.iter_mut().filter(|message| marks(message) > 0) {
+            let texts = message["content"].as_str().unwrap_or_default().split(VERL_MARK);
+            let parts = texts.flat_map(|text| [json!({ "type": "image" }), json!({ "type": "text", "text": text })]);
+            message["content"] = parts.skip(1).filter(|part| part["text"] != "").collect();
+        }
+    } else if let Some(first) = messages.iter_mut().find(|message| has_role(message, "user"))
+        && first["content"].is_string()
+        && count > 0
+    {
+        let content = &mut first["content"];
         let text = json!({ "type": "text", "text": content });
         *content = std::iter::repeat_n(json!({ "type": "image" }), count).chain([text]).collect();
     }

@@ -32,6 +32,10 @@ fn url(file: &[u8]) -> String {
     format!("data:image/png;base64,{}", data_encoding::BASE64.encode(file))
 }
 
+fn column(file: &[u8]) -> Value {
+    json!({ "bytes": data_encoding::BASE64.encode(file), "path": null })
+}
+
 fn shown(url: &str) -> Value {
     json!({ "role": "user", "content": [{ "type": "text", "text": "a" }, { "type": "image_url", "image_url": { "url": url } }] })
 }
@@ -195,7 +199,7 @@ async fn a_job_with_a_teacher_refuses_images() {
 
 #[test]
 fn rows_with_images_are_prompts_and_no_transcripts() {
-    let (format, image) = (vision_format(), json!({ "bytes": "AAAA", "path": null }));
+    let (format, image) = (vision_format(), column(&png_frame(3, 1, &[0])));
     let prompt =
         tokenize_prompt(&format, &json!({ "prompt": [user("q")], "images": [image, image] }).to_string(), &[]).unwrap();
     assert!(
@@ -215,4 +219,35 @@ fn rows_with_images_are_prompts_and_no_transcripts() {
             tokenize(&format, &row.to_string()).unwrap_err().to_string().contains("transcripts cannot have images")
         );
     }
+}
+
+#[test]
+fn a_preview_places_and_checks_images_as_an_episode_will() {
+    let format = vision_format();
+    let file = png_frame(3, 1, &[0]);
+    let preview = |role: &str, text: &str, images: &[Value]| {
+        let row = json!({ "prompt": [{ "role": role, "content": text }], "images": images });
+        tokenize_prompt(&format, &row.to_string(), &[])
+    };
+    for (role, text, images, expected) in [
+        ("user", "a<image>b", &[column(&file)][..], "user:a<image>b</s>"),
+        ("User", "q", &[column(&file)], "user:<image>q</s>"),
+        ("user", "q", &[], "user:q</s>"),
+    ] {
+        let prompt = preview(role, text, images).unwrap();
+        assert_eq!(format.decode_all(&prompt.sequences[0].tokens), format!("{expected}assistant:"));
+        assert!(prompt.unused_columns.is_empty());
+    }
+    for broken in [&b"GIF89a"[..], &file[..file.len() - 14]] {
+        assert!(preview("user", "q", &[column(broken)]).unwrap_err().to_string().contains("`images`"));
+    }
+}
+
+#[test]
+fn capitalized_headings_name_the_same_columns() {
+    let tokens = |row: Value| tokenize(&vision_format(), &row.to_string()).unwrap().sequences[0].tokens.clone();
+    assert_eq!(
+        tokens(json!({ "Instruction": "q", "Output": "a" })),
+        tokens(json!({ "instruction": "q", "output": "a" }))
+    );
 }

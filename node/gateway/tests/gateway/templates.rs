@@ -347,7 +347,7 @@ async fn the_templates_of_a_directory_agree_with_transformers() {
 
 #[test]
 fn a_modelfile_has_a_template_only_where_fixed_text_surrounds_json_calls() {
-    let modelfile = |name: &str| starling_gateway::modelfile(&format(&own(name), &SPECIALS));
+    let modelfile = |name: &str| starling_gateway::modelfile(&format(&own(name), &SPECIALS), "FROM .");
     let plain = modelfile("no_tools");
     for part in [
         "You can call these functions:",

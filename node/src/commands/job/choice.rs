@@ -226,6 +226,7 @@ mod tests {
             model: model.parse().unwrap(),
             submitted: Timestamp(submitted),
             end,
+            failure: None,
             ..examples::job(id, name)
         })
     }

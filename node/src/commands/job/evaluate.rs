@@ -103,6 +103,7 @@ async fn evaluated(client: &AdminClient, id: JobId, model: &ModelName) -> anyhow
         let mut queued = None;
         if let Some(job) = job.known() {
             if let Some(end) = &job.end {
+                let end = job.failure.clone().unwrap_or_else(|| end.to_string());
                 return job.evaluations.first().cloned().with_context(|| format!("job {id}: {end}"));
             }
             queued = behind(client, job).await?;

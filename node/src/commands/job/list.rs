@@ -21,6 +21,7 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
             let (steps, of) =
                 (or_dash(job.map(|job| job.steps.to_string())), or_dash(job.map(|job| job.of.to_string())));
             let end = entry.end().map_or("running".into(), ToString::to_string);
+            let end = job.and_then(|job| job.failure.as_ref()).map_or(end, |cause| format!("failed, because {cause}"));
             let scores: String =
                 job.iter().flat_map(|job| &job.evaluations).map(|e| format!("\n{}", indent(&scores(e)))).collect();
             format!("{id}  {name:<20} {:<20} {steps:>5}/{of:<5} {end}{scores}", entry.model().as_str())

@@ -273,6 +273,7 @@ impl Evaluation {
         if !job.spec.supervised {
             score.stderr = Some(standard_error(spread));
             score.limit_reward = Some(limit_reward);
+            score.greedy_ci95 = (settings.greedy > 0).then(|| confidence_95(&greedy.task_means()));
             score.greedy_episode_stats = (!has_only_greedy && settings.greedy > 0).then(|| greedy.stats.clone());
             score.episode_stats = Some(if has_only_greedy { greedy.stats } else { sampled.stats });
         }

@@ -1,6 +1,7 @@
 //! One term of leadership, from the barrier at its start to the loss of the quorum.
 
 mod commit;
+mod failure;
 mod progress;
 mod replay;
 mod warnings;
@@ -121,8 +122,12 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
             };
             *leader.open.lock() = None;
             if let Err(why) = ended {
-                if let TermError::TrainerFails(cause) = &why
-                    && cause.is_trainer_lost()
+                if let TermError::TrainerStart(cause) | TermError::TrainerFails(cause) = &why
+                    && (cause.is_trainer_lost()
+                        || matches!(
+                            why,
+                            TermError::TrainerStart(_) | TermError::TrainerFails(ComputeError::NotBuilt(_))
+                        ))
                 {
                     leader.context.hosting.note_trainer_failure(&leader.model, cause.to_string());
                 }
@@ -158,17 +163,13 @@ async fn run_term(
     loop {
         let state = states.borrow_and_update().clone();
         let wait = match state.running_job() {
-            Some(job) => match obstacle(leader, &state, &job.spec).await? {
-                None => {
-                    let mut loading = Box::pin(load_trainer(leader, &state, job));
-                    // Merging the previous job's adapters and storing the result takes as long as importing a model.
-                    // Servers sample from those weights already, so episodes run meanwhile.
-                    let trainer = if base_is_new(&state, job) { None } else { Some(loading.as_mut().await?) };
-                    let run = JobRun::start(leader, term, &state, job.clone(), trainer).await?;
-                    Box::pin(run.run(intake, loading)).await?;
-                    continue;
+            Some(job) => match Box::pin(run_job(leader, term, &state, job, intake)).await {
+                Ok(Some(why)) => why,
+                Ok(None) => continue,
+                Err(error) => {
+                    failure::end_if_hopeless(leader, term, job.job, error).await?;
+                    "a job has failed".to_owned()
                 }
-                Some(why) => why,
             },
             None => "no job: waiting for one".to_owned(),
         };
@@ -178,6 +179,25 @@ async fn run_term(
             Err(_elapsed) => leader.hand_on(false).await?,
         }
     }
+}
+
+/// Runs `job` to its end, or returns why this server cannot begin it now.
+async fn run_job(
+    leader: &Arc<Leader>,
+    term: Term,
+    state: &Arc<ModelState>,
+    job: &JobState,
+    intake: &mut mpsc::Receiver<RolloutAnnouncement>,
+) -> Result<Option<String>, TermError> {
+    if let Some(why) = obstacle(leader, state, &job.spec).await? {
+        return Ok(Some(why));
+    }
+    let mut loading = Box::pin(load_trainer(leader, state, job));
+    // Merging the previous job's adapters and storing the result takes as long as importing a model.
+    // Servers sample from those weights already, so episodes run meanwhile.
+    let trainer = if base_is_new(state, job) { None } else { Some(loading.as_mut().await?) };
+    let run = JobRun::start(leader, term, state, job.clone(), trainer).await?;
+    Box::pin(run.run(intake, loading)).await.map(|()| None)
 }
 
 /// A job's run in this term: the trainer's thread, and the version that it stands at.
@@ -551,7 +571,7 @@ impl<'a> JobRun<'a> {
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer
     /// cannot work, and the term pauses.
     fn on_failed(&mut self, t: Training, why: ComputeError) -> Result<(), TermError> {
-        if why.is_trainer_lost() {
+        if why.is_trainer_lost() || matches!(why, ComputeError::NotBuilt(_)) {
             return Err(TermError::TrainerFails(why));
         }
         let then = if t.attempt == Attempt::First { ", it is tried again" } else { "" };

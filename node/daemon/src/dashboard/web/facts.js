@@ -15,6 +15,7 @@ export function sentence(text) {
 
 /** The job's progress in words. @param {any} job @param {number | null | undefined} left milliseconds until its end */
 export function progress(job, left) {
+  if (job.failure) return `failed, because ${job.failure}`;
   if (job.end) return `${job.end} after ${count(job.steps, "step")}`;
   if (job.of === undefined || job.of === null) return "its leader does not report its progress";
   const rest = typeof left === "number" ? `, about ${span(left)} left` : "";

@@ -50,6 +50,9 @@ pub async fn watch(client: &AdminClient, job: Option<&str>, json: bool) -> anyho
         let steps =
             if job.steps == printer.history.last() { Vec::new() } else { newer(client, &job, printer.newest).await? };
         printer.news(&job, &steps)?;
+        if let Some(cause) = &job.failure {
+            anyhow::bail!("job {} has failed, because {cause}", job.name);
+        }
         if job.end.is_some() {
             let end = ended(&job, &printer.history, printer.out);
             return if json { Ok(()) } else { print(false, &(), || end) };

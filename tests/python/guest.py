@@ -1,0 +1,165 @@
+"""A node on somebody's own machine: its login service, its log, and its GPU. `starling` must be in PATH."""
+
+import contextlib
+import json
+import os
+import pathlib
+import re
+import signal
+import subprocess
+import time
+import unittest
+
+from journey import REPOSITORY, ROWS, Case, _node, command, correct
+
+PATIENCE = float(os.environ.get("STARLING_TEST_PATIENCE", 1))
+# For so long an engine's own memory must cause no pause. The acceptance parts take two minutes.
+CALM_S = float(os.environ.get("STARLING_TEST_CALM_S", 6))
+OPTIONS = ["--http", "127.0.0.1:0", "--threads", "1", "--no-port-mapping"]
+
+
+def until(find, limit_s=60):
+    deadline = time.monotonic() + limit_s * PATIENCE
+    while not (found := find()):
+        assert time.monotonic() < deadline, f"nothing after {limit_s * PATIENCE} s"
+        time.sleep(0.1)
+    return found
+
+
+class Node(_node.Node):
+    def __init__(self, case, data, *words, program=None, **options):
+        self.data = data
+        self._program = "starling"
+        data.mkdir(parents=True, exist_ok=True)
+        self.log = data / "test.log"
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(program or ["starling", "--data", data, *words, *OPTIONS], **{"stderr": log, **options})
+        case.addCleanup(self.stop)
+        until(lambda: self.process.poll() is not None or self._answers())
+        assert self.process.poll() is None, self.log.read_text()
+
+    def stop(self):
+        self.process.terminate()
+        self.process.wait(20 * PATIENCE)
+
+    def status(self):
+        return self.request("/starling/v1/status")
+
+    def children(self, mark):
+        """The ids of the live child processes whose command line has `mark`."""
+        found = []
+        for listed in pathlib.Path(f"/proc/{self.process.pid}/task").glob("*/children"):
+            with contextlib.suppress(OSError):
+                found += [int(pid) for pid in listed.read_text().split() if mark in pathlib.Path(f"/proc/{pid}/cmdline").read_text()]
+        return found
+
+    def cpu_s(self):
+        fields = pathlib.Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+
+    def check_yields(self, mark, demand):
+        """The engine stays while it alone fills the card, and ends once `demand` has taken memory."""
+        time.sleep(CALM_S)
+        assert self.children(mark) and "this node pauses" not in self.log.read_text(), self.log.read_text()
+        demand()
+        begun = time.monotonic()
+        until(lambda: not self.children(mark), 5)
+        print(f"the engine ended {time.monotonic() - begun:.1f} s after the demand, and not in the {CALM_S:.0f} s before", flush=True)
+        assert [reason["cause"] for reason in self.status()["machine"]["pause_reasons"]] == ["gpu_memory"]
+
+
+class Service(Case):
+    def test_the_unit_runs_with_odd_paths(self):
+        odd = self.out / "it's \"100%h\" $HOME \\ x=y"
+        odd.mkdir(parents=True)
+        program = odd / "starling"
+        subprocess.run(["cp", _node.program(), program], check=True)
+        ticket = command("ticket")["ticket"]
+        (odd / "my 'ticket' %.txt").write_text(ticket)
+        environment = {**os.environ, "XDG_CONFIG_HOME": str(self.out), "XDG_RUNTIME_DIR": str(self.out)}
+
+        def run(*words, **variables):
+            return subprocess.run(words, cwd=odd, env={**environment, **variables}, capture_output=True, text=True, check=False)
+
+        service = [program, "--data", "data", "--json", "service"]
+        self.assertEqual(run(*service, "install", "--hours", "never").returncode, 2)
+        self.assertFalse((self.out / "systemd").exists())
+        installed = run(*service, "install", "my 'ticket' %.txt", "--name", 'a "b" %n', "--device", "cpu", *OPTIONS)
+        unit = pathlib.Path(json.loads(installed.stdout)["file"])
+        (odd / "my 'ticket' %.txt").unlink()
+        self.assertNotIn(ticket, unit.read_text())
+        self.assertEqual((odd / "data/service.json").stat().st_mode & 0o777, 0o600)
+        self.assertEqual((unit.parent / "default.target.wants/starling.service").resolve(), unit)
+
+        verified = run("systemd-analyze", "--user", "verify", unit)
+        self.assertEqual((verified.returncode, "starling.service" in verified.stderr), (0, False), verified.stderr)
+        # systemd prints the words that it has read from the unit, quoted for a shell.
+        line = re.search("Command Line: (.*)", run("systemd-analyze", "--user", "verify", unit, SYSTEMD_LOG_LEVEL="debug").stdout)[1]
+        node = Node(self, odd / "data", program=["bash", "-c", f"exec {line}"], cwd="/")
+        until(lambda: list(command("status")["names"].values()) == ['a "b" %n'])
+        node.stop()
+
+        self.assertEqual([json.loads(run(*service, "uninstall").stdout)["file"] for _ in range(2)], [str(unit), None])
+        self.assertEqual([*self.out.rglob("starling.service"), *self.out.rglob("service.json")], [])
+
+
+class Log(Case):
+    def test_a_job_finishes_while_nobody_reads_the_log(self):
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                os.write(writer, b"\n" * 4096)
+        os.set_blocking(writer, True)
+        node = Node(self, self.out, "node", "run", "--device", "cpu", stderr=writer)
+        os.close(writer)
+        self.assertEqual(len(list(self.train(tasks=ROWS, reward=correct, steps=3, data=node.data, node_options=[]))), 3)
+        with open(reader) as log:
+            self.assertTrue(any("job finished" in line for line in log))
+
+
+class LlamaCpp(Case):
+    WORKER = "run-llama-cpp"
+
+    def use(self, mib):
+        """What the driver of a card of 8 GiB tells a process that has nothing there itself."""
+        (self.out / "partial").write_text(f"{8 << 30} {(8192 - mib) << 20} 0")
+        (self.out / "partial").replace(self.out / "memory")
+
+    def test_the_worker_ends_for_another_program(self):
+        self.out.mkdir()
+        self.use(500)
+        engine = ["--engine", "llama.cpp", "--llama-cpp-lib", os.environ["STARLING_TEST_LLAMA_CPP"], "--device", "vulkan"]
+        # The software driver takes minutes to compile shaders with cooperative matrices, which then fail the self-test.
+        environment = {**os.environ, "STARLING_TEST_GPU_MEMORY": str(self.out / "memory"), "GGML_VK_DISABLE_COOPMAT": "1"}
+        node = Node(self, self.out, "node", "run", *engine, "--model", f"m={REPOSITORY}/node/embedded", env=environment)
+
+        # A pause also ends a worker that is still loading, and that is no failure of the engine.
+        os.kill(until(lambda: node.children(self.WORKER))[0], signal.SIGSTOP)
+        node.command("node", "pause")
+        until(lambda: not node.children(self.WORKER), 5)
+        node.command("node", "resume")
+        until(lambda: node.children(self.WORKER))
+        self.use(7900)
+        self.assertIn("vulkan", until(lambda: node.status()["serving"], 300)[0]["numeric_class"])
+        self.assertNotIn("the engine has failed", node.log.read_text())
+        node.log.write_text("")
+        node.check_yields(self.WORKER, lambda: self.use(8100))
+        time.sleep(3)
+        before_s = node.cpu_s()
+        time.sleep(CALM_S)
+        print(f"the paused node takes {(node.cpu_s() - before_s) / CALM_S:.2%} of a core")
+        self.assertEqual(node.children(self.WORKER), [])
+
+    def test_a_worker_that_aborts_gets_a_smaller_cache(self):
+        engine = ["--engine", "llama.cpp", "--llama-cpp-lib", os.environ["STARLING_TEST_LLAMA_CPP"], "--device", "cpu"]
+        node = Node(self, self.out, "node", "run", *engine, "--model", f"m={REPOSITORY}/node/embedded", cwd=self.out)
+        until(lambda: node.status()["serving"])
+        os.kill(node.children(self.WORKER)[0], signal.SIGABRT)
+        until(lambda: node.log.read_text().count("starting llama.cpp") == 2)
+        before, after = map(float, re.findall(r"KV cache ([\d.]+)", node.log.read_text()))
+        self.assertLess(after, before)
+
+
+if __name__ == "__main__":
+    unittest.main()
