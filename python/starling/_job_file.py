@@ -19,7 +19,9 @@ from .settings import Model, Source, TaskSetSettings, TeacherSettings, Transcrip
 _EMBEDDED_MODEL = "starling-byte"
 _HUB = "hf://"
 # The forms in which browsers, Ollama and llama.cpp name a model of the Hub.
-_HUB_MODEL = re.compile(r"(?P<host>hf://|(https://)?(hf|huggingface)\.co/)?(?P<repository>\w[\w.-]*/\w[\w.-]*)(?P<rest>[@:/?].*)?", re.ASCII)
+_HUB_MODEL = re.compile(
+    r"(?P<host>hf://|(https://)?(hf|huggingface)\.co/)?(?P<repository>\w[\w.-]*/\w[\w.-]*)(?P<rest>[@:/?].*)?", re.ASCII
+)
 _HUB_NAME = re.compile(r"(?P<owner>\w[\w.-]*)/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
 _FILE_ENDINGS = (".jsonl", ".json", ".csv", ".tsv", ".parquet", ".txt", ".gz", ".gguf", ".safetensors")
 

@@ -277,8 +277,9 @@ class Exports(Case):
 class Photos(Case):
     def test_the_model_and_the_reward_get_the_pixels_of_datasets(self):
         sys.path.append(str(REPOSITORY / "node/external/src/torch/worker"))
-        from vision_tower import decode
         from vllm.multimodal.media.image import ImageMediaIO
+
+        from vision_tower import decode
 
         self.out.mkdir()
         picture = Image.frombytes("RGB", (64, 32), random.Random(0).randbytes(64 * 32 * 3))

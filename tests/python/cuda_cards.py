@@ -6,6 +6,7 @@ import pathlib
 import re
 import subprocess
 import sys
+import time
 import unittest
 
 from guest import Node, until
@@ -43,22 +44,23 @@ class Cards(Case):
                 (model / name).write_bytes(EMBEDDED[name])
         doctor = subprocess.run(["starling", "--data", data, "doctor"], env=self.environment, capture_output=True, text=True, check=False)
         self.assertRegex(doctor.stdout, r"train about [\d.]+B parameters with LoRA")
-        logged = {**self.environment, "STARLING_LOG": "info,openraft=error,starling_machine=debug"}
+        logged = {**self.environment, "STARLING_LOG": "info,openraft=error,starling_machine=debug", "VLLM_LOGGING_LEVEL": "DEBUG"}
         node = Node(self, data, "node", "run", *ENGINE, "--model", f"m={model}", "--quantize", "int4", env=logged)
         until(lambda: self.check_log(node) or node.status()["serving"], 900)
         return node
 
     def check_log(self, node):
+        time.sleep(1)
         log = node.log.read_text()
-        self.assertIsNone(re.search("started once more|has failed|the trainer fails|this node pauses", log), log[-12000:])
+        self.assertIsNone(re.search("started once more|has failed|the trainer fails|this node pauses", log), log[-6000:])
 
-    def check(self, capability):
+    def check_trainer(self, node):
+        self.train(model="m", transcripts=chats(ROWS), trainer={"lora": {"rank": 16}}, data=node.data, node_options=[])
+        until(lambda: self.check_log(node) or node.status()["serving"][0]["version"] == 1, 900)
+
+    def check(self, capability, then=lambda node: None):
         for driver in (13000, 13020):
             node = self.serve(capability, driver)
-            # PyTorch does the same with both drivers.
-            if driver == 13000:
-                self.train(model="m", transcripts=chats(ROWS), trainer={"lora": {"rank": 16}}, data=node.data, node_options=[])
-                until(lambda node=node: self.check_log(node) or node.status()["serving"][0]["version"] == 1, 900)
             reply = node.insist("/v1/chat/completions", {"model": "m", "messages": ROWS[0]["prompt"], "max_tokens": 4})
             self.assertEqual(reply["usage"]["completion_tokens"], 4)
             kernels = {*re.findall(r"Using (?:AttentionBackendEnum\.)?(\w+LinearKernel|[A-Z_]{8,})", node.log.read_text())}
@@ -68,16 +70,15 @@ class Cards(Case):
             if driver < 13020 and capability >= 90:
                 unusable |= {"MarlinLinearKernel", "FLASH_ATTN"} if capability > 90 else {"MarlinLinearKernel"}
             self.assertTrue(len(kernels) >= 2 and not kernels & unusable, kernels)
+            if driver == 13020:
+                then(node)
             node.stop()
 
     def test_75(self):
-        self.check(75)
+        self.check(75, self.check_trainer)
 
     def test_86(self):
         self.check(86)
-
-    def test_89(self):
-        self.check(89)
 
     def test_90(self):
         self.check(90)
@@ -88,19 +89,23 @@ class Cards(Case):
     def test_120(self):
         self.check(120)
 
+    def test_the_trainer_on_the_newest_card(self):
+        """It compiles for minutes on each card. The part `cuda_stub_trainer` has one between the oldest and the newest."""
+        self.check_trainer(self.serve(120, 13000))
+
     def test_the_wheel_has_the_cuda_version_that_the_node_assumes(self):
         (settings,) = STUB.glob("data/engine/env/lib/*/site-packages/vllm/envs.py")
         major, minor = re.search(r'VLLM_MAIN_CUDA_VERSION: str = "(\d+)\.(\d+)"', settings.read_text()).groups()
         source = (REPOSITORY / "node/external/src/vllm/kernels.rs").read_text()
         self.assertIn(f"WHEEL_CUDA: CudaVersion = CudaVersion {{ major: {major}, minor: {minor} }}", source)
 
-    def test_vllm_ends_for_another_program(self):
+    def test_89_and_that_vllm_ends_for_another_program(self):
         def start_game():
             game = subprocess.Popen([sys.executable, "-c", GAME], env=self.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             self.addCleanup(game.communicate)
             self.assertEqual(game.stdout.readline(), b"0\n")
 
-        self.serve(89, 13020).check_yields("--uds", start_game)
+        self.check(89, lambda node: node.check_yields("--uds", start_game))
 
 
 if __name__ == "__main__":

@@ -136,7 +136,8 @@ class Pairs(Case):
             seen = [metrics[key] is not None for key in ("grammar", "teacher_kl", "images")]
             self.assertEqual(seen, [job["grammar"], job["teacher"], messages is not PROMPT])
             difference = self.compare_export(running, job["export"])
-            print(f"{time.monotonic() - begun:4.1f} s, {difference:.0e} nats:", *(k if v is True else v for k, v in job.items() if v), sep=" | ")
+            features = [name if value is True else value for name, value in job.items() if value]
+            print(f"{time.monotonic() - begun:4.1f} s, {difference:.0e} nats:", ", ".join(features), flush=True)
         finally:
             self.node.command("model", "drop", name)
 

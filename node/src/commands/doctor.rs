@@ -194,7 +194,7 @@ async fn apart(asked: Examination) -> anyhow::Result<Findings> {
         found
     };
     let (tell, reported) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new().name("doctor".into()).spawn(move || tell.send(work()))?;
+    std::thread::Builder::new().name("doctor".into()).spawn(move || drop(tell.send(work())))?;
     reported.await.context("the checks ended without a result")?
 }
 

@@ -44,7 +44,7 @@ impl OwnerActivity {
             note(PauseCause::UserActive, "somebody is using the machine (--when-idle)".into());
         }
         if let Some(program) = programs.first() {
-            note(PauseCause::Program, format!("{program} is running (--pause-for)"));
+            note(PauseCause::Program, format!("the program {program} is running (--pause-for)"));
         }
         let pauses_on_battery = settings.on_battery.map_or(is_volunteer, |choice| choice == OnBattery::Pause);
         if pauses_on_battery && sensors.is_on_battery == Some(true) {
@@ -58,7 +58,7 @@ impl OwnerActivity {
         if settings.when_idle.is_some() && sensors.idle_s.is_none() {
             self.warnings.push("the idle time is unknown on this system, so --when-idle has no effect".into());
         } else if settings.when_idle.is_some() && is_never_idle {
-            self.warnings.push("the desktop has never reported that it is idle; some desktops cannot, and need --pause-for instead of --when-idle".into());
+            self.warnings.push("the desktop has never reported that it is idle, so the node stays paused; some desktops cannot, and need --pause-for instead of --when-idle".into());
         }
         if settings.on_battery == Some(OnBattery::Pause) && sensors.is_on_battery.is_none() {
             self.warnings.push("the system reports no battery, so --on-battery=pause has no effect".into());

@@ -100,18 +100,18 @@ impl Pauses {
         let since = self.core.paused().map_or_else(wall_clock, |pause| pause.since);
         self.core.maintenance().set_out_of_traffic(is_out_of_traffic);
         if reasons.is_empty() {
-engines::set_allowed(true);
-}
-self.core.pause(scheduled.or(reasons.first().map(|_| Pause { since, until: None })));
+            engines::set_allowed(true);
+        }
+        self.core.pause(scheduled.or(reasons.first().map(|_| Pause { since, until: None })));
         state.reasons = reasons;
     }
 
-/// Engines that serve end with their models when the node pauses. One that is still starting has no owner yet.
-pub(super) fn cancel_engine_starts(&self) {
-let is_loading = self.core.hosting().is_loading();
-let state = self.state.lock();
-engines::set_allowed(state.reasons.is_empty() || !is_loading);
-}
+    /// Engines that serve end with their models when the node pauses. One that is still starting has no owner yet.
+    pub(super) fn cancel_engine_starts(&self) {
+        let is_loading = self.core.hosting().is_loading();
+        let state = self.state.lock();
+        engines::set_allowed(state.reasons.is_empty() || !is_loading);
+    }
 
     pub(crate) fn reasons(&self) -> Vec<PauseReason> {
         self.state.lock().reasons.clone()

@@ -2,6 +2,7 @@
 
 use super::awake::Wakefulness;
 use super::gpu_memory::{EngineActivity, GpuMemory, GpuSensor};
+use super::owner_activity::QUIET_TIME;
 use super::pauses::Pauses;
 use super::sensors::Sensors;
 use super::settings::GuestSettings;
@@ -26,7 +27,9 @@ pub(crate) struct MachineWatch {
     settings: GuestSettings,
     gpus: Vec<GpuMemory>,
     wakefulness: Wakefulness,
-    beats: u64,
+    beats_since_sensors: u64,
+    /// A paused node resumes only after a quiet time, so it reads the sensors less often.
+    sensor_beats_when_paused: u64,
 }
 
 impl MachineWatch {
@@ -40,7 +43,14 @@ impl MachineWatch {
             }
         }
         let gpus = gpus.into_iter().map(GpuMemory::new).collect();
-        let mut watch = Self { pauses, settings, gpus, wakefulness: Wakefulness::default(), beats: 0 };
+        let mut watch = Self {
+            pauses,
+            settings,
+            gpus,
+            wakefulness: Wakefulness::default(),
+            beats_since_sensors: SENSOR_BEATS,
+            sensor_beats_when_paused: SENSOR_BEATS,
+        };
         watch.read(false);
         watch
     }
@@ -60,16 +70,19 @@ impl MachineWatch {
                 None => {}
             }
         }
-        if self.beats.is_multiple_of(SENSOR_BEATS) {
+        let is_paused = core.paused().is_some();
+        if self.beats_since_sensors >= if is_paused { self.sensor_beats_when_paused } else { SENSOR_BEATS } {
             let sensors = Sensors::read(has_work || self.settings.when_idle.is_some());
+            self.beats_since_sensors = 0;
+            self.sensor_beats_when_paused = sensors.quiet_time_s.unwrap_or(QUIET_TIME.as_secs()) / 2;
             let programs = running_programs(&self.settings.pause_for);
             let is_volunteer = core.is_uninvited_server();
-            let stays_awake = self.wakefulness.update(has_work, core.paused().is_some(), sensors);
+            let stays_awake = self.wakefulness.update(has_work, is_paused, sensors);
             let mut state = state.lock();
             state.activity.update(&self.settings, is_volunteer, sensors, &programs, Instant::now());
             state.stays_awake = stays_awake;
         }
-        self.beats += 1;
+        self.beats_since_sensors += 1;
         traffic.save_if_due(data, wall_clock());
         self.pauses.follow();
     }
@@ -108,7 +121,8 @@ impl MachineWatch {
             self = watch;
             if has_become_free {
                 allocator::trim_now().await;
-            }self.pauses.cancel_engine_starts();
+            }
+            self.pauses.cancel_engine_starts();
         }
         let _cancelled = spawn_blocking(move || self.pauses.traffic.save(&self.pauses.data, wall_clock())).await;
     }

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 /// How often new peers are written to `mesh.json`. The first node of a mesh has no ticket: killed before
 /// this, it knows no node when it is back.
 const REMEMBER_BEAT: Duration = Duration::from_millis(250);
+const REMEMBER_BEAT_WHEN_PAUSED: Duration = Duration::from_secs(5);
 /// Most peers in the file; any of them leads back to the mesh.
 const PEERS_REMEMBERED: usize = 64;
 /// How often unreachable peers are compared with those that left in order.
@@ -30,6 +31,9 @@ pub(crate) async fn remember_peers(data: DataDir, mut mesh: MeshFile, node: Node
             _ = beat.tick() => {}
             // Without a model this file is the only record of a revoked or used invitation.
             Ok(()) = levels.changed(), if mesh.interim.is_some() => {}
+        }
+        if node.core.paused().is_some() && !mesh.nodes.is_empty() {
+            beat.reset_after(REMEMBER_BEAT_WHEN_PAUSED);
         }
         let membership = node.core.membership();
         let live = membership.live();

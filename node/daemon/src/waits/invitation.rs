@@ -22,7 +22,9 @@ pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
                     format!("this node is a volunteer for {model}: the trainer checks each token that it generates")
                 }
                 _ if strangers.may_serve() => format!("this node is a volunteer for {model}"),
-                _ => format!("this node is a volunteer, and waits for a job of {model} that takes volunteers"),
+                _ => format!(
+                    "this node is a volunteer, and waits for a job that trains the model {model} with volunteers"
+                ),
             });
         } else if let Some(why) = core.why_unauthorized(&model) {
             let message = format!("this node is not authorized for {model}: {why}");

@@ -163,8 +163,15 @@ fn auto_gives_llama_cpp_the_models_that_it_serves_better() {
         engine_directory: "".into(),
         dtype: WeightDtype::Bf16,
         cache_bytes: None,
+        aborts: Default::default(),
     };
-    let gpu = Gpu { backend: "vulkan".into(), name: "card".into(), total_bytes: 8 << 30, free_bytes: 7 << 30 };
+    let gpu = Gpu {
+        backend: "vulkan".into(),
+        name: "card".into(),
+        total_bytes: 8 << 30,
+        free_bytes: 7 << 30,
+        shares_memory: false,
+    };
     let [member, volunteer] = [true, false].map(|may_train| Outlook { may_train, lora_rank: Some(16) });
     for (preference, other_gib, model, mb, outlook, expected) in [
         (Preference::BeforeBuiltin, 64, "qwen3-8b-int4", 6400, member, Some(true)),

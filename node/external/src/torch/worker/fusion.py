@@ -21,6 +21,13 @@ Function = Callable[..., Any]
 _is_on = False
 
 
+def obstacle(device: torch.device, dtype: torch.dtype) -> str | None:
+    """Why nothing can be compiled. PyTorch would find that out only after minutes."""
+    if device.type == "cuda" and dtype == torch.bfloat16 and torch.cuda.get_device_capability(device) < (8, 0):
+        return "PyTorch compiles no bf16 kernels for a GPU below compute capability 8.0"
+    return None
+
+
 def turn_on() -> None:
     global _is_on
     _is_on = True

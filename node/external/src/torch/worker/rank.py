@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 import adamw
+import fusion
 import memory
 import start_checks
 from calls import DONE, Reply
@@ -98,6 +99,8 @@ class Rank:
 
     def try_packing(self, flex: bool, probe: list[int]) -> Reply:
         """Returns why samples cannot be packed with FlexAttention or else with SDPA, or nothing if they can."""
+        if flex and (why := fusion.obstacle(self.device, self.models[0].dtype)):
+            return why, None
         PrefixTree.uses_flex = flex
         why = obstacle(self.models[0].module) or start_checks.packing_difference(self.models[0], probe)
         self.clear()

@@ -19,6 +19,9 @@ def choose_fusion(model: LanguageModel, probe: list[int]) -> None:
     batch, tokens = Pass(model.device, [(probe * length)[:length]], [*range(length)], [], [], []), [[*range(length)]]
     expected = states_and_gradients(model, batch, tokens)
     fusion.turn_on()
+    if why := fusion.obstacle(model.device, model.dtype):
+        fusion.turn_off(why)
+        return
     try:
         why = _mismatch(model, states_and_gradients(model, batch, tokens), expected)
         why = why and f"they give other {why}"
