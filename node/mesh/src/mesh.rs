@@ -171,8 +171,8 @@ impl Mesh {
         self.shared.relay.carried_bytes()
     }
 
-    /// Stops or continues relaying. Members that are reached through this node lose their connection to it, which ends
-    /// their circuits and makes them look for another relay.
+    /// Stops or continues relaying. Members that are reached through this node lose their connection to it, which
+    /// makes them look for another relay.
     pub async fn suspend_relay(&self, is_suspended: bool) {
         for member in self.shared.relay.set_suspended(is_suspended) {
             self.disconnect(member, "this node has stopped relaying").await;

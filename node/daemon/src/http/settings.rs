@@ -266,7 +266,7 @@ mod tests {
         for (text, message) in [
             ("[[keys]]\nname = \"a\"\nkey = \"short\"".to_owned(), "keys[0].key: expected 32"),
             (format!("[[keys]]\nname = \"a\"\n{key}\n[[keys]]\nname = \"b\"\n{key}"), "keys[1].key: it is the key"),
-            (format!("[[keys]]\nname = \"a\"\n{key}\nlimits = {{ body_max = \"1MB\" }}"), "keys[0].limits.body_max"),
+            (format!("[[keys]]\nname = \"a\"\n{key}\nlimits = {{ body_max = \"much\" }}"), "keys[0].limits.body_max"),
             (format!("[[keys]]\nname = \"a\"\n{key}\nlimit = 1"), "limit"),
             (format!("[[keys]]\nname = \"a\"\n{key}\nmay = \"all\""), "all"),
             (

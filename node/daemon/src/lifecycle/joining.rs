@@ -157,9 +157,12 @@ fn joined(node: NodeId, ticket: Ticket, known: Option<MeshFile>, clocks: Clocks)
     Ok(MeshFile { nodes, ..mesh })
 }
 
+/// Enough for a handshake between continents. A mesh that is out of reach delays the first start by this time.
+const PREVIEW_WAIT_MAX: Duration = Duration::from_secs(3);
+
 /// Says in the log what a server is about to do for the mesh of `ticket`.
 pub(super) async fn log_preview(mesh: &Mesh, ticket: &Ticket, settings: &RunSettings, compute: &dyn Compute) {
-    let Some(mut preview) = TicketPreview::read(mesh, ticket, settings, ASK_BEFORE_START).await else {
+    let Some(mut preview) = TicketPreview::read(mesh, ticket, settings, PREVIEW_WAIT_MAX).await else {
         return tracing::info!("the mesh has not responded yet; `starling status` will show its models");
     };
     preview.check_fit(compute);

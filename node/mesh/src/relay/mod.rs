@@ -27,6 +27,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Bytes passed on at a time: 30 ms of the default rate.
@@ -80,7 +81,7 @@ pub(crate) struct Relay {
     relaying: Relaying,
     /// Whether this node can be dialled from outside, as far as it knows.
     is_open: AtomicBool,
-    is_suspended: AtomicBool,
+    is_suspended: watch::Sender<bool>,
     /// The bytes that all circuits have passed on since the start.
     carried_bytes: AtomicU64,
     pace: Pace,
@@ -104,7 +105,7 @@ impl Relay {
         Self {
             relaying,
             is_open: AtomicBool::new(false),
-            is_suspended: AtomicBool::new(false),
+            is_suspended: watch::Sender::new(false),
             carried_bytes: AtomicU64::new(0),
             pace,
             is_invited,
@@ -133,12 +134,12 @@ impl Relay {
 
     /// Whether members may ask this node to relay.
     pub(crate) fn is_open(&self) -> bool {
-        self.is_open.load(Ordering::Relaxed) && !self.is_suspended.load(Ordering::Relaxed)
+        self.is_open.load(Ordering::Relaxed) && !*self.is_suspended.borrow()
     }
 
     /// Stops or continues all relaying. Returns the members that need another relay because of that.
     pub(crate) fn set_suspended(&self, is_suspended: bool) -> Vec<NodeId> {
-        self.is_suspended.store(is_suspended, Ordering::Relaxed);
+        self.is_suspended.send_replace(is_suspended);
         self.lock().members.keys().copied().filter(|_| is_suspended).collect()
     }
 
@@ -297,7 +298,12 @@ async fn connect(shared: &Shared, from: NodeId, to: Option<Peer>, mut caller: St
     let ((caller_read, caller_write), (called_read, called_write)) = (caller.split(), called.split());
     let there = carry(&shared.relay.pace, caller_read, called_write, count);
     let back = carry(&shared.relay.pace, called_read, caller_write, count);
-    futures::future::try_join(there, back).await.map(drop)
+    let mut suspension = shared.relay.is_suspended.subscribe();
+    tokio::select! {
+        biased;
+        _ = suspension.wait_for(|is_suspended| *is_suspended) => Ok(()),
+        ended = futures::future::try_join(there, back) => ended.map(drop),
+    }
 }
 
 /// Passes bytes on until `from` ends.
