@@ -81,11 +81,8 @@ impl<'a> Columns<'a> {
     }
 
     fn names(&self) -> Vec<String> {
-        self.0
-            .iter()
-            .filter(|(_, value)| !["\"\"", "[]"].contains(&value.get()))
-            .map(|(name, _)| name.clone())
-            .collect()
+        let is_empty = |name: &str, value: &str| value == "\"\"" || name == "images" && value == "[]";
+        self.0.iter().filter(|(name, value)| !is_empty(name, value.get())).map(|(name, _)| name.clone()).collect()
     }
 }
 
