@@ -18,14 +18,15 @@ import transformers as hf
 def load(directory):
     if (directory / "adapter_config.json").exists():
         base = load(Path(peft.PeftConfig.from_pretrained(directory).base_model_name_or_path))
+        if hasattr(base.config, "quantization_config"):
+            # PEFT needs unpacked matrices. The first pass unpacks them exactly, whereas `dequantize=True` rounds them to 16 bits.
+            base(input_ids=torch.tensor([[0]]))
         with warnings.catch_warnings():
             warnings.filterwarnings("error", message=".*missing adapter keys.*")
             return peft.PeftModel.from_pretrained(base, directory)
-    config = json.loads((directory / "config.json").read_text())
-    # PEFT cannot put adapters on packed matrices.
-    options = {"quantization_config": hf.CompressedTensorsConfig(dequantize=True)} if "quantization_config" in config else {}
-    kind = hf.AutoModelForImageTextToText if "text_config" in config else hf.AutoModelForCausalLM
-    model, found = kind.from_pretrained(directory, dtype=torch.float32, output_loading_info=True, **options)
+    is_wrapper = "text_config" in json.loads((directory / "config.json").read_text())
+    kind = hf.AutoModelForImageTextToText if is_wrapper else hf.AutoModelForCausalLM
+    model, found = kind.from_pretrained(directory, dtype=torch.float32, output_loading_info=True)
     assert not any(found.values()), found
     return model
 
