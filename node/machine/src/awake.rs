@@ -29,6 +29,8 @@ impl StayAwake {
         };
         // `cat` ends with its input, and so with this process.
         let mut command = Command::new(words[0]);
+        // systemd's programs would report their own errors to the manager of this node's service.
+        command.env_remove("NOTIFY_SOCKET");
         command.args(&words[1..]).arg("cat").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Self { holder: command.spawn()? })
     }

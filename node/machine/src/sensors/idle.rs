@@ -10,7 +10,10 @@ pub fn idle_time() -> Option<Duration> {
         return None;
     }
     let words = ["show-seat", "seat0", "--property=IdleHint", "--property=IdleSinceHint"];
-    let output = std::process::Command::new("loginctl").args(words).env("SYSTEMD_BUS_TIMEOUT", "1").output().ok()?;
+    let mut command = std::process::Command::new("loginctl");
+    // systemd's programs would report their own errors to the manager of this node's service.
+    command.env_remove("NOTIFY_SOCKET");
+    let output = command.args(words).env("SYSTEMD_BUS_TIMEOUT", "1").output().ok()?;
     parse_seat(&String::from_utf8_lossy(&output.stdout), std::time::UNIX_EPOCH.elapsed().ok()?)
 }
 
