@@ -48,8 +48,9 @@ def one_token(episode: starling.Episode) -> int:
 def pass_trial() -> None:
     """On trial, a volunteer gets a tenth of the episodes. BabyAI's answers are so short that its trial would outlast ten steps."""
     settings = {"groups_per_step": 4, "group_size": 64, "staleness_max": 0, "trainer": {"lora": {"rank": 32}, "learning_rate": 1e-9}}
+    rows = babyai.tasks(babyai.LEVEL)
     trial = starling.train(
-        model=babyai.MODEL, tasks=babyai.tasks(babyai.LEVEL), agent=one_token, steps=10, strangers="checked", data=FOLDER / "leader", **settings
+        model=babyai.MODEL, tasks=rows, agent=one_token, steps=10, strangers="checked", data=FOLDER / "leader", **settings
     )
     for _ in starling.attach(trial.id, agent=one_token, data=FOLDER / "client"):
         if "this volunteer is accepted" in (FOLDER / "volunteer.log").read_text():
