@@ -1,14 +1,16 @@
 //! Advantages of episodes, in plain `f32`.
 //!
 //! A group is the *episodes* of one task, however many timelines each has. A group of one, or one whose rewards are
-//! all equal, has no advantages: it is counted, reported and not trained on, whatever the rule.
+//! all equal, has no advantages: it is counted, reported and not trained on, whatever the built-in rule.
+//! Under a formula, a group has advantages if any of them is not 0.
 
+use crate::formula::{AdvantageFormula, EpisodeInputs, FormulaFault, LineSums};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How rewards become advantages. `r` is an episode's reward, `mean` and `std` (sample) are taken over its group,
 /// `mean_B` and `std_B` (population) over the episodes of all groups of the batch that have advantages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AdvantageRule {
     /// `(r − mean) / (std + 1e-4)`: GRPO, arXiv:2402.03300 §4.1, as TRL computes it.
@@ -23,6 +25,8 @@ pub enum AdvantageRule {
     Batch,
     /// `(r − mean) / (std_B(r − mean) + 1e-6)`: REINFORCE++ with the group's mean as its baseline, arXiv:2501.03262.
     GroupMeanBatchStd,
+    /// The job's own formula, over the episodes of one group.
+    Formula(AdvantageFormula),
 }
 
 /// Keeps a quotient finite where a standard deviation is 0.
@@ -39,7 +43,10 @@ pub fn is_informative(rewards: &[f32]) -> bool {
     rewards.first().is_some_and(|first| rewards.iter().any(|r| (r - first).abs() > 0.0))
 }
 
-/// Advantages of the episodes of each group, in order; `None` for a group that [`is_informative`] denies.
+/// The advantages of the episodes of one group, in order; `None` if it has none.
+pub type GroupAdvantages = Option<Vec<f32>>;
+
+/// The advantages of each group, and the sums of a formula's named lines. A plain number is an episode's reward.
 ///
 /// The groups' order and the episodes' order within them do not matter but for rounding in the last bit. Every result
 /// is finite and within ±[`ADVANTAGE_MAX`], if the rewards are finite.
@@ -47,29 +54,51 @@ pub fn is_informative(rewards: &[f32]) -> bool {
 /// ```
 /// use starling_protocol::advantage::{AdvantageRule, batch_advantages};
 /// // python: r = numpy.array([1., 0., 0., 1.]); (r - r.mean()) / (r.std(ddof=1) + 1e-4)  ->  ±0.865875
-/// let a = batch_advantages(AdvantageRule::Grpo, &[vec![1.0, 0.0, 0.0, 1.0], vec![1.0, 1.0]]);
+/// let a = batch_advantages(&AdvantageRule::Grpo, &[vec![1.0, 0.0, 0.0, 1.0], vec![1.0, 1.0]]).unwrap().0;
 /// let first = a[0].as_ref().unwrap();
 /// assert!((first[0] - 0.865875).abs() < 1e-6 && (first[1] + 0.865875).abs() < 1e-6);
 /// assert!(a[1].is_none());
 /// ```
-#[must_use]
-pub fn batch_advantages(rule: AdvantageRule, groups: &[Vec<f32>]) -> Vec<Option<Vec<f32>>> {
+///
+/// # Errors
+/// The fault of a formula.
+pub fn batch_advantages<'a>(
+    rule: &AdvantageRule,
+    groups: &[Vec<impl Copy + Into<EpisodeInputs<'a>>>],
+) -> Result<(Vec<GroupAdvantages>, LineSums), FormulaFault> {
+    let groups = groups.iter().map(|group| group.iter().map(|episode| (*episode).into()).collect::<Vec<_>>());
+    let mut sums = LineSums::default();
+    let AdvantageRule::Formula(formula) = rule else {
+        let rewards = groups.map(|group| group.iter().map(|episode| episode.reward).collect());
+        return Ok((built_in(rule, &rewards.collect::<Vec<_>>()), sums));
+    };
+    let mut of_groups = Vec::new();
+    for group in groups {
+        let (advantages, of_group) = formula.advantages(&group)?;
+        sums.add(&of_group);
+        let advantages: Vec<f32> = advantages.into_iter().map(bounded).collect();
+        of_groups.push(advantages.iter().any(|advantage| *advantage != 0.0).then_some(advantages));
+    }
+    Ok((of_groups, sums))
+}
+
+fn built_in(rule: &AdvantageRule, groups: &[Vec<f32>]) -> Vec<GroupAdvantages> {
     let centred: Vec<Option<Vec<f64>>> = groups
         .iter()
         .map(|rewards| {
             let rewards: Vec<f64> = is_informative(rewards).then(|| rewards.iter().map(|r| f64::from(*r)).collect())?;
-            let mean = if rule == AdvantageRule::Batch { 0.0 } else { mean(&rewards) };
+            let mean = if *rule == AdvantageRule::Batch { 0.0 } else { mean(&rewards) };
             Some(rewards.into_iter().map(|r| r - mean).collect())
         })
         .collect();
     let all: Vec<f64> = centred.iter().flatten().flatten().copied().collect();
-    let batch_mean = if rule == AdvantageRule::Batch { mean(&all) } else { 0.0 };
+    let batch_mean = if *rule == AdvantageRule::Batch { mean(&all) } else { 0.0 };
     let batch_scale = 1.0 / (deviation(&all, batch_mean) + EPSILON);
     let finish = |group: Vec<f64>| -> Vec<f32> {
         let n = group.len() as f64;
         let scale = match rule {
             AdvantageRule::Grpo => 1.0 / (deviation(&group, 0.0) * (n / (n - 1.0)).sqrt() + GRPO_EPSILON),
-            AdvantageRule::MeanOnly => 1.0,
+            AdvantageRule::MeanOnly | AdvantageRule::Formula(_) => 1.0,
             AdvantageRule::LeaveOneOut => n / (n - 1.0),
             AdvantageRule::Batch | AdvantageRule::GroupMeanBatchStd => batch_scale,
         };
@@ -110,8 +139,8 @@ mod tests {
         hash.as_bytes().iter().take(n).map(|b| f32::from(b % 9) / 2.0 - 2.0).collect()
     }
 
-    fn one(rule: AdvantageRule, rewards: &[f32]) -> Option<Vec<f32>> {
-        batch_advantages(rule, &[rewards.to_vec()]).remove(0)
+    fn one(rule: &AdvantageRule, rewards: &[f32]) -> Option<Vec<f32>> {
+        built_in(rule, &[rewards.to_vec()]).remove(0)
     }
 
     fn close(got: &[f32], want: &[f32]) {
@@ -127,7 +156,7 @@ mod tests {
     #[test]
     fn rules_match_numpy() {
         let groups = [vec![3.0, 1.0, 0.0, 0.0], vec![2.0, 0.0]];
-        let of = |rule| batch_advantages(rule, &groups).into_iter().map(Option::unwrap).collect::<Vec<_>>();
+        let of = |rule| built_in(&rule, &groups).into_iter().map(Option::unwrap).collect::<Vec<_>>();
         close(&of(AdvantageRule::Grpo)[0], &[1.414_114, 0.0, -0.707_057, -0.707_057]);
         close(&of(AdvantageRule::MeanOnly)[0], &[2.0, 0.0, -1.0, -1.0]);
         close(&of(AdvantageRule::LeaveOneOut)[0], &[8.0 / 3.0, 0.0, -4.0 / 3.0, -4.0 / 3.0]);
@@ -139,9 +168,9 @@ mod tests {
 
     #[test]
     fn a_group_of_one_and_equal_rewards_have_no_advantages_and_do_not_move_the_batch() {
-        for rule in RULES {
+        for rule in &RULES {
             for dull in [vec![], vec![1.0], vec![0.5; 4], vec![0.0, -0.0]] {
-                let with = batch_advantages(rule, &[vec![1.0, 0.0], dull.clone()]);
+                let with = built_in(rule, &[vec![1.0, 0.0], dull.clone()]);
                 assert_eq!(with[1], None, "{rule:?} {dull:?}");
                 assert_eq!(with[0], one(rule, &[1.0, 0.0]), "{rule:?} {dull:?}");
             }
@@ -152,10 +181,10 @@ mod tests {
     fn advantages_follow_their_episodes_under_any_order_and_sum_to_zero() {
         for seed in 0..200 {
             let groups: Vec<Vec<f32>> = (0..3).map(|g| rewards(seed * 3 + g, 2 + (seed + g) % 7)).collect();
-            for rule in RULES {
-                let straight = batch_advantages(rule, &groups);
+            for rule in &RULES {
+                let straight = built_in(rule, &groups);
                 let reversed: Vec<Vec<f32>> = groups.iter().rev().map(|g| g.iter().rev().copied().collect()).collect();
-                let back = batch_advantages(rule, &reversed);
+                let back = built_in(rule, &reversed);
                 let mut all = 0.0;
                 for (a, b) in straight.iter().zip(back.iter().rev()) {
                     assert_eq!(a.is_some(), b.is_some(), "seed {seed} {rule:?}");
@@ -164,7 +193,7 @@ mod tests {
                     let sum: f32 = a.iter().sum();
                     all += sum;
                     assert!(
-                        rule == AdvantageRule::Batch || sum.abs() < 1e-4,
+                        *rule == AdvantageRule::Batch || sum.abs() < 1e-4,
                         "seed {seed} {rule:?}: group sums to {sum}"
                     );
                 }
@@ -175,7 +204,7 @@ mod tests {
 
     #[test]
     fn rewards_of_any_finite_size_give_bounded_advantages() {
-        for rule in RULES {
+        for rule in &RULES {
             for r in [vec![f32::MAX, f32::MIN, f32::MIN], vec![f32::MIN_POSITIVE, 0.0], vec![1e38, 1.0, 1.0]] {
                 let a = one(rule, &r).unwrap();
                 assert!(a.iter().all(|a| a.is_finite() && a.abs() <= ADVANTAGE_MAX), "{rule:?} {r:?}: {a:?}");

@@ -15,11 +15,12 @@
 use crate::advantage::AdvantageRule;
 use crate::collection::CollectionRule;
 use crate::field::{JobError, need};
+use crate::formula::{Input, LossFormula};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The term that follows the advantage. `r = π/π_old`, `k = π/μ`.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Objective {
     /// `−min(r·A, clip(r, 1 − low, 1 + high)·A)`: PPO-clip, arXiv:1707.06347 §3, with DAPO's two bounds,
@@ -61,6 +62,8 @@ pub enum Objective {
     /// `−ln π` on the episodes with a positive advantage: cross-entropy on the better answers of each group, RAFT,
     /// arXiv:2304.06767.
     Supervised,
+    /// The job's own formula of a token's loss.
+    Formula(LossFormula),
 }
 
 fn clip_default() -> f32 {
@@ -236,6 +239,18 @@ pub struct AlgorithmSpec {
 }
 
 impl AlgorithmSpec {
+    /// The objective's formula, if it has one.
+    #[must_use]
+    pub fn loss_formula(&self) -> Option<&LossFormula> {
+        if let Objective::Formula(formula) = &self.objective { Some(formula) } else { None }
+    }
+
+    /// Whether the objective is a formula that reads `input`.
+    #[must_use]
+    pub fn formula_reads(&self, input: &Input) -> bool {
+        self.loss_formula().is_some_and(|formula| formula.reads(input))
+    }
+
     /// Whether the loss takes the sampled tokens for the trainer's own, and so does not correct a sampler that rounds
     /// differently.
     #[must_use]
@@ -244,6 +259,10 @@ impl AlgorithmSpec {
             Objective::Clip { .. } | Objective::Gspo { .. } => self.old_policy == OldPolicy::Recomputed,
             Objective::Reinforce => true,
             Objective::Cispo { .. } | Objective::Ratio | Objective::Supervised => false,
+            Objective::Formula(_) => {
+                let old_is_of_sampler = self.formula_reads(&Input::OldLogp) && self.old_policy != OldPolicy::Recomputed;
+                !old_is_of_sampler && !self.formula_reads(&Input::SamplerLogp)
+            }
         };
         is_uncorrected && self.correction == Correction::None
     }
@@ -377,7 +396,7 @@ impl AlgorithmSpec {
     /// Whether the trainer needs the job's first weights.
     #[must_use]
     pub fn needs_reference(&self) -> bool {
-        self.kl.coefficient > 0.0
+        self.kl.coefficient > 0.0 || self.formula_reads(&Input::RefLogp)
     }
 
     /// Checks every number, and that the parts go together.
@@ -405,6 +424,10 @@ impl AlgorithmSpec {
                 need(ok, "algorithm.objective.cispo.ratio_max", "a finite number of at least 1", ratio_max)?;
             }
             Objective::Ratio | Objective::Reinforce | Objective::Supervised => {}
+            Objective::Formula(ref formula) => formula.validate()?,
+        }
+        if let AdvantageRule::Formula(formula) = &self.advantage {
+            formula.validate("algorithm.advantage")?;
         }
         match self.correction {
             Correction::None => {}

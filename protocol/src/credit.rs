@@ -11,8 +11,9 @@
 //!   group with such rewards, a single number counts for each agent of its episode.
 
 use crate::advantage::{ADVANTAGE_MAX, AdvantageRule, batch_advantages, is_informative};
+use crate::formula::{EpisodeInputs, FormulaFault, LineSums};
 use crate::reward::Reward;
-use crate::rollout::Rollout;
+use crate::rollout::{FinishReason, Rollout};
 use std::collections::BTreeMap;
 
 /// Advantages of one episode's sampled tokens.
@@ -92,19 +93,36 @@ fn compared<'a>(group: &[&'a Rollout]) -> Compared<'a> {
     all
 }
 
-/// Whether the rewards of a group differ anywhere that they are compared; a group without a difference trains nothing.
+/// Whether a group has advantages, and so trains. Under a built-in rule it does if its rewards differ anywhere that they
+/// are compared. A group for which a formula fails counts too, so that its batch reports the fault.
 #[must_use]
-pub fn teaches(group: &[&Rollout]) -> bool {
-    compared(group).values().any(|like| is_informative(&rewards(like)))
+pub fn teaches(rule: &AdvantageRule, group: &[&Rollout]) -> bool {
+    match rule {
+        AdvantageRule::Formula(_) => {
+            credits(rule, &[group.to_vec()]).map_or(true, |(of_groups, _)| of_groups[0].is_some())
+        }
+        _ => compared(group).values().any(|like| is_informative(&rewards(like))),
+    }
 }
 
-/// Advantages of the episodes of each group, in order; `None` for a group that does not [teach](teaches). A number that
-/// has no others to be compared with, or only equal ones, gets 0.
-#[must_use]
-pub fn credits(rule: AdvantageRule, groups: &[Vec<&Rollout>]) -> Vec<Option<Vec<Credit>>> {
+/// The credit of each episode of one group, in order; `None` if the group does not [teach](teaches).
+pub type GroupCredits = Option<Vec<Credit>>;
+
+/// The credits of each group, and the sums of a formula's named lines. Under a built-in rule, a number that has no others
+/// to be compared with, or only equal ones, gets 0.
+///
+/// # Errors
+/// The fault of a formula.
+pub fn credits(rule: &AdvantageRule, groups: &[Vec<&Rollout>]) -> Result<(Vec<GroupCredits>, LineSums), FormulaFault> {
     let compared: Vec<Compared<'_>> = groups.iter().map(|group| compared(group)).collect();
-    let lists: Vec<Vec<f32>> = compared.iter().flat_map(BTreeMap::values).map(|like| rewards(like)).collect();
-    let mut advantages = batch_advantages(rule, &lists).into_iter();
+    let mut lists: Vec<Vec<EpisodeInputs<'_>>> = Vec::new();
+    for (group, compared) in groups.iter().zip(&compared) {
+        let episodes: Vec<EpisodeInputs<'_>> = group.iter().map(|rollout| inputs_without_reward(rollout)).collect();
+        let with_reward = |&(place, reward): &(usize, f32)| EpisodeInputs { reward, ..episodes[place] };
+        lists.extend(compared.values().map(|like| like.iter().map(with_reward).collect()));
+    }
+    let (advantages, sums) = batch_advantages(rule, &lists)?;
+    let mut advantages = advantages.into_iter();
     let of_group = |(group, compared): (&Vec<&Rollout>, Compared<'_>)| {
         let mut teaches = false;
         let mut of_episode = vec![BTreeMap::new(); group.len()];
@@ -124,7 +142,16 @@ pub fn credits(rule: AdvantageRule, groups: &[Vec<&Rollout>]) -> Vec<Option<Vec<
         });
         teaches.then(|| credits.collect())
     };
-    groups.iter().zip(compared).map(of_group).collect()
+    Ok((groups.iter().zip(compared).map(of_group).collect(), sums))
+}
+
+fn inputs_without_reward(rollout: &Rollout) -> EpisodeInputs<'_> {
+    EpisodeInputs {
+        reward: 0.0,
+        length: rollout.turns.iter().map(|turn| u64::from(turn.completion_len)).sum(),
+        is_truncated: rollout.turns.iter().any(|turn| turn.finish == FinishReason::Length),
+        metrics: Some(&rollout.metrics),
+    }
 }
 
 fn rewards(like: &[(usize, f32)]) -> Vec<f32> {
@@ -140,8 +167,9 @@ fn narrow(sum: f64) -> f32 {
 mod tests {
     use super::*;
     use crate::assignment::{Assignment, Purpose};
+    use crate::formula::Lines;
     use crate::ids::{EpisodeId, GroupId, JobId, ModelName, NodeId, PolicyVersion, TaskRef, Term};
-    use crate::rollout::{FinishReason, Turn};
+    use crate::rollout::Turn;
     use crate::sampling::Sampling;
     use crate::time::Timestamp;
     use crate::timeline::HistoryRule;
@@ -192,8 +220,8 @@ mod tests {
 
     fn one_group(rule: AdvantageRule, group: &[Rollout]) -> Option<Vec<Credit>> {
         let group: Vec<&Rollout> = group.iter().collect();
-        let credits = credits(rule, std::slice::from_ref(&group)).remove(0);
-        assert_eq!(credits.is_some(), teaches(&group));
+        let credits = credits(&rule, std::slice::from_ref(&group)).unwrap().0.remove(0);
+        assert_eq!(credits.is_some(), teaches(&rule, &group));
         credits
     }
 
@@ -213,7 +241,7 @@ mod tests {
         for rule in [AdvantageRule::Grpo, AdvantageRule::MeanOnly, AdvantageRule::LeaveOneOut] {
             let whole = [0.0, 1.0, 0.5].map(|r| rollout(r.into(), &["main"; 3]));
             let last = [0.0, 1.0, 0.5].map(|r| turns(&[0.0, 0.0, r]));
-            let (whole, last) = (one_group(rule, &whole).unwrap(), one_group(rule, &last).unwrap());
+            let (whole, last) = (one_group(rule.clone(), &whole).unwrap(), one_group(rule, &last).unwrap());
             for (whole, last) in whole.into_iter().zip(last) {
                 let Credit::Episode(advantage) = whole else { panic!("{whole:?}") };
                 assert_eq!(last, Credit::Turns(vec![advantage; 3]));
@@ -232,6 +260,18 @@ mod tests {
         let credits = one_group(AdvantageRule::MeanOnly, &group).unwrap();
         let expected = [vec![0.5, 1.0, 0.5], vec![-0.5, -1.0, -0.5], vec![0.0]].map(Credit::Turns);
         assert_eq!(credits, expected, "the third episode's critic said nothing");
+    }
+
+    #[test]
+    fn a_formula_can_tell_equal_rewards_apart_and_leaves_unscored_episodes_out() {
+        let penalty = Lines::from([("score", "reward - length / 8 - truncated"), ("advantage", "score - mean(score)")]);
+        let rule = AdvantageRule::Formula(penalty.into());
+        let mut group = [(); 3].map(|()| rollout(1.0.into(), &["main"; 2]));
+        assert_eq!(one_group(rule.clone(), &group), None);
+        group[0].turns.iter_mut().for_each(|turn| turn.completion_len = 2);
+        group[0].turns[0].finish = FinishReason::Length;
+        (group[2].unscored, group[2].reward) = (true, 100.0.into());
+        assert_eq!(one_group(rule, &group).unwrap(), [-0.75, 0.75, 0.0].map(Credit::Episode));
     }
 
     #[test]

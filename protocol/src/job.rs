@@ -4,6 +4,7 @@ use crate::advantage::AdvantageRule;
 use crate::algorithm::AlgorithmSpec;
 use crate::episode::EpisodeSpec;
 use crate::field::need;
+use crate::formula::AdvantageFormula;
 use crate::ids::{JobId, ModelName, NAME_LEN_BYTES_MAX, NodeId};
 use crate::judge::Judging;
 use crate::lora::LoraSpec;
@@ -188,7 +189,7 @@ impl TaskSetSpec {
 }
 
 /// Settings of one task set.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SetSettings {
     /// Formula from rewards to advantages, where the set has its own. A rule's figures over the batch are then taken
     /// over the set's part of it.
@@ -359,10 +360,26 @@ impl JobSpec {
         self.tasks.is_empty()
     }
 
+    /// The rule for the advantages of the task set with this index.
+    #[must_use]
+    pub fn advantage_rule(&self, set: usize) -> &AdvantageRule {
+        self.tasks.get(set).and_then(|set| set.own.advantage.as_ref()).unwrap_or(&self.trainer.algorithm.advantage)
+    }
+
+    /// The job's advantage formulas, each with the name of its task set unless it is the whole job's.
+    pub fn advantage_formulas(&self) -> impl Iterator<Item = (Option<&str>, &AdvantageFormula)> {
+        let of_sets = self.tasks.iter().filter_map(|set| Some((Some(set.name.as_str()), set.own.advantage.as_ref()?)));
+        let rules = std::iter::once((None, &self.trainer.algorithm.advantage)).chain(of_sets);
+        rules.filter_map(
+            |(set, rule)| if let AdvantageRule::Formula(formula) = rule { Some((set, formula)) } else { None },
+        )
+    }
+
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
     #[must_use]
     pub fn revision(&self) -> u32 {
-        if self.episode != EpisodeSpec::default() {
+        let has_formula = self.trainer.algorithm.loss_formula().is_some() || self.advantage_formulas().next().is_some();
+        if has_formula || self.episode != EpisodeSpec::default() {
             return crate::wire::AGENTS_REVISION;
         }
         if self.staleness_max > 4 || self.straggler_timeout_s.is_some() || self.draw_by_difficulty {
@@ -487,6 +504,9 @@ impl JobSpec {
                 set.own.scale,
             )?;
             set.own.sampling.map_or(Ok(()), |s| s.validate(&at("sampling")))?;
+            if let Some(AdvantageRule::Formula(formula)) = &set.own.advantage {
+                formula.validate(&at("advantage"))?;
+            }
             need(
                 !self.tasks[..i].iter().any(|o| o.name == set.name),
                 &at("name"),

@@ -52,6 +52,7 @@ pub use state::pipeline::Bottleneck;
 pub use state::tasks::{LoadedTasks, TaskPlace};
 
 use crate::control::JobState;
+use crate::formula::FormulaFault;
 use crate::ids::{ModelName, PolicyVersion, Term};
 use crate::lineage::Lineage;
 use crate::manifest::Manifest;
@@ -140,6 +141,8 @@ pub struct Ledger {
 
     /// [`JobState::lowest_rewards`] when the newest batch was taken.
     lowest_rewards_of_batch: BTreeMap<String, f32>,
+    formula_fault: Option<FormulaFault>,
+
     // Who runs the episodes.
     clients: Clients,
     untrusted: UntrustedClients,
@@ -187,6 +190,7 @@ impl Ledger {
             recent_rollouts: RecentRollouts::default(),
             adoption: Adoption::new(lease_ttl),
             lowest_rewards_of_batch: BTreeMap::new(),
+            formula_fault: None,
             clients: Clients::new(lease_ttl),
             untrusted: UntrustedClients::default(),
             agreement: Agreement::default(),

@@ -30,6 +30,7 @@ pub mod draw;
 pub mod episode;
 pub mod field;
 pub mod files;
+pub mod formula;
 pub mod ids;
 pub mod image;
 pub mod job;

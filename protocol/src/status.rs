@@ -4,6 +4,7 @@ use crate::algorithm::Preset;
 use crate::control::{EvaluationCompleted, JobEnd, JobState, ModelFiles};
 use crate::deployment::DeploymentsReport;
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, Term};
+use crate::job::JobSpec;
 use crate::ledger::Bottleneck;
 use crate::ledger::{FailingShare, Failures, Ledger};
 use crate::lineage::Lineage;
@@ -159,6 +160,29 @@ pub struct JobSettings {
     pub datasets: Vec<String>,
     /// The supervised job that runs before it.
     pub warm_start: Option<JobId>,
+    /// Its own formulas of the loss and of the advantages.
+    #[serde(default)]
+    pub formulas: Vec<PrintedFormula>,
+}
+
+/// A formula of a job, for people.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PrintedFormula {
+    /// What it computes, such as `loss` or `advantage of sums`.
+    pub name: String,
+    /// Each line as `name = expression`, after the lines that it reads.
+    pub lines: Vec<String>,
+}
+
+impl PrintedFormula {
+    fn all_of(spec: &JobSpec) -> Vec<Self> {
+        let loss = spec.trainer.algorithm.loss_formula().map(|it| Self { name: "loss".into(), lines: it.printed() });
+        let advantages = spec.advantage_formulas().map(|(set, formula)| Self {
+            name: set.map_or("advantage".into(), |set| format!("advantage of {set}")),
+            lines: formula.printed(),
+        });
+        loss.into_iter().chain(advantages).collect()
+    }
 }
 
 impl From<&JobState> for JobStatus {
@@ -185,6 +209,7 @@ impl From<&JobState> for JobStatus {
                 seed: job.spec.seed,
                 datasets: job.spec.datasets.clone(),
                 warm_start: job.spec.warm_start,
+                formulas: PrintedFormula::all_of(&job.spec),
             }),
         }
     }

@@ -36,7 +36,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Figures of a step, for people and plots. Only `lowest_rewards` has an effect on training.
+/// Figures of a step, for people and plots. Only `lowest_rewards` and `accepted_volunteers` have an effect on training.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StepMetrics {
     /// Mean reward of the consumed episodes, per task set.
@@ -156,6 +156,17 @@ pub struct StepMetrics {
     /// The names of those `volunteers` that have one; empty while a voter runs an older release.
     #[serde(default)]
     pub volunteer_names: BTreeMap<NodeId, String>,
+    /// The volunteers that have passed their trial, for a leader that hears of them from no other node.
+    #[serde(default)]
+    pub accepted_volunteers: Vec<NodeId>,
+    /// The mean of each named line of the job's loss formula, over the trained tokens.
+    #[serde(default, deserialize_with = "not_finite::numbers")]
+    #[schemars(with = "BTreeMap<String, Option<f64>>")]
+    pub loss_formula: BTreeMap<String, f64>,
+    /// The mean of each named line of the job's advantage formulas, over the scored episodes.
+    #[serde(default, deserialize_with = "not_finite::numbers")]
+    #[schemars(with = "BTreeMap<String, Option<f64>>")]
+    pub advantage_formula: BTreeMap<String, f64>,
 }
 
 impl StepMetrics {
@@ -166,6 +177,10 @@ impl StepMetrics {
         let mut all: Vec<_> = self.rollout_stats.iter().flat_map(RolloutStats::series).collect();
         all.extend(self.episode_stats.iter().flat_map(EpisodeStats::series));
         all.extend(of_grammars.map(|(name, value)| ("grammar", name.to_owned(), value)));
+        for (group, means) in [("loss_formula", &self.loss_formula), ("advantage_formula", &self.advantage_formula)] {
+            let finite = means.iter().filter(|(_, mean)| mean.is_finite());
+            all.extend(finite.map(|(name, mean)| (group, name.clone(), *mean)));
+        }
         all
     }
 
@@ -175,6 +190,9 @@ impl StepMetrics {
             || !self.lowest_rewards.is_empty()
             || self.reward_drop.is_some()
             || !self.volunteer_names.is_empty()
+            || !self.accepted_volunteers.is_empty()
+            || !self.loss_formula.is_empty()
+            || !self.advantage_formula.is_empty()
             || self.equal_rewards_cause.is_some_and(EqualRewardsCause::is_of_policy)
     }
 
@@ -259,6 +277,9 @@ impl StepCommitted {
             self.metrics.lowest_rewards.clear();
             self.metrics.reward_drop = None;
             self.metrics.volunteer_names.clear();
+            self.metrics.accepted_volunteers.clear();
+            self.metrics.loss_formula.clear();
+            self.metrics.advantage_formula.clear();
             self.metrics.equal_rewards_cause.take_if(|cause| cause.is_of_policy());
         } else if self.revision() == POOL_REVISION {
             (self.metrics.bottleneck, self.metrics.unused, self.metrics.images) = (None, None, None);

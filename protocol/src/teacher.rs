@@ -6,6 +6,7 @@
 use crate::algorithm::Objective;
 use crate::collection::CollectionRule;
 use crate::field::{JobError, need};
+use crate::formula::Input;
 use crate::ids::ModelName;
 use crate::job::JobSpec;
 use schemars::JsonSchema;
@@ -31,6 +32,9 @@ impl TeacherSpec {
         need(self.weight > 0.0 && self.weight.is_finite(), "teacher.weight", "a finite number above 0", self.weight)?;
         let uses_advantages = job.trainer.algorithm.objective != Objective::Supervised;
         need(uses_advantages, "algorithm.objective", "one that weighs tokens by their advantages", "supervised")?;
+        let reads_advantages = job.trainer.algorithm.loss_formula().is_none_or(|it| it.reads(&Input::Advantage));
+        let expected = "a formula that reads `advantage`, which has the teacher's term";
+        need(reads_advantages, "algorithm.objective.formula", expected, "one that does not")?;
         let keeps_groups = !self.alone || job.collection != CollectionRule::InformativeGroups;
         need(keeps_groups, "collection", "`groups`, as the teacher trains alone", "informative_groups")?;
         let has_kl = !self.alone || !job.evaluate.is_some() || job.evaluate.samples > 0;

@@ -38,8 +38,8 @@ impl TokenSequence {
 
 pub(crate) fn validate(job: &JobSpec) -> Result<(), JobError> {
     need(job.tasks.len() == 1, "transcripts", "one set", job.tasks.len())?;
-    let objective = job.trainer.algorithm.objective;
-    need(objective == Objective::Supervised, "algorithm", "`supervised` for transcripts", format!("{objective:?}"))?;
+    let objective = &job.trainer.algorithm.objective;
+    need(*objective == Objective::Supervised, "algorithm", "`supervised` for transcripts", format!("{objective:?}"))?;
     let only_with_tasks = "none, as a job without `tasks` runs no episodes";
     need(job.teacher.is_none(), "teacher", only_with_tasks, "one")?;
     need(job.episode == EpisodeSpec::default(), "episode", only_with_tasks, "a table")?;

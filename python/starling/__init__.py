@@ -9,18 +9,21 @@ from ._agent import Environment, Episode, Message, ModelError, Result, Tool, Too
 
 __all__ = ["Environment", "Episode", "Message", "ModelError", "Result", "Tool", "ToolRun", "Unavailable", "run"]
 __all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
-__all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
+__all__ += ["attach", "copy_model", "drop_model", "preview", "train", "where"]
 __all__ += ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
 
 if TYPE_CHECKING:
     from . import settings as settings
     from ._study import BudgetExceeded, Conclusion, Study, Trial, study
+    from ._traced import where
     from ._training import EpisodeError, Error, Evaluation, Job, Preview, Step, TaskSet, attach, copy_model, drop_model, preview, train
 else:
     # An agent may start once for each episode, and should not pay for importing asyncio and the rest.
     def __getattr__(name):
         if name == "settings":
             return importlib.import_module(".settings", __name__)
+        if name == "where":
+            return importlib.import_module("._traced", __name__).where
         if name in __all__:
             training = importlib.import_module("._training", __name__)
             return getattr(training if name in training.__all__ else importlib.import_module("._study", __name__), name)

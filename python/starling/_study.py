@@ -16,7 +16,7 @@ from ._locks import lock
 from ._rows import iterable
 from ._study_jobs import Prune, StudyJobs, Trial, compared_scores
 from ._study_report import T_QUANTILES, Conclusion, concluded, report
-from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints
+from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints, formulas_in
 from .settings import Model, Source, StudySettings, Unpack
 
 __all__ = ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
@@ -52,7 +52,7 @@ def study(
     # Rows may come from a generator, and each job reads them.
     sources = zip(SETS, (tasks, heldout, test))
     sets = {name: it if isinstance(it, (str, os.PathLike, Mapping)) else list(iterable(it)) for name, it in sources}
-    settings = changed({"model": model, "steps": steps, **sets, **keys}, {"evaluate.at_end": True})
+    settings = changed({"model": model, "steps": steps, **sets, **keys, **formulas_in(keys)}, {"evaluate.at_end": True})
     return Study(Path(directory).expanduser().absolute(), settings, budget, seeds)
 
 

@@ -14,11 +14,13 @@ from typing import Any
 
 from ._agent import Tool
 from ._errors import Error
+from ._formulas import INPUTS, lines_of
 from ._rows import write_rows
 from ._training import TOOL_ARGUMENTS
 
 SETS = ("tasks", "heldout", "test")
 _TUNABLE = ("algorithm", "collection", "draw_by_difficulty", "group_size", "groups_per_step", "staleness_max", "steps", "trainer")
+_TUNABLE_FORMULAS = tuple(INPUTS)
 # Evaluations sample with the job's `sampling` too.
 _OF_SCORES = ("reward", "reward_weights", "agent", "environment", "episode", "judges", "heldout", "test", "evaluate", "sampling", "seed")
 # They change no result, and may differ when a study goes on.
@@ -39,10 +41,18 @@ def checked_changes(changes: Mapping[str, Any]) -> dict[str, Any]:
     for key in dotted(changes):
         if key.split(".")[0] in (*_OF_SCORES, *TOOL_ARGUMENTS):
             raise Error(f"{key}: a trial cannot change the reward, the evaluation or the seed, or its score could not be compared")
-        if key.split(".")[0] not in _TUNABLE:
-            raise Error(f"{key}: unknown key; a trial can change {', '.join(_TUNABLE)}")
+        if key.split(".")[0] not in _TUNABLE + _TUNABLE_FORMULAS:
+            raise Error(f"{key}: unknown key; a trial can change {', '.join(_TUNABLE + _TUNABLE_FORMULAS)}")
+    # A new formula replaces all lines of the old one, so it is not split into dotted keys.
+    formulas = formulas_in(changes)
+    flat = {**dotted({key: value for key, value in changes.items() if key not in formulas}), **formulas}
     # NumPy's scalars and arrays have `tolist`.
-    return json.loads(json.dumps(dotted(changes), sort_keys=True, default=lambda value: value.tolist()))
+    return json.loads(json.dumps(flat, sort_keys=True, default=lambda value: value.tolist()))
+
+
+def formulas_in(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments `loss` and `advantage` as lines, which a journal can keep and a trial can change one by one."""
+    return {key: lines_of(key, settings[key]) for key in _TUNABLE_FORMULAS if settings.get(key) is not None}
 
 
 def changed(settings: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

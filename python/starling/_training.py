@@ -14,6 +14,7 @@ from typing import Any
 
 from ._agent import Environment, _environment_agent
 from ._errors import EpisodeError, Error, notify
+from ._formulas import with_formulas
 from ._job import Job, how_to_go_on, listed_jobs
 from ._job_file import JobFiles, TaskSet, model_table, teacher_table
 from ._metrics import Evaluation, Step
@@ -21,7 +22,7 @@ from ._node import Node
 from ._rewards import RewardFunction, Rewards
 from ._solver import Agent, AgentSolver, Solver
 from ._tool_use import EMPTY_PROMPT, EnvironmentFactory, Tools, ToolUse
-from .settings import JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
+from .settings import Formula, JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
 
 __all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
 __all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
@@ -50,6 +51,8 @@ def train(
     environment_factory: EnvironmentFactory | None = None,
     max_tool_calling_iterations: int | None = None,
     tool_timeout: float | None = None,
+    loss: Formula | None = None,
+    advantage: Formula | None = None,
     concurrency: int = 32,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
@@ -75,6 +78,9 @@ def train(
             give the prompt in place of `tasks`, and its `get_reward` may take the place of `reward`.
         max_tool_calling_iterations: The most turns of an episode whose tool calls are run.
         tool_timeout: The seconds after which a tool call is abandoned. With it, ordinary functions run on concurrent threads.
+        loss: A function that computes the loss of each token from arguments such as `logp`, `old_logp` and `advantage`.
+            It is called once, to record a formula. The formula's lines as a dict work too.
+        advantage: The same for the advantage of each episode of a group, from `reward`, `length`, `truncated` and `metric`.
         concurrency: The most episodes of an agent, or completions, that run at once.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
@@ -96,6 +102,7 @@ def train(
     solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency, tool_use)
     table = model_table(model)
     settings = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
+    settings.update(loss=loss, advantage=advantage)
     needs_prompt = agent is None and environment_factory is None
     with _job_files(table, tasks, heldout, transcripts, settings, needs_prompt) as files:
         node = Node(data, node_options)
@@ -260,7 +267,7 @@ def _job_files(
     """Writes the job and its rows to temporary files."""
     with tempfile.TemporaryDirectory(prefix="starling-") as folder:
         files = JobFiles(Path(folder))
-        job = {"name": model.get("name"), "model": model, **settings}
+        job = {"name": model.get("name"), "model": model, **with_formulas(settings)}
         if transcripts is not None:
             job["transcripts"] = files.transcripts_table(transcripts, heldout if tasks is None else None)
         if tasks is not None:

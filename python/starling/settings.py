@@ -33,6 +33,8 @@ Preset = Literal[
     "supervised",
 ]
 Advantage = Literal["grpo", "mean_only", "leave_one_out", "batch", "group_mean_batch_std"]
+# A function that is traced into a formula, or the formula's expressions by the names of its lines.
+Formula = Union[Callable[..., Any], Mapping[str, Union[str, float]]]
 LoraTarget = Literal["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj", "all-linear"]
 
 # `from` is a keyword of Python, so tables with that key cannot be written as classes.
@@ -162,6 +164,13 @@ class ObjectiveSettings(TypedDict, total=False):
     clip: ClipSettings
     gspo: Bounds
     cispo: CispoSettings
+    formula: Mapping[str, Union[str, float]]
+
+
+class AdvantageSettings(TypedDict):
+    """An advantage estimator of your own, as the lines of a formula."""
+
+    formula: Mapping[str, Union[str, float]]
 
 
 class TisSettings(TypedDict, total=False):
@@ -216,7 +225,7 @@ class AlgorithmSettings(TypedDict, total=False):
 
     preset: Preset
     """The algorithm whose parts are the defaults."""
-    advantage: Advantage
+    advantage: Union[Advantage, AdvantageSettings]
     """The advantage estimator."""
     objective: Union[Literal["ratio", "reinforce", "supervised"], ObjectiveSettings]
     """The policy loss."""
@@ -364,7 +373,7 @@ class TaskSetSettings(TypedDict, total=False):
     """The set's share of the groups, relative to the other sets."""
     sampling: SamplingSettings
     """The sampling parameters in which the set differs from the job."""
-    advantage: Advantage
+    advantage: Union[Advantage, AdvantageSettings]
     """The advantage estimator, if it differs from the job's."""
     scale: float
     """The factor by which the set's advantages are multiplied."""
@@ -438,6 +447,8 @@ class _EpisodeArguments(TypedDict, total=False):
     max_tool_calling_iterations: Optional[int]
     tool_timeout: Optional[float]
     concurrency: int
+    loss: Optional[Formula]
+    advantage: Optional[Formula]
 
 
 class PreviewSettings(JobSettings, _EpisodeArguments, total=False):

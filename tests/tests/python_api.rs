@@ -122,3 +122,16 @@ async fn every_pair_of_features_trains_and_exports_or_is_refused() -> anyhow::Re
         None => Ok(()),
     }
 }
+
+#[tokio::test]
+async fn a_job_trains_with_its_own_loss_and_advantages() -> anyhow::Result<()> {
+    unittest("formulas.py", &["Tracing", "Training"]).await
+}
+
+#[tokio::test]
+async fn lines_of_pytorch_and_numpy_are_traced() -> anyhow::Result<()> {
+    match starling_fixtures::engine_python() {
+        Some(python) => unittest_in(python, "formulas.py", &["Pasted"]).await,
+        None => Ok(()),
+    }
+}

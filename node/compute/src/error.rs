@@ -2,6 +2,7 @@
 
 use crate::memory::Shortage;
 use starling_checkpoint::CheckpointError;
+use starling_protocol::formula::FormulaFault;
 use std::sync::Arc;
 
 /// An engine or a trainer did not start, or did not do its work.
@@ -76,6 +77,17 @@ impl ComputeError {
             | Self::Engine(EngineError::Weights(cause)) => cause.is_defect(),
             _ => false,
         }
+    }
+
+    /// The fault of the job's loss formula, if that is what failed.
+    #[must_use]
+    pub fn formula_fault(&self) -> Option<&FormulaFault> {
+        let cause = match self {
+            Self::Train { cause, .. } => cause,
+            Self::External(cause) | Self::TrainerLost(cause) => cause.downcast_ref()?,
+            _ => return None,
+        };
+        if let TrainError::Formula(fault) = cause { Some(fault) } else { None }
     }
 
     pub fn checkpoint(part: &'static str) -> impl FnOnce(CheckpointError) -> Self {
@@ -232,6 +244,9 @@ pub enum TrainError {
         what: &'static str,
         got: f64,
     },
+    /// The job's loss formula cannot be computed. Another attempt would find the same.
+    #[error(transparent)]
+    Formula(#[from] FormulaFault),
     /// The trainer was told to stop.
     #[error("the step was stopped")]
     Stopped,

@@ -286,7 +286,7 @@ fn round(engine: &InferenceEngine, algorithm: &AlgorithmSpec, round: u64, versio
     };
     let groups: Vec<Vec<f32>> = answers.chunks(EPISODES / PROMPTS).map(|g| g.iter().map(reward).collect()).collect();
     let mean = groups.iter().flatten().sum::<f32>() / 48.0;
-    let advantages = batch_advantages(algorithm.advantage, &groups);
+    let advantages = batch_advantages(&algorithm.advantage, &groups).unwrap().0;
     let advantages = groups.iter().zip(advantages).flat_map(|(g, a)| a.unwrap_or_else(|| vec![0.0; g.len()]));
     let trains = |a: f32| a != 0.0 && (algorithm.objective != Objective::Supervised || a > 0.0);
     let sample = |((i, answer), advantage): ((usize, Vec<SampledToken>), f32)| Sample {

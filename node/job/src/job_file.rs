@@ -334,8 +334,8 @@ impl AlgorithmChoice {
         let base = t.preset.spec(max_tokens);
         AlgorithmSpec {
             preset: t.preset,
-            advantage: t.advantage.unwrap_or(base.advantage),
-            objective: t.objective.unwrap_or(base.objective),
+            advantage: t.advantage.clone().unwrap_or(base.advantage),
+            objective: t.objective.clone().unwrap_or(base.objective),
             old_policy: t.old_policy.unwrap_or(base.old_policy),
             correction: t.correction.unwrap_or(base.correction),
             outlier_guard: t.outlier_guard.or(base.outlier_guard),

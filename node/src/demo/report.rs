@@ -170,6 +170,7 @@ pub(super) fn write(dir: &Path, s: &Summary, history: &JobHistory, killed_in: Op
         history,
         marks: marks(history, killed_in),
         agents: BTreeMap::new(),
+        formulas: &[],
         facts,
     };
     report::write(dir, &page, s)

@@ -7,6 +7,7 @@ use super::history::{JobHistory, LOSS, Step};
 use super::notes::{Note, Tone, of_steps};
 use super::series::show_seconds;
 use super::tables;
+use starling_protocol::status::PrintedFormula;
 use starling_protocol::step::{NAMES_MAX, most_frequent};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -49,6 +50,7 @@ pub(crate) struct Page<'a> {
     pub(crate) marks: Vec<Mark>,
     /// Names of deployed agents, by id.
     pub(crate) agents: BTreeMap<String, String>,
+    pub(crate) formulas: &'a [PrintedFormula],
     /// Further facts of the caller, as names and values.
     pub(crate) facts: Vec<(&'static str, String)>,
 }
@@ -111,6 +113,7 @@ impl Page<'_> {
             self.time(&mut out);
             self.groups(&mut out);
         }
+        self.formulas(&mut out);
         if let Some(table) = tables::agents(self.history, &self.agents) {
             section(&mut out, "Deployed agents", &table, "");
         }
@@ -158,6 +161,15 @@ impl Page<'_> {
         section(out, "Training reward", &body, message.trim());
     }
 
+    fn formulas(&self, out: &mut String) {
+        let block = |formula: &PrintedFormula| {
+            format!("<h3>{}</h3><pre>{}</pre>", escape(&formula.name), escape(&formula.lines.join("\n")))
+        };
+        if !self.formulas.is_empty() {
+            section(out, "The job's own formulas", &self.formulas.iter().map(block).collect::<String>(), "");
+        }
+    }
+
     fn loss(&self, out: &mut String) {
         let means = self.history.means().remove(LOSS).unwrap_or_default();
         let curve = sized(|width| mean_curve(self.history, LOSS, means.clone(), (width, 320.0)));
@@ -168,7 +180,8 @@ impl Page<'_> {
         let all = self.history.means();
         let count = all.len();
         let shown = most_frequent(all, NAMES_MAX, |means| means.steps.len() as u64);
-        let mut caption = "Means over the episodes of each step. Diamonds: held-out tasks.".to_owned();
+        let mut caption =
+            "Means over the episodes of each step, or over their trained tokens. Diamonds: held-out tasks.".to_owned();
         if count > shown.len() {
             caption +=
                 &format!(" {} of {count} curves are shown; `starling job export` writes all of them.", shown.len());
@@ -178,12 +191,7 @@ impl Page<'_> {
         };
         let charts: String = shown.into_iter().map(chart).collect();
         if !charts.is_empty() {
-            section(
-                out,
-                "Completions and the agent's metrics",
-                &format!("<div class=\"many\">{charts}</div>"),
-                &caption,
-            );
+            section(out, "Completions and metrics", &format!("<div class=\"many\">{charts}</div>"), &caption);
         }
     }
 
@@ -252,7 +260,16 @@ mod tests {
     fn page(history: &JobHistory) -> Page<'_> {
         let (title, about) = ("<i>sums</i>".to_owned(), "job \"a\"".to_owned());
         let marks = term_marks(history);
-        Page { title, about, notes: Vec::new(), history, marks, agents: BTreeMap::new(), facts: Vec::new() }
+        Page {
+            title,
+            about,
+            notes: Vec::new(),
+            history,
+            marks,
+            agents: BTreeMap::new(),
+            formulas: &[],
+            facts: Vec::new(),
+        }
     }
 
     #[test]

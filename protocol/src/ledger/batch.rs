@@ -3,10 +3,10 @@
 use super::state::evaluation::Evaluation;
 use super::state::groups::OpenGroup;
 use super::{AcceptedRollout, Ledger};
-use crate::advantage::AdvantageRule;
 use crate::collection::CollectionRule;
-use crate::credit::{Credit, credits, teaches};
+use crate::credit::{Credit, GroupCredits, credits};
 use crate::difficulty::GroupOutcome;
+use crate::formula::{FormulaFault, LineSums};
 use crate::ids::{GroupId, PolicyVersion, RolloutId, TaskRef};
 use crate::judge::Scores;
 use crate::mix::{SetProgress, with_untrained};
@@ -40,6 +40,8 @@ pub struct TrainingBatch {
     pub sets: Vec<SetProgress>,
     /// To be logged too: [`crate::control::StepCommitted::outcomes`].
     pub outcomes: Vec<GroupOutcome>,
+    /// The named lines of the formulas that gave the advantages.
+    pub advantage_lines: LineSums,
 }
 
 impl TrainingBatch {
@@ -66,6 +68,7 @@ struct Selection {
 impl Ledger {
     /// The next step's batch, once the collection rule is met and no other batch is being trained.
     /// Its groups stay out of reach until [`Ledger::handle_committed`] or [`Ledger::handle_step_failed`].
+    /// There is none either if the batch has brought a [`Ledger::formula_fault`].
     pub fn take_batch(&mut self) -> Option<TrainingBatch> {
         // I2: only one batch is in training. A second one would lead to another successor of the same version.
         if !self.is_collecting() || self.has_trained_all_steps() {
@@ -78,11 +81,18 @@ impl Ledger {
         let ids = if selection.meets_collection_rule { selection.groups } else { self.fallback(selection.groups)? };
         self.fix_limit_rewards(&ids);
         self.groups.begin_batch(ids);
+        let (advantages, advantage_lines) = match self.batch_advantages() {
+            Ok(computed) => computed,
+            Err(fault) => {
+                self.formula_fault = Some(fault);
+                return None;
+            }
+        };
 
         let opened: Vec<u64> = self.orders.iter().map(|order| order.opened()).collect();
         let progress = self.mix.begin_batch(&self.job, &self.groups, &opened);
         // Rollouts are copied only for a complete batch, since this function is called after every rollout.
-        let groups = self.groups.in_batch().zip(self.batch_advantages()).map(|((id, group), advantages)| {
+        let groups = self.groups.in_batch().zip(advantages).map(|((id, group), advantages)| {
             let rollouts = group.rollouts.values().cloned().collect();
             RolloutGroup { id, task: group.task.clone(), rollouts, advantages }
         });
@@ -92,7 +102,14 @@ impl Ledger {
             groups: groups.collect(),
             sets: with_untrained(progress, &self.untrained_positions()),
             outcomes: self.batch_outcomes(),
+            advantage_lines,
         })
+    }
+
+    /// Why the job cannot go on, if its advantage formula has failed for a batch.
+    #[must_use]
+    pub fn formula_fault(&self) -> Option<&FormulaFault> {
+        self.formula_fault.as_ref()
     }
 
     fn select_groups(&self) -> Selection {
@@ -144,27 +161,28 @@ impl Ledger {
 
     /// The advantages of each group in the batch, by the rule and the scale of its set. Sets without a rule of their own
     /// are normalized together.
-    fn batch_advantages(&self) -> Vec<Option<Vec<Credit>>> {
+    fn batch_advantages(&self) -> Result<(Vec<GroupCredits>, LineSums), FormulaFault> {
         let spec = &self.job.spec;
         let batch: Vec<&OpenGroup> = self.groups.in_batch().map(|(_, group)| group).collect();
-        let settings = |group: &OpenGroup| spec.tasks.get(group.set).map(|set| set.own);
+        let settings = |group: &OpenGroup| spec.tasks.get(group.set).map(|set| &set.own);
         // The key is the number of a set with a rule of its own, or `None` for all other sets.
-        let mut parts = BTreeMap::<Option<usize>, (AdvantageRule, Vec<usize>)>::new();
+        let mut parts = BTreeMap::<Option<usize>, Vec<usize>>::new();
         for (number, group) in batch.iter().enumerate() {
-            let own_rule = settings(group).and_then(|settings| settings.advantage);
-            let rule = own_rule.unwrap_or(spec.trainer.algorithm.advantage);
-            let (_, numbers) = parts.entry(own_rule.map(|_| group.set)).or_insert((rule, Vec::new()));
-            numbers.push(number);
+            let has_own_rule = settings(group).is_some_and(|settings| settings.advantage.is_some());
+            parts.entry(has_own_rule.then_some(group.set)).or_default().push(number);
         }
         let mut advantages = vec![None; batch.len()];
-        for (rule, numbers) in parts.into_values() {
+        let mut lines = LineSums::default();
+        for numbers in parts.into_values() {
             let records: Vec<_> = numbers.iter().map(|number| batch[*number].records()).collect();
-            for (number, of_group) in numbers.into_iter().zip(credits(rule, &records)) {
+            let (of_groups, sums) = credits(spec.advantage_rule(batch[numbers[0]].set), &records)?;
+            lines.add(&sums);
+            for (number, of_group) in numbers.into_iter().zip(of_groups) {
                 let scale = settings(batch[number]).map_or(1.0, |settings| settings.scale);
                 advantages[number] = of_group.map(|all| all.into_iter().map(|credit| credit.scaled(scale)).collect());
             }
         }
-        advantages
+        Ok((advantages, lines))
     }
 
     /// For each set, the positions that are taken and will still be untrained once the batch is committed.
@@ -186,7 +204,7 @@ impl Ledger {
         let outcome = |(_, group): (GroupId, &OpenGroup)| GroupOutcome {
             set: group.set,
             task: group.task.index,
-            is_informative: teaches(&group.records()),
+            is_informative: self.groups.rules().teaches(group),
         };
         self.groups.in_batch().map(outcome).collect()
     }

@@ -12,7 +12,6 @@ use crate::assignment::HeldLease;
 use crate::collection::{
     CALLERS_SET, CollectionRule, CollectionStatus, EPISODES_TOLD_MAX, EpisodeResult, TaskProgress, no_task,
 };
-use crate::credit::teaches;
 use crate::ids::{GroupId, NAME_LEN_BYTES_MAX, NodeId, PolicyVersion, RolloutId};
 use crate::rollout::{Rollout, VerifiedRollout};
 use crate::time::Timestamp;
@@ -151,7 +150,7 @@ impl Ledger {
             running: self.running(),
             episodes: waiting.iter().map(|group| group.rollouts.len() as u64).sum(),
             whole_groups: whole.clone().count() as u64,
-            informative_groups: whole.filter(|group| teaches(&group.records())).count() as u64,
+            informative_groups: whole.filter(|group| self.groups.rules().teaches(group)).count() as u64,
             clients,
             tasks,
         }

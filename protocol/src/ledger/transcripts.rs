@@ -2,6 +2,7 @@
 
 use super::state::evaluation::evaluated_tasks;
 use super::{Ledger, TaskPlace, TrainingBatch};
+use crate::formula::LineSums;
 use crate::mix::with_untrained;
 use std::collections::BTreeSet;
 
@@ -17,6 +18,7 @@ impl Ledger {
         let transcripts = (0..self.job.spec.groups_per_step).map(next_transcript).collect();
         let progress = self.mix.begin_supervised_batch(order.opened());
         let batch = TrainingBatch {
+            advantage_lines: LineSums::default(),
             version: self.version,
             next: self.next_version(),
             groups: Vec::new(),

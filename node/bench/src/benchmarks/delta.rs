@@ -103,7 +103,7 @@ fn play(cfg: &LlamaConfig, weights: &Weights) -> anyhow::Result<Vec<Sample>> {
     let mut samples = Vec::new();
     for ((prompt, answer), group) in tasks.iter().zip(message.chunks(GROUP)) {
         let rewards: Vec<f32> = group.iter().map(|t| f32::from(u8::from(is_right(t, answer)))).collect();
-        let Some(Some(advantages)) = batch_advantages(AdvantageRule::Grpo, &[rewards]).pop() else { continue };
+        let Some(Some(advantages)) = batch_advantages(&AdvantageRule::Grpo, &[rewards])?.0.pop() else { continue };
         samples.extend(group.iter().zip(advantages).map(|(tokens, advantage)| sample(prompt, tokens, advantage)));
     }
     ensure!(!samples.is_empty(), "every group got equal rewards: nothing to learn from");

@@ -169,16 +169,13 @@ pub(crate) fn minibatches(batch: &[Sample], parts: usize) -> Vec<Range<usize>> {
 pub fn terms(batch: &[Sample]) -> Vec<Vec<TokenTerm>> {
     let of_sample = |(sample, s): (usize, &Sample)| {
         let claims = s.claims();
-        let term = |t: usize| {
-            let behind = s.staleness.get(t).copied().unwrap_or(0) as f32;
-            TokenTerm {
-                behaviour_logprob: s.behaviour_logprobs.get(t).copied().unwrap_or(0.0),
-                advantage: s.token_advantages.get(t).copied().unwrap_or(s.advantage),
-                shortcut: behind / (behind + 1.0),
-                sample,
-                is_checked: claims.get(t).is_some_and(Option::is_some),
-                ..TokenTerm::default()
-            }
+        let term = |t: usize| TokenTerm {
+            behaviour_logprob: s.behaviour_logprobs.get(t).copied().unwrap_or(0.0),
+            advantage: s.token_advantages.get(t).copied().unwrap_or(s.advantage),
+            staleness: s.staleness.get(t).copied().unwrap_or(0) as f32,
+            sample,
+            is_checked: claims.get(t).is_some_and(Option::is_some),
+            ..TokenTerm::default()
         };
         s.trained().map(term).collect()
     };

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::volunteers::{TokenCheck, is_refused};
 
-use super::driver::{Policy, TokenScore, TrainableModel};
+use super::driver::{Policy, TokenScore, TrainableModel, finite_scores};
 use crate::{CheckedTokens, Sample, TrainError};
 
 /// The trained tokens of a sample that are checked.
@@ -26,11 +26,13 @@ fn staleness(sample: &Sample, token: usize) -> usize {
 pub(super) fn findings(sample: &Sample, margins: &[f32], former: usize) -> Vec<TokenCheck> {
     let (claims, is_refused) = (sample.claims(), is_refused(margins.iter().copied()));
     let mut found: Vec<TokenCheck> = Vec::new();
+    let mut previous = None;
     for (t, margin) in checked(sample).zip(margins) {
-        let Some((&CheckedTokens { server, is_vouched, .. }, _)) = claims[t] else { continue };
+        let Some((part @ &CheckedTokens { server, is_vouched, .. }, _)) = claims[t] else { continue };
         let is_conclusive = staleness(sample, t) <= former;
-        let kind = (server, is_conclusive, is_vouched);
-        match found.last_mut().filter(|last| (last.server, last.is_conclusive, last.is_vouched) == kind) {
+        // Each completion is a finding of its own, as a trial counts short ones for more than their tokens.
+        let goes_on = previous.replace((part, is_conclusive)) == Some((part, is_conclusive));
+        match found.last_mut().filter(|_| goes_on) {
             Some(last) => last.margins.push(*margin),
             None => found.push(TokenCheck { server, margins: vec![*margin], is_refused, is_conclusive, is_vouched }),
         }
@@ -62,10 +64,7 @@ pub(super) fn ahead<'a>(
             Sample { loss_mask, ..sample.clone() }
         };
         let samples: Vec<Sample> = scores.keys().map(|i| of_age(&batch[*i])).collect();
-        let found = model.scores(if wanted == 0 { Policy::Current } else { Policy::Former(wanted) }, &samples)?;
-        if let Some(broken) = found.iter().flatten().find(|score| !score.logprob.is_finite()) {
-            return Err(TrainError::NonFinite { what: "log-probability", got: f64::from(broken.logprob) });
-        }
+        let found = finite_scores(model, if wanted == 0 { Policy::Current } else { Policy::Former(wanted) }, &samples)?;
         for ((scores, sample), found) in scores.values_mut().zip(&samples).zip(found) {
             scores.extend(sample.trained().zip(found));
         }

@@ -260,7 +260,11 @@ fn minibatches(
         }
         let episodes = batch::episodes(samples);
         if loss.needs_current_pass(changed) {
-            loss.rate_sequences(&episodes, terms, &finite(model.logprobs(Policy::Current, samples)?)?);
+            total.lines.add(&loss.rate_sequences(
+                &episodes,
+                terms,
+                &finite_scores(model, Policy::Current, samples)?,
+            )?);
         }
         loss.aggregate(&episodes, terms);
         model.clear_gradient()?;
@@ -294,6 +298,7 @@ fn minibatches(
         reference_kl: total.reference_kl / trained,
         entropy: total.entropy / trained,
         learning_rate: config.learning_rate,
+        loss_formula: total.lines.means(),
         checks: total.margins.iter().flat_map(|(i, margins)| checks::findings(&batch[*i], margins, 0)).collect(),
         ..StepReport::default()
     })
@@ -309,21 +314,26 @@ fn look_back(
 ) -> Result<Vec<Vec<TokenTerm>>, TrainError> {
     let mut terms = batch::terms(batch);
     if loss.spec.needs_reference() {
-        let logprobs = finite(model.logprobs(Policy::Reference, batch)?)?;
-        terms.iter_mut().flatten().zip(logprobs.into_iter().flatten()).for_each(|(t, l)| t.reference_logprob = l);
+        let scores = finite_scores(model, Policy::Reference, batch)?;
+        terms.iter_mut().flatten().zip(scores.iter().flatten()).for_each(|(t, row)| t.reference_logprob = row.logprob);
     }
     if loss.needs_old_pass(minibatches) {
-        let logprobs = finite(model.logprobs(Policy::Current, batch)?)?;
-        terms.iter_mut().flatten().zip(logprobs.into_iter().flatten()).for_each(|(t, l)| t.old_logprob = Some(l));
+        let scores = finite_scores(model, Policy::Current, batch)?;
+        terms.iter_mut().flatten().zip(scores.iter().flatten()).for_each(|(t, row)| t.old_logprob = Some(row.logprob));
         loss.weigh_sequences(&batch::episodes(batch), &mut terms);
     }
     Ok(terms)
 }
 
-fn finite(logprobs: Vec<Vec<f32>>) -> Result<Vec<Vec<f32>>, TrainError> {
-    match logprobs.iter().flatten().find(|l| !l.is_finite()) {
-        Some(l) => Err(TrainError::NonFinite { what: "log-probability", got: f64::from(*l) }),
-        None => Ok(logprobs),
+pub(super) fn finite_scores(
+    model: &mut dyn TrainableModel,
+    policy: Policy,
+    samples: &[Sample],
+) -> Result<Vec<Vec<TokenScore>>, TrainError> {
+    let scores = model.scores(policy, samples)?;
+    match scores.iter().flatten().find(|score| !score.logprob.is_finite()) {
+        Some(broken) => Err(TrainError::NonFinite { what: "log-probability", got: f64::from(broken.logprob) }),
+        None => Ok(scores),
     }
 }
 

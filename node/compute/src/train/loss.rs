@@ -7,6 +7,7 @@ use std::ops::Range;
 use starling_protocol::algorithm::{
     Aggregation, AlgorithmSpec, Correction, KlEstimator, Level, Objective, OldPolicy, Preset,
 };
+use starling_protocol::formula::{Input, LineSums, LossFormula, TokenInputs, TokenLoss};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::volunteers::is_refused;
 
@@ -28,14 +29,16 @@ pub struct TokenTerm {
     pub behaviour_logprob: f32,
     /// Its episode's advantage.
     pub advantage: f32,
-    /// `d/(d + 1)` of a token that is `d` versions old.
-    pub shortcut: f32,
+    /// The number of steps since it was sampled.
+    pub staleness: f32,
     /// `ln π_old`, recomputed; `None` in the step's first update, whose own `ln π` it is.
     pub old_logprob: Option<f32>,
     /// `ln π_ref`.
     pub reference_logprob: f32,
     /// GSPO: mean of its sequence's `ln r`.
     pub sequence_log_ratio: f32,
+    /// What the job's formula gives for it.
+    pub formula: TokenLoss,
     /// Weight of its whole sequence by a correction or the outlier guard.
     pub sequence_weight: f32,
     /// Weight by the aggregation, times the minibatch's trained tokens: exactly 1 for the mean over tokens.
@@ -51,10 +54,11 @@ impl Default for TokenTerm {
         Self {
             behaviour_logprob: 0.0,
             advantage: 0.0,
-            shortcut: 0.0,
+            staleness: 0.0,
             old_logprob: None,
             reference_logprob: 0.0,
             sequence_log_ratio: 0.0,
+            formula: TokenLoss::default(),
             sequence_weight: 1.0,
             weight: 1.0,
             sample: 0,
@@ -86,6 +90,8 @@ pub struct LossSums {
     pub tokens: u64,
     /// The margins of the checked tokens, by sample.
     pub margins: Vec<(usize, Vec<f32>)>,
+    /// The named lines of the job's formula.
+    pub lines: LineSums,
 }
 
 impl LossSums {
@@ -101,6 +107,7 @@ impl LossSums {
         self.entropy += other.entropy;
         self.tokens += other.tokens;
         self.margins.extend_from_slice(&other.margins);
+        self.lines.add(&other.lines);
     }
 
     /// Whether every sum is a number.
@@ -150,6 +157,7 @@ impl Loss {
         let s = &self.spec;
         let of_sequence = matches!(s.correction, Correction::Tis { level: Level::Sequence, .. });
         let uses_old = matches!(s.objective, Objective::Clip { .. } | Objective::Gspo { .. })
+            || s.formula_reads(&Input::OldLogp)
             || matches!(
                 s.correction,
                 Correction::Tis { .. } | Correction::IcePop { .. } | Correction::Decoupled { .. }
@@ -162,7 +170,11 @@ impl Loss {
     /// Whether an update needs the current log-probabilities of whole sequences before any gradient. `moved`: an
     /// earlier update of the step changed the weights. The ratio to the step's first weights is 1 until then.
     pub fn needs_current_pass(&self, moved: bool) -> bool {
-        matches!(self.spec.objective, Objective::Gspo { .. }) && (moved || self.spec.old_policy == OldPolicy::Sampler)
+        match &self.spec.objective {
+            Objective::Gspo { .. } => moved || self.spec.old_policy == OldPolicy::Sampler,
+            Objective::Formula(formula) => formula.has_reductions(),
+            _ => false,
+        }
     }
 
     /// Weights of whole sequences, from the log-probabilities at the step's start. `sequences` are ranges of samples.
@@ -185,18 +197,64 @@ impl Loss {
         }
     }
 
-    /// GSPO's ratio of each sequence, from the current log-probabilities of every term.
+    /// Gives the terms what depends on the current scores of their whole sequence: GSPO's ratio, or the results of a
+    /// formula with reductions, whose named lines it returns.
+    ///
+    /// # Errors
+    /// Those of the formula.
     #[expect(clippy::cast_precision_loss, reason = "token counts are below 2^24")]
-    pub fn rate_sequences(&self, sequences: &[Range<usize>], terms: &mut [Vec<TokenTerm>], current: &[Vec<f32>]) {
+    pub fn rate_sequences(
+        &self,
+        sequences: &[Range<usize>],
+        terms: &mut [Vec<TokenTerm>],
+        current: &[Vec<TokenScore>],
+    ) -> Result<LineSums, TrainError> {
+        let mut lines = LineSums::default();
         for sequence in sequences {
-            let pairs = terms[sequence.clone()].iter().flatten().zip(current[sequence.clone()].iter().flatten());
-            let (sum, n) = pairs.fold((0f64, 0usize), |(sum, n), (t, &logprob)| {
-                (sum + f64::from(logprob - self.old_logprob(t, logprob)), n + 1)
-            });
+            let rows = current[sequence.clone()].iter().flatten();
+            if let Some(formula) = self.spec.loss_formula() {
+                let tokens = rows.zip(terms[sequence.clone()].iter_mut().flatten());
+                lines.add(&self.apply_formula(formula, tokens.collect())?);
+                continue;
+            }
+            let (sum, n) =
+                rows.zip(terms[sequence.clone()].iter().flatten()).fold((0f64, 0usize), |(sum, n), (row, t)| {
+                    (sum + f64::from(row.logprob - self.old_logprob(t, row.logprob)), n + 1)
+                });
             #[expect(clippy::cast_possible_truncation, reason = "a mean of f32 values")]
             let mean = (sum / n.max(1) as f64) as f32;
             terms[sequence.clone()].iter_mut().flatten().for_each(|t| t.sequence_log_ratio = mean);
         }
+        Ok(lines)
+    }
+
+    /// Sets [`TokenTerm::formula`]. The corrections go in as weights, since under a reduction one token's derivative
+    /// comes from the losses of all.
+    fn apply_formula(
+        &self,
+        formula: &LossFormula,
+        tokens: Vec<(&TokenScore, &mut TokenTerm)>,
+    ) -> Result<LineSums, TrainError> {
+        let mut inputs = Vec::with_capacity(tokens.len());
+        for (row, term) in &tokens {
+            // Broken logits are the trainer's fault, and must not end the job as the formula's.
+            if !(row.logprob + row.entropy).is_finite() {
+                return Err(TrainError::NonFinite { what: "log-probability", got: (row.logprob + row.entropy).into() });
+            }
+            inputs.push(TokenInputs {
+                logp: row.logprob,
+                entropy: row.entropy,
+                old_logp: self.old_logprob(term, row.logprob),
+                sampler_logp: term.behaviour_logprob,
+                ref_logp: term.reference_logprob,
+                advantage: term.advantage,
+                staleness: term.staleness,
+                weight: self.correction(row.logprob, term, &mut Ratios(false)) * term.sequence_weight,
+            });
+        }
+        let (losses, lines) = formula.differentiate(&inputs)?;
+        tokens.into_iter().zip(losses).for_each(|((_, term), loss)| term.formula = loss);
+        Ok(lines)
     }
 
     /// Sets the weights of one minibatch's terms by the aggregation.
@@ -222,7 +280,7 @@ impl Loss {
         match self.spec.old_policy {
             OldPolicy::Sampler => behaviour,
             OldPolicy::Recomputed => term.old_logprob.unwrap_or(logprob),
-            OldPolicy::Shortcut => behaviour + term.shortcut * (logprob - behaviour),
+            OldPolicy::Shortcut => behaviour + term.staleness / (term.staleness + 1.0) * (logprob - behaviour),
         }
     }
 
@@ -231,7 +289,7 @@ impl Loss {
     #[expect(clippy::cast_precision_loss, reason = "token counts are below 2^24")]
     ///
     /// # Errors
-    /// `NonFinite` if the loss is not a number.
+    /// `NonFinite` if the loss is not a number, or those of the job's formula.
     pub fn derivatives(
         &self,
         rows: &[TokenScore],
@@ -242,17 +300,24 @@ impl Loss {
         let scale = 1.0 / trained as f32;
         let (mut g, mut rows) = (Vec::with_capacity(2 * rows.len()), rows);
         for terms in terms.chunk_by(|a, b| a.sample == b.sample) {
-            let tokens = rows.split_off(..terms.len()).unwrap_or_default().iter().zip(terms);
+            let rows = rows.split_off(..terms.len()).unwrap_or_default();
+            let tokens = rows.iter().zip(terms);
             let margins: Vec<f32> = tokens.clone().filter(|(_, t)| t.is_checked).map(|(row, _)| row.margin).collect();
             // Broken logits are the trainer's fault, and must fail the step.
             let is_sound = tokens.clone().all(|(row, _)| row.logprob.is_finite());
             if is_sound && is_refused(margins.iter().copied()) && !planted::has(Bug::TrainRefused) {
                 g.resize(g.len() + 2 * terms.len(), 0.0);
             } else {
-                for (row, term) in tokens {
+                let believed = |(row, term): (&TokenScore, &TokenTerm)| {
                     let behaviour_logprob = if term.is_checked { row.logprob } else { term.behaviour_logprob };
-                    let term = TokenTerm { behaviour_logprob, ..*term };
-                    g.extend(self.token(row.logprob, row.entropy, &term, &mut sums).map(|g| g * scale));
+                    TokenTerm { behaviour_logprob, ..*term }
+                };
+                let mut terms: Vec<TokenTerm> = tokens.map(believed).collect();
+                if let Some(formula) = self.spec.loss_formula().filter(|formula| !formula.has_reductions()) {
+                    sums.lines.add(&self.apply_formula(formula, rows.iter().zip(&mut terms).collect())?);
+                }
+                for (row, term) in rows.iter().zip(&terms) {
+                    g.extend(self.token(row.logprob, row.entropy, term, &mut sums).map(|g| g * scale));
                 }
             }
             if !margins.is_empty() {
@@ -278,8 +343,11 @@ impl Loss {
         let correction = self.correction(logprob, term, &mut ratios) * term.sequence_weight;
         sums.correction += f64::from(correction);
         sums.masked += u64::from(correction == 0.0);
-        value *= correction;
-        slope *= correction;
+        // A formula's results are corrected already.
+        if s.loss_formula().is_none() {
+            value *= correction;
+            slope *= correction;
+        }
         if s.kl.coefficient > 0.0 {
             let x = ratios.log(term.reference_logprob, logprob);
             let (kl, by_logprob) = match s.kl.estimator {
@@ -295,10 +363,10 @@ impl Loss {
             value += s.mismatch_penalty * log_k * log_k;
             slope += 2.0 * s.mismatch_penalty * log_k;
         }
-        let mut by_entropy = 0.0;
+        let mut by_entropy = term.formula.by_entropy * term.weight;
         if s.entropy_bonus > 0.0 {
             value -= s.entropy_bonus * entropy;
-            by_entropy = -s.entropy_bonus * term.weight;
+            by_entropy -= s.entropy_bonus * term.weight;
         }
         sums.loss += f64::from(value) * f64::from(term.weight);
         sums.out_of_range += u64::from(ratios.0);
@@ -342,6 +410,7 @@ impl Loss {
             Objective::Ratio => (log_k.exp() * advantage, log_k.exp() * advantage, false),
             Objective::Reinforce => (advantage * logprob, advantage, false),
             Objective::Supervised => (logprob, 1.0, false),
+            Objective::Formula(_) => (-term.formula.value, -term.formula.by_logp, false),
         };
         sums.clipped += u64::from(cut);
         (-gain, if cut { 0.0 } else { -by_logprob })

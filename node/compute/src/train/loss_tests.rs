@@ -27,7 +27,7 @@ fn tokens(root: &Value) -> Tokens {
     let term = |i: usize| TokenTerm {
         behaviour_logprob: mu[i],
         advantage: advantage[i],
-        shortcut: behind[i] / (behind[i] + 1.0),
+        staleness: behind[i],
         old_logprob: Some(old[i]),
         reference_logprob: reference[i],
         ..TokenTerm::default()
@@ -40,6 +40,11 @@ fn tokens(root: &Value) -> Tokens {
 }
 
 impl Tokens {
+    fn scores(&self, logprobs: &[f32]) -> Vec<TokenScore> {
+        let score = |(&logprob, &entropy)| TokenScore { logprob, entropy, margin: 0.0 };
+        logprobs.iter().zip(&self.entropies).map(score).collect()
+    }
+
     /// The terms with all that a loss computes before single tokens, at log-probabilities `logprobs`.
     fn prepared(&self, loss: &Loss, logprobs: &[f32]) -> Vec<TokenTerm> {
         let mut terms = self.terms.clone();
@@ -47,9 +52,9 @@ impl Tokens {
             loss.weigh_sequences(&self.sequences, &mut terms);
         }
         if loss.needs_current_pass(true) {
-            let mut flat = logprobs.iter().copied();
-            let current: Vec<Vec<f32>> = terms.iter().map(|t| flat.by_ref().take(t.len()).collect()).collect();
-            loss.rate_sequences(&self.sequences, &mut terms, &current);
+            let mut flat = self.scores(logprobs).into_iter();
+            let current: Vec<Vec<_>> = terms.iter().map(|t| flat.by_ref().take(t.len()).collect()).collect();
+            loss.rate_sequences(&self.sequences, &mut terms, &current).unwrap();
         }
         loss.aggregate(&self.sequences, &mut terms);
         terms.concat()
@@ -95,6 +100,100 @@ fn loss_and_gradient_per_token_match() {
             }
         }
     }
+}
+
+fn formula_of(objective: &Objective) -> Objective {
+    let clipped = |ratio: &str, low: f32, high: f32, most: f32| {
+        format!("-min(clip({ratio}, -inf, {most}) * advantage, clip({ratio}, 1 - {low}, 1 + {high}) * advantage)")
+    };
+    let loss = match *objective {
+        Objective::Clip { low, high, ratio_max } => {
+            clipped("exp(logp - old_logp)", low, high, ratio_max.unwrap_or(f32::INFINITY))
+        }
+        Objective::Gspo { low, high } => clipped("exp(mean(logp - old_logp))", low, high, f32::INFINITY),
+        Objective::Cispo { ratio_min, ratio_max } => {
+            format!("-detach(clip(exp(logp - sampler_logp), {ratio_min}, {ratio_max})) * advantage * logp")
+        }
+        Objective::Ratio => "-exp(logp - sampler_logp) * advantage".into(),
+        Objective::Reinforce => "-advantage * logp".into(),
+        Objective::Supervised => "-logp".into(),
+        Objective::Formula(_) => unreachable!(),
+    };
+    Objective::Formula(starling_protocol::formula::Lines::from([("loss", &*loss)]).into())
+}
+
+#[test]
+fn every_built_in_objective_as_a_formula_gives_the_built_in_result() {
+    let root: Value = serde_json::from_str(GOLDENS).unwrap();
+    let tokens = tokens(&root["tokens"]);
+    let run = |loss: &Loss| {
+        let terms = tokens.prepared(loss, &tokens.logprobs);
+        loss.derivatives(&tokens.scores(&tokens.logprobs), &terms, terms.len()).unwrap()
+    };
+    for (name, case) in root["tokens"]["cases"].as_object().unwrap() {
+        let mut loss = loss_of(case);
+        let (expected, expected_sums) = run(&loss);
+        loss.spec.objective = formula_of(&loss.spec.objective);
+        loss.spec.validate().unwrap();
+        let (got, sums) = run(&loss);
+        assert!((sums.loss - expected_sums.loss).abs() < 1e-6 * 18.0, "{name}: {sums:?}, not {expected_sums:?}");
+        assert!(got.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-6), "{name}: {got:?}, not {expected:?}");
+        assert_eq!(sums.masked, expected_sums.masked, "{name}");
+    }
+}
+
+/// The formulas were traced from Python, and the expected values are from `tests/goldens/make_formula_goldens.py`.
+#[test]
+#[expect(clippy::cast_possible_truncation, reason = "the script rounded these to f32")]
+fn traced_losses_equal_those_of_trl_and_of_autograd() {
+    let root: Value = serde_json::from_str(include_str!("../../../../tests/goldens/formulas.json")).unwrap();
+    let (mut terms, mut scores) = (Vec::<Vec<TokenTerm>>::new(), Vec::<Vec<TokenScore>>::new());
+    for (sample, episode) in root["episodes"].as_array().unwrap().iter().enumerate() {
+        let input = |name: &str| floats(&episode[name]).into_iter().map(|x| x as f32);
+        let advantage = episode["advantage"].as_f64().unwrap() as f32;
+        let term = |behaviour_logprob| TokenTerm { behaviour_logprob, advantage, sample, ..TokenTerm::default() };
+        terms.push(input("old_logp").map(term).collect());
+        let score = |(logprob, entropy)| TokenScore { logprob, entropy, margin: 0.0 };
+        scores.push(input("logp").zip(input("entropy")).map(score).collect());
+    }
+    let sequences: Vec<_> = (0..terms.len()).map(|episode| episode..episode + 1).collect();
+    for name in ["sapo", "vespo", "every_operation"] {
+        let case = &root["losses"][name];
+        let objective = serde_json::from_value(serde_json::json!({ "formula": case["formula"] })).unwrap();
+        let aggregation = serde_json::from_value(case["aggregation"].clone()).unwrap();
+        let loss = Loss { spec: AlgorithmSpec { objective, aggregation, ..Default::default() }, has_behaviour: true };
+        loss.spec.validate().unwrap();
+        let mut terms = terms.clone();
+        if loss.needs_current_pass(false) {
+            loss.rate_sequences(&sequences, &mut terms, &scores).unwrap();
+        }
+        loss.aggregate(&sequences, &mut terms);
+        let terms = terms.concat();
+        let (derivatives, sums) = loss.derivatives(&scores.concat(), &terms, terms.len()).unwrap();
+        let got = derivatives.into_iter().map(f64::from).chain([sums.loss / sums.tokens as f64]);
+        let expected = floats(&case["derivatives"]).into_iter().chain(case["loss"].as_f64());
+        assert_eq!(got.clone().count(), expected.clone().count());
+        for (got, expected) in got.zip(expected) {
+            assert!((got - expected).abs() < 1e-6 * expected.abs().max(1.0), "{name}: {got}, not {expected}");
+        }
+    }
+    let maxrl = &root["maxrl"];
+    let rule = serde_json::from_value(serde_json::json!({ "formula": maxrl["formula"] })).unwrap();
+    let rewards: Vec<Vec<f32>> = serde_json::from_value(maxrl["rewards"].clone()).unwrap();
+    let (groups, _) = starling_protocol::advantage::batch_advantages(&rule, &rewards).unwrap();
+    let got: Vec<f32> = groups.into_iter().flat_map(|group| group.unwrap_or(vec![0.0; 8])).collect();
+    let expected = floats(&maxrl["advantages"]);
+    assert!(got.len() == expected.len() && got.iter().zip(expected).all(|(a, b)| (f64::from(*a) - b).abs() < 1e-6));
+}
+
+#[test]
+fn a_checked_token_has_a_formulas_gradient_and_broken_logits_are_not_its_fault() {
+    let spec = AlgorithmSpec { objective: formula_of(&Objective::Ratio), ..AlgorithmSpec::default() };
+    let loss = Loss { spec, has_behaviour: true };
+    let term = TokenTerm { advantage: 2.0, is_checked: true, ..TokenTerm::default() };
+    let derivatives = |logprob| loss.derivatives(&[TokenScore { logprob, ..TokenScore::default() }], &[term], 1);
+    assert_eq!(derivatives(-3.0).unwrap().0, [-2.0, 0.0]);
+    assert!(matches!(derivatives(f32::NAN), Err(TrainError::NonFinite { .. })));
 }
 
 /// Compares the derivative with differences of the value, for losses whose value has no constants for the gradient.
@@ -193,14 +292,15 @@ fn any_finite_log_probabilities_give_finite_losses_and_far_ratios_are_counted() 
                     let term = TokenTerm {
                         behaviour_logprob: behaviour,
                         advantage,
-                        shortcut: 0.5,
+                        staleness: 1.0,
                         old_logprob: Some(far[(i * 5 + 3) % far.len()]),
                         reference_logprob: far[(i * 7 + 1) % far.len()],
                         ..TokenTerm::default()
                     };
                     let mut terms = vec![vec![term]];
                     loss.weigh_sequences(std::slice::from_ref(&(0..1)), &mut terms);
-                    loss.rate_sequences(std::slice::from_ref(&(0..1)), &mut terms, &[vec![logprob]]);
+                    let current = [vec![TokenScore { logprob, ..TokenScore::default() }]];
+                    loss.rate_sequences(std::slice::from_ref(&(0..1)), &mut terms, &current).unwrap();
                     let g = loss.token(logprob, 1.0, &terms[0][0], &mut sums);
                     assert!(g.iter().all(|g| g.is_finite()), "{name}: {logprob} {term:?} gives {g:?}");
                 }

@@ -2,6 +2,7 @@
 
 use starling_protocol::step::{LeftOutSamples, StepGrammar, StepImages};
 use starling_protocol::volunteers::TokenCheck;
+use std::collections::BTreeMap;
 
 /// Figures of one step.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,6 +34,8 @@ pub struct StepReport {
     pub reference_kl: f64,
     /// Mean entropy of the policy at the trained tokens' positions and temperatures, in nats.
     pub entropy: f64,
+    /// The mean of each named line of the job's loss formula.
+    pub loss_formula: BTreeMap<String, f64>,
     /// Learning rate of the updates.
     pub learning_rate: f64,
     /// Model FLOPs utilization: the operations of the forward and backward passes over wall-clock time, as a share of

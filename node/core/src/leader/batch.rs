@@ -225,6 +225,8 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         mismatch_kl: r.mismatch_kl,
         reference_kl: r.reference_kl,
         entropy: r.entropy,
+        loss_formula: r.loss_formula.clone(),
+        advantage_formula: batch.advantage_lines.means(),
         staleness_max,
         staleness_mean: staleness_sum as f64 / sampled.max(1) as f64,
         timelines,

@@ -96,7 +96,7 @@ fn batch(rule: starling_protocol::advantage::AdvantageRule) -> TrainingBatch {
 
 fn batch_of(rule: starling_protocol::advantage::AdvantageRule, groups: Vec<Vec<AcceptedRollout>>) -> TrainingBatch {
     let records: Vec<Vec<&Rollout>> = groups.iter().map(|g| g.iter().map(|r| &r.rollout).collect()).collect();
-    let advantages = credits(rule, &records);
+    let advantages = credits(&rule, &records).unwrap().0;
     let group = |(i, (rollouts, advantages)): (u64, (Vec<AcceptedRollout>, Option<Vec<Credit>>))| RolloutGroup {
         id: GroupId { term: Term(1), seq: i },
         task: rollouts[0].rollout.task.clone(),
@@ -104,13 +104,20 @@ fn batch_of(rule: starling_protocol::advantage::AdvantageRule, groups: Vec<Vec<A
         advantages,
     };
     let groups = (0..).zip(groups.into_iter().zip(advantages)).map(group).collect();
-    TrainingBatch { version: PolicyVersion(5), next: PolicyVersion(6), groups, sets: vec![], outcomes: Vec::new() }
+    TrainingBatch {
+        version: PolicyVersion(5),
+        next: PolicyVersion(6),
+        groups,
+        sets: vec![],
+        outcomes: Vec::new(),
+        advantage_lines: Default::default(),
+    }
 }
 
 #[test]
 fn samples_carry_their_episode_and_how_old_each_token_is() {
     let algorithm = Preset::DrGrpo.spec(24);
-    let samples = samples_of(&batch(algorithm.advantage), &algorithm, &Unproven::new());
+    let samples = samples_of(&batch(algorithm.advantage.clone()), &algorithm, &Unproven::new());
     let facts: Vec<_> = samples.iter().map(|s| (s.episode, s.tokens.len())).collect();
     assert_eq!(facts, [(Some(0), 10), (Some(0), 6), (Some(1), 5)], "the dull group and what trains nothing stay out");
     assert!((samples[0].advantage - 2.0 / 3.0).abs() < 1e-6 && (samples[2].advantage + 1.0 / 3.0).abs() < 1e-6);
@@ -131,7 +138,7 @@ fn what_follows_the_last_trained_token_is_left_out() {
     t.behaviour_logprobs.push(0.0);
     t.policy_versions.push(PolicyVersion(0));
     let algorithm = Preset::Grpo.spec(24);
-    let samples = samples_of(&batch_of(algorithm.advantage, vec![groups]), &algorithm, &Unproven::new());
+    let samples = samples_of(&batch_of(algorithm.advantage.clone(), vec![groups]), &algorithm, &Unproven::new());
     for s in &samples {
         let lens = [s.tokens.len(), s.loss_mask.len(), s.behaviour_logprobs.len(), s.staleness.len()];
         assert_eq!((lens, s.tokens[4]), ([5; 4], 4));
@@ -151,12 +158,12 @@ fn rewards_of_turns_reach_the_tokens_that_each_of_them_sampled() {
     };
     let group = || vec![episode(1, [0.0, 1.0]), episode(2, [2.0, 0.0])];
     let algorithm = Preset::DrGrpo.spec(24);
-    let samples = samples_of(&batch_of(algorithm.advantage, vec![group()]), &algorithm, &Unproven::new());
+    let samples = samples_of(&batch_of(algorithm.advantage.clone(), vec![group()]), &algorithm, &Unproven::new());
     // From the first turn on 1 against 2, from the second 1 against 0.
     assert_eq!(samples[0].token_advantages, [0.0, 0.0, 0.0, -0.5, -0.5, 0.0, 0.0, 0.5, 0.5]);
     assert_eq!(samples[1].token_advantages, [0.0, 0.0, 0.0, 0.5, 0.5, 0.0, 0.0, -0.5, -0.5]);
     let better = Preset::Supervised.spec(24);
-    let samples = samples_of(&batch_of(algorithm.advantage, vec![group()]), &better, &Unproven::new());
+    let samples = samples_of(&batch_of(algorithm.advantage.clone(), vec![group()]), &better, &Unproven::new());
     let trained: Vec<_> = samples.iter().map(|s| s.loss_mask.iter().position(|m| *m)).collect();
     assert_eq!(trained, [Some(7), Some(3)], "only what beats the group");
 }
@@ -164,7 +171,7 @@ fn rewards_of_turns_reach_the_tokens_that_each_of_them_sampled() {
 #[test]
 fn supervised_training_sees_only_what_beats_its_group() {
     let algorithm = Preset::Supervised.spec(24);
-    let samples = samples_of(&batch(algorithm.advantage), &algorithm, &Unproven::new());
+    let samples = samples_of(&batch(algorithm.advantage.clone()), &algorithm, &Unproven::new());
     assert!(samples.len() == 2 && samples.iter().all(|s| s.advantage > 0.0));
 }
 
@@ -197,7 +204,7 @@ fn each_turn_trains_at_the_temperature_of_its_signed_logprobs() {
             signed(at(last, 5), 0, None),
         ];
         let episode = |n: u8| rollout(n, n.into(), vec![timeline(7, 6, 5)], turns.clone());
-        batch_of(algorithm.advantage, vec![vec![episode(0), episode(1)]])
+        batch_of(algorithm.advantage.clone(), vec![vec![episode(0), episode(1)]])
     };
     // The last turn is greedy, at temperature 1, or from an older release.
     for (last, lacks) in [(0.0, false), (1.0, false), (0.6, true)] {
@@ -278,7 +285,7 @@ fn a_masked_rollout_gives_no_sample_and_stays_in_the_baseline() {
     let mut group: Vec<_> =
         (0..2).map(|n| rollout(n, n.into(), vec![timeline(5, 2, 5)], vec![turn(0, 3, 2)])).collect();
     group[0].rollout.masked = true;
-    let samples = samples_of(&batch_of(algorithm.advantage, vec![group]), &algorithm, &Unproven::new());
+    let samples = samples_of(&batch_of(algorithm.advantage.clone(), vec![group]), &algorithm, &Unproven::new());
     assert_eq!(samples.iter().map(|sample| sample.advantage).collect::<Vec<_>>(), [0.5]);
 }
 
@@ -303,7 +310,7 @@ fn a_grammar_is_replayed_across_the_servers_of_a_completion() {
         accepted
     };
     let algorithm = Preset::Grpo.spec(24);
-    let batch = batch_of(algorithm.advantage, vec![vec![episode(0), episode(1)]]);
+    let batch = batch_of(algorithm.advantage.clone(), vec![vec![episode(0), episode(1)]]);
     let mut samples = samples_of(&batch, &algorithm, &Unproven::new());
     let limits = ReplayLimits { mask_bytes: usize::MAX, is_out_of_time: &|| false };
     let report = replay(Some(&Grammars::new(tokenizer().as_bytes()).unwrap()), &mut samples, limits);

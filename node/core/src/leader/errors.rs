@@ -9,6 +9,7 @@ use crate::runtime::Stopped;
 use crate::task_sets::TaskReadError;
 use starling_compute::ComputeError;
 use starling_protocol::control::Refusal;
+use starling_protocol::formula::FormulaFault;
 use starling_protocol::{NodeId, PolicyVersion};
 
 /// The leader cannot go on with its work. If it still leads, it starts the term again from the log and the stores.
@@ -44,6 +45,8 @@ pub(super) enum TermError {
     TrainerFails(ComputeError),
     #[error("a 4-bit base cannot be fully fine-tuned: set `trainer.lora`")]
     FullTrainingOfInt4,
+    #[error(transparent)]
+    Formula(FormulaFault),
     #[error("the trainer's thread ended")]
     TrainerEnded,
     #[error("no step was running")]

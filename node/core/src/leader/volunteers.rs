@@ -74,7 +74,7 @@ impl Leader {
         }
         let services = &self.context.services;
         let (store, model, id) = (services.store.clone(), self.model.clone(), job.job);
-        let mut version = state.lineage.back(state.version, job.steps);
+        let (mut version, newest) = (state.lineage.back(state.version, job.steps), state.version);
         let read = move || -> Result<_, StoreError> {
             let mut sums = BTreeMap::<NodeId, Contribution>::new();
             while let Some(step) = steps::first_from(&*store, &model, version)? {
@@ -83,13 +83,15 @@ impl Leader {
                     *sums.entry(node).or_default() += tokens;
                 }
             }
-            Ok(sums)
+            let last_step = steps::step(&*store, &model, newest)?;
+            Ok((sums, last_step.map(|step| step.metrics.accepted_volunteers).unwrap_or_default()))
         };
         let failed =
             |error: &StoreError| tracing::warn!(model = %self.model, %error, "volunteers' tokens are counted anew");
-        let tokens = blocking(read).await?.inspect_err(failed).unwrap_or_default();
-        let listed = services.models.get(&self.model).and_then(|announced| announced.volunteers).unwrap_or_default();
-        self.pool.lock().begin(self.now(), &listed.accepted, &tokens);
+        let (tokens, logged) = blocking(read).await?.inspect_err(failed).unwrap_or_default();
+        // The announcement is newer than the last step, but a lone leader that starts again has none.
+        let listed = services.models.get(&self.model).and_then(|announced| announced.volunteers);
+        self.pool.lock().begin(self.now(), &listed.map_or(logged, |listed| listed.accepted), &tokens);
         self.update_volunteers();
         Ok(())
     }

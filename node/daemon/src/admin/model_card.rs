@@ -4,7 +4,7 @@ use crate::serving::origin::StoredOrigin;
 use serde_json::Value;
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvalScore;
-use starling_protocol::status::JobStatus;
+use starling_protocol::status::{JobStatus, PrintedFormula};
 use starling_protocol::words::count;
 use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeSet;
@@ -115,6 +115,8 @@ fn settings(job: &JobStatus, steps: u64) -> Vec<String> {
             ("trained", it.lora_rank.map_or("all weights".into(), |rank| format!("LoRA adapters of rank {rank}"))),
             ("seed", it.seed.to_string()),
         ]);
+        let formula = |it: &PrintedFormula| plain(&format!("{}: {}", it.name, it.lines.join("; ")));
+        rows.extend(it.formulas.iter().map(|it| ("own formula", formula(it))));
         rows.extend(it.teacher.iter().map(|teacher| ("teacher", plain(teacher.as_str()))));
         rows.extend(it.datasets.iter().map(|dataset| ("dataset", plain(dataset))));
     }

@@ -40,9 +40,10 @@ pub(crate) fn use_of(
     unknown.group = step.consumed.chunks(size).nth(place / size).unwrap_or_default().to_vec();
     let group = read(&unknown.group)?;
     let Some(group) = group.filter(|group| group.len() == size) else { return Ok((Some(unknown), judged)) };
-    let teaches = Some(teaches(&group.iter().collect::<Vec<_>>()));
-    let advantages = match rule_of(&job.spec, rollout).1 {
-        AdvantageRule::Grpo | AdvantageRule::MeanOnly | AdvantageRule::LeaveOneOut => {
+    let (_, rule) = rule_of(&job.spec, rollout);
+    let teaches = Some(teaches(rule, &group.iter().collect::<Vec<_>>()));
+    let advantages = match rule {
+        AdvantageRule::Grpo | AdvantageRule::MeanOnly | AdvantageRule::LeaveOneOut | AdvantageRule::Formula(_) => {
             advantages(&job.spec, &group, place % size)
         }
         AdvantageRule::Batch | AdvantageRule::GroupMeanBatchStd => {
@@ -53,10 +54,10 @@ pub(crate) fn use_of(
 }
 
 /// The rule for a rollout's advantages, with the name of its task set if that has a rule of its own.
-fn rule_of<'a>(spec: &'a JobSpec, rollout: &Rollout) -> (Option<&'a str>, AdvantageRule) {
+fn rule_of<'a>(spec: &'a JobSpec, rollout: &Rollout) -> (Option<&'a str>, &'a AdvantageRule) {
     let set = spec.tasks.iter().find(|set| set.name == rollout.task.set);
-    let own = set.and_then(|set| Some((Some(set.name.as_str()), set.own.advantage?)));
-    own.unwrap_or((None, spec.trainer.algorithm.advantage))
+    let own = set.and_then(|set| Some((Some(set.name.as_str()), set.own.advantage.as_ref()?)));
+    own.unwrap_or((None, &spec.trainer.algorithm.advantage))
 }
 
 /// The advantages of the rollout at `place` in `batch`, which consists of whole groups.
@@ -65,7 +66,7 @@ fn advantages(spec: &JobSpec, batch: &[Rollout], place: usize) -> Option<Vec<f32
     let compared = batch.chunks(size).filter(|group| rule_of(spec, &group[0]) == rule_of(spec, own));
     let groups: Vec<Vec<&Rollout>> = compared.map(|group| group.iter().collect()).collect();
     let index = groups.iter().position(|group| group.iter().all(|rollout| rollout.group == own.group))?;
-    let advantages = match credits(rule_of(spec, own).1, &groups).swap_remove(index) {
+    let advantages = match credits(rule_of(spec, own).1, &groups).ok()?.0.swap_remove(index) {
         None => vec![0.0],
         Some(group) => match group.into_iter().nth(place % size)? {
             Credit::Episode(advantage) => vec![advantage],

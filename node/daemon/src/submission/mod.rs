@@ -22,6 +22,7 @@ use starling_api::types::jobs::{JobChecked, JobStopped, Submission, SubmitReport
 use starling_core::NodeCore;
 use starling_job::job_file::{learning_rate, supervised_learning_rate};
 use starling_protocol::control::{ControlEntry, JobEnd};
+use starling_protocol::formula::LossFormula;
 use starling_protocol::job::JobSpec;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
@@ -107,6 +108,8 @@ async fn prepare(
     warnings: &mut Vec<String>,
 ) -> Result<(), AdminError> {
     let model = spec.model.clone();
+    warnings.extend(spec.trainer.algorithm.loss_formula().and_then(LossFormula::warning));
+    warnings.extend(spec.advantage_formulas().filter_map(|(_, formula)| formula.warning()));
     // Replicas of former releases would not know these fields.
     if with_leader(|| layout(core, &model)).await? != Layout::Files {
         (spec.optimizer_state_paced, spec.datasets) = (false, Vec::new());

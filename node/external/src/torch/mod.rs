@@ -250,6 +250,11 @@ impl TorchTrainer {
         outcome.map(|report| StepReport { tokens_shared: self.tokens_shared, ..report }).map_err(|error| match error {
             TrainError::Lost { .. } | TrainError::Stopped => error,
             _ if self.updates == before => error,
+            // The job ends, so its cause must not be hidden behind the loss of this trainer.
+            TrainError::Formula(_) => {
+                self.link.lose(format_args!("the step failed after its first update: {error}"));
+                error
+            }
             _ => {
                 self.is_lost_to_batch = !self.has_new_limits;
                 self.link.lose(format_args!("the step failed after its first update: {error}"))

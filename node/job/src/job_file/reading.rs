@@ -115,7 +115,11 @@ impl JobFile {
         } {
             let table = format!("tasks[{}]", spec.tasks.len());
             let (set, first) = reader.read(&table, &t.name, (&t.train, t.heldout.as_ref()), task_id).await?;
-            let own = SetSettings { advantage: t.advantage, scale: t.scale, sampling: t.sampling.over(&spec.sampling) };
+            let own = SetSettings {
+                advantage: t.advantage.clone(),
+                scale: t.scale,
+                sampling: t.sampling.over(&spec.sampling),
+            };
             spec.tasks.push(TaskSetSpec { weight: t.weight.0, own, ..set });
             first_task.get_or_insert(first);
         }

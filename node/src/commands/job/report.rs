@@ -83,6 +83,8 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
     };
     let failures = Failures::read(&status).filter(|_| job.end.is_none());
     let note = |f: Failures| Note { tone: Tone::Look, head: format!("{}.", f.head), text: f.cause };
+    let mut jobs = status.local.replica.iter().flat_map(|replica| &replica.jobs);
+    let settings = jobs.find(|job| job.job == id).and_then(|job| job.settings.as_ref());
     let page = Page {
         title: name.to_owned(),
         about,
@@ -90,6 +92,7 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         history: &history,
         marks: term_marks(&history),
         agents: agent_names(&status),
+        formulas: settings.map_or(&[], |settings| &settings.formulas),
         facts: facts(&summary),
     };
     report::write(&dir, &page, &summary)?;

@@ -4,6 +4,7 @@
 
 use super::table::{Change, Index, Table};
 use super::tasks::TaskPlace;
+use crate::advantage::AdvantageRule;
 use crate::collection::CollectionRule;
 use crate::credit::teaches;
 use crate::ids::{EpisodeId, GroupId, PolicyVersion, RolloutId, TaskRef};
@@ -132,6 +133,9 @@ pub(crate) struct GroupRules {
     has_judges: bool,
     /// Whether a group without a gradient counts towards a step too. Under dynamic sampling it does not.
     counts_uninformative: bool,
+    job_rule: AdvantageRule,
+    /// The rule of each task set. Callers' tasks have no set.
+    set_rules: Vec<AdvantageRule>,
 }
 
 impl GroupRules {
@@ -149,9 +153,14 @@ impl GroupRules {
         self.is_whole(group) && (group.is_judged || !self.has_judges)
     }
 
+    /// Whether a group has advantages, and so a gradient.
+    pub(crate) fn teaches(&self, group: &OpenGroup) -> bool {
+        teaches(self.set_rules.get(group.set).unwrap_or(&self.job_rule), &group.records())
+    }
+
     /// Whether the group counts, or is still expected to count, towards its set's share of a step.
     pub(crate) fn counts_towards_step(&self, group: &OpenGroup) -> bool {
-        if self.is_ready(group) { self.counts_uninformative || teaches(&group.records()) } else { !group.is_overdue }
+        if self.is_ready(group) { self.counts_uninformative || self.teaches(group) } else { !group.is_overdue }
     }
 }
 
@@ -243,6 +252,8 @@ impl Groups {
                 size: spec.group_size as usize,
                 has_judges: !spec.judging.judges.is_empty(),
                 counts_uninformative: spec.collection == CollectionRule::Groups,
+                job_rule: spec.trainer.algorithm.advantage.clone(),
+                set_rules: (0..spec.tasks.len()).map(|set| spec.advantage_rule(set).clone()).collect(),
             },
             rollouts: 0,
             rollouts_of_whole_groups: 0,

@@ -129,6 +129,7 @@ impl JobRun<'_> {
             judges: judged_means(&t.batch, &self.spec.judging),
             volunteers: contributions(&t.batch, &t.volunteers, &report.checks),
             volunteer_names: self.leader.names_of(&t.volunteers),
+            accepted_volunteers: self.leader.listed_volunteers().unwrap_or_default().accepted,
             collect_ms: t.collect_ms,
             ..metrics_of(&t.batch, report, self.limits.context_len)
         };

@@ -504,6 +504,9 @@ impl<'a> JobRun<'a> {
         }
         if self.training.is_none() && self.preparing.is_none() && self.trainer.is_some() {
             self.begin_step();
+            if let Some(fault) = self.leader.with_ledger(|l| l.formula_fault().cloned()).flatten() {
+                return Err(TermError::Formula(fault));
+            }
         }
         self.report_progress();
         Ok(ControlFlow::Continue(()))
@@ -571,6 +574,9 @@ impl<'a> JobRun<'a> {
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer
     /// cannot work, and the term pauses.
     fn on_failed(&mut self, t: Training, why: ComputeError) -> Result<(), TermError> {
+        if let Some(fault) = why.formula_fault() {
+            return Err(TermError::Formula(fault.clone()));
+        }
         if why.is_trainer_lost() || matches!(why, ComputeError::NotBuilt(_)) {
             return Err(TermError::TrainerFails(why));
         }

@@ -167,10 +167,10 @@ impl Keys {
     }
 
     /// One of a few words, each with its meaning.
-    fn word<T: Copy>(&mut self, key: &str, known: &[(&str, T)]) -> Result<Option<T>, ConfigError> {
+    fn word<T: Clone>(&mut self, key: &str, known: &[(&str, T)]) -> Result<Option<T>, ConfigError> {
         let words: Vec<&str> = known.iter().map(|(word, _)| *word).collect();
         let expected = format!("one of {}", words.join(", "));
-        self.read(key, &expected, |v| known.iter().find(|(word, _)| v == word).map(|(_, meaning)| *meaning))
+        self.read(key, &expected, |v| known.iter().find(|(word, _)| v == word).map(|(_, meaning)| meaning.clone()))
     }
 
     /// A setting that supports one value only.

@@ -239,6 +239,8 @@ function means(own) {
       ["Share of truncated completions", stats.truncated_fraction],
       ...episodeMeans(metrics.episode_stats, ends),
       ...(typeof metrics.teacher_kl === "number" ? [["KL divergence from the teacher", metrics.teacher_kl]] : []),
+      ...Object.entries(metrics.loss_formula ?? {}).map(([name, mean]) => [`Loss formula: ${name}`, mean]),
+      ...Object.entries(metrics.advantage_formula ?? {}).map(([name, mean]) => [`Advantage formula: ${name}`, mean]),
       ...Object.entries(stats.metrics).map(([name, mean]) => [`Metric ${name}`, mean]),
       ...Object.entries(stats.agent_rewards).map(([name, mean]) => [`Reward of agent ${name}`, mean]),
       ...Object.entries(stats.turn_rewards).map(([turn, mean]) => [`Reward of turn ${Number(turn) + 1}`, mean]),
