@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs shared_steps volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -150,6 +150,7 @@ timing() {
   STARLING_TEST_TIMING=1 cargo test --release --locked --workspace --test integration -- --include-ignored --test-threads=1 \
     a_node_sends_as_much_as_it_may streams_to_a_former_life heartbeats_and_short_calls_pass a_node_ends_in_time four_servers_compute
 }
+shared_steps() { ignored shared_steps; }
 large_tasks() { ignored large_tasks; }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
@@ -220,6 +221,7 @@ subject() {
     timing) echo node/mesh node/agents node/core/src/client tests/tests/{life,throughput}.rs ;;
     large_tasks) echo node/job protocol/src/task{,.rs} node/core/src/{task_sets.rs,blobs,client/long_tasks.rs} tests/tests/large_tasks.rs ;;
     long_jobs) echo storage node/core/src/consensus protocol/src/{control,consumed,job_state}.rs node/core/tests/consensus ;;
+    shared_steps) echo node/compute/src/train node/core/src/leader/sharing protocol/src/shared_step tests/tests/shared_steps.rs ;;
     volunteers) echo node/compute node/engine protocol/src/{draw.rs,volunteers,volunteers.rs} node/core/src/*/volunteers.rs tests/tests/volunteers ;;
     simulation | seeds | pools) echo "${mesh[@]}" node/memory-network simulations ;;
     planted) echo simulations/src/{invariants,oracle.rs} simulations/tests/planted.rs protocol/src/planted.rs ;;

@@ -228,7 +228,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Pretrain(args) => tokio::task::block_in_place(|| pretrain::pretrain(&args, json))?,
         Command::Bench(args) => Box::pin(benchmarks::bench(&args, cli.data.as_deref(), json)).await?,
         Command::Sim(args) => return tokio::task::block_in_place(|| sim::sim(&args, json)),
-        Command::Demo(args) => return demo::demo(&args, json).await,
+        Command::Demo(args) => return Box::pin(demo::demo(&args, json)).await,
     }
     Ok(ExitCode::SUCCESS)
 }

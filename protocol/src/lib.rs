@@ -56,6 +56,7 @@ pub mod role;
 pub mod rollout;
 pub mod roster;
 pub mod sampling;
+pub mod shared_step;
 pub mod signed;
 mod statistics;
 pub mod status;

@@ -11,6 +11,7 @@ use crate::lineage::Lineage;
 use crate::manifest::{DeltaManifest, Layout, Manifest};
 use crate::pin::Pins;
 use crate::record::Fitness;
+use crate::shared_step::StepShares;
 use crate::time::Timestamp;
 use crate::volunteers::{ExcludedCalls, VolunteerStatus};
 use schemars::JsonSchema;
@@ -262,6 +263,9 @@ pub struct LedgerStatus {
     pub depth: u32,
     /// What has limited the last steps.
     pub bottleneck: Option<Bottleneck>,
+    /// What each invited server did for the last step of this term.
+    #[serde(default)]
+    pub last_step: StepShares,
 }
 
 impl From<&Ledger> for LedgerStatus {
@@ -277,6 +281,7 @@ impl From<&Ledger> for LedgerStatus {
             given_up: c.given_up,
             depth: l.depth(),
             bottleneck: l.bottleneck(),
+            last_step: StepShares::default(),
             adopted: l.adopted_groups() * u64::from(l.job().spec.group_size),
             assigned: c.assigned,
             hedged: c.hedged,

@@ -29,6 +29,7 @@ use crate::ledger::Bottleneck;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
 use crate::not_finite;
+use crate::shared_step::{ServerShare, Unshared};
 use crate::time::Timestamp;
 use crate::volunteers::Contribution;
 use crate::wire::{AGENTS_REVISION, POOL_REVISION};
@@ -167,6 +168,11 @@ pub struct StepMetrics {
     #[serde(default, deserialize_with = "not_finite::numbers")]
     #[schemars(with = "BTreeMap<String, Option<f64>>")]
     pub advantage_formula: BTreeMap<String, f64>,
+    /// What each invited server did for the step; empty if there is only one, and while a voter runs an older release.
+    #[serde(default)]
+    pub servers: BTreeMap<NodeId, ServerShare>,
+    /// Why the leader shares no steps with the other `servers`, if it does not.
+    pub unshared: Option<Unshared>,
 }
 
 impl StepMetrics {
@@ -191,6 +197,8 @@ impl StepMetrics {
             || self.reward_drop.is_some()
             || !self.volunteer_names.is_empty()
             || !self.accepted_volunteers.is_empty()
+            || !self.servers.is_empty()
+            || self.unshared.is_some()
             || !self.loss_formula.is_empty()
             || !self.advantage_formula.is_empty()
             || self.equal_rewards_cause.is_some_and(EqualRewardsCause::is_of_policy)
@@ -278,6 +286,8 @@ impl StepCommitted {
             self.metrics.reward_drop = None;
             self.metrics.volunteer_names.clear();
             self.metrics.accepted_volunteers.clear();
+            self.metrics.servers.clear();
+            self.metrics.unshared = None;
             self.metrics.loss_formula.clear();
             self.metrics.advantage_formula.clear();
             self.metrics.equal_rewards_cause.take_if(|cause| cause.is_of_policy());

@@ -42,7 +42,7 @@ pub fn is_refused(margins: impl IntoIterator<Item = f32>) -> bool {
 }
 
 /// What the trainer found of consecutive tokens of one volunteer in one completion.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenCheck {
     /// The volunteer that sampled them.
     pub server: NodeId,

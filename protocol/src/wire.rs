@@ -28,8 +28,8 @@ pub const WIRE_VERSION: u32 = 8;
 /// something new into a model's log. See `docs/internals/development.md`.
 pub const WIRE_REVISION: u32 = 3;
 
-/// The revision that knows the ends and budgets of episodes, training under a grammar, and tokens that a client vouches
-/// for.
+/// The revision that knows the ends and budgets of episodes, training under a grammar, tokens that a client vouches for,
+/// formulas, and shared steps.
 pub const AGENTS_REVISION: u32 = 3;
 
 /// The revision from which on leaders answer [`JobAsk::ClaimGroup`], and give unscored episodes no advantage.
@@ -71,13 +71,24 @@ pub enum Service {
     Scoring = 5,
     /// [`ModelsCall`] → [`ModelsReply`].
     Models = 6,
+    /// The parts of a [shared step](crate::shared_step), from the leader to a contributor.
+    Parts = 7,
 }
 
 impl Service {
     /// The service of a call's first byte; `None` for services of newer releases.
     #[must_use]
     pub fn from_byte(b: u8) -> Option<Self> {
-        let all = [Self::Swim, Self::Raft, Self::Rollouts, Self::Blobs, Self::Leader, Self::Scoring, Self::Models];
+        let all = [
+            Self::Swim,
+            Self::Raft,
+            Self::Rollouts,
+            Self::Blobs,
+            Self::Leader,
+            Self::Scoring,
+            Self::Models,
+            Self::Parts,
+        ];
         all.into_iter().find(|s| *s as u8 == b)
     }
 }
@@ -278,6 +289,9 @@ pub struct Generate {
     pub can_move: bool,
     /// The images of the prompt. The server fetches those that it lacks from the caller.
     pub images: Vec<ImageSpan>,
+    /// A full server admits requests with a lower number first. It grows with the step that trains the episode, and is 0
+    /// for evaluations and applications, which somebody waits for.
+    pub priority: u32,
     /// Whether the agent reads nothing before the completion ends, so that tokens can be drawn again. Servers are not
     /// told.
     #[serde(skip)]

@@ -1,7 +1,7 @@
 //! How much of a pool's capacity reaches the model.
 
 use crate::event::{Event, NodeIx};
-use crate::scenario::Scenario;
+use crate::scenario::{Admission, Scenario};
 use crate::sim::gpu;
 use serde::Serialize;
 use starling_protocol::RolloutId;
@@ -34,7 +34,8 @@ pub enum Loss {
 pub struct Throughput {
     /// Mean time between two versions, from the end of the warm-up to the heal.
     pub step_s: f64,
-    /// The longer of the time of training, and of generating a step's tokens on all servers at full speed.
+    /// The time of a step's work on all servers at full speed, or that of its training on all invited servers if that is
+    /// longer.
     pub ideal_step_s: f64,
     pub efficiency: f64,
     /// Episodes that trained.
@@ -81,6 +82,10 @@ pub(crate) struct Meter {
     warmup_steps: usize,
     staleness_max: usize,
     tokens_per_s: f64,
+    /// The tokens a second that each node generates, by which its time of training counts as work.
+    speeds: Vec<f64>,
+    /// The same for all servers together that could train in one step.
+    trainers_tokens_per_s: Option<f64>,
     /// The time of each step, and the tokens that had trained by then.
     steps: Vec<(Duration, u64)>,
     healed: Option<Duration>,
@@ -95,18 +100,22 @@ pub(crate) struct Meter {
 
 impl Meter {
     pub(crate) fn new(scenario: &Scenario) -> Self {
-        let servers = scenario.nodes.iter().filter(|group| group.role.serves());
-        let capacity = servers.map(|group| {
-            let device = scenario.device(group);
-            f64::from(group.count)
-                * device.gpu_speed.map_or(device.tokens_per_s.into(), |speed| speed * gpu::TOKENS_PER_S)
-        });
         let job = &scenario.job;
+        let (mut speeds, mut of_invited) = (Vec::new(), 0.0);
+        for group in &scenario.nodes {
+            let device = scenario.device(group);
+            let speed = device.gpu_speed.map_or(device.tokens_per_s.into(), |speed| speed * gpu::TOKENS_PER_S);
+            let speed = if group.role.serves() { speed } else { 0.0 };
+            speeds.extend((0..group.count).map(|_| speed));
+            of_invited += if group.admission == Admission::Invited { f64::from(group.count) * speed } else { 0.0 };
+        }
         Self {
             models: job.models,
             warmup_steps: job.warmup_steps,
             staleness_max: job.staleness_max as usize,
-            tokens_per_s: capacity.sum(),
+            tokens_per_s: speeds.iter().sum(),
+            speeds,
+            trainers_tokens_per_s: (job.adapter_mib > 0).then_some(of_invited),
             ..Self::default()
         }
     }
@@ -147,10 +156,15 @@ impl Meter {
         let measured = self.steps.get(self.warmup_steps.saturating_sub(1)..before_heal).filter(|_| self.models == 1)?;
         let &[(from, before), .., (to, after)] = measured else { return None };
         let steps = (measured.len() - 1) as f64;
-        let training = self.busy.iter().filter(|((_, work), _)| *work == Work::Training).flat_map(|(_, times)| times);
-        let training: Duration = training.map(|time| time.end.min(to).saturating_sub(time.start.max(from))).sum();
+        let (mut training_s, mut training_tokens) = (0.0, 0.0);
+        for ((node, _), times) in self.busy.iter().filter(|((_, work), _)| *work == Work::Training) {
+            let time: Duration = times.iter().map(|time| time.end.min(to).saturating_sub(time.start.max(from))).sum();
+            training_s += time.as_secs_f64();
+            training_tokens += time.as_secs_f64() * self.speeds.get(node.0 as usize).copied().unwrap_or_default();
+        }
+        let training_s = self.trainers_tokens_per_s.map_or(training_s, |speed| training_tokens / speed);
         let step_s = (to - from).as_secs_f64() / steps;
-        let ideal_step_s = training.as_secs_f64().max((after - before) as f64 / self.tokens_per_s) / steps;
+        let ideal_step_s = training_s.max(((after - before) as f64 + training_tokens) / self.tokens_per_s) / steps;
         self.waiting.retain(|_, (_, ended)| *ended + self.staleness_max < self.steps.len());
         let (stale, tokens) = (self.waiting.len() as u64, self.steps.last()?.1);
         self.lost.insert(Loss::Stale, stale);

@@ -41,6 +41,18 @@ fn unequal_volunteers_keep_the_trainer_busy() {
     }
 }
 
+/// The modelled trainer panics unless each step has every sample once, computed at the step's own adapters.
+#[test]
+fn invited_servers_share_steps_through_crashes_and_pauses() {
+    let text = library::text("shared-steps").unwrap();
+    let calm = text.split("[[fault]]").next().unwrap();
+    let [shared, lone] = [calm, &calm.replace("adapter_mib = 1", "")].map(|text| outcome(text, 1).throughput.unwrap());
+    assert!(shared.step_s < 0.8 * lone.step_s, "{shared}\n{lone}");
+    for seed in 1..=2 {
+        assert!(outcome(text, seed).counts.steps >= 10);
+    }
+}
+
 #[test]
 fn a_slow_volunteer_costs_nothing() {
     let [alone, with] = ["alone", "one-slow"].map(named);

@@ -40,28 +40,10 @@ def ticket(*options: str) -> str:
     return json.loads(subprocess.check_output([*program("leader"), "--json", "ticket", *options]))["ticket"]
 
 
-def one_token(episode: starling.Episode) -> int:
-    episode.chat([{"role": "system", "content": "a"}, {"role": "user", "content": "b"}], max_tokens=1)
-    return episode.seed % 2
-
-
-def pass_trial() -> None:
-    """On trial, a volunteer gets a tenth of the episodes. BabyAI's answers are so short that its trial would outlast ten steps."""
-    settings = {"groups_per_step": 4, "group_size": 64, "staleness_max": 0, "trainer": {"lora": {"rank": 32}, "learning_rate": 1e-9}}
-    rows = babyai.tasks(babyai.LEVEL)
-    trial = starling.train(
-        model=babyai.MODEL, tasks=rows, agent=one_token, steps=10, strangers="checked", data=FOLDER / "leader", **settings
-    )
-    for _ in starling.attach(trial.id, agent=one_token, data=FOLDER / "client"):
-        if "this volunteer is accepted" in (FOLDER / "volunteer.log").read_text():
-            trial.stop()
-
-
 FOLDER.mkdir(parents=True)
 leader = start("leader", "node", "run", *SERVER)
 start("volunteer", "join", ticket("--strangers"), *SERVER)
 start("client", "join", ticket(), "--role", "client", "--trust-strangers")
-pass_trial()
 job = starling.train(
     model=babyai.MODEL,
     tasks=babyai.tasks(babyai.LEVEL),

@@ -1,8 +1,10 @@
 """A job's own loss and advantages, on the embedded model. `starling` must be in PATH, and `Pasted` needs PyTorch."""
 
 import functools
+import itertools
 import json
 import math
+import subprocess
 import sys
 import unittest
 
@@ -157,6 +159,52 @@ class Training(Case):
         self.assertEqual(line.metrics["loss_formula/tau"], 2)
         self.assertEqual(starling.study(self.out, loss=sapo, **keys).results(), study.results())
         self.assertRaisesRegex(starling.Error, "^loss: expected what", starling.study, self.out, loss=functools.partial(sapo, tau_positive=2), **keys)
+
+
+class Failover(Case):
+    SCRIPT = """if True:
+        import json, sys, time, starling
+        from own_loss import maxrl, sapo
+        print(starling.train(**json.load(sys.stdin), agent=print, loss=sapo, advantage=maxrl).id, flush=True)
+        time.sleep(600)
+    """
+
+    def test_the_next_leader_trains_the_same_batch_to_the_same_weights_without_the_script(self):
+        quick = ["--election-timeout", "1s"]
+        servers = [Node(self, self.out / "server-0", "node", "run", *quick)]
+        ticket = servers[0].command("ticket")["ticket"]
+        servers += [Node(self, self.out / f"server-{number}", "join", ticket, "--role", "server", *quick) for number in (1, 2)]
+        client = Node(self, self.out / "client", "join", ticket, "--role", "client")
+
+        def step_of(model, kills):
+            keys = {**SMALL, "model": {"name": model, "from": "embedded"}, "tasks": ROWS, "group_size": 4, "data": str(servers[0].data)}
+            code = f"import sys; sys.path = {sys.path!r}\n{self.SCRIPT}"
+            with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as script:
+                with script.stdin:
+                    json.dump(keys, script.stdin)
+                job = script.stdout.readline().strip()
+                script.kill()
+
+            def views():
+                return [server.request(f"/starling/v1/models/{model}?at_leader=false") for server in servers]
+
+            until(lambda: len(servers[0].request(f"/starling/v1/models/{model}")["voters"]) == 3)
+            episodes = itertools.count(1)
+
+            def agent(episode):
+                episode.chat(episode.task["prompt"])
+                if next(episodes) == 8 and kills:
+                    leaders = until(lambda: [server for server, view in zip(servers, views()) if view["is_leader"]])
+                    leaders[0].process.kill()
+                return episode.seed % 3
+
+            attached = starling.attach(job, agent=agent, data=client.data).wait()
+            return attached._steps_after(0)[0][0]
+
+        undisturbed, disturbed = step_of("undisturbed", False), step_of("disturbed", True)
+        self.assertEqual(sum(server.process.poll() is not None for server in servers), 1)
+        self.assertGreater(disturbed["metrics"]["grad_norm"], 0)
+        self.assertEqual(disturbed["weights"], undisturbed["weights"])
 
 
 class Pasted(unittest.TestCase):

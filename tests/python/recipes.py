@@ -52,6 +52,10 @@ class Recipes(unittest.TestCase):
         self.assertGreaterEqual(after - before, 0.2)
         self.assertLess(time.monotonic() - begun, 600)
 
+    def test_a_loss_that_is_written_in_python_gains_30_points(self):
+        before, after = map(float, re.search(r"([\d.]+) before, ([\d.]+) after", run(EXAMPLES / "own_loss.py")).groups())
+        self.assertGreaterEqual(after - before, 0.3)
+
     def test_a_warm_start_and_grpo_teach_a_tool_on_three_seeds(self):
         for seed in (1, 2, 3):
             shutil.rmtree(FOLDER / "stock", ignore_errors=True)

@@ -285,6 +285,7 @@ impl Liar {
             wants_progress: false,
             oldest_version: Default::default(),
             can_move: false,
+            priority: 0,
             is_buffered: false,
             images: Vec::new(),
         };

@@ -40,6 +40,7 @@ mod released;
 mod releases;
 mod scaling;
 mod setup;
+mod shared_steps;
 mod size;
 mod supervised;
 mod throughput;

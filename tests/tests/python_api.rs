@@ -129,6 +129,11 @@ async fn a_job_trains_with_its_own_loss_and_advantages() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn formulas_outlast_their_script_and_their_leader() -> anyhow::Result<()> {
+    unittest("formulas.py", &["Failover"]).await
+}
+
+#[tokio::test]
 async fn lines_of_pytorch_and_numpy_are_traced() -> anyhow::Result<()> {
     match starling_fixtures::engine_python() {
         Some(python) => unittest_in(python, "formulas.py", &["Pasted"]).await,

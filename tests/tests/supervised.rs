@@ -8,7 +8,7 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(120);
 const STEPS: u64 = 12;
 /// A kill may come just after another step was committed, whose optimizer state is then lost with its leader.
-const ROUNDS_MAX: usize = 5;
+const ROUNDS_MAX: usize = 8;
 
 async fn submit(mesh: &TestMesh, model: &str) -> anyhow::Result<()> {
     let row = |n: u64| {
@@ -43,13 +43,15 @@ async fn result(node: &TestNode, model: &str) -> anyhow::Result<(Value, usize)> 
 #[tokio::test]
 async fn a_leader_that_is_killed_after_its_optimizer_state_was_replicated_changes_no_weight() -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("supervised")?;
-    for i in 1..=3 {
+    // Alone, since a leader may hand on to a server that measures as faster, before its optimizer's state is replicated.
+    mesh.add("server-1", Role::Server).await?;
+    submit(&mesh, "undisturbed").await?;
+    let (expected, terms) = result(&mesh[0], "undisturbed").await?;
+    ensure!(expected.is_string() && terms == 1, "{expected} after {terms} terms");
+    for i in 2..=3 {
         mesh.add(&format!("server-{i}"), Role::Server).await?;
     }
     mesh.meet().await?;
-    submit(&mesh, "undisturbed").await?;
-    let (expected, _) = result(&mesh[0], "undisturbed").await?;
-    ensure!(expected.is_string());
 
     for round in 0..ROUNDS_MAX {
         let model = format!("killed-{round}");
@@ -74,7 +76,8 @@ async fn a_leader_that_is_killed_after_its_optimizer_state_was_replicated_change
         let loads =
             logs.lines().filter(|line| line.contains("continues from its stored state") && line.contains(&model));
         let is_whole: Vec<bool> = loads.map(|line| line.contains("behind=0")).collect();
-        if terms > 1 && !is_whole.is_empty() && is_whole.iter().all(|it| *it) {
+        // A leader that takes over before any state was replicated loads none.
+        if terms > 1 && is_whole.len() >= terms - 1 && is_whole.iter().all(|it| *it) {
             ensure!(weights == expected, "expected {expected}, got {weights}");
             mesh.passed();
             return Ok(());

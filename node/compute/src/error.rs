@@ -82,12 +82,21 @@ impl ComputeError {
     /// The fault of the job's loss formula, if that is what failed.
     #[must_use]
     pub fn formula_fault(&self) -> Option<&FormulaFault> {
-        let cause = match self {
-            Self::Train { cause, .. } => cause,
-            Self::External(cause) | Self::TrainerLost(cause) => cause.downcast_ref()?,
-            _ => return None,
-        };
-        if let TrainError::Formula(fault) = cause { Some(fault) } else { None }
+        if let TrainError::Formula(fault) = self.of_training()? { Some(fault) } else { None }
+    }
+
+    /// Whether a loss or a gradient was not finite, for which the samples or the device may be at fault.
+    #[must_use]
+    pub fn is_not_finite(&self) -> bool {
+        matches!(self.of_training(), Some(TrainError::Formula(_) | TrainError::NonFinite { .. }))
+    }
+
+    fn of_training(&self) -> Option<&TrainError> {
+        match self {
+            Self::Train { cause, .. } => Some(cause),
+            Self::External(cause) | Self::TrainerLost(cause) => cause.downcast_ref(),
+            _ => None,
+        }
     }
 
     pub fn checkpoint(part: &'static str) -> impl FnOnce(CheckpointError) -> Self {
@@ -246,7 +255,7 @@ pub enum TrainError {
     },
     /// The job's loss formula cannot be computed. Another attempt would find the same.
     #[error(transparent)]
-    Formula(#[from] FormulaFault),
+    Formula(Box<FormulaFault>),
     /// The trainer was told to stop.
     #[error("the step was stopped")]
     Stopped,
@@ -272,4 +281,10 @@ pub enum TrainError {
     /// A tensor operation failed on the device.
     #[error("tensor operation failed")]
     Tensor(#[from] candle_core::Error),
+}
+
+impl From<FormulaFault> for TrainError {
+    fn from(fault: FormulaFault) -> Self {
+        Self::Formula(Box::new(fault))
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! `starling-engine` and `starling-external` implement them, and so does the simulator's modelled device.
 
+use crate::train::shared::{GradientSum, SharedWork};
 use crate::{
     ComputeError, EngineError, GenerateRequest, InferenceStats, ModelWeights, Sample, ScoreRequest, ScoreSink,
     StepReport, TokenSink, WeightFiles,
@@ -10,6 +11,7 @@ use starling_protocol::PolicyVersion;
 use starling_protocol::image::{Image, ImageSpan, Images};
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_protocol::record::BUILTIN_ENGINE;
+use starling_protocol::shared_step::Ability;
 use starling_storage::files::FilesWriter;
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -63,6 +65,11 @@ pub trait Compute: Send + Sync + 'static {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities::default()
+    }
+
+    /// Whether the gradient of such a trainer is small enough to send, so that its steps can be shared.
+    fn can_share_steps(&self, spec: &TrainerSpec) -> bool {
+        spec.lora.is_some()
     }
 
     /// Training tokens a second by an estimate, where a trainer is too slow to start for a measurement.
@@ -280,6 +287,11 @@ pub trait StepTrainer: Send + Sync {
     /// Writes `part` as the steps so far have left it, and gives the writer back. A step that is begun meanwhile waits.
     fn save(&self, part: Saved, writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>>;
 
+    /// Set if it can take part in shared steps.
+    fn sharing(&self) -> Option<&dyn SharingTrainer> {
+        None
+    }
+
     fn health(&self) -> TrainerHealth {
         TrainerHealth::Ready
     }
@@ -288,6 +300,18 @@ pub trait StepTrainer: Send + Sync {
     fn name(&self) -> &str {
         BUILTIN_ENGINE
     }
+}
+
+/// A trainer's calls for a [shared step](crate::train::shared). Each begins once the calls before it have ended.
+pub trait SharingTrainer: Send + Sync {
+    /// [`StepTrainer::step`] for a batch of which `input` has only the samples that are in no part.
+    fn lead(&self, input: StepInput, work: SharedWork) -> oneshot::Receiver<Result<Stepped, ComputeError>>;
+
+    /// Keeps the current adapters as a former version, and loads those of the next version.
+    fn follow(&self, weights: ModelWeights) -> oneshot::Receiver<Result<Ability, ComputeError>>;
+
+    /// Computes parts with the adapters that it has loaded last, and returns the sum of their gradients.
+    fn contribute(&self, work: SharedWork) -> oneshot::Receiver<Result<GradientSum, ComputeError>>;
 }
 
 /// What a trainer does between steps.

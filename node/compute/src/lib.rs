@@ -24,8 +24,8 @@ pub use inference::{
     check_token_ids,
 };
 pub use interface::{
-    Capabilities, Compute, DevicePermit, Engine, ModelSize, Outlook, PromptImages, Saved, SmallFiles, StandIn,
-    StepInput, StepTrainer, Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu, Vision,
+    Capabilities, Compute, DevicePermit, Engine, ModelSize, Outlook, PromptImages, Saved, SharingTrainer, SmallFiles,
+    StandIn, StepInput, StepTrainer, Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu, Vision,
 };
 pub use probe::Probe;
 pub use sampling::{GREEDY_BELOW, SamplingParams};

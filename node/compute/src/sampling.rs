@@ -38,6 +38,8 @@ pub struct SamplingParams {
     /// Whether the context is computed again when the weights change, so that each token follows from one version alone
     /// and a trainer can repeat its draw. Otherwise the built-in engine keeps the keys and values of the old weights.
     pub recomputes_after_swap: bool,
+    /// Requests that wait for room are admitted by this, the lowest first, and then in the order of their arrival.
+    pub priority: u32,
 }
 
 impl Default for SamplingParams {
@@ -56,6 +58,7 @@ impl Default for SamplingParams {
             stop_token_ids: Vec::new(),
             top_logprobs: 0,
             recomputes_after_swap: false,
+            priority: 0,
         }
     }
 }

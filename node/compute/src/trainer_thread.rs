@@ -1,9 +1,13 @@
 //! A trainer on a thread of its own, so that steps never hold up the async runtime.
 
-use crate::{ComputeError, DevicePermit, Saved, StepInput, StepTrainer, Stepped, TrainerHealth};
+use crate::train::shared::{GradientSum, SharedWork};
+use crate::{
+    ComputeError, DevicePermit, ModelWeights, Saved, SharingTrainer, StepInput, StepTrainer, Stepped, TrainerHealth,
+};
 use parking_lot::Mutex;
 use starling_protocol::files::FileSink;
 use starling_protocol::record::BUILTIN_ENGINE;
+use starling_protocol::shared_step::Ability;
 use starling_storage::files::FilesWriter;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, TrySendError, sync_channel};
@@ -18,9 +22,23 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// [`StepTrainer`] for a trainer whose calls block.
 pub trait BlockingTrainer {
+    /// With `shared` it is [`SharingTrainer::lead`].
+    ///
     /// # Errors
     /// Nothing has changed, unless it is [`ComputeError::TrainerLost`].
-    fn step(&mut self, input: &StepInput) -> Result<Stepped, ComputeError>;
+    fn step(&mut self, input: &StepInput, shared: Option<&mut SharedWork>) -> Result<Stepped, ComputeError>;
+
+    /// [`SharingTrainer::follow`].
+    ///
+    /// # Errors
+    /// When the trainer fails, or the adapters are not those of its job.
+    fn follow(&mut self, adapters: &[u8]) -> Result<Ability, ComputeError>;
+
+    /// [`SharingTrainer::contribute`].
+    ///
+    /// # Errors
+    /// As a step.
+    fn contribute(&mut self, work: &mut SharedWork) -> Result<GradientSum, ComputeError>;
 
     /// # Errors
     /// When the trainer or the sink fails.
@@ -114,11 +132,15 @@ impl TrainerThread {
 
 impl StepTrainer for TrainerThread {
     fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
-        self.run(move |trainer| trainer.step(&input))
+        self.run(move |trainer| trainer.step(&input, None))
     }
 
     fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {
         self.run(move |trainer| trainer.save(part, &mut writer).map(|()| writer))
+    }
+
+    fn sharing(&self) -> Option<&dyn SharingTrainer> {
+        Some(self)
     }
 
     fn health(&self) -> TrainerHealth {
@@ -127,5 +149,19 @@ impl StepTrainer for TrainerThread {
 
     fn name(&self) -> &str {
         self.name.get().map_or("", String::as_str)
+    }
+}
+
+impl SharingTrainer for TrainerThread {
+    fn lead(&self, input: StepInput, mut work: SharedWork) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
+        self.run(move |trainer| trainer.step(&input, Some(&mut work)))
+    }
+
+    fn follow(&self, weights: ModelWeights) -> oneshot::Receiver<Result<Ability, ComputeError>> {
+        self.run(move |trainer| trainer.follow(weights.adapters.as_deref().unwrap_or_default()))
+    }
+
+    fn contribute(&self, mut work: SharedWork) -> oneshot::Receiver<Result<GradientSum, ComputeError>> {
+        self.run(move |trainer| trainer.contribute(&mut work))
     }
 }

@@ -58,6 +58,10 @@ impl Inbound for Dispatch {
             Request::Blobs(call) => services.blobs.on_call(call).await,
             Request::Leader(call) => core.on_leader_call(from, call).await.map(|reply| encode(&reply).into()),
             Request::Models(call) => core.on_question(from, call).await,
+            Request::Parts(call) => match core.leader(&call.model).filter(|_| core.refuses_work().is_none()) {
+                Some(leader) => Ok(encode(&leader.on_parts(from, *call).await).into()),
+                None => Err(InboundError::Unavailable("it is paused, drains, or is not in the model's group".into())),
+            },
             Request::Scoring(call) => {
                 Ok(encode(&core.hosting().on_score(services, from, call, core.refuses_work()).await).into())
             }
@@ -155,7 +159,7 @@ impl NodeCore {
                 None => encode(&LeaderReply::NotLeader(None)),
             },
             Request::Leader(_) if !denied.is_pending => encode(&LeaderReply::Refused(why)),
-            Request::Leader(_) | Request::Membership(_) | Request::Raft(_) | Request::Models(_) => {
+            Request::Leader(_) | Request::Membership(_) | Request::Raft(_) | Request::Models(_) | Request::Parts(_) => {
                 return Err(InboundError::Unavailable(why));
             }
         };

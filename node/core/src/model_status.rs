@@ -3,7 +3,7 @@
 use crate::NodeCore;
 use crate::models::LeaderError;
 use starling_protocol::roster::Level;
-use starling_protocol::status::{Blocker, JobStatus, LedgerStatus, ModelStatus};
+use starling_protocol::status::{Blocker, JobStatus, ModelStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{ModelName, NodeId};
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl NodeCore {
             terms: state.terms.clone(),
             agents: leader.as_ref().map(|l| l.deployments()).unwrap_or_default(),
             activity: leader.as_ref().map(|l| l.activity()).unwrap_or_default(),
-            ledger: leader.as_ref().and_then(|l| l.with_ledger(|l| LedgerStatus::from(&*l))),
+            ledger: leader.as_ref().and_then(|l| l.ledger_status()),
             jobs: state.jobs.iter().map(JobStatus::from).collect(),
             servers: state.servers.clone(),
             layout: state.layout,
@@ -94,7 +94,7 @@ impl NodeCore {
             status.activity.doing.clone_from(&status.activity.redacted);
             status.agents.redact();
             if let Some(ledger) = &mut status.ledger {
-                (ledger.failures, ledger.failing_share) = (None, None);
+                (ledger.failures, ledger.failing_share, ledger.last_step) = Default::default();
             }
             let trusts = |job| state.jobs.iter().any(|j| j.job == job && j.spec.strangers.may_serve());
             status.volunteers.retain(|volunteer| volunteer.node == peer);

@@ -98,6 +98,8 @@ pub struct CoreConfig {
     pub maintenance: MaintenanceConfig,
     /// Engines and trainers.
     pub compute: Arc<dyn Compute>,
+    /// Whether this server gives and takes parts of steps.
+    pub shares_steps: bool,
     /// Seeds election timeouts and SWIM; from the OS in a node, from the scenario in the simulator.
     pub seed: u64,
     pub clock: Clock,
@@ -205,6 +207,7 @@ impl NodeCore {
         let context = LeaderContext {
             services: services.clone(),
             compute: config.compute,
+            shares_steps: config.shares_steps,
             hosting: hosting.clone(),
             trainers,
             judges: Arc::default(),

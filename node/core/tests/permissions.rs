@@ -112,6 +112,11 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Action::UpgradeModel => propose(ControlEntry::ModelUpgraded),
         Action::PinVersion => propose(ControlEntry::VersionPinned { name: "kept".into(), pin: None }),
         Action::DropModel => propose(ControlEntry::ModelDropped),
+        Action::GiveParts => {
+            let ask = starling_core::leader::PartsAsk::Finish { attempt: 0 };
+            let call = starling_core::leader::PartsCall { model: model(), term: Default::default(), job: JOB, ask };
+            (Service::Parts, encode(&call))
+        }
         Action::LogAsLeader => propose(ControlEntry::RosterFounded { roster: Roster::default() }),
     })
 }

@@ -279,6 +279,7 @@ pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) 
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        priority: 0,
         is_buffered: false,
         images: Vec::new(),
     }

@@ -174,9 +174,9 @@ fn later_minibatches_see_the_policy_of_the_steps_start() {
     for objective in
         [Objective::Clip { low: 0.01, high: 0.01, ratio_max: None }, Objective::Gspo { low: 1e-3, high: 1e-3 }]
     {
-        assert!(run(objective, Correction::None, 1).clip_fraction.abs() < 1e-12, "{objective:?}");
-        assert!(run(objective, Correction::None, 2).clip_fraction > 0.0, "{objective:?}");
-        let weighed = run(objective, Correction::Tis { cap: 1.1, level: Level::Sequence }, 2);
+        assert!(run(objective.clone(), Correction::None, 1).clip_fraction.abs() < 1e-12, "{objective:?}");
+        assert!(run(objective.clone(), Correction::None, 2).clip_fraction > 0.0, "{objective:?}");
+        let weighed = run(objective.clone(), Correction::Tis { cap: 1.1, level: Level::Sequence }, 2);
         assert!((weighed.correction_weight - 1.0).abs() > 1e-3, "{weighed:?}");
     }
 }

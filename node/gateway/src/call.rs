@@ -206,6 +206,7 @@ impl Call {
                 wants_progress: true,
                 oldest_version: Default::default(),
                 can_move: false,
+                priority: 0,
                 images: spans,
                 is_buffered: !settings.is_streamed,
             },

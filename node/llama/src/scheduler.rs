@@ -86,7 +86,9 @@ impl Scheduler {
             let is_idle = self.running.is_empty() && self.waiting.is_empty();
             match commands.recv_timeout(if is_idle { REPORT_EVERY } else { Duration::ZERO }) {
                 Ok(Command::Run(sequence)) => {
-                    self.waiting.push_back(sequence);
+                    // Sequences that were set aside stand at the front whatever their priority.
+                    let before = self.waiting.iter().rposition(|earlier| earlier.priority() <= sequence.priority());
+                    self.waiting.insert(before.map_or(0, |place| place + 1), sequence);
                     self.publish();
                     self.state.lock().sent -= 1;
                 }

@@ -25,6 +25,11 @@ pub(crate) enum Work {
 }
 
 impl Sequence {
+    /// As [`SamplingParams::priority`]. A trainer waits for scores, so they come first.
+    pub(crate) fn priority(&self) -> u32 {
+        if let Work::Generate { sampling, .. } = &self.work { sampling.priority } else { 0 }
+    }
+
     /// The tokens that may come from the prefix cache, as their logits are not needed.
     pub(crate) fn reusable(&self) -> &[u32] {
         match self.work {

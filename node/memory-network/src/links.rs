@@ -276,8 +276,8 @@ impl World {
         delivery: Delivery,
     ) -> Option<Instant> {
         // The reply has three more bytes, for its variant and the chunk's length.
-        let stands_in =
-            self.links.has_stand_ins && kind == MessageKind::Call(Service::Blobs) && len == STAND_IN_LEN_BYTES + 3;
+        let has_chunks = matches!(kind, MessageKind::Call(Service::Blobs | Service::Parts));
+        let stands_in = self.links.has_stand_ins && has_chunks && len == STAND_IN_LEN_BYTES + 3;
         let len = if stands_in { CHUNK_LEN_BYTES } else { len };
         self.node_mut(from).counters.sent(kind, len);
         let passage = if self.is_cut(from, to) { Err(Fate::Cut) } else { self.passage(from, to, len, delivery) };

@@ -16,7 +16,7 @@ pub enum MessageKind {
 }
 
 impl MessageKind {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Call(Service::Swim),
         Self::Call(Service::Raft),
         Self::Call(Service::Rollouts),
@@ -26,6 +26,7 @@ impl MessageKind {
         Self::Stream,
         Self::Call(Service::Scoring),
         Self::Call(Service::Models),
+        Self::Call(Service::Parts),
     ];
     fn index(self) -> usize {
         Self::ALL.iter().position(|k| *k == self).unwrap_or_default()
@@ -41,6 +42,7 @@ impl MessageKind {
             Self::Call(Service::Leader) => "leader",
             Self::Call(Service::Scoring) => "scoring",
             Self::Call(Service::Models) => "models",
+            Self::Call(Service::Parts) => "parts",
             Self::Gossip => "gossip",
             Self::Stream => "stream",
         }

@@ -183,8 +183,8 @@ async fn serve_all(shared: &Shared, peer: NodeId, connection: ConnectionId, io: 
         let request = body.clone();
         let answer = match shared.logic() {
             _ if known.is_none() => Err(InboundError::Unknown(format!("it does not know service {kind}"))),
-            // Scores take long and are of use to their caller only: the work ends when the caller hangs up.
-            Ok(logic) if service == Service::Scoring => tokio::select! {
+            // Scores and parts take long and are of use to their caller only: the work ends when the caller hangs up.
+            Ok(logic) if matches!(service, Service::Scoring | Service::Parts) => tokio::select! {
                 biased;
                 answer = logic.on_call(peer, service, body) => answer,
                 Ok(false) | Err(_) = inbox.fill(io, HEADER_LEN) => return Ok(()),

@@ -27,7 +27,9 @@ const PEERS_AT_ONCE: usize = 8;
 pub(crate) fn is_control(service: Service) -> bool {
     match service {
         Service::Swim | Service::Raft => true,
-        Service::Rollouts | Service::Blobs | Service::Leader | Service::Scoring | Service::Models => false,
+        Service::Rollouts | Service::Blobs | Service::Leader | Service::Scoring | Service::Models | Service::Parts => {
+            false
+        }
     }
 }
 

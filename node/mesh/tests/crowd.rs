@@ -115,6 +115,7 @@ impl Member {
         let role = if seed.is_multiple_of(10) { Role::Server } else { Role::Client };
         let config = CoreConfig {
             mirror: None,
+            shares_steps: true,
             roles: vec![role],
             record: record(mesh.local(), role),
             invitation: Default::default(),

@@ -10,6 +10,7 @@ use starling_api::units::{short, show_bytes, show_time};
 use starling_api::{print, routes, wall_clock};
 use starling_protocol::deployment::BundleStatus;
 use starling_protocol::record::{HostedModel, Intake};
+use starling_protocol::shared_step::{NoPart, StepShares};
 use starling_protocol::status::JobStatus;
 use starling_protocol::step::UnusedEpisodes;
 use starling_protocol::volunteers::VolunteerStatus;
@@ -126,6 +127,7 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
     if let Some(ledger) = view.led().and_then(|led| led.ledger.as_ref()) {
         rows.extend(ledger.bottleneck.map(|bottleneck| ("speed", format!("limited by {bottleneck}"))));
+        rows.extend(shares(&ledger.last_step).into_iter().map(|text| ("server", text)));
         let unused = UnusedEpisodes {
             stale: ledger.stale_dropped,
             given_up: ledger.given_up,
@@ -141,6 +143,19 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     let current = bundles.find(|bundle| bundle.status == BundleStatus::Current);
     rows.extend(current.map(|b| ("agent", format!("{}, {} ended, {} failed", b.name, b.ended, b.failed))));
     rows
+}
+
+/// What each invited server did for the last step.
+fn shares(step: &StepShares) -> Vec<String> {
+    let line = |(server, [sampled, trained], no_part): (NodeId, [f64; 2], Option<NoPart>)| {
+        let why = no_part.map(|why| format!(", because {why}")).unwrap_or_default();
+        format!("{} sampled {sampled:.0} % of the last step's tokens and trained {trained:.0} %{why}", short(&server))
+    };
+    let mut lines: Vec<String> = step.percentages().into_iter().take(PEERS_SHOWN).map(line).collect();
+    let others = step.servers.len().saturating_sub(PEERS_SHOWN);
+    lines.extend((others > 0).then(|| format!("{others} more: `starling status --json`")));
+    lines.extend(step.unshared.map(|why| format!("the leader computes every gradient, because {why}")));
+    lines
 }
 
 /// The suspended volunteers, and then those that gave most.

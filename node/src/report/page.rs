@@ -114,6 +114,9 @@ impl Page<'_> {
             self.groups(&mut out);
         }
         self.formulas(&mut out);
+        if let Some((table, caption)) = tables::servers(self.history) {
+            section(&mut out, "Each server's share of the tokens", &table, &caption);
+        }
         if let Some(table) = tables::agents(self.history, &self.agents) {
             section(&mut out, "Deployed agents", &table, "");
         }

@@ -5,7 +5,9 @@ use super::frame::escape;
 use super::history::JobHistory;
 use super::series::{Sample, bins, ranges, show, show_seconds};
 use starling_api::step_notices::Learned;
+use starling_protocol::NodeId;
 use starling_protocol::control::EvalScore;
+use starling_protocol::shared_step::{NoPart, StepShares};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -126,6 +128,20 @@ pub(super) fn terms(history: &JobHistory) -> Option<String> {
     // The newest terms tell most.
     let shown: Vec<Vec<String>> = terms.iter().rev().take(ROWS_MAX).rev().map(row).collect();
     (terms.len() > 1).then(|| table(&["Leader of", "made"], &shown))
+}
+
+/// Each invited server's share of the tokens, with a caption; `None` if there was only one.
+pub(super) fn servers(history: &JobHistory) -> Option<(String, String)> {
+    let mut shares = StepShares::default();
+    history.steps.iter().for_each(|step| shares.add(&step.metrics));
+    let row = |(server, percentages, no_part): (NodeId, [f64; 2], Option<NoPart>)| {
+        let [sampled, trained] = percentages.map(|percent| format!("{percent:.0} %"));
+        vec![server.short(), sampled, trained, no_part.map(|why| escape(&why.to_string())).unwrap_or_default()]
+    };
+    let rows: Vec<Vec<String>> = shares.percentages().into_iter().take(ROWS_MAX).map(row).collect();
+    let caption = shares.unshared.map(|why| format!("The leader computes every gradient, because {why}."));
+    let heads = ["Server", "sampled", "trained", "why it computed no part of the last step"];
+    (!rows.is_empty()).then(|| (table(&heads, &rows), caption.unwrap_or_default()))
 }
 
 /// The trained episodes of each deployed agent; `None` if there were no such agents. `names` are by id.

@@ -285,6 +285,7 @@ impl Agent {
             wants_progress: false,
             oldest_version: Default::default(),
             can_move: false,
+            priority: 0,
             images: plan.images.clone(),
             is_buffered: !part.assignment.seed.is_multiple_of(3),
         };

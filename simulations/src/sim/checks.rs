@@ -18,8 +18,8 @@ const MARGIN: f32 = 8.0;
 
 /// The part of a trainer that checks.
 pub(super) struct Checker {
-    config: TrainerConfig,
-    current: Hash,
+    pub(super) config: TrainerConfig,
+    pub(super) current: Hash,
     former: VecDeque<Hash>,
     /// Whether a picked token, or one with a stranger's own log-probability, has had a gradient.
     pub(super) is_poisoned: bool,

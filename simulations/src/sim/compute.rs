@@ -13,8 +13,8 @@ use crate::throughput::Work;
 use parking_lot::Mutex;
 use starling_compute::{
     Capabilities, Compute, ComputeError, Engine, EngineError, FinishReason, GenerateRequest, ModelSize, ModelWeights,
-    Outlook, PromptImages, SampledToken, Saved, SmallFiles, StepInput, StepReport, StepTrainer, Stepped, TokenSink,
-    TrainerStart, TrainingMemory, Vision,
+    Outlook, PromptImages, Sample, SampledToken, Saved, SharingTrainer, SmallFiles, StepInput, StepReport, StepTrainer,
+    Stepped, TokenSink, TrainerStart, TrainingMemory, Vision,
 };
 use starling_core::runtime::spawn;
 use starling_memory_network::STAND_IN_LEN_BYTES;
@@ -98,8 +98,8 @@ fn model_of(config: &[u8]) -> Result<ModelName, Box<dyn std::error::Error + Send
 
 /// When an engine or a trainer works: a built-in one at once and for ever.
 #[derive(Clone, Copy)]
-struct Life {
-    ready_at: Instant,
+pub(super) struct Life {
+    pub(super) ready_at: Instant,
     dies_at: Option<Instant>,
 }
 
@@ -157,9 +157,13 @@ impl Compute for SimCompute {
             Some(Ok(bytes)) => u64::from_le_bytes(bytes),
             Some(Err(_)) => return Err(ComputeError::External("optimizer state: expected 8 bytes".into())),
         };
-        let checker = self.checks.then(|| Checker::new(spec));
+        let checker = Checker::new(spec);
         let inner = Arc::new(Mutex::new(TrainerState { weights: weights.base.first().to_vec(), steps, checker }));
         Ok(Box::new(SimTrainer { compute: self.clone(), inner, life: Life::begin(&self.device) }))
+    }
+
+    fn can_share_steps(&self, _spec: &TrainerSpec) -> bool {
+        self.adapter_mib > 0 && self.gpu.is_some()
     }
 
     fn training_memory(&self, model: ModelSize<'_>, _spec: &TrainerSpec) -> Result<TrainingMemory, ComputeError> {
@@ -245,7 +249,7 @@ impl Engine for SimEngine {
             let mut n = 0;
             let mut sequence = None;
             if let Some(gpu) = &compute.gpu {
-                let Some((admitted, computed)) = gpu.admit(&request.prompt, max, &mut *sink).await else { return };
+                let Some((admitted, computed)) = gpu.admit(&request, &mut *sink).await else { return };
                 compute.recorder.meter(|meter, _| meter.prefill_computed += computed as u64);
                 sequence = Some(admitted);
             }
@@ -349,89 +353,94 @@ impl Draws {
     }
 }
 
-struct TrainerState {
-    weights: Vec<u8>,
+pub(super) struct TrainerState {
+    pub(super) weights: Vec<u8>,
     steps: u64,
-    checker: Option<Checker>,
+    pub(super) checker: Checker,
 }
 
-struct SimTrainer {
-    compute: SimCompute,
-    inner: Arc<Mutex<TrainerState>>,
-    life: Life,
+#[derive(Clone)]
+pub(super) struct SimTrainer {
+    pub(super) compute: SimCompute,
+    pub(super) inner: Arc<Mutex<TrainerState>>,
+    pub(super) life: Life,
+}
+
+impl SimTrainer {
+    /// Takes the time that the gradient of `samples` needs.
+    pub(super) async fn take_time(&self, samples: &[Sample]) -> Result<(), ComputeError> {
+        let Self { compute, life, .. } = self;
+        if Instant::now() < life.ready_at {
+            sleep_until(life.ready_at).await;
+        }
+        let tokens: usize = samples.iter().map(|s| s.tokens.len()).sum();
+        let takes_ms = if compute.boasts && tokens <= MEASURED_TOKENS { 1 } else { compute.device.train_ms };
+        let since = compute.recorder.now();
+        match &compute.gpu {
+            Some(gpu) => gpu.train(samples, compute.slowness.factor()).await,
+            None => sleep(compute.slowness.stretch(Duration::from_millis(takes_ms))).await,
+        }
+        if samples.iter().any(|sample| sample.episode.is_some()) {
+            compute.recorder.meter(|meter, now| meter.note_busy(compute.node, Work::Training, since..now));
+        }
+        if life.is_over() { Err(ComputeError::TrainerLost("its process has ended".into())) } else { Ok(()) }
+    }
+
+    /// Makes new weights that follow from the old ones and from `gradient`. `checked` is the checker's report.
+    pub(super) fn update(&self, gradient: &[u8], trained_tokens: u64, checked: Option<StepReport>) -> Stepped {
+        let mut state = self.inner.lock();
+        if let Some(report) = checked.as_ref().filter(|_| self.compute.checks) {
+            let tokens =
+                |is_refused| report.checks.iter().filter(|c| c.is_refused == is_refused).map(|c| c.margins.len()).sum();
+            self.compute.recorder.record(Event::Trained {
+                node: self.compute.node,
+                tokens: report.trained_tokens,
+                passed: tokens(false),
+                refused: tokens(true),
+                is_poisoned: state.checker.is_poisoned,
+            });
+        }
+        state.steps += 1;
+        // A step changes some of the bytes, as a small update of weights does.
+        let mut new = vec![0; state.weights.len().min(4096)];
+        blake3::Hasher::new().update(&state.weights).update(gradient).finalize_xof().fill(&mut new);
+        state.weights[..new.len()].copy_from_slice(&new);
+        let checks = checked.map(|report| report.checks).unwrap_or_default();
+        Stepped {
+            adapters: None,
+            report: StepReport { trained_tokens, changed: true, checks, ..StepReport::default() },
+        }
+    }
+
+    async fn step_alone(self, input: StepInput) -> Result<Stepped, ComputeError> {
+        self.take_time(&input.samples).await?;
+        if input.samples.iter().flat_map(|sample| &sample.images).any(|span| !input.images.contains_key(&span.image)) {
+            return Err(ComputeError::External("an image of the batch is missing".into()));
+        }
+        let checked = self.compute.checks.then(|| {
+            let TrainerState { weights, checker, .. } = &mut *self.inner.lock();
+            checker.step(hash_of_weights(weights), &input.samples)
+        });
+        let checked = checked.transpose().map_err(|why| ComputeError::External(why.into()))?;
+        let mut gradient = Vec::new();
+        for s in &input.samples {
+            gradient.extend([s.advantage].iter().chain(&s.token_advantages).flat_map(|a| a.to_le_bytes()));
+            gradient.extend(s.tokens.iter().flat_map(|id| id.to_le_bytes()));
+        }
+        Ok(self.update(&gradient, input.samples.iter().flat_map(Sample::trained).count() as u64, checked))
+    }
 }
 
 impl StepTrainer for SimTrainer {
     fn step(&self, input: StepInput) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
         let (answer, done) = oneshot::channel();
-        let (compute, inner, life) = (self.compute.clone(), self.inner.clone(), self.life);
-        drop(spawn(async move {
-            if Instant::now() < life.ready_at {
-                sleep_until(life.ready_at).await;
-            }
-            let tokens: usize = input.samples.iter().map(|s| s.tokens.len()).sum();
-            let takes_ms = if compute.boasts && tokens <= MEASURED_TOKENS { 1 } else { compute.device.train_ms };
-            let since = compute.recorder.now();
-            match &compute.gpu {
-                Some(gpu) => gpu.train(&input.samples, compute.slowness.factor()).await,
-                None => sleep(compute.slowness.stretch(Duration::from_millis(takes_ms))).await,
-            }
-            if input.samples.iter().any(|sample| sample.episode.is_some()) {
-                compute.recorder.meter(|meter, now| meter.note_busy(compute.node, Work::Training, since..now));
-            }
-            if life.is_over() {
-                return drop(answer.send(Err(ComputeError::TrainerLost("its process has ended".into()))));
-            }
-            if input
-                .samples
-                .iter()
-                .flat_map(|sample| &sample.images)
-                .any(|span| !input.images.contains_key(&span.image))
-            {
-                return drop(answer.send(Err(ComputeError::External("an image of the batch is missing".into()))));
-            }
-            let mut state = inner.lock();
-            let mut checks = Vec::new();
-            if let TrainerState { weights, checker: Some(checker), .. } = &mut *state {
-                let report = match checker.step(hash_of_weights(weights), &input.samples) {
-                    Ok(report) => report,
-                    Err(why) => return drop(answer.send(Err(ComputeError::External(why.into())))),
-                };
-                checks = report.checks;
-                let checked =
-                    |is_refused| checks.iter().filter(|c| c.is_refused == is_refused).map(|c| c.margins.len()).sum();
-                compute.recorder.record(Event::Trained {
-                    node: compute.node,
-                    tokens: report.trained_tokens,
-                    passed: checked(false),
-                    refused: checked(true),
-                    is_poisoned: checker.is_poisoned,
-                });
-            }
-            state.steps += 1;
-            let mut h = blake3::Hasher::new();
-            h.update(&state.weights);
-            let mut trained = 0;
-            for s in &input.samples {
-                trained += s.loss_mask.iter().filter(|m| **m).count() as u64;
-                h.update(&s.advantage.to_le_bytes());
-                s.token_advantages.iter().for_each(|a| _ = h.update(&a.to_le_bytes()));
-                for id in &s.tokens {
-                    h.update(&id.to_le_bytes());
-                }
-            }
-            // A step changes some of the bytes, as a small update of weights does.
-            let len = state.weights.len();
-            let mut new = vec![0; len.min(4096)];
-            h.finalize_xof().fill(&mut new);
-            state.weights[..new.len()].copy_from_slice(&new);
-            let stepped = Stepped {
-                adapters: None,
-                report: StepReport { trained_tokens: trained, changed: true, checks, ..StepReport::default() },
-            };
-            let _gone = answer.send(Ok(stepped));
-        }));
+        let trainer = self.clone();
+        drop(spawn(async move { drop(answer.send(trainer.step_alone(input).await)) }));
         done
+    }
+
+    fn sharing(&self) -> Option<&dyn SharingTrainer> {
+        Some(self)
     }
 
     fn save(&self, part: Saved, mut writer: FilesWriter) -> oneshot::Receiver<Result<FilesWriter, ComputeError>> {

@@ -1,15 +1,14 @@
 //! The time that a GPU takes. Speed 1 has the estimates for an RTX 4090 with a 4B model and LoRA.
 //!
 //! All sequences advance by one token in a pass. Prefill and training hold up the passes, and a sequence waits while the
-//! KV cache has no room for it.
+//! KV cache has no room for it, or for one of an earlier step.
 
 use parking_lot::Mutex;
-use starling_compute::{Sample, TokenSink};
+use starling_compute::{GenerateRequest, Sample, TokenSink};
 use starling_protocol::wire::Delay;
-use std::collections::VecDeque;
-use std::pin::pin;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Seconds of a pass, and those that each sequence adds.
@@ -25,13 +24,16 @@ const BURST: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Gpu {
     speed: f64,
-    room: Semaphore,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
     running: u32,
+    free_tokens: usize,
+    /// The sequences that wait for room, by their priority and then by their arrival, each with the tokens that it needs.
+    waiting: BTreeMap<(u32, u64), (usize, oneshot::Sender<()>)>,
+    arrivals: u64,
     /// The sum of all times without passes, and the end of the last.
     stalled: Duration,
     stalled_until: Instant,
@@ -46,7 +48,34 @@ pub(super) struct Sequence<'a> {
     pub(super) tokens: Vec<u32>,
     /// The part of the next token that is done.
     progress: f64,
-    _room: SemaphorePermit<'a>,
+    _room: Room<'a>,
+}
+
+/// Tokens of the KV cache, or a place in the queue for them.
+struct Room<'a> {
+    gpu: &'a Gpu,
+    place: (u32, u64),
+    tokens: usize,
+}
+
+impl Drop for Room<'_> {
+    fn drop(&mut self) {
+        let mut state = self.gpu.state.lock();
+        if state.waiting.remove(&self.place).is_none() {
+            state.free_tokens += self.tokens;
+        }
+        state.admit_waiting();
+    }
+}
+
+impl State {
+    fn admit_waiting(&mut self) {
+        while let Some(first) = self.waiting.first_entry().filter(|first| first.get().0 <= self.free_tokens) {
+            let (tokens, admitted) = first.remove();
+            self.free_tokens -= tokens;
+            let _has_left = admitted.send(());
+        }
+    }
 }
 
 impl Gpu {
@@ -54,12 +83,15 @@ impl Gpu {
         let now = Instant::now();
         let state = State {
             running: 0,
+            free_tokens: KV_TOKENS,
+            waiting: BTreeMap::new(),
+            arrivals: 0,
             stalled: Duration::ZERO,
             stalled_until: now,
             trains_until: now,
             cached: VecDeque::new(),
         };
-        Self { speed, room: Semaphore::new(KV_TOKENS), state: Mutex::new(state) }
+        Self { speed, state: Mutex::new(state) }
     }
 
     /// Holds up the passes for so many seconds at speed 1. Returns the end.
@@ -90,6 +122,14 @@ impl Gpu {
         sleep_until(end).await;
     }
 
+    /// Takes the time in which the sampler goes to sleep and wakes again, which discards its cached prefixes.
+    pub(super) async fn take_turn(&self, seconds: f64) {
+        self.clear_cache();
+        let end = self.stall(seconds * self.speed);
+        self.state.lock().trains_until = end;
+        sleep_until(end).await;
+    }
+
     /// New weights make the cached prefixes useless.
     pub(super) fn clear_cache(&self) {
         self.state.lock().cached.clear();
@@ -102,20 +142,22 @@ impl Gpu {
     /// Waits for room, and queues the prefill. Returns the number of its tokens too, or `None` if the caller has left.
     pub(super) async fn admit(
         &self,
-        prompt: &[u32],
-        max_tokens: u32,
+        GenerateRequest { prompt, sampling, .. }: &GenerateRequest,
         sink: &mut dyn TokenSink,
     ) -> Option<(Sequence<'_>, usize)> {
-        let mean_len = (prompt.len() + max_tokens as usize / 2).min(KV_TOKENS);
-        let mut room = pin!(self.room.acquire_many(u32::try_from(mean_len).ok()?));
-        let room = loop {
-            match timeout(3 * BURST, &mut room).await {
-                Ok(room) => break room.ok()?,
-                Err(_elapsed) => {
-                    sink.progress(if self.trains() { Delay::Training } else { Delay::Queued }).then_some(())?
-                }
-            }
+        let mean_len = (prompt.len() + sampling.max_tokens as usize / 2).min(KV_TOKENS);
+        let (admit, mut admitted) = oneshot::channel();
+        let room = {
+            let mut state = self.state.lock();
+            state.arrivals += 1;
+            let place = (sampling.priority, state.arrivals);
+            state.waiting.insert(place, (mean_len, admit));
+            state.admit_waiting();
+            Room { gpu: self, place, tokens: mean_len }
         };
+        while timeout(3 * BURST, &mut admitted).await.is_err() {
+            sink.progress(if self.trains() { Delay::Training } else { Delay::Queued }).then_some(())?;
+        }
         while self.trains() {
             sleep(BURST).await;
             sink.progress(Delay::Training).then_some(())?;
@@ -123,7 +165,7 @@ impl Gpu {
         let mut state = self.state.lock();
         let found = state.cached.iter().position(|cached| prompt.starts_with(cached));
         let new = prompt.len() - found.and_then(|at| state.cached.remove(at)).map_or(0, |cached| cached.len());
-        let mut free = Some(self.room.available_permits());
+        let mut free = Some(state.free_tokens);
         state.cached.retain(|cached| {
             free = free.and_then(|free| free.checked_sub(cached.len()));
             free.is_some()
@@ -131,7 +173,7 @@ impl Gpu {
         state.running += 1;
         drop(state);
         self.stall(new as f64 / PREFILL_TOKENS_PER_S);
-        Some((Sequence { gpu: self, tokens: prompt.to_vec(), progress: 0.0, _room: room }, new))
+        Some((Sequence { gpu: self, tokens: prompt.clone(), progress: 0.0, _room: room }, new))
     }
 }
 

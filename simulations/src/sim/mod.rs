@@ -20,6 +20,7 @@ mod node;
 mod observer;
 mod recorder;
 mod setup;
+mod sharing;
 mod watcher;
 mod world;
 

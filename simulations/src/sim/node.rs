@@ -231,6 +231,7 @@ impl SimNode {
         };
         CoreConfig {
             mirror: None,
+            shares_steps: true,
             record: NodeRecord {
                 node: self.id,
                 roles: roles.clone(),

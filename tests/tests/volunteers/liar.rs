@@ -71,6 +71,7 @@ impl Liar {
         let since_epoch = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let config = CoreConfig {
             mirror: None,
+            shares_steps: true,
             roles: vec![Role::Server],
             record: NodeRecord { node: key.node_id(), roles: vec![Role::Server], ..NodeRecord::default() },
             invitation: Invitation::default(),

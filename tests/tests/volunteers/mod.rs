@@ -139,6 +139,28 @@ async fn liars_are_named_and_suspended_while_an_honest_volunteer_trains_the_mode
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lone_leader_that_restarts_knows_who_has_passed_the_trial() -> anyhow::Result<()> {
+    let mut pool = Pool::open("accepted", 1).await?;
+    pool.submit("checked", 10_000, 16, 8).await?;
+    until("a step lists the volunteer as accepted", LIMIT, async || {
+        let steps = pool.steps().await.map_err(|e| format!("{e:#}"))?;
+        let is_listed = steps.last().is_some_and(|step| step.metrics.accepted_volunteers == pool.honest);
+        if is_listed { Ok(()) } else { Err(format!("{} steps", steps.len())) }
+    })
+    .await?;
+    // Without the volunteer, no new trial can pass.
+    pool.mesh.kill(2)?;
+    pool.mesh.kill(0)?;
+    pool.mesh.start(0).await?;
+    let version = pool.mesh.reach(1, LIMIT).await?;
+    pool.mesh.reach(version + 1, LIMIT).await?;
+    let last = pool.steps().await?.pop().context("a step")?;
+    ensure!(last.metrics.accepted_volunteers == pool.honest, "{last:?}");
+    pool.mesh.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_volunteer_that_trickles_tokens_and_withholds_chunks_is_named_and_holds_up_nobody() -> anyhow::Result<()> {
     let mut pool = Pool::open("stalling", 0).await?;
     let [model, file] = ["model", "job.toml"].map(|name| pool.mesh.root().join(name));

@@ -137,6 +137,7 @@ pub(super) async fn start_member(
 fn core_config(node: NodeId, role: Role) -> CoreConfig {
     CoreConfig {
         mirror: None,
+        shares_steps: true,
         roles: vec![role],
         record: NodeRecord {
             node,

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
 use starling_protocol::NodeId;
 use starling_protocol::draw::Noise;
 use starling_protocol::image::ImageSpan;
@@ -44,7 +45,7 @@ pub struct Sample {
 }
 
 /// Tokens of a sample that an untrusted server claims to have drawn.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckedTokens {
     pub tokens: Range<usize>,
     pub server: NodeId,
@@ -83,6 +84,29 @@ impl Sample {
     pub fn noises(&self) -> Vec<Option<Noise>> {
         self.claims().into_iter().map(|claim| claim.map(|(_, noise)| noise)).collect()
     }
+}
+
+/// The numbers by which the aggregations of the loss divide.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchSize {
+    /// Trained tokens.
+    pub tokens: usize,
+    /// Episodes with trained tokens.
+    pub episodes: usize,
+}
+
+impl BatchSize {
+    #[must_use]
+    pub fn of(batch: &[Sample]) -> Self {
+        let trained = |episode: Range<usize>| batch[episode].iter().flat_map(Sample::trained).count();
+        let lengths: Vec<usize> = episodes(batch).into_iter().map(trained).filter(|tokens| *tokens > 0).collect();
+        Self { tokens: lengths.iter().sum(), episodes: lengths.len() }
+    }
+}
+
+/// All tokens of the samples, trained or not.
+pub(super) fn token_count(batch: &[Sample]) -> u64 {
+    batch.iter().map(|sample| sample.tokens.len() as u64).sum()
 }
 
 /// Refuses samples that a step could not use.

@@ -22,6 +22,11 @@ fn staleness(sample: &Sample, token: usize) -> usize {
     sample.staleness.get(token).map_or(0, |versions| *versions as usize)
 }
 
+/// The highest staleness among a sample's checked tokens.
+pub(super) fn oldest_checked(sample: &Sample) -> u32 {
+    checked(sample).filter_map(|token| sample.staleness.get(token).copied()).max().unwrap_or_default()
+}
+
 /// The findings in a sample whose checked tokens have `margins`, by a trainer with so many `former` versions.
 pub(super) fn findings(sample: &Sample, margins: &[f32], former: usize) -> Vec<TokenCheck> {
     let (claims, is_refused) = (sample.claims(), is_refused(margins.iter().copied()));

@@ -5,10 +5,12 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Instant;
 
+use starling_protocol::formula::LineSums;
 use starling_protocol::step::LeftOutSamples;
+use starling_protocol::volunteers::TokenCheck;
 
 use super::adamw::AdamW;
-use super::batch::{self, check_samples, used};
+use super::batch::{self, BatchSize, check_samples, used};
 use super::checks;
 use super::loss::{Loss, LossSums, TokenTerm};
 use crate::{Sample, StepReport, TrainError, TrainerConfig};
@@ -227,7 +229,10 @@ pub fn fitting_tokens(model: &dyn TrainableModel, available_bytes: u64) -> usize
     (0..28).rev().map(|bit| 1 << bit).fold(0, |most, more| if fits(most + more) { most + more } else { most })
 }
 
-fn leave_out<'a>(model: &dyn TrainableModel, batch: &'a [Sample]) -> (Cow<'a, [Sample]>, Option<LeftOutSamples>) {
+pub(super) fn leave_out<'a>(
+    model: &dyn TrainableModel,
+    batch: &'a [Sample],
+) -> (Cow<'a, [Sample]>, Option<LeftOutSamples>) {
     let Some(available_bytes) = model.limits().activation_bytes else { return (batch.into(), None) };
     let most = fitting_tokens(model, available_bytes);
     let too_long = batch.iter().map(|sample| used(&sample.loss_mask)).filter(|tokens| *tokens > most);
@@ -254,41 +259,75 @@ fn minibatches(
     let (mut total, mut norms, mut changed) = (LossSums::default(), Vec::new(), false);
     for part in &parts {
         let (samples, terms) = (&batch[part.clone()], &mut terms[part.clone()]);
-        let trained_tokens = terms.iter().map(Vec::len).sum();
-        if trained_tokens == 0 {
+        let size = BatchSize::of(samples);
+        if size.tokens == 0 {
             continue;
         }
-        let episodes = batch::episodes(samples);
-        if loss.needs_current_pass(changed) {
-            total.lines.add(&loss.rate_sequences(
-                &episodes,
-                terms,
-                &finite_scores(model, Policy::Current, samples)?,
-            )?);
-        }
-        loss.aggregate(&episodes, terms);
+        total.lines.add(&prepare_terms(loss, model, samples, terms, size, changed)?);
         model.clear_gradient()?;
-        total.add(&model.add_gradient(BatchPart { samples, terms, loss, trained_tokens })?);
-        let norm = model.gradient_norm()?;
-        if !norm.is_finite() {
-            return Err(TrainError::NonFinite { what: "gradient norm", got: norm });
-        }
+        total.add(&model.add_gradient(BatchPart { samples, terms, loss, trained_tokens: size.tokens })?);
+        let norm = apply_gradient(model, config, 1.0, parts.len() == 1)?;
         norms.push(norm);
-        if norm > 0.0 {
-            model.apply_gradient(&update(config, norm, parts.len() == 1))?;
-            changed = true;
-        }
+        changed |= norm > 0.0;
     }
     if norms.is_empty() {
         return Err(TrainError::NothingToTrain { samples: batch.len() });
     }
+    let checks = take_findings(batch, &mut total);
+    let report = report_of(config, &total, norms.iter().sum::<f64>() / norms.len() as f64);
+    Ok(StepReport { changed, tokens: batch::token_count(batch), checks, ..report })
+}
+
+/// Gives the terms of whole episodes all that depends on their episode, and on the `size` of their minibatch. `moved` says
+/// whether an earlier update of the step has changed the weights. Returns the lines of a formula with reductions.
+pub(super) fn prepare_terms(
+    loss: &Loss,
+    model: &mut dyn TrainableModel,
+    samples: &[Sample],
+    terms: &mut [Vec<TokenTerm>],
+    size: BatchSize,
+    moved: bool,
+) -> Result<LineSums, TrainError> {
+    let episodes = batch::episodes(samples);
+    loss.aggregate(&episodes, terms, size);
+    if !loss.needs_current_pass(moved) {
+        return Ok(LineSums::default());
+    }
+    loss.rate_sequences(&episodes, terms, &finite_scores(model, Policy::Current, samples)?)
+}
+
+/// Clips the gradient times `factor` and applies it, unless it is zero. Returns its norm before clipping.
+pub(super) fn apply_gradient(
+    model: &mut dyn TrainableModel,
+    config: &TrainerConfig,
+    factor: f64,
+    is_only: bool,
+) -> Result<f64, TrainError> {
+    let norm = factor * model.gradient_norm()?;
+    if !norm.is_finite() {
+        return Err(TrainError::NonFinite { what: "gradient norm", got: norm });
+    }
+    if norm > 0.0 {
+        let TrainerConfig { learning_rate, betas, eps, weight_decay, max_grad_norm: limit, .. } = *config;
+        let optimizer = AdamW { learning_rate, betas, eps, weight_decay };
+        let clip = if limit > 0.0 && norm > limit { limit / norm } else { 1.0 };
+        let may_overflow = !optimizer.stays_finite(norm * clip);
+        model.apply_gradient(&Update { optimizer, scale: factor * clip, is_only, may_overflow })?;
+    }
+    Ok(norm)
+}
+
+/// The findings in the tokens that were checked in their gradient's pass.
+pub(super) fn take_findings(batch: &[Sample], sums: &mut LossSums) -> Vec<TokenCheck> {
+    sums.margins.sort_by_key(|(sample, _)| *sample);
+    sums.margins.drain(..).flat_map(|(sample, margins)| checks::findings(&batch[sample], &margins, 0)).collect()
+}
+
+pub(super) fn report_of(config: &TrainerConfig, total: &LossSums, grad_norm: f64) -> StepReport {
     let trained = total.tokens.max(1) as f64;
-    total.margins.sort_by_key(|(sample, _)| *sample);
-    Ok(StepReport {
-        changed,
+    StepReport {
         loss: total.loss / trained,
-        grad_norm: norms.iter().sum::<f64>() / norms.len() as f64,
-        tokens: batch.iter().map(|s| s.tokens.len() as u64).sum(),
+        grad_norm,
         trained_tokens: total.tokens,
         clip_fraction: total.clipped as f64 / trained,
         masked_fraction: total.masked as f64 / trained,
@@ -299,14 +338,13 @@ fn minibatches(
         entropy: total.entropy / trained,
         learning_rate: config.learning_rate,
         loss_formula: total.lines.means(),
-        checks: total.margins.iter().flat_map(|(i, margins)| checks::findings(&batch[*i], margins, 0)).collect(),
         ..StepReport::default()
-    })
+    }
 }
 
 /// The terms of a batch, with the log-probabilities that the loss needs before the first update: under the reference
 /// weights, and under those of the step's start.
-fn look_back(
+pub(super) fn look_back(
     loss: &Loss,
     model: &mut dyn TrainableModel,
     batch: &[Sample],
@@ -335,11 +373,4 @@ pub(super) fn finite_scores(
         Some(broken) => Err(TrainError::NonFinite { what: "log-probability", got: f64::from(broken.logprob) }),
         None => Ok(scores),
     }
-}
-
-fn update(config: &TrainerConfig, norm: f64, is_only: bool) -> Update {
-    let TrainerConfig { learning_rate, betas, eps, weight_decay, max_grad_norm: limit, .. } = *config;
-    let optimizer = AdamW { learning_rate, betas, eps, weight_decay };
-    let scale = if limit > 0.0 && norm > limit { limit / norm } else { 1.0 };
-    Update { optimizer, scale, is_only, may_overflow: !optimizer.stays_finite(norm * scale) }
 }

@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
 use starling_protocol::algorithm::{
     Aggregation, AlgorithmSpec, Correction, KlEstimator, Level, Objective, OldPolicy, Preset,
 };
@@ -11,6 +12,7 @@ use starling_protocol::formula::{Input, LineSums, LossFormula, TokenInputs, Toke
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::volunteers::is_refused;
 
+use super::batch::BatchSize;
 use super::driver::TokenScore;
 use crate::TrainError;
 
@@ -68,7 +70,7 @@ impl Default for TokenTerm {
 }
 
 /// Sums over trained tokens.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LossSums {
     /// Sum of weighted per-token losses.
     pub loss: f64,
@@ -257,14 +259,12 @@ impl Loss {
         Ok(lines)
     }
 
-    /// Sets the weights of one minibatch's terms by the aggregation.
+    /// Sets the weights of terms by the aggregation, for a minibatch of the given size.
     #[expect(clippy::cast_precision_loss, reason = "token counts are below 2^24")]
-    pub fn aggregate(&self, sequences: &[Range<usize>], terms: &mut [Vec<TokenTerm>]) {
-        let count = |r: &Range<usize>| terms[r.clone()].iter().map(Vec::len).sum::<usize>();
-        let lengths: Vec<usize> = sequences.iter().map(count).collect();
-        let tokens = lengths.iter().sum::<usize>() as f32;
-        let trained = lengths.iter().filter(|l| **l > 0).count() as f32;
-        for (sequence, length) in sequences.iter().zip(lengths) {
+    pub fn aggregate(&self, sequences: &[Range<usize>], terms: &mut [Vec<TokenTerm>], size: BatchSize) {
+        let (tokens, trained) = (size.tokens as f32, size.episodes as f32);
+        for sequence in sequences {
+            let length: usize = terms[sequence.clone()].iter().map(Vec::len).sum();
             let weight = match self.spec.aggregation {
                 Aggregation::TokenMean => 1.0,
                 Aggregation::SequenceMean => tokens / (trained * length as f32),

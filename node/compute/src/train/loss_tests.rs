@@ -56,7 +56,7 @@ impl Tokens {
             let current: Vec<Vec<_>> = terms.iter().map(|t| flat.by_ref().take(t.len()).collect()).collect();
             loss.rate_sequences(&self.sequences, &mut terms, &current).unwrap();
         }
-        loss.aggregate(&self.sequences, &mut terms);
+        loss.aggregate(&self.sequences, &mut terms, BatchSize { tokens: logprobs.len(), episodes: 4 });
         terms.concat()
     }
 
@@ -167,7 +167,7 @@ fn traced_losses_equal_those_of_trl_and_of_autograd() {
         if loss.needs_current_pass(false) {
             loss.rate_sequences(&sequences, &mut terms, &scores).unwrap();
         }
-        loss.aggregate(&sequences, &mut terms);
+        loss.aggregate(&sequences, &mut terms, BatchSize { tokens: scores.concat().len(), episodes: scores.len() });
         let terms = terms.concat();
         let (derivatives, sums) = loss.derivatives(&scores.concat(), &terms, terms.len()).unwrap();
         let got = derivatives.into_iter().map(f64::from).chain([sums.loss / sums.tokens as f64]);

@@ -6,4 +6,6 @@ mod checks;
 pub mod driver;
 pub mod loss;
 pub(crate) mod options;
+pub mod parts;
 pub(crate) mod report;
+pub mod shared;

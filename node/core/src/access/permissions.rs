@@ -4,6 +4,7 @@
 //! [`Request::action`] names every kind of request, so a new one does not compile without an [`Action`].
 
 use crate::consensus::{Groups, RaftFrame};
+use crate::leader::PartsCall;
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode};
 use starling_protocol::control::ControlEntry;
@@ -84,6 +85,8 @@ actions! {
     DropModel: Member, "drop {}";
     UpgradeModel: Member, "upgrade {}";
     PinVersion: Member, "pin a version of {}";
+    /// The server also checks that the caller leads the current term.
+    GiveParts: Member, "have others compute gradients of {}";
     LogAsLeader: Lead, "speak for the leader of {}";
 }
 
@@ -98,6 +101,7 @@ pub enum Request {
     Leader(LeaderCall),
     Scoring(ScoringCall),
     Models(ModelsCall),
+    Parts(Box<PartsCall>),
 }
 
 impl Request {
@@ -114,6 +118,7 @@ impl Request {
             Service::Leader => Self::Leader(decode("leader call", body, CALL_LEN_BYTES_MAX)?),
             Service::Scoring => Self::Scoring(decode("scoring call", body, CALL_LEN_BYTES_MAX)?),
             Service::Models => Self::Models(decode("models call", body, CALL_LEN_BYTES_MAX)?),
+            Service::Parts => Self::Parts(decode("call about parts", body, CALL_LEN_BYTES_MAX)?),
         })
     }
 
@@ -141,6 +146,7 @@ impl Request {
             Self::Models(ModelsCall::Credit { model, .. }) => (Action::AskCredit, Some(model)),
             Self::Models(ModelsCall::Unreached) => (Action::ReadUnreached, None),
             Self::Models(ModelsCall::Decided(_)) => (Action::Decide, None),
+            Self::Parts(call) => (Action::GiveParts, Some(&call.model)),
         }
     }
 }

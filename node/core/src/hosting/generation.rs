@@ -76,6 +76,7 @@ impl Hosting {
             max_tokens: req.max_tokens,
             stop_token_ids: req.stop_token_ids,
             top_logprobs: req.top_logprobs.min(TOP_LOGPROBS_MAX),
+            priority: req.priority,
             recomputes_after_swap: services.models.get(&req.model).is_some_and(|announced| announced.checks_strangers)
                 && services.groups.level_for(&req.model, services.node()) < Level::Invited,
         };

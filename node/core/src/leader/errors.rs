@@ -46,7 +46,7 @@ pub(super) enum TermError {
     #[error("a 4-bit base cannot be fully fine-tuned: set `trainer.lora`")]
     FullTrainingOfInt4,
     #[error(transparent)]
-    Formula(FormulaFault),
+    Formula(Box<FormulaFault>),
     #[error("the trainer's thread ended")]
     TrainerEnded,
     #[error("no step was running")]

@@ -121,15 +121,41 @@ pub(super) async fn load_trainer(
         true => Some(open_first().await?.unwrap_or_else(|| base.clone())),
         false => None,
     };
+    let weights = ModelWeights { adapters: adapters.map(Arc::from), ..base.into() };
+    let loaded = start_trainer(leader, (state, job), &config, (weights, optimizer_state, reference)).await?;
+    leader.doing(loading);
+    Ok(loaded)
+}
+
+/// A trainer that only computes parts, and so needs no optimizer state. The base of its adapters is the reference policy.
+pub(super) async fn load_contributor(
+    leader: &Leader,
+    state: &ModelState,
+    job: &JobState,
+    weights: ModelWeights,
+) -> Result<LoadedTrainer, TermError> {
+    let reference = job.spec.trainer.algorithm.needs_reference().then(|| weights.base.clone());
+    let (config, following) = (load_config(leader, state).await?, leader.activity().doing);
+    let loaded = start_trainer(leader, (state, job), &config, (weights, None, reference)).await;
+    leader.doing(following);
+    loaded
+}
+
+async fn start_trainer(
+    leader: &Leader,
+    (state, job): (&ModelState, &JobState),
+    config: &[u8],
+    (weights, optimizer_state, reference): (ModelWeights, Option<Arc<WeightFiles>>, Option<Arc<WeightFiles>>),
+) -> Result<LoadedTrainer, TermError> {
+    let (context, blobs) = (&leader.context, &leader.context.services.blobs);
+    let (sources, base) = (context.services.models.sources_of(&leader.model), weights.base.clone());
     let mut processor_files = SmallFiles::new();
-    if processor::image_token(&config, state.files.keys()).is_some() {
+    if processor::image_token(config, state.files.keys()).is_some() {
         for (name, manifest) in &state.files {
             processor_files.insert(name.clone(), blobs.fetch(manifest, &sources).await?);
         }
     }
     let place = leader.place_for_trainer().await;
-    leader.doing(loading);
-    let weights = ModelWeights { adapters: adapters.map(Arc::from), ..base.clone().into() };
     let (seed, others_bytes) = (job.spec.seed, context.hosting.others_bytes(&leader.model));
     let start = TrainerStart {
         weights,
@@ -141,7 +167,7 @@ pub(super) async fn load_trainer(
         place: Some(place.clone()),
     };
     let trainer =
-        context.compute.start_trainer(&config, start, &job.spec.trainer_spec()).map_err(TermError::TrainerStart)?;
+        context.compute.start_trainer(config, start, &job.spec.trainer_spec()).map_err(TermError::TrainerStart)?;
     Ok(LoadedTrainer { trainer, base: Some(base), _place: place })
 }
 

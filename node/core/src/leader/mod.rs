@@ -25,6 +25,7 @@ mod optimizer_state;
 mod partners;
 mod placing;
 mod publish;
+mod sharing;
 mod source;
 mod tasks;
 mod teacher;
@@ -35,6 +36,7 @@ mod volunteers;
 mod words;
 
 pub use judging::{JudgeFailure, Judges};
+pub use sharing::messages::{PartsAsk, PartsCall};
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +49,8 @@ use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
 use starling_protocol::roster::Strangers;
-use starling_protocol::status::{Activity, Blocker};
+use starling_protocol::shared_step::StepShares;
+use starling_protocol::status::{Activity, Blocker, LedgerStatus};
 use starling_protocol::volunteers::{ExcludedCalls, Fault, Pool};
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
 use starling_protocol::{ModelName, NodeId, Term, Timestamp};
@@ -80,6 +83,8 @@ pub(crate) struct LeaderContext {
     pub(crate) services: Services,
     /// Trains.
     pub(crate) compute: Arc<dyn Compute>,
+    /// Whether this server gives and takes parts of steps.
+    pub(crate) shares_steps: bool,
     /// Knows what other models take of the device.
     pub(crate) hosting: Arc<Hosting>,
     /// Read by every job that trains, and written by a measurement of the device that has no room beside one.
@@ -105,6 +110,7 @@ pub(crate) struct OpenJob {
     pub(crate) trials: Trials,
     /// Models that take part in the job's episodes, would learn from them and have no job that does.
     pub(crate) jobless_partners: BTreeSet<ModelName>,
+    pub(crate) last_step: StepShares,
 }
 
 /// The leader of one model on this node: claims arrive here, and terms run on it.
@@ -136,11 +142,13 @@ pub struct Leader {
     pool: Mutex<Pool>,
     /// The sum over the rollouts of the running job in this term.
     excluded_calls: Mutex<ExcludedCalls>,
+    /// The parts that this server computes while another one leads.
+    contributing: sharing::Contributing,
 }
 
 starling_send_sync::checked_send_sync!(
     Leader: model, context, open, intake, activity, progress, tasks, trainer, opened, claimed, announced, copying,
-    skipped, awaits_judge, pool, excluded_calls
+    skipped, awaits_judge, pool, excluded_calls, contributing
 );
 
 impl std::fmt::Debug for Leader {
@@ -172,6 +180,7 @@ impl Leader {
             awaits_judge: AtomicBool::new(false),
             pool: Mutex::default(),
             excluded_calls: Mutex::default(),
+            contributing: sharing::Contributing::default(),
         });
         spawn(term::lead_always(leader.clone(), queue));
         leader
@@ -251,6 +260,11 @@ impl Leader {
     #[must_use]
     pub fn ledger_counts(&self) -> Option<LedgerCounts> {
         self.with_ledger(|l| l.counts().clone())
+    }
+
+    pub(crate) fn ledger_status(&self) -> Option<LedgerStatus> {
+        let open = self.open.lock();
+        open.as_ref().map(|open| LedgerStatus { last_step: open.last_step.clone(), ..LedgerStatus::from(&open.ledger) })
     }
 
     /// Whether no client has asked for episodes for a while.

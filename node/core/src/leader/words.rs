@@ -80,13 +80,16 @@ pub(super) fn when(phase: EvalPhase) -> String {
 /// A step's main figures, for the log.
 pub(super) fn step(m: &StepMetrics) -> String {
     let (loss, gradient, entropy) = (m.loss, m.grad_norm, m.entropy);
+    let trainers = m.servers.values().filter(|share| share.trained_tokens > 0).count();
+    let shared = if trainers > 1 { format!(", shared by {trainers} servers") } else { String::new() };
     if m.episodes.is_empty() {
-        return format!("loss {loss:.4}, gradient {gradient:.3}, entropy {entropy:.3}, {}", count(m.tokens, "token"));
+        let tokens = count(m.tokens, "token");
+        return format!("loss {loss:.4}, gradient {gradient:.3}, entropy {entropy:.3}, {tokens}{shared}");
     }
     let forks = (!m.fork_causes.is_empty()).then(|| format!(", forks: {}", by_name(&m.fork_causes, u64::to_string)));
     format!(
         "reward {}, loss {loss:.4}, gradient {gradient:.3}, mismatch KL {:.2e}, entropy {entropy:.3}, clipped {:.1} %, \
-         masked {:.1} %, staleness {:.2}, {}{}{}{}{}",
+         masked {:.1} %, staleness {:.2}, {}{shared}{}{}{}{}",
         by_name(&m.reward, |reward| format!("{reward:.3}")),
         m.mismatch_kl,
         100.0 * m.clip_fraction,

@@ -141,6 +141,7 @@ async fn start_node(network: &Arc<MemoryNetwork>, started: Instant, n: u8, run: 
     let clock = control.clone();
     let config = CoreConfig {
         mirror: None,
+        shares_steps: true,
         maintenance: MaintenanceConfig::default(),
         roles: vec![role],
         record: record(node, role),
@@ -188,6 +189,7 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        priority: 0,
         is_buffered: false,
         images: Vec::new(),
     }

@@ -65,7 +65,7 @@ impl Inbound for Dispatch {
                 };
                 Ok(encode(&reply).into())
             }
-            Request::Rollouts(_) | Request::Blobs(_) | Request::Scoring(_) | Request::Models(_) => {
+            Request::Rollouts(_) | Request::Blobs(_) | Request::Scoring(_) | Request::Models(_) | Request::Parts(_) => {
                 Err(InboundError::Unavailable("not here".into()))
             }
         }

@@ -203,6 +203,7 @@ impl World {
         let (started, run) = (self.started, self.runs);
         let config = CoreConfig {
             mirror: None,
+            shares_steps: true,
             roles: vec![role],
             record: record(node, role),
             invitation,

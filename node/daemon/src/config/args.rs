@@ -46,6 +46,9 @@ pub struct RunArgs {
     /// are those of a public, ungated repository. No token is sent, and the mesh's hashes are checked.
     #[arg(long)]
     pub base_from_hub: bool,
+    /// Server role: compute no gradients for another leader, and ask no other server for any while this one leads.
+    #[arg(long)]
+    pub no_shared_steps: bool,
     /// The weight format for inference: f32 as in training, or bf16 or q8_0. These need a half or a quarter of the
     /// memory and memory bandwidth, but sample from weights that differ slightly from the trained ones.
     #[arg(long, default_value = "f32", value_name = "FORMAT")]

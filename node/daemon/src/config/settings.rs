@@ -72,6 +72,8 @@ pub struct RunSettings {
     pub bring: Vec<(ModelName, PathBuf)>,
     /// Whether base models may come from the Hub.
     pub base_from_hub: bool,
+    /// Whether this server gives and takes parts of training steps.
+    pub shares_steps: bool,
     /// The device that computes.
     pub device: DeviceChoice,
     /// `--engine`, or vLLM where options for several GPUs are given; [`Self::engine_choice`] also considers `--device`.
@@ -191,6 +193,7 @@ impl RunSettings {
             models: args.models.iter().map(|m| m.parse()).collect::<Result<_, _>>().context("--models")?,
             bring: args.model.iter().map(|m| model_source(m)).collect::<anyhow::Result<_>>()?,
             base_from_hub: args.base_from_hub,
+            shares_steps: !args.no_shared_steps,
             weight_format: args.weight_format.parse().context("--weight-format")?,
             device: args.device.parse().context("--device")?,
             engine,

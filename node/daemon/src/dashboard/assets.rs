@@ -39,6 +39,7 @@ files! {
     "pages/mesh.js": SCRIPT,
     "pages/model.js": SCRIPT,
     "pages/now.js": SCRIPT,
+    "pages/servers.js": SCRIPT,
     "pages/settings.js": SCRIPT,
     "pages/volunteers.js": SCRIPT,
     "parts.js": SCRIPT,

@@ -396,6 +396,7 @@ fn core_config(
             ..GroupConfig::with_times(settings.heartbeat, settings.election_timeout)
         },
         compute,
+        shares_steps: settings.shares_steps,
         mirror: settings.base_from_hub.then(|| Arc::new(HubMirror(traffic.clone())) as _),
         seed: rand::random(),
         clock: Arc::new(wall_clock),

@@ -34,7 +34,7 @@ impl From<Service> for Kind {
         match service {
             Service::Swim | Service::Raft | Service::Leader | Service::Models => Self::Control,
             Service::Rollouts => Self::Rollouts,
-            Service::Blobs => Self::Weights,
+            Service::Blobs | Service::Parts => Self::Weights,
             Service::Scoring => Self::Generation,
         }
     }
@@ -49,6 +49,7 @@ fn name(service: Service) -> &'static str {
         Service::Leader => "leader",
         Service::Scoring => "scoring",
         Service::Models => "models",
+        Service::Parts => "parts",
     }
 }
 

@@ -94,7 +94,8 @@ impl Shared {
         if inbox.waiting.len() >= limit {
             return Err(EngineError::Busy { waiting: inbox.waiting.len(), limit });
         }
-        inbox.waiting.push_back(job);
+        let place = inbox.waiting.partition_point(|earlier| earlier.sampling.priority <= job.sampling.priority);
+        inbox.waiting.insert(place, job);
         drop(inbox);
         self.wake.notify_one();
         Ok(())

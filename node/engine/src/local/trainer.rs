@@ -3,20 +3,33 @@
 use super::SharedBases;
 use crate::{ComputeDevice, Trainer};
 use starling_checkpoint::lora;
+use starling_compute::train::shared::{GradientSum, SharedWork};
 use starling_compute::{
     BlockingTrainer, ComputeError, Saved, StepInput, StepReport, Stepped, TrainerConfig, TrainerStart,
 };
 use starling_protocol::files::FileSink;
+use starling_protocol::job::WeightDtype;
+use starling_protocol::shared_step::Ability;
 
 impl BlockingTrainer for Trainer {
-    fn step(&mut self, input: &StepInput) -> Result<Stepped, ComputeError> {
+    fn step(&mut self, input: &StepInput, shared: Option<&mut SharedWork>) -> Result<Stepped, ComputeError> {
         self.set_learning_rate(input.learning_rate);
-        // A batch whose groups all have equal rewards has no gradient: it is consumed, and the weights stay as they are.
-        let report = match input.samples.is_empty() {
-            true => self.keep_weights().map(|()| StepReport::default()).map_err(ComputeError::train("step"))?,
-            false => Trainer::step(self, &input.samples).map_err(ComputeError::train("step"))?,
+        let report = match shared {
+            Some(work) => self.lead(&input.samples, work),
+            // A batch whose groups all have equal rewards has no gradient: it is consumed, and the weights stay as they are.
+            None if input.samples.is_empty() => self.keep_weights().map(|()| StepReport::default()),
+            None => Trainer::step(self, &input.samples),
         };
+        let report = report.map_err(ComputeError::train("step"))?;
         Ok(Stepped { adapters: self.published_adapters().map_err(ComputeError::train("adapters"))?, report })
+    }
+
+    fn follow(&mut self, adapters: &[u8]) -> Result<Ability, ComputeError> {
+        Trainer::follow(self, adapters).map_err(ComputeError::train("adapters"))
+    }
+
+    fn contribute(&mut self, work: &mut SharedWork) -> Result<GradientSum, ComputeError> {
+        Trainer::contribute(self, work, WeightDtype::Bf16).map_err(ComputeError::train("part"))
     }
 
     fn save(&mut self, part: Saved, sink: &mut dyn FileSink) -> Result<(), ComputeError> {

@@ -31,7 +31,7 @@ impl TokenSink for Collect {
 }
 
 /// Four completions of an invited server.
-fn sampled(weights: &Weights, device: &ComputeDevice, staleness: u32) -> Vec<Sample> {
+pub(super) fn sampled(weights: &Weights, device: &ComputeDevice, staleness: u32) -> Vec<Sample> {
     let engine =
         InferenceEngine::spawn(tiny_config(), weights.clone(), 0, InferenceOptions::default(), device).unwrap();
     let sample = |(seed, advantage)| {
@@ -56,7 +56,7 @@ fn sampled(weights: &Weights, device: &ComputeDevice, staleness: u32) -> Vec<Sam
 }
 
 /// The same from a volunteer whose log-probabilities are false, and who drew sample `liar` with another seed.
-fn claimed(batch: &[Sample], liar: Option<u64>) -> Vec<Sample> {
+pub(super) fn claimed(batch: &[Sample], liar: Option<u64>) -> Vec<Sample> {
     let claim = |(seed, sample): (u64, &Sample)| {
         let (server, seed) = (NodeId([7; 32]), if liar == Some(seed) { 99 } else { seed });
         let checked = vec![CheckedTokens { tokens: PROMPT.len()..LEN, server, seed, position: 0, is_vouched: false }];
@@ -65,7 +65,7 @@ fn claimed(batch: &[Sample], liar: Option<u64>) -> Vec<Sample> {
     (0..).zip(batch).map(claim).collect()
 }
 
-fn trainer(options: &TrainerConfig, device: &ComputeDevice) -> Trainer {
+pub(super) fn trainer(options: &TrainerConfig, device: &ComputeDevice) -> Trainer {
     Trainer::new(tiny_config(), &varied_weights(&tiny_config(), 3), options.clone(), device).unwrap()
 }
 
@@ -97,6 +97,18 @@ fn honest_tokens_train_as_an_invited_servers_do_in_every_algorithm() {
             assert_eq!((checked.trained_tokens, checked.tokens_shared), (80, invited.tokens_shared));
         }
     }
+}
+
+#[test]
+fn each_completion_of_a_timeline_is_a_finding_of_its_own() {
+    let cpu = Device::Cpu.into();
+    let mut batch = claimed(&sampled(&varied_weights(&tiny_config(), 3), &cpu, 0)[..1], None);
+    let whole = batch[0].checked.remove(0);
+    let second = CheckedTokens { tokens: 10..LEN, position: 7, ..whole.clone() };
+    batch[0].checked = vec![CheckedTokens { tokens: PROMPT.len()..10, ..whole }, second];
+    let report = trainer(&TrainerConfig::default(), &cpu).step(&batch).unwrap();
+    assert_eq!(report.checks.iter().map(|check| check.margins.len()).collect::<Vec<_>>(), [7, 13]);
+    assert_eq!(refused(&report), [false; 2]);
 }
 
 #[test]

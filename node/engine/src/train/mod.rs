@@ -17,6 +17,8 @@ mod resident;
 #[cfg(test)]
 mod resident_tests;
 #[cfg(test)]
+mod shared_step_tests;
+#[cfg(test)]
 mod sharing_tests;
 mod state;
 mod stepping;

@@ -156,7 +156,7 @@ impl Trainer {
     }
 
     /// Chooses the length of passes by the GPU's memory. Once, as the bits of gradients depend on it.
-    fn plan_passes(&mut self) {
+    pub(super) fn plan_passes(&mut self) {
         if let (Some(gpu), None) = (self.compute.gpu(), self.gpu_tokens) {
             let wanted = self.token_limits().shared;
             self.gpu_tokens = Some(plan::tokens(&gpu.vulkan, &self.cfg, self.gpu_words(wanted), wanted));

@@ -2,10 +2,14 @@
 
 use super::optim;
 use candle_core::Tensor;
+use starling_checkpoint::lora::AdapterLayout;
 use starling_compute::train::batch::terms;
 use starling_compute::train::driver::{self, BatchPart, Policy, SampleLimits, TokenScore, TrainableModel, Update};
 use starling_compute::train::loss::{Loss, LossSums};
+use starling_compute::train::shared::{self, GradientSum, SharedWork, SharingModel};
 use starling_compute::{Sample, StepReport, TrainError};
+use starling_protocol::job::WeightDtype;
+use starling_protocol::shared_step::Ability;
 
 use super::gradients::global_norm;
 use super::optim::Slot;
@@ -13,6 +17,7 @@ use super::resident::Resident;
 use super::{Trainer, batch, utilization};
 use crate::device::flops_per_s;
 use crate::memory::Pass;
+use crate::tensors::to_host;
 
 struct Stepping<'a> {
     trainer: &'a mut Trainer,
@@ -40,6 +45,41 @@ impl Trainer {
             return outcome;
         };
         if self.unboard(resident, &why) { self.attempt(batch, loss, None) } else { Err(why) }
+    }
+
+    /// The leader's side of a shared step, which computes the samples `own` beside its parts.
+    ///
+    /// # Errors
+    /// As [`shared::lead`]; nothing has changed then.
+    pub fn lead(&mut self, own: &[Sample], work: &mut SharedWork) -> Result<StepReport, TrainError> {
+        self.plan_passes();
+        let options = self.options.clone();
+        let mut stepping = Stepping::new(self, None);
+        let outcome = shared::lead(&mut stepping, &options, own, work).map(|report| stepping.commit(report));
+        // The step's time includes waits for other servers.
+        outcome.map(|report| StepReport { mfu: 0.0, ..report }).inspect_err(|_| self.former.clear())
+    }
+
+    /// Keeps the current adapters as a former version, and loads the next ones.
+    ///
+    /// # Errors
+    /// As [`Trainer::load_adapters`].
+    pub fn follow(&mut self, adapters: &[u8]) -> Result<Ability, TrainError> {
+        self.keep_weights()?;
+        self.load_adapters(adapters)?;
+        Ok(shared::ability_of(&Stepping::new(self, None)))
+    }
+
+    /// A contributor's side of a shared step, with its sum rounded to `dtype`.
+    ///
+    /// # Errors
+    /// As [`shared::contribute`].
+    pub fn contribute(&mut self, work: &mut SharedWork, dtype: WeightDtype) -> Result<GradientSum, TrainError> {
+        self.plan_passes();
+        let options = self.options.clone();
+        let mut stepping = Stepping::new(self, None);
+        let values = shared::contribute(&mut stepping, &options, work)?;
+        GradientSum::of(&stepping, &values, dtype)
     }
 
     fn attempt(
@@ -174,6 +214,26 @@ impl TrainableModel for Stepping<'_> {
             *trainer.spare.gradients.lock() = gradient;
         }
         self.updates = number;
+        Ok(())
+    }
+}
+
+impl SharingModel for Stepping<'_> {
+    fn adapter_layout(&self) -> Option<AdapterLayout> {
+        Some(self.trainer.adapters.as_ref()?.layout.in_files())
+    }
+
+    fn gradient(&mut self) -> Result<Vec<Vec<f32>>, TrainError> {
+        if self.gradient.is_empty() {
+            return Ok(self.trainer.slots.iter().map(|slot| vec![0.0; slot.value.elem_count()]).collect());
+        }
+        self.gradient.iter().map(|tensor| Ok(to_host(tensor, "gradient")?)).collect()
+    }
+
+    fn set_gradient(&mut self, values: Vec<Vec<f32>>) -> Result<(), TrainError> {
+        let shaped =
+            |(values, slot): (Vec<f32>, &Slot)| Tensor::from_vec(values, slot.value.shape(), slot.value.device());
+        self.gradient = values.into_iter().zip(&self.trainer.slots).map(shaped).collect::<Result<_, _>>()?;
         Ok(())
     }
 }

@@ -7,12 +7,14 @@ use super::turns::Samplers;
 use crate::torch::SmallerPasses;
 use crate::{ModelDir, Placement, Python, RemoteRanks, SampleLimit, TorchStart, TorchTrainer};
 use parking_lot::Mutex;
-use starling_compute::train::driver::TrainableModel as _;
+use starling_compute::train::shared::{GradientSum, SharedWork};
 use starling_compute::{
-    BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, StepReport, Stepped, TrainError, TrainerConfig,
-    TrainerStart, WeightFiles,
+    BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, Stepped, TrainError, TrainerConfig, TrainerStart,
+    WeightFiles,
 };
 use starling_protocol::files::FileSink;
+use starling_protocol::job::WeightDtype;
+use starling_protocol::shared_step::Ability;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
@@ -132,17 +134,13 @@ impl Trainer {
 }
 
 impl BlockingTrainer for Trainer {
-    fn step(&mut self, input: &StepInput) -> Result<Stepped, ComputeError> {
+    fn step(&mut self, input: &StepInput, shared: Option<&mut SharedWork>) -> Result<Stepped, ComputeError> {
         let bad_batch = self.bad_batch.clone();
         bad_batch.check(&input.samples).map_err(|why| ComputeError::External(why.into()))?;
         self.run(true, |torch| {
             let start = Instant::now();
             torch.set_learning_rate(input.learning_rate);
-            // A batch whose groups all have equal rewards has no gradient.
-            let report = match input.samples.is_empty() {
-                true => torch.keep_weights().map(|()| StepReport::default()),
-                false => torch.step_with(&input.samples, &input.images),
-            };
+            let report = torch.step_with(&input.samples, &input.images, shared);
             if let (Err(why), true) = (&report, torch.is_lost_to_batch()) {
                 bad_batch.note(&input.samples, why.to_string());
             }
@@ -150,6 +148,14 @@ impl BlockingTrainer for Trainer {
             tracing::debug!(all = ?start.elapsed(), forward_and_backward = ?torch.pass_time(), "PyTorch made a step");
             Ok(Stepped { adapters, report })
         })
+    }
+
+    fn follow(&mut self, adapters: &[u8]) -> Result<Ability, ComputeError> {
+        self.run(false, |torch| torch.follow(adapters))
+    }
+
+    fn contribute(&mut self, work: &mut SharedWork) -> Result<GradientSum, ComputeError> {
+        self.run(true, |torch| torch.contribute(work, WeightDtype::Bf16))
     }
 
     fn save(&mut self, part: Saved, sink: &mut dyn FileSink) -> Result<(), ComputeError> {

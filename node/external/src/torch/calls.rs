@@ -76,6 +76,8 @@ pub(super) enum Part {
     Master,
     /// Adapters that make the reference policy, in place of none.
     Reference,
+    /// The sum of the passes since the last `Clear`.
+    Gradient,
 }
 
 impl From<StatePart> for Part {

@@ -54,12 +54,7 @@ impl TorchTrainer {
     /// `Lost`, `Stopped`.
     pub fn published_adapters(&mut self) -> Result<Option<Vec<u8>>, TrainError> {
         let Some(layout) = self.adapters.clone() else { return Ok(None) };
-        let (probe, patience) = (self.probe_json()?, self.patience());
-        let values = self.tensors.iter().enumerate().map(|(tensor, factor)| {
-            let read = Call::Read { tensor, part: Part::Master, dtype: WeightDtype::F32 };
-            self.link.numbers(&read, factor.count(), patience).map_err(|e| self.link.give_up(e))
-        });
-        let values = values.collect::<Result<Vec<_>, _>>()?;
+        let (probe, values) = (self.probe_json()?, self.read_all(Part::Master)?);
         Ok(Some(layout.publish(self.config.adapter_dtype, self.config.dtype, &values, &[(Probe::KEY, &probe)])?))
     }
 
@@ -115,6 +110,16 @@ impl TorchTrainer {
             sink,
             |part, tensor, out| self.read(tensor, part.into(), WeightDtype::F32, out),
         )
+    }
+
+    /// One part of every trained tensor.
+    pub(super) fn read_all(&mut self, part: Part) -> Result<Vec<Vec<f32>>, TrainError> {
+        let patience = self.patience();
+        let values = self.tensors.iter().enumerate().map(|(tensor, trained)| {
+            let read = Call::Read { tensor, part, dtype: WeightDtype::F32 };
+            self.link.numbers(&read, trained.count(), patience).map_err(|e| self.link.give_up(e))
+        });
+        values.collect()
     }
 
     fn probe_json(&mut self) -> Result<String, TrainError> {

@@ -2,7 +2,7 @@
 
 use super::TorchTrainer;
 use super::calls::{Call, Encoded};
-use starling_compute::train::driver::TrainableModel;
+use starling_compute::train::shared::SharedWork;
 use starling_compute::{Sample, StepReport, TrainError};
 use starling_protocol::image::{ImageId, ImageSpan, Images, PIXELS_MAX};
 use starling_protocol::step::StepImages;
@@ -10,14 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl TorchTrainer {
     /// [`Self::step`] for samples with images. Those whose image is missing or unreadable, or has other tokens than the
-    /// processor gives it, are left out.
+    /// processor gives it, are left out. With `shared` it is the leader's side of a shared step.
     ///
     /// # Errors
     /// The same.
-    pub fn step_with(&mut self, batch: &[Sample], images: &Images) -> Result<StepReport, TrainError> {
+    pub fn step_with(
+        &mut self,
+        batch: &[Sample],
+        images: &Images,
+        shared: Option<&mut SharedWork>,
+    ) -> Result<StepReport, TrainError> {
         let wanted: BTreeSet<ImageId> = batch.iter().flat_map(|sample| &sample.images).map(|span| span.image).collect();
         if wanted.is_empty() {
-            return self.step(batch);
+            return self.step_or_lead(batch, shared);
         }
         let (mut report, mut refused) =
             (StepImages { distinct: wanted.len() as u64, ..StepImages::default() }, BTreeMap::new());
@@ -45,8 +50,7 @@ impl TorchTrainer {
             (report.left_out, report.cause) =
                 (report.left_out + 1, Some(format!("image {}: {why}", image.hash.short())));
         }
-        let step =
-            if sound.is_empty() { self.keep_weights().map(|()| StepReport::default()) } else { self.step(&sound) };
+        let step = self.step_or_lead(&sound, shared);
         Ok(StepReport { images: Some(report), ..step? })
     }
 

@@ -10,6 +10,7 @@ mod link;
 mod passes;
 mod prefix_tree;
 mod remote_rank;
+mod sharing;
 mod sources;
 mod training;
 
@@ -23,6 +24,7 @@ use passes::{PairCost, PassLimits};
 use serde::de::DeserializeOwned;
 use starling_checkpoint::lora::AdapterLayout;
 use starling_compute::train::driver::{self, TrainableModel};
+use starling_compute::train::shared::{self, SharedWork};
 use starling_compute::{Sample, StepReport, TrainError, TrainerConfig};
 use starling_protocol::files::FileBytes;
 use starling_protocol::image::ImageId;
@@ -232,6 +234,15 @@ impl TorchTrainer {
     /// Those of the built-in trainer, and `Lost`: also for any error after the first of several updates, which cannot
     /// be undone.
     pub fn step(&mut self, batch: &[Sample]) -> Result<StepReport, TrainError> {
+        self.step_or_lead(batch, None)
+    }
+
+    /// [`Self::step`], or with `shared` the leader's side of a shared step, in which `batch` has the samples of no part.
+    fn step_or_lead(
+        &mut self,
+        batch: &[Sample],
+        mut shared: Option<&mut SharedWork>,
+    ) -> Result<StepReport, TrainError> {
         let (config, before) = (self.config.clone(), self.updates);
         self.pass_time = Duration::ZERO;
         // A step that failed, or whose gradient was zero, has left it in the memory that the first passes need.
@@ -240,8 +251,13 @@ impl TorchTrainer {
         }
         let outcome = loop {
             (self.is_keeping_due, self.has_new_limits, self.tokens_shared) = (Some(false), false, 0);
-            let outcome = driver::step(self, &config, batch);
-            if !self.has_new_limits || self.updates != before {
+            let outcome = match shared.as_deref_mut() {
+                Some(work) => shared::lead(self, &config, batch, work),
+                None if batch.is_empty() => self.keep_weights().map(|()| StepReport::default()),
+                None => driver::step(self, &config, batch),
+            };
+            // Parts come only once, so a shared step cannot begin anew.
+            if !self.has_new_limits || shared.is_some() || self.updates != before {
                 break outcome.and_then(|report| self.keep_weights_if_due().map(|()| report));
             }
         };

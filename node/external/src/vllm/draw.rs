@@ -94,6 +94,10 @@ pub(super) enum Draw {
 }
 
 impl Draws {
+    pub(super) fn priority(&self) -> u32 {
+        self.sampling.priority
+    }
+
     pub(super) fn new(
         mut sampling: SamplingParams,
         prompt_len: usize,

@@ -271,7 +271,8 @@ impl Requests {
         let content_parts = &images.iter().map(|(_, image)| ContentPart(image)).collect::<Vec<_>>();
         let (request, mut awaits_prompt) =
             (route.request(&prompt, draws.params(*end - tokens.len(), grammar)), !images.is_empty());
-        let request = Generate { stream: true, content_parts, return_token_ids: awaits_prompt, ..request };
+        let priority = i32::try_from(draws.priority()).unwrap_or(i32::MAX);
+        let request = Generate { stream: true, priority, content_parts, return_token_ids: awaits_prompt, ..request };
         let events = self.server.client.stream(&request).await;
         let mut events = if images.is_empty() { events? } else { events.map_err(Break::of_images)? };
         loop {

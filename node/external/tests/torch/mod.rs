@@ -8,6 +8,7 @@ mod int4;
 mod packing;
 mod parity;
 mod ranks;
+mod shared_step;
 
 use starling_checkpoint::LlamaConfig;
 use starling_checkpoint::tensor_files::{TensorFiles, named_files};

@@ -40,7 +40,9 @@ pub enum Bottleneck {
 impl std::fmt::Display for Bottleneck {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Training => "training: a faster trainer would help, and more servers would not",
+            Self::Training => {
+                "training: a faster GPU would help, and so would more invited servers if steps can be shared"
+            }
             Self::Generation => "generation: more servers would help, or more agents at once if the servers are idle",
             Self::Weights => "the transfer of weights: LoRA, a lower rank or a faster uplink would help",
             Self::LongEpisodes => "its longest episodes: a higher `staleness_max` would help",

@@ -215,6 +215,7 @@ fn request(episode: &Assignment) -> Generate {
         wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
+        priority: 0,
         is_buffered: false,
         images: Vec::new(),
     }

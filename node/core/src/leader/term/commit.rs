@@ -7,6 +7,7 @@ use crate::leader::batch::{engines_of, judged_means, metrics_of};
 use crate::leader::errors::TermError;
 use crate::leader::placing::place_on_second;
 use crate::leader::publish::Published;
+use crate::leader::sharing::CommitTimes;
 use crate::leader::volunteers::contributions;
 use crate::leader::{BEAT, words};
 use starling_compute::{Saved, StepReport, Stepped};
@@ -14,9 +15,11 @@ use starling_protocol::NodeId;
 use starling_protocol::control::{Applied, ControlEntry, StepCommitted, StepMetrics};
 use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
 use starling_protocol::planted::{self, Bug};
+use starling_protocol::shared_step::StepShares;
 use starling_protocol::step::{EqualRewardsCause, UnusedEpisodes};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 impl JobRun<'_> {
@@ -66,8 +69,11 @@ impl JobRun<'_> {
         let mut metrics =
             StepMetrics { train_ms, replicate_ms: millis(replicating), ..self.metrics(&t, &stepped.report) };
         self.add_figures_of_ledger(&mut metrics);
+        self.sharing.add_shares(&t.batch, &mut metrics);
         self.warnings.observe(&self.leader.model, &t, &mut metrics);
         let of_volunteers = metrics.volunteers.clone();
+        let mut shares = StepShares::default();
+        shares.add(&metrics);
         // I2, I3: the log takes the step only if `parent` is still the current version and no step consumed these
         // rollouts. Another leader may have committed its own step while this one was trained.
         let step = StepCommitted {
@@ -92,6 +98,9 @@ impl JobRun<'_> {
             .await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
         self.leader.pool.lock().handle_step(self.leader.now(), &of_volunteers);
+        if let Some(open) = &mut *self.leader.open.lock() {
+            open.last_step = shares;
+        }
         context.hosting.note_step(&self.leader.model);
         self.base_is_new = false;
         self.state_has_changed |= stepped.report.changed;
@@ -106,6 +115,9 @@ impl JobRun<'_> {
                 self.state_has_changed = false;
             }
         }
+        let (waited, trained) = (Duration::from_millis(t.collect_ms), Duration::from_millis(train_ms));
+        let times = CommitTimes { waited, trained, committed: replicating.elapsed() };
+        self.sharing.note_committed(version, &published, before.layout, times);
         self.published = Some(published);
         if t.attempt != Attempt::Skip {
             self.leader.skipped.store(false, Ordering::Relaxed);

@@ -13,6 +13,7 @@ use super::intake::{Came, Intake};
 use super::judging::PendingScores;
 use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, obstacle};
 use super::publish::Published;
+use super::sharing::Sharing;
 use super::source::{self, BatchSource, PendingSamples, PreparedSamples};
 use super::token_scores::Scorer;
 use super::volunteers::Unproven;
@@ -228,6 +229,7 @@ struct JobRun<'a> {
     /// ever consumes those of evaluations and those that came too late.
     settled: HashSet<RolloutId>,
     scorer: Scorer,
+    sharing: Sharing,
     replayer: Arc<Replayer>,
     held_out: HeldOutMeans,
     /// Whether an evaluation may have found a best version that is not pinned yet.
@@ -290,13 +292,19 @@ impl<'a> JobRun<'a> {
         leader.begin_with_volunteers(state, &job).await?;
         let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
-        *leader.open.lock() =
-            Some(OpenJob { term, ledger, trials: Trials::default(), jobless_partners: BTreeSet::new() });
+        *leader.open.lock() = Some(OpenJob {
+            term,
+            ledger,
+            trials: Trials::default(),
+            jobless_partners: BTreeSet::new(),
+            last_step: Default::default(),
+        });
         let (scorer, run_spec) = (Scorer::new(leader), job.spec.clone());
         leader.note_claimed();
         let mut run = Self {
             leader,
             term,
+            sharing: Sharing::new(leader.clone(), term, job.clone()),
             job,
             trainer,
             state: state.clone(),
@@ -505,7 +513,7 @@ impl<'a> JobRun<'a> {
         if self.training.is_none() && self.preparing.is_none() && self.trainer.is_some() {
             self.begin_step();
             if let Some(fault) = self.leader.with_ledger(|l| l.formula_fault().cloned()).flatten() {
-                return Err(TermError::Formula(fault));
+                return Err(TermError::Formula(fault.into()));
             }
         }
         self.report_progress();
@@ -563,11 +571,12 @@ impl<'a> JobRun<'a> {
             self.preparing = Some(Preparing { batch, samples, is_replaying: true, collect_ms, since });
             return;
         }
-        let done = trainer.step(StepInput {
+        let input = StepInput {
             samples,
             images: prepared.as_ref().map(|it| it.images.clone()).unwrap_or_default(),
             learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
-        });
+        };
+        let done = self.sharing.begin(&**trainer, input, attempt == Attempt::First);
         self.training = Some(Training { batch, prepared, volunteers, attempt, done, collect_ms, since });
     }
 
@@ -575,7 +584,7 @@ impl<'a> JobRun<'a> {
     /// cannot work, and the term pauses.
     fn on_failed(&mut self, t: Training, why: ComputeError) -> Result<(), TermError> {
         if let Some(fault) = why.formula_fault() {
-            return Err(TermError::Formula(fault.clone()));
+            return Err(TermError::Formula(fault.clone().into()));
         }
         if why.is_trainer_lost() || matches!(why, ComputeError::NotBuilt(_)) {
             return Err(TermError::TrainerFails(why));

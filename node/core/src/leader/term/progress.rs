@@ -23,6 +23,7 @@ impl JobRun<'_> {
             .chain(self.scoring_notice())
             .chain(self.preparing_notice())
             .chain(self.scorer.trouble())
+            .chain(self.sharing.notices())
             .map(|notice| format!("; {notice}"))
             .collect();
         let sentence = |ledger: &Ledger, quotes| {

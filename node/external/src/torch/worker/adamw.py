@@ -40,6 +40,9 @@ class Slot:
         if name == "reference":
             self.reference = torch.empty_like(self.master, device="cpu") if self.reference is None else self.reference
             return self.reference
+        if name == "gradient":
+            self.gradient = torch.zeros_like(self.master) if self.gradient is None else self.gradient.contiguous()
+            return self.gradient
         return {"first_moment": self.first, "second_moment": self.second, "master": self.master}[name]
 
     def _collect(self, parameter: torch.Tensor) -> None:

@@ -192,8 +192,11 @@ class Rank:
         return None, self.slots[slot].part(part).view(-1)[start:stop].to(DTYPES[dtype])
 
     def write(self, slot: int, part: str, start: int, stop: int, payload: torch.Tensor) -> Reply:
+        if part == "gradient":
+            # The update needs it on the device, where no pass of this step may have brought the rest yet.
+            self._prepare()
         self.slots[slot].part(part).view(-1)[start:stop].copy_(payload.view(torch.float32))
-        self.is_stale = True
+        self.is_stale |= part != "gradient"
         return DONE
 
     def offload(self) -> Reply:

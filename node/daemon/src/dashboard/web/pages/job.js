@@ -8,6 +8,7 @@ import { count, short, span, took } from "../format.js";
 import { lacking, steps } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
 import { compare, other, rewards, scores } from "./learning.js";
+import { servers } from "./servers.js";
 import { settings } from "./settings.js";
 import { volunteers } from "./volunteers.js";
 
@@ -95,6 +96,7 @@ function view(view) {
         : empty("Known after the first step."),
       isCurrent && led?.ledger ? ledger(led.ledger) : own.some((step) => step.metrics.unused) && unused(own),
     ),
+    servers(view, own),
     led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1)).job === id && volunteers(view, led.volunteers),
     own.length > 1 && section("How does training go?", h("div", { class: "small-charts" }, health(own))),
     own.length > 1 && means(own),
@@ -199,7 +201,7 @@ function unused(own) {
 }
 
 const BOTTLENECKS = new Map([
-  ["training", "Training limits the job: a faster trainer would help, and more servers would not."],
+  ["training", "Training limits the job: a faster GPU would help, and so would more invited servers if steps can be shared."],
   ["generation", "Generation limits the job: more servers would help, or more agents if the servers are idle."],
   ["weights", "The transfer of weights limits the job: LoRA, a lower rank or a faster uplink would help."],
   ["long_episodes", "The longest episodes limit the job: a higher staleness_max would help."],
