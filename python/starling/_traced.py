@@ -18,10 +18,25 @@ _LOGICAL = ("<", "<=", ">", ">=", "==", "!=", "and", "or", "not", "isnan")
 # Other names that PyTorch and NumPy have for the methods of `Traced`.
 _ALIASES = {
     **{name: f"__{name}__" for name in ("add", "sub", "mul", "neg", "lt", "le", "gt", "ge", "eq", "ne")},
-    **{"subtract": "__sub__", "multiply": "__mul__", "div": "__truediv__", "divide": "__truediv__", "true_divide": "__truediv__"},
-    **{"negative": "__neg__", "less": "__lt__", "greater": "__gt__", "less_equal": "__le__", "greater_equal": "__ge__"},
-    **{"logical_and": "__and__", "logical_or": "__or__", "logical_not": "__invert__"},
-    **{"clip": "clamp", "absolute": "abs", "power": "pow", "amin": "min", "amax": "max", "log_sigmoid": "logsigmoid"},
+    "subtract": "__sub__",
+    "multiply": "__mul__",
+    "div": "__truediv__",
+    "divide": "__truediv__",
+    "true_divide": "__truediv__",
+    "negative": "__neg__",
+    "less": "__lt__",
+    "greater": "__gt__",
+    "less_equal": "__le__",
+    "greater_equal": "__ge__",
+    "logical_and": "__and__",
+    "logical_or": "__or__",
+    "logical_not": "__invert__",
+    "clip": "clamp",
+    "absolute": "abs",
+    "power": "pow",
+    "amin": "min",
+    "amax": "max",
+    "log_sigmoid": "logsigmoid",
 }
 
 

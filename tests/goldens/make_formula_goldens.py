@@ -64,11 +64,13 @@ def loss_of_autograd(function):
 
 def case(function, aggregation, loss):
     derivatives = torch.stack(torch.autograd.grad(loss, [LOGP, ENTROPY], materialize_grads=True), dim=-1)[MASK > 0]
-    return {"formula": lines_of("loss", function), "aggregation": aggregation, "loss": loss.item(), "derivatives": derivatives.flatten().tolist()}
+    formula = lines_of("loss", function)
+    return {"formula": formula, "aggregation": aggregation, "loss": loss.item(), "derivatives": derivatives.flatten().tolist()}
 
 
 def advantages_of_skyrl(rewards):
-    (function,) = [it for it in ast.parse(pathlib.Path(sys.argv[1]).read_text()).body if getattr(it, "name", "") == "compute_maxrl_advantage"]
+    module = ast.parse(pathlib.Path(sys.argv[1]).read_text())
+    (function,) = [it for it in module.body if getattr(it, "name", "") == "compute_maxrl_advantage"]
     function.decorator_list = []
     names = {"torch": torch, "np": numpy, "defaultdict": collections.defaultdict, **vars(typing)}
     exec(ast.unparse(function), names)
@@ -80,7 +82,9 @@ def advantages_of_skyrl(rewards):
 REWARDS = torch.cat([(torch.rand(4, 8) < 0.3).float(), torch.rand(2, 8), torch.zeros(1, 8), torch.ones(1, 8)]).double()
 COLUMNS = {"logp": LOGP, "old_logp": OLD, "entropy": ENTROPY}
 GOLDENS = {
-    "episodes": [{"advantage": ADVANTAGES[i].item(), **{key: it[i, :n].tolist() for key, it in COLUMNS.items()}} for i, n in enumerate(LENGTHS)],
+    "episodes": [
+        {"advantage": ADVANTAGES[i].item(), **{key: it[i, :n].tolist() for key, it in COLUMNS.items()}} for i, n in enumerate(LENGTHS)
+    ],
     "losses": {
         "sapo": case(objectives.sapo, "sequence_mean", loss_of_trl("sapo")),
         "vespo": case(objectives.vespo, "token_mean", loss_of_trl("vespo")),
