@@ -48,8 +48,16 @@ fn invited_servers_share_steps_through_crashes_and_pauses() {
     let calm = text.split("[[fault]]").next().unwrap();
     let [shared, lone] = [calm, &calm.replace("adapter_mib = 1", "")].map(|text| outcome(text, 1).throughput.unwrap());
     assert!(shared.step_s < 0.8 * lone.step_s, "{shared}\n{lone}");
-    for seed in 1..=2 {
-        assert!(outcome(text, seed).counts.steps >= 10);
+    assert!(outcome(text, 1).counts.steps >= 10);
+}
+
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn shared_steps_have_every_part_once_on_many_seeds() {
+    let scenario = Arc::new(parse(library::text("shared-steps").unwrap()).unwrap());
+    let plan: Vec<_> = (1..=300).map(|seed| (scenario.clone(), seed)).collect();
+    for outcome in run_all(&plan, 2, |_| true) {
+        assert!(outcome.violations.is_empty(), "seed {}: {:?}", outcome.seed, outcome.violations);
     }
 }
 

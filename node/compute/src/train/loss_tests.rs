@@ -110,7 +110,10 @@ fn formula_of(objective: &Objective) -> Objective {
         Objective::Clip { low, high, ratio_max } => {
             clipped("exp(logp - old_logp)", low, high, ratio_max.unwrap_or(f32::INFINITY))
         }
-        Objective::Gspo { low, high } => clipped("exp(mean(logp - old_logp))", low, high, f32::INFINITY),
+        // The paper's GSPO-token, which differs from plain GSPO only if a correction weighs an episode's tokens unequally.
+        Objective::Gspo { low, high } => {
+            clipped("exp(detach(mean(logp - old_logp)) + (logp - detach(logp)))", low, high, f32::INFINITY)
+        }
         Objective::Cispo { ratio_min, ratio_max } => {
             format!("-detach(clip(exp(logp - sampler_logp), {ratio_min}, {ratio_max})) * advantage * logp")
         }
