@@ -156,6 +156,7 @@ mod tests {
             grammar: Some(Default::default()),
             episode_stats: Some(Default::default()),
             teacher_kl: Some(0.5),
+            unshared: Some(starling_protocol::shared_step::Unshared::Minibatches),
             bottleneck: Some(starling_protocol::ledger::Bottleneck::Training),
             images: Some(starling_protocol::step::StepImages { encoded: 3, ..Default::default() }),
             unused: Some(UnusedEpisodes { expired: 2, ..UnusedEpisodes::default() }),
@@ -164,7 +165,7 @@ mod tests {
         let (fields, tags) = (serde_json::to_value(&metrics).unwrap(), point(metrics).values);
         // `reward_drop` is a notice about the rewards, which have their own series.
         let figures = fields.as_object().unwrap().iter().filter(|(name, _)| *name != "reward_drop");
-        for (name, _) in figures.filter(|(_, value)| !value.is_object() && !value.is_string()) {
+        for (name, _) in figures.filter(|(_, value)| !value.is_object() && !value.is_array() && !value.is_string()) {
             let tag = name.strip_suffix("_ms").map_or(format!("train/{name}"), |phase| format!("time/{phase}_seconds"));
             assert!(tags.contains_key(&tag), "{tag}");
         }
