@@ -68,6 +68,15 @@ def _(module):
         return works(lambda: check() or True, *rest)
 
 
+@after_import("vllm.model_executor.kernels.linear.cute_dsl.skinny_gemm")
+def _(module):
+    @around(module.ShapeDynamicSkinnyGemm, "_compile")
+    def _(compile_kernel, gemm, *key):
+        """The kernel is compiled and not launched: CuTe DSL links a CUDA runtime that needs the real driver's private interface."""
+        compile_kernel(gemm, *key)
+        gemm._compiled[key] = lambda *_: None
+
+
 @after_import("vllm.v1.core.sched.scheduler")
 def _(module):
     computed = {}
