@@ -149,13 +149,13 @@ async fn a_lone_leader_that_restarts_knows_who_has_passed_the_trial() -> anyhow:
     })
     .await?;
     // Without the volunteer, no new trial can pass.
-    pool.mesh.kill(2)?;
     pool.mesh.kill(0)?;
+    pool.mesh.kill(2)?;
     pool.mesh.start(0).await?;
     let version = pool.mesh.reach(1, LIMIT).await?;
     pool.mesh.reach(version + 1, LIMIT).await?;
-    let last = pool.steps().await?.pop().context("a step")?;
-    ensure!(last.metrics.accepted_volunteers == pool.honest, "{last:?}");
+    let volunteers = pool.model().await?["volunteers"].take();
+    ensure!(volunteers[0]["trial_tokens_left"] == 0, "{volunteers}");
     pool.mesh.passed();
     Ok(())
 }
