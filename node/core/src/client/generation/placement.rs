@@ -10,7 +10,6 @@ use crate::client::attempt::Attempt;
 use crate::client::routing::{self, Demand, RunningCompletion, ServerSnapshot};
 use crate::client::server_stats::{Candidate, OpenStream};
 use crate::client::servers::PermittedServers;
-use starling_protocol::assignment::Purpose;
 use starling_protocol::node_status::Slowness;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::MOVES_MAX;
@@ -81,9 +80,6 @@ impl Inner {
         let branch = self.core.models().get(&request.model).map(|announced| u64::from(announced.branch.mark()));
         if branch == Some(lease.assignment.term.mark()) && !planted::has(Bug::SampleWithAnyVersion) {
             request.oldest_version = lease.assignment.oldest_version;
-        }
-        if lease.assignment.purpose == Purpose::Train {
-            request.priority = u32::try_from(lease.assignment.oldest_version.steps() + 1).unwrap_or(u32::MAX);
         }
         request.can_move = self.readers_below(&request.model, POOL_REVISION).is_empty();
     }
