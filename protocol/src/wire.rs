@@ -289,8 +289,8 @@ pub struct Generate {
     pub can_move: bool,
     /// The images of the prompt. The server fetches those that it lacks from the caller.
     pub images: Vec<ImageSpan>,
-    /// A full server admits requests with a lower number first. It grows with the step that trains the episode, and is 0
-    /// for evaluations and applications, which somebody waits for.
+    /// A full server admits requests with a lower number first.
+    /// Clients send 0 for all of them: `docs/internals/scheduling.md` gives the reason.
     pub priority: u32,
     /// Whether the agent reads nothing before the completion ends, so that tokens can be drawn again. Servers are not
     /// told.

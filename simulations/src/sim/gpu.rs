@@ -1,7 +1,7 @@
 //! The time that a GPU takes. Speed 1 has the estimates for an RTX 4090 with a 4B model and LoRA.
 //!
 //! All sequences advance by one token in a pass. Prefill and training hold up the passes, and a sequence waits while the
-//! KV cache has no room for it, or for one of an earlier step.
+//! KV cache has no room for it, or for one that is ahead of it in the queue.
 
 use parking_lot::Mutex;
 use starling_compute::{GenerateRequest, Sample, TokenSink};
